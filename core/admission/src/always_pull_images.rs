@@ -33,11 +33,13 @@ pub(crate) fn admit(
     if !sets_images(attributes, pod) {
         return Ok(());
     }
+
     for list in LISTS {
         for container in pod["spec"][list].as_array_mut().into_iter().flatten() {
             container["imagePullPolicy"] = ALWAYS.into();
         }
     }
+
     for volume in pod["spec"]["volumes"].as_array_mut().into_iter().flatten() {
         if let Some(image) = volume.get_mut("image").filter(|image| image.is_object()) {
             image["pullPolicy"] = ALWAYS.into();
@@ -55,21 +57,23 @@ pub(crate) fn validate(
     if !sets_images(attributes, pod) {
         return Ok(());
     }
-    let each = |list| pod["spec"][list].as_array().into_iter().flatten().enumerate();
+
+    let entries = |list| pod["spec"][list].as_array().into_iter().flatten().enumerate();
     let of_containers = LISTS.into_iter().flat_map(|list| {
-        each(list).map(move |(at, container)| {
-            (format!("spec.{list}[{at}].imagePullPolicy"), &container["imagePullPolicy"])
+        entries(list).map(move |(index, container)| {
+            (format!("spec.{list}[{index}].imagePullPolicy"), &container["imagePullPolicy"])
         })
     });
-    let of_volumes = each("volumes").filter(|(_, volume)| volume["image"].is_object());
-    let of_volumes = of_volumes.map(|(at, volume)| {
-        (format!("spec.volumes[{at}].image.pullPolicy"), &volume["image"]["pullPolicy"])
+    let of_volumes = entries("volumes").filter(|(_, volume)| volume["image"].is_object());
+    let of_volumes = of_volumes.map(|(index, volume)| {
+        (format!("spec.volumes[{index}].image.pullPolicy"), &volume["image"]["pullPolicy"])
     });
+
     match of_containers.chain(of_volumes).find(|(_, policy)| **policy != ALWAYS) {
         Some((path, policy)) => {
             let cause = Cause::not_supported(&*path, policy, &[ALWAYS]);
-            let named = format!("{path}: {}", cause.message);
-            Err(attributes.forbidden(pod, &named))
+            let message = format!("{path}: {}", cause.message);
+            Err(attributes.forbidden(pod, &message))
         }
         None => Ok(()),
     }

@@ -35,13 +35,14 @@ pub(crate) fn signing(
     attributes: &Attributes<'_>,
     object: &Value,
 ) -> Result<(), Status> {
-    let signed = |field: &str| {
+    let has_changed = |field: &str| {
         let part = |tree: &Value| tree["status"].get(field).cloned().unwrap_or_default();
         part(object) != attributes.old.map(part).unwrap_or_default()
     };
+
     match (attributes.operation, attributes.target()) {
         (Operation::Update, (GROUP, REQUESTS, "status"))
-            if signed("certificate") || signed("conditions") =>
+            if has_changed("certificate") || has_changed("conditions") =>
         {
             signer_allows(ctx, attributes, object, "sign")
         }
@@ -58,12 +59,15 @@ pub(crate) fn attest(
     if attributes.target() != (GROUP, "clustertrustbundles", "") || signer.is_empty() {
         return Ok(());
     }
-    let is_collection = attributes.old.is_some_and(|old| only_changes_gc_fields(object, old));
-    if is_collection || may_use_signer(ctx, attributes.user, "attest", signer) {
+
+    let is_garbage_collection =
+        attributes.old.is_some_and(|old| only_changes_gc_fields(object, old));
+    if is_garbage_collection || may_use_signer(ctx, attributes.user, "attest", signer) {
         return Ok(());
     }
-    let why = format!("user not permitted to attest for signerName {signer:?}");
-    Err(attributes.forbidden(object, &why))
+
+    let message = format!("user not permitted to attest for signerName {signer:?}");
+    Err(attributes.forbidden(object, &message))
 }
 
 /// Whether an update changes only what the garbage collector writes.
@@ -99,18 +103,19 @@ pub(crate) fn subject(
     attributes: &Attributes<'_>,
     object: &Value,
 ) -> Result<(), Status> {
-    let new =
+    let is_new_request =
         (attributes.operation, attributes.target()) == (Operation::Create, (GROUP, REQUESTS, ""));
-    if !new || text(object, "/spec/signerName") != CLIENT {
+    if !is_new_request || text(object, "/spec/signerName") != CLIENT {
         return Ok(());
     }
+
     let organizations: Vec<String> = match certificate_request(text(object, "/spec/request")) {
         Some(request) => request.organizations,
         None => return Err(attributes.forbidden(object, "failed to parse CSR")),
     };
     if organizations.iter().any(|group| group == MASTERS) {
-        let why = format!("use of {CLIENT} signer with {MASTERS} group is not allowed");
-        return Err(attributes.forbidden(object, &why));
+        let message = format!("use of {CLIENT} signer with {MASTERS} group is not allowed");
+        return Err(attributes.forbidden(object, &message));
     }
     Ok(())
 }

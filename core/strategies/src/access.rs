@@ -76,10 +76,12 @@ pub(crate) fn binding(tree: &Value, live: Option<&Value>, namespaced: bool, out:
     }
 }
 
-fn subject(who: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
-    let [name, group, namespace] = ["name", "apiGroup", "namespace"].map(|field| who.get(field));
+fn subject(subject: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
+    let [name, group, namespace] =
+        ["name", "apiGroup", "namespace"].map(|field| subject.get(field));
     name.must_be(out);
-    match who.get("kind").text() {
+
+    match subject.get("kind").text() {
         "ServiceAccount" => {
             name.if_set_follows(names::dns1123_subdomain, out);
             if !group.is_empty() {
@@ -91,7 +93,7 @@ fn subject(who: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
         }
         "User" | "Group" if group.text() == GROUP => {}
         "User" | "Group" => group.not_supported(&[GROUP], out),
-        _ => who.get("kind").not_supported(&["ServiceAccount", "User", "Group"], out),
+        _ => subject.get("kind").not_supported(&["ServiceAccount", "User", "Group"], out),
     }
 }
 
@@ -99,6 +101,7 @@ pub(crate) fn priority_class(tree: &Value, live: Option<&Value>, out: &mut Vec<C
     let root = Part::root(tree);
     let value = root.get("value");
     let policy = root.get("preemptionPolicy");
+
     if let Some(live) = live {
         if value.int() != live["value"].as_i64() {
             value.forbidden("may not be changed in an update.", out);
@@ -106,11 +109,13 @@ pub(crate) fn priority_class(tree: &Value, live: Option<&Value>, out: &mut Vec<C
         policy.immutable(&live["preemptionPolicy"], out);
         return;
     }
+
     let name = root.get("metadata").get("name");
     let number = value.int().unwrap_or_default();
-    let known = [("system-cluster-critical", 2 * HIGHEST), ("system-node-critical", 2_000_001_000)];
+    let system_classes =
+        [("system-cluster-critical", 2 * HIGHEST), ("system-node-critical", 2_000_001_000)];
     if name.text().starts_with("system-") {
-        if !known.contains(&(name.text(), number)) {
+        if !system_classes.contains(&(name.text(), number)) {
             name.forbidden(
                 &format!(
                     "priority class names with 'system-' prefix are reserved for system use \
@@ -121,9 +126,10 @@ pub(crate) fn priority_class(tree: &Value, live: Option<&Value>, out: &mut Vec<C
             );
         }
     } else if number > HIGHEST {
-        let why = format!("maximum allowed value of a user defined priority is {HIGHEST}");
-        value.forbidden(&why, out);
+        let detail = format!("maximum allowed value of a user defined priority is {HIGHEST}");
+        value.forbidden(&detail, out);
     }
+
     if policy.is_set() {
         policy.one_of(&["PreemptLowerPriority", "Never"], out);
     }

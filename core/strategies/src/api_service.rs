@@ -28,28 +28,33 @@ pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
     let spec = root.get("spec");
     let group = spec.get("group");
     let version = spec.get("version");
+
     let name = root.get("metadata").get("name");
     let wanted = format!("{}.{}", version.text(), group.text());
     if name.text() != wanted {
         name.invalid(&format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"), out);
     }
+
     if group.is_empty() && version.text() != "v1" {
         group.required("only v1 may have an empty group and it better be legacy kube", out);
     }
     group.if_set_follows(names::dns1123_subdomain, out);
     version.follows(names::dns1035_label, out);
-    for (field, most) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
+
+    for (field, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
         let priority = spec.get(field);
-        if !(1..=most).contains(&priority.int().unwrap_or(0)) {
-            let why = format!("must be positive and less than {most}");
-            priority.invalid_as(&priority.int().unwrap_or(0).into(), &why, out);
+        if !(1..=max).contains(&priority.int().unwrap_or(0)) {
+            let detail = format!("must be positive and less than {max}");
+            priority.invalid_as(&priority.int().unwrap_or(0).into(), &detail, out);
         }
     }
+
     let service = spec.get("service");
     let bundle = spec.get("caBundle");
     let insecure = spec.get("insecureSkipTLSVerify");
     let is_insecure = *insecure.value == true;
     let has_bundle = !bundle.is_empty();
+
     if !service.is_set() {
         if has_bundle {
             let bytes = STANDARD.decode(bundle.text()).map_or(0, |pem| pem.len());
@@ -61,6 +66,7 @@ pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
         }
         return;
     }
+
     service.get("namespace").must_be(out);
     service.get("name").must_be(out);
     let port = service.get("port");

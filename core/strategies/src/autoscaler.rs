@@ -24,41 +24,47 @@ const MAX_PERIOD: i64 = 1800;
 pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let live = attributes.old;
-    let least = spec.get("minReplicas");
-    let most = spec.get("maxReplicas");
+
+    let min = spec.get("minReplicas");
+    let max = spec.get("maxReplicas");
     let had_zero = live.is_some_and(|live| live["spec"]["minReplicas"] == 0);
-    let low = i64::from(!had_zero && !attributes.features.has(Feature::HpaScaleToZero));
-    if least.int().is_some_and(|least| least < low) {
-        least.invalid(&format!("must be greater than or equal to {low}"), out);
+    let lowest_min = i64::from(!had_zero && !attributes.features.has(Feature::HpaScaleToZero));
+    if min.int().is_some_and(|min| min < lowest_min) {
+        min.invalid(&format!("must be greater than or equal to {lowest_min}"), out);
     }
-    let count = most.int().unwrap_or(0);
-    match count {
-        0 => most.required("must be set and greater than 0", out),
-        ..0 => most.invalid("must be greater than or equal to 1", out),
+
+    let max_count = max.int().unwrap_or(0);
+    match max_count {
+        0 => max.required("must be set and greater than 0", out),
+        ..0 => max.invalid("must be greater than or equal to 1", out),
         _ => {}
     }
-    if least.int().is_some_and(|least| count < least) {
-        most.invalid("must be greater than or equal to `minReplicas`", out);
+    if min.int().is_some_and(|min| max_count < min) {
+        max.invalid("must be greater than or equal to `minReplicas`", out);
     }
+
     let target = spec.get("scaleTargetRef");
-    let same = |field: &str| {
+    let is_unchanged = |field: &str| {
         live.is_some_and(|live| {
             live["spec"]["scaleTargetRef"][field] == tree["spec"]["scaleTargetRef"][field]
         })
     };
     reference(&target, out);
-    if !(same("apiVersion") && same("kind")) {
+    if !(is_unchanged("apiVersion") && is_unchanged("kind")) {
         let in_core = target.get("kind").text() == "ReplicationController";
         version(&target.get("apiVersion"), in_core, out);
     }
+
     let metrics = spec.get("metrics");
-    metrics.items().for_each(|one| metric(&one, out));
-    let scales_from_zero = |one: Part<'_>| ["Object", "External"].contains(&one.get("type").text());
-    if least.int() == Some(0) && !metrics.items().any(scales_from_zero) {
-        let why = "must specify at least one Object or External metric to support scaling to zero \
+    metrics.items().for_each(|entry| metric(&entry, out));
+    let scales_from_zero =
+        |entry: Part<'_>| ["Object", "External"].contains(&entry.get("type").text());
+    if min.int() == Some(0) && !metrics.items().any(scales_from_zero) {
+        let detail = "must specify at least one Object or External metric to support scaling to zero \
                    replicas";
-        metrics.forbidden(why, out);
+        metrics.forbidden(detail, out);
     }
+
     for direction in ["scaleUp", "scaleDown"] {
         rules(&spec.get("behavior").get(direction), out);
     }
@@ -96,6 +102,7 @@ fn metric(part: &Part<'_>, out: &mut Vec<Cause>) {
         kind.not_supported(&kinds, out);
         kind.not_supported(&kinds, out);
     }
+
     if let Some(field) = field {
         let source = part.get(field);
         match source.is_set() {
@@ -103,9 +110,10 @@ fn metric(part: &Part<'_>, out: &mut Vec<Cause>) {
             false => source.required("must populate information for the given metric source", out),
         }
     }
-    let set = SOURCES.iter().filter(|(_, source)| part.get(source).is_set());
-    let set: Vec<&str> = set.map(|(_, source)| *source).collect();
-    for other in set.iter().filter(|other| set.len() > 1 && Some(**other) != field) {
+
+    let populated = SOURCES.iter().filter(|(_, source)| part.get(source).is_set());
+    let populated: Vec<&str> = populated.map(|(_, source)| *source).collect();
+    for other in populated.iter().filter(|other| populated.len() > 1 && Some(**other) != field) {
         part.get(other).forbidden("must populate the given metric source only", out);
     }
 }
@@ -114,6 +122,7 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
     let target = source.get("target");
     let [value, average, utilization] =
         ["value", "averageValue", "averageUtilization"].map(|name| target.get(name));
+
     if field == "object" {
         reference(&source.get("describedObject"), out);
         version(&source.get("describedObject").get("apiVersion"), true, out);
@@ -121,6 +130,7 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
     if field == "containerResource" {
         source.get("container").must_follow(names::dns1123_label, out);
     }
+
     if ["resource", "containerResource"].contains(&field) {
         let name = source.get("name");
         if name.is_empty() {
@@ -135,16 +145,17 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
             false => name.follows(names::path_segment, out),
         }
     }
+
     check_target(&target, out);
     match field {
         "resource" | "containerResource" => {
             if !utilization.is_set() && !average.is_set() {
-                let why = "must set either a target raw value or a target utilization";
-                utilization.required(why, out);
+                let detail = "must set either a target raw value or a target utilization";
+                utilization.required(detail, out);
             }
             if utilization.is_set() && average.is_set() {
-                let why = "may not set both a target raw value and a target utilization";
-                average.forbidden(why, out);
+                let detail = "may not set both a target raw value and a target utilization";
+                average.forbidden(detail, out);
             }
         }
         "pods" if !average.is_set() => {
@@ -154,12 +165,12 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
             average.required("must set either a target value or averageValue", out);
         }
         "external" if !value.is_set() && !average.is_set() => {
-            let why = "must set either a target value for metric or a per-pod target";
-            average.required(why, out);
+            let detail = "must set either a target value for metric or a per-pod target";
+            average.required(detail, out);
         }
         "external" if value.is_set() && average.is_set() => {
-            let why = "may not set both a target value for metric and a per-pod target";
-            value.forbidden(why, out);
+            let detail = "may not set both a target value for metric and a per-pod target";
+            value.forbidden(detail, out);
         }
         _ => {}
     }
@@ -173,12 +184,15 @@ fn check_target(target: &Part<'_>, out: &mut Vec<Cause>) {
     if !["Utilization", "Value", "AverageValue"].contains(&kind.text()) {
         kind.invalid("must be either Utilization, Value, or AverageValue", out);
     }
+
     for name in ["value", "averageValue"] {
         let part = target.get(name);
-        if part.is_set() && formats::quantity(part.value).is_some_and(|one| one.signum() != 1) {
+        if part.is_set() && formats::quantity(part.value).is_some_and(|amount| amount.signum() != 1)
+        {
             part.invalid("must be positive", out);
         }
     }
+
     let utilization = target.get("averageUtilization");
     if utilization.int().is_some_and(|percent| percent < 1) {
         utilization.invalid("must be greater than 0", out);
@@ -190,6 +204,7 @@ fn rules(part: &Part<'_>, out: &mut Vec<Cause>) {
     if !part.is_set() {
         return;
     }
+
     let window = part.get("stabilizationWindowSeconds");
     match window.int() {
         Some(..0) => window.invalid("must be greater than or equal to zero", out),
@@ -198,10 +213,12 @@ fn rules(part: &Part<'_>, out: &mut Vec<Cause>) {
         }
         _ => {}
     }
+
     let select = part.get("selectPolicy");
     if select.is_set() && !SELECT_POLICIES.contains(&select.text()) {
         select.not_supported(&SELECT_POLICIES, out);
     }
+
     let policies = part.get("policies");
     if policies.is_empty() {
         policies.required("must specify at least one Policy", out);
@@ -221,8 +238,9 @@ fn rules(part: &Part<'_>, out: &mut Vec<Cause>) {
             period.invalid(&format!("must be less than or equal to {MAX_PERIOD}"), out);
         }
     }
+
     let tolerance = part.get("tolerance");
-    if formats::quantity(tolerance.value).is_some_and(|one| one.signum() < 0) {
+    if formats::quantity(tolerance.value).is_some_and(|amount| amount.signum() < 0) {
         tolerance.invalid("must be greater than or equal to 0", out);
     }
 }

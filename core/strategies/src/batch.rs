@@ -51,24 +51,27 @@ pub(crate) fn prepare_create(tree: &mut Value) {
 pub(crate) fn job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
+
     // Jobs created before the prefixed labels existed do not have them.
-    let had = |live: &Value| {
+    let had_prefixed_labels = |live: &Value| {
         let labels = &live["spec"]["template"]["metadata"]["labels"];
         [JOB_UID[0], JOB_NAME[0]].iter().all(|key| labels[key].is_string())
     };
-    generated_selector(&root, live.is_none_or(had), out);
+    generated_selector(&root, live.is_none_or(had_prefixed_labels), out);
     selecting_spec(&spec, out);
+
     let name = root.get("metadata").get("name");
     let completions = spec.get("completions").int();
-    let last =
+    let indexed_count =
         completions.filter(|count| *count > 0 && spec.get("completionMode").text() == "Indexed");
-    if let Some(count) = last {
+    if let Some(count) = indexed_count {
         let host = format!("{}-{}", name.text(), count - 1);
         if names::dns1123_label(&host).is_err() {
-            let why = format!("will not able to create pod with invalid DNS label: {host}");
-            name.invalid(&why, out);
+            let detail = format!("will not able to create pod with invalid DNS label: {host}");
+            name.invalid(&detail, out);
         }
     }
+
     if let Some(live) = live {
         // Upstream reports spec errors twice.
         selecting_spec(&spec, out);
@@ -84,20 +87,23 @@ fn generated_selector(root: &Part<'_>, prefixed: bool, out: &mut Vec<Cause>) {
     if spec.get("manualSelector").value == true || !selector.is_set() {
         return;
     }
+
     let labels = spec.get("template").get("metadata").get("labels");
     let uid = metadata.get("uid").value;
     let name = metadata.get("name").value;
+
     let mut expected = Map::new();
     let keys = [(JOB_UID[1], uid), (JOB_NAME[1], name), (JOB_UID[0], uid), (JOB_NAME[0], name)];
     for (key, value) in keys.into_iter().take(if prefixed { 4 } else { 2 }) {
         expected.insert(key.to_owned(), value.clone());
-        let why = format!("must be '{}'", value.as_str().unwrap_or_default());
+        let detail = format!("must be '{}'", value.as_str().unwrap_or_default());
         match labels.key(key) {
-            own if !own.is_set() => own.required(&why, out),
-            own if own.value != value => own.invalid_as(labels.value, &why, out),
+            label if !label.is_set() => label.required(&detail, out),
+            label if label.value != value => label.invalid_as(labels.value, &detail, out),
             _ => {}
         }
     }
+
     let matcher = LabelSelector::from_object(selector.value);
     if matcher.is_some_and(|matcher| !matcher.matches(&expected.into())) {
         selector.invalid_struct(&selector.go_selector(), "`selector` not auto-generated", out);
@@ -140,6 +146,7 @@ fn updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     } else if completions.value != &live["completions"] && completions.value != parallelism.value {
         completions.invalid("can only be modified in tandem with spec.parallelism", out);
     }
+
     spec.get("selector").immutable(&live["selector"], out);
     template_updated(spec, job, out);
     for field in
@@ -154,6 +161,8 @@ fn template_updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     if !is_at_rest(job) {
         return template.immutable(&job["spec"]["template"], out);
     }
+
+    // Copy the mutable fields into the old template, so that only forbidden changes differ.
     let new = template.get("spec");
     let mut old = job["spec"]["template"]["spec"].clone();
     for path in [
@@ -162,7 +171,7 @@ fn template_updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
         &["schedulingGates"],
         &["affinity", "nodeAffinity"],
     ] {
-        match path.iter().try_fold(new.value, |at, step| at.get(step)) {
+        match path.iter().try_fold(new.value, |parent, step| parent.get(step)) {
             Some(new) => set(&mut old, path, new.clone()),
             None => drop(knarr_apiserver_context_core::object::remove(&mut old, path)),
         }
@@ -171,6 +180,7 @@ fn template_updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     if !new.get("affinity").is_set() && is_empty(&old["affinity"]) {
         knarr_apiserver_context_core::object::remove(&mut old, &["affinity"]);
     }
+
     for list in ["containers", "initContainers"] {
         let new = new.get(list);
         let old = old.get_mut(list).and_then(Value::as_array_mut);
@@ -180,6 +190,7 @@ fn template_updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
             }
         }
     }
+
     new.immutable(&old, out);
 }
 
@@ -195,11 +206,13 @@ fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     ] {
         spec.get(field).nonnegative(out);
     }
+
     let per_index = spec.get("backoffLimitPerIndex");
-    let most = spec.get("maxFailedIndexes");
-    if most.is_set() && !per_index.is_set() {
+    let max_failed = spec.get("maxFailedIndexes");
+    if max_failed.is_set() && !per_index.is_set() {
         per_index.required("when maxFailedIndexes is specified", out);
     }
+
     let managed_by = spec.get("managedBy");
     if managed_by.is_set() {
         formats::domain_prefixed_path(&managed_by, out);
@@ -207,15 +220,18 @@ fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
             managed_by.too_long(MAX_MANAGED_BY, out);
         }
     }
+
     completion_mode(spec, out);
     failure_policy(spec, out);
     success_policy(spec, out);
+
     let replacement = spec.get("podReplacementPolicy");
     if replacement.is_set() {
         let has_policy = spec.get("podFailurePolicy").is_set();
         let allowed = if has_policy { &["Failed"][..] } else { &["Failed", "TerminatingOrFailed"] };
         replacement.one_of(allowed, out);
     }
+
     let template = spec.get("template");
     pod_template(&template, out);
     let restart = template.get("spec").get("restartPolicy");
@@ -223,8 +239,8 @@ fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
         "Never" => {}
         "OnFailure" if !spec.get("podFailurePolicy").is_set() => {}
         "OnFailure" => {
-            let why = "only \"Never\" is supported when podFailurePolicy is specified";
-            restart.invalid(why, out);
+            let detail = "only \"Never\" is supported when podFailurePolicy is specified";
+            restart.invalid(detail, out);
         }
         "" | "Always" => restart.required("valid values: \"OnFailure\", \"Never\"", out),
         _ => restart.not_supported(&["OnFailure", "Never"], out),
@@ -249,30 +265,32 @@ fn completion_mode(spec: &Part<'_>, out: &mut Vec<Cause>) {
 fn indexed(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let [completions, parallelism, failed] =
         ["completions", "parallelism", "maxFailedIndexes"].map(|field| spec.get(field));
-    let most = |limited: &Part<'_>, limit: i64, when: &str, out: &mut Vec<Cause>| {
+    let at_most = |limited: &Part<'_>, limit: i64, when: &str, out: &mut Vec<Cause>| {
         if limited.int().is_some_and(|number| number > limit) {
             limited.invalid(&format!("must be less than or equal to {limit}{when}"), out);
         }
     };
+
     if !completions.is_set() {
         completions.required("when completion mode is Indexed", out);
     }
-    most(&parallelism, MAX_PARALLELISM, " when completion mode is Indexed", out);
+    at_most(&parallelism, MAX_PARALLELISM, " when completion mode is Indexed", out);
     if failed.int() > completions.int() && completions.is_set() {
         failed.invalid("must be less than or equal to completions", out);
     }
-    most(&failed, MAX_FAILED_INDEXES, "", out);
-    let many = completions.int().is_some_and(|count| count > MANY_COMPLETIONS);
-    if many && spec.get("backoffLimitPerIndex").is_set() {
+    at_most(&failed, MAX_FAILED_INDEXES, "", out);
+
+    let has_many_completions = completions.int().is_some_and(|count| count > MANY_COMPLETIONS);
+    if has_many_completions && spec.get("backoffLimitPerIndex").is_set() {
         if !failed.is_set() {
-            let why = format!("must be specified when completions is above {MANY_COMPLETIONS}");
-            failed.required(&why, out);
+            let detail = format!("must be specified when completions is above {MANY_COMPLETIONS}");
+            failed.required(&detail, out);
         }
         let when = format!(
             " when completions are above {MANY_COMPLETIONS} and used with backoff limit per index"
         );
-        most(&parallelism, MAX_OF_MANY, &when, out);
-        most(&failed, MAX_OF_MANY, &when, out);
+        at_most(&parallelism, MAX_OF_MANY, &when, out);
+        at_most(&failed, MAX_OF_MANY, &when, out);
     }
 }
 
@@ -282,6 +300,7 @@ fn success_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
     if !policy.is_set() {
         return;
     }
+
     if spec.get("completionMode").text() != "Indexed" {
         let fields =
             [("SucceededIndexes", "succeededIndexes"), ("SucceededCount", "succeededCount")];
@@ -289,9 +308,10 @@ fn success_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
         let shown = format!("{{\"Rules\":[{}]}}", rules.join(","));
         return policy.invalid_struct(&shown, NEEDS_INDEXES, out);
     }
+
     if rules.is_empty() {
-        let why = "at least one rules must be specified when the successPolicy is specified";
-        rules.required(why, out);
+        let detail = "at least one rules must be specified when the successPolicy is specified";
+        rules.required(detail, out);
     }
     max_items(&rules, MAX_RULES, out);
     let completions = spec.get("completions").int().unwrap_or(0);
@@ -309,26 +329,28 @@ fn success_rule(rule: &Part<'_>, completions: i64, out: &mut Vec<Cause>) {
     let count = rule.get("succeededCount");
     let indexes = rule.get("succeededIndexes");
     if !count.is_set() && !indexes.is_set() {
-        let why = "at least one of succeededCount or succeededIndexes must be specified";
-        rule.required(why, out);
+        let detail = "at least one of succeededCount or succeededIndexes must be specified";
+        rule.required(detail, out);
     }
+
     if indexes.text().len() > MAX_INDEXES_TEXT {
         indexes.too_long(MAX_INDEXES_TEXT, out);
     }
-    let listed = count_indexes(indexes.text(), completions);
-    if let Err(why) = &listed {
-        indexes.invalid(&format!("error parsing succeededIndexes: {why}"), out);
+    let index_count = count_indexes(indexes.text(), completions);
+    if let Err(detail) = &index_count {
+        indexes.invalid(&format!("error parsing succeededIndexes: {detail}"), out);
     }
+
     count.nonnegative(out);
-    let most = |most: i64, of: &str, out: &mut Vec<Cause>| {
-        if count.int().is_some_and(|count| count > most) {
-            count.invalid(&format!("must be less than or equal to {most} ({of})"), out);
+    let at_most = |max: i64, meaning: &str, out: &mut Vec<Cause>| {
+        if count.int().is_some_and(|count| count > max) {
+            count.invalid(&format!("must be less than or equal to {max} ({meaning})"), out);
         }
     };
-    most(completions, "the number of specified completions", out);
+    at_most(completions, "the number of specified completions", out);
     if indexes.is_set() {
-        let of = "the number of indexes in the specified succeededIndexes field";
-        most(listed.unwrap_or(0), of, out);
+        let meaning = "the number of indexes in the specified succeededIndexes field";
+        at_most(index_count.unwrap_or(0), meaning, out);
     }
 }
 
@@ -354,6 +376,7 @@ pub(crate) fn index_interval(interval: &str, completions: i64) -> Result<(i64, i
         Ok(index) if index >= completions => Err(format!("too large index: {text:?}")),
         Ok(index) => Ok(index),
     };
+
     let Some((from, to)) = interval.split_once('-') else {
         let index = number(interval)?;
         return Ok((index, index));
@@ -364,6 +387,7 @@ pub(crate) fn index_interval(interval: &str, completions: i64) -> Result<(i64, i
              most two parts separated by '-'"
         ));
     }
+
     match (number(from)?, number(to)?) {
         (from, to) if from >= to => {
             Err(format!("non-increasing order, previous: {from}, current: {to}"))
@@ -374,9 +398,11 @@ pub(crate) fn index_interval(interval: &str, completions: i64) -> Result<(i64, i
 
 fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let pod = spec.get("template").get("spec");
-    let names = ["containers", "initContainers"]
-        .map(|list| pod.get(list).items().map(|one| one.get("name").text()).collect::<Vec<_>>());
+    let names = ["containers", "initContainers"].map(|list| {
+        pod.get(list).items().map(|container| container.get("name").text()).collect::<Vec<_>>()
+    });
     let names = names.concat();
+
     max_items(&spec.get("podFailurePolicy").get("rules"), MAX_RULES, out);
     for rule in spec.get("podFailurePolicy").get("rules").items() {
         let action = rule.get("action");
@@ -389,6 +415,7 @@ fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
             word if actions.contains(&word) => {}
             _ => action.not_supported(&actions, out),
         }
+
         let codes = rule.get("onExitCodes");
         let conditions = rule.get("onPodConditions");
         if codes.is_set() {
@@ -399,14 +426,15 @@ fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
             condition.get("type").follows(names::qualified_name, out);
             valid_value(&condition.get("status"), &["False", "True", "Unknown"], out);
         }
+
         match (codes.is_set(), conditions.is_empty()) {
             (true, false) => {
-                let why = "specifying both OnExitCodes and OnPodConditions is not supported";
-                rule.invalid_struct("", why, out);
+                let detail = "specifying both OnExitCodes and OnPodConditions is not supported";
+                rule.invalid_struct("", detail, out);
             }
             (false, true) => {
-                let why = "specifying one of OnExitCodes and OnPodConditions is required";
-                rule.invalid_struct("", why, out);
+                let detail = "specifying one of OnExitCodes and OnPodConditions is required";
+                rule.invalid_struct("", detail, out);
             }
             _ => {}
         }
@@ -428,11 +456,13 @@ fn exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
     let operator = codes.get("operator");
     let name = codes.get("containerName");
     let values = codes.get("values");
+
     valid_value(&operator, &["In", "NotIn"], out);
     if name.is_set() && !containers.contains(&name.text()) {
-        let why = "must be one of the container or initContainer names in the pod template";
-        name.invalid(why, out);
+        let detail = "must be one of the container or initContainer names in the pod template";
+        name.invalid(detail, out);
     }
+
     if values.is_empty() {
         values.invalid("at least one value is required", out);
     }
@@ -446,6 +476,7 @@ fn exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
             value.duplicate(value.value, out);
         }
     }
+
     let numbers: Vec<Option<i64>> = values.items().map(|value| value.int()).collect();
     if !numbers.is_sorted() {
         values.invalid("must be ordered", out);
@@ -455,30 +486,14 @@ fn exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
 pub(crate) fn cron_job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
-    let schedule = spec.get("schedule");
-    let had_zone = live.is_some_and(|live| text(live, "/spec/schedule").contains("TZ"));
-    if schedule.must_be(out) {
-        let zoned = schedule.text().trim_start_matches("CRON_").strip_prefix("TZ=");
-        let fields = zoned.and_then(|rest| rest.split_once(' ')).map(|(_, fields)| fields);
-        if let Err(why) = Schedule::parse(fields.unwrap_or(schedule.text())) {
-            schedule.invalid(&why, out);
-        }
-        let refused = match (schedule.text().contains("TZ"), had_zone) {
-            (true, true) if spec.get("timeZone").is_set() => {
-                "cannot use both timeZone field and TZ or CRON_TZ in schedule"
-            }
-            (true, false) => "cannot use TZ or CRON_TZ in schedule, use timeZone field instead",
-            _ => "",
-        };
-        if !refused.is_empty() {
-            schedule.invalid(refused, out);
-        }
-    }
+    validate_schedule(&spec, live, out);
+
     spec.get("startingDeadlineSeconds").nonnegative(out);
     if live.is_none_or(|live| &live["spec"]["timeZone"] != spec.get("timeZone").value) {
         zone(&spec.get("timeZone"), out);
     }
     spec.get("concurrencyPolicy").one_of(&["Allow", "Forbid", "Replace"], out);
+
     let job = spec.get("jobTemplate").get("spec");
     job_spec(&job, out);
     let selector = job.get("selector");
@@ -488,11 +503,33 @@ pub(crate) fn cron_job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
     if job.get("manualSelector").value == true {
         job.get("manualSelector").not_supported(&["nil", "false"], out);
     }
+
     spec.get("successfulJobsHistoryLimit").nonnegative(out);
     spec.get("failedJobsHistoryLimit").nonnegative(out);
     let name = root.get("metadata").get("name");
     if live.is_none() && name.text().len() > MAX_CRON_JOB_NAME {
         name.invalid("must be no more than 52 characters", out);
+    }
+}
+
+fn validate_schedule(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let schedule = spec.get("schedule");
+    if !schedule.must_be(out) {
+        return;
+    }
+
+    let after_prefix = schedule.text().trim_start_matches("CRON_").strip_prefix("TZ=");
+    let fields = after_prefix.and_then(|rest| rest.split_once(' ')).map(|(_, fields)| fields);
+    if let Err(error) = Schedule::parse(fields.unwrap_or(schedule.text())) {
+        schedule.invalid(&error, out);
+    }
+
+    let has_zone = schedule.text().contains("TZ");
+    let had_zone = live.is_some_and(|live| text(live, "/spec/schedule").contains("TZ"));
+    if has_zone && !had_zone {
+        schedule.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead", out);
+    } else if has_zone && spec.get("timeZone").is_set() {
+        schedule.invalid("cannot use both timeZone field and TZ or CRON_TZ in schedule", out);
     }
 }
 
@@ -502,16 +539,16 @@ fn zone(zone: &Part<'_>, out: &mut Vec<Cause>) {
         _ if !zone.is_set() => {}
         "" => zone.invalid("timeZone must be nil or non-empty string", out),
         _ if name.eq_ignore_ascii_case("local") => {
-            let why = "timeZone must be an explicit time zone as defined in \
+            let detail = "timeZone must be an explicit time zone as defined in \
                        https://www.iana.org/time-zones";
-            zone.invalid(why, out);
+            zone.invalid(detail, out);
             // Go's time zone lookup accepts `Local`.
             if name != "Local" {
                 zone.invalid(&format!("unknown time zone {name}"), out);
             }
         }
         // Our time zone lookup ignores case, but Go's does not.
-        _ if time_zone(name).is_none_or(|zone| zone.iana_name().is_some_and(|own| own != name)) => {
+        _ if time_zone(name).is_none_or(|zone| zone.iana_name().is_some_and(|it| it != name)) => {
             zone.invalid(&format!("unknown time zone {name}"), out);
         }
         _ => {}

@@ -55,25 +55,29 @@ pub(crate) fn prepare(attributes: &Attributes<'_>, request: &mut Value, now: Tim
         set(request, &["spec", "extra"], json!(extra));
         return;
     };
+
     request["spec"] = old["spec"].clone();
     let mut conditions: Vec<Value> = items(&request["status"], "conditions").cloned().collect();
     for condition in &mut conditions {
         let kind = text(condition, "/type");
-        let known = items(&old["status"], "conditions").find(|c| text(c, "/type") == kind);
+        let previous = items(&old["status"], "conditions").find(|c| text(c, "/type") == kind);
         if attributes.subresource == "status" && ANSWERS.contains(&kind) {
             // A signer cannot change the approval conditions.
-            *condition = known.unwrap_or(condition).clone();
+            *condition = previous.unwrap_or(condition).clone();
         }
-        let since = known.filter(|known| known["status"] == condition["status"]);
-        let since = since.map(|known| known["lastTransitionTime"].clone());
-        let since = since.filter(|at| !at.is_null()).unwrap_or_else(|| seconds(now).into());
-        for (field, at) in [("lastUpdateTime", seconds(now).into()), ("lastTransitionTime", since)]
+
+        let since = previous.filter(|previous| previous["status"] == condition["status"]);
+        let since = since.map(|previous| previous["lastTransitionTime"].clone());
+        let since = since.filter(|time| !time.is_null()).unwrap_or_else(|| seconds(now).into());
+        for (field, time) in
+            [("lastUpdateTime", seconds(now).into()), ("lastTransitionTime", since)]
         {
             if condition[field].is_null() {
-                condition[field] = at;
+                condition[field] = time;
             }
         }
     }
+
     if !conditions.is_empty() {
         set(request, &["status", "conditions"], conditions.into());
     }
@@ -93,12 +97,14 @@ fn spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     if certificate_request(request.text()).is_none() {
         request.invalid("PEM block type must be CERTIFICATE REQUEST", out);
     }
+
     usages.must_be(out);
     usages.items().for_each(|usage| usage.one_of(&USAGES, out));
-    let mut taken = BTreeSet::new();
-    for usage in usages.items().filter(|usage| !taken.insert(usage.text())) {
+    let mut seen = BTreeSet::new();
+    for usage in usages.items().filter(|usage| !seen.insert(usage.text())) {
         usage.duplicate(usage.value, out);
     }
+
     match signer.text() {
         LEGACY => signer.invalid("the legacy signerName is not allowed via this API version", out),
         _ => signer_name(&signer, out),
@@ -115,23 +121,26 @@ pub(crate) fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
     let Some((domain, path)) =
         signer.text().split_once('/').filter(|(_, path)| !path.contains('/'))
     else {
-        let why = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
-        return signer.invalid(why, out);
+        let detail =
+            "must be a fully qualified domain and path of the form 'example.com/signer-name'";
+        return signer.invalid(detail, out);
     };
     if domain.len() > MAX_SIGNER_DOMAIN {
         signer.too_long(MAX_SIGNER_DOMAIN, out);
     }
-    let mut labels = |part: &str, rule: fn(&str) -> names::Verdict| {
-        let wrong = part.split('.').find_map(|label| Some((label, rule(label).err()?)));
-        if let Some((label, why)) = wrong {
-            signer.invalid_as(&part.into(), &format!("validating label {label:?}: {why}"), out);
+
+    let mut check_labels = |part: &str, rule: fn(&str) -> names::Verdict| {
+        let first_invalid = part.split('.').find_map(|label| Some((label, rule(label).err()?)));
+        if let Some((label, detail)) = first_invalid {
+            signer.invalid_as(&part.into(), &format!("validating label {label:?}: {detail}"), out);
         }
     };
-    labels(domain, names::dns1123_label);
-    labels(path, names::dns1123_subdomain);
+    check_labels(domain, names::dns1123_label);
+    check_labels(path, names::dns1123_subdomain);
+
     if !domain.contains('.') {
-        let why = "should be a domain with at least two segments separated by dots";
-        signer.invalid_as(&domain.into(), why, out);
+        let detail = "should be a domain with at least two segments separated by dots";
+        signer.invalid_as(&domain.into(), detail, out);
     }
     signer.at_most(MAX_SIGNER, out);
 }
@@ -140,38 +149,42 @@ pub(crate) fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
 /// removed.
 fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
     let conditions = status.get("conditions");
-    let of = |status: &Value, kind: &str| -> Vec<Value> {
+    let of_type = |status: &Value, kind: &str| -> Vec<Value> {
         items(status, "conditions").filter(|c| text(c, "/type") == kind).cloned().collect()
     };
-    let both = ANSWERS.iter().all(|kind| !of(status.value, kind).is_empty());
-    if both {
-        let why = "Approved and Denied conditions are mutually exclusive";
-        conditions.invalid_as(&"Denied".into(), why, out);
+
+    let is_approved_and_denied = ANSWERS.iter().all(|kind| !of_type(status.value, kind).is_empty());
+    if is_approved_and_denied {
+        let detail = "Approved and Denied conditions are mutually exclusive";
+        conditions.invalid_as(&"Denied".into(), detail, out);
     }
-    let mut taken = BTreeSet::new();
+
+    let mut seen = BTreeSet::new();
     for condition in conditions.items() {
         let kind = condition.get("type");
         kind.must_be(out);
-        let always = ["Approved", "Denied", "Failed"].contains(&kind.text());
-        let values: &[&str] = if always { &["True"] } else { &["False", "True", "Unknown"] };
+        let must_be_true = ["Approved", "Denied", "Failed"].contains(&kind.text());
+        let values: &[&str] = if must_be_true { &["True"] } else { &["False", "True", "Unknown"] };
         condition.get("status").one_of(values, out);
-        if !taken.insert(kind.text()) {
+        if !seen.insert(kind.text()) {
             kind.duplicate(kind.value, out);
         }
     }
+
     for kind in ["Approved", "Denied", "Failed"] {
-        let was = of(old, kind);
-        let is = of(status.value, kind);
-        let approves = subresource == "approval" || kind == "Failed";
-        let what = match is.len().cmp(&was.len()) {
+        let before = of_type(old, kind);
+        let after = of_type(status.value, kind);
+        let may_change = subresource == "approval" || kind == "Failed";
+        let change = match after.len().cmp(&before.len()) {
             core::cmp::Ordering::Less => "remove",
-            core::cmp::Ordering::Greater if !approves => "add",
-            core::cmp::Ordering::Equal if !approves && is != was => "modify",
+            core::cmp::Ordering::Greater if !may_change => "add",
+            core::cmp::Ordering::Equal if !may_change && after != before => "modify",
             _ => continue,
         };
-        let why = format!("updates may not {what} a condition of type {kind:?}");
-        conditions.forbidden(&why, out);
+        let detail = format!("updates may not {change} a condition of type {kind:?}");
+        conditions.forbidden(&detail, out);
     }
+
     let certificate = status.get("certificate");
     if !certificate.is_empty() && text(old, "/certificate") != certificate.text() {
         if subresource != "status" {
@@ -179,8 +192,8 @@ fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause
         } else if !text(old, "/certificate").is_empty() {
             certificate.forbidden("updates may not modify existing certificate content", out);
         } else if !is_certificate(certificate.text()) {
-            let why = "must contain at least one CERTIFICATE PEM block";
-            certificate.invalid_as(&"<certificate data>".into(), why, out);
+            let detail = "must contain at least one CERTIFICATE PEM block";
+            certificate.invalid_as(&"<certificate data>".into(), detail, out);
         }
     }
 }

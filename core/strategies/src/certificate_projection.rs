@@ -23,27 +23,29 @@ pub(crate) fn validate<'v>(
     taken: &mut BTreeSet<&'v str>,
     out: &mut Vec<Cause>,
 ) {
-    let mut take = |path: &Part<'v>, out: &mut Vec<Cause>| {
+    let mut claim_path = |path: &Part<'v>, out: &mut Vec<Cause>| {
         local_name(path, out);
         if !taken.insert(path.text()) {
             volume.invalid_as(&path.text().into(), "conflicting duplicate paths", out);
         }
     };
+
     let bundle = source.get("clusterTrustBundle");
     if bundle.is_set() {
         selection(&bundle, out);
         bundle.get("path").must_be(out);
-        take(&bundle.get("path"), out);
+        claim_path(&bundle.get("path"), out);
     }
+
     let certificate = source.get("podCertificate");
     if certificate.is_set() {
         request(&certificate, out);
         let paths = CERTIFICATE_PATHS.map(|name| certificate.get(name));
-        paths.iter().filter(|path| !path.is_empty()).for_each(|path| take(path, out));
+        paths.iter().filter(|path| !path.is_empty()).for_each(|path| claim_path(path, out));
         if paths.iter().all(Part::is_empty) {
-            let why =
+            let detail =
                 "specify at least one of credentialBundlePath, keyPath, and certificateChainPath";
-            certificate.required(why, out);
+            certificate.required(detail, out);
         }
     }
 }
@@ -56,15 +58,18 @@ fn selection(bundle: &Part<'_>, out: &mut Vec<Cause>) {
             if name.is_empty() {
                 name.required("must be a valid object name", out);
             }
+
             let signer = name.text().rsplit_once(':').map_or("", |(signer, _)| signer);
-            if let Err(why) = cluster_trust_bundle::name(&signer.replace(':', "/"), name.text()) {
-                for why in why.lines() {
-                    name.invalid(&format!("not a valid clustertrustbundlename: {why}"), out);
+            if let Err(detail) = cluster_trust_bundle::name(&signer.replace(':', "/"), name.text())
+            {
+                for detail in detail.lines() {
+                    name.invalid(&format!("not a valid clustertrustbundlename: {detail}"), out);
                 }
             }
+
             if selector.is_set() {
-                let why = "labelSelector must be unset if name is specified";
-                selector.invalid_struct(&selector.go_selector(), why, out);
+                let detail = "labelSelector must be unset if name is specified";
+                selector.invalid_struct(&selector.go_selector(), detail, out);
             }
         }
         (false, true) => {
@@ -86,6 +91,7 @@ fn request(certificate: &Part<'_>, out: &mut Vec<Cause>) {
     if !KEY_TYPES.contains(&key_type.text()) {
         key_type.not_supported(&KEY_TYPES, out);
     }
+
     let max = max_seconds(signer.text());
     let bound = match seconds.int() {
         Some(..MIN_SECONDS) => format!(">= {MIN_SECONDS}"),

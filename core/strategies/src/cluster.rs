@@ -22,7 +22,8 @@ pub(crate) fn node(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         Some(live) => identity_stays(&Part::root(tree).get("spec"), &live["spec"], out),
         None => reported(&Part::root(tree).get("status"), out),
     }
-    let mut taken = BTreeSet::new();
+
+    let mut seen = BTreeSet::new();
     // Upstream reports taints under `metadata`, formatted as its internal structs.
     let taints = Part::root(tree).get("spec").get("taints").shown_at("metadata.taints".into());
     for taint in taints.items() {
@@ -30,7 +31,8 @@ pub(crate) fn node(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         key.follows(names::qualified_name, out);
         value.if_set_follows(names::label_value, out);
         effect.one_of(&EFFECTS, out);
-        if !taken.insert((effect.text(), key.text())) {
+
+        if !seen.insert((effect.text(), key.text())) {
             let shown = [("Key", &key), ("Value", &value), ("Effect", &effect)]
                 .map(|(name, part)| format!("{name:?}:{:?}", part.text()));
             taint.duplicate_struct(&format!("{{{},\"TimeAdded\":null}}", shown.join(",")), out);
@@ -77,6 +79,7 @@ fn reported(status: &Part<'_>, out: &mut Vec<Cause>) {
             }
         }
     }
+
     let mut previous = None;
     for feature in status.get("declaredFeatures").items() {
         let name = feature.text();
@@ -96,13 +99,13 @@ fn feature_name(name: &str) -> names::Verdict {
         segment.starts_with(|c: char| c.is_ascii_alphabetic())
             && segment.bytes().all(|b| b.is_ascii_alphanumeric())
     };
-    let why = if name.len() > MAX_FEATURE_NAME {
-        "must be no more than 253 characters"
-    } else if name.starts_with(|c: char| c.is_ascii_uppercase()) && name.split('/').all(is_segment)
-    {
-        return Ok(());
-    } else {
-        FEATURE_RULE
-    };
-    Err(format!("invalid feature name {name:?}: {why}"))
+    let invalid = |detail: &str| Err(format!("invalid feature name {name:?}: {detail}"));
+
+    if name.len() > MAX_FEATURE_NAME {
+        return invalid("must be no more than 253 characters");
+    }
+    if !name.starts_with(|c: char| c.is_ascii_uppercase()) || !name.split('/').all(is_segment) {
+        return invalid(FEATURE_RULE);
+    }
+    Ok(())
 }

@@ -19,24 +19,27 @@ pub(crate) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
     let spec = Part::root(tree).get("spec");
     let signer = spec.get("signerName");
     let bundle = spec.get("trustBundle");
+
     for (field, suffix) in [(metadata.get("generateName"), "a"), (metadata.get("name"), "")] {
         let suffix = if field.text().ends_with('-') { suffix } else { "" };
         if !field.is_empty()
-            && let Err(why) = name(signer.text(), &[field.text(), suffix].concat())
+            && let Err(detail) = name(signer.text(), &[field.text(), suffix].concat())
         {
-            field.invalid_as(field.value, &why, out);
+            field.invalid_as(field.value, &detail, out);
         }
     }
+
     if !signer.is_empty() {
         signer_name(&signer, out);
     }
     if bundle.text().len() > MAX_BYTES {
         bundle.too_long(MAX_BYTES, out);
     } else {
-        for why in anchor_errors(bundle.text()) {
-            bundle.invalid_as(&"<value omitted>".into(), &why, out);
+        for detail in anchor_errors(bundle.text()) {
+            bundle.invalid_as(&"<value omitted>".into(), &detail, out);
         }
     }
+
     if live.is_some_and(|live| live["spec"]["signerName"] != *signer.value) {
         signer.invalid_as(&signer.text().into(), "field is immutable", out);
     }
@@ -62,17 +65,21 @@ fn anchor_errors(bundle: &str) -> Vec<String> {
     if blocks.is_empty() {
         return ["at least one trust anchor must be provided".into()].into();
     }
-    let numbered = |(at, block)| Some(format!("entry {at} {}", anchor_error(block)?));
+
+    let numbered = |(index, block)| Some(format!("entry {index} {}", anchor_error(block)?));
     let errors: Vec<String> = blocks.iter().enumerate().filter_map(numbered).collect();
     if !errors.is_empty() {
         return errors;
     }
+
     let mut indices: BTreeMap<&[u8], Vec<String>> = BTreeMap::new();
-    for (at, block) in blocks.iter().enumerate() {
-        indices.entry(&block.der).or_default().push(at.to_string());
+    for (index, block) in blocks.iter().enumerate() {
+        indices.entry(&block.der).or_default().push(index.to_string());
     }
     let repeated = indices.values().filter(|indices| indices.len() > 1);
-    repeated.map(|at| format!("duplicate trust anchor (indices [{}])", at.join(" "))).collect()
+    repeated
+        .map(|indices| format!("duplicate trust anchor (indices [{}])", indices.join(" ")))
+        .collect()
 }
 
 fn anchor_error(block: &pem::Block<'_>) -> Option<String> {

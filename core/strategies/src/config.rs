@@ -15,6 +15,7 @@ const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 pub(crate) fn config_map(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     frozen(&root, live, &["data", "binaryData"], out);
+
     let data = root.get("data");
     let binary = root.get("binaryData");
     let mut size = 0;
@@ -25,10 +26,12 @@ pub(crate) fn config_map(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
         }
         size += value.text().len();
     }
+
     for (key, value) in binary.entries() {
         check_key(&value, key, out);
         size += decoded_len(value.text());
     }
+
     if size > MAX_BYTES {
         root.too_long(MAX_BYTES, out);
     }
@@ -40,6 +43,7 @@ pub(crate) fn secret(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         root.get("type").immutable(&live["type"], out);
     }
     frozen(&root, live, &["data"], out);
+
     let data = root.get("data");
     let mut size = 0;
     for (key, value) in data.entries() {
@@ -49,6 +53,7 @@ pub(crate) fn secret(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     if size > MAX_BYTES {
         data.too_long(MAX_BYTES, out);
     }
+
     secret_type(&root, &data, out);
 }
 
@@ -59,10 +64,11 @@ fn secret_type(root: &Part<'_>, data: &Part<'_>, out: &mut Vec<Cause>) {
         let missing = keys.iter().filter(|key| !has(key));
         missing.for_each(|key| data.key(key).required("", out));
     };
+
     match root.get("type").text() {
         "kubernetes.io/service-account-token" => {
-            let name = root.get("metadata").get("annotations");
-            let name = name.key("kubernetes.io/service-account.name");
+            let annotations = root.get("metadata").get("annotations");
+            let name = annotations.key("kubernetes.io/service-account.name");
             if name.is_empty() {
                 name.required("", out);
             }
@@ -86,18 +92,19 @@ fn docker(part: &Part<'_>, out: &mut Vec<Cause>) {
     if !part.is_set() {
         return part.required("", out);
     }
+
     let bytes = base64::engine::general_purpose::STANDARD.decode(part.text()).unwrap_or_default();
-    let why = match serde_json::from_slice::<Value>(&bytes) {
+    let detail = match serde_json::from_slice::<Value>(&bytes) {
         Ok(Value::Object(_) | Value::Null) => return,
         Ok(_) => "json: cannot unmarshal into Go value of type map[string]interface {}",
         Err(error) if error.is_eof() => "unexpected end of JSON input",
         Err(error) => {
-            let at = error.column().saturating_sub(1);
-            let found = char::from(*bytes.get(at).unwrap_or(&b' '));
-            &*format!("invalid character {found:?} looking for beginning of value")
+            let offset = error.column().saturating_sub(1);
+            let character = char::from(*bytes.get(offset).unwrap_or(&b' '));
+            &*format!("invalid character {character:?} looking for beginning of value")
         }
     };
-    part.invalid_as(&"<secret contents redacted>".into(), why, out);
+    part.invalid_as(&"<secret contents redacted>".into(), detail, out);
 }
 
 /// Rejects changes to an immutable object.

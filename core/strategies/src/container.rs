@@ -41,12 +41,14 @@ pub(crate) fn lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
             handler(&hook, out);
         }
     }
+
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let checked = part.get(name);
         if !checked.is_set() {
             continue;
         }
         probe(&checked, out);
+
         let grace = checked.get("terminationGracePeriodSeconds");
         if name == "readinessProbe" && grace.is_set() {
             grace.invalid("must not be set for readinessProbes", out);
@@ -71,6 +73,7 @@ pub(crate) fn restarts(part: &Part<'_>, out: &mut Vec<Cause>) {
     if count > MAX_RULES {
         rules.too_many(count, MAX_RULES, out);
     }
+
     for rule in rules.items() {
         rule.get("action").one_of(&["Restart", "RestartAllContainers"], out);
         let codes = rule.get("exitCodes");
@@ -78,10 +81,11 @@ pub(crate) fn restarts(part: &Part<'_>, out: &mut Vec<Cause>) {
             codes.required("must be specified", out);
             continue;
         }
+
         codes.get("operator").one_of(&["In", "NotIn"], out);
-        let listed = codes.get("values").items().count();
-        if listed > MAX_EXIT_CODES {
-            codes.get("values").too_many(listed, MAX_EXIT_CODES, out);
+        let code_count = codes.get("values").items().count();
+        if code_count > MAX_EXIT_CODES {
+            codes.get("values").too_many(code_count, MAX_EXIT_CODES, out);
         }
     }
 }
@@ -107,12 +111,14 @@ pub(crate) fn ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
         "startupProbe",
         "lifecycle",
     ];
+
     let mut refuse = |field: Part<'_>| {
         let is_pointer = ["lifecycle", "restartPolicy"].iter().any(|n| field.path().ends_with(n));
         if !field.is_empty() || is_pointer && field.is_set() {
             field.forbidden(WHY, out);
         }
     };
+
     fields.into_iter().for_each(|name| refuse(part.get(name)));
     for mount in part.get("volumeMounts").items() {
         ["subPath", "subPathExpr"].into_iter().for_each(|name| refuse(mount.get(name)));
@@ -123,14 +129,15 @@ pub(crate) fn ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
 /// container.
 pub(crate) fn resize_policy(part: &Part<'_>, restart_policy: &str, out: &mut Vec<Cause>) {
     let list = part.get("resizePolicy");
-    let mut taken = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for policy in list.items() {
         let names = ["resourceName", "restartPolicy"];
         // Upstream names the list, not the entry, here.
         let [resource, restart] = names.map(|name| policy.get(name).shown_at(list.path()));
-        if !taken.insert(resource.text()) {
+        if !seen.insert(resource.text()) {
             policy.duplicate(resource.value, out);
         }
+
         resource.one_of(&["cpu", "memory"], out);
         restart.one_of(&["NotRequired", "RestartContainer"], out);
         if restart_policy == "Never" && restart.text() != "NotRequired" {
@@ -140,13 +147,14 @@ pub(crate) fn resize_policy(part: &Part<'_>, restart_policy: &str, out: &mut Vec
 }
 
 fn ports(list: &Part<'_>, out: &mut Vec<Cause>) {
-    let mut taken = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for port in list.items() {
         let name = port.get("name");
-        let right = !name.is_empty() && formats::port_name(&name, out);
-        if right && !taken.insert(name.text()) {
+        let has_valid_name = !name.is_empty() && formats::port_name(&name, out);
+        if has_valid_name && !seen.insert(name.text()) {
             name.duplicate(name.value, out);
         }
+
         match port.get("containerPort").int() {
             None | Some(0) => port.get("containerPort").required("", out),
             Some(_) => port.get("containerPort").within(1, 65_535, out),
@@ -178,6 +186,7 @@ fn env(variable: &Part<'_>, out: &mut Vec<Cause>) {
     if !from.is_set() {
         return;
     }
+
     let names = ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"];
     let sources: Vec<Part<'_>> =
         names.map(|n| from.get(n)).into_iter().filter(Part::is_set).collect();
@@ -188,6 +197,7 @@ fn env(variable: &Part<'_>, out: &mut Vec<Cause>) {
     for name in ["configMapKeyRef", "secretKeyRef"] {
         key_ref(&from.get(name), out);
     }
+
     let file = from.get("fileKeyRef");
     if file.is_set() {
         file.get("key").must_follow(formats::variable, out);
@@ -195,17 +205,18 @@ fn env(variable: &Part<'_>, out: &mut Vec<Cause>) {
         file.get("path").must_be(out);
         formats::no_backsteps(&file.get("path"), out);
     }
-    let mut fault = |why: &str| from.invalid_as(&"".into(), why, out);
+
+    let mut report = |detail: &str| from.invalid_as(&"".into(), detail, out);
     match sources.len() {
-        0 => fault(
+        0 => report(
             "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, \
              `secretKeyRef` or `fileKeyRef`",
         ),
         _ if !variable.get("value").is_empty() => {
-            fault("may not be specified when `value` is not empty");
+            report("may not be specified when `value` is not empty");
         }
         1 => {}
-        _ => fault(MORE_THAN_ONE),
+        _ => report(MORE_THAN_ONE),
     }
 }
 
@@ -230,11 +241,13 @@ pub(crate) fn field_ref(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>)
     if !part.is_set() || !part.get("apiVersion").must_be(out) || !path.must_be(out) {
         return;
     }
+
     let version = part.get("apiVersion").text();
     if version != "v1" {
-        let why = format!("error converting fieldPath: unsupported pod version: {version}");
-        return path.invalid(&why, out);
+        let detail = format!("error converting fieldPath: unsupported pod version: {version}");
+        return path.invalid(&detail, out);
     }
+
     let subscript = path.text().strip_suffix("']").and_then(|text| text.split_once("['"));
     let verdict = match (subscript, path.text()) {
         (Some(("metadata.labels", key)), _) => names::qualified_name(key),
@@ -243,17 +256,19 @@ pub(crate) fn field_ref(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>)
         }
         // The old name of `spec.nodeName`.
         (_, "spec.host") if allowed.contains(&"spec.nodeName") => Ok(()),
-        (_, known) if allowed.contains(&known) => Ok(()),
-        (_, known) if FIELDS.contains(&known) || KNOWN.contains(&known) => {
+        (_, field) if allowed.contains(&field) => Ok(()),
+        (_, field) if FIELDS.contains(&field) || KNOWN.contains(&field) => {
             return path.not_supported(allowed, out);
         }
         (_, unknown) => {
-            let why = format!("error converting fieldPath: field label not supported: {unknown}");
-            return path.invalid(&why, out);
+            let detail =
+                format!("error converting fieldPath: field label not supported: {unknown}");
+            return path.invalid(&detail, out);
         }
     };
-    if let (Err(why), Some((_, key))) = (verdict, subscript) {
-        part.invalid_as(&key.into(), &why, out);
+
+    if let (Err(detail), Some((_, key))) = (verdict, subscript) {
+        part.invalid_as(&key.into(), &detail, out);
     }
 }
 
@@ -270,6 +285,7 @@ fn env_from(list: &Part<'_>, out: &mut Vec<Cause>) {
         let refs = ["configMapRef", "secretRef"].map(|name| source.get(name));
         let set: Vec<&Part<'_>> = refs.iter().filter(|part| part.is_set()).collect();
         set.iter().for_each(|part| part.get("name").must_follow(names::dns1123_subdomain, out));
+
         match set.len() {
             0 => list.invalid_as(
                 &"".into(),
@@ -286,7 +302,8 @@ fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     let list = container.get("volumeMounts");
     let [device_names, device_paths] =
         texts(&container.get("volumeDevices"), ["name", "devicePath"]);
-    let mut taken = BTreeSet::new();
+
+    let mut seen_paths = BTreeSet::new();
     for mount in list.items() {
         let [name, path, sub, expr] =
             ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
@@ -294,18 +311,21 @@ fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
         if !volumes.contains_key(name.text()) {
             name.not_found(out);
         }
+
         path.must_be(out);
-        if !taken.insert(path.text()) {
+        if !seen_paths.insert(path.text()) {
             path.invalid("must be unique", out);
         }
+
         if device_names.contains(name.text()) {
             name.invalid("must not already exist in volumeDevices", out);
         }
         if device_paths.contains(path.text()) {
             path.invalid("must not already exist as a path in volumeDevices", out);
         }
+
         // Upstream names the list, not the mount, here.
-        let of_list = |field: &Part<'_>, out: &mut Vec<Cause>| {
+        let check_sub_path = |field: &Part<'_>, out: &mut Vec<Cause>| {
             let before = out.len();
             formats::local_path(field, out);
             let name = if field.path().ends_with("Expr") { "subPathExpr" } else { "subPath" };
@@ -313,11 +333,13 @@ fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
                 cause.field = list.get(name).path();
             }
         };
-        of_list(&sub, out);
+
+        check_sub_path(&sub, out);
         if !expr.is_empty() && !sub.is_empty() {
             expr.invalid("subPathExpr and subPath are mutually exclusive", out);
         }
-        of_list(&expr, out);
+        check_sub_path(&expr, out);
+
         propagation(container, &mount, out);
         recursive_read_only(container, &mount, out);
     }
@@ -332,6 +354,7 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     let mut names = BTreeSet::new();
     let mut paths = BTreeSet::new();
     let [mount_names, mount_paths] = texts(&container.get("volumeMounts"), ["name", "mountPath"]);
+
     for device in container.get("volumeDevices").items() {
         let name = device.get("name");
         let path = device.get("devicePath");
@@ -339,6 +362,7 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
         if names.contains(name.text()) {
             name.invalid("must be unique", out);
         }
+
         let is_claim = |volume: &&Value| {
             ["persistentVolumeClaim", "ephemeral"].iter().any(|kind| volume[kind].is_object())
         };
@@ -346,11 +370,12 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
             None => name.not_found(out),
             Some(volume) if is_claim(volume) => {}
             Some(_) => {
-                let why = "can only use volume source type of PersistentVolumeClaim or Ephemeral \
+                let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral \
                            for block mode";
-                name.invalid(why, out);
+                name.invalid(detail, out);
             }
         }
+
         path.must_be(out);
         if paths.contains(path.text()) {
             path.invalid("must be unique", out);
@@ -359,6 +384,7 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
             true => path.invalid("can not contain backsteps ('..')", out),
             false => drop(paths.insert(path.text())),
         }
+
         if mount_names.contains(name.text()) {
             name.invalid("must not already exist in volumeMounts", out);
         }
@@ -394,16 +420,18 @@ fn recursive_read_only(container: &Part<'_>, mount: &Part<'_>, out: &mut Vec<Cau
     if !part.is_set() {
         return;
     }
+
     part.one_of(&["Disabled", "Enabled", "IfPossible"], out);
     if !["Enabled", "IfPossible"].contains(&part.text()) {
         return;
     }
+
     if mount.get("readOnly").value != true {
         part.forbidden("may only be specified when readOnly is true", out);
     }
     if !["", "None"].contains(&mount.get("mountPropagation").text()) {
-        let why = "may only be specified when mountPropagation is None or not specified";
-        part.forbidden(why, out);
+        let detail = "may only be specified when mountPropagation is None or not specified";
+        part.forbidden(detail, out);
     }
 }
 
@@ -420,30 +448,34 @@ pub(crate) fn requirements(part: &Part<'_>, resource_name: NameRule, out: &mut V
     let limits = part.get("limits");
     let requests = part.get("requests");
     let read = |part: &Part<'_>| part.text().parse::<Quantity>().unwrap_or_default();
+
     for (name, amount) in limits.entries() {
         resource_name(&amount, name, out);
         quantity(&amount, name, &read(&amount), out);
         whole_pages(&amount, name, out);
     }
+
     for (name, amount) in requests.entries() {
-        let wanted = read(&amount);
+        let requested = read(&amount);
         resource_name(&amount, name, out);
-        quantity(&amount, name, &wanted, out);
+        quantity(&amount, name, &requested, out);
+
         let limit = limits.key(name);
         let overcommits = formats::is_overcommitted(name);
         if !limit.is_set() {
             if !overcommits {
                 limits.required("Limit must be set for non overcommitable resources", out);
             }
-        } else if wanted != read(&limit) && !overcommits {
-            let why = format!("must be equal to {name} limit of {}", limit.text());
-            requests.invalid_as(amount.value, &why, out);
-        } else if wanted > read(&limit) {
-            let why = format!("must be less than or equal to {name} limit of {}", limit.text());
-            requests.invalid_as(amount.value, &why, out);
+        } else if requested != read(&limit) && !overcommits {
+            let detail = format!("must be equal to {name} limit of {}", limit.text());
+            requests.invalid_as(amount.value, &detail, out);
+        } else if requested > read(&limit) {
+            let detail = format!("must be less than or equal to {name} limit of {}", limit.text());
+            requests.invalid_as(amount.value, &detail, out);
         }
         whole_pages(&amount, name, out);
     }
+
     beside_huge_pages(part, out);
 }
 
@@ -491,6 +523,7 @@ fn probe(part: &Part<'_>, out: &mut Vec<Cause>) {
     ] {
         part.get(name).nonnegative(out);
     }
+
     let grace = part.get("terminationGracePeriodSeconds");
     if grace.int().is_some_and(|seconds| seconds <= 0) {
         grace.invalid("must be greater than 0", out);
@@ -501,8 +534,9 @@ fn probe(part: &Part<'_>, out: &mut Vec<Cause>) {
 fn handler(part: &Part<'_>, out: &mut Vec<Cause>) {
     let kinds =
         ["exec", "httpGet", "tcpSocket", "grpc", "sleep"].map(|name| (name, part.get(name)));
-    let mut set = kinds.into_iter().filter(|(_, action)| action.is_set());
-    match set.next() {
+    let mut actions = kinds.into_iter().filter(|(_, action)| action.is_set());
+
+    match actions.next() {
         None => part.required("must specify a handler type", out),
         Some(("exec", action)) if action.get("command").is_empty() => {
             action.get("command").required("", out);
@@ -511,7 +545,9 @@ fn handler(part: &Part<'_>, out: &mut Vec<Cause>) {
         Some(("tcpSocket" | "grpc", action)) => formats::port(&action.get("port"), out),
         Some(_) => {}
     }
-    set.for_each(|(_, action)| action.forbidden("may not specify more than 1 handler type", out));
+
+    actions
+        .for_each(|(_, action)| action.forbidden("may not specify more than 1 handler type", out));
 }
 
 fn http_get(action: &Part<'_>, out: &mut Vec<Cause>) {
@@ -520,10 +556,11 @@ fn http_get(action: &Part<'_>, out: &mut Vec<Cause>) {
     if !matches!(action.get("scheme").text(), "HTTP" | "HTTPS") {
         action.get("scheme").not_supported(&["HTTP", "HTTPS"], out);
     }
+
     for header in action.get("httpHeaders").items() {
         let name = header.get("name");
-        let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        if name.is_empty() || !name.text().chars().all(fits) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        if name.is_empty() || !name.text().chars().all(is_allowed) {
             action.get("httpHeaders").invalid_as(
                 name.value,
                 "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. \

@@ -30,16 +30,18 @@ pub(crate) fn prepare(ctx: &Context, attributes: &Attributes<'_>, crd: &mut Valu
             return;
         }
     }
+
     let storage = versions(crd).find(|version| version["storage"] == true);
     let storage = storage.map(|version| text(version, "/name").to_owned());
-    let mut stored = strings(crd, "/status/storedVersions");
+    let mut stored_versions = strings(crd, "/status/storedVersions");
     if attributes.subresource.is_empty() && attributes.old.is_some_and(|live| is_unused(ctx, live))
     {
-        stored.clear();
+        stored_versions.clear();
     }
-    let storage = storage.filter(|storage| !stored.contains(storage));
-    stored.extend(storage);
-    set(crd, &["status", "storedVersions"], stored.into());
+    let storage = storage.filter(|storage| !stored_versions.contains(storage));
+    stored_versions.extend(storage);
+    set(crd, &["status", "storedVersions"], stored_versions.into());
+
     definition_status::update(crd, &ctx.views.definitions, ctx.now);
     if !attributes.is_bootstrap {
         definition_status::update_structural(crd, ctx.now);

@@ -33,21 +33,24 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
             replicas(tree, &scale.spec_replicas, out);
         }
         replicas(tree, &scale.status_replicas, out);
-        let at = &scale.label_selector;
+
+        let path = &scale.label_selector;
         let selector = value_at(tree, &scale.label_selector);
-        if let Some(selector) = selector.filter(|value| !at.is_empty() && !value.is_string()) {
-            let why = format!(
+        if let Some(selector) = selector.filter(|value| !path.is_empty() && !value.is_string()) {
+            let detail = format!(
                 "{} accessor error: {} is of the type {}, expected string",
-                dotted(at),
+                dotted(path),
                 plain(selector),
                 go_type(selector)
             );
-            out.push(Cause::invalid(dotted(at), &json!(""), &why));
+            out.push(Cause::invalid(dotted(path), &json!(""), &detail));
         }
     }
-    let known = attributes.old.map(|old| strings(old, "/metadata/finalizers")).unwrap_or_default();
-    let new = strings(tree, "/metadata/finalizers").into_iter();
-    for name in new.filter(|name| !known.contains(name) && !name.contains('/')) {
+
+    let old_finalizers =
+        attributes.old.map(|old| strings(old, "/metadata/finalizers")).unwrap_or_default();
+    let finalizers = strings(tree, "/metadata/finalizers").into_iter();
+    for name in finalizers.filter(|name| !old_finalizers.contains(name) && !name.contains('/')) {
         if !STANDARD_FINALIZERS.contains(&name.as_str()) {
             let form = if name.contains('.') { " including a path (/)" } else { "" };
             attributes.warn(format!(
@@ -60,23 +63,23 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
 
 fn replicas(tree: &Value, path: &[String], out: &mut Vec<Cause>) {
     let Some(value) = value_at(tree, path) else { return };
-    let why = match value.as_i64() {
+    let detail = match value.as_i64() {
         Some(count) if count < 0 => "should be a non-negative integer".into(),
         Some(count) if count > i64::from(i32::MAX) => {
             format!("should be less than or equal to {}", i32::MAX)
         }
         Some(_) => return,
         None => {
-            let why = format!(
+            let detail = format!(
                 "{} accessor error: {} is of the type {}, expected int64",
                 dotted(path),
                 plain(value),
                 go_type(value)
             );
-            return out.push(Cause::invalid(dotted(path), &json!(0), &why));
+            return out.push(Cause::invalid(dotted(path), &json!(0), &detail));
         }
     };
-    out.push(Cause::invalid(dotted(path), value, &why));
+    out.push(Cause::invalid(dotted(path), value, &detail));
 }
 
 /// The value at a path; `None` for null.

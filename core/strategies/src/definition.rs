@@ -38,6 +38,7 @@ fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = root.get("spec");
     let group = spec.get("group");
     let plural = spec.get("names").get("plural");
+
     if name.text() != format!("{}.{}", plural.text(), group.text()) {
         name.invalid("must be spec.names.plural+\".\"+spec.group", out);
     }
@@ -46,12 +47,14 @@ fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         group.invalid("should be a domain with at least one dot", out);
     }
     spec.get("scope").one_of(&["Cluster", "Namespaced"], out);
-    let preserved = live.is_some_and(|live| live["spec"]["preserveUnknownFields"] == true);
-    if spec.value["preserveUnknownFields"] == true && !preserved {
-        let why = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in \
+
+    let was_preserving = live.is_some_and(|live| live["spec"]["preserveUnknownFields"] == true);
+    if spec.value["preserveUnknownFields"] == true && !was_preserving {
+        let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in \
                    spec.versions[*].schema instead";
-        spec.get("preserveUnknownFields").invalid(why, out);
+        spec.get("preserveUnknownFields").invalid(detail, out);
     }
+
     let versions = spec.get("versions");
     let mut seen = BTreeSet::new();
     for version in versions.items() {
@@ -65,10 +68,12 @@ fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
             versions.invalid("must contain unique version names", out);
         }
     }
+
     validate_per_version(&versions, live, out);
     if versions.items().filter(|version| version.get("storage").value == true).count() != 1 {
         versions.invalid("must have exactly one version marked as storage version", out);
     }
+
     check_names(&spec.get("names"), out);
     if let Some(live) = live {
         group.immutable(&live["spec"]["group"], out);
@@ -78,6 +83,7 @@ fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
             spec.get("names").get("kind").immutable(&live["spec"]["names"]["kind"], out);
         }
     }
+
     conversion(&spec.get("conversion"), out);
     stored_versions(&root, out);
     approval(&root, live, out);
@@ -95,82 +101,91 @@ fn warn(attributes: &Attributes<'_>, tree: &Value) {
     }
 }
 
-fn check_names(all: &Part<'_>, out: &mut Vec<Cause>) {
-    all.get("plural").must_be(out);
-    all.get("kind").must_be(out);
-    name_formats(all, out);
+fn check_names(crd_names: &Part<'_>, out: &mut Vec<Cause>) {
+    crd_names.get("plural").must_be(out);
+    crd_names.get("kind").must_be(out);
+    name_formats(crd_names, out);
 }
 
 pub(crate) fn accepted_names(status: &Part<'_>, out: &mut Vec<Cause>) {
     name_formats(&status.get("acceptedNames"), out);
 }
 
-fn name_formats(all: &Part<'_>, out: &mut Vec<Cause>) {
-    all.get("plural").if_set_follows(names::dns1035_label, out);
-    all.get("singular").if_set_follows(names::dns1035_label, out);
-    for kind in [all.get("kind"), all.get("listKind")].iter().filter(|kind| !kind.is_empty()) {
-        if let Err(why) = names::dns1035_label(&kind.text().to_lowercase()) {
-            let why = format!("may have mixed case, but should otherwise match: {why}");
-            kind.invalid(&why, out);
+fn name_formats(crd_names: &Part<'_>, out: &mut Vec<Cause>) {
+    crd_names.get("plural").if_set_follows(names::dns1035_label, out);
+    crd_names.get("singular").if_set_follows(names::dns1035_label, out);
+
+    for kind in
+        [crd_names.get("kind"), crd_names.get("listKind")].iter().filter(|kind| !kind.is_empty())
+    {
+        if let Err(detail) = names::dns1035_label(&kind.text().to_lowercase()) {
+            let detail = format!("may have mixed case, but should otherwise match: {detail}");
+            kind.invalid(&detail, out);
         }
     }
+
     for list in ["shortNames", "categories"] {
-        all.get(list).items().for_each(|name| name.follows(names::dns1035_label, out));
+        crd_names.get(list).items().for_each(|name| name.follows(names::dns1035_label, out));
     }
-    let list = all.get("listKind");
-    if !list.is_empty() && list.text() == all.get("kind").text() {
-        list.invalid("kind and listKind may not be the same", out);
+
+    let list_kind = crd_names.get("listKind");
+    if !list_kind.is_empty() && list_kind.text() == crd_names.get("kind").text() {
+        list_kind.invalid("kind and listKind may not be the same", out);
     }
 }
 
 /// Validates the per-version fields. Unchanged ones are not validated again.
 fn validate_per_version(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
-    let before = live.and_then(|live| live["spec"]["versions"].as_array());
-    let each = |name: &'static str| {
-        let same = move |one: &Value, other: &Value| {
+    let old_versions = live.and_then(|live| live["spec"]["versions"].as_array());
+    let changed = |name: &'static str| {
+        let is_same = move |one: &Value, other: &Value| {
             ["name", "schema", "subresources", name].iter().all(|part| one[part] == other[part])
         };
-        let is_known =
-            move |version: &Value| before.into_iter().flatten().any(|old| same(old, version));
+        let is_unchanged = move |version: &Value| {
+            old_versions.into_iter().flatten().any(|old| is_same(old, version))
+        };
         per_version(versions, name)
             .into_iter()
-            .filter(move |(version, part)| part.is_set() && !is_known(version.value))
+            .filter(move |(version, part)| part.is_set() && !is_unchanged(version.value))
     };
-    for (version, schema) in each("schema") {
+
+    for (version, schema) in changed("schema") {
         let schema = schema.get("openAPIV3Schema");
         let has_status = version.value["subresources"]["status"].is_object();
         if schema.is_set() {
             open_api::validate(&schema, has_status, out);
         }
     }
-    for (_, subresources) in each("subresources") {
+
+    for (_, subresources) in changed("subresources") {
         scale(&subresources.get("scale"), out);
     }
-    for (_, columns) in each("additionalPrinterColumns") {
+    for (_, columns) in changed("additionalPrinterColumns") {
         columns.items().for_each(|column| check_column(&column, out));
     }
-    for (version, fields) in each("selectableFields") {
+    for (version, fields) in changed("selectableFields") {
         selectable(&fields, &version.value["schema"]["openAPIV3Schema"], out);
     }
 }
 
 /// A per-version field of each version. If all are equal, upstream reports it once, under `spec`.
 fn per_version<'v>(versions: &Part<'v>, name: &str) -> Vec<(Part<'v>, Part<'v>)> {
-    let mut all: Vec<_> =
+    let mut pairs: Vec<_> =
         versions.items().map(|version| (version.clone(), version.get(name))).collect();
-    if all.windows(2).all(|pair| pair[0].1.value == pair[1].1.value) {
+    if pairs.windows(2).all(|pair| pair[0].1.value == pair[1].1.value) {
         let shown = if name == "schema" { "validation" } else { name };
-        all.truncate(1);
-        all.iter_mut().for_each(|(_, part)| *part = part.shown_at(format!("spec.{shown}")));
+        pairs.truncate(1);
+        pairs.iter_mut().for_each(|(_, part)| *part = part.shown_at(format!("spec.{shown}")));
     }
-    all
+    pairs
 }
 
 fn scale(scale: &Part<'_>, out: &mut Vec<Cause>) {
     if !scale.is_set() {
         return;
     }
-    for (name, below, why) in [
+
+    for (name, prefixes, detail) in [
         ("specReplicasPath", &[".spec."][..], "should be a json path under .spec"),
         ("statusReplicasPath", &[".status."], "should be a json path under .status"),
         (
@@ -184,8 +199,10 @@ fn scale(scale: &Part<'_>, out: &mut Vec<Cause>) {
             if name != "labelSelectorPath" {
                 path.required("", out);
             }
-        } else if is_path(&path, out) && !below.iter().any(|start| path.text().starts_with(start)) {
-            path.invalid(why, out);
+        } else if is_path(&path, out)
+            && !prefixes.iter().any(|start| path.text().starts_with(start))
+        {
+            path.invalid(detail, out);
         }
     }
 }
@@ -200,6 +217,7 @@ fn is_path(path: &Part<'_>, out: &mut Vec<Cause>) -> bool {
 
 fn check_column(column: &Part<'_>, out: &mut Vec<Cause>) {
     column.get("name").must_be(out);
+
     let ty = column.get("type");
     let format = column.get("format");
     let one_of = |allowed: &[&str]| format!("must be one of {}", allowed.join(","));
@@ -211,6 +229,7 @@ fn check_column(column: &Part<'_>, out: &mut Vec<Cause>) {
     if !format.is_empty() && !COLUMN_FORMATS.contains(&format.text()) {
         format.invalid(&one_of(&COLUMN_FORMATS), out);
     }
+
     let path = column.get("jsonPath").shown_at(format!("{}.JSONPath", column.path()));
     if path.must_be(out) {
         is_path(&path, out);
@@ -222,26 +241,28 @@ fn selectable(fields: &Part<'_>, schema: &Value, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for path in fields.items().map(|field| field.get("jsonPath")) {
         let names = path.text().strip_prefix('.').unwrap_or_default().split('.');
-        let found = names.clone().fold(schema, |schema, name| &schema["properties"][name]);
+        let field_schema = names.clone().fold(schema, |schema, name| &schema["properties"][name]);
         if !path.must_be(out) {
             continue;
         }
-        if !found.is_object() {
+        if !field_schema.is_object() {
             path.invalid("is an invalid path: does not refer to a valid field", out);
             continue;
         }
+
         if names.clone().next() == Some("metadata") {
             path.invalid("must not point to fields in metadata", out);
         }
-        if !["string", "boolean", "integer"].iter().any(|ty| found["type"] == *ty) {
-            let why = "must point to a field of type string, boolean or integer. Enum string \
+        if !["string", "boolean", "integer"].iter().any(|ty| field_schema["type"] == *ty) {
+            let detail = "must point to a field of type string, boolean or integer. Enum string \
                        fields and strings with formats are allowed.";
-            path.invalid(why, out);
+            path.invalid(detail, out);
         }
         if !seen.insert(path.text()) {
             path.duplicate(path.value, out);
         }
     }
+
     if seen.len() > MAX_SELECTABLE_FIELDS {
         fields.too_many(seen.len(), MAX_SELECTABLE_FIELDS, out);
     }
@@ -263,18 +284,20 @@ pub(crate) fn approval_state(crd: &Value) -> Option<(Approval, String)> {
     if ![".k8s.io", ".kubernetes.io"].iter().any(|end| group.ends_with(end)) {
         return None;
     }
-    let note = crd["metadata"]["annotations"][APPROVAL].as_str().unwrap_or_default();
-    let is_url = note.split_once("://").is_some_and(|(scheme, rest)| {
+
+    let annotation = crd["metadata"]["annotations"][APPROVAL].as_str().unwrap_or_default();
+    let is_url = annotation.split_once("://").is_some_and(|(scheme, rest)| {
         !scheme.is_empty() && !rest.is_empty() && !rest.starts_with('/')
     });
+
     let see = "see https://github.com/kubernetes/enhancements/pull/1111";
     let must = format!("protected groups must have approval annotation {APPROVAL:?}");
-    Some(if note.is_empty() {
+    Some(if annotation.is_empty() {
         (Approval::Missing, format!("{must}, {see}"))
-    } else if note.starts_with("unapproved") {
-        (Approval::Bypassed, format!("not approved: {note:?}"))
+    } else if annotation.starts_with("unapproved") {
+        (Approval::Bypassed, format!("not approved: {annotation:?}"))
     } else if is_url {
-        (Approval::Approved, format!("approved in {note}"))
+        (Approval::Approved, format!("approved in {annotation}"))
     } else {
         let with = "with either a URL or a reason starting with \"unapproved\"";
         (Approval::Invalid, format!("{must} {with}, {see}"))
@@ -297,19 +320,20 @@ fn approval(root: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
 /// A version in `storedVersions` must stay in `spec.versions`.
 fn stored_versions(root: &Part<'_>, out: &mut Vec<Cause>) {
     let versions = root.get("spec").get("versions");
-    let all = root.get("status").get("storedVersions");
-    if all.is_empty() {
-        all.invalid_as(&Value::Null, "must have at least one stored version", out);
+    let stored_versions = root.get("status").get("storedVersions");
+    if stored_versions.is_empty() {
+        stored_versions.invalid_as(&Value::Null, "must have at least one stored version", out);
     }
-    for stored in all.items() {
+
+    for stored in stored_versions.items() {
         let name = stored.text();
         if versions.items().all(|version| version.get("name").text() != name) {
-            let why = format!(
+            let detail = format!(
                 "missing from spec.versions; {name} was previously a storage version, and must \
                  remain in spec.versions until a storage migration ensures no data remains \
                  persisted in {name} and removes {name} from status.storedVersions"
             );
-            stored.invalid(&why, out);
+            stored.invalid(&detail, out);
         }
     }
 }
@@ -317,11 +341,14 @@ fn stored_versions(root: &Part<'_>, out: &mut Vec<Cause>) {
 fn conversion(conversion: &Part<'_>, out: &mut Vec<Cause>) {
     let strategy = conversion.get("strategy");
     strategy.one_of(&["None", "Webhook"], out);
+
     // Upstream's paths for both omit `webhook`.
-    let at = |name: &str| format!("{}.{name}", conversion.path());
+    let path_of = |name: &str| format!("{}.{name}", conversion.path());
     let webhook = conversion.get("webhook");
-    let config = webhook.get("clientConfig").shown_at(at("webhookClientConfig"));
-    let versions = webhook.get("conversionReviewVersions").shown_at(at("conversionReviewVersions"));
+    let config = webhook.get("clientConfig").shown_at(path_of("webhookClientConfig"));
+    let versions =
+        webhook.get("conversionReviewVersions").shown_at(path_of("conversionReviewVersions"));
+
     if strategy.text() == "Webhook" {
         match config.is_set() {
             true => client_config(&config, out),
@@ -332,12 +359,13 @@ fn conversion(conversion: &Part<'_>, out: &mut Vec<Cause>) {
             false => review_versions(&versions, out),
         };
     }
-    let why = "should not be set when strategy is not set to Webhook";
+
+    let detail = "should not be set when strategy is not set to Webhook";
     if config.is_set() {
-        config.forbidden(why, out);
+        config.forbidden(detail, out);
     }
     if !versions.is_empty() {
-        versions.forbidden(why, out);
+        versions.forbidden(detail, out);
     }
 }
 
@@ -345,20 +373,22 @@ fn deprecation(version: &Part<'_>, out: &mut Vec<Cause>) {
     let warning = version.get("deprecationWarning");
     let text = warning.text();
     let control = text.char_indices().find(|(_, c)| c.is_control());
-    for (is_wrong, why) in [
+
+    for (is_wrong, detail) in [
         (version.value["deprecated"] != true, "can only be set for deprecated versions"),
         (text.len() > MAX_WARNING, "must be <= 256 characters long"),
         (text.is_empty(), "must not be an empty string"),
     ] {
         if warning.is_set() && is_wrong {
-            warning.invalid(why, out);
+            warning.invalid(detail, out);
         }
     }
-    if let Some((at, _)) = control {
-        let why = format!(
+
+    if let Some((index, _)) = control {
+        let detail = format!(
             "must only contain printable UTF-8 characters; non-printable character found at index \
-             {at}"
+             {index}"
         );
-        warning.invalid(&why, out);
+        warning.invalid(&detail, out);
     }
 }

@@ -22,19 +22,20 @@ use crate::structural;
 
 /// Sets a condition, keeping its transition time if the status is unchanged.
 pub(crate) fn set_condition(crd: &mut Value, mut new: Value, now: Timestamp) {
-    let mut all: Vec<Value> = conditions(crd).cloned().collect();
-    let old = all.iter_mut().find(|old| old["type"] == new["type"]);
+    let mut updated: Vec<Value> = conditions(crd).cloned().collect();
+    let old = updated.iter_mut().find(|old| old["type"] == new["type"]);
     new["lastTransitionTime"] = match &old {
         Some(old) if old["status"] == new["status"] && old["lastTransitionTime"].is_string() => {
             old["lastTransitionTime"].clone()
         }
         _ => seconds(now).into(),
     };
+
     match old {
         Some(old) => *old = new,
-        None => all.push(new),
+        None => updated.push(new),
     }
-    set(crd, &["status", "conditions"], all.into());
+    set(crd, &["status", "conditions"], updated.into());
 }
 
 /// Accepts the names that are free, and updates the conditions.
@@ -44,6 +45,7 @@ pub(crate) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>
         let accepted = crd["status"]["acceptedNames"].clone();
         let (names, conflict) = accept(&crd["spec"]["names"], accepted, &taken);
         set(crd, &["status", "acceptedNames"], names);
+
         let (status, reason, message) = match conflict {
             Some((reason, message)) => ("False", reason, message),
             None => ("True", "NoConflicts", "no conflicts found".to_owned()),
@@ -52,6 +54,7 @@ pub(crate) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>
             "message": message});
         set_condition(crd, condition, now);
     }
+
     if !is_true(crd, "Established") {
         let (status, reason, message) = match is_true(crd, "NamesAccepted") {
             true => ("True", "InitialNamesAccepted", "the initial names have been accepted"),
@@ -61,6 +64,7 @@ pub(crate) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>
             "message": message});
         set_condition(crd, condition, now);
     }
+
     approval(crd, now);
 }
 
@@ -77,11 +81,13 @@ pub(crate) fn update_structural(crd: &mut Value, now: Timestamp) {
             structural::validate(&schema, &mut causes);
         }
     }
+
     if causes.is_empty() {
-        let others = conditions(crd).filter(|one| one["type"] != "NonStructuralSchema").cloned();
+        let others = conditions(crd).filter(|it| it["type"] != "NonStructuralSchema").cloned();
         let others: Vec<Value> = others.collect();
         return set(crd, &["status", "conditions"], others.into());
     }
+
     let condition = json!({"type": "NonStructuralSchema", "status": "True", "reason": "Violations",
         "message": aggregated(causes.iter().map(Cause::to_string).collect())});
     set_condition(crd, condition, now);
@@ -110,19 +116,20 @@ struct Taken {
 impl Taken {
     /// The names in use by the CRD's group. Its own stored names are skipped if its `acceptedNames`
     /// were overwritten, so that it does not conflict with them.
-    fn beside(own: &Value, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
+    fn beside(subject: &Value, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
         let mut taken = Self::default();
-        let group = text(own, "/spec/group");
+        let group = text(subject, "/spec/group");
         let trees = definitions.values().map(|definition| &definition.tree).filter(|crd| {
-            crd["metadata"]["name"] != own["metadata"]["name"]
-                || crd["status"]["acceptedNames"] == own["status"]["acceptedNames"]
+            crd["metadata"]["name"] != subject["metadata"]["name"]
+                || crd["status"]["acceptedNames"] == subject["status"]["acceptedNames"]
         });
+
         for crd in trees.filter(|crd| text(crd, "/spec/group") == group) {
             let names = &crd["status"]["acceptedNames"];
-            let word = |name: &str| names[name].as_str().map(str::to_owned);
-            taken.resources.extend(["plural", "singular"].into_iter().filter_map(word));
+            let name_of = |name: &str| names[name].as_str().map(str::to_owned);
+            taken.resources.extend(["plural", "singular"].into_iter().filter_map(name_of));
             taken.resources.extend(strings(names, "/shortNames"));
-            taken.kinds.extend(["kind", "listKind"].into_iter().filter_map(word));
+            taken.kinds.extend(["kind", "listKind"].into_iter().filter_map(name_of));
         }
         taken
     }
@@ -136,30 +143,37 @@ fn accept(
 ) -> (Value, Option<(&'static str, String)>) {
     let mut names = if accepted.is_object() { accepted.clone() } else { json!({}) };
     let mut conflict = None;
+
     let in_use = |name: &Value| format!("{name} is already in use");
-    let mut take = |field: &str, reason: &'static str, problem: Option<String>| match problem {
-        Some(message) => conflict = Some((reason, message)),
-        None => match wanted.get(field) {
-            Some(value) => names[field] = value.clone(),
-            None => drop(names.as_object_mut().and_then(|names| names.remove(field))),
-        },
-    };
+    let mut accept_unless =
+        |field: &str, reason: &'static str, problem: Option<String>| match problem {
+            Some(message) => conflict = Some((reason, message)),
+            None => match wanted.get(field) {
+                Some(value) => names[field] = value.clone(),
+                None => drop(names.as_object_mut().and_then(|names| names.remove(field))),
+            },
+        };
     let problem = |field: &str, taken: &BTreeSet<String>| {
         let name = &wanted[field];
         let is_taken =
             *name != accepted[field] && taken.contains(text(wanted, &format!("/{field}")));
         is_taken.then(|| in_use(name))
     };
-    take("plural", "PluralConflict", problem("plural", &taken.resources));
-    take("singular", "SingularConflict", problem("singular", &taken.resources));
-    let own = strings(&accepted, "/shortNames");
+
+    accept_unless("plural", "PluralConflict", problem("plural", &taken.resources));
+    accept_unless("singular", "SingularConflict", problem("singular", &taken.resources));
+
+    let accepted_short = strings(&accepted, "/shortNames");
     let short = strings(wanted, "/shortNames").into_iter();
-    let short = short.filter(|name| !own.contains(name) && taken.resources.contains(name));
-    let short: Vec<String> = short.map(|name| in_use(&name.into())).collect();
-    take("shortNames", "ShortNamesConflict", (!short.is_empty()).then(|| aggregated(short)));
-    take("kind", "KindConflict", problem("kind", &taken.kinds));
-    take("listKind", "ListKindConflict", problem("listKind", &taken.kinds));
-    take("categories", "", None);
+    let short =
+        short.filter(|name| !accepted_short.contains(name) && taken.resources.contains(name));
+    let short_conflicts: Vec<String> = short.map(|name| in_use(&name.into())).collect();
+    let short_problem = (!short_conflicts.is_empty()).then(|| aggregated(short_conflicts));
+    accept_unless("shortNames", "ShortNamesConflict", short_problem);
+
+    accept_unless("kind", "KindConflict", problem("kind", &taken.kinds));
+    accept_unless("listKind", "ListKindConflict", problem("listKind", &taken.kinds));
+    accept_unless("categories", "", None);
     (names, conflict)
 }
 
@@ -187,13 +201,15 @@ mod tests {
         let mut crd = json!({"spec": {"group": "example.com", "names": {"plural": "a"},
             "versions": versions(json!({"properties": {"a": {}}}))}});
         update_structural(&mut crd, Timestamp::UNIX_EPOCH);
-        let found = crd::condition(&crd, "NonStructuralSchema").expect("it violates the rules");
-        let at = "spec.versions[0].schema.openAPIV3Schema";
+
+        let condition = crd::condition(&crd, "NonStructuralSchema").expect("it violates the rules");
+        let path = "spec.versions[0].schema.openAPIV3Schema";
         let message = format!(
-            "[{at}.properties[a].type: Required value: must not be empty for specified object \
-             fields, {at}.type: Required value: must not be empty at the root]"
+            "[{path}.properties[a].type: Required value: must not be empty for specified object \
+             fields, {path}.type: Required value: must not be empty at the root]"
         );
-        assert_eq!(found["message"], message);
+        assert_eq!(condition["message"], message);
+
         crd["spec"]["versions"] = versions(json!({"type": "object"}));
         update_structural(&mut crd, Timestamp::UNIX_EPOCH);
         assert!(crd::condition(&crd, "NonStructuralSchema").is_none());

@@ -55,14 +55,17 @@ pub(crate) fn set<'v>(
     out: &mut Vec<Cause>,
     rule: Rule<'_, 'v>,
 ) {
-    if list(part, max, out, rule) {
-        let mut seen = Vec::new();
-        for item in part.items() {
-            let key = key(&item);
-            match seen.contains(&key) {
-                true => item.duplicate(&key, out),
-                false => seen.push(key),
-            }
+    if !list(part, max, out, rule) {
+        return;
+    }
+
+    let mut seen = Vec::new();
+    for item in part.items() {
+        let key = key(&item);
+        if seen.contains(&key) {
+            item.duplicate(&key, out);
+        } else {
+            seen.push(key);
         }
     }
 }
@@ -125,13 +128,15 @@ impl<'v> RequestNames<'v> {
         if segments.len() > 2 {
             return part.invalid(WRONG_REQUEST, out);
         }
+
         for segment in &segments {
-            if let Err(why) = names::dns1123_label(segment) {
-                part.invalid_as(&(*segment).into(), &why, out);
+            if let Err(detail) = names::dns1123_label(segment) {
+                part.invalid_as(&(*segment).into(), &detail, out);
             }
         }
-        let known = self.0.get(segments[0]);
-        if !known.is_some_and(|subs| segments.get(1).is_none_or(|sub| subs.contains(sub))) {
+
+        let subrequests = self.0.get(segments[0]);
+        if !subrequests.is_some_and(|subs| segments.get(1).is_none_or(|sub| subs.contains(sub))) {
             part.invalid(WRONG_REQUEST, out);
         }
     }
@@ -145,20 +150,22 @@ impl<'v> RequestNames<'v> {
 fn devices(devices: &Part<'_>, out: &mut Vec<Cause>) {
     let names = RequestNames::of(devices);
     set(&devices.get("requests"), MAX_ENTRIES, name_of, out, &mut request);
-    list(&devices.get("constraints"), MAX_ENTRIES, out, &mut |one, out| {
-        names.check_all(&one.get("requests"), out);
+
+    list(&devices.get("constraints"), MAX_ENTRIES, out, &mut |constraint, out| {
+        names.check_all(&constraint.get("requests"), out);
         let [matching, distinct] =
-            ["matchAttribute", "distinctAttribute"].map(|field| one.get(field));
+            ["matchAttribute", "distinctAttribute"].map(|field| constraint.get(field));
         match (matching.is_set(), distinct.is_set()) {
             (true, _) => full_name(&matching, out),
             (_, true) => full_name(&distinct, out),
-            _ => one.required(
+            _ => constraint.required(
                 "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but \
                  multiple fields are set",
                 out,
             ),
         }
     });
+
     list(&devices.get("config"), MAX_ENTRIES, out, &mut |config, out| {
         names.check_all(&config.get("requests"), out);
         configuration(config, out);
@@ -167,26 +174,30 @@ fn devices(devices: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn request(request: &Part<'_>, out: &mut Vec<Cause>) {
     request.get("name").follows(names::dns1123_label, out);
+
     let exactly = request.get("exactly");
     let alternatives = request.get("firstAvailable");
-    let why = "exactly one of `exactly` or `firstAvailable` is required";
+    let detail = "exactly one of `exactly` or `firstAvailable` is required";
     match (exactly.is_set(), !alternatives.is_empty()) {
-        (false, false) => request.required(why, out),
+        (false, false) => request.required(detail, out),
         (true, true) => {
-            let why = format!("{why}, but multiple fields are set");
-            request.invalid_as(&Value::Null, &why, out);
+            let detail = format!("{detail}, but multiple fields are set");
+            request.invalid_as(&Value::Null, &detail, out);
         }
         (true, false) => exact_request(&exactly, out),
-        (false, true) => set(&alternatives, MAX_ALTERNATIVES, name_of, out, &mut |one, out| {
-            one.get("name").follows(names::dns1123_label, out);
-            exact_request(one, out);
-        }),
+        (false, true) => {
+            set(&alternatives, MAX_ALTERNATIVES, name_of, out, &mut |alternative, out| {
+                alternative.get("name").follows(names::dns1123_label, out);
+                exact_request(alternative, out);
+            })
+        }
     }
 }
 
 fn exact_request(request: &Part<'_>, out: &mut Vec<Cause>) {
     request.get("deviceClassName").must_follow(names::dns1123_subdomain, out);
     selectors(&request.get("selectors"), out);
+
     let mode = request.get("allocationMode");
     let count = request.get("count");
     let number = count.int().unwrap_or_default();
@@ -200,7 +211,8 @@ fn exact_request(request: &Part<'_>, out: &mut Vec<Cause>) {
         "All" | "ExactCount" => {}
         _ => mode.not_supported(&["All", "ExactCount"], out),
     }
-    request.get("tolerations").items().for_each(|one| toleration(&one, out));
+
+    request.get("tolerations").items().for_each(|entry| toleration(&entry, out));
 }
 
 fn selectors(part: &Part<'_>, out: &mut Vec<Cause>) {
@@ -209,15 +221,17 @@ fn selectors(part: &Part<'_>, out: &mut Vec<Cause>) {
         if !cel.is_set() {
             return cel.required("", out);
         }
+
         let expression = cel.get("expression");
         if expression.text().len() > MAX_EXPRESSION {
             return expression.too_long(MAX_EXPRESSION, out);
         }
+
         match Selector::check(expression.text()) {
             Ok(()) => {}
-            Err(CheckError::Invalid(why)) => {
+            Err(CheckError::Invalid(detail)) => {
                 let shown = expression.text().into();
-                out.push(Cause::invalid(expression.path(), &shown, &why));
+                out.push(Cause::invalid(expression.path(), &shown, &detail));
             }
             Err(CheckError::TooComplex) => {
                 expression.forbidden("too complex, exceeds cost limit", out);
@@ -280,17 +294,17 @@ pub(crate) fn pool_name(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates the name of an attribute or a capacity: `DOMAIN/ID` or `ID`.
-pub(crate) fn qualified_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+pub(crate) fn qualified_name(part: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     match name.split('/').collect::<Vec<_>>()[..] {
-        [id] => identifier(at, id, out),
+        [id] => identifier(part, id, out),
         [domain, id] => {
             match domain {
-                "" => at.invalid_as(&"".into(), "the domain must not be empty", out),
-                _ => driver_name(&Part::root(&domain.into()).shown_at(at.path()), out),
+                "" => part.invalid_as(&"".into(), "the domain must not be empty", out),
+                _ => driver_name(&Part::root(&domain.into()).shown_at(part.path()), out),
             }
             match id {
-                "" => at.invalid_as(&"".into(), "the name must not be empty", out),
-                _ => identifier(at, id, out),
+                "" => part.invalid_as(&"".into(), "the name must not be empty", out),
+                _ => identifier(part, id, out),
             }
         }
         // Upstream accepts names with more slashes.
@@ -326,6 +340,7 @@ fn toleration(toleration: &Part<'_>, out: &mut Vec<Cause>) {
     let [key, operator, value, effect] =
         ["key", "operator", "value", "effect"].map(|field| toleration.get(field));
     key.if_set_follows(names::qualified_name, out);
+
     match operator.text() {
         "Exists" if !value.is_empty() => {
             value.invalid("must be empty for operator `Exists`", out);
@@ -334,6 +349,7 @@ fn toleration(toleration: &Part<'_>, out: &mut Vec<Cause>) {
         "Equal" => value.follows(names::label_value, out),
         _ => operator.one_of(&["Equal", "Exists"], out),
     }
+
     if !effect.is_empty() {
         effect.one_of(&TAINT_EFFECTS, out);
     }

@@ -56,27 +56,33 @@ pub fn drop_disabled(features: Features, attributes: &Attributes<'_>, tree: &mut
     if attributes.kind.custom {
         return;
     }
+
     let resource = attributes.resource.resource;
     let template = template_path(attributes.resource.group, resource);
     let template = template.or((resource == "pods").then_some(""));
+
     let disabled = SWITCHABLE.into_iter().filter(|(.., gate)| !features.has(*gate));
-    let disabled = disabled.map(|(of, path, gate)| (of, path, Some(gate)));
-    let of_pod = POD.map(|path| (POD_TEMPLATE, path, None));
-    let others = OTHERS.map(|(of, path)| (of, path, None));
-    for (of, path, gate) in of_pod.into_iter().chain(disabled).chain(others) {
-        let prefix = if of == POD_TEMPLATE { template } else { (of == resource).then_some("") };
+    let disabled = disabled.map(|(owner, path, gate)| (owner, path, Some(gate)));
+    let pod_fields = POD.map(|path| (POD_TEMPLATE, path, None));
+    let other_fields = OTHERS.map(|(owner, path)| (owner, path, None));
+
+    for (owner, path, gate) in pod_fields.into_iter().chain(disabled).chain(other_fields) {
+        let prefix =
+            if owner == POD_TEMPLATE { template } else { (owner == resource).then_some("") };
         let Some(prefix) = prefix else { continue };
         let steps = prefix.split_terminator('.').chain(path.split('.'));
-        let found = pointers(tree, steps.clone());
+
+        let present = pointers(tree, steps.clone());
         let is_used = |live| !pointers(live, steps.clone()).is_empty();
-        if found.is_empty() || attributes.old.is_some_and(is_used) {
+        if present.is_empty() || attributes.old.is_some_and(is_used) {
             continue;
         }
-        if let Some(gate) = gate.filter(|_| of == POD_TEMPLATE).map(Feature::gate) {
+
+        if let Some(gate) = gate.filter(|_| owner == POD_TEMPLATE).map(Feature::gate) {
             let field = steps.collect::<Vec<_>>().join(".");
             attributes.warn(format!("{field}: dropped, as the feature gate {gate} is disabled"));
         }
-        found.iter().for_each(|pointer| remove(tree, pointer, attributes.old));
+        present.iter().for_each(|pointer| remove(tree, pointer, attributes.old));
     }
 }
 
@@ -86,11 +92,11 @@ fn pointers<'p>(tree: &Value, mut steps: impl Iterator<Item = &'p str> + Clone) 
     let name = step.trim_end_matches("[]");
     match tree.get(name) {
         Some(Value::Array(items)) if name != step => {
-            let below = items.iter().enumerate().flat_map(|(at, item)| {
-                let found = pointers(item, steps.clone()).into_iter();
-                found.map(move |rest| format!("/{name}/{at}{rest}"))
+            let nested = items.iter().enumerate().flat_map(|(index, item)| {
+                let tails = pointers(item, steps.clone()).into_iter();
+                tails.map(move |rest| format!("/{name}/{index}{rest}"))
             });
-            below.collect()
+            nested.collect()
         }
         Some(value) => pointers(value, steps).iter().map(|rest| format!("/{name}{rest}")).collect(),
         None => Vec::new(),

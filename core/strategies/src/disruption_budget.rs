@@ -14,23 +14,26 @@ pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
     let amounts = ["minAvailable", "maxUnavailable"].map(|name| spec.get(name));
     let selector = spec.get("selector");
     let policy = spec.get("unhealthyPodEvictionPolicy");
+
     if amounts.iter().all(Part::is_set) {
-        let [least, most] = amounts.each_ref().map(|amount| amount.value);
+        let [min, max] = amounts.each_ref().map(|amount| amount.value);
         let shown = format!(
-            "{{\"MinAvailable\":{least},\"Selector\":{},\"MaxUnavailable\":{most},\
+            "{{\"MinAvailable\":{min},\"Selector\":{},\"MaxUnavailable\":{max},\
              \"UnhealthyPodEvictionPolicy\":{}}}",
             if selector.is_set() { selector.go_selector() } else { "null".into() },
             policy.value
         );
-        let why = "minAvailable and maxUnavailable cannot be both set";
-        spec.invalid_struct(&shown, why, out);
+        let detail = "minAvailable and maxUnavailable cannot be both set";
+        spec.invalid_struct(&shown, detail, out);
     }
+
     for amount in amounts.iter().filter(|amount| amount.is_set()) {
         count_or_percent(amount, out);
         if percent(amount.text()).is_some_and(|share| share > 100) {
             amount.invalid("must not be greater than 100%", out);
         }
     }
+
     selector.label_selector(out);
     let policies = ["AlwaysAllow", "IfHealthyBudget"];
     if policy.is_set() && !policies.contains(&policy.text()) {

@@ -31,11 +31,12 @@ pub(crate) fn check(
     {
         return Ok(());
     }
-    let why = match attributes.resource.resource {
+
+    let refusal = match attributes.resource.resource {
         "roles" | "clusterroles" => role(ctx, attributes, object),
         _ => binding(ctx, attributes, object)?,
     };
-    why.map_or(Ok(()), |why| Err(attributes.forbidden(object, &why)))
+    refusal.map_or(Ok(()), |refusal| Err(attributes.forbidden(object, &refusal)))
 }
 
 /// Whether an update changes only the garbage collector's fields.
@@ -55,18 +56,24 @@ fn role(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Option<St
     if may(ctx, user, "escalate", namespace, (resource.resource, name)) {
         return None;
     }
+
     let rules = object["rules"].as_array().into_iter().flatten().map(Rule::of);
-    let lacks = |rules: &[Rule]| missing(ctx, user, namespace, rules);
-    lacks(&rules.collect::<Vec<_>>()).or_else(|| {
-        let aggregates = |role: &Value| {
-            let selectors = role.pointer("/aggregationRule/clusterRoleSelectors");
-            selectors.and_then(Value::as_array).is_some_and(|list| !list.is_empty())
-        };
-        // An aggregated role can gain any permission.
-        let gathers = aggregates(object) || attributes.old.is_some_and(aggregates);
-        (gathers && lacks(&Rule::everything()).is_some())
-            .then(|| "must have cluster-admin privileges to use the aggregationRule".to_owned())
-    })
+    if let Some(refusal) = missing(ctx, user, namespace, &rules.collect::<Vec<_>>()) {
+        return Some(refusal);
+    }
+
+    // An aggregated role can gain any permission.
+    let is_aggregated =
+        has_aggregation_rule(object) || attributes.old.is_some_and(has_aggregation_rule);
+    if is_aggregated && missing(ctx, user, namespace, &Rule::everything()).is_some() {
+        return Some("must have cluster-admin privileges to use the aggregationRule".to_owned());
+    }
+    None
+}
+
+fn has_aggregation_rule(role: &Value) -> bool {
+    let selectors = role.pointer("/aggregationRule/clusterRoleSelectors");
+    selectors.and_then(Value::as_array).is_some_and(|list| !list.is_empty())
 }
 
 fn binding(
@@ -76,7 +83,7 @@ fn binding(
 ) -> Result<Option<String>, Status> {
     let Attributes { namespace, user, .. } = attributes;
     let name = text(object, "/roleRef/name");
-    let (resource, home) = match text(object, "/roleRef/kind") {
+    let (resource, role_namespace) = match text(object, "/roleRef/kind") {
         "ClusterRole" => ("clusterroles", ""),
         "Role" => ("roles", *namespace),
         // Validation gives a better message.
@@ -85,8 +92,9 @@ fn binding(
     if may(ctx, user, "bind", namespace, (resource, name)) {
         return Ok(None);
     }
+
     let missing_role = || Status::not_found(GroupResource { group: GROUP, resource }, name);
-    let rules = ctx.views.rbac.role(home, name).ok_or_else(missing_role)?;
+    let rules = ctx.views.rbac.role(role_namespace, name).ok_or_else(missing_role)?;
     Ok(missing(ctx, user, namespace, rules))
 }
 
@@ -103,26 +111,28 @@ fn may(
 
 /// The rules that a user does not hold, in upstream's wording.
 fn missing(ctx: &Context, user: &User, namespace: &str, rules: &[Rule]) -> Option<String> {
-    let own: Vec<&Rule> = ctx.views.rbac.rules_for(user, namespace).collect();
-    let held = |part: &Rule| own.iter().any(|rule| rule.covers(part));
-    let rules: Vec<&Rule> = rules.iter().filter(|rule| !held(rule)).collect();
+    let held_rules: Vec<&Rule> = ctx.views.rbac.rules_for(user, namespace).collect();
+    let is_held = |part: &Rule| held_rules.iter().any(|rule| rule.covers(part));
+    let rules: Vec<&Rule> = rules.iter().filter(|rule| !is_held(rule)).collect();
     if rules.iter().fold(0, |sum: usize, rule| sum.saturating_add(rule.count())) > MAX_PARTS {
         return Some(
             "the rules grant too many permissions to compare with those currently held".to_owned(),
         );
     }
+
     // Merge parts that differ only in their verb, except for non-resource URLs.
     let mut lacking: BTreeMap<Rule, Vec<String>> = BTreeMap::new();
-    for mut part in rules.into_iter().flat_map(Rule::parts).filter(|part| !held(part)) {
-        let resource = part.paths.is_empty();
-        let verbs = if resource { core::mem::take(&mut part.verbs) } else { Vec::new() };
+    for mut part in rules.into_iter().flat_map(Rule::parts).filter(|part| !is_held(part)) {
+        let is_resource_rule = part.paths.is_empty();
+        let verbs = if is_resource_rule { core::mem::take(&mut part.verbs) } else { Vec::new() };
         lacking.entry(part).or_default().extend(verbs);
     }
-    let told = lacking.into_iter().map(|(mut part, verbs)| {
+
+    let descriptions = lacking.into_iter().map(|(mut part, verbs)| {
         part.verbs.extend(verbs);
         part.to_string()
     });
-    let lines: Vec<String> = told.collect::<BTreeSet<_>>().into_iter().collect();
+    let lines: Vec<String> = descriptions.collect::<BTreeSet<_>>().into_iter().collect();
     (!lines.is_empty()).then(|| {
         format!(
             "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",

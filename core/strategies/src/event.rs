@@ -41,6 +41,7 @@ pub(crate) fn older(tree: &Value, out: &mut Vec<Cause>) {
 /// Validates an events.k8s.io/v1 Event.
 pub(crate) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     both(tree, ["regarding", "reportingController", "note"], out);
+
     let root = Part::root(tree);
     let series = root.get("series");
     if series.is_set() && live.is_none_or(|live| live["series"] != *series.value) {
@@ -49,14 +50,17 @@ pub(crate) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         }
         series.get("lastObservedTime").must_be(out);
     }
+
     if let Some(live) = live {
         return unchanged(&root, live, out);
     }
+
     root.get("eventTime").must_be(out);
     let kind = root.get("type");
     if !["Normal", "Warning"].contains(&kind.text()) {
         kind.invalid_as(&"".into(), &format!("has invalid value: {}", kind.text()), out);
     }
+
     for (field, shown) in DEPRECATED {
         let part = root.get(field);
         if !part.is_zero() {
@@ -95,19 +99,20 @@ fn go_reference(part: &Part<'_>) -> String {
 
 fn both(tree: &Value, [object, controller, note]: [&str; 3], out: &mut Vec<Cause>) {
     let root = Part::root(tree);
-    let own = root.get("metadata").get("namespace").text();
-    let at = "involvedObject.namespace".into();
-    let namespace = root.get(object).get("namespace").shown_at(at);
-    let is_new = !root.get("eventTime").is_empty();
-    let fits = match namespace.text() {
-        "" if is_new => FREE.contains(&own),
-        "" => own == FREE[0],
-        other => is_new || own == other,
+    let event_namespace = root.get("metadata").get("namespace").text();
+    let path = "involvedObject.namespace".into();
+    let namespace = root.get(object).get("namespace").shown_at(path);
+    let has_event_time = !root.get("eventTime").is_empty();
+    let is_matching = match namespace.text() {
+        "" if has_event_time => FREE.contains(&event_namespace),
+        "" => event_namespace == FREE[0],
+        other => has_event_time || event_namespace == other,
     };
-    if !fits {
+    if !is_matching {
         namespace.invalid_as(&namespace.text().into(), "does not match event.namespace", out);
     }
-    if !is_new {
+
+    if !has_event_time {
         return;
     }
     root.get(controller).must_be(out);
@@ -119,6 +124,7 @@ fn both(tree: &Value, [object, controller, note]: [&str; 3], out: &mut Vec<Cause
             part.invalid_as(&"".into(), &format!("can have at most {max} characters"), out);
         }
     }
+
     let note = root.get(note).shown_at("message".into());
     if note.text().len() > MAX_NOTE {
         note.invalid_as(&"".into(), &format!("can have at most {MAX_NOTE} characters"), out);

@@ -27,18 +27,20 @@ pub(crate) fn schema(tree: &Value, out: &mut Vec<Cause>) {
     match precedence.int().unwrap_or_default() {
         ..1 => precedence.invalid("must be a positive value", out),
         1 if root.get("metadata").get("name").text() != EXEMPT => {
-            let why = "only the schema named 'exempt' may have matchingPrecedence 1";
-            precedence.invalid(why, out);
+            let detail = "only the schema named 'exempt' may have matchingPrecedence 1";
+            precedence.invalid(detail, out);
         }
         1..=MAX_PRECEDENCE => {}
         _ => precedence.invalid(&format!("must not be greater than {MAX_PRECEDENCE}"), out),
     }
+
     let method = spec.get("distinguisherMethod").get("type");
     let methods = ["ByNamespace", "ByUser"];
     if spec.get("distinguisherMethod").is_set() && !methods.contains(&method.text()) {
         let shown = knarr_json_core::json!({"Type": method.text()});
         out.push(Cause::not_supported(method.path(), &shown, &methods));
     }
+
     let level = spec.get("priorityLevelConfiguration").get("name");
     match level.is_empty() {
         true => level.required("must reference a priority level", out),
@@ -52,13 +54,15 @@ fn with_subjects(rule: &Part<'_>, out: &mut Vec<Cause>) {
     if subjects.is_empty() {
         subjects.required("subjects must contain at least one value", out);
     }
-    subjects.items().for_each(|one| subject(&one, out));
+    subjects.items().for_each(|entry| subject(&entry, out));
+
     let resources = rule.get("resourceRules");
-    let others = rule.get("nonResourceRules");
-    if resources.is_empty() && others.is_empty() {
-        let why = "at least one of resourceRules and nonResourceRules has to be non-empty";
-        rule.required(why, out);
+    let non_resources = rule.get("nonResourceRules");
+    if resources.is_empty() && non_resources.is_empty() {
+        let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
+        rule.required(detail, out);
     }
+
     for rule in resources.items() {
         verbs(&rule.get("verbs"), out);
         some(&rule.get("apiGroups"), "resource rules must supply at least one api group", out);
@@ -67,7 +71,8 @@ fn with_subjects(rule: &Part<'_>, out: &mut Vec<Cause>) {
         alone(&rule.get("resources"), "resources", out);
         namespaces(&rule, out);
     }
-    for rule in others.items() {
+
+    for rule in non_resources.items() {
         verbs(&rule.get("verbs"), out);
         let urls = rule.get("nonResourceURLs");
         some(&urls, "nonResourceURLs must contain at least one value", out);
@@ -102,23 +107,26 @@ fn verbs(list: &Part<'_>, out: &mut Vec<Cause>) {
 fn namespaces(rule: &Part<'_>, out: &mut Vec<Cause>) {
     let list = rule.get("namespaces");
     if *rule.get("clusterScope").value != true {
-        let why = "resource rules that are not cluster scoped must supply at least one namespace";
-        some(&list, why, out);
+        let detail =
+            "resource rules that are not cluster scoped must supply at least one namespace";
+        some(&list, detail, out);
     }
     if alone(&list, "namespaces", out) {
         return;
     }
+
     for name in list.items() {
-        if let Err(why) = names::dns1123_label(name.text()) {
-            let why = format!("each member of this list must be '*' or a DNS-1123 label; {why}");
-            name.invalid(&why, out);
+        if let Err(detail) = names::dns1123_label(name.text()) {
+            let detail =
+                format!("each member of this list must be '*' or a DNS-1123 label; {detail}");
+            name.invalid(&detail, out);
         }
     }
 }
 
 fn path(url: &Part<'_>, out: &mut Vec<Cause>) {
     let text = url.text();
-    let why = match text {
+    let detail = match text {
         "/" => return,
         "" => "must not be empty",
         _ if !text.starts_with('/') => "must start with slash",
@@ -129,7 +137,7 @@ fn path(url: &Part<'_>, out: &mut Vec<Cause>) {
         }
         _ => return,
     };
-    url.invalid(why, out);
+    url.invalid(detail, out);
 }
 
 /// Validates a subject, which must set only the field that its `kind` names.
@@ -138,20 +146,23 @@ fn subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
     let Some((kind, field)) = SUBJECTS.iter().find(|(name, _)| *name == kind.text()) else {
         return kind.not_supported(&SUBJECTS.map(|(name, _)| name), out);
     };
-    let own = subject.get(field);
-    let name = own.get("name");
-    if !own.is_set() {
-        own.required(&format!("{field} is required when subject kind is '{kind}'"), out);
+
+    let member = subject.get(field);
+    let name = member.get("name");
+    if !member.is_set() {
+        member.required(&format!("{field} is required when subject kind is '{kind}'"), out);
     } else if name.must_be(out) && *kind == "ServiceAccount" && name.text() != ALL {
         name.follows(names::dns1123_subdomain, out);
     }
-    if own.is_set() && *kind == "ServiceAccount" {
-        let namespace = own.get("namespace");
+
+    if member.is_set() && *kind == "ServiceAccount" {
+        let namespace = member.get("namespace");
         match namespace.is_empty() {
             true => namespace.required("must specify namespace for service account", out),
             false => namespace.follows(names::dns1123_label, out),
         }
     }
+
     for (kind, other) in SUBJECTS.iter().filter(|(_, other)| other != field) {
         let stray = subject.get(other);
         if stray.is_set() {
@@ -169,6 +180,7 @@ pub(crate) fn priority_level(tree: &Value, out: &mut Vec<Cause>) {
     if is_exempt != (kind.text() == "Exempt") {
         kind.invalid("must be 'Exempt' if and only if `name` is 'exempt'", out);
     }
+
     match kind.text() {
         "Exempt" => {
             if limited.is_set() {
@@ -206,6 +218,7 @@ fn percent(part: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn limits(limited: &Part<'_>, out: &mut Vec<Cause>) {
     shares(limited, out);
+
     let response = limited.get("limitResponse");
     let kind = response.get("type");
     let queuing = response.get("queuing");
@@ -220,6 +233,7 @@ fn limits(limited: &Part<'_>, out: &mut Vec<Cause>) {
         ("Reject", false) => {}
         _ => kind.not_supported(&["Queue", "Reject"], out),
     }
+
     percent(limited, out);
     let borrowing = limited.get("borrowingLimitPercent");
     if borrowing.int().is_some_and(|percent| percent < 0) {
@@ -231,6 +245,7 @@ fn queues(queuing: &Part<'_>, out: &mut Vec<Cause>) {
     let [length, queues, hand] =
         ["queueLengthLimit", "queues", "handSize"].map(|name| queuing.get(name));
     let [limit, count, size] = [&length, &queues, &hand].map(|p| p.int().unwrap_or_default());
+
     if limit <= 0 {
         length.invalid("must be positive", out);
     }
@@ -239,16 +254,17 @@ fn queues(queuing: &Part<'_>, out: &mut Vec<Cause>) {
         1..=MAX_QUEUES => {}
         _ => queues.invalid(&format!("must not be greater than {MAX_QUEUES}"), out),
     }
+
     let hands = || u64::try_from(count).ok()?.checked_pow(u32::try_from(size).ok()?);
     if size <= 0 {
         hand.invalid("must be positive", out);
     } else if size > count {
         hand.invalid(&format!("should not be greater than queues ({count})"), out);
     } else if hands().is_none_or(|hands| hands > 1 << MAX_HASH_BITS) {
-        let why = format!(
+        let detail = format!(
             "required entropy bits of deckSize {count} and handSize {size} should not be greater \
              than {MAX_HASH_BITS}"
         );
-        hand.invalid(&why, out);
+        hand.invalid(&detail, out);
     }
 }

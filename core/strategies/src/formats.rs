@@ -74,8 +74,8 @@ pub(crate) fn count_or_percent(part: &Part<'_>, out: &mut Vec<Cause>) {
 /// Parses a percentage: `25%` gives 25.
 pub(crate) fn percent(text: &str) -> Option<i64> {
     let digits = text.strip_suffix('%')?;
-    let all = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    all.then(|| digits.parse().unwrap_or(i64::MAX))
+    let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+    is_number.then(|| digits.parse().unwrap_or(i64::MAX))
 }
 
 const STANDARD: &str = " cpu memory ephemeral-storage requests.cpu requests.memory \
@@ -144,17 +144,19 @@ pub(crate) fn domain_prefixed_path(part: &Part<'_>, out: &mut Vec<Cause>) {
     if !part.must_be(out) {
         return;
     }
+
     let parts = part.text().split_once('/');
     let Some((domain, path)) = parts.filter(|(a, b)| !a.is_empty() && !b.is_empty()) else {
         return part.invalid("must be a domain-prefixed path (such as \"acme.io/foo\")", out);
     };
-    if let Err(why) = names::dns1123_subdomain(domain) {
-        part.invalid_as(&domain.into(), &why, out);
+    if let Err(detail) = names::dns1123_subdomain(domain) {
+        part.invalid_as(&domain.into(), &detail, out);
     }
+
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(c);
     if !path.chars().all(is_plain) {
-        let why = "Invalid path (regex used for validation is \
+        let detail = "Invalid path (regex used for validation is \
                    '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
-        part.invalid_as(&path.into(), why, out);
+        part.invalid_as(&path.into(), detail, out);
     }
 }

@@ -25,12 +25,13 @@ pub(crate) fn ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
     let default = spec.get("defaultBackend");
     let rules = spec.get("rules");
     if !default.is_set() && rules.is_empty() {
-        let why = "either `defaultBackend` or `rules` must be specified";
-        spec.invalid_as(rules.value, why, out);
+        let detail = "either `defaultBackend` or `rules` must be specified";
+        spec.invalid_as(rules.value, detail, out);
     }
     if default.is_set() {
         backend(&default, out);
     }
+
     for rule in rules.items() {
         let name = rule.get("host");
         networking::no_address(&name, out);
@@ -39,20 +40,23 @@ pub(crate) fn ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
         if http.is_set() {
             http.get("paths").must_be(out);
         }
-        http.get("paths").items().for_each(|one| path(&one, out));
+        http.get("paths").items().for_each(|entry| path(&entry, out));
     }
+
     for tls in spec.get("tls").items() {
         tls.get("hosts").items().for_each(|name| name.follows(host, out));
         tls.get("secretName").if_set_follows(names::dns1123_subdomain, out);
     }
+
     let class = spec.get("ingressClassName");
     if class.is_set() {
         class.follows(names::dns1123_subdomain, out);
     }
-    let older = root.get("metadata").get("annotations").get(CLASS_ANNOTATION);
-    if live.is_none() && older.is_set() && class.is_set() && older.text() != class.text() {
-        let older = older.shown_at(format!("annotations.{CLASS_ANNOTATION}"));
-        older.invalid("must match `ingressClassName` when both are specified", out);
+    let annotation = root.get("metadata").get("annotations").get(CLASS_ANNOTATION);
+    if live.is_none() && annotation.is_set() && class.is_set() && annotation.text() != class.text()
+    {
+        let annotation = annotation.shown_at(format!("annotations.{CLASS_ANNOTATION}"));
+        annotation.invalid("must match `ingressClassName` when both are specified", out);
     }
 }
 
@@ -71,6 +75,7 @@ fn path(part: &Part<'_>, out: &mut Vec<Cause>) {
     let text = path.text();
     let shown = &Value::from(text);
     let is_compared = ["Exact", "Prefix"].contains(&kind.text());
+
     if !kind.is_set() {
         return kind.required("pathType must be specified", out);
     }
@@ -79,25 +84,28 @@ fn path(part: &Part<'_>, out: &mut Vec<Cause>) {
     } else if !text.starts_with('/') && (is_compared || !text.is_empty()) {
         path.invalid_as(shown, "must be an absolute path", out);
     }
-    for sequence in SEQUENCES.iter().filter(|one| is_compared && text.contains(**one)) {
+
+    for sequence in SEQUENCES.iter().filter(|it| is_compared && text.contains(**it)) {
         path.invalid_as(shown, &format!("must not contain '{sequence}'"), out);
     }
-    for suffix in SUFFIXES.iter().filter(|one| is_compared && text.ends_with(**one)) {
+    for suffix in SUFFIXES.iter().filter(|it| is_compared && text.ends_with(**it)) {
         path.invalid_as(shown, &format!("cannot end with '{suffix}'"), out);
     }
+
     backend(&part.get("backend"), out);
 }
 
 fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
-    let nothing = &Value::from("");
+    let empty = &Value::from("");
     let service = backend.get("service");
     let resource = backend.get("resource");
+
     match (service.is_set(), resource.is_set()) {
         (true, true) => {
-            backend.invalid_as(nothing, "cannot set both resource and service backends", out);
+            backend.invalid_as(empty, "cannot set both resource and service backends", out);
         }
         (false, false) => {
-            backend.invalid_as(nothing, "resource or service backend is required", out);
+            backend.invalid_as(empty, "resource or service backend is required", out);
         }
         (false, true) => reference(&resource, out),
         (true, false) => {
@@ -109,7 +117,7 @@ fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
                 (true, _) => number.within(1, 65_535, out),
                 (false, 0) => formats::port(&name, out),
                 (false, _) => {
-                    backend.invalid_as(nothing, "cannot set both port name & port number", out);
+                    backend.invalid_as(empty, "cannot set both port name & port number", out);
                 }
             }
         }
@@ -135,11 +143,13 @@ pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         controller.too_long(MAX_CONTROLLER, out);
     }
     formats::domain_prefixed_path(&controller, out);
+
     let parameters = spec.get("parameters");
     if !parameters.is_set() {
         return;
     }
     reference(&parameters, out);
+
     let scope = parameters.get("scope");
     let namespace = parameters.get("namespace");
     match (scope.text(), namespace.is_set()) {

@@ -99,36 +99,41 @@ impl Update<'_> {
     fn times(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let [start, end] = ["startTime", "completionTime"].map(|field| status.get(field));
         let is_complete = is_true(self.new, "Complete");
+
         if self.condition_changed("Complete") || self.changes("completionTime") {
             if end.is_set() && !is_complete {
-                let why = "cannot set completionTime when there is no Complete=True condition";
-                end.invalid(why, out);
+                let detail = "cannot set completionTime when there is no Complete=True condition";
+                end.invalid(detail, out);
             }
             if !end.is_set() && is_complete {
                 end.required("completionTime is required for Complete jobs", out);
             }
         }
-        let changed = self.changes("startTime") || self.changes("completionTime");
+
+        let has_time_changed = self.changes("startTime") || self.changes("completionTime");
         // Timestamps in the same format compare as strings.
-        if changed && start.is_set() && end.is_set() && end.text() < start.text() {
+        if has_time_changed && start.is_set() && end.is_set() && end.text() < start.text() {
             end.invalid("must be equal to or after `startTime`", out);
         }
+
         let conditions = status.get("conditions");
-        let is = |kind: &str| is_true(self.new, kind);
+        let has_condition = |kind: &str| is_true(self.new, kind);
         if (self.condition_changed("Failed") || self.changes("failedIndexes"))
-            && is("Failed")
-            && !is("FailureTarget")
+            && has_condition("Failed")
+            && !has_condition("FailureTarget")
         {
-            let why = "cannot set Failed=True condition without the FailureTarget=true condition";
-            wrong(&conditions, why, out);
+            let detail =
+                "cannot set Failed=True condition without the FailureTarget=true condition";
+            wrong(&conditions, detail, out);
         }
+
         if (self.condition_changed("Complete") || self.condition_changed("SuccessCriteriaMet"))
             && is_complete
-            && !is("SuccessCriteriaMet")
+            && !has_condition("SuccessCriteriaMet")
         {
-            let why =
+            let detail =
                 "cannot set Complete=True condition without the SuccessCriteriaMet=true condition";
-            wrong(&conditions, why, out);
+            wrong(&conditions, detail, out);
         }
     }
 
@@ -136,19 +141,22 @@ impl Update<'_> {
         if !is_finished(self.new) {
             return;
         }
-        let concerns = |field: &str| self.turns_finished() || self.changes(field);
+
+        let is_affected = |field: &str| self.turns_finished() || self.changes(field);
         let [active, start, pods] =
             ["active", "startTime", "uncountedTerminatedPods"].map(|field| status.get(field));
-        if concerns("active") && count(&active) > 0 {
+        if is_affected("active") && count(&active) > 0 {
             active.invalid("active>0 is invalid for finished job", out);
         }
+
         let spec = &self.new["spec"];
         let never_ran = spec["suspend"] == true && spec["completions"] == 0;
-        if concerns("startTime") && !never_ran && !start.is_set() {
+        if is_affected("startTime") && !never_ran && !start.is_set() {
             start.required("startTime is required for finished job", out);
         }
+
         let lists = ["succeeded", "failed"].map(|list| pods.get(list));
-        if concerns("uncountedTerminatedPods") && lists.iter().any(|list| !list.is_empty()) {
+        if is_affected("uncountedTerminatedPods") && lists.iter().any(|list| !list.is_empty()) {
             let shown = pods.go_struct(&[("Succeeded", "succeeded"), ("Failed", "failed")]);
             pods.invalid_struct(&shown, "must be empty for finished job", out);
         }
@@ -156,36 +164,43 @@ impl Update<'_> {
 
     fn indexes(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let spec = &self.new["spec"];
-        let [done, failed] = ["completedIndexes", "failedIndexes"].map(|field| status.get(field));
-        let [done_changes, failed_changes] =
-            ["completedIndexes", "failedIndexes"].map(|field| self.changes(field));
+        let [completed, failed] =
+            ["completedIndexes", "failedIndexes"].map(|field| status.get(field));
+        let done_changes = self.changes("completedIndexes");
+        let failed_changes = self.changes("failedIndexes");
         let completions = spec["completions"].as_i64();
         let per_index = spec["backoffLimitPerIndex"].is_i64();
-        let parsed = |list: &Part<'_>, what: &str, out: &mut Vec<Cause>| {
-            let count = completions.map(|most| count_indexes(list.text(), most));
-            if let Some(Err(why)) = count {
-                list.invalid(&format!("error parsing {what}: {why}"), out);
+
+        let check_syntax = |list: &Part<'_>, what: &str, out: &mut Vec<Cause>| {
+            let count = completions.map(|completions| count_indexes(list.text(), completions));
+            if let Some(Err(detail)) = count {
+                list.invalid(&format!("error parsing {what}: {detail}"), out);
             }
         };
         if done_changes {
-            parsed(&done, "completedIndexes", out);
+            check_syntax(&completed, "completedIndexes", out);
         }
         if failed_changes && per_index && failed.is_set() {
-            parsed(&failed, "failedIndexes", out);
+            check_syntax(&failed, "failedIndexes", out);
         }
-        if done_changes && !done.is_empty() && spec["completionMode"] != "Indexed" {
-            let why = "cannot set non-empty completedIndexes when non-indexed completion mode";
-            done.invalid(why, out);
+
+        if done_changes && !completed.is_empty() && spec["completionMode"] != "Indexed" {
+            let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
+            completed.invalid(detail, out);
         }
         if failed_changes && !per_index && failed.is_set() {
-            let why = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
-            failed.invalid(why, out);
+            let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
+            failed.invalid(detail, out);
         }
-        let both = completions.filter(|_| done_changes || failed_changes);
-        if let Some(index) = both.and_then(|most| overlap(done.text(), failed.text(), most)) {
-            let why = format!("failedIndexes and completedIndexes overlap at index: {index}");
-            failed.invalid(&why, out);
+
+        if (done_changes || failed_changes)
+            && let Some(completions) = completions
+            && let Some(index) = overlap(completed.text(), failed.text(), completions)
+        {
+            let detail = format!("failedIndexes and completedIndexes overlap at index: {index}");
+            failed.invalid(&detail, out);
         }
+
         let [ready, active, terminating] =
             ["ready", "active", "terminating"].map(|field| status.get(field));
         if (self.turns_finished() || self.changes("terminating"))
@@ -201,20 +216,21 @@ impl Update<'_> {
 
     fn success(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let conditions = status.get("conditions");
-        let is = |kind: &str| is_true(self.new, kind);
-        let met = is("SuccessCriteriaMet");
-        if met && is("Failed") {
-            let why = "cannot set SuccessCriteriaMet=True and Failed=true conditions";
-            wrong(&conditions, why, out);
+        let has_condition = |kind: &str| is_true(self.new, kind);
+        let is_met = has_condition("SuccessCriteriaMet");
+
+        if is_met && has_condition("Failed") {
+            let detail = "cannot set SuccessCriteriaMet=True and Failed=true conditions";
+            wrong(&conditions, detail, out);
         }
-        if met && is("FailureTarget") {
-            let why = "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions";
-            wrong(&conditions, why, out);
+        if is_met && has_condition("FailureTarget") {
+            let detail = "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions";
+            wrong(&conditions, detail, out);
         }
-        if !met && is("Complete") && self.new["spec"]["successPolicy"].is_object() {
-            let why = "cannot set Complete=True for Job with SuccessPolicy unless \
+        if !is_met && has_condition("Complete") && self.new["spec"]["successPolicy"].is_object() {
+            let detail = "cannot set Complete=True for Job with SuccessPolicy unless \
                        SuccessCriteriaMet=True";
-            wrong(&conditions, why, out);
+            wrong(&conditions, detail, out);
         }
     }
 
@@ -225,39 +241,43 @@ impl Update<'_> {
         let is = |kind: &str| is_true(self.new, kind);
         for kind in ["Failed", "Complete", "FailureTarget"] {
             if was(kind) && !is(kind) {
-                let why = format!("cannot disable the terminal {kind}=True condition");
-                wrong(&conditions, &why, out);
+                let detail = format!("cannot disable the terminal {kind}=True condition");
+                wrong(&conditions, &detail, out);
             }
         }
+
         let spec = &self.new["spec"];
-        let elastic =
+        let is_elastic =
             spec["completionMode"] == "Indexed" && spec["completions"] == spec["parallelism"];
         for counter in ["failed", "succeeded"] {
-            let now = status.get(counter);
+            let current = status.get(counter);
             let before = self.old["status"][counter].as_i64().unwrap_or(0);
-            if count(&now) < before && !(counter == "succeeded" && elastic) {
-                let why = format!("cannot decrease the {counter} counter");
-                now.invalid_as(&count(&now).into(), &why, out);
+            if count(&current) < before && !(counter == "succeeded" && is_elastic) {
+                let detail = format!("cannot decrease the {counter} counter");
+                current.invalid_as(&count(&current).into(), &detail, out);
             }
         }
+
         let old = &self.old["status"];
         let end = status.get("completionTime");
         if end.is_set() && !old["completionTime"].is_null() && self.changes("completionTime") {
             end.invalid("field is immutable", out);
         }
-        let resumes = was("Suspended") && has(self.new, "Suspended", "False");
-        let moves = !old["startTime"].is_null() && self.changes("startTime");
-        if moves && !resumes && spec["suspend"] != true {
-            let why = "field is immutable for unsuspended job once set";
-            status.get("startTime").invalid(why, out);
+
+        let is_resuming = was("Suspended") && has(self.new, "Suspended", "False");
+        let has_start_changed = !old["startTime"].is_null() && self.changes("startTime");
+        if has_start_changed && !is_resuming && spec["suspend"] != true {
+            let detail = "field is immutable for unsuspended job once set";
+            status.get("startTime").invalid(detail, out);
         }
+
         if was("SuccessCriteriaMet") && !is("SuccessCriteriaMet") {
             wrong(&conditions, "cannot disable the SuccessCriteriaMet=True condition", out);
         }
         if was("Complete") && !was("SuccessCriteriaMet") && is("SuccessCriteriaMet") {
-            let why = "cannot set SuccessCriteriaMet=True for Job already has Complete=true \
+            let detail = "cannot set SuccessCriteriaMet=True for Job already has Complete=true \
                        conditions";
-            wrong(&conditions, why, out);
+            wrong(&conditions, detail, out);
         }
     }
 }
@@ -265,21 +285,22 @@ impl Update<'_> {
 /// The first index in both lists. Invalid intervals are ignored.
 fn overlap(done: &str, failed: &str, completions: i64) -> Option<i64> {
     let intervals = |text: &str| -> Vec<(i64, i64)> {
-        text.split(',').filter_map(|one| index_interval(one, completions).ok()).collect()
+        text.split(',').filter_map(|interval| index_interval(interval, completions).ok()).collect()
     };
-    let done = intervals(done);
-    let failed = intervals(failed);
-    let mut done = done.iter().peekable();
-    let mut failed = failed.iter().peekable();
-    while let (Some(a), Some(b)) = (done.peek(), failed.peek()) {
-        if a.0 <= b.1 && b.0 <= a.1 {
-            return Some(a.0.max(b.0));
+    let mut done = intervals(done).into_iter().peekable();
+    let mut failed = intervals(failed).into_iter().peekable();
+
+    while let Some(&(done_first, done_last)) = done.peek()
+        && let Some(&(failed_first, failed_last)) = failed.peek()
+    {
+        if done_first <= failed_last && failed_first <= done_last {
+            return Some(done_first.max(failed_first));
         }
-        if a.0 <= b.0 {
-            done.next()
+        if done_first <= failed_first {
+            done.next();
         } else {
-            failed.next()
-        };
+            failed.next();
+        }
     }
     None
 }

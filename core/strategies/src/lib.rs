@@ -594,8 +594,8 @@ impl Strategy {
 
     /// The strategy of a built-in resource.
     pub fn named(group: &str, resource: &str) -> &'static Self {
-        let found = STRATEGIES.iter().find(|row| row.resource == resource && row.group == group);
-        found.unwrap_or(&PLAIN)
+        let strategy = STRATEGIES.iter().find(|it| it.resource == resource && it.group == group);
+        strategy.unwrap_or(&PLAIN)
     }
 
     /// Allocates from the resource's pool, if it has one and the spec changed.
@@ -634,10 +634,11 @@ impl Strategy {
         let mut causes = Vec::new();
         let for_validation = |tree| convert::for_validation(attributes.kind, tree);
         let tree = for_validation(tree);
-        let same =
+        let has_same_spec =
             |live| tree.get("spec").is_some() && for_validation(live)["spec"] == tree["spec"];
+
         // An unchanged spec is not validated again.
-        if self.judges_status || !attributes.old.is_some_and(same) {
+        if self.judges_status || !attributes.old.is_some_and(has_same_spec) {
             (self.validate)(attributes, &tree, &mut causes);
         }
         if let (Some(live), "status") = (attributes.old, attributes.subresource) {

@@ -23,10 +23,12 @@ pub(crate) fn prepare(tree: &mut Value) {
     if tree["metadata"]["name"].is_null() {
         tree["metadata"]["name"] = tree["metadata"]["uid"].clone();
     }
+
     for limit in tree["spec"]["limits"].as_array_mut().into_iter().flatten() {
         if limit["type"] != "Container" {
             continue;
         }
+
         for (from, to) in
             [("max", "default"), ("default", "defaultRequest"), ("min", "defaultRequest")]
         {
@@ -45,7 +47,7 @@ pub(crate) fn limit_range(tree: &Value, out: &mut Vec<Cause>) {
     for limit in Part::root(tree).get("spec").get("limits").items() {
         let kind = limit.get("type");
         match names::qualified_name(kind.text()) {
-            Err(why) => kind.invalid(&why, out),
+            Err(detail) => kind.invalid(&detail, out),
             Ok(()) if !kind.text().contains('/') && !TYPES.contains(&kind.text()) => {
                 kind.invalid("must be a standard limit type or fully qualified", out);
             }
@@ -54,6 +56,7 @@ pub(crate) fn limit_range(tree: &Value, out: &mut Vec<Cause>) {
         if !seen.insert(kind.text()) {
             kind.duplicate(kind.value, out);
         }
+
         resource_names(&limit, out);
         amounts(&limit, out);
     }
@@ -69,6 +72,7 @@ fn resource_names(limit: &Part<'_>, out: &mut Vec<Cause>) {
             }
             continue;
         }
+
         for (name, amount) in part.entries() {
             match kind {
                 "Pod" | "Container" => resource_name(&amount, name, out),
@@ -76,10 +80,12 @@ fn resource_names(limit: &Part<'_>, out: &mut Vec<Cause>) {
             }
         }
     }
-    let storage = |field: &str| limit.get(field).key("storage").is_set();
-    if kind == "PersistentVolumeClaim" && !storage("min") && !storage("max") {
-        let why = "either minimum or maximum storage value is required, but neither was provided";
-        limit.get("limits").required(why, out);
+
+    let has_storage = |field: &str| limit.get(field).key("storage").is_set();
+    if kind == "PersistentVolumeClaim" && !has_storage("min") && !has_storage("max") {
+        let detail =
+            "either minimum or maximum storage value is required, but neither was provided";
+        limit.get("limits").required(detail, out);
     }
 }
 
@@ -87,18 +93,17 @@ fn resource_names(limit: &Part<'_>, out: &mut Vec<Cause>) {
 fn amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
     let lists = AMOUNTS.map(|field| resource_list(limit.get(field).value));
     let names: BTreeSet<String> = lists.iter().flat_map(|list| list.keys().cloned()).collect();
+
     for name in names {
         let [max, min, default, request, ratio] = lists.each_ref().map(|list| list.get(&name));
         let mut ordered =
             |field: &str, shown: Option<&Quantity>, low: Named<'_>, high: Named<'_>| {
-                if let ((Some(least), low), (Some(most), high)) = (low, high)
-                    && least > most
-                {
-                    let why = format!("{low} value {least} is greater than {high} value {most}");
+                if let Some(detail) = order_violation(low, high) {
                     let shown = shown.map(|shown| format!("{shown}")).unwrap_or_default();
-                    limit.get(field).key(&name).invalid_as(&shown.into(), &why, out);
+                    limit.get(field).key(&name).invalid_as(&shown.into(), &detail, out);
                 }
             };
+
         ordered("min", min, (min, "min"), (max, "max"));
         ordered("defaultRequest", request, (min, "min"), (request, "default request"));
         ordered("defaultRequest", request, (request, "default request"), (max, "max"));
@@ -110,40 +115,49 @@ fn amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
         );
         ordered("default", min, (min, "min"), (default, "default"));
         ordered("default", max, (default, "default"), (max, "max"));
+
         if let Some(ratio) = ratio {
             check_ratio(&limit.get("maxLimitRequestRatio").key(&name), ratio, min.zip(max), out);
         }
+
         if let Some((default, request)) = default.zip(request)
             && !is_overcommitted(&name)
             && default != request
         {
-            let why = format!(
+            let detail = format!(
                 "default value {default} must equal to defaultRequest value {request} in {name}"
             );
             let shown = format!("{request}").into();
-            limit.get("defaultRequest").key(&name).invalid_as(&shown, &why, out);
+            limit.get("defaultRequest").key(&name).invalid_as(&shown, &detail, out);
         }
     }
+}
+
+fn order_violation((low, low_name): Named<'_>, (high, high_name): Named<'_>) -> Option<String> {
+    let low = low?;
+    let high = high?;
+    (low > high).then(|| format!("{low_name} value {low} is greater than {high_name} value {high}"))
 }
 
 /// An amount and its field name.
 type Named<'a> = (Option<&'a Quantity>, &'a str);
 
 fn check_ratio(
-    at: &Part<'_>,
+    part: &Part<'_>,
     ratio: &Quantity,
     range: Option<(&Quantity, &Quantity)>,
     out: &mut Vec<Cause>,
 ) {
     let shown = format!("{ratio}").into();
     if *ratio < Quantity::from_units(1) {
-        at.invalid_as(&shown, &format!("ratio {ratio} is less than 1"), out);
+        part.invalid_as(&shown, &format!("ratio {ratio} is less than 1"), out);
     }
+
     if let Some((min, max)) = range {
-        let most = max.milli_value() as f64 / min.milli_value() as f64;
-        if ratio.milli_value() as f64 / 1000.0 > most {
-            let why = format!("ratio {ratio} is greater than max/min = {most:.6}");
-            at.invalid_as(&shown, &why.to_owned(), out);
+        let max_ratio = max.milli_value() as f64 / min.milli_value() as f64;
+        if ratio.milli_value() as f64 / 1000.0 > max_ratio {
+            let detail = format!("ratio {ratio} is greater than max/min = {max_ratio:.6}");
+            part.invalid_as(&shown, &detail.to_owned(), out);
         }
     }
 }

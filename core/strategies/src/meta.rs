@@ -32,6 +32,7 @@ pub fn prepare_create(kind: &Kind, tree: &mut Value, namespace: &str, now: Times
         let name = generated_name(prefix, seed >> 64);
         set(tree, &["metadata", "name"], name.into());
     }
+
     for key in ["deletionTimestamp", "deletionGracePeriodSeconds", "selfLink", "resourceVersion"] {
         remove(tree, &["metadata", key]);
     }
@@ -40,11 +41,13 @@ pub fn prepare_create(kind: &Kind, tree: &mut Value, namespace: &str, now: Times
     } else {
         remove(tree, &["metadata", "namespace"]);
     }
+
     set(tree, &["metadata", "uid"], uid(seed).into());
     set(tree, &["metadata", "creationTimestamp"], seconds(now).into());
     if !matches!(Strategy::of(kind).generation, Generation::Never | Generation::UpdateOnly) {
         set(tree, &["metadata", "generation"], 1.into());
     }
+
     if kind.has_status() && !Strategy::of(kind).created_with_status {
         tree.as_object_mut().map(|object| object.remove("status"));
     }
@@ -65,6 +68,7 @@ pub fn preserve_immutable(tree: &mut Value, live: &Value) {
             None => drop(remove(tree, &["metadata", key])),
         }
     }
+
     remove(tree, &["metadata", "resourceVersion"]);
     remove(tree, &["metadata", "selfLink"]);
 }
@@ -105,6 +109,7 @@ pub fn check_target(kind: &Kind, tree: &mut Value, target: &ObjectKey) -> Result
             target.name
         )));
     }
+
     if !target.name.is_empty() && name.is_empty() {
         set(tree, &["metadata", "name"], target.name.as_str().into());
     }
@@ -114,19 +119,24 @@ pub fn check_target(kind: &Kind, tree: &mut Value, target: &ObjectKey) -> Result
 /// Checks the `resourceVersion` and `uid` preconditions.
 pub fn check_expectations(kind: &Kind, sent: &Value, live: &Value) -> Result<(), Status> {
     let name = text(live, "/metadata/name");
-    let conflict = |why: &str| Status::conflict(kind.group_resource(), name, why);
-    let wanted = text(sent, "/metadata/resourceVersion");
-    if !wanted.is_empty() && wanted != "0" && wanted != text(live, "/metadata/resourceVersion") {
+    let conflict = |detail: &str| Status::conflict(kind.group_resource(), name, detail);
+
+    let sent_version = text(sent, "/metadata/resourceVersion");
+    if !sent_version.is_empty()
+        && sent_version != "0"
+        && sent_version != text(live, "/metadata/resourceVersion")
+    {
         return Err(conflict(
             "the object has been modified; please apply your changes to the latest version and try \
              again",
         ));
     }
-    let wanted = text(sent, "/metadata/uid");
+
+    let sent_uid = text(sent, "/metadata/uid");
     let uid = text(live, "/metadata/uid");
-    if !wanted.is_empty() && wanted != uid {
+    if !sent_uid.is_empty() && sent_uid != uid {
         return Err(conflict(&format!(
-            "Precondition failed: UID in precondition: {wanted}, UID in object meta: {uid}"
+            "Precondition failed: UID in precondition: {sent_uid}, UID in object meta: {uid}"
         )));
     }
     Ok(())
@@ -137,26 +147,30 @@ pub(crate) fn validate(kind: &Kind, tree: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
     let name = text(tree, "/metadata/name");
     let prefix = text(tree, "/metadata/generateName");
+
     // A trailing dash is valid, since a suffix follows.
-    let begun = prefix.strip_suffix('-').map_or(prefix.to_owned(), |head| format!("{head}a"));
+    let sample_name = prefix.strip_suffix('-').map_or(prefix.to_owned(), |head| format!("{head}a"));
     if !prefix.is_empty()
-        && let Err(why) = (Strategy::of(kind).name)(&begun)
+        && let Err(detail) = (Strategy::of(kind).name)(&sample_name)
     {
-        causes.push(Cause::invalid("metadata.generateName", &prefix.into(), &why));
+        causes.push(Cause::invalid("metadata.generateName", &prefix.into(), &detail));
     }
+
     if name.is_empty() {
         causes.push(Cause::required("metadata.name", "name or generateName is required"));
-    } else if let Err(why) = (Strategy::of(kind).name)(name) {
-        causes.push(Cause::invalid("metadata.name", &tree["metadata"]["name"], &why));
+    } else if let Err(detail) = (Strategy::of(kind).name)(name) {
+        causes.push(Cause::invalid("metadata.name", &tree["metadata"]["name"], &detail));
     }
     if kind.namespaced() && text(tree, "/metadata/namespace").is_empty() {
         causes.push(Cause::required("metadata.namespace", ""));
     }
+
     let generation = &tree["metadata"]["generation"];
     if generation.as_i64().is_some_and(|number| number < 0) {
-        let why = "must be greater than or equal to 0";
-        causes.push(Cause::invalid("metadata.generation", generation, why));
+        let detail = "must be greater than or equal to 0";
+        causes.push(Cause::invalid("metadata.generation", generation, detail));
     }
+
     validate_labels_and_annotations(&tree["metadata"], "metadata", &mut causes);
     validate_owners(&tree["metadata"], &mut causes);
     validate_finalizers(kind, &tree["metadata"]["finalizers"], &mut causes);
@@ -167,18 +181,21 @@ fn validate_finalizers(kind: &Kind, list: &Value, causes: &mut Vec<Cause>) {
     const AT: &str = "metadata.finalizers";
     let finalizers = strings(list, "");
     for name in &finalizers {
-        if let Err(why) = names::qualified_name(name) {
-            causes.extend(why.split('\n').map(|why| Cause::invalid(AT, &json!(name), why)));
+        if let Err(detail) = names::qualified_name(name) {
+            causes
+                .extend(detail.split('\n').map(|detail| Cause::invalid(AT, &json!(name), detail)));
         }
     }
+
     if ["orphan", "foregroundDeletion"].iter().all(|name| finalizers.iter().any(|f| f == name)) {
-        let why = "finalizer orphan and foregroundDeletion cannot be both set";
-        causes.push(Cause::invalid(AT, list, why));
+        let detail = "finalizer orphan and foregroundDeletion cannot be both set";
+        causes.push(Cause::invalid(AT, list, detail));
     }
-    for (at, name) in finalizers.iter().enumerate() {
+
+    for (index, name) in finalizers.iter().enumerate() {
         let is_bare = !name.contains('/') && !STANDARD_FINALIZERS.contains(&name.as_str());
         if is_bare && !Strategy::of(kind).allows_bare_finalizers {
-            causes.push(Cause::invalid(format!("{AT}[{at}]"), &json!(name), BARE_FINALIZER));
+            causes.push(Cause::invalid(format!("{AT}[{index}]"), &json!(name), BARE_FINALIZER));
         }
     }
 }
@@ -190,9 +207,12 @@ pub fn deduplicate_owners(tree: &mut Value) -> Option<String> {
     let mut repeated = Vec::new();
     owners.filter(|owners| owners.len() > 1)?.retain(|owner| {
         let is_new = seen.insert(owner.to_string());
-        repeated.extend((!is_new).then(|| text(owner, "/uid").to_owned()));
+        if !is_new {
+            repeated.push(text(owner, "/uid").to_owned());
+        }
         is_new
     });
+
     (!repeated.is_empty()).then(|| {
         format!(
             ".metadata.ownerReferences contains duplicate entries; API server dedups owner \
@@ -232,53 +252,55 @@ pub fn validate_deletion(sent: &Value, live: &Value) -> Vec<Cause> {
 }
 
 fn validate_owners(metadata: &Value, causes: &mut Vec<Cause>) {
-    let at = "metadata.ownerReferences";
+    let path = "metadata.ownerReferences";
     let mut controller = None;
     for owner in metadata["ownerReferences"].as_array().into_iter().flatten() {
-        for (field, why) in [
+        for (field, detail) in [
             ("apiVersion", "version must not be empty"),
             ("kind", "must not be empty"),
             ("name", "must not be empty"),
             ("uid", "must not be empty"),
         ] {
             if text(owner, &format!("/{field}")).is_empty() {
-                causes.push(Cause::invalid(format!("{at}.{field}"), &json!(""), why));
+                causes.push(Cause::invalid(format!("{path}.{field}"), &json!(""), detail));
             }
         }
+
         let name = || format!("{}/{}", text(owner, "/kind"), text(owner, "/name"));
         match &controller {
             _ if owner["controller"] != true => {}
             None => controller = Some(name()),
             Some(first) => {
-                let why = format!(
+                let detail = format!(
                     "Only one reference can have Controller set to true. Found \"true\" in \
                      references for {first} and {}",
                     name()
                 );
-                causes.push(Cause::invalid(at, &metadata["ownerReferences"], &why));
+                causes.push(Cause::invalid(path, &metadata["ownerReferences"], &detail));
             }
         }
     }
 }
 
 pub(crate) fn validate_update(tree: &Value, live: &Value) -> Vec<Cause> {
-    let mut causes = Vec::new();
-    let names = |tree: &Value| strings(tree, "/metadata/finalizers");
-    if !text(live, "/metadata/deletionTimestamp").is_empty() {
-        let old = names(live);
-        let added: Vec<String> = names(tree).into_iter().filter(|f| !old.contains(f)).collect();
-        if !added.is_empty() {
-            causes.push(Cause::forbidden(
-                "metadata.finalizers",
-                &format!(
-                    "no new finalizers can be added if the object is being deleted, found new \
-                     finalizers []string{{{}}}",
-                    added.iter().map(|f| format!("{f:?}")).collect::<Vec<_>>().join(", ")
-                ),
-            ));
-        }
+    if text(live, "/metadata/deletionTimestamp").is_empty() {
+        return Vec::new();
     }
-    causes
+
+    let old = strings(live, "/metadata/finalizers");
+    let new = strings(tree, "/metadata/finalizers");
+    let added: Vec<String> =
+        new.iter().filter(|name| !old.contains(name)).map(|name| format!("{name:?}")).collect();
+    if added.is_empty() {
+        return Vec::new();
+    }
+
+    let detail = format!(
+        "no new finalizers can be added if the object is being deleted, found new finalizers \
+             []string{{{}}}",
+        added.join(", ")
+    );
+    Vec::from([Cause::forbidden("metadata.finalizers", &detail)])
 }
 
 /// The error when every generated name already existed.

@@ -46,6 +46,7 @@ pub(crate) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
         if ready.is_empty() && not_ready.is_empty() {
             subset.required("must specify `addresses` or `notReadyAddresses`", out);
         }
+
         for address in ready.items().chain(not_ready.items()) {
             endpoint_address(&address.get("ip"), out);
             if ip::parse(address.get("ip").text()).is_err() {
@@ -54,11 +55,12 @@ pub(crate) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
             address.get("hostname").if_set_follows(names::dns1123_label, out);
             address.get("nodeName").if_given_follows(names::dns1123_subdomain, out);
         }
+
         let ports = subset.get("ports");
-        let several = ports.items().count() > 1;
+        let has_several = ports.items().count() > 1;
         for port in ports.items() {
             let name = port.get("name");
-            if several || !name.is_empty() {
+            if has_several || !name.is_empty() {
                 name.must_follow(names::dns1123_label, out);
             }
             port.get("port").within(1, 65_535, out);
@@ -96,6 +98,7 @@ fn slice_ports(ports: &Part<'_>, out: &mut Vec<Cause>) {
     if !max_items(ports, MAX_PORTS, out) {
         return;
     }
+
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.get("name");
@@ -114,6 +117,7 @@ fn slice_endpoint(endpoint: &Part<'_>, kind: &str, out: &mut Vec<Cause>) {
         addresses.required("must contain at least 1 address", out);
     }
     max_items(&addresses, MAX_ADDRESSES, out);
+
     for address in addresses.items() {
         match Family::parse(kind) {
             Some(family) => {
@@ -128,6 +132,7 @@ fn slice_endpoint(endpoint: &Part<'_>, kind: &str, out: &mut Vec<Cause>) {
             None => {}
         }
     }
+
     endpoint.get("nodeName").if_given_follows(names::dns1123_subdomain, out);
     endpoint.get("hostname").if_given_follows(names::dns1123_label, out);
     let hints = endpoint.get("hints");
@@ -157,6 +162,7 @@ pub(crate) fn network_policy(tree: &Value, out: &mut Vec<Cause>) {
             rule.get(peers).items().for_each(|peer| policy_peer(&peer, out));
         }
     }
+
     let kinds = spec.get("policyTypes");
     if kinds.items().count() > 2 {
         return kinds.invalid("may not specify more than two policyTypes", out);
@@ -173,6 +179,7 @@ fn policy_port(port: &Part<'_>, out: &mut Vec<Cause>) {
     if protocol.is_set() && !PROTOCOLS.contains(&protocol.text()) {
         protocol.not_supported(&["TCP", "UDP", "SCTP"], out);
     }
+
     match number.int() {
         Some(first) => {
             formats::port(&number, out);
@@ -242,6 +249,7 @@ pub(crate) fn host_aliases_and_dns(spec: &Part<'_>, out: &mut Vec<Cause>) {
         let names = alias.get("hostnames");
         names.items().for_each(|name| name.follows(names::dns1123_subdomain, out));
     }
+
     let config = spec.get("dnsConfig");
     let servers = config.get("nameservers");
     if spec.get("dnsPolicy").text() == "None" {
@@ -249,26 +257,29 @@ pub(crate) fn host_aliases_and_dns(spec: &Part<'_>, out: &mut Vec<Cause>) {
             return config.required("must provide `dnsConfig` when `dnsPolicy` is None", out);
         }
         if servers.is_empty() {
-            let why = "must provide at least one DNS nameserver when `dnsPolicy` is None";
-            return servers.required(why, out);
+            let detail = "must provide at least one DNS nameserver when `dnsPolicy` is None";
+            return servers.required(detail, out);
         }
     }
+
     if servers.items().count() > MAX_NAMESERVERS {
         servers.invalid(&format!("must not have more than {MAX_NAMESERVERS} nameservers"), out);
     }
     servers.items().for_each(|server| address(&server, out));
+
     let search = config.get("searches");
     if search.items().count() > MAX_SEARCH {
         search.invalid(&format!("must not have more than {MAX_SEARCH} search paths"), out);
     }
     if search.texts().join(" ").len() > MAX_SEARCH_CHARS {
-        let why = format!(
+        let detail = format!(
             "must not have more than {MAX_SEARCH_CHARS} characters (including spaces) in the \
              search list"
         );
-        search.invalid(&why, out);
+        search.invalid(&detail, out);
     }
     search.items().for_each(|path| path.follows(search_path, out));
+
     for option in config.get("options").items().filter(|option| option.get("name").is_empty()) {
         option.required("must not be empty", out);
     }
@@ -308,13 +319,14 @@ pub(crate) fn pod_ranges(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Ca
     let before =
         live.map(|live| knarr_apiserver_context_core::object::strings(live, "/spec/podCIDRs"));
     if before.is_some_and(|before| !before.is_empty() && before != list.texts()) {
-        let why = "node updates may not change podCIDR except from \"\" to valid";
-        return list.forbidden(why, out);
+        let detail = "node updates may not change podCIDR except from \"\" to valid";
+        return list.forbidden(detail, out);
     }
+
     let mut families = BTreeSet::new();
     for item in list.items() {
         let Some(range) = network(&item, out) else { continue };
-        range.unusable().into_iter().for_each(|why| item.invalid(&why, out));
+        range.unusable().into_iter().for_each(|detail| item.invalid(&detail, out));
         if !families.insert(range.family()) {
             list.invalid("may specify no more than one CIDR for each IP family", out);
         }
@@ -325,18 +337,19 @@ pub(crate) fn service_cidr(tree: &Value, live: Option<&Value>, out: &mut Vec<Cau
     let list = Part::root(tree).get("spec").get("cidrs");
     let before =
         live.map(|live| knarr_apiserver_context_core::object::strings(live, "/spec/cidrs"));
-    let now = list.texts();
+    let cidrs = list.texts();
     if let Some(before) = before {
-        match before.len() == now.len() || (before.len(), now.len()) == (1, 2) {
-            true => list
-                .items()
-                .zip(&before)
-                .filter(|(item, old)| item.text() != *old)
-                .for_each(|(item, _)| item.invalid("field is immutable", out)),
-            false => list.invalid("field is immutable", out),
+        let adds_family = before.len() == 1 && cidrs.len() == 2;
+        if before.len() == cidrs.len() || adds_family {
+            for (item, _) in list.items().zip(&before).filter(|(item, old)| item.text() != *old) {
+                item.invalid("field is immutable", out);
+            }
+        } else {
+            list.invalid("field is immutable", out);
         }
     }
-    match now.len() {
+
+    match cidrs.len() {
         0 => return list.required("at least one CIDR required", out),
         1 | 2 => {}
         _ => {
@@ -344,24 +357,26 @@ pub(crate) fn service_cidr(tree: &Value, live: Option<&Value>, out: &mut Vec<Cau
             return list.invalid_struct(&shown, "may only hold up to 2 values", out);
         }
     }
+
     let mut families = BTreeSet::new();
     for item in list.items() {
         match item.text().parse::<Cidr>() {
-            Err(why) => item.invalid(&format!("{why}"), out),
+            Err(detail) => item.invalid(&format!("{detail}"), out),
             Ok(range) => {
                 families.insert(range.family());
-                let why = range.unusable();
-                why.into_iter().for_each(|why| item.invalid(&why, out));
+                let detail = range.unusable();
+                detail.into_iter().for_each(|detail| item.invalid(&detail, out));
                 if !item.text().starts_with(&format!("{}/", range.network())) {
                     item.invalid(BITS, out);
                 }
             }
         }
     }
-    if now.len() == 2 && families.len() == 1 {
-        let why = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and \
+
+    if cidrs.len() == 2 && families.len() == 1 {
+        let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and \
                    2001:db8::/64";
-        list.invalid(why, out);
+        list.invalid(detail, out);
     }
 }
 

@@ -52,19 +52,21 @@ struct Position {
 
 /// Validates a version's schema. CEL rules are compiled only if all else is valid.
 pub(crate) fn validate(schema: &Part<'_>, has_status: bool, out: &mut Vec<Cause>) {
-    let before = out.len();
+    let causes_before = out.len();
     if has_status {
         root(schema, out);
     }
     if schema.value["nullable"] == true {
         schema.get("nullable").forbidden("nullable cannot be true at the root", out);
     }
+
     structural::validate(schema, out);
-    if out.len() == before {
+    if out.len() == causes_before {
         out.extend(knarr_schema_core::validate_defaults(schema.value, &schema.path()));
     }
+
     visit(schema, true, &Position::default(), out);
-    if out.len() == before {
+    if out.len() == causes_before {
         out.extend(knarr_schema_core::validate_rules(schema.value, &schema.path()));
     }
 }
@@ -72,40 +74,44 @@ pub(crate) fn validate(schema: &Part<'_>, has_status: bool, out: &mut Vec<Cause>
 fn root(schema: &Part<'_>, out: &mut Vec<Cause>) {
     let ty = schema.get("type");
     if !ty.is_empty() && ty.text() != "object" {
-        let why = "only \"object\" is allowed as the type at the root of the schema if the status \
+        let detail = "only \"object\" is allowed as the type at the root of the schema if the status \
                    subresource is enabled";
-        ty.invalid(why, out);
+        ty.invalid(detail, out);
     }
+
     let is_allowed = |name: &str| {
         name == "x-kubernetes-validations" || AT_ROOT.iter().any(|(_, allowed)| *allowed == name)
     };
-    let mut said = schema.value.as_object().into_iter().flatten();
-    if said.any(|(name, value)| is_given(value) && !is_allowed(name)) {
+    let mut fields = schema.value.as_object().into_iter().flatten();
+    if fields.any(|(name, value)| is_given(value) && !is_allowed(name)) {
         let names = AT_ROOT.map(|(name, _)| name).join(" ");
-        let why = format!(
+        let detail = format!(
             "only [{names} XValidations] fields are allowed at the root of the schema if the \
              status subresource is enabled"
         );
-        schema.invalid(&why, out);
+        schema.invalid(&detail, out);
     }
 }
 
 fn visit(schema: &Part<'_>, is_root: bool, context: &Position, out: &mut Vec<Cause>) {
     keywords(schema, context, out);
+
     let additional = schema.get("additionalProperties");
     let properties = schema.get("properties");
     if additional.is_set() && additional.value != true && !properties.is_empty() {
-        let why = "additionalProperties and properties are mutual exclusive";
-        additional.forbidden(why, out);
+        let detail = "additionalProperties and properties are mutual exclusive";
+        additional.forbidden(detail, out);
     }
+
     if additional.value.is_object() {
         let mut inner = context.clone();
         if context.is_metadata {
-            let why = "inside additionalProperties applying to object metadata";
-            inner.no_defaults = Some(why.to_owned());
+            let detail = "inside additionalProperties applying to object metadata";
+            inner.no_defaults = Some(detail.to_owned());
         }
         visit(&additional, false, &inner, out);
     }
+
     let is_resource = is_root || schema.value["x-kubernetes-embedded-resource"] == true;
     for (name, property) in properties.entries() {
         let mut inner = context.clone();
@@ -117,6 +123,7 @@ fn visit(schema: &Part<'_>, is_root: bool, context: &Position, out: &mut Vec<Cau
         }
         visit(&property, false, &inner, out);
     }
+
     for name in ["allOf", "oneOf", "anyOf"] {
         schema.get(name).items().for_each(|inner| visit(&inner, false, context, out));
     }
@@ -125,6 +132,7 @@ fn visit(schema: &Part<'_>, is_root: bool, context: &Position, out: &mut Vec<Cau
             visit(&inner, false, context, out);
         }
     }
+
     kinds_of_collections(schema, out);
     rules(schema, out);
 }
@@ -136,33 +144,37 @@ fn keywords(schema: &Part<'_>, context: &Position, out: &mut Vec<Cause>) {
     if !ty.is_empty() && !TYPES.contains(&ty.text()) {
         ty.not_supported(&TYPES, out);
     }
-    if let Some(why) = context.no_defaults.as_ref().filter(|_| default.is_set()) {
-        default.forbidden(&format!("must not be set {why}"), out);
+    if let Some(detail) = context.no_defaults.as_ref().filter(|_| default.is_set()) {
+        default.forbidden(&format!("must not be set {detail}"), out);
     }
+
     for name in UNSUPPORTED {
-        let said = schema.get(name);
-        if is_given(said.value) || name == "$ref" && said.is_set() {
-            said.forbidden(&format!("{name} is not supported"), out);
+        let keyword = schema.get(name);
+        if is_given(keyword.value) || name == "$ref" && keyword.is_set() {
+            keyword.forbidden(&format!("{name} is not supported"), out);
         }
     }
     if !schema.get("$schema").is_empty() {
         schema.invalid_as(&"".into(), "OpenAPIV3Schema 'schema' is not supported", out);
     }
+
     if ty.text() == "null" {
         ty.forbidden("type cannot be set to null, use nullable as an alternative", out);
     }
     if schema.value["items"].is_array() {
         schema.get("items").forbidden("items must be a schema object and not an array", out);
     }
+
     let embedded = schema.get("x-kubernetes-embedded-resource");
     if context.is_metadata && embedded.value == true {
         embedded.forbidden("must not be used inside of resource meta", out);
     }
     if schema.value["uniqueItems"] == true {
-        let why =
+        let detail =
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
-        schema.get("uniqueItems").forbidden(why, out);
+        schema.get("uniqueItems").forbidden(detail, out);
     }
+
     let preserves = schema.get("x-kubernetes-preserve-unknown-fields");
     if preserves.value == false {
         preserves.invalid("must be true or undefined", out);
@@ -178,29 +190,31 @@ fn kinds_of_collections(schema: &Part<'_>, out: &mut Vec<Cause>) {
         let kind = schema.get(name);
         let ty = schema.get("type");
         if kind.is_set() && ty.text() != wanted {
-            let why = format!("must be {wanted} if {name} is specified");
+            let detail = format!("must be {wanted} if {name} is specified");
             match ty.text() {
-                "" => ty.required(&why, out),
-                _ => ty.invalid(&why, out),
+                "" => ty.required(&detail, out),
+                _ => ty.invalid(&detail, out),
             }
         }
         if kind.is_set() && !allowed.contains(&kind.text()) {
             kind.not_supported(allowed, out);
         }
     }
+
     let kind = schema.get("x-kubernetes-list-type");
     let keys = "x-kubernetes-list-map-keys";
     if !schema.get(keys).is_empty() && kind.text() != "map" {
-        let why = format!("must be map if {keys} is non-empty");
+        let detail = format!("must be map if {keys} is non-empty");
         match kind.is_set() {
-            true => kind.invalid(&why, out),
-            false => kind.required(&why, out),
+            true => kind.invalid(&detail, out),
+            false => kind.required(&detail, out),
         }
     }
+
     let items = schema.get("items");
     if ["set", "map"].contains(&kind.text()) && items.value["nullable"] == true {
-        let why = format!("cannot be nullable when x-kubernetes-list-type is {}", kind.text());
-        items.get("nullable").forbidden(&why, out);
+        let detail = format!("cannot be nullable when x-kubernetes-list-type is {}", kind.text());
+        items.get("nullable").forbidden(&detail, out);
     }
     match kind.text() {
         "set" => set(&items, out),
@@ -230,31 +244,33 @@ fn map(keys: &Part<'_>, items: &Part<'_>, out: &mut Vec<Cause>) {
     }
     let ty = items.get("type");
     if ty.text() != "object" {
-        let why = "must be object if parent array's x-kubernetes-list-type is map";
-        return ty.invalid_as(&ty.text().into(), why, out);
+        let detail = "must be object if parent array's x-kubernetes-list-type is map";
+        return ty.invalid_as(&ty.text().into(), detail, out);
     }
+
     let mut seen = BTreeSet::new();
     for key in keys.items().map(|key| key.text()) {
         let property = items.get("properties").key(key);
-        let inner = property.get("type");
+        let key_type = property.get("type");
         if !property.is_set() {
             keys.invalid("entries must all be names of item properties", out);
-        } else if ["array", "object"].contains(&inner.text()) {
-            let why = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-            inner.invalid_as(ty.value, why, out);
+        } else if ["array", "object"].contains(&key_type.text()) {
+            let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
+            key_type.invalid_as(ty.value, detail, out);
         }
+
         if !seen.insert(key) {
             keys.invalid("must not contain duplicate entries", out);
         }
         let is_required = items.get("required").items().any(|name| name.text() == key);
         if property.is_set() && !is_required && !property.get("default").is_set() {
-            let why = "this property is in x-kubernetes-list-map-keys, so it must have a default \
+            let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default \
                        or be a required property";
-            property.get("default").required(why, out);
+            property.get("default").required(detail, out);
         }
         if property.value["nullable"] == true {
-            let why = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
-            property.get("nullable").forbidden(why, out);
+            let detail = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
+            property.get("nullable").forbidden(detail, out);
         }
     }
 }
@@ -263,9 +279,10 @@ fn map(keys: &Part<'_>, items: &Part<'_>, out: &mut Vec<Cause>) {
 fn rules(schema: &Part<'_>, out: &mut Vec<Cause>) {
     let has_lines = |text: &str| text.contains(['\n', '\r']);
     for entry in schema.get("x-kubernetes-validations").items() {
-        let [rule, message, said, reason, path] =
+        let [rule, message, message_expression, reason, path] =
             ["rule", "message", "messageExpression", "reason", "fieldPath"].map(|n| entry.get(n));
         let is_blank = |part: &Part<'_>| part.text().trim().is_empty();
+
         if is_blank(&rule) {
             rule.required("rule is not specified", out);
         } else if !message.is_empty() && is_blank(&message) {
@@ -275,12 +292,14 @@ fn rules(schema: &Part<'_>, out: &mut Vec<Cause>) {
         } else if has_lines(rule.text().trim()) && is_blank(&message) {
             message.required("message must be specified if rule contains line breaks", out);
         }
-        if !said.is_empty() && is_blank(&said) {
-            said.required("messageExpression must be non-empty if specified", out);
+
+        if !message_expression.is_empty() && is_blank(&message_expression) {
+            message_expression.required("messageExpression must be non-empty if specified", out);
         }
         if reason.is_set() && !REASONS.contains(&reason.text()) {
             reason.not_supported(&REASONS, out);
         }
+
         if !path.is_empty() {
             if is_blank(&path) {
                 path.invalid("must be non-empty if specified", out);

@@ -24,19 +24,21 @@ pub(crate) fn policy(
     if is_settled(attributes, tree, &["paramKind"]) {
         return Ok(());
     }
-    let all = ObjectKey::new(ALL, ALL);
-    let wanted = wanted("get", kind_of(ctx, param_kind), param_kind, &all);
+
+    let any_object = ObjectKey::new(ALL, ALL);
+    let wanted = wanted("get", kind_of(ctx, param_kind), param_kind, &any_object);
     if authz::decide(ctx, attributes.user, &wanted).is_ok() {
         return Ok(());
     }
+
     let user = go_user(attributes.user);
     let kind = text(param_kind, "/kind");
-    let why = format!(
+    let detail = format!(
         "user {user} must have \"get\" permission on all objects of the referenced paramKind \
          (kind={kind}, apiVersion={})",
         text(param_kind, "/apiVersion")
     );
-    refused(attributes, "spec.paramKind", &why)
+    refused(attributes, "spec.paramKind", &detail)
 }
 
 /// Checks that the user may read the binding's parameters.
@@ -48,6 +50,7 @@ pub(crate) fn binding(
     if is_settled(attributes, tree, &["paramRef", "policyName"]) {
         return Ok(());
     }
+
     let spec = &tree["spec"];
     let name = text(spec, "/policyName");
     let resource = match attributes.resource.resource {
@@ -57,14 +60,18 @@ pub(crate) fn binding(
     let policies = ctx.catalog().preferred(GroupResource { group: ADMISSION, resource });
     let policy = policies.and_then(|kind| ctx.snapshot.tree(kind, &ObjectKey::new("", name)));
     let param_kind = policy.as_ref().map_or(&Value::Null, |policy| &policy["spec"]["paramKind"]);
-    let found = kind_of(ctx, param_kind);
+    let resolved_kind = kind_of(ctx, param_kind);
+
     let params = ObjectKey::new(text(spec, "/paramRef/namespace"), text(spec, "/paramRef/name"));
     let verb = if params.name.is_empty() { "list" } else { "get" };
-    if authz::decide(ctx, attributes.user, &wanted(verb, found, param_kind, &params)).is_ok() {
+    if authz::decide(ctx, attributes.user, &wanted(verb, resolved_kind, param_kind, &params))
+        .is_ok()
+    {
         return Ok(());
     }
+
     let user = go_user(attributes.user);
-    let unknown = match (&policy, found) {
+    let problem = match (&policy, resolved_kind) {
         (None, _) => format!("unable to get policy {name}"),
         (Some(_), None) if param_kind.is_object() => {
             let version = text(param_kind, "/apiVersion");
@@ -72,18 +79,19 @@ pub(crate) fn binding(
             format!("unable to resolve paramKind &ParamKind{{APIVersion:{version},Kind:{kind},}}")
         }
         _ => {
-            let why = format!(
+            let detail = format!(
                 "user {verb} does not have \"{user}\" permission on the object referenced by \
                  paramRef"
             );
-            return refused(attributes, "spec.paramRef", &why);
+            return refused(attributes, "spec.paramRef", &detail);
         }
     };
-    let why = format!(
-        "{unknown} to determine minimum required permissions and user {user} does not have \
+
+    let detail = format!(
+        "{problem} to determine minimum required permissions and user {user} does not have \
          \"{verb}\" permission for all groups, versions and resources"
     );
-    refused(attributes, "spec.paramRef", &why)
+    refused(attributes, "spec.paramRef", &detail)
 }
 
 /// Whether the object has no parameter reference, or an unchanged one.

@@ -38,16 +38,19 @@ pub(crate) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let modes = spec.get("accessModes");
     modes.must_be(out);
     access_modes(&modes, out);
+
     let capacity = spec.get("capacity");
     capacity.must_be(out);
     if capacity.get("storage").is_empty() || capacity.entries().count() > 1 {
         out.push(Cause::not_supported(capacity.path(), capacity.value, &["storage"]));
     }
     capacity.entries().for_each(|(_, amount)| positive(&amount, out));
+
     let policy = spec.get("persistentVolumeReclaimPolicy");
     if !policy.is_empty() && !RECLAIM_POLICIES.contains(&policy.text()) {
         policy.not_supported(&RECLAIM_POLICIES, out);
     }
+
     let affinity = spec.get("nodeAffinity");
     match affinity.get("required") {
         required if required.is_set() => pod_spec::node_selector(&required, out),
@@ -56,12 +59,14 @@ pub(crate) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         }
         _ => {}
     }
+
     source(&spec, text(tree, "/metadata/name"), out);
     if spec.get("hostPath").get("path").text() == "/" && policy.text() == "Recycle" {
         policy.forbidden("may not be 'recycle' for a hostPath mount of '/'", out);
     }
     classes(&spec, out);
     attributes_class(&spec, live, out);
+
     if let Some(live) = live {
         // The expansion Secret may be added later.
         let mut source = tree["spec"].clone();
@@ -70,9 +75,10 @@ pub(crate) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         }
         let is_same = |kind: &str| source.get(kind) == live["spec"].get(kind);
         if !SOURCES.split(' ').all(is_same) {
-            let why = "spec.persistentvolumesource is immutable after creation";
-            spec.get("persistentvolumesource").forbidden(why, out);
+            let detail = "spec.persistentvolumesource is immutable after creation";
+            spec.get("persistentvolumesource").forbidden(detail, out);
         }
+
         let mode = spec.get("volumeMode").shown_at("volumeMode".into());
         mode.immutable(&live["spec"]["volumeMode"], out);
         if live["spec"]["nodeAffinity"].is_object() {
@@ -107,8 +113,10 @@ pub(crate) fn inline_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     if !spec.get("csi").is_set() {
         spec.get("csi").required(&format!("has to be specified {CONTEXT}"), out);
     }
+
     spec.get("accessModes").must_be(out);
     access_modes(&spec.get("accessModes"), out);
+
     let policy = spec.get("persistentVolumeReclaimPolicy");
     let mode = spec.get("volumeMode");
     if !policy.is_empty() && policy.text() != "Retain" {
@@ -177,33 +185,36 @@ pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     claim_spec(&root.get("spec"), out);
     let Some(live) = live else { return };
+
     // A claim stored by an earlier server may have only one of the two data source fields.
-    let live = &{
-        let mut as_now = live.clone();
-        prepare_claim(&mut as_now, Some(live));
-        as_now
-    };
+    let mut live_with_sources = live.clone();
+    prepare_claim(&mut live_with_sources, Some(live));
+    let live = &live_with_sources;
+
     // `volumeName` can be set once, and so can a missing storage class.
-    let mut free = Vec::new();
+    let mut mutable_fields = Vec::new();
     if live["spec"]["volumeName"].as_str().is_none_or(str::is_empty) {
-        free.push("volumeName");
+        mutable_fields.push("volumeName");
     }
     if live["spec"]["storageClassName"].is_null() {
-        free.push("storageClassName");
+        mutable_fields.push("storageClassName");
     }
     if live["status"]["phase"] == "Bound" {
-        free.extend(["resources", "volumeAttributesClassName"]);
+        mutable_fields.extend(["resources", "volumeAttributesClassName"]);
     }
-    let fixed = |tree: &Value| {
+
+    let immutable_fields = |tree: &Value| {
         let fields = tree["spec"].as_object().cloned().unwrap_or_default();
-        let fixed = fields.into_iter().filter(|(name, _)| !free.contains(&name.as_str()));
-        fixed.collect::<knarr_json_core::Map>()
+        let immutable_fields =
+            fields.into_iter().filter(|(name, _)| !mutable_fields.contains(&name.as_str()));
+        immutable_fields.collect::<knarr_json_core::Map>()
     };
-    if fixed(live) != fixed(tree) {
-        let why = "spec is immutable after creation except resources.requests and \
+    if immutable_fields(live) != immutable_fields(tree) {
+        let detail = "spec is immutable after creation except resources.requests and \
                    volumeAttributesClassName for bound claims";
-        root.get("spec").forbidden(why, out);
+        root.get("spec").forbidden(detail, out);
     }
+
     let size = |tree: &Value| formats::quantity(&tree["spec"]["resources"]["requests"]["storage"]);
     let capacity = formats::quantity(&live["status"]["capacity"]["storage"]).unwrap_or_default();
     if let (Some(new), Some(old)) = (size(tree), size(live))
@@ -216,14 +227,15 @@ pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 }
 
 pub(crate) fn claim_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
-    let amounts = |list: &Part<'_>, out: &mut Vec<Cause>| {
+    let check_amounts = |list: &Part<'_>, out: &mut Vec<Cause>| {
         for (_, amount) in list.entries() {
-            if let Some(number) = formats::quantity(amount.value).filter(|one| one.signum() < 0) {
+            if let Some(number) = formats::quantity(amount.value).filter(|it| it.signum() < 0) {
                 amount.invalid_as(&number.value().into(), "must be a valid resource quantity", out);
             }
         }
     };
-    amounts(&status.get("capacity"), out);
+    check_amounts(&status.get("capacity"), out);
+
     let states = status.get("allocatedResourceStatuses");
     let allocated = status.get("allocatedResources");
     for (name, state) in states.entries() {
@@ -232,8 +244,9 @@ pub(crate) fn claim_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
             out.push(Cause::not_supported(states.path(), &name.into(), &RESIZE_STATES));
         }
     }
+
     allocated.entries().for_each(|(name, _)| storage_resource(&allocated, name, out));
-    amounts(&allocated, out);
+    check_amounts(&allocated, out);
 }
 
 fn storage_resource(map: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
@@ -252,11 +265,13 @@ pub(crate) fn claim_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
     spec.get("selector").label_selector(out);
     access_modes(&modes, out);
+
     let size = spec.get("resources").get("requests").get("storage");
     let shown = size.shown_at(format!("{}[storage]", spec.get("resources").path()));
     if shown.must_be(out) {
         positive(&shown, out);
     }
+
     classes(spec, out);
     data_sources(spec, out);
 }
@@ -271,16 +286,18 @@ fn data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
         part.get("name").must_be(out);
         kind.must_be(out);
         if group.is_empty() && kind.text() != CLAIM {
-            let why = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-            part.invalid_as(kind.value, why, out);
+            let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+            part.invalid_as(kind.value, detail, out);
         }
         group.if_set_follows(names::dns1123_subdomain, out);
     }
+
     reference.get("namespace").if_set_follows(names::dns1123_label, out);
     if source.is_set() && !reference.get("namespace").is_empty() {
-        let why = "may not be specified when dataSourceRef.namespace is specified";
-        return spec.invalid_as(&knarr_json_core::json!({}), why, out);
+        let detail = "may not be specified when dataSourceRef.namespace is specified";
+        return spec.invalid_as(&knarr_json_core::json!({}), detail, out);
     }
+
     let same = |field: &str| source.get(field).value == reference.get(field).value;
     let is_same = ["apiGroup", "kind", "name"].iter().all(|field| same(field));
     if source.is_set() && reference.is_set() && !is_same {
@@ -297,13 +314,15 @@ pub(crate) fn prepare_claim(tree: &mut Value, live: Option<&Value>) {
     };
     let had_source = live.is_some_and(has_source);
     let Some(spec) = tree["spec"].as_object_mut() else { return };
-    let elsewhere = |reference: &Value| !text(reference, "/namespace").is_empty();
-    if !had_source && spec.get("dataSourceRef").is_some_and(elsewhere) {
+
+    let is_cross_namespace = |reference: &Value| !text(reference, "/namespace").is_empty();
+    if !had_source && spec.get("dataSourceRef").is_some_and(is_cross_namespace) {
         spec.remove("dataSourceRef");
     }
+
     let is_known = |source: &Value| {
-        let named = (text(source, "/apiGroup"), text(source, "/kind"));
-        [("", CLAIM), ("snapshot.storage.k8s.io", "VolumeSnapshot")].contains(&named)
+        let group_kind = (text(source, "/apiGroup"), text(source, "/kind"));
+        [("", CLAIM), ("snapshot.storage.k8s.io", "VolumeSnapshot")].contains(&group_kind)
     };
     let source = spec.get("dataSource").cloned();
     let reference = spec.get("dataSourceRef").cloned();
@@ -312,7 +331,7 @@ pub(crate) fn prepare_claim(tree: &mut Value, live: Option<&Value>) {
             spec.insert("dataSourceRef".to_owned(), source);
         }
         (Some(_), None) => drop(spec.remove("dataSource")),
-        (None, Some(mut reference)) if !elsewhere(&reference) => {
+        (None, Some(mut reference)) if !is_cross_namespace(&reference) => {
             remove(&mut reference, &["namespace"]);
             spec.insert("dataSource".to_owned(), reference);
         }

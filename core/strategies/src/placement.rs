@@ -16,17 +16,19 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
         let systems = ["linux", "windows"];
         match name.text() {
             "" => name.required("cannot be empty", out),
-            word if systems.contains(&word) => {}
+            system if systems.contains(&system) => {}
             _ => name.shown_at(spec.get("os").path()).not_supported(&systems, out),
         }
     }
+
     for gate in spec.get("readinessGates").items() {
         gate.get("conditionType").follows(names::qualified_name, out);
     }
     gates(&spec.get("schedulingGates"), out);
+
     let constraints: Vec<Part<'_>> = spec.get("topologySpreadConstraints").items().collect();
-    for (at, constraint) in constraints.iter().enumerate() {
-        spread(constraint, &constraints[at + 1..], out);
+    for (index, constraint) in constraints.iter().enumerate() {
+        spread(constraint, &constraints[index + 1..], out);
     }
 }
 
@@ -54,25 +56,28 @@ fn spread(part: &Part<'_>, others: &[Part<'_>], out: &mut Vec<Cause>) {
     if !ACTIONS.contains(&action.text()) {
         action.not_supported(&ACTIONS, out);
     }
+
     let pair = |part: &Part<'_>| {
         format!("{{{}, {}}}", part.get("topologyKey").text(), part.get("whenUnsatisfiable").text())
     };
     if others.iter().any(|other| pair(other) == pair(part)) {
         part.get("{topologyKey, whenUnsatisfiable}").duplicate(&pair(part).into(), out);
     }
+
     if domains.is_set() {
         if domains.int().unwrap_or_default() <= 0 {
             domains.invalid("must be greater than zero", out);
         }
         if action.text() != ACTIONS[0] {
-            let why = format!(
+            let detail = format!(
                 "can only use minDomains if whenUnsatisfiable={}, not {}",
                 ACTIONS[0],
                 action.text()
             );
-            domains.invalid(&why, out);
+            domains.invalid(&detail, out);
         }
     }
+
     for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"].map(|name| part.get(name)) {
         if policy.is_set() && !["Honor", "Ignore"].contains(&policy.text()) {
             policy.not_supported(&["Honor", "Ignore"], out);
@@ -93,13 +98,15 @@ pub(crate) fn label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
             false => keys.forbidden("must not be specified when labelSelector is not set", out),
         }
     }
+
     let mut seen: BTreeSet<&str> = selector.get("matchLabels").entries().map(|e| e.0).collect();
     let keys = selector.get("matchExpressions").items().map(|rule| rule.get("key").text());
     let repeated: BTreeSet<&str> = keys.filter(|key| !seen.insert(key)).collect();
     let excluded: BTreeSet<&str> = mismatching.items().map(|key| key.text()).collect();
-    for (at, key) in matching.items().enumerate() {
+
+    for (index, key) in matching.items().enumerate() {
         if repeated.contains(key.text()) {
-            let key = key.shown_at(format!("{}[{at}]", term.path()));
+            let key = key.shown_at(format!("{}[{index}]", term.path()));
             key.invalid("exists in both matchLabelKeys and labelSelector", out);
         }
         if excluded.contains(key.text()) {
@@ -112,16 +119,18 @@ pub(crate) fn label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
 pub(crate) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let mut names = BTreeSet::new();
     for claim in spec.get("resourceClaims").items() {
-        let [name, own, template] =
-            ["name", "resourceClaimName", "resourceClaimTemplateName"].map(|one| claim.get(one));
+        let [name, claim_name, template] =
+            ["name", "resourceClaimName", "resourceClaimTemplateName"]
+                .map(|field| claim.get(field));
         match name.text() {
             "" => name.required("", out),
             text if !names.insert(text) => name.duplicate(name.value, out),
             _ => name.follows(names::dns1123_label, out),
         }
-        own.if_given_follows(names::dns1123_subdomain, out);
+        claim_name.if_given_follows(names::dns1123_subdomain, out);
         template.if_given_follows(names::dns1123_subdomain, out);
-        let why = match (own.is_set(), template.is_set()) {
+
+        let detail = match (claim_name.is_set(), template.is_set()) {
             (true, true) => {
                 "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified"
             }
@@ -132,26 +141,32 @@ pub(crate) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
         };
         let shown = format!(
             "{{\"Name\":{},\"ResourceClaimName\":{},\"ResourceClaimTemplateName\":{}}}",
-            name.value, own.value, template.value
+            name.value, claim_name.value, template.value
         );
-        claim.invalid_struct(&shown, why, out);
+        claim.invalid_struct(&shown, detail, out);
     }
+
     let known: Vec<&str> = names.into_iter().collect();
     for list in ["containers", "initContainers"] {
         for container in spec.get(list).items() {
-            let taken = container.get("resources").get("claims");
-            claim_requests(&taken, out);
-            for claim in taken.items().filter(|claim| !known.contains(&claim.get("name").text())) {
-                let rest = match known.is_empty() {
-                    true => " which is empty".into(),
-                    false => format!(": {}", known.join(", ")),
-                };
-                claim.get("name").shown_at(claim.path()).not_found(out);
-                if let Some(cause) = out.last_mut() {
-                    cause.message +=
-                        &format!(": must be one of the names in pod.spec.resourceClaims{rest}");
-                }
-            }
+            validate_claim_references(&container.get("resources").get("claims"), &known, out);
+        }
+    }
+}
+
+/// Validates a container's `resources.claims` against the names in the Pod's spec.
+fn validate_claim_references(references: &Part<'_>, names: &[&str], out: &mut Vec<Cause>) {
+    claim_requests(references, out);
+
+    for claim in references.items().filter(|claim| !names.contains(&claim.get("name").text())) {
+        claim.get("name").shown_at(claim.path()).not_found(out);
+        let Some(cause) = out.last_mut() else { continue };
+
+        cause.message += ": must be one of the names in pod.spec.resourceClaims";
+        if names.is_empty() {
+            cause.message += " which is empty";
+        } else {
+            cause.message += &format!(": {}", names.join(", "));
         }
     }
 }
@@ -165,6 +180,7 @@ fn claim_requests(list: &Part<'_>, out: &mut Vec<Cause>) {
         let name = claim.get("name").text();
         let request = claim.get("request").text();
         claim.get("request").if_set_follows(names::dns1123_label, out);
+
         let is_used = !claims.insert(name);
         if seen.contains(&(name, "")) || is_used && request.is_empty() {
             claim.duplicate(&name.into(), out);

@@ -34,12 +34,14 @@ fn preserve_reported(pod: &mut Value, live: &Value) {
             copy(old, &mut pod["status"], field);
         }
     }
-    let mut before: Vec<&Value> = old["conditions"].as_array().into_iter().flatten().collect();
+
+    let mut old_conditions: Vec<&Value> =
+        old["conditions"].as_array().into_iter().flatten().collect();
     let conditions = pod["status"].get_mut("conditions").and_then(Value::as_array_mut);
     for condition in conditions.into_iter().flatten() {
         // A condition type may occur more than once.
-        let at = before.iter().position(|other| other["type"] == condition["type"]);
-        let Some(other) = at.map(|at| before.remove(at)) else { continue };
+        let index = old_conditions.iter().position(|other| other["type"] == condition["type"]);
+        let Some(other) = index.map(|index| old_conditions.remove(index)) else { continue };
         if condition["observedGeneration"].is_null() {
             copy(other, condition, "observedGeneration");
         }
@@ -59,41 +61,47 @@ fn begin(pod: &mut Value, now: Timestamp) {
 }
 
 /// A Pod's grace period in seconds; 0 if it is unscheduled or terminal.
-pub(crate) fn grace(pod: &Value, asked: Option<i64>) -> i64 {
-    let ended = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
-    if text(pod, "/spec/nodeName").is_empty() || ended {
+pub(crate) fn grace(pod: &Value, requested: Option<i64>) -> i64 {
+    let is_terminal = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
+    if text(pod, "/spec/nodeName").is_empty() || is_terminal {
         return 0;
     }
-    let own = pod.pointer("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64);
-    let wanted = asked.or(own).unwrap_or(30);
+
+    let from_spec = pod.pointer("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64);
+    let seconds = requested.or(from_spec).unwrap_or(30);
     // A negative period becomes 1, so that the kubelet still sees the deletion.
-    if wanted < 0 { 1 } else { wanted }
+    if seconds < 0 { 1 } else { seconds }
 }
 
 /// Guaranteed, Burstable or BestEffort, by the requests and limits of all containers, or those of
 /// the Pod as a whole if it has some.
 pub(crate) fn qos_class(pod: &Value) -> &'static str {
     let spec = &pod["spec"];
-    let asks = |owner: &Value| {
-        ["requests", "limits"].iter().any(|list| !amounts(&owner["resources"][list]).is_empty())
-    };
     let lists = ["containers", "initContainers"];
     let containers = lists.iter().flat_map(|list| spec[list].as_array().into_iter().flatten());
-    let whole = spec["resources"].is_object();
-    let owners: Vec<&Value> = if whole { [spec].into() } else { containers.collect() };
-    let any = owners.iter().any(|owner| asks(owner));
-    let guaranteed = owners.iter().all(|owner| {
-        let [requests, limits] = ["requests", "limits"].map(|l| amounts(&owner["resources"][l]));
-        ["cpu", "memory"].iter().all(|resource| {
-            let limit = limits.get(resource);
-            limit.is_some() && requests.get(resource) == limit
-        })
-    });
-    match (any, guaranteed) {
-        (false, _) => "BestEffort",
-        (true, true) => "Guaranteed",
-        (true, false) => "Burstable",
+    let is_pod_level = spec["resources"].is_object();
+    let owners: Vec<&Value> = if is_pod_level { [spec].into() } else { containers.collect() };
+
+    if owners.iter().all(|owner| is_best_effort(&owner["resources"])) {
+        "BestEffort"
+    } else if owners.iter().all(|owner| is_guaranteed(&owner["resources"])) {
+        "Guaranteed"
+    } else {
+        "Burstable"
     }
+}
+
+fn is_best_effort(resources: &Value) -> bool {
+    amounts(&resources["requests"]).is_empty() && amounts(&resources["limits"]).is_empty()
+}
+
+fn is_guaranteed(resources: &Value) -> bool {
+    let requests = amounts(&resources["requests"]);
+    let limits = amounts(&resources["limits"]);
+    ["cpu", "memory"].iter().all(|resource| {
+        let limit = limits.get(resource);
+        limit.is_some() && requests.get(resource) == limit
+    })
 }
 
 /// The cpu and memory amounts that are not zero.
@@ -110,13 +118,16 @@ pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
 pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(pod);
     let spec = root.get("spec");
+
     // As upstream, status and binding updates skip spec validation, except for `nodeName`.
     if let (Some(live), "binding" | "status") = (attributes.old, attributes.subresource) {
         spec.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
         return mirror(&root.get("metadata").get("annotations"), live, out);
     }
+
     annotations(&root.get("metadata").get("annotations"), &spec, out);
     pod_spec::validate(&spec, out);
+
     // Only templates may have whitespace around an image.
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         for image in spec.get(list).items().map(|container| container.get("image")) {
@@ -128,6 +139,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
     for volume in spec.get("volumes").items().filter(|volume| volume.get("image").is_set()) {
         volume.get("image").get("reference").must_be(out);
     }
+
     if let Some(live) = attributes.old {
         mirror(&root.get("metadata").get("annotations"), live, out);
         if live["spec"] == pod["spec"] && !is_refused_resize(attributes, live) {
@@ -135,6 +147,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
             return;
         }
     }
+
     match (attributes.old, attributes.subresource) {
         (None, _) => created(&spec, out),
         (Some(live), "ephemeralcontainers") => ephemeral_containers(&spec, live, out),
@@ -144,11 +157,14 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
 }
 
 /// Validates the well-known annotations of a Pod or template.
-pub(crate) fn annotations(all: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
-    if all.key(MIRROR).is_set() && spec.get("nodeName").is_empty() {
-        all.key(MIRROR).invalid("must set spec.nodeName if mirror pod annotation is set", out);
+pub(crate) fn annotations(annotations: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+    if annotations.key(MIRROR).is_set() && spec.get("nodeName").is_empty() {
+        annotations
+            .key(MIRROR)
+            .invalid("must set spec.nodeName if mirror pod annotation is set", out);
     }
-    let cost = all.key("controller.kubernetes.io/pod-deletion-cost");
+
+    let cost = annotations.key("controller.kubernetes.io/pod-deletion-cost");
     let is_plain = cost.text() == "0" || !cost.text().starts_with(['0', '+']);
     if cost.is_set() && !(is_plain && cost.text().parse::<i32>().is_ok()) {
         cost.invalid("must be a 32bit integer", out);
@@ -176,39 +192,41 @@ fn mirror(annotations: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 fn created(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let inits = spec.get("initContainers").items();
     for init in inits.filter(|init| init.get("restartPolicy").text() != "Always") {
-        for policy in init.get("resizePolicy").items().map(|own| own.get("restartPolicy")) {
+        for policy in init.get("resizePolicy").items().map(|it| it.get("restartPolicy")) {
             if policy.text() == "RestartContainer" {
-                let why = "must not be set to 'RestartContainer' for non-sidecar initContainers";
-                policy.invalid(why, out);
+                let detail = "must not be set to 'RestartContainer' for non-sidecar initContainers";
+                policy.invalid(detail, out);
             }
         }
     }
+
     if !spec.get("ephemeralContainers").is_empty() {
         spec.get("ephemeralContainers").forbidden("cannot be set on create", out);
     }
     if !spec.get("nodeName").is_empty() && !spec.get("schedulingGates").is_empty() {
-        let why = "cannot be set until all schedulingGates have been cleared";
-        spec.get("nodeName").forbidden(why, out);
+        let detail = "cannot be set until all schedulingGates have been cleared";
+        spec.get("nodeName").forbidden(detail, out);
     }
 }
 
 /// Ephemeral containers may be added, but not changed or removed.
 fn ephemeral_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     if !live["metadata"]["annotations"][MIRROR].is_null() {
-        let why = "static pods do not support ephemeral containers";
-        *out = [Cause::forbidden("", why)].into();
+        let detail = "static pods do not support ephemeral containers";
+        *out = [Cause::forbidden("", detail)].into();
         return;
     }
+
     let list = spec.get("ephemeralContainers");
     for old in live["spec"]["ephemeralContainers"].as_array().into_iter().flatten() {
         let name = text(old, "/name");
-        let what = match list.items().find(|new| new.get("name").text() == name) {
+        let change = match list.items().find(|new| new.get("name").text() == name) {
             Some(new) if new.value == old => continue,
             Some(_) => "changed",
             None => "removed",
         };
-        let why = format!("existing ephemeral containers {name:?} may not be {what}");
-        list.forbidden(&why, out);
+        let detail = format!("existing ephemeral containers {name:?} may not be {change}");
+        list.forbidden(&detail, out);
     }
 }
 

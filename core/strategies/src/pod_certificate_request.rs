@@ -51,17 +51,16 @@ pub(crate) fn max_seconds(signer: &str) -> i64 {
 
 pub(crate) fn user_annotations(map: &Part<'_>, out: &mut Vec<Cause>) {
     for key in map.entries().map(|(key, _)| key.to_lowercase()) {
-        let why = match names::qualified_name(&key) {
-            _ if key.is_empty() => {
-                map.required("", out);
-                continue;
-            }
-            Err(why) => why,
-            Ok(()) if key.contains('/') => continue,
-            Ok(()) => "must be a domain-prefixed key (such as \"acme.io/foo\")".into(),
-        };
-        map.invalid_as(&key.into(), &why, out);
+        if key.is_empty() {
+            map.required("", out);
+        } else if let Err(detail) = names::qualified_name(&key) {
+            map.invalid_as(&key.into(), &detail, out);
+        } else if !key.contains('/') {
+            let detail = "must be a domain-prefixed key (such as \"acme.io/foo\")";
+            map.invalid_as(&key.into(), detail, out);
+        }
     }
+
     let size: usize = map.entries().map(|(key, value)| key.len() + value.text().len()).sum();
     if size > MAX_ANNOTATIONS {
         map.too_long(MAX_ANNOTATIONS, out);
@@ -77,6 +76,7 @@ fn identity(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let signer = spec.get("signerName");
     signer_name(&signer, out);
     user_annotations(&spec.get("unverifiedUserAnnotations"), out);
+
     for object in ["pod", "serviceAccount", "node"] {
         spec.get(&format!("{object}Name")).follows(names::dns1123_subdomain, out);
         let uid = spec.get(&format!("{object}UID"));
@@ -85,6 +85,7 @@ fn identity(spec: &Part<'_>, out: &mut Vec<Cause>) {
         }
         uid.at_most(MAX_UID, out);
     }
+
     let seconds = spec.get("maxExpirationSeconds");
     let max = max_seconds(signer.text());
     if !(MIN_SECONDS..=max).contains(&seconds.int().unwrap_or_default()) {
@@ -96,13 +97,15 @@ fn proof(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
     let fields = ["stubPKCS10Request", "pkixPublicKey", "proofOfPossession"].map(|it| spec.get(it));
     let is_given = fields.each_ref().map(|field| !field.is_empty());
     if !matches!(is_given, [true, false, false] | [false, true, true]) {
-        let why =
+        let detail =
             "exactly one of (stubPKCS10Request) or (pkixPublicKey, proofOfPossession) must be set";
-        return spec.invalid_struct("", why, out);
+        return spec.invalid_struct("", detail, out);
     }
+
     if let Some(field) = fields.iter().find(|field| bytes(field).len() > MAX_PROOF_BYTES) {
         return field.too_long(MAX_PROOF_BYTES, out);
     }
+
     match is_given[0] {
         true => stub_request(&fields[0], verify, out),
         false => signed_uid(spec, verify, out),
@@ -129,6 +132,7 @@ fn signed_uid(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
     let proof = spec.get("proofOfPossession");
     let der = bytes(&field);
     let signature = &bytes(&proof);
+
     let Some(key) = PublicKey::from_der(&der) else {
         return field.invalid("must be a valid PKIX-serialized public key", out);
     };
@@ -138,9 +142,10 @@ fn signed_uid(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
         PublicKey::Rsa(..) => Scheme::RsaPss,
         PublicKey::Other => return field.invalid(UNKNOWN_KEY, out),
     });
+
     let message = spec.get("podUID").text().as_bytes();
-    if let Some((size, why)) = size_error(key, "P256 or P384") {
-        field.invalid_as(&size.into(), &why, out);
+    if let Some((size, detail)) = size_error(key, "P256 or P384") {
+        field.invalid_as(&size.into(), &detail, out);
     } else if !verify(&Signed { key, scheme, message, signature }) {
         proof.invalid_struct("", "could not verify proof-of-possession signature", out);
     }

@@ -42,39 +42,43 @@ pub(crate) fn validate(
     if *status.value == *old.value || status.is_empty() && old.is_empty() {
         return;
     }
+
     conditions(&status.get("conditions"), out);
     if out.is_empty() {
         transition(&spec, &status, &old, ctx.now, out);
     }
+
     let signer = spec.get("signerName");
     let user = attributes.user;
     if out.is_empty() && !may_use_signer(ctx, user, "sign", signer.text()) {
         let user = &user.name;
         let name = signer.text();
-        let why = format!("User {user:?} is not permitted to \"sign\" for signer {name:?}");
-        signer.forbidden(&why, out);
+        let detail = format!("User {user:?} is not permitted to \"sign\" for signer {name:?}");
+        signer.forbidden(&detail, out);
     }
 }
 
 fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut has_outcome = false;
-    for (at, condition) in list.items().enumerate() {
-        let condition = condition.shown_at(format!("{}.[{at}]", list.path()));
+    for (index, condition) in list.items().enumerate() {
+        let condition = condition.shown_at(format!("{}.[{index}]", list.path()));
         let kind = condition.get("type");
         let status = condition.get("status");
         if !OUTCOMES.contains(&kind.text()) {
             kind.not_supported(&OUTCOMES, out);
             continue;
         }
+
         if core::mem::replace(&mut has_outcome, true) {
-            let why =
+            let detail =
                 r#"There may be at most one condition with type "Issued", "Denied", or "Failed""#;
-            kind.invalid(why, out);
+            kind.invalid(detail, out);
         }
         if status.text() != "True" {
             status.not_supported(&["True"], out);
         }
     }
+
     status::conditions(list, out);
 }
 
@@ -86,7 +90,7 @@ fn transition(
     now: Timestamp,
     out: &mut Vec<Cause>,
 ) {
-    let why = match text(status.value, "/conditions/0/type") {
+    let detail = match text(status.value, "/conditions/0/type") {
         _ if !old.get("conditions").is_empty() => {
             "immutable after PodCertificateRequest is issued, denied, or failed"
         }
@@ -100,33 +104,38 @@ fn transition(
              PodCertificateRequest"
         }
     };
-    status.invalid_struct("", why, out);
+    status.invalid_struct("", detail, out);
 }
 
 fn issued(spec: &Part<'_>, status: &Part<'_>, now: Timestamp, out: &mut Vec<Cause>) {
     let chain = status.get("certificateChain");
-    let refuse = |why: &str, out: &mut Vec<Cause>| chain.invalid_as(&chain.text().into(), why, out);
+    let refuse =
+        |detail: &str, out: &mut Vec<Cause>| chain.invalid_as(&chain.text().into(), detail, out);
     if chain.text().len() > MAX_CHAIN_BYTES {
         return chain.too_long(MAX_CHAIN_BYTES, out);
     }
+
     let blocks = pem::blocks(chain.text());
     let [first, intermediates @ ..] = &blocks[..] else {
         return refuse("issued certificate chain must contain at least one certificate", out);
     };
     if blocks.iter().any(|block| block.label != pem::CERTIFICATE) {
-        let why = "issued certificate chain must consist entirely of CERTIFICATE PEM blocks";
-        return refuse(why, out);
+        let detail = "issued certificate chain must consist entirely of CERTIFICATE PEM blocks";
+        return refuse(detail, out);
     }
+
     let Some(leaf) = Certificate::from_der(&first.der) else {
         return refuse("leaf certificate does not parse as valid X.509", out);
     };
     alternative_names(&leaf, &chain, out);
+
     let stub = bytes(&spec.get("stubPKCS10Request"));
     let key = bytes(&spec.get("pkixPublicKey"));
     let requested = Signed::of_request(&stub).map(|request| request.key);
     if requested.or_else(|| PublicKey::from_der(&key)) != Some(leaf.key) {
         return refuse("leaf certificate was not issued to the requested public key", out);
     }
+
     validity(spec, status, (&leaf, now), out);
     let is_malformed = |block: &pem::Block<'_>| Certificate::from_der(&block.der).is_none();
     if out.is_empty() && intermediates.iter().any(is_malformed) {
@@ -144,13 +153,14 @@ fn alternative_names(leaf: &Certificate<'_>, chain: &Part<'_>, out: &mut Vec<Cau
                 "leaf certificate's DNSName should not start or end with '.'",
             ),
         ];
-        for (_, why) in rules.into_iter().filter(|(is_broken, _)| *is_broken) {
-            chain.invalid_as(&name.into(), why, out);
+        for (_, detail) in rules.into_iter().filter(|(is_broken, _)| *is_broken) {
+            chain.invalid_as(&name.into(), detail, out);
         }
     }
+
     for &address in leaf.emails.iter().filter(|address| !is_email(address)) {
-        let why = "leaf certificate should not contain invalid EmailAddress";
-        chain.invalid_as(&address.into(), why, out);
+        let detail = "leaf certificate should not contain invalid EmailAddress";
+        chain.invalid_as(&address.into(), detail, out);
     }
 }
 
@@ -181,14 +191,16 @@ fn validity(
     if !out.is_empty() {
         return;
     }
+
     let second = |field: &Part<'_>| field.text().parse().map_or(0, Timestamp::as_second);
     let [start, end, refresh_at] = fields.each_ref().map(second);
     let chain = status.get("certificateChain");
     let max = spec.get("maxExpirationSeconds").value;
-    let lifetime = |rule: &str, out: &mut Vec<Cause>| {
+    let report_lifetime = |rule: &str, out: &mut Vec<Cause>| {
         let nanos = (end - start).saturating_mul(1_000_000_000);
         chain.invalid_as(&nanos.into(), &format!("leaf certificate lifetime must be {rule}"), out);
     };
+
     if not_before.text() != leaf.not_before {
         not_before
             .invalid("must be set to the NotBefore time encoded in the leaf certificate", out);
@@ -197,9 +209,9 @@ fn validity(
     } else if not_after.text() != leaf.not_after {
         not_after.invalid("must be set to the NotAfter time encoded in the leaf certificate", out);
     } else if end - start < MIN_SECONDS {
-        lifetime(">= 1 hour", out);
+        report_lifetime(">= 1 hour", out);
     } else if end - start > max.as_i64().unwrap_or_default() {
-        lifetime(&format!("<= spec.maxExpirationSeconds ({max})"), out);
+        report_lifetime(&format!("<= spec.maxExpirationSeconds ({max})"), out);
     } else if refresh_at < start + REFRESH_MARGIN_SECONDS {
         refresh.invalid("must be at least 10 minutes after status.notBefore", out);
     } else if refresh_at > end - REFRESH_MARGIN_SECONDS {

@@ -22,24 +22,27 @@ const MAX_NETBIOS_NAME: usize = 15;
 const MAX_USER: usize = 104;
 
 pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    let own = spec.get("securityContext");
+    let pod_context = spec.get("securityContext");
     let contexts: Vec<Part<'_>> = all_containers(spec).map(|c| c.get("securityContext")).collect();
-    let options = contexts.iter().chain([&own]).map(|context| context.get("windowsOptions"));
+
+    let options =
+        contexts.iter().chain([&pod_context]).map(|context| context.get("windowsOptions"));
     let options: Vec<Part<'_>> = options.filter(Part::is_set).collect();
     options.iter().for_each(|options| windows_options(options, out));
     if !options.is_empty() {
         host_processes(spec, &contexts, out);
     }
+
     match spec.get("os").get("name").text() {
         "linux" => {
-            let why = "windows options cannot be set for a linux pod";
-            options.iter().for_each(|options| options.forbidden(why, out));
+            let detail = "windows options cannot be set for a linux pod";
+            options.iter().for_each(|options| options.forbidden(detail, out));
         }
         "windows" => {
             let of_containers = contexts
                 .iter()
                 .flat_map(|context| LINUX_CONTAINER.split(' ').map(|name| context.get(name)));
-            let fields = LINUX_POD.split(' ').map(|name| own.get(name));
+            let fields = LINUX_POD.split(' ').map(|name| pod_context.get(name));
             let fields = fields.chain(LINUX_SPEC.map(|name| spec.get(name))).chain(of_containers);
             for field in fields.filter(Part::is_set) {
                 field.forbidden("cannot be set for a windows pod", out);
@@ -51,16 +54,18 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn windows_options(options: &Part<'_>, out: &mut Vec<Cause>) {
     options.get("gmsaCredentialSpecName").if_given_follows(names::dns1123_subdomain, out);
+
     let credential = options.get("gmsaCredentialSpec");
     if credential.is_set() && credential.is_empty() {
         credential.invalid("gmsaCredentialSpec cannot be an empty string", out);
     } else if credential.text().len() > MAX_CREDENTIAL_SPEC {
         credential.invalid("gmsaCredentialSpec size must be under 64 KiB", out);
     }
+
     let name = options.get("runAsUserName");
     if name.is_set() {
-        for why in user_name_problems(name.text()) {
-            name.invalid(&format!("runAsUserName{why}"), out);
+        for problem in user_name_problems(name.text()) {
+            name.invalid(&format!("runAsUserName{problem}"), out);
         }
     }
 }
@@ -69,15 +74,16 @@ fn windows_options(options: &Part<'_>, out: &mut Vec<Cause>) {
 /// name.
 fn user_name_problems(name: &str) -> Vec<&'static str> {
     let (domain, user) = name.split_once('\\').map_or((None, name), |(a, b)| (Some(a), b));
-    let whole = [
+    let name_rules = [
         (name.is_empty(), " cannot be an empty string"),
         (name.contains(|c: char| c.is_ascii_control()), " cannot contain control characters"),
         (user.contains('\\'), " cannot contain more than one backslash"),
     ];
-    if let Some((_, why)) = whole.into_iter().find(|(applies, _)| *applies) {
-        return [why].into();
+    if let Some((_, problem)) = name_rules.into_iter().find(|(applies, _)| *applies) {
+        return [problem].into();
     }
-    let parts = [
+
+    let part_rules = [
         (
             domain.is_some_and(|domain| domain.len() > MAX_DOMAIN),
             "'s Domain length must be under 256 characters",
@@ -94,7 +100,7 @@ fn user_name_problems(name: &str) -> Vec<&'static str> {
             r#"'s User cannot contain the following characters: "/\:;|=,+*?<>@[]"#,
         ),
     ];
-    parts.into_iter().filter_map(|(applies, why)| applies.then_some(why)).collect()
+    part_rules.into_iter().filter_map(|(applies, problem)| applies.then_some(problem)).collect()
 }
 
 fn is_domain(domain: &str) -> bool {
@@ -107,23 +113,26 @@ fn is_domain(domain: &str) -> bool {
 
 /// Either all containers are HostProcess containers, on the host's network, or none.
 fn host_processes(spec: &Part<'_>, contexts: &[Part<'_>], out: &mut Vec<Cause>) {
-    let of_pod = spec.value["securityContext"]["windowsOptions"]["hostProcess"].as_bool();
+    let pod_flag = spec.value["securityContext"]["windowsOptions"]["hostProcess"].as_bool();
     let mut count = 0;
     for flag in contexts.iter().map(|context| context.get("windowsOptions").get("hostProcess")) {
-        let own = flag.value.as_bool();
-        if let Some(of_pod) = of_pod.filter(|of_pod| own.is_some_and(|own| own != *of_pod)) {
-            let why = "pod hostProcess value must be identical if both are specified, was";
-            flag.invalid(&format!("{why} {of_pod}"), out);
+        let container_flag = flag.value.as_bool();
+        if let Some(pod_flag) = pod_flag.filter(|pod_flag| {
+            container_flag.is_some_and(|container_flag| container_flag != *pod_flag)
+        }) {
+            let detail = "pod hostProcess value must be identical if both are specified, was";
+            flag.invalid(&format!("{detail} {pod_flag}"), out);
         }
-        count += usize::from(own.or(of_pod) == Some(true));
+        count += usize::from(container_flag.or(pod_flag) == Some(true));
     }
+
     if count > 0 && count < contexts.len() {
-        let why = "If pod contains any hostProcess containers then all containers must be \
+        let detail = "If pod contains any hostProcess containers then all containers must be \
                    HostProcess containers";
-        spec.invalid_as(&"".into(), why, out);
+        spec.invalid_as(&"".into(), detail, out);
     }
     if count > 0 && spec.value["hostNetwork"] != true {
-        let why = "hostNetwork must be true if pod contains any hostProcess containers";
-        spec.get("hostNetwork").invalid_as(&false.into(), why, out);
+        let detail = "hostNetwork must be true if pod contains any hostProcess containers";
+        spec.get("hostNetwork").invalid_as(&false.into(), detail, out);
     }
 }

@@ -21,17 +21,19 @@ pub(crate) fn unresizable(live: &Value) -> Option<&'static str> {
 }
 
 pub(crate) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
-    if let Some(whose) = unresizable(live) {
-        *out = [Cause::forbidden("", &alloc::format!("{whose} pods cannot be resized"))].into();
+    if let Some(pod_kind) = unresizable(live) {
+        *out = [Cause::forbidden("", &alloc::format!("{pod_kind} pods cannot be resized"))].into();
         return;
     }
+
     let root = Part::root(pod);
     let spec = root.get("spec");
     let class = text(live, "/status/qosClass");
     if class != qos_class(pod) {
-        let why = "Pod QOS Class may not change as a result of resizing";
-        spec.invalid_as(&class.into(), why, out);
+        let detail = "Pod QOS Class may not change as a result of resizing";
+        spec.invalid_as(&class.into(), detail, out);
     }
+
     if !node_resizes(live) {
         spec.forbidden("Pod running on node without support for resize", out);
     }
@@ -39,6 +41,7 @@ pub(crate) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
     if !same_containers(&spec, &live["spec"], out) {
         return;
     }
+
     let pairs = |list: &'static str| {
         let old = live["spec"][list].as_array().into_iter().flatten();
         spec.get(list).items().zip(old)
@@ -46,6 +49,7 @@ pub(crate) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
     for (new, old) in pairs("initContainers").chain(pairs("containers")) {
         forbid_removal(&new.get("resources"), &old["resources"], "resource", out);
     }
+
     for (new, old) in pairs("containers") {
         if fixed(new.value) != fixed(old) {
             spec.forbidden(ONLY, out);
@@ -60,8 +64,8 @@ pub(crate) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
 fn node_resizes(live: &Value) -> bool {
     let statuses = live.pointer("/status/containerStatuses").and_then(Value::as_array);
     let mut running =
-        statuses.into_iter().flatten().filter(|own| own["state"]["running"].is_object());
-    running.next().is_none_or(|own| own["resources"].is_object())
+        statuses.into_iter().flatten().filter(|status| status["state"]["running"].is_object());
+    running.next().is_none_or(|status| status["resources"].is_object())
 }
 
 /// Validates a resize of Pod-level resources.
@@ -82,23 +86,25 @@ fn of_pod(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 
 /// Containers are neither added nor removed, and stay in their order.
 fn same_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
-    let before = out.len();
+    let causes_before = out.len();
     for name in LISTS {
         let list = spec.get(name);
         let old = live[name].as_array().map_or(&[][..], Vec::as_slice);
         if list.items().count() != old.len() {
-            let why = alloc::format!("{name} may not be added or removed on resize");
-            list.forbidden(&why, out);
+            let detail = alloc::format!("{name} may not be added or removed on resize");
+            list.forbidden(&detail, out);
             continue;
         }
+
         for (new, old) in list.items().zip(old) {
             if new.get("name").value != &old["name"] {
-                let why = alloc::format!("{name} may not be renamed or reordered on resize");
-                new.get("name").forbidden(&why, out);
+                let detail = alloc::format!("{name} may not be renamed or reordered on resize");
+                new.get("name").forbidden(&detail, out);
             }
         }
     }
-    out.len() == before
+
+    out.len() == causes_before
 }
 
 /// Forbids removing a request or limit; `what` is for the message.

@@ -40,29 +40,32 @@ fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
 
 /// Requires the containers' resources to fit within the Pod-level ones.
 fn holds_containers(part: &Part<'_>, spec: &Value, out: &mut Vec<Cause>) {
-    let mut sums = |requirement: Requirement, counts: fn(&str) -> bool| {
+    let mut check_sums = |requirement: Requirement, counts: fn(&str) -> bool| {
         let list = part.get(requirement.field());
-        let together = containers_total(spec, requirement);
-        for (name, sum) in together.iter().filter(|(name, _)| counts(name)) {
-            if pod_level(spec, requirement).get(name).is_some_and(|whole| sum > whole) {
-                let what = requirement.field();
-                let why =
-                    format!("must be greater than or equal to aggregate container {what} of {sum}");
-                list.key(name).invalid(&why, out);
+        let totals = containers_total(spec, requirement);
+        for (name, sum) in totals.iter().filter(|(name, _)| counts(name)) {
+            if pod_level(spec, requirement).get(name).is_some_and(|pod_amount| sum > pod_amount) {
+                let field = requirement.field();
+                let detail = format!(
+                    "must be greater than or equal to aggregate container {field} of {sum}"
+                );
+                list.key(name).invalid(&detail, out);
             }
         }
     };
-    sums(Requirement::Requests, |_| true);
-    sums(Requirement::Limits, |name| name.starts_with("hugepages-"));
+
+    check_sums(Requirement::Requests, |_| true);
+    check_sums(Requirement::Limits, |name| name.starts_with("hugepages-"));
+
     let limits: ResourceList = pod_level(spec, Requirement::Limits);
-    for (i, own) in spec["containers"].as_array().into_iter().flatten().enumerate() {
-        let own = Part::root(own).get("resources").get("limits");
-        for (name, limit) in own.entries() {
-            let Some(whole) = limits.get(name) else { continue };
-            if formats::quantity(limit.value).is_some_and(|limit| limit > *whole) {
+    for (i, container) in spec["containers"].as_array().into_iter().flatten().enumerate() {
+        let container_limits = Part::root(container).get("resources").get("limits");
+        for (name, limit) in container_limits.entries() {
+            let Some(pod_amount) = limits.get(name) else { continue };
+            if formats::quantity(limit.value).is_some_and(|limit| limit > *pod_amount) {
                 let path = format!("{}.containers[{i}][{name}].limits", part.path());
-                let why = format!("must be less than or equal to pod limits of {whole}");
-                limit.shown_at(path).invalid(&why, out);
+                let detail = format!("must be less than or equal to pod limits of {pod_amount}");
+                limit.shown_at(path).invalid(&detail, out);
             }
         }
     }

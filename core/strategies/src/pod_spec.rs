@@ -27,17 +27,21 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     containers(spec, &volumes, out);
     pod_resources::validate(spec, out);
     host_network(spec, out);
+
     spec.get("restartPolicy").one_of(&["Always", "OnFailure", "Never"], out);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     spec.get("dnsPolicy").one_of(&policies, out);
     spec.get("nodeSelector").labels(out);
+
     security::pod(spec, out);
     affinity(&spec.get("affinity"), out);
     placement::validate(spec, out);
     placement::claims(spec, out);
+
     // Overhead is validated as a container's limits.
     let overhead = knarr_json_core::json!({"limits": spec.get("overhead").value});
     container::resources(&Part::root(&overhead).shown_at(spec.get("overhead").path()), out);
+
     security::host_users(spec, out);
     words_of(spec, out);
     spec.get("tolerations").items().for_each(|item| toleration(&item, out));
@@ -46,6 +50,7 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     if spec.get("preemptionPolicy").is_set() {
         spec.get("preemptionPolicy").one_of(&["PreemptLowerPriority", "Never"], out);
     }
+
     hostname_override(spec, out);
     pod_os::validate(spec, out);
     env_file_volumes(spec, out);
@@ -86,21 +91,23 @@ fn words_of(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn containers(spec: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
-    let mut taken = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     let users = Users::of(spec);
+
     let list = spec.get("containers");
     list.must_be(out);
     for part in list.items() {
         container::common(&part, volumes, users, out);
-        unique(&part, &mut taken, out);
+        unique(&part, &mut seen_names, out);
         container::lifecycle_and_probes(&part, out);
         sleeps(&part, spec, out);
         container::restarts(&part, out);
     }
     container::host_ports(list.items(), out);
+
     for part in spec.get("initContainers").items() {
         container::common(&part, volumes, users, out);
-        unique(&part, &mut taken, out);
+        unique(&part, &mut seen_names, out);
         container::host_ports(core::iter::once(part.clone()), out);
         match part.get("restartPolicy").text() {
             "Always" => container::lifecycle_and_probes(&part, out),
@@ -108,16 +115,18 @@ fn containers(spec: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
         }
         container::restarts(&part, out);
     }
-    let lasting = taken.clone();
+
+    let target_names = seen_names.clone();
     for part in spec.get("ephemeralContainers").items() {
         container::common(&part, volumes, users, out);
-        unique(&part, &mut taken, out);
+        unique(&part, &mut seen_names, out);
         let target = part.get("targetContainerName");
-        if !target.is_empty() && !lasting.contains(target.text()) {
+        if !target.is_empty() && !target_names.contains(target.text()) {
             target.not_found(out);
         }
         container::ephemeral(&part, out);
     }
+
     let policy = spec.get("restartPolicy").text();
     for part in ["initContainers", "containers"].into_iter().flat_map(|list| spec.get(list).items())
     {
@@ -165,6 +174,7 @@ fn host_network(spec: &Part<'_>, out: &mut Vec<Cause>) {
 fn affinity(part: &Part<'_>, out: &mut Vec<Cause>) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+
     let node = part.get("nodeAffinity");
     if node.get(REQUIRED).is_set() {
         node_selector(&node.get(REQUIRED), out);
@@ -173,6 +183,7 @@ fn affinity(part: &Part<'_>, out: &mut Vec<Cause>) {
         weight(&term, out);
         node_term(&term.get("preference"), out);
     }
+
     for pods in ["podAffinity", "podAntiAffinity"].map(|name| part.get(name)) {
         pods.get(REQUIRED).items().for_each(|term| pod_term(&term, out));
         for term in pods.get(PREFERRED).items() {
@@ -210,26 +221,28 @@ fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
         rule.selector_values(out);
         match rule.get("operator").text() {
             "Gt" | "Lt" if values.items().count() != 1 => {
-                let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-                values.required(why, out);
+                let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+                values.required(detail, out);
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
             _ => rule.get("operator").invalid("not a valid selector operator", out),
         }
         rule.get("key").follows(names::qualified_name, out);
     }
+
     for rule in term.get("matchFields").items() {
         let key = rule.get("key");
         let values = rule.get("values");
         match rule.get("operator").text() {
             "In" | "NotIn" if values.items().count() != 1 => {
-                let why = "must be only one value when `operator` is 'In' or 'NotIn' for node \
+                let detail = "must be only one value when `operator` is 'In' or 'NotIn' for node \
                            field selector";
-                values.required(why, out);
+                values.required(detail, out);
             }
             "In" | "NotIn" => {}
             _ => rule.get("operator").invalid("not a valid selector operator", out),
         }
+
         match key.text() {
             "metadata.name" => {
                 values.items().for_each(|name| name.follows(names::dns1123_subdomain, out));
@@ -242,12 +255,14 @@ fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
 fn pod_term(term: &Part<'_>, out: &mut Vec<Cause>) {
     term.get("labelSelector").label_selector(out);
     term.get("namespaceSelector").label_selector(out);
+
     for name in term.get("namespaces").items() {
-        if let Err(why) = names::dns1123_label(name.text()) {
-            term.get("namespace").invalid_as(name.value, &why, out);
+        if let Err(detail) = names::dns1123_label(name.text()) {
+            term.get("namespace").invalid_as(name.value, &detail, out);
         }
     }
     placement::label_keys(term, out);
+
     let key = term.get("topologyKey");
     if key.is_empty() {
         key.required("can not be empty", out);
@@ -267,24 +282,27 @@ pub(crate) fn toleration(part: &Part<'_>, out: &mut Vec<Cause>) {
             out,
         );
     }
+
     if part.get("tolerationSeconds").is_set() && effect.text() != "NoExecute" {
-        let why = "effect must be 'NoExecute' when `tolerationSeconds` is set";
-        effect.invalid_as(&effect.text().into(), why, out);
+        let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
+        effect.invalid_as(&effect.text().into(), detail, out);
     }
+
     match operator.text() {
         "Equal" | "" => {
-            if let Err(why) = names::label_value(value.text()) {
-                operator.invalid_as(value.value, &why, out);
+            if let Err(detail) = names::label_value(value.text()) {
+                operator.invalid_as(value.value, &detail, out);
             }
         }
         "Exists" if !value.is_empty() => {
-            let why = "value must be empty when `operator` is 'Exists'";
-            operator.invalid_as(value.value, why, out);
+            let detail = "value must be empty when `operator` is 'Exists'";
+            operator.invalid_as(value.value, detail, out);
         }
         "Exists" => {}
         "Lt" | "Gt" => operator.not_supported(&["Equal", "Exists", "Lt", "Gt"], out),
         _ => operator.not_supported(&["Equal", "Exists"], out),
     }
+
     if !effect.is_empty() && !EFFECTS.contains(&effect.text()) {
         effect.not_supported(&EFFECTS, out);
     }

@@ -24,6 +24,7 @@ pub(crate) fn validate(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
         let kind = condition.get("type").shown_at(condition.get("Type").path());
         kind.follows(names::qualified_name, out);
     }
+
     let nominated = status.get("nominatedNodeName");
     if !nominated.is_empty() && *nominated.value != live["status"]["nominatedNodeName"] {
         nominated.follows(names::dns1123_subdomain, out);
@@ -31,18 +32,22 @@ pub(crate) fn validate(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
             nominated.forbidden("may not be set on pods that are already bound to a node", out);
         }
     }
+
     generation(status, out);
     if !live["status"]["qosClass"].is_null() {
         status.get("qosClass").immutable(&live["status"]["qosClass"], out);
     }
+
     claims(&status.get("resourceClaimStatuses"), &spec, out);
     extended_claim(&status.get("extendedResourceClaimStatus"), &spec, out);
+
     addresses(&status.get("podIPs"), out);
     let first = status.get("hostIPs").items().next().map(|first| first.get("ip"));
     if let Some(first) = first.filter(|first| first.text() != status.get("hostIP").text()) {
         first.invalid("must be equal to `hostIP`", out);
     }
     addresses(&status.get("hostIPs"), out);
+
     containers(status, &spec, out);
 }
 
@@ -61,9 +66,10 @@ fn addresses(list: &Part<'_>, out: &mut Vec<Cause>) {
         networking::address(&address, out);
         families.extend(ip::parse(address.text()).map(Family::of));
     }
+
     if list.items().count() > families.len().max(1) {
-        let all = list.items().map(|entry| entry.go_struct(&[("IP", "ip")]));
-        let shown = format!("[{}]", all.collect::<Vec<_>>().join(","));
+        let entries = list.items().map(|entry| entry.go_struct(&[("IP", "ip")]));
+        let shown = format!("[{}]", entries.collect::<Vec<_>>().join(","));
         list.invalid_struct(&shown, "may specify no more than one IP for each IP family", out);
     }
 }
@@ -94,10 +100,12 @@ fn extended_claim(claim: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     if mappings.is_empty() {
         mappings.required("at least one request mapping is required", out);
     }
+
     let mut seen = BTreeSet::new();
     for mapping in mappings.items() {
         let fields = ["containerName", "resourceName", "requestName"].map(|name| mapping.get(name));
         let [name, resource, request] = &fields;
+
         let mut lists = ["containers", "initContainers"].into_iter();
         match lists.find_map(|list| named(&spec.get(list), name.text())) {
             Some(container) if requests(&container, resource.text()) => {}
@@ -112,11 +120,13 @@ fn extended_claim(claim: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
                 out,
             ),
         }
+
         request.shown_at(claim.get("requestName").path()).follows(names::dns1123_label, out);
         if !seen.insert(fields.each_ref().map(Part::text)) {
             fields.iter().for_each(|field| field.duplicate(field.value, out));
         }
     }
+
     claim.get("resourceClaimName").must_follow(names::dns1123_subdomain, out);
 }
 
@@ -130,15 +140,17 @@ fn containers(status: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
         ("initContainerStatuses", "initContainers"),
         ("ephemeralContainerStatuses", "ephemeralContainers"),
     ] {
-        for own in status.get(statuses).items() {
-            user(&own.get("user").get("linux"), spec, out);
-            let allocated = own.get("allocatedResourcesStatus");
+        for container_status in status.get(statuses).items() {
+            user(&container_status.get("user").get("linux"), spec, out);
+            let allocated = container_status.get("allocatedResourcesStatus");
             if list == "ephemeralContainers" && !allocated.is_empty() {
                 allocated.forbidden("must not be specified in container status", out);
                 continue;
             }
+
             for resource in allocated.items() {
-                if let Some(container) = named(&spec.get(list), own.get("name").text()) {
+                if let Some(container) = named(&spec.get(list), container_status.get("name").text())
+                {
                     resource_name(&resource.get("name"), &container, out);
                 }
                 health(&resource.get("resources"), out);
@@ -165,6 +177,7 @@ fn resource_name(name: &Part<'_>, container: &Part<'_>, out: &mut Vec<Cause>) {
         request => format!("{}/{request}", claim.get("name").text()),
     };
     let mut claims = container.get("resources").get("claims").items().map(full_name);
+
     match name.text().strip_prefix("claim:") {
         Some(wanted) if claims.any(|claim| claim == wanted) => {}
         Some(_) => name.invalid(
@@ -179,9 +192,11 @@ fn resource_name(name: &Part<'_>, container: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn health(devices: &Part<'_>, out: &mut Vec<Cause>) {
     const STATES: [&str; 3] = ["Healthy", "Unhealthy", "Unknown"];
+
     let mut seen = BTreeSet::new();
     for device in devices.items() {
-        let [id, state, message] = ["resourceID", "health", "message"].map(|one| device.get(one));
+        let [id, state, message] =
+            ["resourceID", "health", "message"].map(|field| device.get(field));
         if !STATES.contains(&state.text()) {
             state.not_supported(&STATES, out);
         }
@@ -189,6 +204,7 @@ fn health(devices: &Part<'_>, out: &mut Vec<Cause>) {
             message.required("must be non-empty if specified", out);
         }
         message.at_most(MAX_HEALTH_MESSAGE, out);
+
         if !seen.insert(id.text()) {
             id.duplicate(id.value, out);
         }

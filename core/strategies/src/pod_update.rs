@@ -26,8 +26,8 @@ fn list<'v>(object: &'v Value, name: &str) -> &'v [Value] {
 pub(crate) fn validate(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     for name in CONTAINERS {
         if list(spec.value, name).len() != list(live, name).len() {
-            let why = "pod updates may not add or remove containers";
-            return spec.get(name).forbidden(why, out);
+            let detail = "pod updates may not add or remove containers";
+            return spec.get(name).forbidden(detail, out);
         }
         for image in spec.get(name).items().map(|container| container.get("image")) {
             if image.text().trim() != image.text() {
@@ -35,16 +35,19 @@ pub(crate) fn validate(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
             }
         }
     }
+
     if !deadline(&spec.get("activeDeadlineSeconds"), &live["activeDeadlineSeconds"], out) {
         return;
     }
     tolerations(&spec.get("tolerations"), live, out);
     scheduling_gates(&spec.get("schedulingGates"), live, out);
+
     let is_gated = !list(live, "schedulingGates").is_empty();
     if is_gated {
         node_selector(&spec.get("nodeSelector"), live, out);
         node_affinity(&spec.get("affinity").get("nodeAffinity"), live, out);
     }
+
     if fixed(spec.value, is_gated) != fixed(live, is_gated) {
         spec.forbidden(MAY_CHANGE, out);
     }
@@ -103,14 +106,15 @@ fn node_affinity(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let old = list(&live["affinity"]["nodeAffinity"][REQUIRED], "nodeSelectorTerms");
     let terms = new.get(REQUIRED).get("nodeSelectorTerms");
     if !old.is_empty() && old.len() != terms.items().count() {
-        let why = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
-        return terms.invalid(why, out);
+        let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
+        return terms.invalid(detail, out);
     }
+
     for (new, old) in terms.items().zip(old) {
         let parts = ["matchExpressions", "matchFields"];
         let selects = |term: &Value| parts.iter().any(|part| !list(term, part).is_empty());
-        let grows = |part: &&str| list(new.value, part).starts_with(list(old, part));
-        if selects(new.value) && !selects(old) || !parts.iter().all(grows) {
+        let is_only_extended = |part: &&str| list(new.value, part).starts_with(list(old, part));
+        if selects(new.value) && !selects(old) || !parts.iter().all(is_only_extended) {
             new.invalid(ONLY_ADDITIONS, out);
         }
     }
@@ -124,20 +128,20 @@ fn fixed(spec: &Value, is_gated: bool) -> Value {
             container.as_object_mut().map(|container| container.remove("image"));
         }
     }
-    let mut open: Vec<String> =
+
+    let mut mutable_fields: Vec<String> =
         ["activeDeadlineSeconds", "tolerations", "schedulingGates"].map(String::from).to_vec();
     if is_gated {
-        open.push("nodeSelector".into());
-        let affinity = spec.get_mut("affinity").and_then(Value::as_object_mut);
-        let rest = affinity.map(|affinity| {
+        mutable_fields.push("nodeSelector".into());
+        if let Some(affinity) = spec.get_mut("affinity").and_then(Value::as_object_mut) {
             affinity.remove("nodeAffinity");
-            affinity.len()
-        });
-        if rest == Some(0) {
-            open.push("affinity".into());
+            if affinity.is_empty() {
+                mutable_fields.push("affinity".into());
+            }
         }
     }
-    for field in open {
+
+    for field in mutable_fields {
         spec.as_object_mut().map(|spec| spec.remove(&field));
     }
     spec

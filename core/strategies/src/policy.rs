@@ -26,7 +26,7 @@ const MAX_ANNOTATION_LEN: usize = 5 * 1024;
 /// expressions.
 fn definition(
     spec: &Part<'_>,
-    judge_rules: fn(&Part<'_>, &mut Vec<Cause>),
+    validate_rules: fn(&Part<'_>, &mut Vec<Cause>),
     out: &mut Vec<Cause>,
 ) -> PolicyEnvironment {
     spec.get("failurePolicy").one_of(&["Fail", "Ignore"], out);
@@ -34,14 +34,16 @@ fn definition(
     if param_kind.is_set() {
         check_param_kind(&param_kind, out);
     }
+
     let constraints = spec.get("matchConstraints");
     if constraints.is_set() {
         match_resources(&constraints, out);
         constraints.get("resourceRules").must_be(out);
-        judge_rules(&constraints.get("resourceRules"), out);
+        validate_rules(&constraints.get("resourceRules"), out);
     } else {
         constraints.required("", out);
     }
+
     let mut environment = PolicyEnvironment::new(param_kind.is_set());
     match_conditions(&spec.get("matchConditions"), &environment.rules, out);
     for variable in spec.get("variables").items() {
@@ -96,12 +98,13 @@ fn mutating_operations(rules: &Part<'_>, out: &mut Vec<Cause>) {
 fn mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>) {
     let tag = mutation.get("patchType");
     tag.one_of(&PATCH_TYPES, out);
-    let (own, other) = match tag.text() {
+    let (field, other) = match tag.text() {
         "JSONPatch" => ("jsonPatch", "applyConfiguration"),
         "ApplyConfiguration" => ("applyConfiguration", "jsonPatch"),
         _ => return,
     };
-    let patch = mutation.get(own);
+
+    let patch = mutation.get(field);
     let stray = mutation.get(other);
     let text = patch.get("expression");
     if !patch.is_set() {
@@ -111,9 +114,10 @@ fn mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>
     } else {
         expression(&text, environment, patch_type(tag.text()).as_slice(), out);
     }
+
     if stray.is_set() {
-        let why = format!("must not be specified when patchType is {}", tag.text());
-        stray.invalid_as(&format!("{{{other}}}").into(), &why, out);
+        let detail = format!("must not be specified when patchType is {}", tag.text());
+        stray.invalid_as(&format!("{{{other}}}").into(), &detail, out);
     }
 }
 
@@ -130,10 +134,11 @@ fn expression(
         part.required(&format!("{field} is not specified"), out);
         return Type::Dyn;
     }
+
     match compile(environment, part.text(), types) {
         Ok((_, ty)) => ty,
-        Err(why) => {
-            part.invalid(&why, out);
+        Err(detail) => {
+            part.invalid(&detail, out);
             Type::Dyn
         }
     }
@@ -149,28 +154,33 @@ fn is_identifier(name: &str) -> bool {
 fn check_param_kind(param_kind: &Part<'_>, out: &mut Vec<Cause>) {
     let api_version = param_kind.get("apiVersion");
     if api_version.must_be(out) {
-        let text = api_version.text();
-        let (group, version) = text.split_once('/').unwrap_or(("", text));
-        if version.contains('/') {
-            api_version.invalid(&format!("unexpected GroupVersion string: {text}"), out);
-        } else {
-            if let Err(why) = names::dns1123_subdomain(group)
-                && !group.is_empty()
-            {
-                api_version.invalid_as(&group.into(), &why, out);
-            }
-            match names::dns1035_label(version) {
-                _ if version.is_empty() => api_version.invalid("version must be specified", out),
-                Err(why) => api_version.invalid_as(&version.into(), &why, out),
-                Ok(()) => {}
-            }
-        }
+        check_group_version(&api_version, out);
     }
+
     let kind = param_kind.get("kind");
     if kind.must_be(out)
-        && let Err(why) = names::dns1035_label(&kind.text().to_ascii_lowercase())
+        && let Err(detail) = names::dns1035_label(&kind.text().to_ascii_lowercase())
     {
-        kind.invalid(&format!("may have mixed case, but should otherwise match: {why}"), out);
+        kind.invalid(&format!("may have mixed case, but should otherwise match: {detail}"), out);
+    }
+}
+
+fn check_group_version(api_version: &Part<'_>, out: &mut Vec<Cause>) {
+    let text = api_version.text();
+    let (group, version) = text.split_once('/').unwrap_or(("", text));
+    if version.contains('/') {
+        return api_version.invalid(&format!("unexpected GroupVersion string: {text}"), out);
+    }
+
+    if !group.is_empty()
+        && let Err(detail) = names::dns1123_subdomain(group)
+    {
+        api_version.invalid_as(&group.into(), &detail, out);
+    }
+    if version.is_empty() {
+        api_version.invalid("version must be specified", out);
+    } else if let Err(detail) = names::dns1035_label(version) {
+        api_version.invalid_as(&version.into(), &detail, out);
     }
 }
 
@@ -178,6 +188,7 @@ fn match_resources(matching: &Part<'_>, out: &mut Vec<Cause>) {
     matching.get("matchPolicy").one_of(&["Equivalent", "Exact"], out);
     matching.get("namespaceSelector").label_selector(out);
     matching.get("objectSelector").label_selector(out);
+
     for field in ["resourceRules", "excludeResourceRules"] {
         for entry in matching.get(field).items() {
             let mut seen = BTreeSet::new();
@@ -194,19 +205,22 @@ fn match_resources(matching: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn validation(validation: &Part<'_>, environment: &PolicyEnvironment, out: &mut Vec<Cause>) {
     expression(&validation.get("expression"), &environment.rules, &[Type::Bool], out);
+
     let is_blank = |part: &Part<'_>| !part.is_empty() && part.text().trim().is_empty();
-    let said = validation.get("messageExpression");
-    if is_blank(&said) {
-        said.invalid("must be non-empty if specified", out);
-    } else if !said.is_empty() {
-        expression(&said, &environment.messages, &[Type::String], out);
+    let message_expression = validation.get("messageExpression");
+    if is_blank(&message_expression) {
+        message_expression.invalid("must be non-empty if specified", out);
+    } else if !message_expression.is_empty() {
+        expression(&message_expression, &environment.messages, &[Type::String], out);
     }
+
     let message = validation.get("message");
     if is_blank(&message) {
         message.invalid("must be non-empty if specified", out);
     } else if message.text().trim().contains(['\n', '\r']) {
         message.invalid("must not contain line breaks", out);
     }
+
     let reason = validation.get("reason");
     if reason.is_set() && !REASONS.contains(&reason.text()) {
         reason.not_supported(&REASONS, out);
@@ -220,9 +234,10 @@ fn audit_annotations(
     out: &mut Vec<Cause>,
 ) {
     if annotations.items().count() > MAX_ANNOTATIONS {
-        let why = format!("must not have more than {MAX_ANNOTATIONS} auditAnnotations");
-        annotations.invalid(&why, out);
+        let detail = format!("must not have more than {MAX_ANNOTATIONS} auditAnnotations");
+        annotations.invalid(&detail, out);
     }
+
     let mut keys = BTreeSet::new();
     for annotation in annotations.items() {
         let key = annotation.get("key");
@@ -230,14 +245,16 @@ fn audit_annotations(
         let name = format!("{policy}/{}", key.text());
         if policy.is_empty() {
             key.invalid("requires metadata.name be non-empty", out);
-        } else if let Err(why) = names::qualified_name(&name) {
-            key.invalid_as(&name.into(), &why, out);
+        } else if let Err(detail) = names::qualified_name(&name) {
+            key.invalid_as(&name.into(), &detail, out);
         }
+
         if value.text().trim().len() > MAX_ANNOTATION_LEN {
             value.required(&format!("must not exceed {MAX_ANNOTATION_LEN} bytes in length"), out);
         } else {
             expression(&value, environment, &[Type::String, Type::Null], out);
         }
+
         if !keys.insert(key.text()) {
             key.duplicate(key.value, out);
         }
@@ -266,6 +283,7 @@ fn binding(spec: &Part<'_>, out: &mut Vec<Cause>) {
 pub(crate) fn validating_binding(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     binding(&spec, out);
+
     let actions = spec.get("validationActions");
     let mut seen = BTreeSet::new();
     for action in actions.items() {
@@ -276,10 +294,11 @@ pub(crate) fn validating_binding(tree: &Value, out: &mut Vec<Cause>) {
             action.duplicate(action.value, out);
         }
     }
+
     if seen.contains("Deny") && seen.contains("Warn") {
-        let why = "must not contain both Deny and Warn (repeating the same validation failure \
+        let detail = "must not contain both Deny and Warn (repeating the same validation failure \
                    information in the API response and headers serves no purpose)";
-        actions.invalid(why, out);
+        actions.invalid(detail, out);
     }
     if seen.is_empty() {
         actions.required("at least one validation action is required", out);
@@ -291,6 +310,7 @@ fn check_param_ref(params: &Part<'_>, out: &mut Vec<Cause>) {
     let selector = params.get("selector");
     name.if_set_follows(names::path_segment, out);
     selector.label_selector(out);
+
     match (name.is_empty(), selector.is_set()) {
         (false, true) => {
             name.forbidden("name and selector are mutually exclusive", out);
@@ -299,5 +319,6 @@ fn check_param_ref(params: &Part<'_>, out: &mut Vec<Cause>) {
         (true, false) => params.required("one of name or selector must be specified", out),
         _ => {}
     }
+
     params.get("parameterNotFoundAction").one_of(&["Deny", "Allow"], out);
 }

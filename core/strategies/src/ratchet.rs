@@ -50,23 +50,25 @@ fn all_causes(attributes: &Attributes<'_>, tree: &Value) -> Vec<Cause> {
 fn existing(attributes: &Attributes<'_>, live: &Value) -> BTreeMap<Identity, usize> {
     let key = ObjectKey::new(attributes.namespace, attributes.name);
     let status = if attributes.subresource == "status" { "status" } else { "" };
-    let mut most = BTreeMap::new();
+
+    let mut max_counts = BTreeMap::new();
     for (operation, subresource, old) in
         [(Operation::Create, "", None), (Operation::Update, status, Some(live))]
     {
         let writer = (attributes.user, attributes.options);
-        let place = (attributes.kind, subresource);
-        let again = Attributes::new(operation, place, &key, old, writer, attributes.features);
+        let target = (attributes.kind, subresource);
+        let replay = Attributes::new(operation, target, &key, old, writer, attributes.features);
+
         let mut counts = BTreeMap::new();
-        for cause in all_causes(&again, live) {
+        for cause in all_causes(&replay, live) {
             *counts.entry(identity(&cause)).or_insert(0) += 1;
         }
         for (identity, count) in counts {
-            let known = most.entry(identity).or_insert(0);
-            *known = count.max(*known);
+            let max = max_counts.entry(identity).or_insert(0);
+            *max = count.max(*max);
         }
     }
-    most
+    max_counts
 }
 
 fn identity(cause: &Cause) -> Identity {

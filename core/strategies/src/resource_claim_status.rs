@@ -54,15 +54,16 @@ fn allocated(claim: &Value) -> impl Iterator<Item = &Value> {
 /// Drops the status of deallocated devices, so that the deallocating client need not.
 pub(crate) fn prepare(tree: &mut Value, live: Option<&Value>) {
     let Some(live) = live else { return };
-    let kept: Vec<[String; 4]> =
-        allocated(tree).map(|one| device_of(one).map(String::from)).collect();
-    let gone = |entry: &Value| {
+    let still_allocated: Vec<[String; 4]> =
+        allocated(tree).map(|it| device_of(it).map(String::from)).collect();
+    let is_deallocated = |entry: &Value| {
         let device = device_of(entry);
-        allocated(live).any(|one| device_of(one) == device)
-            && !kept.iter().any(|one| *one == device)
+        allocated(live).any(|it| device_of(it) == device)
+            && !still_allocated.iter().any(|it| *it == device)
     };
+
     let Some(devices) = tree["status"]["devices"].as_array_mut() else { return };
-    devices.retain(|entry| !gone(entry));
+    devices.retain(|entry| !is_deallocated(entry));
     if devices.is_empty()
         && let Some(status) = tree["status"].as_object_mut()
     {
@@ -80,7 +81,7 @@ pub(crate) fn authorize(
     match attributes.old {
         None => admin_access(ctx, attributes, "spec", tree, &mut causes),
         Some(live) if attributes.subresource == "status" => {
-            if !allocated(live).any(|one| one["adminAccess"] == true) {
+            if !allocated(live).any(|result| result["adminAccess"] == true) {
                 admin_access(ctx, attributes, "status", tree, &mut causes);
             }
             binding(ctx, attributes, (tree, live), &mut causes);
@@ -90,6 +91,7 @@ pub(crate) fn authorize(
         }
         Some(_) => {}
     }
+
     match causes.is_empty() {
         true => Ok(()),
         false => Err(Status::invalid(attributes.kind, attributes.name, &causes)),
@@ -100,7 +102,7 @@ pub(crate) fn authorize(
 fn admin_access(
     ctx: &Context,
     attributes: &Attributes<'_>,
-    of: &str,
+    section: &str,
     tree: &Value,
     out: &mut Vec<Cause>,
 ) {
@@ -108,24 +110,25 @@ fn admin_access(
         "resourceclaimtemplates" => "/spec/spec/devices/requests",
         _ => "/spec/devices/requests",
     };
-    let at = match of {
+    let path = match section {
         "status" => allocated(tree)
-            .position(|one| one["adminAccess"] == true)
-            .map(|at| format!("status.allocation.devices.results[{at}].adminAccess")),
+            .position(|result| result["adminAccess"] == true)
+            .map(|index| format!("status.allocation.devices.results[{index}].adminAccess")),
         _ => items(tree, requests)
-            .position(|one| one["exactly"]["adminAccess"] == true)
-            .map(|at| format!("spec.devices.requests[{at}].adminAccess")),
+            .position(|request| request["exactly"]["adminAccess"] == true)
+            .map(|index| format!("spec.devices.requests[{index}].adminAccess")),
     };
-    let Some(at) = at else { return };
+    let Some(path) = path else { return };
+
     let kind = ctx.catalog().preferred(GroupResource { group: "", resource: "namespaces" });
     let key = ObjectKey::new("", attributes.namespace);
     let namespace = kind.and_then(|kind| ctx.snapshot.tree(kind, &key)).unwrap_or_default();
     if namespace["metadata"]["labels"][ADMIN_ACCESS] != "true" {
-        let why = format!(
+        let detail = format!(
             "admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing \
              namespace"
         );
-        out.push(Cause::forbidden(at, &why));
+        out.push(Cause::forbidden(path, &detail));
     }
 }
 
@@ -150,17 +153,18 @@ fn binding(
     (tree, live): (&Value, &Value),
     out: &mut Vec<Cause>,
 ) {
-    let same = |field: &str| tree["status"][field] == live["status"][field];
-    if same("allocation") && same("reservedFor") {
+    let is_unchanged = |field: &str| tree["status"][field] == live["status"][field];
+    if is_unchanged("allocation") && is_unchanged("reservedFor") {
         return;
     }
+
     let verb = verb(attributes);
-    if let Err(why) = allows(ctx, attributes, (verb, "binding"), &ObjectKey::new("", "")) {
-        let why = format!(
+    if let Err(detail) = allows(ctx, attributes, (verb, "binding"), &ObjectKey::new("", "")) {
+        let detail = format!(
             "changing status.allocation or status.reservedFor requires \
-             resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {why}"
+             resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {detail}"
         );
-        out.push(Cause::forbidden("status.allocation", &why));
+        out.push(Cause::forbidden("status.allocation", &detail));
     }
 }
 
@@ -174,28 +178,33 @@ fn device_status(
 ) {
     let devices = |claim| items(claim, "/status/devices");
     let changed = |these, those| {
-        let new = devices(these).filter(move |one| !devices(those).any(|other| other == *one));
-        new.map(|one| text(one, "/driver").to_owned())
+        let new =
+            devices(these).filter(move |device| !devices(those).any(|other| other == *device));
+        new.map(|device| text(device, "/driver").to_owned())
     };
     let mut drivers: Vec<String> = changed(tree, live).chain(changed(live, tree)).collect();
     drivers.sort_unstable();
     drivers.dedup();
+
     let request = verb(attributes);
     let mut verbs = Vec::from([format!("arbitrary-node:{request}")]);
     if is_on_node(attributes, tree) {
         verbs.insert(0, format!("associated-node:{request}"));
     }
+
     for driver in drivers {
         let object = ObjectKey::new(attributes.namespace, &*driver);
-        let ask = |verb: &String| allows(ctx, attributes, (verb, "driver"), &object);
-        let answers: Vec<_> = verbs.iter().map(ask).collect();
-        if let (false, Some(Err(why))) = (answers.iter().any(Result::is_ok), answers.first()) {
+        let authorize = |verb: &String| allows(ctx, attributes, (verb, "driver"), &object);
+        let decisions: Vec<_> = verbs.iter().map(authorize).collect();
+        if decisions.iter().all(Result::is_err)
+            && let Some(Err(denial)) = decisions.first()
+        {
             let verbs = verbs.join(" ");
-            let why = format!(
+            let detail = format!(
                 "changing status.devices requires resource=\"resourceclaims/driver\", \
-                 verb=\"[{verbs}]\" permission: {why}"
+                         verb=\"[{verbs}]\" permission: {denial}"
             );
-            out.push(Cause::forbidden("status.devices", &why));
+            out.push(Cause::forbidden("status.devices", &detail));
         }
     }
 }
@@ -216,6 +225,7 @@ pub(crate) fn validate(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
     let status = root.get("status");
     let allocation = status.get("allocation");
     let reserved = status.get("reservedFor");
+
     let uid = |part: &Part<'_>| part.get("uid").text().into();
     set(&reserved, MAX_RESERVED_FOR, uid, out, &mut |consumer, out| {
         for field in ["resource", "name", "uid"] {
@@ -223,16 +233,20 @@ pub(crate) fn validate(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
         }
     });
     devices(&status.get("devices"), tree, out);
+
     if !reserved.is_empty() && !allocation.is_set() {
         reserved.forbidden("may not be specified when `allocated` is not set", out);
     } else if tree["metadata"]["deletionTimestamp"].is_string() {
-        let known = |one: Part<'_>| items(live, "/status/reservedFor").any(|old| old == one.value);
-        if !reserved.items().all(known) {
-            let why = "new entries may not be added while `deallocationRequested` or \
+        let was_reserved = |consumer: Part<'_>| {
+            items(live, "/status/reservedFor").any(|old| old == consumer.value)
+        };
+        if !reserved.items().all(was_reserved) {
+            let detail = "new entries may not be added while `deallocationRequested` or \
                        `deletionTimestamp` are set";
-            reserved.forbidden(why, out);
+            reserved.forbidden(detail, out);
         }
     }
+
     match &live["status"]["allocation"] {
         _ if !allocation.is_set() => {}
         Value::Null => {
@@ -251,11 +265,13 @@ fn allocation_result(allocation: &Part<'_>, names: &RequestNames<'_>, out: &mut 
         binding_conditions(result, out);
         share_id(&result.get("shareID"), out);
     });
+
     list(&devices.get("config"), MAX_CONFIG, out, &mut |config, out| {
         config.get("source").one_of(&["FromClaim", "FromClass"], out);
         names.check_all(&config.get("requests"), out);
         configuration(config, out);
     });
+
     if allocation.get("nodeSelector").is_set() {
         node_selector(&allocation.get("nodeSelector"), out);
     }
@@ -273,7 +289,8 @@ fn share_id(part: &Part<'_>, out: &mut Vec<Cause>) {
         let lengths = text.split('-').map(str::len);
         lengths.eq([8, 4, 4, 4, 12]) && text.bytes().all(|c| c == b'-' || c.is_ascii_hexdigit())
     };
-    let why = match uid.len() {
+
+    let detail = match uid.len() {
         _ if !part.is_set() => return,
         36 if !is_plain(uid) => "error validating uid: invalid UUID format".to_string(),
         36 if !uid.contains(|c: char| c.is_ascii_uppercase()) => return,
@@ -283,50 +300,55 @@ fn share_id(part: &Part<'_>, out: &mut Vec<Cause>) {
             .to_string(),
         length => format!("error validating uid: invalid UUID length: {length}"),
     };
-    part.invalid(&why, out);
+    part.invalid(&detail, out);
 }
 
 fn devices(part: &Part<'_>, claim: &Value, out: &mut Vec<Cause>) {
-    let all: Vec<Part<'_>> = part.items().collect();
-    for device in &all {
+    let statuses: Vec<Part<'_>> = part.items().collect();
+    for device in &statuses {
         device_names(device, out);
         share_id(&device.get("shareID"), out);
         let id = device_of(device.value);
-        if !allocated(claim).any(|one| device_of(one) == id) {
+        if !allocated(claim).any(|result| device_of(result) == id) {
             device.invalid_struct(&shown(id), "must be an allocated device in the claim", out);
         }
+
         conditions(&device.get("conditions"), out);
         json_object(&device.get("data"), out);
         network(&device.get("networkData"), out);
     }
-    for (at, device) in all.iter().enumerate() {
+
+    for (index, device) in statuses.iter().enumerate() {
         let id = device_of(device.value);
-        if all[..at].iter().any(|other| device_of(other.value) == id) {
+        if statuses[..index].iter().any(|other| device_of(other.value) == id) {
             device.duplicate_struct(&shown(id), out);
         }
     }
 }
 
 fn conditions(part: &Part<'_>, out: &mut Vec<Cause>) {
-    let all: Vec<Part<'_>> = part.items().collect();
-    if all.len() > MAX_CONDITIONS {
-        part.too_many(all.len(), MAX_CONDITIONS, out);
+    let entries: Vec<Part<'_>> = part.items().collect();
+    if entries.len() > MAX_CONDITIONS {
+        part.too_many(entries.len(), MAX_CONDITIONS, out);
     }
-    for (at, condition) in all.iter().enumerate() {
+
+    for (index, condition) in entries.iter().enumerate() {
         let [kind, status, reason, message] =
             ["type", "status", "reason", "message"].map(|field| condition.get(field));
-        if all[..at].iter().any(|other| other.get("type").text() == kind.text()) {
+        if entries[..index].iter().any(|other| other.get("type").text() == kind.text()) {
             kind.duplicate(&kind.text().into(), out);
         }
         kind.follows(names::qualified_name, out);
+
         if !["False", "True", "Unknown"].contains(&status.text()) {
             status.not_supported(&["False", "True", "Unknown"], out);
         }
         if condition.get("observedGeneration").int().is_some_and(|generation| generation < 0) {
-            let why = "must be greater than or equal to zero";
-            condition.get("observedGeneration").invalid(why, out);
+            let detail = "must be greater than or equal to zero";
+            condition.get("observedGeneration").invalid(detail, out);
         }
         condition.get("lastTransitionTime").must_be(out);
+
         if reason.must_be(out) {
             if !is_reason(reason.text()) {
                 reason.invalid(REASON, out);
@@ -356,37 +378,36 @@ fn network(part: &Part<'_>, out: &mut Vec<Cause>) {
             part.get(field).too_long(max, out);
         }
     }
-    set(
-        &part.get("ips"),
-        MAX_IPS,
-        itself,
-        out,
-        &mut |address, out| match canonical(address.text()) {
-            None => address.invalid(
-                "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)",
-                out,
-            ),
-            Some(canonical) if canonical != address.text() => {
-                address.invalid(&format!("must be in canonical form ({canonical:?})"), out);
-            }
-            Some(_) => {}
-        },
-    );
+
+    set(&part.get("ips"), MAX_IPS, itself, out, &mut validate_interface_address);
+}
+
+fn validate_interface_address(address: &Part<'_>, out: &mut Vec<Cause>) {
+    let Some(canonical) = canonical(address.text()) else {
+        let detail = "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)";
+        return address.invalid(detail, out);
+    };
+    if canonical != address.text() {
+        address.invalid(&format!("must be in canonical form ({canonical:?})"), out);
+    }
 }
 
 /// The canonical form of an address with a prefix. Leading zeros are accepted.
 fn canonical(text: &str) -> Option<String> {
     let (address, prefix) = text.split_once('/')?;
-    let plain = |part: &str| match part.trim_start_matches('0') {
+    let trim_zeros = |part: &str| match part.trim_start_matches('0') {
         "" if !part.is_empty() => "0".to_owned(),
         rest => rest.to_owned(),
     };
     let address = match address.contains(':') {
         true => address.parse::<IpAddr>().ok()?,
-        false => address.split('.').map(plain).collect::<Vec<_>>().join(".").parse().ok()?,
+        false => address.split('.').map(trim_zeros).collect::<Vec<_>>().join(".").parse().ok()?,
     };
+
     let prefix = prefix.parse::<u8>().ok()?;
     let max = if address.is_ipv4() { 32 } else { 128 };
+
+    // An IPv4-mapped address becomes IPv4, and its prefix loses the 96 bits of the mapping.
     let address = address.to_canonical();
     let shift = if address.is_ipv4() && max == 128 { 96 } else { 0 };
     (prefix <= max).then(|| format!("{address}/{}", prefix.saturating_sub(shift)))

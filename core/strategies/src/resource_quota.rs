@@ -41,10 +41,12 @@ pub(crate) fn quota(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
             limit(name, &amount, out);
         }
     }
+
     let scopes = spec.get("scopes");
-    let named: Vec<&str> = scopes.items().map(|scope| scope.text()).collect();
-    check_scopes(&spec, &scopes, &named, out);
+    let scope_names: Vec<&str> = scopes.items().map(|scope| scope.text()).collect();
+    check_scopes(&spec, &scopes, &scope_names, out);
     scope_selector(&spec, out);
+
     if let Some(live) = live {
         let live: BTreeSet<String> = strings(live, "/spec/scopes").into_iter().collect();
         if scopes.texts().into_iter().collect::<BTreeSet<_>>() != live {
@@ -77,20 +79,22 @@ fn applies(scope: &str, resource: &str) -> bool {
     }
 }
 
-fn check_scopes(spec: &Part<'_>, at: &Part<'_>, scopes: &[&str], out: &mut Vec<Cause>) {
+fn check_scopes(spec: &Part<'_>, part: &Part<'_>, scopes: &[&str], out: &mut Vec<Cause>) {
     for scope in scopes {
         if !SCOPES.contains(scope) {
-            at.invalid("unsupported scope", out);
+            part.invalid("unsupported scope", out);
             continue;
         }
+
         let hard = spec.get("hard");
         let limited = hard.entries().filter(|(name, _)| is_quota_resource_name(name));
         for _ in limited.filter(|(name, _)| !applies(scope, name)) {
-            at.invalid("unsupported scope applied to resource", out);
+            part.invalid("unsupported scope applied to resource", out);
         }
     }
+
     if OPPOSITES.iter().any(|pair| pair.iter().all(|scope| scopes.contains(scope))) {
-        at.invalid("conflicting scopes", out);
+        part.invalid("conflicting scopes", out);
     }
 }
 
@@ -98,27 +102,29 @@ fn scope_selector(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let terms = spec.get("scopeSelector").get("matchExpressions");
     let scopes: Vec<&str> = terms.items().map(|term| term.get("scopeName").text()).collect();
     check_scopes(spec, &terms, &scopes, out);
+
     for term in terms.items() {
         // Upstream's path has no index here.
         let [operator, values] = ["operator", "values"]
             .map(|name| term.get(name).shown_at(format!("{}.{name}", terms.path())));
         if PLAIN.contains(&term.get("scopeName").text()) && operator.text() != "Exists" {
-            let why = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
+            let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
                        ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, \
                        ResourceQuotaScopeNotBestEffort or \
                        ResourceQuotaScopeCrossNamespacePodAffinity";
-            operator.invalid(why, out);
+            operator.invalid(detail, out);
         }
+
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => {
-                let why = "must be at least one value when `operator` is 'In' or 'NotIn' for scope \
+                let detail = "must be at least one value when `operator` is 'In' or 'NotIn' for scope \
                            selector";
-                values.required(why, out);
+                values.required(detail, out);
             }
             "Exists" | "DoesNotExist" if !values.is_empty() => {
-                let why = "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope \
+                let detail = "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope \
                            selector";
-                values.invalid(why, out);
+                values.invalid(detail, out);
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
             _ => operator.invalid("not a valid selector operator", out),

@@ -35,6 +35,7 @@ pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let pool = spec.get("pool");
     driver_name(&spec.get("driver"), out);
     pool_name(&pool.get("name"), out);
+
     let count = pool.get("resourceSliceCount");
     let generation = pool.get("generation");
     let number = count.int().unwrap_or_default();
@@ -44,24 +45,27 @@ pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     if generation.int().is_some_and(|number| number < 0) {
         generation.invalid("must be greater than or equal to zero", out);
     }
+
     if let Some(live) = live.map(|live| &live["spec"]) {
         pool.get("name").immutable(&live["pool"]["name"], out);
         spec.get("driver").immutable(&live["driver"], out);
         spec.get("nodeName").immutable(&live["nodeName"], out);
     }
+
     slice_nodes(&spec, out);
     let counters = spec.get("sharedCounters");
     let devices = spec.get("devices");
     if counters.is_set() && devices.is_set() {
-        let why = "only one of `sharedCounters` or `devices` is allowed";
-        spec.invalid_as(&"".into(), why, out);
+        let detail = "only one of `sharedCounters` or `devices` is allowed";
+        spec.invalid_as(&"".into(), detail, out);
     }
+
     let is_advanced = devices.items().any(|device| {
         !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
     });
     let max = if is_advanced { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
     let is_per_device = spec.get("perDeviceNodeSelection").value == &Value::Bool(true);
-    set(&devices, max, name_of, out, &mut |one, out| device(one, is_per_device, out));
+    set(&devices, max, name_of, out, &mut |entry, out| device(entry, is_per_device, out));
     set(&counters, MAX_COUNTER_SETS, name_of, out, &mut |set, out| {
         set.get("name").must_follow(names::dns1123_label, out);
         amounts(&set.get("counters"), out);
@@ -70,18 +74,19 @@ pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 
 /// Sets `timeAdded` of device taints.
 pub(crate) fn prepare(tree: &mut Value, live: Option<&Value>, now: Timestamp) {
-    let known = Part::root(live.unwrap_or(&Value::Null)).get("spec").get("devices");
+    let old_devices = Part::root(live.unwrap_or(&Value::Null)).get("spec").get("devices");
     let devices = tree["spec"].get_mut("devices").and_then(Value::as_array_mut);
+
     for device in devices.into_iter().flatten() {
         let name = device["name"].clone();
         let taints = device.get_mut("taints").and_then(Value::as_array_mut).into_iter().flatten();
         for taint in taints.filter(|taint| taint["timeAdded"].is_null()) {
             // An unchanged taint keeps its time, so that applying it again writes nothing.
-            let same = known.items().filter(|old| old.value["name"] == name);
-            let same = same.flat_map(|old| old.get("taints").items()).find(|old| {
+            let old_device = old_devices.items().filter(|old| old.value["name"] == name);
+            let old_taint = old_device.flat_map(|old| old.get("taints").items()).find(|old| {
                 ["key", "value", "effect"].iter().all(|field| old.value[field] == taint[field])
             });
-            let time = same.and_then(|old| old.value.get("timeAdded")).cloned();
+            let time = old_taint.and_then(|old| old.value.get("timeAdded")).cloned();
             put(taint, &["timeAdded"], time.unwrap_or_else(|| seconds(now).into()));
         }
     }
@@ -129,16 +134,17 @@ fn selections(
 fn slice_nodes(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let empty = "must be either unset or set to a non-empty string";
     let used = selections(spec, &SELECTIONS, empty, out);
-    let why = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is \
+    let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is \
                required";
     match &used[..] {
-        [] => spec.required(why, out),
+        [] => spec.required(detail, out),
         [_] => {}
         used => {
-            let why = format!("{why}, but multiple fields are set");
-            spec.invalid_as(&format!("{{{}}}", used.join(", ")).into(), &why, out);
+            let detail = format!("{detail}, but multiple fields are set");
+            spec.invalid_as(&format!("{{{}}}", used.join(", ")).into(), &detail, out);
         }
     }
+
     let terms = spec.get("nodeSelector").get("nodeSelectorTerms");
     if spec.get("nodeSelector").is_set() && terms.items().count() != 1 {
         terms.invalid("must have exactly one node selector term", out);
@@ -165,16 +171,17 @@ fn node_labels(requirement: &Part<'_>, out: &mut Vec<Cause>) {
             values.required("must be specified when `operator` is 'In' or 'NotIn'", out);
         }
         "Exists" | "DoesNotExist" if !values.is_empty() => {
-            let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-            values.forbidden(why, out);
+            let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+            values.forbidden(detail, out);
         }
         "Gt" | "Lt" if values.items().count() != 1 => {
-            let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-            values.required(why, out);
+            let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+            values.required(detail, out);
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
         _ => operator.invalid("not a valid selector operator", out),
     }
+
     requirement.get("key").follows(names::qualified_name, out);
     values.items().for_each(|value| value.follows(names::label_value, out));
 }
@@ -190,6 +197,7 @@ fn node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
         "In" | "NotIn" => {}
         _ => operator.invalid("not a valid selector operator", out),
     }
+
     match requirement.get("key").text() {
         "metadata.name" => {
             values.items().for_each(|value| value.follows(names::dns1123_subdomain, out));
@@ -200,6 +208,7 @@ fn node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
     device.get("name").follows(names::dns1123_label, out);
+
     let attributes = device.get("attributes");
     let capacity = device.get("capacity");
     let values = attributes.entries().count();
@@ -209,14 +218,16 @@ fn device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
         (values, MAX_ATTRIBUTE_VALUES, "attribute values"),
     ] {
         if count > max {
-            let why = format!("the total number of {what} must not exceed {max}");
-            device.invalid_as(&count.into(), &why, out);
+            let detail = format!("the total number of {what} must not exceed {max}");
+            device.invalid_as(&count.into(), &detail, out);
         }
     }
+
     for (name, value) in attributes.entries() {
         qualified_name(&attributes, name, out);
         attribute(&value, out);
     }
+
     let is_shared = device.get("allowMultipleAllocations").value == &Value::Bool(true);
     for (name, amount) in capacity.entries() {
         qualified_name(&capacity, name, out);
@@ -227,6 +238,7 @@ fn device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
             false => {}
         }
     }
+
     list(&device.get("taints"), MAX_TAINTS, out, &mut taint);
     let set_name = |part: &Part<'_>| part.get("counterSet").text().into();
     let consumed = device.get("consumesCounters");
@@ -234,6 +246,7 @@ fn device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
         consumption.get("counterSet").must_follow(names::dns1123_label, out);
         amounts(&consumption.get("counters"), out);
     });
+
     device_nodes(device, is_per_device, out);
     binding_conditions(device, out);
 }
@@ -242,18 +255,19 @@ fn device_nodes(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
     let fields = &SELECTIONS[..3];
     if !is_per_device {
         if fields.iter().any(|field| device.get(field).is_set()) {
-            let why = "`nodeName`, `nodeSelector` and `allNodes` can only be set if \
+            let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if \
                        `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
-            device.invalid_as(&Value::Null, why, out);
+            device.invalid_as(&Value::Null, detail, out);
         }
         return;
     }
-    let why = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
+
+    let detail = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
                `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
     match &selections(device, fields, "must not be empty", out)[..] {
-        [] => device.required(why, out),
+        [] => device.required(detail, out),
         [_] => {}
-        used => device.invalid_as(&format!("{{{}}}", used.join(", ")).into(), why, out),
+        used => device.invalid_as(&format!("{{{}}}", used.join(", ")).into(), detail, out),
     }
 }
 
@@ -286,11 +300,12 @@ fn attribute(attribute: &Part<'_>, out: &mut Vec<Cause>) {
             version.too_long(MAX_ATTRIBUTE, out);
         }
     }
-    let why = "exactly one value must be specified";
+
+    let detail = "exactly one value must be specified";
     match attribute.entries().count() {
-        0 => attribute.invalid_as(&"".into(), why, out),
+        0 => attribute.invalid_as(&"".into(), detail, out),
         1 => {}
-        _ => attribute.invalid(why, out),
+        _ => attribute.invalid(detail, out),
     }
 }
 
@@ -300,6 +315,7 @@ fn request_policy(capacity: &Part<'_>, policy: &Part<'_>, out: &mut Vec<Cause>) 
     let capacity = quantity(capacity.value).unwrap_or_default();
     let has_values = !values.is_empty();
     let has_range = range.is_set();
+
     match quantity(default.value) {
         _ if has_values && has_range => policy.forbidden(
             "exactly one policy can be specified, cannot specify \"validValues\" and \
@@ -320,15 +336,17 @@ fn valid_values(values: &Part<'_>, default: &Quantity, capacity: &Quantity, out:
     for pair in items.windows(2).filter(|pair| amount(&pair[0]) > amount(&pair[1])) {
         pair[1].invalid("values must be sorted in ascending order", out);
     }
+
     let key = |part: &Part<'_>| quantity(part.value).unwrap_or_default().value().to_string().into();
     set(values, MAX_VALUES, key, out, &mut |value, out| {
         if amount(value) > *capacity {
             value.invalid(&format!("option is larger than capacity value: {capacity}"), out);
         }
     });
+
     if items.len() > MAX_VALUES || !items.iter().any(|value| amount(value) == *default) {
-        let why = "default value is not valid according to the requestPolicy";
-        values.invalid_as(&default.to_string().into(), why, out);
+        let detail = "default value is not valid according to the requestPolicy";
+        values.invalid_as(&default.to_string().into(), detail, out);
     }
 }
 
@@ -336,58 +354,58 @@ fn valid_range(range: &Part<'_>, default: &Quantity, capacity: &Quantity, out: &
     let [low, high, step] = ["min", "max", "step"].map(|field| range.get(field));
     let [min, max, size] = [&low, &high, &step].map(|part| quantity(part.value));
     let Some(min) = min else { return low.required("required when validRange is defined", out) };
-    let mut judge =
-        |at: &Part<'_>, is_wrong: bool, shown: &Quantity, why: &str, than: &Quantity| {
+
+    let mut check =
+        |part: &Part<'_>, is_wrong: bool, shown: &Quantity, detail: &str, bound: &Quantity| {
             if is_wrong {
-                at.invalid_as(&shown.to_string().into(), &format!("{why}: {than}"), out);
+                part.invalid_as(&shown.to_string().into(), &format!("{detail}: {bound}"), out);
             }
         };
-    judge(&low, min > *capacity, &min, "min is larger than capacity value", capacity);
-    judge(&low, *default < min, default, "default is less than min", &min);
+    check(&low, min > *capacity, &min, "min is larger than capacity value", capacity);
+    check(&low, *default < min, default, "default is less than min", &min);
     if let Some(max) = &max {
-        judge(&high, min > *max, &min, "min is larger than max", max);
-        judge(&high, max > capacity, max, "max is larger than capacity value", capacity);
-        judge(&high, default > max, default, "default is more than max", max);
+        check(&high, min > *max, &min, "min is larger than max", max);
+        check(&high, max > capacity, max, "max is larger than capacity value", capacity);
+        check(&high, default > max, default, "default is more than max", max);
     }
+
     let Some(size) = size else { return };
     let first = &min + &size;
-    let why = format!("one step {first} is larger than capacity value");
-    judge(&step, first > *capacity, &size, &why, capacity);
+    let detail = format!("one step {first} is larger than capacity value");
+    check(&step, first > *capacity, &size, &detail, capacity);
+
     for value in [Some(default), max.as_ref()].into_iter().flatten() {
         if (value.value() - min.value()) % size.value().max(1) != 0 {
-            let why = format!("value is not a multiple of a given step ({size}) from ({min})");
-            step.invalid_as(&value.to_string().into(), &why, out);
+            let detail = format!("value is not a multiple of a given step ({size}) from ({min})");
+            step.invalid_as(&value.to_string().into(), &detail, out);
         }
     }
 }
 
 /// Validates `bindingConditions` and `bindingFailureConditions`.
 pub(crate) fn binding_conditions(device: &Part<'_>, out: &mut Vec<Cause>) {
-    let [wanted, failures] =
+    let [conditions, failures] =
         ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
-    for part in [&wanted, &failures] {
-        list(part, MAX_CONDITIONS, out, &mut |one, out| one.follows(names::qualified_name, out));
+    for part in [&conditions, &failures] {
+        list(part, MAX_CONDITIONS, out, &mut |it, out| it.follows(names::qualified_name, out));
     }
-    for part in [&wanted, &failures] {
+    for (part, is_failure) in [(&conditions, false), (&failures, true)] {
         let items: Vec<Part<'_>> = part.items().collect();
-        for (at, item) in items.iter().enumerate() {
-            if items[..at].iter().any(|other| other.value == item.value) {
+        for (index, item) in items.iter().enumerate() {
+            if items[..index].iter().any(|other| other.value == item.value) {
                 item.duplicate(item.value, out);
             }
-            let is_failure = core::ptr::eq(part, &failures);
-            if is_failure && wanted.items().any(|other| other.value == item.value) {
-                let why = "bindingFailureConditions must not overlap with bindingConditions";
-                item.invalid(why, out);
+            if is_failure && conditions.items().any(|other| other.value == item.value) {
+                let detail = "bindingFailureConditions must not overlap with bindingConditions";
+                item.invalid(detail, out);
             }
         }
     }
-    let one = "bindingConditions";
-    let other = "bindingFailureConditions";
-    for (part, beside, field, with) in
-        [(&wanted, &failures, one, other), (&failures, &wanted, other, one)]
-    {
-        if part.is_empty() && !beside.is_empty() {
-            part.invalid(&format!("{field} are required to use {with}"), out);
-        }
+
+    if conditions.is_empty() && !failures.is_empty() {
+        conditions.invalid("bindingConditions are required to use bindingFailureConditions", out);
+    }
+    if failures.is_empty() && !conditions.is_empty() {
+        failures.invalid("bindingFailureConditions are required to use bindingConditions", out);
     }
 }

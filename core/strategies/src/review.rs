@@ -22,17 +22,19 @@ pub fn validate(review: &Value, out: &mut Vec<Cause>) {
         }
         term.selector_values(out);
     }
+
     for term in attributes.get("labelSelector").get("requirements").items() {
         term.selector_values(out);
         term.get("key").follows(names::qualified_name, out);
         term.get("values").items().for_each(|value| value.follows(names::label_value, out));
     }
+
     let metadata = root.get("metadata");
     if CLIENT_METADATA.split(' ').any(|name| !metadata.get(name).is_zero()) {
-        let why = match root.get("kind").text() {
+        let detail = match root.get("kind").text() {
             "LocalSubjectAccessReview" => "must be empty except for namespace",
             _ => "must be empty",
         };
-        metadata.invalid(why, out);
+        metadata.invalid(detail, out);
     }
 }

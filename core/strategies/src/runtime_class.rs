@@ -17,9 +17,11 @@ pub(crate) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
         return handler.immutable(&live["handler"], out);
     }
     handler.must_follow(names::dns1123_label, out);
+
     // Overhead is validated as a container's limits.
     let limits = json!({"overhead": {"limits": tree["overhead"]["podFixed"]}});
     container::resources(&Part::root(&limits).get("overhead"), out);
+
     let scheduling = root.get("scheduling");
     scheduling.get("nodeSelector").labels(out);
     let mut seen = BTreeSet::new();

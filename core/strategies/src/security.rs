@@ -49,6 +49,7 @@ impl Users {
 /// Validates a container's `securityContext`.
 pub(crate) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
     ids(part, &["runAsUser", "runAsGroup"], out);
+
     let proc_mount = part.get("procMount");
     if proc_mount.is_set() {
         proc_mount.if_given_one_of(&["Default", "Unmasked"], out);
@@ -57,17 +58,19 @@ pub(crate) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
         }
     }
     seccomp(&part.get("seccompProfile"), out);
-    let denies = part.get("allowPrivilegeEscalation").value == false;
-    if denies && part.get("privileged").value == true {
-        let why = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
-        part.invalid_struct(&part.go_struct(&CONTEXT), why, out);
+
+    let denies_escalation = part.get("allowPrivilegeEscalation").value == false;
+    if denies_escalation && part.get("privileged").value == true {
+        let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
+        part.invalid_struct(&part.go_struct(&CONTEXT), detail, out);
     }
     let added = part.get("capabilities").get("add").texts();
-    if denies && added.iter().any(|capability| capability == "CAP_SYS_ADMIN") {
-        let why = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` \
+    if denies_escalation && added.iter().any(|capability| capability == "CAP_SYS_ADMIN") {
+        let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` \
                    CAP_SYS_ADMIN";
-        part.invalid_struct(&part.go_struct(&CONTEXT), why, out);
+        part.invalid_struct(&part.go_struct(&CONTEXT), detail, out);
     }
+
     app_armor(&part.get("appArmorProfile"), out);
 }
 
@@ -76,11 +79,13 @@ pub(crate) fn pod(spec: &Part<'_>, out: &mut Causes) {
     let part = spec.get("securityContext");
     ids(&part, &["fsGroup", "runAsUser", "runAsGroup"], out);
     part.get("supplementalGroups").items().for_each(|group| id(&group, out));
+
     let shared = spec.get("shareProcessNamespace");
     if shared.value == true && spec.get("hostPID").value == true {
-        let why = "ShareProcessNamespace and HostPID cannot both be enabled";
-        shared.shown_at(part.get("shareProcessNamespace").path()).invalid(why, out);
+        let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
+        shared.shown_at(part.get("shareProcessNamespace").path()).invalid(detail, out);
     }
+
     sysctls(spec, &part.get("sysctls"), out);
     part.get("fsGroupChangePolicy").if_given_one_of(&["Always", "OnRootMismatch"], out);
     seccomp(&part.get("seccompProfile"), out);
@@ -94,6 +99,7 @@ pub(crate) fn host_users(spec: &Part<'_>, out: &mut Causes) {
     if Users::of(spec) == Users::Host {
         return;
     }
+
     const WHY: &str = "when `hostUsers` is false";
     // Upstream's spelling of the paths.
     for (field, shown) in
@@ -103,6 +109,7 @@ pub(crate) fn host_users(spec: &Part<'_>, out: &mut Causes) {
             spec.get(shown).forbidden(WHY, out);
         }
     }
+
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             let devices = container.get("volumeDevices");
@@ -126,25 +133,26 @@ fn id(part: &Part<'_>, out: &mut Causes) {
 /// Validates a Pod's sysctls. Names must be well-formed, and may not belong to a namespace that the
 /// Pod shares with the node.
 fn sysctls(spec: &Part<'_>, list: &Part<'_>, out: &mut Causes) {
-    let mut taken = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for sysctl in list.items() {
         let name = sysctl.get("name");
         if name.must_be(out) && !is_name(name.text()) {
             name.invalid(SYSCTL_RULE, out);
-        } else if !name.is_empty() && taken.contains(name.text()) {
+        } else if !name.is_empty() && seen.contains(name.text()) {
             name.duplicate(name.value, out);
         }
-        let shared = |field: &str| spec.get(field).value == true;
+
+        let is_shared = |field: &str| spec.get(field).value == true;
         match namespace(name.text()) {
-            Some(Namespace::Net) if shared("hostNetwork") => {
+            Some(Namespace::Net) if is_shared("hostNetwork") => {
                 name.invalid("may not be specified when 'hostNetwork' is true", out);
             }
-            Some(Namespace::Ipc) if shared("hostIPC") => {
+            Some(Namespace::Ipc) if is_shared("hostIPC") => {
                 name.invalid("may not be specified when 'hostIPC' is true", out);
             }
             _ => {}
         }
-        taken.insert(name.text());
+        seen.insert(name.text());
     }
 }
 
@@ -152,20 +160,22 @@ fn seccomp(part: &Part<'_>, out: &mut Causes) {
     if !part.is_set() {
         return;
     }
+
     let kind = part.get("type");
     let path = part.get("localhostProfile");
     match kind.text() {
         "" => kind.required("type is required when seccompProfile is set", out),
         _ => kind.if_given_one_of(&["Localhost", "RuntimeDefault", "Unconfined"], out),
     }
+
     match (kind.text(), path.is_set()) {
         ("Localhost", false) => path.required("must be set when seccomp type is Localhost", out),
         ("Localhost", true) => formats::local_path(&path, out),
         (_, true) => {
             let shown =
                 part.go_struct(&[("Type", "type"), ("LocalhostProfile", "localhostProfile")]);
-            let why = "can only be set when seccomp type is Localhost";
-            path.invalid_struct(&shown, why, out);
+            let detail = "can only be set when seccomp type is Localhost";
+            path.invalid_struct(&shown, detail, out);
         }
         (_, false) => {}
     }
@@ -176,6 +186,7 @@ fn app_armor(part: &Part<'_>, out: &mut Causes) {
     if !part.is_set() {
         return;
     }
+
     let kind = part.get("type");
     let profile = part.get("localhostProfile");
     match kind.text() {

@@ -45,12 +45,14 @@ pub(crate) fn counts(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
 /// `ready` is the name of `readyReplicas` in upstream's message.
 fn replica_counts(status: &Part<'_>, ready: &str, out: &mut Vec<Cause>) {
     counts(status, &Value::Null, out);
+
     let count = |name: &str| status.get(name).int().unwrap_or_default();
     let mut at_most = |name: &str, limit: &str, shown: &str| {
         if status.get(name).is_set() && count(name) > count(limit) {
             status.get(name).invalid(&format!("cannot be greater than {shown}"), out);
         }
     };
+
     for name in [
         "fullyLabeledReplicas",
         "updatedReplicas",
@@ -172,11 +174,13 @@ pub(crate) fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
             kind.duplicate(kind.value, out);
         }
         kind.follows(names::qualified_name, out);
+
         condition.get("status").if_given_one_of(&CONDITION_STATUSES, out);
         if generation.int().is_some_and(|number| number < 0) {
             generation.invalid("must be greater than or equal to zero", out);
         }
         condition.get("lastTransitionTime").must_be(out);
+
         if reason.must_be(out) && !is_reason(reason.text()) {
             reason.invalid(REASON_RULE, out);
         }

@@ -26,17 +26,19 @@ pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         }
         return;
     }
+
     provisioner(&root.get("provisioner"), out);
     parameters(&root.get("parameters"), out);
-    for (field, known) in [
+    for (field, allowed) in [
         ("reclaimPolicy", ["Delete", "Retain"]),
         ("volumeBindingMode", ["Immediate", "WaitForFirstConsumer"]),
     ] {
         let part = root.get(field);
         if field != "reclaimPolicy" || !part.is_empty() {
-            part.if_given_one_of(&known, out);
+            part.if_given_one_of(&allowed, out);
         }
     }
+
     let mut seen = BTreeSet::new();
     for term in root.get("allowedTopologies").items() {
         topology(&term, out);
@@ -77,15 +79,18 @@ fn topology(term: &Part<'_>, out: &mut Vec<Cause>) {
     if expressions.is_empty() {
         expressions.duplicate(&"".into(), out);
     }
+
     let mut keys = BTreeSet::new();
     for expression in expressions.items() {
         let key = expression.get("key");
         let values = expression.get("values");
+
         values.must_be(out);
         let mut seen = BTreeSet::new();
         for value in values.items().filter(|value| !seen.insert(value.text())) {
             value.duplicate(value.value, out);
         }
+
         key.follows(names::qualified_name, out);
         if !keys.insert(key.text()) {
             key.duplicate(key.value, out);
@@ -114,6 +119,7 @@ pub(crate) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     if policy.is_set() && !policies.contains(&policy.text()) {
         policy.not_supported(&policies, out);
     }
+
     let mut audiences = BTreeSet::new();
     for request in spec.get("tokenRequests").items() {
         let audience = request.get("audience");
@@ -132,20 +138,24 @@ pub(crate) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
             _ => {}
         }
     }
+
     let modes = spec.get("volumeLifecycleModes");
-    let known = ["Persistent", "Ephemeral"];
-    for mode in modes.items().filter(|mode| !known.contains(&mode.text())) {
-        mode.shown_at(modes.path()).not_supported(&known, out);
+    let allowed = ["Persistent", "Ephemeral"];
+    for mode in modes.items().filter(|mode| !allowed.contains(&mode.text())) {
+        mode.shown_at(modes.path()).not_supported(&allowed, out);
     }
+
     let in_secrets = spec.get("serviceAccountTokenInSecrets");
     if in_secrets.is_set() && spec.get("tokenRequests").is_empty() {
-        let why = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
-        in_secrets.invalid(why, out);
+        let detail = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
+        in_secrets.invalid(detail, out);
     }
+
     let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
     if period.int().is_some_and(|seconds| seconds < 10) {
         period.invalid("must be greater than or equal to 10 seconds", out);
     }
+
     if let Some(live) = live {
         let attach = spec.get("attachRequired").shown_at("spec.attachedRequired".into());
         attach.immutable(&live["spec"]["attachRequired"], out);
@@ -160,10 +170,12 @@ pub(crate) fn node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Caus
     if let Some(live) = attributes.old.filter(|_| authz::node_of(attributes.user).is_none()) {
         drivers_stay(&drivers, &live["spec"]["drivers"], out);
     }
+
     let mut names = BTreeSet::new();
     for driver in drivers.items() {
         let name = driver.get("name");
         driver_name(&name, out);
+
         let id = driver.get("nodeID");
         if id.must_be(out) && id.text().len() > MAX_NODE_ID {
             id.invalid(&format!("must be {MAX_NODE_ID} characters or less"), out);
@@ -172,6 +184,7 @@ pub(crate) fn node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Caus
         if !names.insert(name.text()) {
             name.duplicate(name.value, out);
         }
+
         let mut keys = BTreeSet::new();
         for key in driver.get("topologyKeys").items().map(|key| key.shown_at(driver.path())) {
             if !keys.insert(key.text()) {
@@ -189,6 +202,7 @@ fn drivers_stay(drivers: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
         let identity = |driver: &Part<'_>| {
             (driver.value["nodeID"].clone(), driver.get("topologyKeys").texts())
         };
+
         if let Some(new) = new.filter(|new| identity(new) != identity(&old)) {
             let shown = new.go_struct(&[
                 ("Name", "name"),
@@ -204,19 +218,21 @@ fn drivers_stay(drivers: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 pub(crate) fn attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     driver_name(&spec.get("attacher"), out);
+
     let source = spec.get("source");
     let inline = source.get("inlineVolumeSpec");
     let volume = source.get("persistentVolumeName");
-    let why = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+    let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (inline.is_set(), volume.is_set()) {
-        (false, false) => source.required(why, out),
-        (true, true) => source.forbidden(why, out),
+        (false, false) => source.required(detail, out),
+        (true, true) => source.forbidden(detail, out),
         (false, true) if volume.is_empty() => {
             volume.required("must specify non empty persistentVolumeName", out);
         }
         (false, true) => volume.follows(names::dns1123_subdomain, out),
         (true, false) => persistent_volume::inline_spec(&inline, out),
     }
+
     spec.get("nodeName").follows(names::dns1123_subdomain, out);
     if live.is_some_and(|live| live["spec"] != *spec.value) {
         let source = source.go_struct(&[
@@ -237,6 +253,7 @@ pub(crate) fn capacity(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
         }
         return;
     }
+
     root.get("nodeTopology").label_selector(out);
     root.get("storageClassName").follows(names::dns1123_subdomain, out);
     let capacity = root.get("capacity");

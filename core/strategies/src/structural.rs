@@ -61,6 +61,7 @@ fn invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     } else if schema.get("type").text() == "array" {
         items.required("must be specified", out);
     }
+
     let properties = schema.get("properties");
     properties.entries().for_each(|(_, property)| invariants(&property, Level::Field, out));
     if additional.is_set() && level == Level::Root {
@@ -69,6 +70,7 @@ fn invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     if additional.value.is_object() {
         invariants(&additional, Level::Field, out);
     }
+
     if schema.value["x-kubernetes-int-or-string"] == true {
         for name in ["x-kubernetes-preserve-unknown-fields", "x-kubernetes-embedded-resource"] {
             let other = schema.get(name);
@@ -77,45 +79,53 @@ fn invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
             }
         }
     }
+
     // Both int-or-string patterns may name types.
-    let is_either = |any: &Value| *any == json!([{"type": "integer"}, {"type": "string"}]);
-    let first = schema.value["allOf"].get(0).is_some_and(|first| is_either(&first["anyOf"]));
-    values(schema, is_either(&schema.value["anyOf"]), first, out);
+    let is_int_or_string = |any: &Value| *any == json!([{"type": "integer"}, {"type": "string"}]);
+    let is_first_int_or_string = schema.value["allOf"]
+        .get(0)
+        .is_some_and(|is_first_int_or_string| is_int_or_string(&is_first_int_or_string["anyOf"]));
+    values(schema, is_int_or_string(&schema.value["anyOf"]), is_first_int_or_string, out);
+
     check_type(schema, level, out);
     metadata(schema, level, out);
 }
 
 fn check_type(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
-    let is = |name: &str| schema.value[name] == true;
+    let is_true = |name: &str| schema.value[name] == true;
     let ty = schema.get("type");
-    let wrong = |why: &str, out: &mut Vec<Cause>| match ty.text() {
-        "" => ty.required(why, out),
-        _ => ty.invalid(why, out),
+    let report_type = |detail: &str, out: &mut Vec<Cause>| match ty.text() {
+        "" => ty.required(detail, out),
+        _ => ty.invalid(detail, out),
     };
-    let preserves = is("x-kubernetes-preserve-unknown-fields");
-    if is("x-kubernetes-embedded-resource") {
+
+    let preserves = is_true("x-kubernetes-preserve-unknown-fields");
+    if is_true("x-kubernetes-embedded-resource") {
         if ty.text() != "object" {
-            wrong("must be object if x-kubernetes-embedded-resource is true", out);
+            report_type("must be object if x-kubernetes-embedded-resource is true", out);
         }
+
         let additional = schema.get("additionalProperties");
         if additional.is_set() {
-            let why = "must not be used if x-kubernetes-embedded-resource is set";
-            additional.forbidden(why, out);
+            let detail = "must not be used if x-kubernetes-embedded-resource is set";
+            additional.forbidden(detail, out);
         }
+
         let properties = schema.get("properties");
         if !preserves && properties.is_empty() {
-            let why = "must not be empty if x-kubernetes-embedded-resource is true without \
+            let detail = "must not be empty if x-kubernetes-embedded-resource is true without \
                        x-kubernetes-preserve-unknown-fields";
-            properties.required(why, out);
+            properties.required(detail, out);
         }
-    } else if ty.is_empty() && !is("x-kubernetes-int-or-string") && !preserves {
-        let what = match level {
+    } else if ty.is_empty() && !is_true("x-kubernetes-int-or-string") && !preserves {
+        let position = match level {
             Level::Root => "at the root",
             Level::Item => "for specified array items",
             Level::Field => "for specified object fields",
         };
-        ty.required(&format!("must not be empty {what}"), out);
+        ty.required(&format!("must not be empty {position}"), out);
     }
+
     if level == Level::Root && !ty.is_empty() && ty.text() != "object" {
         ty.invalid("must be object at the root", out);
     }
@@ -134,18 +144,23 @@ fn metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
             ty.invalid_as(&ty.text().into(), &format!("must be {wanted}"), out);
         }
     }
+
     let is_name = |name: &str| name == "name" || name == "generateName";
-    let is_free = |(name, value): (&str, &Value)| match name {
+    let is_allowed = |(name, value): (&str, &Value)| match name {
         "type" | "default" => true,
-        "properties" => value.as_object().is_some_and(|all| all.keys().all(|name| is_name(name))),
+        "properties" => {
+            value.as_object().is_some_and(|names| names.keys().all(|name| is_name(name)))
+        }
         _ => !is_given(value),
     };
+
     let metadata = properties.key("metadata");
-    let said = metadata.value.as_object().into_iter().flatten();
-    if level == Level::Root && !said.map(|(name, value)| (name.as_str(), value)).all(is_free) {
-        let why = "must not specify anything other than name and generateName, but metadata is \
+    let keywords = metadata.value.as_object().into_iter().flatten();
+    if level == Level::Root && !keywords.map(|(name, value)| (name.as_str(), value)).all(is_allowed)
+    {
+        let detail = "must not specify anything other than name and generateName, but metadata is \
                    implicitly specified";
-        metadata.forbidden(why, out);
+        metadata.forbidden(detail, out);
     }
 }
 
@@ -153,18 +168,19 @@ fn metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
 /// first schema of `allOf`.
 fn values(schema: &Part<'_>, any: bool, first: bool, out: &mut Vec<Cause>) {
     for name in JUNCTORS.into_iter().filter(|name| !(any && *name == "anyOf")) {
-        for (at, inner) in schema.get(name).items().enumerate() {
-            nested(&inner, first && name == "allOf" && at == 0, out);
+        for (index, inner) in schema.get(name).items().enumerate() {
+            nested(&inner, first && name == "allOf" && index == 0, out);
         }
     }
     if schema.get("not").is_set() {
         nested(&schema.get("not"), false, out);
     }
+
     let pattern = schema.get("pattern");
     if !pattern.text().is_empty()
-        && let Err(why) = knarr_cel_core::go_regex(pattern.text())
+        && let Err(error) = knarr_cel_core::go_regex(pattern.text())
     {
-        pattern.invalid(&format!("must be a valid regular expression, but isn't: {why}"), out);
+        pattern.invalid(&format!("must be a valid regular expression, but isn't: {error}"), out);
     }
 }
 
@@ -175,12 +191,14 @@ fn nested(schema: &Part<'_>, any: bool, out: &mut Vec<Cause>) {
     }
     let properties = schema.get("properties");
     properties.entries().for_each(|(_, property)| nested(&property, false, out));
-    for (name, why) in NOT_NESTED {
-        let said = schema.get(name);
-        if is_given(said.value) {
-            said.forbidden(why, out);
+
+    for (name, detail) in NOT_NESTED {
+        let keyword = schema.get(name);
+        if is_given(keyword.value) {
+            keyword.forbidden(detail, out);
         }
     }
+
     let metadata = properties.key("metadata");
     if metadata.is_set() {
         metadata.forbidden("must not be specified in a nested context", out);

@@ -23,32 +23,34 @@ pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
 
 /// Validates all volumes, and returns the valid ones.
 pub(crate) fn all<'v>(list: &Part<'v>, out: &mut Vec<Cause>) -> Volumes<'v> {
-    let mut right = Volumes::new();
+    let mut valid = Volumes::new();
     for volume in list.items() {
-        let before = out.len();
+        let causes_before = out.len();
         source(&volume, out);
         let name = volume.get("name");
         name.must_follow(names::dns1123_label, out);
-        if right.contains_key(name.text()) {
+        if valid.contains_key(name.text()) {
             name.duplicate(name.value, out);
         }
-        if out.len() == before {
-            right.insert(name.text(), volume.value);
+
+        if out.len() == causes_before {
+            valid.insert(name.text(), volume.value);
         }
     }
-    right
+    valid
 }
 
 fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
     let sources = SOURCES.split(' ').map(|name| (name, volume.get(name)));
-    let mut set = sources.filter(|(_, part)| part.is_set());
-    match set.next() {
+    let mut given = sources.filter(|(_, part)| part.is_set());
+
+    match given.next() {
         None => volume.required("must specify a volume type", out),
         Some(("emptyDir", part)) => {
             let limit = part.get("sizeLimit").text().parse::<Quantity>();
             if limit.is_ok_and(|limit| limit < Quantity::default()) {
-                let why = "SizeLimit field must be a valid resource quantity";
-                part.get("sizeLimit").forbidden(why, out);
+                let detail = "SizeLimit field must be a valid resource quantity";
+                part.get("sizeLimit").forbidden(detail, out);
             }
         }
         Some(("secret", part)) => files(&part, "secretName", out),
@@ -74,7 +76,8 @@ fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
         }
         Some((kind, _)) => volume_source::validate(volume, kind, Owner::Pod, out),
     }
-    set.for_each(|(_, part)| part.forbidden("may not specify more than 1 volume type", out));
+
+    given.for_each(|(_, part)| part.forbidden("may not specify more than 1 volume type", out));
 }
 
 /// Validates a ConfigMap or Secret volume.
@@ -126,14 +129,15 @@ fn downward(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
     let path = item.get("path");
     path.must_be(out);
     local_name(&path, out);
+
     let field = item.get("fieldRef");
     let resource = item.get("resourceFieldRef");
     match (field.is_set(), resource.is_set()) {
-        (true, both) => {
+        (true, has_both) => {
             container::field_ref(&field, &FIELDS, out);
-            if both {
-                let why = "fieldRef and resourceFieldRef can not be specified simultaneously";
-                item.invalid_as(&"resource".into(), why, out);
+            if has_both {
+                let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
+                item.invalid_as(&"resource".into(), detail, out);
             }
         }
         (false, true) => {
@@ -143,6 +147,7 @@ fn downward(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
         }
         (false, false) => item.required("one of fieldRef and resourceFieldRef is required", out),
     }
+
     formats::file_mode(&item.get("mode"), out);
 }
 
@@ -154,6 +159,7 @@ pub(crate) fn resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
     if name.must_be(out) && !is_huge(name.text()) && !RESOURCES.contains(&name.text()) {
         name.not_supported(&RESOURCES, out);
     }
+
     let (units, what) = match name.text() {
         "limits.cpu" | "requests.cpu" => (CPU_UNITS, "cpu"),
         "limits.memory" | "requests.memory" => (UNITS, "memory"),
@@ -161,25 +167,27 @@ pub(crate) fn resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
         name if RESOURCES.contains(&name) => (UNITS, "local ephemeral storage"),
         _ => return,
     };
+
     let is_known = units.replace(" and ", ", ").split(", ").any(|unit| unit == divisor.text());
     if !is_known && !["", "0"].contains(&divisor.text()) {
-        let why = format!("only divisor's values {units} are supported with the {what} resource");
-        divisor.invalid_as(name.value, &why, out);
+        let detail =
+            format!("only divisor's values {units} are supported with the {what} resource");
+        divisor.invalid_as(name.value, &detail, out);
     }
 }
 
 /// Validates a projected volume; its sources' paths must not conflict.
 fn projected(part: &Part<'_>, out: &mut Vec<Cause>) {
     formats::file_mode(&part.get("defaultMode"), out);
-    let mut taken = BTreeSet::new();
+
+    let mut seen_paths = BTreeSet::new();
     for source in part.get("sources").items() {
-        projection(&source, part, &mut taken, out);
-        certificate_projection::validate(&source, part, &mut taken, out);
-        let kinds = source
-            .value
-            .as_object()
-            .map_or(0, |kinds| kinds.values().filter(|kind| !kind.is_null()).count());
-        if kinds > 1 {
+        projection(&source, part, &mut seen_paths, out);
+        certificate_projection::validate(&source, part, &mut seen_paths, out);
+
+        let kinds = source.value.as_object().into_iter().flatten();
+        let kind_count = kinds.filter(|(_, kind)| !kind.is_null()).count();
+        if kind_count > 1 {
             source.forbidden("may not specify more than 1 volume type per source", out);
         }
     }
@@ -187,29 +195,31 @@ fn projected(part: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn projection<'v>(
     source: &Part<'v>,
-    whole: &Part<'_>,
-    taken: &mut BTreeSet<&'v str>,
+    volume: &Part<'_>,
+    seen_paths: &mut BTreeSet<&'v str>,
     out: &mut Vec<Cause>,
 ) {
     for kind in ["secret", "configMap", "downwardAPI"] {
         let part = source.get(kind);
-        let named = kind != "downwardAPI";
-        if part.is_set() && named {
+        let is_named = kind != "downwardAPI";
+        if part.is_set() && is_named {
             part.get("name").must_be(out);
         }
+
         for item in part.get("items").items() {
-            if named {
+            if is_named {
                 key_to_path(&item, out);
             } else {
                 downward(&item, &part, out);
             }
             let path = item.get("path").text();
-            if !path.is_empty() && !taken.insert(path) {
-                let shown = if named { part.get("name").text() } else { path };
-                whole.invalid_as(&shown.into(), "conflicting duplicate paths", out);
+            if !path.is_empty() && !seen_paths.insert(path) {
+                let shown = if is_named { part.get("name").text() } else { path };
+                volume.invalid_as(&shown.into(), "conflicting duplicate paths", out);
             }
         }
     }
+
     let token = source.get("serviceAccountToken");
     if token.is_set() {
         let seconds = token.get("expirationSeconds");
@@ -220,7 +230,8 @@ fn projection<'v>(
             }
             _ => {}
         }
-        let path = token.get("path").shown_at(whole.get("path").path());
+
+        let path = token.get("path").shown_at(volume.get("path").path());
         if path.must_be(out) {
             local_name(&path, out);
         }

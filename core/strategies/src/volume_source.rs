@@ -58,10 +58,11 @@ const MAX_TENANT: usize = 64;
 pub(crate) fn validate(volume: &Part<'_>, kind: &str, owner: Owner<'_>, out: &mut Vec<Cause>) {
     let shown = if kind == "gcePersistentDisk" { "persistentDisk" } else { kind };
     let source = volume.get(kind).shown_at(volume.get(shown).path());
-    let required = REQUIRED.iter().filter(|(of, _)| *of == kind).flat_map(|(_, fields)| *fields);
+    let required = REQUIRED.iter().filter(|(it, _)| *it == kind).flat_map(|(_, fields)| *fields);
     for field in required {
         source.get(field).must_be(out);
     }
+
     match kind {
         "awsElasticBlockStore" | "gcePersistentDisk" => partition(&source.get("partition"), out),
         "azureDisk" => azure_disk(&source, out),
@@ -113,6 +114,7 @@ fn azure_disk(source: &Part<'_>, out: &mut Vec<Cause>) {
     let kind = source.get("kind");
     let uri = source.get("diskURI");
     kind.if_given_one_of(&["Dedicated", "Managed", "Shared"], out);
+
     let (prefix, form) = match kind.text() {
         "Managed" => (
             "/subscriptions/",
@@ -143,6 +145,7 @@ fn csi(source: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
         let name = reference.get("name").shown_at(source.get("name").path());
         return name.if_set_follows(names::dns1123_subdomain, out);
     }
+
     source.get("volumeHandle").must_be(out);
     for call in ["controllerPublish", "controllerExpand", "nodePublish", "nodeExpand"] {
         let reference = source.get(&format!("{call}SecretRef"));
@@ -161,6 +164,7 @@ fn fibre_channel(source: &Part<'_>, out: &mut Vec<Cause>) {
         }
         return;
     }
+
     if !ids.is_empty() {
         targets.invalid("targetWWNs and wwids can not be specified simultaneously", out);
     }
@@ -208,17 +212,20 @@ fn iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     let [portal, target, reference] =
         ["targetPortal", "iqn", "secretRef"].map(|name| source.get(name));
     let initiator = source.get("initiatorName").shown_at(source.get("initiatorname").path());
-    let (name, blamed) = match owner {
+
+    let (name, reported_field) = match owner {
         Owner::Pod => (volume.get("name").text(), volume.get("name")),
         Owner::PersistentVolume(name) => (name, portal.shown_at(source.get("targetportal").path())),
     };
     if initiator.is_set() && name.len() + 1 + portal.text().len() > MAX_INTERFACE {
-        blamed.invalid(LONG_INTERFACE, out);
+        reported_field.invalid(LONG_INTERFACE, out);
     }
+
     if !target.is_empty() {
         iscsi_name(&target, owner, out);
     }
     source.get("lun").within(0, 255, out);
+
     let uses_chap = ["chapAuthDiscovery", "chapAuthSession"].map(|name| source.value[name] == true);
     if uses_chap.contains(&true) && !reference.is_set() {
         reference.required("", out);
@@ -226,6 +233,7 @@ fn iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     if reference.is_set() && matches!(owner, Owner::PersistentVolume(_)) {
         reference.get("name").must_be(out);
     }
+
     if initiator.is_set() {
         iscsi_name(&initiator, owner, out);
     }
@@ -238,6 +246,7 @@ fn iscsi_name(name: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
         let digits = text.get(4..).unwrap_or_default();
         digits.len() == count && digits.bytes().all(|b| b.is_ascii_alphanumeric())
     };
+
     let is_valid = match text.get(..3) {
         Some("iqn") => is_iqn(text),
         Some("eui") => has_digits(16),
@@ -259,28 +268,32 @@ fn is_iqn(text: &str) -> bool {
         Some((date.split_once('-')?, rest.split_once(':')?))
     };
     let Some(((year, month), (authority, name))) = parts() else { return false };
-    let all = |text: &str, fits: fn(char) -> bool| !text.is_empty() && text.chars().all(fits);
+
+    let consists_of =
+        |text: &str, fits: fn(char) -> bool| !text.is_empty() && text.chars().all(fits);
     (year.len(), month.len()) == (4, 2)
-        && [year, month].iter().all(|number| all(number, |c| c.is_ascii_digit()))
-        && all(authority, |c| c.is_ascii_alphanumeric() || "-.".contains(c))
-        && all(name, |c| !c.is_ascii_whitespace() && !",;*&$|".contains(c))
+        && [year, month].iter().all(|number| consists_of(number, |c| c.is_ascii_digit()))
+        && consists_of(authority, |c| c.is_ascii_alphanumeric() || "-.".contains(c))
+        && consists_of(name, |c| !c.is_ascii_whitespace() && !",;*&$|".contains(c))
 }
 
 fn quobyte(source: &Part<'_>, out: &mut Vec<Cause>) {
     const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
     let registry = source.get("registry");
     let tenant = source.get("tenant");
+
     let is_pair = |pair: &&str| {
         let host = pair.rsplit_once(':').map(|(host, _)| host);
         host.is_some_and(|host| !host.contains(':') || host.starts_with('[') && host.ends_with(']'))
     };
+
     if registry.is_empty() {
         registry.required(PAIRS, out);
     } else if tenant.text().len() > MAX_TENANT {
         tenant.required("must be a UUID and may not exceed a length of 64 characters", out);
     } else {
-        let wrong = registry.text().split(',').filter(|pair| !is_pair(pair));
-        wrong.for_each(|_| registry.invalid(PAIRS, out));
+        let invalid_pairs = registry.text().split(',').filter(|pair| !is_pair(pair));
+        invalid_pairs.for_each(|_| registry.invalid(PAIRS, out));
     }
     source.get("volume").must_be(out);
 }

@@ -99,22 +99,26 @@ pub fn warn(attributes: &Attributes<'_>, object: &Value) {
     {
         return;
     }
+
     let mut out = Vec::new();
     let root = Part::root(object);
     let resource = attributes.resource.resource;
     if is_new {
         name(resource, &root, &mut out);
     }
+
     match (resource, pod_template(attributes, object)) {
         ("pods", _) if is_new => pod(&root, &mut out),
         // Template warnings are given on create and on any change of the spec.
-        (_, Some((at, template)))
+        (_, Some((template_path, template)))
             if attributes.old.is_none_or(|old| old["spec"] != object["spec"]) =>
         {
-            if let ("jobs" | "cronjobs", Some(path)) = (resource, at.strip_suffix(".template")) {
+            if let ("jobs" | "cronjobs", Some(path)) =
+                (resource, template_path.strip_suffix(".template"))
+            {
                 indexes(&root, path, &mut out);
             }
-            let template = Part::root(template).shown_at(at.to_owned());
+            let template = Part::root(template).shown_at(template_path.to_owned());
             pod(&template, &mut out);
             grace(&template.get("spec"), &mut out);
         }
@@ -123,6 +127,7 @@ pub fn warn(attributes: &Attributes<'_>, object: &Value) {
         ("persistentvolumeclaims", _) => fractions(&root.get("spec").get("resources"), &mut out),
         _ => {}
     }
+
     if resource == "cronjobs" && !is_new && root.get("spec").get("schedule").text().contains("TZ") {
         out.push(
             "cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, see \
@@ -133,6 +138,7 @@ pub fn warn(attributes: &Attributes<'_>, object: &Value) {
     if resource != "pods" {
         annotations(resource, &root, &mut out);
     }
+
     out.into_iter().for_each(|text| attributes.warn(text));
 }
 
@@ -183,25 +189,31 @@ fn pod(pod: &Part<'_>, out: &mut Vec<String>) {
         out.extend(node_label(key).map(|text| format!("{}: {text}", value.path())));
     }
     node_affinity(&spec.get("affinity").get("nodeAffinity"), out);
+
     for constraint in spec.get("topologySpreadConstraints").items() {
         let key = constraint.get("topologyKey");
         let text = node_label(key.text());
         out.extend(text.map(|text| format!("{}: {} is {text}", key.path(), key.text())));
         no_selector(&constraint, out);
     }
+
     annotations("pods", pod, out);
     overlapping_paths(&spec.get("volumes"), out);
     repeated(&spec.get("hostAliases"), "ip", out);
     repeated(&spec.get("imagePullSecrets"), "name", out);
-    for secret in spec.get("imagePullSecrets").items().filter(|one| one.get("name").is_empty()) {
+    for secret in
+        spec.get("imagePullSecrets").items().filter(|secret| secret.get("name").is_empty())
+    {
         out.push(format!("{}: invalid empty name \"\"", secret.get("name").path()));
     }
+
     let lists = ["initContainers", "containers"];
     let containers: Vec<Part<'_>> = lists.iter().flat_map(|list| spec.get(list).items()).collect();
     for container in &containers {
         fractions(&container.get("resources"), out);
         hidden_variables(&container.get("env"), out);
     }
+
     ports(&containers, out);
     pod_affinity(&spec.get("affinity"), out);
 }
@@ -273,10 +285,12 @@ fn hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
     for variable in variables.items() {
         let name = variable.get("name").text();
         let value = variable.get("value").text();
-        let before = format!("$({name})");
-        let adds =
-            value != before && value.contains(&before) && !variable.get("valueFrom").is_set();
-        if !seen.insert(name) && !adds {
+        let self_reference = format!("$({name})");
+        let extends_previous = value != self_reference
+            && value.contains(&self_reference)
+            && !variable.get("valueFrom").is_set();
+
+        if !seen.insert(name) && !extends_previous {
             out.push(format!(
                 "{}: hides previous definition of {name:?}, which may be dropped when using apply",
                 variable.path()
@@ -286,41 +300,44 @@ fn hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
 }
 
 fn ports(containers: &[Part<'_>], out: &mut Vec<String>) {
-    let all: Vec<Part<'_>> =
+    let container_ports: Vec<Part<'_>> =
         containers.iter().flat_map(|container| container.get("ports").items()).collect();
     let host = |port: &Part<'_>| {
         (port.get("hostPort").int().unwrap_or_default(), port.get("hostIP").text().to_owned())
     };
-    let mut known: BTreeMap<(Option<i64>, &str), Vec<&Part<'_>>> = BTreeMap::new();
-    for port in &all {
+
+    let mut by_port: BTreeMap<(Option<i64>, &str), Vec<&Part<'_>>> = BTreeMap::new();
+    for port in &container_ports {
         let (number, ip) = host(port);
         let key = (port.get("containerPort").int(), port.get("protocol").text());
-        let others = known.entry(key).or_default();
+        let others = by_port.entry(key).or_default();
+
         for other in others.iter() {
             if out.len() > ENOUGH {
                 return;
             }
             let (other_number, other_ip) = host(other);
-            let what = match (number == other_number, ip == other_ip) {
+            let problem = match (number == other_number, ip == other_ip) {
                 (true, true) => "duplicate",
                 _ if number == 0 || other_number == 0 => "overlapping",
                 (true, false) if ip.is_empty() || other_ip.is_empty() => "dangerously ambiguous",
                 _ => continue,
             };
-            out.push(format!("{}: {what} port definition with {}", port.path(), other.path()));
+            out.push(format!("{}: {problem} port definition with {}", port.path(), other.path()));
         }
         others.push(port);
     }
-    let mut named: BTreeMap<&str, String> = BTreeMap::new();
-    for port in all.iter().filter(|port| !port.get("name").is_empty()) {
+
+    let mut by_name: BTreeMap<&str, String> = BTreeMap::new();
+    for port in container_ports.iter().filter(|port| !port.get("name").is_empty()) {
         let name = port.get("name").text();
         let path = port.path();
-        match named.get(name) {
+        match by_name.get(name) {
             Some(first) => out.push(format!(
                 "{path}: duplicate port name {name:?} with {first}, services and probes that \
                  select ports by name will use {first}"
             )),
-            None => drop(named.insert(name, path)),
+            None => drop(by_name.insert(name, path)),
         }
     }
 }
@@ -331,30 +348,34 @@ type VolumePath = (String, String);
 fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
     for volume in volumes.items() {
         let name = volume.get("name").text();
-        let of = |source: &Part<'_>, key: &str, kind: &str| {
+        let describe = |source: &Part<'_>, key: &str, kind: &str| {
             format!("{kind} {:?}", source.get(key).text())
         };
+
         let map = volume.get("configMap");
         let secret = volume.get("secret");
         for (source, kind) in [
-            (&map, of(&map, "name", "ConfigMap")),
-            (&secret, of(&secret, "secretName", "Secret")),
+            (&map, describe(&map, "name", "ConfigMap")),
+            (&secret, describe(&secret, "secretName", "Secret")),
             (&volume.get("downwardAPI"), "DownwardAPI".to_owned()),
         ] {
             report(name, &kind, paths(source, ""), out);
         }
-        let mut all = Vec::new();
+
+        let mut projected = Vec::new();
         for source in volume.get("projected").get("sources").items() {
             let map = source.get("configMap");
             let secret = source.get("secret");
-            all.extend(paths(&map, &of(&map, "name", "ConfigMap")));
-            all.extend(paths(&secret, &of(&secret, "name", "Secret")));
-            all.extend(paths(&source.get("downwardAPI"), "DownwardAPI"));
+            projected.extend(paths(&map, &describe(&map, "name", "ConfigMap")));
+            projected.extend(paths(&secret, &describe(&secret, "name", "Secret")));
+            projected.extend(paths(&source.get("downwardAPI"), "DownwardAPI"));
             let token = source.get("serviceAccountToken").get("path");
-            all.extend(token.is_set().then(|| (token.text().into(), "ServiceAccountToken".into())));
-            all.extend(certificate_paths(&source));
+            projected.extend(
+                token.is_set().then(|| (token.text().into(), "ServiceAccountToken".into())),
+            );
+            projected.extend(certificate_paths(&source));
         }
-        report(name, "Projected", all, out);
+        report(name, "Projected", projected, out);
     }
 }
 
@@ -381,15 +402,20 @@ fn report(volume: &str, kind: &str, paths: Vec<VolumePath>, out: &mut Vec<String
         "" => format!("{path:?}"),
         from => format!("{path:?} ({from})"),
     };
+
     // Paths get a trailing slash, so that a directory's contents sort directly after it.
-    let mut known: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-    for (at, path) in paths.iter().enumerate().filter(|(_, path)| !path.0.is_empty()) {
-        let own = format!("{}/", path.0);
-        let above = own.match_indices('/').map(|(end, _)| &own[..=end]);
-        let above = above.filter_map(|outer| known.get(outer)).flatten();
-        let within = known.range(own.clone()..).take_while(|(inner, _)| inner.starts_with(&own));
-        let within = within.filter(|(inner, _)| **inner != own).flat_map(|(_, all)| all);
-        let others: BTreeSet<usize> = above.chain(within).take(ENOUGH).copied().collect();
+    let mut earlier: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+    for (index, path) in paths.iter().enumerate().filter(|(_, path)| !path.0.is_empty()) {
+        let directory = format!("{}/", path.0);
+        let ancestors = directory.match_indices('/').map(|(end, _)| &directory[..=end]);
+        let ancestors = ancestors.filter_map(|outer| earlier.get(outer)).flatten();
+        let descendants = earlier
+            .range(directory.clone()..)
+            .take_while(|(inner, _)| inner.starts_with(&directory));
+        let descendants =
+            descendants.filter(|(inner, _)| **inner != directory).flat_map(|(_, indexes)| indexes);
+        let others: BTreeSet<usize> = ancestors.chain(descendants).take(ENOUGH).copied().collect();
+
         for other in others {
             if out.len() > ENOUGH {
                 return;
@@ -397,48 +423,52 @@ fn report(volume: &str, kind: &str, paths: Vec<VolumePath>, out: &mut Vec<String
             let both = format!("{} with {}", shown(path), shown(&paths[other]));
             out.push(format!("volume {volume:?} ({kind}): overlapping paths: {both}"));
         }
-        known.entry(own).or_default().push(at);
+        earlier.entry(directory).or_default().push(index);
     }
 }
 
 fn service(service: &Part<'_>, out: &mut Vec<String>) {
     let spec = service.get("spec");
-    let hints = service.get("metadata").get("annotations");
-    if hints.key("service.kubernetes.io/topology-aware-hints").is_set() {
+    let annotations = service.get("metadata").get("annotations");
+    if annotations.key("service.kubernetes.io/topology-aware-hints").is_set() {
         out.push(
             "annotation service.kubernetes.io/topology-aware-hints is deprecated, please use \
              service.kubernetes.io/topology-mode instead"
                 .to_string(),
         );
     }
+
     let kind = spec.get("type").text();
     let is_headless = kind == "ClusterIP" && spec.get("clusterIP").text() == "None";
-    let external = !spec.get("externalIPs").is_empty();
+    let has_external_ips = !spec.get("externalIPs").is_empty();
     let affinity = spec.get("sessionAffinity").text();
     let ignored = [
         (!spec.get("loadBalancerIP").is_empty(), "loadBalancerIP"),
-        (external, "externalIPs"),
+        (has_external_ips, "externalIPs"),
         (!["", "None"].contains(&affinity), "SessionAffinity"),
     ];
     for (_, field) in ignored.iter().filter(|(is_set, _)| is_headless && *is_set) {
         out.push(format!("spec.{field} is ignored for headless services"));
     }
-    let is_name = kind == "ExternalName";
-    if external && !is_headless {
-        out.push(match is_name {
+
+    let is_external_name = kind == "ExternalName";
+    if has_external_ips && !is_headless {
+        out.push(match is_external_name {
             true => "spec.externalIPs is ignored when spec.type is \"ExternalName\"".to_string(),
             false => "spec.externalIPs is deprecated and may no longer be implemented in some \
                       clusters"
                 .to_string(),
         });
     }
-    if !is_name && !spec.get("externalName").is_empty() {
-        let why = "spec.externalName is ignored when spec.type is not \"ExternalName\"";
-        out.push(why.to_string());
+    if !is_external_name && !spec.get("externalName").is_empty() {
+        let warning = "spec.externalName is ignored when spec.type is not \"ExternalName\"";
+        out.push(warning.to_string());
     }
+
     if spec.get("trafficDistribution").text() == "PreferClose" {
-        let why = "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"";
-        out.push(why.to_string());
+        let warning =
+            "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"";
+        out.push(warning.to_string());
     }
 }
 

@@ -31,6 +31,7 @@ pub(crate) fn configuration(tree: &Value, out: &mut Vec<Cause>) {
 fn validate_webhook(webhook: &Part<'_>, out: &mut Vec<Cause>) {
     qualified(&webhook.get("name"), out);
     webhook.get("rules").items().for_each(|entry| rule(&entry, out));
+
     for (field, allowed) in [
         ("failurePolicy", ["Fail", "Ignore"]),
         ("matchPolicy", ["Equivalent", "Exact"]),
@@ -46,10 +47,12 @@ fn validate_webhook(webhook: &Part<'_>, out: &mut Vec<Cause>) {
             _ => {}
         }
     }
+
     let timeout = webhook.get("timeoutSeconds");
     if timeout.int().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
         timeout.invalid("the timeout value must be between 1 and 30 seconds", out);
     }
+
     webhook.get("namespaceSelector").label_selector(out);
     webhook.get("objectSelector").label_selector(out);
     match_conditions(&webhook.get("matchConditions"), admission_environment(), out);
@@ -69,6 +72,7 @@ pub(crate) fn match_conditions(
     if count > MAX_CONDITIONS {
         conditions.too_many(count, MAX_CONDITIONS, out);
     }
+
     let mut names = BTreeSet::new();
     for condition in conditions.items() {
         let expression = condition.get("expression");
@@ -76,9 +80,10 @@ pub(crate) fn match_conditions(
         let text = expression.text().trim();
         if text.is_empty() {
             expression.required("", out);
-        } else if let Err(why) = compile(environment, text, &[Type::Bool]) {
-            expression.invalid(&why, out);
+        } else if let Err(error) = compile(environment, text, &[Type::Bool]) {
+            expression.invalid(&error, out);
         }
+
         name.must_follow(names::qualified_name, out);
         if !name.is_empty() && !names.insert(name.text()) {
             name.duplicate(name.value, out);
@@ -111,6 +116,7 @@ pub(crate) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
             list.invalid(&format!("if '*' is present, must not specify other {others}"), out);
         }
     }
+
     for operation in rule.get("operations").items() {
         if !OPERATIONS.contains(&operation.text()) {
             operation.not_supported(&OPERATIONS, out);
@@ -120,6 +126,7 @@ pub(crate) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
         version.must_be(out);
     }
     resources(&rule.get("resources"), out);
+
     let scope = rule.get("scope");
     let scopes = ["*", "Cluster", "Namespaced"];
     if scope.is_set() && !scopes.contains(&scope.text()) {
@@ -130,6 +137,7 @@ pub(crate) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
 /// Validates `RESOURCE[/SUBRESOURCE]` entries, where either part may be `*`. Overlaps are refused.
 fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
     list.must_be(out);
+
     let mut all_subresources = BTreeSet::new();
     let mut all_resources = BTreeSet::new();
     let mut is_named = false;
@@ -142,13 +150,15 @@ fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
             is_named = text != "*";
             continue;
         };
-        let said = [
+
+        let wildcards = [
             (all_subresources.contains(resource), format!("{resource}/*")),
             (all_resources.contains(sub), format!("*/{sub}")),
         ];
-        for (_, other) in said.iter().filter(|(is_said, _)| *is_said) {
+        for (_, other) in wildcards.iter().filter(|(is_present, _)| *is_present) {
             entry.invalid(&format!("if '{other}' is present, must not specify {text}"), out);
         }
+
         if sub == "*" {
             all_subresources.insert(resource);
         }
@@ -156,14 +166,15 @@ fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
             all_resources.insert(sub);
         }
     }
+
     let texts = list.texts();
     let has = |wanted: &str| texts.iter().any(|text| text == wanted);
     if texts.len() > 1 && has("*/*") {
         list.invalid("if '*/*' is present, must not specify other resources", out);
     }
     if has("*") && is_named {
-        let why = "if '*' is present, must not specify other resources without subresources";
-        list.invalid(why, out);
+        let detail = "if '*' is present, must not specify other resources without subresources";
+        list.invalid(detail, out);
     }
 }
 
@@ -184,7 +195,8 @@ fn check_url(url: &Part<'_>, out: &mut Vec<Cause>) {
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let authority = if scheme.is_empty() { "" } else { rest.split('/').next().unwrap_or_default() };
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-    for (is_wrong, shown, why) in [
+
+    for (is_wrong, shown, detail) in [
         (scheme != "https", scheme, format!("'https' is the only allowed URL scheme{FORM}")),
         (host.is_empty(), host, format!("host must be specified{FORM}")),
         (!user.is_empty(), user, "user information is not permitted in the URL".to_owned()),
@@ -192,7 +204,7 @@ fn check_url(url: &Part<'_>, out: &mut Vec<Cause>) {
         (!query.is_empty(), query, "query parameters are not permitted in the URL".to_owned()),
     ] {
         if is_wrong {
-            url.invalid_as(&shown.into(), &why, out);
+            url.invalid_as(&shown.into(), &detail, out);
         }
     }
 }
@@ -204,6 +216,7 @@ fn check_service(service: &Part<'_>, out: &mut Vec<Cause>) {
     if port.int().is_some_and(|port| !(1..=65_535).contains(&port)) {
         port.invalid("port is not valid: must be between 1 and 65535, inclusive", out);
     }
+
     let path = service.get("path");
     let text = path.text();
     match text {
@@ -212,15 +225,16 @@ fn check_service(service: &Part<'_>, out: &mut Vec<Cause>) {
         _ if !text.starts_with('/') => path.invalid("must start with a '/'", out),
         _ => {}
     }
+
     // As upstream, skip the first character without checking that it is a slash.
     let segments = text.chars().skip(1).collect::<String>();
     let segments = segments.strip_suffix('/').unwrap_or(&segments).split('/').enumerate();
-    for (at, segment) in segments {
+    for (index, segment) in segments {
         match names::dns1123_subdomain(segment) {
             _ if segment.is_empty() => {
-                path.invalid(&format!("segment[{at}] may not be empty"), out);
+                path.invalid(&format!("segment[{index}] may not be empty"), out);
             }
-            Err(why) => path.invalid(&format!("segment[{at}]: {why}"), out),
+            Err(detail) => path.invalid(&format!("segment[{index}]: {detail}"), out),
             Ok(()) => {}
         }
     }
@@ -228,10 +242,11 @@ fn check_service(service: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates the review versions that a webhook accepts.
 pub(crate) fn review_versions(versions: &Part<'_>, out: &mut Vec<Cause>) {
-    let known = REVIEW_VERSIONS.join(", ");
+    let supported = REVIEW_VERSIONS.join(", ");
     if versions.is_empty() {
-        return versions.required(&format!("must specify one of {known}"), out);
+        return versions.required(&format!("must specify one of {supported}"), out);
     }
+
     let mut seen = BTreeSet::new();
     for version in versions.items() {
         match seen.insert(version.text()) {
@@ -239,7 +254,8 @@ pub(crate) fn review_versions(versions: &Part<'_>, out: &mut Vec<Cause>) {
             false => version.invalid("duplicate version", out),
         }
     }
+
     if !REVIEW_VERSIONS.iter().any(|version| seen.contains(version)) {
-        versions.invalid(&format!("must include at least one of {known}"), out);
+        versions.invalid(&format!("must include at least one of {supported}"), out);
     }
 }

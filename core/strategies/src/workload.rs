@@ -24,14 +24,17 @@ pub(crate) fn deployment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
     spec.get("replicas").nonnegative(out);
     selector_and_template(&spec, "ReplicaSet", out);
     strategy(&spec.get("strategy"), out);
+
     let ready = spec.get("minReadySeconds");
     ready.nonnegative(out);
     spec.get("revisionHistoryLimit").nonnegative(out);
+
     let deadline = spec.get("progressDeadlineSeconds");
     deadline.nonnegative(out);
     if deadline.int().is_some_and(|deadline| deadline <= ready.int().unwrap_or_default()) {
         deadline.invalid("must be greater than minReadySeconds", out);
     }
+
     selector_stays(&spec, live, out);
 }
 
@@ -49,41 +52,47 @@ fn selector_stays(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Validates a workload's selector and Pod template. `maker` is the workload's kind.
-fn selector_and_template(spec: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
+/// Validates a workload's selector and Pod template. `workload_kind` is the workload's kind.
+fn selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mut Vec<Cause>) {
     let selector = spec.get("selector");
     let template = spec.get("template");
-    let is_daemon = maker == "DaemonSet";
-    let before = out.len();
+    let is_daemon = workload_kind == "DaemonSet";
+
+    let causes_before = out.len();
     selector.label_selector(out);
-    let is_sound = out.len() == before;
+    let is_selector_valid = out.len() == causes_before;
+
     let is_empty =
         selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty();
     let labels = template.get("metadata").get("labels");
     let matcher = LabelSelector::from_object(selector.value).filter(|_| selector.is_set());
     let matches = matcher.is_some_and(|matcher| matcher.matches(labels.value));
-    let mut faults = Vec::new();
-    if is_sound && !matches {
-        labels.invalid("`selector` does not match template `labels`", &mut faults);
+
+    // A DaemonSet reports the mismatch before an empty selector; the other kinds, after it.
+    let mut mismatch = Vec::new();
+    if is_selector_valid && !matches {
+        labels.invalid("`selector` does not match template `labels`", &mut mismatch);
     }
     if is_daemon {
-        out.append(&mut faults);
+        out.append(&mut mismatch);
     }
     if !selector.is_set() && !is_daemon {
         selector.required("", out);
     } else if selector.is_set() && is_empty {
-        let kind = if maker == "ReplicaSet" { "Deployment" } else { maker };
+        let kind = if workload_kind == "ReplicaSet" { "Deployment" } else { workload_kind };
         selector.invalid(&format!("empty selector is invalid for {}", kind.to_lowercase()), out);
     }
-    out.append(&mut faults);
-    if !is_sound && !is_daemon {
-        let why = if maker == "ReplicaSet" { "invalid label selector" } else { "" };
-        selector.invalid_struct(&selector.go_selector(), why, out);
+    out.append(&mut mismatch);
+
+    if !is_selector_valid && !is_daemon {
+        let detail = if workload_kind == "ReplicaSet" { "invalid label selector" } else { "" };
+        selector.invalid_struct(&selector.go_selector(), detail, out);
     } else {
         pod_template(&template, out);
     }
-    if is_sound || maker != "ReplicaSet" {
-        long_running_pod(&template.get("spec"), maker, out);
+
+    if is_selector_valid || workload_kind != "ReplicaSet" {
+        long_running_pod(&template.get("spec"), workload_kind, out);
     }
 }
 
@@ -102,16 +111,19 @@ pub(crate) fn replication_controller(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let selector = spec.get("selector");
     let template = spec.get("template");
+
     spec.get("minReadySeconds").nonnegative(out);
     selector.must_be(out);
     spec.get("replicas").nonnegative(out);
     if !template.is_set() {
         return template.required("", out);
     }
+
     let labels = template.get("metadata").get("labels");
     if selector.entries().any(|(key, value)| labels.value[key] != *value.value) {
         labels.invalid("`selector` does not match template `labels`", out);
     }
+
     pod_template(&template, out);
     long_running_pod(&template.get("spec"), "ReplicationController", out);
 }
@@ -223,6 +235,7 @@ fn surge_or_unavailable(rolling: &Part<'_>, out: &mut Vec<Cause>) {
             part.invalid("must not be greater than 100%", out);
         }
     }
+
     match (amount(&unavailable), amount(&surge)) {
         (0, 0) => unavailable.required("cannot be 0 when maxSurge is 0", out),
         (0, _) | (_, 0) => {}
@@ -234,14 +247,16 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
     let spec = Part::root(tree).get("spec");
     let live = attributes.old;
     if spec.get("revisionHistoryLimit").int().is_some_and(|limit| limit < 0) {
-        let why = "spec.revisionHistoryLimit: a negative value retains all historical revisions; a \
+        let detail = "spec.revisionHistoryLimit: a negative value retains all historical revisions; a \
                    value >= 0 is recommended";
-        attributes.warn(why.into());
+        attributes.warn(detail.into());
     }
+
     let policy = spec.get("podManagementPolicy");
     if !["OrderedReady", "Parallel"].contains(&policy.text()) {
         policy.invalid("must be 'OrderedReady' or 'Parallel'", out);
     }
+
     let strategy = spec.get("updateStrategy");
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
@@ -249,16 +264,17 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
             let [partition, unavailable] =
                 ["partition", "maxUnavailable"].map(|name| rolling.get(name).value);
             let shown = format!("{{\"Partition\":{partition},\"MaxUnavailable\":{unavailable}}}");
-            let why = "only allowed for updateStrategy 'RollingUpdate'";
-            rolling.invalid_struct(&shown, why, out);
+            let detail = "only allowed for updateStrategy 'RollingUpdate'";
+            rolling.invalid_struct(&shown, detail, out);
         }
         "OnDelete" => {}
         "RollingUpdate" => stateful_set_rolling_update(&rolling, out),
         _ => {
-            let why = "must be 'RollingUpdate' or 'OnDelete'";
-            strategy.invalid_struct(&go_strategy(&strategy), why, out);
+            let detail = "must be 'RollingUpdate' or 'OnDelete'";
+            strategy.invalid_struct(&go_strategy(&strategy), detail, out);
         }
     }
+
     let retention = spec.get("persistentVolumeClaimRetentionPolicy");
     for field in ["whenDeleted", "whenScaled"] {
         if retention.is_set() {
@@ -268,6 +284,7 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
     for claim in spec.get("volumeClaimTemplates").items() {
         claim_spec(&claim.get("spec"), out);
     }
+
     for number in ["replicas", "minReadySeconds"] {
         spec.get(number).nonnegative(out);
     }
@@ -275,8 +292,9 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
     if live.is_none() {
         spec.get("serviceName").if_set_follows(names::dns1123_label, out);
     }
-    let shown = with_per_pod_fields(tree);
-    selector_and_template(&Part::root(&shown).get("spec"), "StatefulSet", out);
+
+    let per_pod = with_per_pod_fields(tree);
+    selector_and_template(&Part::root(&per_pod).get("spec"), "StatefulSet", out);
     if let Some(live) = live {
         stateful_set_stays(&spec, &live["spec"], out);
     }
@@ -310,14 +328,17 @@ fn with_per_pod_fields(tree: &Value) -> Value {
         .filter(|name| seen.insert(*name))
         .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}))
         .collect();
+
     let pod = &mut tree["spec"]["template"]["spec"];
     for field in ["hostname", "subdomain"] {
         knarr_apiserver_context_core::object::remove(pod, &[field]);
     }
-    let own = pod["volumes"].as_array().cloned().unwrap_or_default();
-    let own =
-        own.into_iter().filter(|one| !claims.iter().any(|claim| claim["name"] == one["name"]));
-    let volumes: Vec<Value> = own.chain(claims.iter().cloned()).collect();
+
+    let declared = pod["volumes"].as_array().cloned().unwrap_or_default();
+    let declared = declared
+        .into_iter()
+        .filter(|volume| !claims.iter().any(|claim| claim["name"] == volume["name"]));
+    let volumes: Vec<Value> = declared.chain(claims.iter().cloned()).collect();
     if !volumes.is_empty() {
         pod["volumes"] = volumes.into();
     }
@@ -334,17 +355,19 @@ fn stateful_set_stays(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
         "persistentVolumeClaimRetentionPolicy",
         "minReadySeconds",
     ];
-    let fixed = |tree: &Value| {
+
+    let immutable_fields = |tree: &Value| {
         let mut tree = tree.clone();
         CHANGEABLE.iter().for_each(|field| {
             drop(knarr_apiserver_context_core::object::remove(&mut tree, &[*field]))
         });
         tree
     };
-    if fixed(spec.value) != fixed(live) {
-        let why = "updates to statefulset spec for fields other than 'replicas', 'ordinals', \
+
+    if immutable_fields(spec.value) != immutable_fields(live) {
+        let detail = "updates to statefulset spec for fields other than 'replicas', 'ordinals', \
                    'template', 'updateStrategy', 'revisionHistoryLimit', \
                    'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
-        spec.forbidden(why, out);
+        spec.forbidden(detail, out);
     }
 }

@@ -38,12 +38,14 @@ pub(crate) fn allocate(
     let name = text(service, "/metadata/name").to_owned();
     let invalid = |causes: Wrong| Status::invalid(kind, &name, &causes);
     let mut pool = Pool::of(ctx, service)?;
-    let settled = families::is_settled(service, live);
+
+    let is_settled = families::is_settled(service, live);
     families::set_families(service, live, &pool.offered).map_err(invalid)?;
-    if !settled {
+    if !is_settled {
         pool.addresses(service, live)?.map_err(invalid)?;
     }
     pool.ports(service, live)?.map_err(invalid)?;
+
     if let Some(live) = live {
         pool.free(service, live);
     }
@@ -117,12 +119,13 @@ struct Pool<'a> {
 impl<'a> Pool<'a> {
     fn of(ctx: &'a Context, service: &Value) -> Result<Self, Status> {
         let find = |resource| {
-            let found = ctx.catalog().preferred(GroupResource { group: NETWORKING, resource });
-            found.ok_or_else(|| Status::internal(format!("{resource} are not served")))
+            let kind = ctx.catalog().preferred(GroupResource { group: NETWORKING, resource });
+            kind.ok_or_else(|| Status::internal(format!("{resource} are not served")))
         };
         let addresses = find("ipaddresses")?;
         let ranges = find("servicecidrs")?;
-        let mut found: Vec<Value> = ctx
+
+        let mut service_cidrs: Vec<Value> = ctx
             .snapshot
             .prefix(&ranges.prefix())
             .iter()
@@ -130,20 +133,22 @@ impl<'a> Pool<'a> {
             .filter(is_usable)
             .collect();
         // The default ServiceCIDR comes first, and its first family is the primary one.
-        found.sort_by_key(|range| text(range, "/metadata/name") != "kubernetes");
-        let ranges: Vec<Cidr> = found
+        service_cidrs.sort_by_key(|range| text(range, "/metadata/name") != "kubernetes");
+        let ranges: Vec<Cidr> = service_cidrs
             .iter()
             .flat_map(|range| strings(range, "/spec/cidrs"))
             .filter_map(|cidr| cidr.parse().ok())
             .collect();
+
         let mut offered: Vec<Family> = Vec::new();
         for range in &ranges {
             if !offered.contains(&range.family()) {
                 offered.push(range.family());
             }
         }
-        let word = |pointer| text(service, pointer).to_owned();
-        let parent = ObjectKey::new(word("/metadata/namespace"), word("/metadata/name"));
+
+        let text_at = |pointer| text(service, pointer).to_owned();
+        let parent = ObjectKey::new(text_at("/metadata/namespace"), text_at("/metadata/name"));
         Ok(Self { ctx, addresses, ranges, offered, parent, claims: Claims::default() })
     }
 
@@ -168,24 +173,26 @@ impl<'a> Pool<'a> {
         if !intent::needs_cluster_ip(service) || intent::is_headless(service) {
             return Ok(Ok(()));
         }
-        let before = live.map(cluster_ips).unwrap_or_default();
-        let asked = cluster_ips(service);
-        let mut given = Vec::new();
-        for (at, family) in strings(service, "/spec/ipFamilies").iter().enumerate() {
+
+        let current = live.map(cluster_ips).unwrap_or_default();
+        let requested = cluster_ips(service);
+        let mut assigned = Vec::new();
+        for (index, family) in strings(service, "/spec/ipFamilies").iter().enumerate() {
             let Some(family) = Family::parse(family) else { continue };
-            let address = match asked.get(at) {
-                Some(text) if before.contains(text) => text.clone(),
+            let address = match requested.get(index) {
+                Some(text) if current.contains(text) => text.clone(),
                 Some(text) => match self.take_asked(text) {
                     Ok(()) => text.clone(),
-                    Err(why) => return Ok(Err([refusal(text, &asked, why)].into())),
+                    Err(error) => return Ok(Err([refusal(text, &requested, error)].into())),
                 },
                 None => self.take_any(family)?,
             };
-            given.push(address);
+            assigned.push(address);
         }
-        if let Some(first) = given.first() {
+
+        if let Some(first) = assigned.first() {
             set(service, &["spec", "clusterIP"], first.as_str().into());
-            set(service, &["spec", "clusterIPs"], json!(given));
+            set(service, &["spec", "clusterIPs"], json!(assigned));
         }
         Ok(Ok(()))
     }
@@ -200,6 +207,7 @@ impl<'a> Pool<'a> {
                  {range}"
             ));
         }
+
         match self.owner(address) {
             Some(owner) if owner != self.parent => {
                 Err("provided IP is already allocated".to_owned())
@@ -214,25 +222,27 @@ impl<'a> Pool<'a> {
 
     fn take_any(&mut self, family: Family) -> Result<String, Status> {
         for range in self.ranges.clone().iter().filter(|range| range.family() == family) {
-            let host = u32::from(family.bits() - range.prefix());
-            let size = 1u128.checked_shl(host).unwrap_or(u128::MAX);
-            let lower = static_band_size(size, 256, 16);
-            let places = order(size, lower, self.ctx.seed >> 64);
-            let addresses = places.filter_map(|at| range.nth(at));
-            let mut free = addresses.filter(|address| {
-                usable(range, *address) && self.owner(*address).is_none_or(|own| own == self.parent)
-            });
-            if let Some(address) = free.next() {
-                drop(free);
-                if self.owner(address).is_none() {
-                    self.take_address(address);
-                }
-                return Ok(address.to_string());
+            let host_bits = u32::from(family.bits() - range.prefix());
+            let size = 1u128.checked_shl(host_bits).unwrap_or(u128::MAX);
+            let static_band = static_band_size(size, 256, 16);
+
+            let offsets = order(size, static_band, self.ctx.seed >> 64);
+            let is_free = |address: &IpAddr| {
+                usable(range, *address)
+                    && self.owner(*address).is_none_or(|owner| owner == self.parent)
+            };
+            let free = offsets.filter_map(|offset| range.nth(offset)).find(is_free);
+            let Some(address) = free else { continue };
+
+            if self.owner(address).is_none() {
+                self.take_address(address);
             }
+            return Ok(address.to_string());
         }
+
         let name = &self.parent.name;
-        let why = format!("failed to allocate a serviceIP for Service {name:?}: range is full");
-        Err(Status::internal(why))
+        let message = format!("failed to allocate a serviceIP for Service {name:?}: range is full");
+        Err(Status::internal(message))
     }
 
     /// Allocates an address by creating its IPAddress object.
@@ -246,10 +256,12 @@ impl<'a> Pool<'a> {
             "spec": {"parentRef":
                 {"group": "", "resource": "services", "namespace": namespace, "name": name}},
         });
+
         // The IPAddress's uid must differ from the Service's, and from that of a second address.
         let salt = (self.claims.before.len() + self.claims.take.len() + 1) as u128;
         let seed = ctx.seed.rotate_left(32) ^ salt;
         crate::meta::prepare_create(self.addresses, &mut object, "", ctx.now, seed);
+
         let Kind { group, version, kind, .. } = self.addresses;
         if let Some(id) = ctx.schema().kind_type(group, version, kind) {
             ctx.schema().normalize(id, &mut object);
@@ -257,6 +269,7 @@ impl<'a> Pool<'a> {
         let value: Bytes =
             knarr_schema_core::encode(kind, &self.addresses.api_version(), &object).into();
         let taken = Taken { key: self.address_key(address), value };
+
         // A transaction writes only one object per resource: see `claims`.
         let addresses = self.addresses.prefix();
         match self.claims.take.iter().any(|taken| taken.key.starts_with(&addresses)) {
@@ -273,32 +286,35 @@ impl<'a> Pool<'a> {
     ) -> Result<Result<(), Wrong>, Status> {
         let mut held = live.map(held_ports).unwrap_or_default();
         if intent::needs_node_ports(service) {
-            let gives = intent::allocates(service);
+            let is_automatic = intent::allocates(service);
             let ports = service["spec"]["ports"].as_array().cloned().unwrap_or_default();
             // TCP and UDP ports with the same number share a node port that one of them names.
-            for (at, port) in ports.iter().enumerate() {
-                let asked = port["nodePort"].as_u64().unwrap_or_default();
-                let number = match (asked, twin(service, at)) {
-                    (0, _) if !gives => continue,
+            for (index, port) in ports.iter().enumerate() {
+                let requested = port["nodePort"].as_u64().unwrap_or_default();
+                let number = match (requested, twin(service, index)) {
+                    (0, _) if !is_automatic => continue,
                     (0, Some(twin)) => twin,
                     (0, None) => self.take_any_port(&mut held)?,
-                    (asked, _) => u16::try_from(asked).unwrap_or_default(),
+                    (requested, _) => u16::try_from(requested).unwrap_or_default(),
                 };
-                if let Err(why) = self.take_port(number, &mut held) {
-                    let field = format!("spec.ports[{at}].nodePort");
-                    return Ok(Err([Cause::invalid(field, &number.into(), &why)].into()));
+
+                if let Err(error) = self.take_port(number, &mut held) {
+                    let field = format!("spec.ports[{index}].nodePort");
+                    return Ok(Err([Cause::invalid(field, &number.into(), &error)].into()));
                 }
-                service["spec"]["ports"][at]["nodePort"] = number.into();
+                service["spec"]["ports"][index]["nodePort"] = number.into();
             }
         }
+
         if intent::needs_health_port(service) {
-            let asked = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or_default();
-            let number = match asked {
+            let requested = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or_default();
+            let number = match requested {
                 0 => self.take_any_port(&mut held)?,
-                asked => u16::try_from(asked).unwrap_or_default(),
+                requested => u16::try_from(requested).unwrap_or_default(),
             };
-            if let Err(why) = self.take_port(number, &mut held) {
-                let cause = Cause::invalid("spec.healthCheckNodePort", &asked.into(), &why);
+
+            if let Err(error) = self.take_port(number, &mut held) {
+                let cause = Cause::invalid("spec.healthCheckNodePort", &requested.into(), &error);
                 return Ok(Err([cause].into()));
             }
             set(service, &["spec", "healthCheckNodePort"], number.into());
@@ -322,14 +338,18 @@ impl<'a> Pool<'a> {
                 range.end()
             ));
         }
+
         // A node port is allocated for all protocols at once.
         let reserved = reserved_ports(self.ctx);
-        if let Some(why) = PROTOCOLS.iter().find_map(|protocol| reserved.refusal(protocol, port)) {
-            return Err(why);
+        if let Some(refusal) =
+            PROTOCOLS.iter().find_map(|protocol| reserved.refusal(protocol, port))
+        {
+            return Err(refusal);
         }
         if self.port_owner(port) {
             return Err("provided port is already allocated".to_owned());
         }
+
         held.insert(port);
         let (key, value) = port_claim(port, &self.parent);
         self.claims.take.push(Taken { key, value });
@@ -352,17 +372,19 @@ impl<'a> Pool<'a> {
 
     /// Releases the addresses and ports that `live` has and `service` no longer does.
     fn free(&mut self, service: &Value, live: &Value) {
-        let kept = cluster_ips(service);
-        let gone = cluster_ips(live).into_iter().filter(|address| !kept.contains(address));
-        let mine = gone
+        let current = cluster_ips(service);
+        let removed = cluster_ips(live).into_iter().filter(|address| !current.contains(address));
+        let owned = removed
             .filter_map(|address| parse(&address).ok())
             .filter(|address| self.owner(*address).is_some_and(|owner| owner == self.parent));
         // A transaction writes only one object per resource; the controller releases a second
         // address.
-        let address = mine.into_iter().next().map(|address| self.address_key(address));
+        let address = owned.into_iter().next().map(|address| self.address_key(address));
+
         let held = held_ports(service);
-        let before = held_ports(live);
-        let ports = before.difference(&held).map(|port| format!("{PORTS}{port}"));
+        let held_before = held_ports(live);
+        let ports = held_before.difference(&held).map(|port| format!("{PORTS}{port}"));
+
         for key in address.into_iter().chain(ports) {
             if let Some(kv) = self.ctx.snapshot.key(&key) {
                 self.claims.free.push((key, kv.mod_revision));

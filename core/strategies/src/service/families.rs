@@ -53,11 +53,13 @@ pub(super) fn set_families(
     if !needs_cluster_ip(service) || is_settled(service, live) {
         return Ok(());
     }
+
     infer_policy(service, live);
-    let wrong = super::cluster_ip_errors(service);
-    if !wrong.is_empty() {
-        return Err(wrong);
+    let ip_errors = super::cluster_ip_errors(service);
+    if !ip_errors.is_empty() {
+        return Err(ip_errors);
     }
+
     let mut causes = Vec::new();
     if let Some(live) = live {
         shrink(service, live, &mut causes);
@@ -67,6 +69,7 @@ pub(super) fn set_families(
     if !causes.is_empty() {
         return Err(causes);
     }
+
     complete(service, offered)
 }
 
@@ -89,13 +92,14 @@ fn shrink(service: &mut Value, live: &Value, causes: &mut Vec<Cause>) {
         let path = format!("/spec/{field}");
         let old = strings(live, &path);
         let new = strings(service, &path);
+
         if policy(service) == SINGLE {
             if old == new && new.len() > 1 {
                 set(service, &["spec", field], json!([new[0]]));
             }
         } else if !new.is_empty() && new.len() < old.len() {
-            let why = format!("must be 'SingleStack' to release the secondary {what}");
-            causes.push(wrong_policy(service, &why));
+            let detail = format!("must be 'SingleStack' to release the secondary {what}");
+            causes.push(wrong_policy(service, &detail));
         }
     }
 }
@@ -120,58 +124,71 @@ fn too_many_for_one(service: &Value, causes: &mut Vec<Cause>) {
 
 /// A requested address implies its family.
 fn infer_families(service: &mut Value, offered: &[Family], causes: &mut Vec<Cause>) {
-    let mut known = families(service);
-    let asked = addresses(service);
-    for (at, address) in asked.iter().enumerate().skip(known.len()) {
+    let mut family_names = families(service);
+    let requested = addresses(service);
+    for (index, address) in requested.iter().enumerate().skip(family_names.len()) {
         let Ok(address) = parse(address) else { break };
         let family = Family::of(address);
         if offered.contains(&family) {
-            known.push(family.word().to_owned());
+            family_names.push(family.word().to_owned());
         } else {
-            let why = format!("{} is not configured on this cluster", family.word());
-            causes.push(Cause::invalid(format!("spec.clusterIPs[{at}]"), &json!(asked), &why));
+            let detail = format!("{} is not configured on this cluster", family.word());
+            causes.push(Cause::invalid(
+                format!("spec.clusterIPs[{index}]"),
+                &json!(requested),
+                &detail,
+            ));
         }
     }
-    if !known.is_empty() {
-        set(service, &["spec", "ipFamilies"], json!(known));
+
+    if !family_names.is_empty() {
+        set(service, &["spec", "ipFamilies"], json!(family_names));
     }
 }
 
 /// Adds the families that the policy implies.
 fn complete(service: &mut Value, offered: &[Family]) -> Result<(), Vec<Cause>> {
-    let own = offered.first().copied().unwrap_or(Family::V4);
-    let mut known = families(service);
+    let primary = offered.first().copied().unwrap_or(Family::V4);
+    let mut family_names = families(service);
+
     // A headless Service without a selector may have endpoints of any family.
-    let anything = is_headless(service) && !selects(service);
-    if !anything {
-        not_offered(service, offered, &known)?;
+    let allows_any_family = is_headless(service) && !selects(service);
+    if !allows_any_family {
+        not_offered(service, offered, &family_names)?;
     }
-    if known.is_empty() {
-        known.push(own.word().to_owned());
+
+    if family_names.is_empty() {
+        family_names.push(primary.word().to_owned());
     }
-    if known.len() == 1
+    if family_names.len() == 1
         && policy(service) != SINGLE
-        && (anything || offered.len() == 2)
-        && let Some(family) = Family::parse(&known[0])
+        && (allows_any_family || offered.len() == 2)
+        && let Some(family) = Family::parse(&family_names[0])
     {
-        known.push(family.other().word().to_owned());
+        family_names.push(family.other().word().to_owned());
     }
-    set(service, &["spec", "ipFamilies"], json!(known));
+    set(service, &["spec", "ipFamilies"], json!(family_names));
     Ok(())
 }
 
-fn not_offered(service: &Value, offered: &[Family], known: &[String]) -> Result<(), Vec<Cause>> {
+fn not_offered(
+    service: &Value,
+    offered: &[Family],
+    family_names: &[String],
+) -> Result<(), Vec<Cause>> {
     let mut causes = Vec::new();
     if policy(service) == REQUIRE && offered.len() < 2 {
         causes
             .push(wrong_policy(service, "this cluster is not configured for dual-stack services"));
     }
-    for (at, family) in known.iter().enumerate() {
+
+    for (index, family) in family_names.iter().enumerate() {
         if !Family::parse(family).is_some_and(|family| offered.contains(&family)) {
-            let field = format!("spec.ipFamilies[{at}]");
-            let why = "not configured on this cluster";
-            causes.push(Cause::invalid(field, &family.as_str().into(), why));
+            let field = format!("spec.ipFamilies[{index}]");
+            let detail = "not configured on this cluster";
+            causes.push(Cause::invalid(field, &family.as_str().into(), detail));
         }
     }
+
     if causes.is_empty() { Ok(()) } else { Err(causes) }
 }

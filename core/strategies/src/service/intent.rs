@@ -66,21 +66,22 @@ pub(super) fn update(service: &mut Value, live: &Value) {
 
 /// Keeps allocated values that the update omits.
 fn preserve_allocated(service: &mut Value, live: &Value) {
-    let keep = |service: &mut Value, field: &str| {
+    let preserve = |service: &mut Value, field: &str| {
         if is_blank(&service["spec"][field]) && !is_blank(&live["spec"][field]) {
             service["spec"][field] = live["spec"][field].clone();
         }
     };
+
     if needs_cluster_ip(live) && needs_cluster_ip(service) {
-        keep(service, "clusterIP");
-        keep(service, "clusterIPs");
+        preserve(service, "clusterIP");
+        preserve(service, "clusterIPs");
     }
     if needs_node_ports(live) && needs_node_ports(service) && allocates(live) && allocates(service)
     {
         preserve_node_ports(service, live);
     }
     if needs_health_port(live) && needs_health_port(service) {
-        keep(service, "healthCheckNodePort");
+        preserve(service, "healthCheckNodePort");
     }
 }
 
@@ -100,16 +101,17 @@ pub(super) fn node_ports(service: &Value) -> BTreeSet<u16> {
 fn preserve_node_ports(service: &mut Value, live: &Value) {
     let old = node_ports(live);
     let new = node_ports(service);
-    let kept: BTreeSet<u64> = old.intersection(&new).map(|port| u64::from(*port)).collect();
-    let of_live = live["spec"]["ports"].as_array().into_iter().flatten();
-    let by_name: BTreeMap<&str, u64> = of_live
+    let in_use: BTreeSet<u64> = old.intersection(&new).map(|port| u64::from(*port)).collect();
+    let live_ports = live["spec"]["ports"].as_array().into_iter().flatten();
+    let by_name: BTreeMap<&str, u64> = live_ports
         .map(|port| (text(port, "/name"), port["nodePort"].as_u64().unwrap_or_default()))
         .collect();
+
     let ports = service["spec"]["ports"].as_array_mut().into_iter().flatten();
     for port in ports.filter(|port| port["nodePort"].as_u64().unwrap_or_default() == 0) {
-        let known = by_name.get(text(port, "/name")).copied().unwrap_or_default();
-        if known != 0 && !kept.contains(&known) {
-            port["nodePort"] = known.into();
+        let previous = by_name.get(text(port, "/name")).copied().unwrap_or_default();
+        if previous != 0 && !in_use.contains(&previous) {
+            port["nodePort"] = previous.into();
         }
     }
 }
@@ -132,27 +134,30 @@ fn align_addresses(service: &mut Value, live: &Value) {
 
 /// Drops unchanged fields that the new type does not allow.
 fn drop_type_dependent_fields(service: &mut Value, live: &Value) {
-    let untouched = |service: &mut Value, fields: &[&str]| {
+    let drop_if_unchanged = |service: &mut Value, fields: &[&str]| {
         if fields.iter().all(|field| same(service, live, field)) {
             fields.iter().for_each(|field| drop(remove(service, &["spec", field])));
         }
     };
+
     if needs_cluster_ip(live) && !needs_cluster_ip(service) {
-        untouched(service, &["clusterIP", "clusterIPs"]);
-        untouched(service, &["ipFamilies"]);
-        untouched(service, &["ipFamilyPolicy"]);
+        drop_if_unchanged(service, &["clusterIP", "clusterIPs"]);
+        drop_if_unchanged(service, &["ipFamilies"]);
+        drop_if_unchanged(service, &["ipFamilyPolicy"]);
     }
     if needs_health_port(live) && !needs_health_port(service) {
-        untouched(service, &["healthCheckNodePort"]);
+        drop_if_unchanged(service, &["healthCheckNodePort"]);
     }
-    let balances = |service: &Value| text(service, "/spec/type") == "LoadBalancer";
-    if balances(live) && !balances(service) {
-        untouched(service, &["allocateLoadBalancerNodePorts"]);
-        untouched(service, &["loadBalancerClass"]);
+
+    let is_load_balancer = |service: &Value| text(service, "/spec/type") == "LoadBalancer";
+    if is_load_balancer(live) && !is_load_balancer(service) {
+        drop_if_unchanged(service, &["allocateLoadBalancerNodePorts"]);
+        drop_if_unchanged(service, &["loadBalancerClass"]);
     }
     if is_external(live) && !is_external(service) {
-        untouched(service, &["externalTrafficPolicy"]);
+        drop_if_unchanged(service, &["externalTrafficPolicy"]);
     }
+
     if needs_node_ports(live)
         && !needs_node_ports(service)
         && node_ports(live).is_superset(&node_ports(service))
@@ -160,7 +165,8 @@ fn drop_type_dependent_fields(service: &mut Value, live: &Value) {
         let ports = service["spec"]["ports"].as_array_mut().into_iter().flatten();
         ports.for_each(|port| drop(remove(port, &["nodePort"])));
     }
-    let loses_addresses = !balances(service) || must_clear_balancer_status(service, live);
+
+    let loses_addresses = !is_load_balancer(service) || must_clear_balancer_status(service, live);
     if loses_addresses && !is_blank(&service["status"]["loadBalancer"]) {
         set(service, &["status", "loadBalancer"], json!({}));
     }

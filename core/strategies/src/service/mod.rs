@@ -41,20 +41,24 @@ pub(crate) fn service(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
     if let Some(live) = live {
         unchanged(tree, live, out);
     }
-    let headless = intent::is_headless(tree);
-    if ports.is_empty() && !headless && kind.text() != "ExternalName" {
+
+    let is_headless = intent::is_headless(tree);
+    if ports.is_empty() && !is_headless && kind.text() != "ExternalName" {
         ports.required("", out);
     }
-    by_type(&spec, headless, out);
-    let several = ports.items().count() > 1;
-    let mut taken = BTreeSet::new();
-    ports.items().for_each(|port| service_port(&port, several, &mut taken, out));
+    by_type(&spec, is_headless, out);
+
+    let has_several = ports.items().count() > 1;
+    let mut seen_names = BTreeSet::new();
+    ports.items().for_each(|port| service_port(&port, has_several, &mut seen_names, out));
+
     spec.get("selector").labels(out);
     affinity(&spec, out);
     out.extend(cluster_ip_errors(tree));
     spec.get("externalIPs")
         .items()
         .for_each(|address| super::networking::endpoint_address(&address, out));
+
     kind.one_of(&["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"], out);
     node_ports(kind.text(), &ports, out);
     balancer(&spec, out);
@@ -63,12 +67,12 @@ pub(crate) fn service(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
 }
 
 /// Validates the rules of each Service type.
-fn by_type(spec: &Part<'_>, headless: bool, out: &mut Vec<Cause>) {
+fn by_type(spec: &Part<'_>, is_headless: bool, out: &mut Vec<Cause>) {
     match spec.get("type").text() {
-        word @ ("LoadBalancer" | "NodePort") if headless => {
-            let why = format!("may not be set to 'None' for {word} services");
+        service_type @ ("LoadBalancer" | "NodePort") if is_headless => {
+            let detail = format!("may not be set to 'None' for {service_type} services");
             let first = spec.get("clusterIPs").items().next();
-            first.into_iter().for_each(|first| first.invalid(&why, out));
+            first.into_iter().for_each(|first| first.invalid(&detail, out));
         }
         "ExternalName" => {
             for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
@@ -77,12 +81,13 @@ fn by_type(spec: &Part<'_>, headless: bool, out: &mut Vec<Cause>) {
                     field.forbidden("may not be set for ExternalName services", out);
                 }
             }
+
             let name = spec.get("externalName");
             match name.text().trim_end_matches('.') {
                 "" => name.required("", out),
                 bare => {
-                    if let Err(why) = names::dns1123_subdomain(bare) {
-                        name.invalid(&why, out);
+                    if let Err(detail) = names::dns1123_subdomain(bare) {
+                        name.invalid(&detail, out);
                     }
                 }
             }
@@ -94,6 +99,7 @@ fn by_type(spec: &Part<'_>, headless: bool, out: &mut Vec<Cause>) {
 fn affinity(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let config = spec.get("sessionAffinityConfig");
     spec.get("sessionAffinity").one_of(&["ClientIP", "None"], out);
+
     match spec.get("sessionAffinity").text() {
         "None" if config.is_set() => {
             config.forbidden("must not be set when session affinity is None", out);
@@ -117,6 +123,7 @@ fn cluster_ip_errors(tree: &Value) -> Vec<Cause> {
     if spec.get("type").text() == "ExternalName" {
         return causes;
     }
+
     let single = spec.get("clusterIP");
     let list = spec.get("clusterIPs");
     let first = list.items().next().map(|first| first.text()).unwrap_or_default();
@@ -129,6 +136,7 @@ fn cluster_ip_errors(tree: &Value) -> Vec<Cause> {
         }
         _ => {}
     }
+
     let mut seen = BTreeSet::new();
     for family in spec.get("ipFamilies").items() {
         if Family::parse(family.text()).is_none() {
@@ -138,71 +146,78 @@ fn cluster_ip_errors(tree: &Value) -> Vec<Cause> {
             family.duplicate(family.value, out);
         }
     }
+
     let policy = spec.get("ipFamilyPolicy");
     let policies = ["PreferDualStack", "RequireDualStack", "SingleStack"];
     if policy.is_set() && !policies.contains(&policy.text()) {
         policy.not_supported(&policies, out);
     }
+
     cluster_ips(&spec, out);
     causes
 }
 
 fn cluster_ips(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let list = spec.get("clusterIPs");
-    let before = out.len();
+    let causes_before = out.len();
     let count = list.items().count();
     let families = spec.get("ipFamilies").texts();
-    let mut found = Vec::new();
-    for (at, address) in list.items().enumerate() {
-        match (at, address.text()) {
+
+    let mut parsed_addresses = Vec::new();
+    for (index, address) in list.items().enumerate() {
+        match (index, address.text()) {
             (0, "None") if count > 1 => {
                 list.invalid("'None' must be the first and only value", out);
             }
             (0, "None") => return,
             (_, text) => match ip::parse(text) {
-                Ok(parsed) => found.push((address, Family::of(parsed))),
-                Err(why) => address.invalid(&why, out),
+                Ok(parsed) => parsed_addresses.push((address, Family::of(parsed))),
+                Err(detail) => address.invalid(&detail, out),
             },
         }
     }
     if count > 2 {
         list.invalid("may only hold up to 2 values", out);
     }
-    if out.len() > before {
+    if out.len() > causes_before {
         return;
     }
-    if let [(_, a), (_, b)] = &found[..]
+
+    if let [(_, a), (_, b)] = &parsed_addresses[..]
         && a == b
     {
         list.invalid("may specify no more than one IP for each IP family", out);
     }
-    for (at, ((address, family), wanted)) in found.iter().zip(&families).enumerate() {
+    for (index, ((address, family), wanted)) in parsed_addresses.iter().zip(&families).enumerate() {
         if Family::parse(wanted).is_some_and(|wanted| wanted != *family) {
-            let why = format!("expected an {wanted} value as indicated by `ipFamilies[{at}]`");
-            address.invalid(&why, out);
+            let detail =
+                format!("expected an {wanted} value as indicated by `ipFamilies[{index}]`");
+            address.invalid(&detail, out);
         }
     }
 }
 
 /// Validates the fields that only a LoadBalancer may have.
 fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    let balances = spec.get("type").text() == "LoadBalancer";
-    let at = "spec.LoadBalancerSourceRanges".into();
-    let ranges = spec.get("loadBalancerSourceRanges").shown_at(at);
-    if !ranges.is_empty() && !balances {
+    let is_load_balancer = spec.get("type").text() == "LoadBalancer";
+    let path = "spec.LoadBalancerSourceRanges".into();
+    let ranges = spec.get("loadBalancerSourceRanges").shown_at(path);
+    if !ranges.is_empty() && !is_load_balancer {
         ranges.forbidden(BALANCER_ONLY, out);
     }
+
     for range in ranges.items() {
         let trimmed = range.text().trim().into();
         super::networking::network(&Part::root(&trimmed).shown_at(range.path()), out);
     }
+
     for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
         let field = spec.get(field);
-        if field.is_set() && !balances {
+        if field.is_set() && !is_load_balancer {
             field.forbidden(BALANCER_ONLY, out);
         }
     }
-    if balances {
+    if is_load_balancer {
         spec.get("loadBalancerClass").if_given_follows(names::qualified_name, out);
     }
 }
@@ -214,6 +229,7 @@ fn source_ranges_annotation(tree: &Value, live: Option<&Value>, out: &mut Vec<Ca
         let annotation = &service["metadata"]["annotations"][source_ranges::ANNOTATION];
         [annotation, &service["spec"]["type"], &service["spec"]["loadBalancerSourceRanges"]]
     }
+
     let root = Part::root(tree);
     let annotation = root.get("metadata").get("annotations").key(source_ranges::ANNOTATION);
     let applies =
@@ -221,12 +237,13 @@ fn source_ranges_annotation(tree: &Value, live: Option<&Value>, out: &mut Vec<Ca
     if !applies || live.is_some_and(|live| inputs(live) == inputs(tree)) {
         return;
     }
+
     if tree["spec"]["type"] != "LoadBalancer" {
         annotation.forbidden(BALANCER_ONLY, out);
     }
     for entry in source_ranges::entries(annotation.text()) {
-        if let Err(why) = entry.parse::<Cidr>() {
-            annotation.invalid_as(&entry.into(), &format!("{why}"), out);
+        if let Err(error) = entry.parse::<Cidr>() {
+            annotation.invalid_as(&entry.into(), &format!("{error}"), out);
         }
     }
 }
@@ -239,6 +256,7 @@ fn policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
     } else if !external.is_empty() {
         external.invalid("may only be set for externally-accessible services", out);
     }
+
     let health = spec.get("healthCheckNodePort");
     let port = health.int().unwrap_or_default();
     if intent::needs_health_port(tree) {
@@ -247,41 +265,49 @@ fn policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
             _ => health.within(1, 65_535, out),
         }
     } else if port != 0 {
-        let why = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is \
+        let detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is \
                    'Local'";
-        health.invalid(why, out);
+        health.invalid(detail, out);
     }
-    let typed = ["ClusterIP", "LoadBalancer", "NodePort"].contains(&spec.get("type").text());
-    if typed && !internal.is_set() {
+
+    let has_cluster_traffic =
+        ["ClusterIP", "LoadBalancer", "NodePort"].contains(&spec.get("type").text());
+    if has_cluster_traffic && !internal.is_set() {
         internal.required("", out);
     }
     internal.if_given_one_of(&["Cluster", "Local"], out);
+
     let distribution = spec.get("trafficDistribution");
-    let known = ["PreferClose", "PreferSameZone", "PreferSameNode"];
-    if distribution.is_set() && !known.contains(&distribution.text()) {
-        distribution.not_supported(&known, out);
+    let distributions = ["PreferClose", "PreferSameZone", "PreferSameNode"];
+    if distribution.is_set() && !distributions.contains(&distribution.text()) {
+        distribution.not_supported(&distributions, out);
     }
 }
 
 /// Validates immutable fields.
 fn unchanged(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
-    let root = Part::root(tree).get("spec");
-    let names = |service: &Value| service["spec"]["type"] == "ExternalName";
-    if !names(tree) && !names(live) {
+    let spec = Part::root(tree).get("spec");
+    let is_external_name = |service: &Value| service["spec"]["type"] == "ExternalName";
+    if !is_external_name(tree) && !is_external_name(live) {
         let headless = (intent::is_headless(tree), intent::is_headless(live));
         if headless != (true, true) {
-            frozen(&root, live, "clusterIPs", "primary clusterIP can not be unset", out);
+            frozen(&spec, live, "clusterIPs", "primary clusterIP can not be unset", out);
         }
         if headless == (false, false) {
-            frozen(&root, live, "ipFamilies", "primary ipFamily can not be unset", out);
+            frozen(&spec, live, "ipFamilies", "primary ipFamily can not be unset", out);
         }
     }
-    let balances = |service: &Value| service["spec"]["type"] == "LoadBalancer";
-    let class = root.get("loadBalancerClass");
-    if balances(tree) && balances(live) && *class.value != live["spec"]["loadBalancerClass"] {
+
+    let is_load_balancer = |service: &Value| service["spec"]["type"] == "LoadBalancer";
+    let class = spec.get("loadBalancerClass");
+    if is_load_balancer(tree)
+        && is_load_balancer(live)
+        && *class.value != live["spec"]["loadBalancerClass"]
+    {
         class.invalid("may not change once set", out);
     }
-    let health = root.get("healthCheckNodePort");
+
+    let health = spec.get("healthCheckNodePort");
     if intent::needs_health_port(tree)
         && intent::needs_health_port(live)
         && *health.value != live["spec"]["healthCheckNodePort"]
@@ -300,31 +326,34 @@ fn frozen(spec: &Part<'_>, live: &Value, field: &str, unset: &str, out: &mut Vec
         let first = Part::root(spec.value).get("spec").get(field).path();
         out.push(Cause::invalid(format!("{first}[0]"), list.value, unset));
     }
+
     for (item, old) in list.items().zip(&old) {
         if item.text() != old {
             item.invalid_as(list.value, "may not change once set", out);
         }
     }
+
     if new.len() == 1 && old.len() == 2 && spec.get("ipFamilyPolicy").text() != "SingleStack" {
         let what = if field == "clusterIPs" { "clusterIP" } else { "ipFamily" };
-        let why = format!("must be set to 'SingleStack' when releasing the secondary {what}");
-        spec.get("ipFamilyPolicy").invalid(&why, out);
+        let detail = format!("must be set to 'SingleStack' when releasing the secondary {what}");
+        spec.get("ipFamilyPolicy").invalid(&detail, out);
     }
 }
 
 fn service_port<'v>(
     port: &Part<'v>,
-    several: bool,
-    taken: &mut BTreeSet<&'v str>,
+    has_several: bool,
+    seen_names: &mut BTreeSet<&'v str>,
     out: &mut Vec<Cause>,
 ) {
     let name = port.get("name");
-    if several || !name.is_empty() {
+    if has_several || !name.is_empty() {
         name.must_follow(names::dns1123_label, out);
-        if !name.is_empty() && !taken.insert(name.text()) {
+        if !name.is_empty() && !seen_names.insert(name.text()) {
             name.duplicate(name.value, out);
         }
     }
+
     port.get("port").within(1, 65_535, out);
     port.get("protocol").one_of(&PROTOCOLS, out);
     formats::port(&port.get("targetPort"), out);
@@ -333,18 +362,19 @@ fn service_port<'v>(
 
 /// Only NodePort and LoadBalancer Services have node ports, without duplicates.
 fn node_ports(kind: &str, ports: &Part<'_>, out: &mut Vec<Cause>) {
-    let mut taken = BTreeSet::new();
-    let mut pairs = BTreeSet::new();
+    let mut seen_node_ports = BTreeSet::new();
+    let mut seen_ports = BTreeSet::new();
     for port in ports.items() {
-        let node = port.get("nodePort");
+        let node_port = port.get("nodePort");
         let protocol = port.get("protocol").text();
-        let number = node.int().unwrap_or_default();
+        let number = node_port.int().unwrap_or_default();
         if number != 0 && kind == "ClusterIP" {
-            node.forbidden("may not be used when `type` is 'ClusterIP'", out);
-        } else if number != 0 && !taken.insert((protocol, number)) {
-            node.invalid("provided port is already allocated", out);
+            node_port.forbidden("may not be used when `type` is 'ClusterIP'", out);
+        } else if number != 0 && !seen_node_ports.insert((protocol, number)) {
+            node_port.invalid("provided port is already allocated", out);
         }
-        if !pairs.insert((protocol, port.get("port").int())) {
+
+        if !seen_ports.insert((protocol, port.get("port").int())) {
             let number = port.get("port").int().unwrap_or_default();
             let key = format!(
                 "{{\"Name\":\"\",\"Protocol\":{protocol:?},\"AppProtocol\":null,\"Port\":{number},\
