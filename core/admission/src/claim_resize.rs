@@ -14,25 +14,28 @@ pub(crate) fn validate(
     attributes: &Attributes<'_>,
     claim: &Value,
 ) -> Result<(), Status> {
-    let changed = (attributes.operation, attributes.target())
+    let is_update = (attributes.operation, attributes.target())
         == (Operation::Update, ("", "persistentvolumeclaims", ""));
-    let Some(old) = attributes.old.filter(|_| changed) else { return Ok(()) };
+    let Some(old) = attributes.old.filter(|_| is_update) else { return Ok(()) };
+
     let size = |claim: &Value| -> Quantity {
         text(claim, "/spec/resources/requests/storage").parse().unwrap_or_default()
     };
     if size(claim) <= size(old) {
         return Ok(());
     }
+
     if text(old, "/status/phase") != "Bound" {
-        let why = "Only bound persistent volume claims can be expanded";
-        return Err(attributes.forbidden(claim, why));
+        let message = "Only bound persistent volume claims can be expanded";
+        return Err(attributes.forbidden(claim, message));
     }
     if class(claim) == class(old) && can_grow(ctx, &class(claim)) {
         return Ok(());
     }
-    let why = "only dynamically provisioned pvc can be resized and the storageclass that \
+
+    let message = "only dynamically provisioned pvc can be resized and the storageclass that \
                provisions the pvc must support resize";
-    Err(attributes.forbidden(claim, why))
+    Err(attributes.forbidden(claim, message))
 }
 
 fn class(claim: &Value) -> String {

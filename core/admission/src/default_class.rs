@@ -14,10 +14,12 @@ pub(crate) fn storage(
     attributes: &Attributes<'_>,
     claim: &mut Value,
 ) -> Result<(), Status> {
-    let new = (attributes.operation, attributes.target())
+    let is_new = (attributes.operation, attributes.target())
         == (Operation::Create, ("", "persistentvolumeclaims", ""));
-    let old = claim["metadata"]["annotations"].get("volume.beta.kubernetes.io/storage-class");
-    if new && old.is_none() && claim["spec"]["storageClassName"].is_null() {
+    let beta_class =
+        claim["metadata"]["annotations"].get("volume.beta.kubernetes.io/storage-class");
+
+    if is_new && beta_class.is_none() && claim["spec"]["storageClassName"].is_null() {
         let classes = GroupResource { group: "storage.k8s.io", resource: "storageclasses" };
         let marks = [
             "storageclass.kubernetes.io/is-default-class",
@@ -36,10 +38,11 @@ pub(crate) fn ingress(
     ingress: &mut Value,
 ) -> Result<(), Status> {
     const GROUP: &str = "networking.k8s.io";
-    let new = (attributes.operation, attributes.target())
+    let is_new = (attributes.operation, attributes.target())
         == (Operation::Create, (GROUP, "ingresses", ""));
-    let old = ingress["metadata"]["annotations"].get("kubernetes.io/ingress.class");
-    if new && old.is_none() && ingress["spec"]["ingressClassName"].is_null() {
+    let class_annotation = ingress["metadata"]["annotations"].get("kubernetes.io/ingress.class");
+
+    if is_new && class_annotation.is_none() && ingress["spec"]["ingressClassName"].is_null() {
         let classes = GroupResource { group: GROUP, resource: "ingressclasses" };
         let mark = "ingressclass.kubernetes.io/is-default-class";
         if let Some(name) = default(ctx, classes, &[mark]) {
@@ -52,13 +55,14 @@ pub(crate) fn ingress(
 /// The name of the newest class that has one of the default-class annotations in `marks`.
 fn default(ctx: &Context, classes: GroupResource<'_>, marks: &[&str]) -> Option<String> {
     let kind = ctx.catalog().preferred(classes)?;
-    let all = ctx.snapshot.prefix(&kind.prefix());
-    let marked =
+    let stored = ctx.snapshot.prefix(&kind.prefix());
+    let is_default =
         |class: &Value| marks.iter().any(|mark| class["metadata"]["annotations"][*mark] == "true");
-    let defaults = all.iter().filter_map(|kv| tree(&kv.value).ok()).filter(marked);
-    let word = |class: &Value, field| -> String { text(class, field).into() };
+    let defaults = stored.iter().filter_map(|kv| tree(&kv.value).ok()).filter(is_default);
+
+    let text_of = |class: &Value, field| -> String { text(class, field).into() };
     let rank = |class: &Value| {
-        (Reverse(word(class, "/metadata/creationTimestamp")), word(class, "/metadata/name"))
+        (Reverse(text_of(class, "/metadata/creationTimestamp")), text_of(class, "/metadata/name"))
     };
-    defaults.min_by_key(rank).map(|class| word(&class, "/metadata/name"))
+    defaults.min_by_key(rank).map(|class| text_of(&class, "/metadata/name"))
 }

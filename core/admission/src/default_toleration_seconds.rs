@@ -13,23 +13,24 @@ pub(crate) fn admit(
     attributes: &Attributes<'_>,
     pod: &mut Value,
 ) -> Result<(), Status> {
-    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
-    if !written || attributes.target() != ("", "pods", "") {
+    let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !is_write || attributes.target() != ("", "pods", "") {
         return Ok(());
     }
+
     let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
-    let given = tolerations.len();
+    let given_count = tolerations.len();
     for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
-        let covered = tolerations[..given].iter().any(|toleration| {
-            let covers_key =
-                matches!(text(toleration, "/key"), own if own == key || own.is_empty());
+        let is_covered = tolerations[..given_count].iter().any(|toleration| {
+            let covers_key = [key, ""].contains(&text(toleration, "/key"));
             covers_key && matches!(text(toleration, "/effect"), "NoExecute" | "")
         });
-        if !covered {
+        if !is_covered {
             tolerations.push(json!({"key": key, "operator": "Exists", "effect": "NoExecute",
                 "tolerationSeconds": SECONDS}));
         }
     }
+
     set(pod, &["spec", "tolerations"], tolerations.into());
     Ok(())
 }

@@ -13,19 +13,17 @@ pub(crate) fn validate(
     attributes: &Attributes<'_>,
     service: &Value,
 ) -> Result<(), Status> {
-    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
-    if !written || attributes.target() != ("", "services", "") {
+    let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !is_write || attributes.target() != ("", "services", "") {
         return Ok(());
     }
+
     let is_old = |address| {
         let old = attributes.old.map(|old| &old["spec"]);
-        old.is_some_and(|old| items(old, ADDRESSES).any(|known| known == address))
+        old.is_some_and(|old| items(old, ADDRESSES).any(|it| it == address))
     };
-    match items(&service["spec"], ADDRESSES).all(is_old) {
-        true => Ok(()),
-        false => {
-            let why = "Use of external IPs is denied by admission control";
-            Err(attributes.forbidden(service, why))
-        }
+    if items(&service["spec"], ADDRESSES).all(is_old) {
+        return Ok(());
     }
+    Err(attributes.forbidden(service, "Use of external IPs is denied by admission control"))
 }

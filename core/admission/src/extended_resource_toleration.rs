@@ -15,22 +15,25 @@ pub(crate) fn admit(
     attributes: &Attributes<'_>,
     pod: &mut Value,
 ) -> Result<(), Status> {
-    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
-    if !written || attributes.target() != ("", "pods", "") {
+    let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !is_write || attributes.target() != ("", "pods", "") {
         return Ok(());
     }
+
     let requests = |container: &Value| container["resources"]["requests"].as_object().cloned();
     let names = containers(pod).filter_map(requests).flatten().map(|(name, _)| name);
     let names: BTreeSet<_> = names.filter(|name| is_extended(name)).collect();
+
     let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
-    let before = tolerations.len();
+    let count_before = tolerations.len();
     for name in names {
-        let wanted = json!({"key": name, "operator": "Exists", "effect": "NoSchedule"});
-        if !tolerations.contains(&wanted) {
-            tolerations.push(wanted);
+        let toleration = json!({"key": name, "operator": "Exists", "effect": "NoSchedule"});
+        if !tolerations.contains(&toleration) {
+            tolerations.push(toleration);
         }
     }
-    if tolerations.len() > before {
+
+    if tolerations.len() > count_before {
         set(pod, &["spec", "tolerations"], tolerations.into());
     }
     Ok(())

@@ -23,38 +23,48 @@ pub(crate) fn validate(
     attributes: &Attributes<'_>,
     service: &Value,
 ) -> Result<(), Status> {
-    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
-    if !written || attributes.target() != ("", "services", "") {
+    let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !is_write || attributes.target() != ("", "services", "") {
         return Ok(());
     }
-    let new = &external_ips(service) - &attributes.old.map(external_ips).unwrap_or_default();
-    if new.is_empty() {
+
+    let added = &external_ips(service) - &attributes.old.map(external_ips).unwrap_or_default();
+    if added.is_empty() {
         return Ok(());
     }
-    match refusal(ctx, &new) {
+
+    match refusal(ctx, &added) {
         None => Ok(()),
-        Some((ip, why)) => Err(attributes.forbidden(service, &format!("external IP {ip} {why}"))),
+        Some((ip, reason)) => {
+            Err(attributes.forbidden(service, &format!("external IP {ip} {reason}")))
+        }
     }
 }
 
 fn refusal(ctx: &Context, new: &BTreeSet<IpAddr>) -> Option<(IpAddr, &'static str)> {
-    let first =
-        |why, is_so: &dyn Fn(IpAddr) -> bool| Some((*new.iter().find(|ip| is_so(**ip))?, why));
+    let first_refused = |reason, is_refused: &dyn Fn(IpAddr) -> bool| {
+        Some((*new.iter().find(|ip| is_refused(**ip))?, reason))
+    };
     let ExternalIps { allowed, cluster_cidrs, .. } = &ctx.config.external_ips;
-    let mut inner = ranges(ctx, "networking.k8s.io", "servicecidrs", "/spec/cidrs");
-    inner.extend(cluster_cidrs.iter().copied().map(AddressRange::from));
-    let is_inner = |ip| inner.iter().any(|range| range.contains(ip));
-    if let Some(refusal) = first("is in a Pod CIDR or Service CIDR", &is_inner) {
+
+    let mut cluster_ranges = ranges(ctx, "networking.k8s.io", "servicecidrs", "/spec/cidrs");
+    cluster_ranges.extend(cluster_cidrs.iter().copied().map(AddressRange::from));
+    let is_in_cluster = |ip| cluster_ranges.iter().any(|range| range.contains(ip));
+    if let Some(refusal) = first_refused("is in a Pod CIDR or Service CIDR", &is_in_cluster) {
         return Some(refusal);
     }
+
     if !allowed.is_empty() {
         let is_outside = |ip| !allowed.iter().any(|range| range.contains(ip));
-        return first("is not in --service-external-ip-range", &is_outside);
+        return first_refused("is not in --service-external-ip-range", &is_outside);
     }
+
     let machines = machines(ctx);
     let pools = ranges(ctx, "network.knarr.io", "ippools", "/spec/addresses");
-    let why = "belongs to a node, an API server or an IPPool: see --service-external-ip-range";
-    first(why, &|ip| machines.contains(&ip) || pools.iter().any(|range| range.contains(ip)))
+    let reason = "belongs to a node, an API server or an IPPool: see --service-external-ip-range";
+    first_refused(reason, &|ip| {
+        machines.contains(&ip) || pools.iter().any(|range| range.contains(ip))
+    })
 }
 
 fn external_ips(service: &Value) -> BTreeSet<IpAddr> {
@@ -67,24 +77,27 @@ fn address(text: &Value) -> Option<IpAddr> {
 
 /// The addresses of nodes and API servers.
 fn machines(ctx: &Context) -> BTreeSet<IpAddr> {
-    let mut all = BTreeSet::from_iter(ctx.config.external_ips.virtual_ip);
+    let mut addresses = BTreeSet::from_iter(ctx.config.external_ips.virtual_ip);
     for node in list(ctx, "", "nodes") {
-        all.extend(items(&node["status"], "addresses").filter_map(|it| address(&it["address"])));
+        addresses
+            .extend(items(&node["status"], "addresses").filter_map(|it| address(&it["address"])));
     }
+
     let servers = find(ctx, "endpoints", "default", "kubernetes").unwrap_or_default();
-    all.extend(items(&servers["subsets"][0], "addresses").filter_map(|it| address(&it["ip"])));
-    all
+    addresses
+        .extend(items(&servers["subsets"][0], "addresses").filter_map(|it| address(&it["ip"])));
+    addresses
 }
 
 /// The address ranges listed at `pointer` in all objects of a resource.
 fn ranges(ctx: &Context, group: &str, resource: &str, pointer: &str) -> Vec<AddressRange> {
-    let mut all = Vec::new();
+    let mut parsed = Vec::new();
     for object in list(ctx, group, resource) {
-        all.extend(
+        parsed.extend(
             strings(&object, pointer).iter().filter_map(|range| range.parse::<AddressRange>().ok()),
         );
     }
-    all
+    parsed
 }
 
 fn list(ctx: &Context, group: &str, resource: &str) -> impl Iterator<Item = Value> + use<> {

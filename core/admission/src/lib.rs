@@ -67,14 +67,17 @@ pub async fn admit(
     service_account::await_default(exchange, attributes, object).await;
     let mut policies = mutating_admission_policy::Mutating::new(&exchange.context());
     let mut webhooks = webhook::Mutating::new(&exchange.context(), attributes);
+
     for round in [Round::First, Round::Reinvocation] {
         let mut plugins = plugins::mutating(exchange.context().config.plugins);
         plugins.try_for_each(|admit| admit(&exchange.context(), attributes, object))?;
         if exchange.is_bootstrap {
             break;
         }
-        let patched = policies.dispatch(exchange, attributes, object, round).await?;
-        if !webhooks.dispatch(exchange, attributes, object, round).await? && !patched {
+
+        let changed_by_policy = policies.dispatch(exchange, attributes, object, round).await?;
+        let changed_by_webhook = webhooks.dispatch(exchange, attributes, object, round).await?;
+        if !changed_by_policy && !changed_by_webhook {
             break;
         }
     }
@@ -90,14 +93,17 @@ pub async fn validate<'a>(
     if attributes.name.is_empty() {
         attributes.name = text(object, "/metadata/name");
     }
+
     pod_size::validate(attributes, object)?;
     let mut validators = plugins::validating(exchange.context().config.plugins);
     validators.try_for_each(|validate| validate(&exchange.context(), attributes, object))?;
     if exchange.is_bootstrap {
         return Ok(());
     }
+
     validating_admission_policy::validate(exchange, attributes, object).await?;
     webhook::validate(exchange, attributes, object).await?;
+
     unimplemented_fields::warn(attributes, object);
     warnings::warn(attributes, object);
     traffic_warnings::warn(&exchange.context(), attributes, object);

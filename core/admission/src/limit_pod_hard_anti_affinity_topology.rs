@@ -16,20 +16,21 @@ pub(crate) fn validate(
     attributes: &Attributes<'_>,
     pod: &Value,
 ) -> Result<(), Status> {
-    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
-    if !written || attributes.target() != ("", "pods", "") {
+    let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !is_write || attributes.target() != ("", "pods", "") {
         return Ok(());
     }
+
     let rules = &pod["spec"]["affinity"]["podAntiAffinity"];
     let terms = items(rules, "requiredDuringSchedulingIgnoredDuringExecution");
     let mut keys = terms.map(|term| text(term, "/topologyKey"));
     match keys.find(|key| *key != HOSTNAME) {
         Some(key) => {
-            let why = format!(
+            let message = format!(
                 "affinity.PodAntiAffinity.RequiredDuringScheduling has TopologyKey {key} but only \
                  key {HOSTNAME} is allowed"
             );
-            Err(attributes.forbidden(pod, &why))
+            Err(attributes.forbidden(pod, &message))
         }
         None => Ok(()),
     }

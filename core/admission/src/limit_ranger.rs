@@ -23,7 +23,7 @@ const MAX_CHECKS: usize = 20_000;
 /// The limits of the namespace's LimitRanges that apply to a request. Existing Pods are checked
 /// only on a resize.
 fn limits(ctx: &Context, attributes: &Attributes<'_>) -> Vec<Value> {
-    let concerns = match attributes.target() {
+    let applies = match attributes.target() {
         ("", "pods", "") => attributes.operation == Operation::Create,
         ("", "pods", "resize") => attributes.operation == Operation::Update,
         ("", "persistentvolumeclaims", "") => {
@@ -31,11 +31,12 @@ fn limits(ctx: &Context, attributes: &Attributes<'_>) -> Vec<Value> {
         }
         _ => false,
     };
-    let deleted = |old: &Value| !text(old, "/metadata/deletionTimestamp").is_empty();
+    let is_deleting = |old: &Value| !text(old, "/metadata/deletionTimestamp").is_empty();
     let Some(kind) = core(ctx, "limitranges") else { return Vec::new() };
-    if !concerns || attributes.old.is_some_and(deleted) {
+    if !applies || attributes.old.is_some_and(is_deleting) {
         return Vec::new();
     }
+
     let ranges = ctx.snapshot.prefix(&kind.namespace_prefix(attributes.namespace));
     let ranges = ranges.iter().filter_map(|kv| tree(&kv.value).ok());
     ranges
@@ -52,32 +53,36 @@ pub(crate) fn admit(
     if attributes.resource.resource != "pods" {
         return Ok(());
     }
+
     let limits = limits(ctx, attributes);
     check_size(attributes, object, &limits)?;
-    let of_containers = || limits.iter().filter(|limit| limit["type"] == "Container");
+
+    let container_limits = || limits.iter().filter(|limit| limit["type"] == "Container");
     let defaults = |field: &str| -> BTreeMap<&Str, &Value> {
-        of_containers().filter_map(|limit| limit[field].as_object()).flatten().collect()
+        container_limits().filter_map(|limit| limit[field].as_object()).flatten().collect()
     };
-    let filled = [
+    let to_apply = [
         (Requirement::Requests, "request", defaults("defaultRequest")),
         (Requirement::Limits, "limit", defaults("default")),
     ];
+
     let mut notes = Vec::new();
-    for (list, word) in
+    for (list, container_kind) in
         [("/spec/containers", "container"), ("/spec/initContainers", "init container")]
     {
         for container in
             object.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
         {
-            for (requirement, what, defaults) in &filled {
+            for (requirement, noun, defaults) in &to_apply {
                 let names = fill(container, *requirement, defaults);
                 if !names.is_empty() {
                     let name = text(container, "/name");
-                    notes.push(format!("{} {what} for {word} {name}", names.join(", ")));
+                    notes.push(format!("{} {noun} for {container_kind} {name}", names.join(", ")));
                 }
             }
         }
     }
+
     if !notes.is_empty() {
         let note = format!("LimitRanger plugin set: {}", notes.join("; "));
         set(object, &["metadata", "annotations", ANNOTATION], note.into());
@@ -106,12 +111,13 @@ fn fill<'a>(
     requirement: Requirement,
     defaults: &BTreeMap<&'a Str, &Value>,
 ) -> Vec<&'a str> {
-    let own = &container["resources"][requirement.field()];
+    let declared = &container["resources"][requirement.field()];
     let missing: Vec<(&Str, &Value)> = defaults
         .iter()
-        .filter(|(name, _)| own.get(name).is_none())
+        .filter(|(name, _)| declared.get(name).is_none())
         .map(|(n, v)| (*n, *v))
         .collect();
+
     for (name, amount) in &missing {
         set(container, &["resources", requirement.field(), name], (*amount).clone());
     }
@@ -124,51 +130,54 @@ pub(crate) fn validate(
     attributes: &Attributes<'_>,
     object: &Value,
 ) -> Result<(), Status> {
-    let mut broken: Vec<String> = Vec::new();
-    let all = limits(ctx, attributes);
-    check_size(attributes, object, &all)?;
-    for limit in all {
+    let mut violations: Vec<String> = Vec::new();
+    let range_limits = limits(ctx, attributes);
+    check_size(attributes, object, &range_limits)?;
+
+    for limit in range_limits {
         let kind = text(&limit, "/type");
         let spec = &object["spec"];
-        let [requests, limits] = [Requirement::Requests, Requirement::Limits];
         match (attributes.resource.resource, kind) {
             ("persistentvolumeclaims", "PersistentVolumeClaim") => {
                 let usage = Usage { requests: claim_requests(object), limits: None };
                 let stored = attributes.old.map(claim_requests).unwrap_or_default();
-                usage.check(&usage.without_unchanged(&limit, &stored), &mut broken);
+                usage.check(&usage.without_unchanged(&limit, &stored), &mut violations);
             }
             ("pods", "Pod") => {
                 // Upstream does not count Pod-level huge pages here.
-                let total = |which: Requirement| {
-                    let mut total = containers_total(spec, which);
-                    let whole = pod_level(spec, which).into_iter();
-                    total.extend(whole.filter(|(name, _)| !name.starts_with("hugepages-")));
-                    total
-                };
-                let limits = Some(total(limits));
-                Usage { requests: total(requests), limits }.check(&limit, &mut broken);
+                let requests = pod_usage(spec, Requirement::Requests);
+                let limits = Some(pod_usage(spec, Requirement::Limits));
+                Usage { requests, limits }.check(&limit, &mut violations);
             }
             ("pods", "Container") => {
                 let containers = ["containers", "initContainers"];
                 let containers = containers.iter().filter_map(|list| spec[*list].as_array());
                 for container in containers.flatten() {
-                    let list =
-                        |which: Requirement| resource_list(&container["resources"][which.field()]);
-                    let limits = Some(list(limits));
-                    Usage { requests: list(requests), limits }.check(&limit, &mut broken);
+                    let requests = resource_list(&container["resources"]["requests"]);
+                    let limits = Some(resource_list(&container["resources"]["limits"]));
+                    Usage { requests, limits }.check(&limit, &mut violations);
                 }
             }
             _ => {}
         }
     }
+
     // Deduplicate, as upstream's aggregate error does.
     let mut seen = BTreeSet::new();
-    broken.retain(|why| seen.insert(why.clone()));
-    match &broken[..] {
+    violations.retain(|message| seen.insert(message.clone()));
+    match &violations[..] {
         [] => Ok(()),
-        [why] => Err(attributes.forbidden(object, why)),
+        [message] => Err(attributes.forbidden(object, message)),
         many => Err(attributes.forbidden(object, &format!("[{}]", many.join(", ")))),
     }
+}
+
+/// The containers' total, overridden by Pod-level resources other than huge pages.
+fn pod_usage(spec: &Value, requirement: Requirement) -> ResourceList {
+    let mut total = containers_total(spec, requirement);
+    let overrides = pod_level(spec, requirement).into_iter();
+    total.extend(overrides.filter(|(name, _)| !name.starts_with("hugepages-")));
+    total
 }
 
 fn claim_requests(claim: &Value) -> ResourceList {
@@ -197,25 +206,19 @@ impl Usage {
         limit
     }
 
-    fn check(&self, limit: &Value, broken: &mut Vec<String>) {
+    fn check(&self, limit: &Value, violations: &mut Vec<String>) {
         let kind = text(limit, "/type");
-        for (name, least) in resource_list(&limit["min"]) {
-            broken.extend(self.below(
-                &name,
-                &least,
-                &format!("minimum {name} usage per {kind} is {least}"),
-            ));
+        for (name, min) in resource_list(&limit["min"]) {
+            let rule = format!("minimum {name} usage per {kind} is {min}");
+            violations.extend(self.below(&name, &min, &rule));
         }
-        for (name, most) in resource_list(&limit["max"]) {
-            broken.extend(self.above(
-                &name,
-                &most,
-                &format!("maximum {name} usage per {kind} is {most}"),
-            ));
+        for (name, max) in resource_list(&limit["max"]) {
+            let rule = format!("maximum {name} usage per {kind} is {max}");
+            violations.extend(self.above(&name, &max, &rule));
         }
         for (name, ratio) in resource_list(&limit["maxLimitRequestRatio"]) {
             let rule = format!("{name} max limit to request ratio per {kind} is {ratio}");
-            broken.extend(self.stretched(&name, &ratio, &rule));
+            violations.extend(self.stretched(&name, &ratio, &rule));
         }
     }
 

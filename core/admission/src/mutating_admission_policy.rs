@@ -39,6 +39,7 @@ fn mutate(
 ) -> Result<Value, Failure> {
     let (Mutation::ApplyConfiguration(expression) | Mutation::JsonPatch(expression)) = mutation;
     let value = expression.evaluate(variables, budget)??;
+
     let id = type_of(ctx, attributes, &uses.kind).map_err(|_| {
         let (api_version, kind) = attributes.shown_as(&uses.kind);
         Failure::Status(Status::new(
@@ -49,6 +50,7 @@ fn mutate(
             ),
         ))
     })?;
+
     if let Mutation::ApplyConfiguration(_) = mutation {
         let mut configuration = to_json(&value)?;
         for key in ["apiVersion", "kind"] {
@@ -56,14 +58,16 @@ fn mutate(
         }
         let schema = ctx.schema();
         let merged = knarr_fieldmanager_core::merge_patch(schema, id, object, &configuration);
-        let merged = merged.map_err(|why| format!("error applying patch: {why}"))?;
+        let merged = merged.map_err(|error| format!("error applying patch: {error}"))?;
         return Ok(read(ctx, id, &merged)?.tree);
     }
+
     let patched = match knarr_schema_core::json_patch(object, &operations(&value)?) {
-        Err(why) if why.is_failed_test() => return Ok(object.clone()),
-        patched => patched.map_err(|why| format!("JSON Patch: {why}"))?,
+        Err(error) if error.is_failed_test() => return Ok(object.clone()),
+        patched => patched.map_err(|error| format!("JSON Patch: {error}"))?,
     };
-    let internal = |why| Failure::Status(Status::internal(why));
+
+    let internal = |error| Failure::Status(Status::internal(error));
     let decoded = read(ctx, id, &patched).map_err(internal)?;
     match &decoded.issues[..] {
         [_, ..] if !uses.kind.custom => {
@@ -121,9 +125,9 @@ impl Outcome {
     ) -> Result<(), Status> {
         match failure {
             Failure::Status(status) => return Err(status),
-            Failure::Policy(why, reason) => {
+            Failure::Policy(error, reason) => {
                 if invocation.policy.failure_policy == FailurePolicy::Fail {
-                    let message = format!("{} denied request: {why}", describe(invocation));
+                    let message = format!("{} denied request: {error}", describe(invocation));
                     self.refusals.push((message, reason));
                 }
             }
@@ -153,6 +157,7 @@ impl Mutating {
         if invocations.is_empty() {
             return Ok(false);
         }
+
         self.reinvocation.begin(round, object);
         let mut outcome = Outcome::default();
         for invocation in &invocations {
@@ -160,6 +165,7 @@ impl Mutating {
             let invoked = self.invoke(exchange, attributes, object, context, &mut outcome).await;
             invoked.or_else(|failure| outcome.failed(invocation, failure))?;
         }
+
         if outcome.patched {
             self.reinvocation.require();
         }
@@ -179,15 +185,19 @@ impl Mutating {
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
         let policy = &invocation.policy;
-        let configuring = |why: String| Failure::Policy(why, Reason::Forbidden);
-        let uses = invocation.uses.as_ref().map_err(|why| configuring(why.clone()))?;
-        let own = attributes.kind;
+        let misconfigured = |error: String| Failure::Policy(error, Reason::Forbidden);
+        let uses = invocation.uses.as_ref().map_err(|error| misconfigured(error.clone()))?;
+
+        let request_kind = attributes.kind;
         let kind = &uses.kind;
+        // The object and the old object, in the version that the policy matched.
         let trees = [object.clone(), attributes.old.cloned().unwrap_or_default()];
-        let trees = in_version(exchange, attributes, (own, kind), trees).await;
-        let mut trees = trees.map_err(|status| configuring(status.message))?;
+        let trees = in_version(exchange, attributes, (request_kind, kind), trees).await;
+        let mut trees = trees.map_err(|status| misconfigured(status.message))?;
+
         let key = reinvocation_key(invocation, &uses.params);
         let before = trees[0].clone();
+
         {
             let ctx = exchange.context();
             let variables = policy_variables(&ctx, attributes, uses, &trees);
@@ -197,6 +207,7 @@ impl Mutating {
             {
                 return Ok(());
             }
+
             for mutation in policy.rules.mutations.iter().filter(|_| before.is_object()) {
                 let mut budget = BUDGET;
                 variables.set("object", &trees[0]);
@@ -204,6 +215,7 @@ impl Mutating {
                 let context = (&ctx, attributes, uses);
                 let patched = defined
                     .and_then(|()| mutate(mutation, context, &variables, &mut budget, &trees[0]));
+
                 match patched {
                     Ok(tree) => {
                         outcome.patched = true;
@@ -215,14 +227,16 @@ impl Mutating {
                 }
             }
         }
+
         let [patched, _] = trees;
         if patched != before {
             self.reinvocation.require();
-            let own = in_version(exchange, attributes, (kind, own), [patched]).await;
-            let [mut tree] = own.map_err(Failure::Status)?;
+            let converted = in_version(exchange, attributes, (kind, request_kind), [patched]).await;
+            let [mut tree] = converted.map_err(Failure::Status)?;
             restore_if_invalid(attributes, object, &mut tree);
             *object = tree;
         }
+
         self.reinvocation.record_invocation(key, policy.rules.reinvocation);
         Ok(())
     }

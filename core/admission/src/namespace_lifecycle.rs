@@ -32,8 +32,8 @@ pub(crate) fn admit(
     let name = attributes.namespace;
     match (attributes.operation, group, resource) {
         (Operation::Delete, "", "namespaces") if IMMORTAL.contains(&attributes.name) => {
-            let why = "this namespace may not be deleted";
-            return Err(Status::forbidden(attributes.resource, attributes.name, why));
+            let message = "this namespace may not be deleted";
+            return Err(Status::forbidden(attributes.resource, attributes.name, message));
         }
         (_, "", "namespaces") | (Operation::Delete | Operation::Connect, ..) => return Ok(()),
         // Do not reveal whether a namespace exists to a user who may only review access.
@@ -41,14 +41,16 @@ pub(crate) fn admit(
         _ if name.is_empty() => return Ok(()),
         _ => {}
     }
+
     let phase = find_field(ctx, "namespaces", name, &["status", "phase"]);
     let phase = phase.ok_or_else(|| namespace_missing(name))?;
     if attributes.operation != Operation::Create || phase != "Terminating" {
         return Ok(());
     }
-    let why =
+
+    let message =
         format!("unable to create new content in namespace {name} because it is being terminated");
-    let mut status = attributes.forbidden(object, &why);
+    let mut status = attributes.forbidden(object, &message);
     if let Some(details) = &mut status.details {
         details["causes"] = json!([{"reason": "NamespaceTerminating", "field": "metadata.namespace",
             "message": format!("namespace {name} is being terminated")}]);

@@ -129,10 +129,12 @@ fn bootstrap(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Resu
     if !is_request || !attributes.user.in_group("system:bootstrappers") {
         return Ok(());
     }
+
     // Validation refuses a request that cannot be parsed.
     let request = certificate_request(text(object, "/spec/request")).unwrap_or_default();
     let Some(name) = request.common_name.strip_prefix("system:node:") else { return Ok(()) };
     let key = node_key::encode(&request.public_key);
+
     match find(ctx, "nodes", "", name) {
         Some(node) if node_key::is_bound_to_other(&node, &key) => {
             Err(attributes.forbidden(object, &node_key::name_taken(name)))
@@ -145,6 +147,7 @@ impl Check<'_> {
     fn verdict(&self) -> Verdict {
         let user = &self.attributes.user.name;
         require!(!self.node.is_empty(), "could not determine node from user {user:?}");
+
         match self.attributes.target() {
             ("", "pods", "") => self.pod(),
             ("", "pods", "status") => self.pod_status(),
@@ -159,8 +162,8 @@ impl Check<'_> {
             ("", "serviceaccounts", "token") => self.token(),
             ("coordination.k8s.io", "leases", _) => self.lease(),
             ("storage.k8s.io", "csinodes", _) => {
-                let why = "can only access CSINode with the same name as the requesting node";
-                self.own_name(why)
+                let message = "can only access CSINode with the same name as the requesting node";
+                self.own_name(message)
             }
             ("resource.k8s.io", "resourceslices", _) => self.resource_slice(),
             ("certificates.k8s.io", "certificatesigningrequests", _) => self.certificate_request(),
@@ -185,15 +188,17 @@ impl Check<'_> {
         let namespace = self.attributes.namespace;
         let operation = format!("{:?}", self.attributes.operation).to_uppercase();
         require!(operation == "CREATE", "unexpected operation {operation}");
+
         let field = |name: &str| self.object["spec"][name].as_str().unwrap_or_default();
-        let named = field("nodeName");
+        let named_node = field("nodeName");
         let account = field("serviceAccountName");
         require!(
-            named == node,
-            "PodCertificateRequest.Spec.NodeName={named:?}, which is not the requesting node \
+            named_node == node,
+            "PodCertificateRequest.Spec.NodeName={named_node:?}, which is not the requesting node \
              {node:?}"
         );
         self.named_object("node", ("nodes", "", node), field("nodeUID"))?;
+
         let pod =
             self.named_object("pod", ("pods", namespace, field("podName")), field("podUID"))?;
         let key = format!("{namespace}/{}", field("podName"));
@@ -202,11 +207,12 @@ impl Check<'_> {
             "pod {key:?} is not running on node {node:?} named in the PodCertificateRequest"
         );
         require!(!is_mirror(&pod), "pod {key:?} is a mirror pod");
-        let running = text(&pod, "/spec/serviceAccountName");
+
+        let pod_account = text(&pod, "/spec/serviceAccountName");
         require!(
-            account == running,
+            account == pod_account,
             "PodCertificateRequest for pod {key:?} contains serviceAccountName ({account:?}) that \
-             differs from running pod ({running:?})"
+             differs from running pod ({pod_account:?})"
         );
         let account = ("serviceaccounts", namespace, account);
         self.named_object("service account", account, field("serviceAccountUID")).map(drop)
@@ -220,13 +226,13 @@ impl Check<'_> {
         (resource, namespace, name): (&str, &str, &str),
         uid: &str,
     ) -> Result<Value, Refusal> {
-        let found = find(self.ctx, resource, namespace, name);
-        found.filter(|object| text(object, "/metadata/uid") == uid).ok_or_else(|| {
-            let why = format!(
+        let object = find(self.ctx, resource, namespace, name);
+        object.filter(|object| text(object, "/metadata/uid") == uid).ok_or_else(|| {
+            let message = format!(
                 "the PodCertificateRequest names {what} {name:?} with UID {uid:?}, which does not \
                  exist"
             );
-            Status::new(Reason::InternalError, why).into()
+            Status::new(Reason::InternalError, message).into()
         })
     }
 
@@ -236,9 +242,9 @@ impl Check<'_> {
         match self.attributes.operation {
             Operation::Create => self.new_pod(),
             Operation::Delete => {
-                let own = text(self.old(), "/spec/nodeName") == node;
+                let is_on_node = text(self.old(), "/spec/nodeName") == node;
                 require!(
-                    own,
+                    is_on_node,
                     "node {node:?} can only delete pods with spec.nodeName set to itself"
                 );
                 Ok(())
@@ -258,14 +264,16 @@ impl Check<'_> {
             is_mirror(pod),
             "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
         );
-        let bound = text(pod, "/spec/nodeName") == node;
-        require!(bound, "node {node:?} can only create pods with spec.nodeName set to itself");
+
+        let is_on_node = text(pod, "/spec/nodeName") == node;
+        require!(is_on_node, "node {node:?} can only create pods with spec.nodeName set to itself");
         self.owner(&items(&pod["metadata"], "ownerReferences").collect::<Vec<_>>())?;
+
         let reference = references::api_object(pod)
-            .map_err(|why| format!("error checking mirror pod for API references: {why}"))?;
+            .map_err(|error| format!("error checking mirror pod for API references: {error}"))?;
         match reference {
-            Some(what) => {
-                Err(format!("node {node:?} can not create pods that reference {what}").into())
+            Some(resource) => {
+                Err(format!("node {node:?} can not create pods that reference {resource}").into())
             }
             None => Ok(()),
         }
@@ -281,9 +289,13 @@ impl Check<'_> {
             )
             .into());
         };
-        let own = ["apiVersion", "kind", "name"].map(|field| owner[field].as_str())
+
+        let is_this_node = ["apiVersion", "kind", "name"].map(|field| owner[field].as_str())
             == [Some("v1"), Some("Node"), Some(node)];
-        require!(own, "node {node:?} can only create pods with an owner reference set to itself");
+        require!(
+            is_this_node,
+            "node {node:?} can only create pods with an owner reference set to itself"
+        );
         require!(
             owner["controller"] == true,
             "node {node:?} can only create pods with a controller owner reference set to itself"
@@ -292,11 +304,12 @@ impl Check<'_> {
             owner["blockOwnerDeletion"] != true,
             "node {node:?} must not set blockOwnerDeletion on an owner reference"
         );
+
         let missing = || Status::not_found(GroupResource { group: "", resource: "node" }, node);
         let object = find(self.ctx, "nodes", "", node).ok_or_else(missing)?;
         let given = text(owner, "/uid");
-        let found = text(&object, "/metadata/uid");
-        require!(given == found, "node {node} UID mismatch: expected {given} got {found}");
+        let actual = text(&object, "/metadata/uid");
+        require!(given == actual, "node {node} UID mismatch: expected {given} got {actual}");
         Ok(())
     }
 
@@ -307,15 +320,19 @@ impl Check<'_> {
             text(old, "/spec/nodeName") == node,
             "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
         );
-        let same =
+
+        let is_unchanged =
             |pointer: &str| filled(self.object.pointer(pointer)) == filled(old.pointer(pointer));
-        require!(same("/metadata/labels"), "node {node:?} cannot update labels through pod status");
         require!(
-            same("/status/resourceClaimStatuses"),
+            is_unchanged("/metadata/labels"),
+            "node {node:?} cannot update labels through pod status"
+        );
+        require!(
+            is_unchanged("/status/resourceClaimStatuses"),
             "node {node:?} cannot update resource claim statues"
         );
         require!(
-            same("/status/extendedResourceClaimStatus"),
+            is_unchanged("/status/extendedResourceClaimStatus"),
             "node {node:?} cannot update extended resource claim status"
         );
         Ok(())
@@ -324,26 +341,16 @@ impl Check<'_> {
     fn eviction(&self) -> Verdict {
         let node = self.node;
         let pod = self.get_pod(self.attributes.name)?;
-        let own = text(&pod, "/spec/nodeName") == node;
-        require!(own, "node {node} can only evict pods with spec.nodeName set to itself");
+        let is_on_node = text(&pod, "/spec/nodeName") == node;
+        require!(is_on_node, "node {node} can only evict pods with spec.nodeName set to itself");
         Ok(())
     }
 
     /// A kubelet may update only the volume expansion fields of a claim's status.
     fn claim_status(&self) -> Verdict {
-        let rest = |claim: &Value| {
-            let mut claim = claim.clone();
-            remove(&mut claim, &["metadata", "resourceVersion"]);
-            remove(&mut claim, &["metadata", "managedFields"]);
-            for part in
-                ["capacity", "conditions", "allocatedResourceStatuses", "allocatedResources"]
-            {
-                remove(&mut claim, &["status", part]);
-            }
-            claim
-        };
-        let old = rest(self.old());
-        let new = rest(self.object);
+        let old = without_expansion_fields(self.old());
+        let new = without_expansion_fields(self.object);
+
         let node = self.node;
         let parts = ["metadata", "spec", "status"];
         let changed: Vec<&str> = parts.into_iter().filter(|part| old[part] != new[part]).collect();
@@ -364,14 +371,16 @@ impl Check<'_> {
         if self.attributes.operation == Operation::Delete {
             return Ok(());
         }
-        let same =
+
+        let is_unchanged =
             |pointer: &str| filled(self.object.pointer(pointer)) == filled(old.pointer(pointer));
-        let configured = self.object["spec"]["configSource"].is_object();
+        let has_config_source = self.object["spec"]["configSource"].is_object();
         let labels =
             forbidden_labels(&self.object["metadata"]["labels"], &old["metadata"]["labels"]);
+
         if self.attributes.operation == Operation::Create {
             require!(
-                !configured,
+                !has_config_source,
                 "node {node:?} is not allowed to create pods with a non-nil configSource"
             );
             require!(
@@ -380,16 +389,18 @@ impl Check<'_> {
             );
             return Ok(());
         }
+
         require!(
-            !configured || same("/spec/configSource"),
+            !has_config_source || is_unchanged("/spec/configSource"),
             "node {node:?} is not allowed to update configSource to a new non-nil configSource"
         );
-        require!(same("/spec/taints"), "node {node:?} is not allowed to modify taints");
+        require!(is_unchanged("/spec/taints"), "node {node:?} is not allowed to modify taints");
         require!(
-            same("/metadata/ownerReferences"),
+            is_unchanged("/metadata/ownerReferences"),
             "node {node:?} is not allowed to modify ownerReferences"
         );
         require!(labels.is_empty(), "is not allowed to modify labels: {labels}");
+
         let key = node_key::recorded(self.object).unwrap_or_default();
         require!(!node_key::is_bound_to_other(old, key), "{}", node_key::name_taken(node));
         Ok(())
@@ -399,10 +410,11 @@ impl Check<'_> {
     fn token(&self) -> Verdict {
         let bound = &self.object["spec"]["boundObjectRef"];
         let name = text(bound, "/name");
-        let to_pod = text(bound, "/apiVersion") == "v1" && text(bound, "/kind") == "Pod";
-        require!(to_pod && !name.is_empty(), "node requested token not bound to a pod");
+        let is_pod = text(bound, "/apiVersion") == "v1" && text(bound, "/kind") == "Pod";
+        require!(is_pod && !name.is_empty(), "node requested token not bound to a pod");
         let uid = text(bound, "/uid");
         require!(!uid.is_empty(), "node requested token with a pod binding without a uid");
+
         let pod = self.get_pod(name)?;
         require!(
             uid == text(&pod, "/metadata/uid"),
@@ -423,8 +435,9 @@ impl Check<'_> {
         if self.names_audience(pod, &audience) {
             return Ok(());
         }
+
         let Attributes { namespace, name, user, .. } = self.attributes;
-        let wanted = rbac::Attributes {
+        let request = rbac::Attributes {
             verb: "request-serviceaccounts-token-audience".into(),
             resource: audience.clone(),
             namespace: (*namespace).into(),
@@ -432,7 +445,7 @@ impl Check<'_> {
             ..rbac::Attributes::default()
         };
         require!(
-            authz::allowed(self.ctx, user, &wanted),
+            authz::allowed(self.ctx, user, &request),
             "audience {audience:?} not found in pod spec volume, {} is not authorized to request \
              tokens for this audience",
             user.name
@@ -466,6 +479,7 @@ impl Check<'_> {
                 find(self.ctx, "persistentvolumes", "", volume)?["spec"].take()
             }
         };
+
         let drivers = GroupResource { group: "storage.k8s.io", resource: "csidrivers" };
         let kind = self.ctx.catalog().preferred(drivers)?;
         let name = text(&volume, "/csi/driver");
@@ -514,6 +528,17 @@ impl Check<'_> {
     }
 }
 
+/// A claim without the fields that a kubelet's status update may change.
+fn without_expansion_fields(claim: &Value) -> Value {
+    let mut claim = claim.clone();
+    remove(&mut claim, &["metadata", "resourceVersion"]);
+    remove(&mut claim, &["metadata", "managedFields"]);
+    for part in ["capacity", "conditions", "allocatedResourceStatuses", "allocatedResources"] {
+        remove(&mut claim, &["status", part]);
+    }
+    claim
+}
+
 /// Treats null and empty collections as absent.
 fn filled(value: Option<&Value>) -> Option<&Value> {
     value.filter(|value| match value {
@@ -529,8 +554,8 @@ fn forbidden_labels(new: &Value, old: &Value) -> String {
     let keys = |labels: &Value| -> BTreeSet<String> {
         labels.as_object().into_iter().flatten().map(|(key, _)| key.to_string()).collect()
     };
-    let all: BTreeSet<String> = keys(new).union(&keys(old)).cloned().collect();
-    let changed = all.into_iter().filter(|key| new.get(key) != old.get(key));
+    let all_keys: BTreeSet<String> = keys(new).union(&keys(old)).cloned().collect();
+    let changed = all_keys.into_iter().filter(|key| new.get(key) != old.get(key));
     changed.filter(|key| is_label_for_others(key)).collect::<Vec<_>>().join(", ")
 }
 

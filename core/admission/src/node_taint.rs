@@ -13,6 +13,7 @@ pub(crate) fn admit(
     if (attributes.operation, attributes.target()) != (Operation::Create, ("", "nodes", "")) {
         return Ok(());
     }
+
     let taint = json!({"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"});
     let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
     if !taints.iter().any(|t| t["key"] == taint["key"] && t["effect"] == taint["effect"]) {

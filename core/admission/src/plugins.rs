@@ -79,22 +79,25 @@ const ALWAYS: [&str; 5] = [
 /// # Errors
 /// A name that is unknown or in both lists, or a plugin that is always on.
 pub fn choose_plugins(enabled: &[String], disabled: &[String]) -> Result<Plugins, String> {
-    let on = PLUGINS.iter().enumerate().filter(|(_, plugin)| plugin.1 == On);
-    let defaults: u32 = on.map(|(at, _)| 1 << at).sum();
-    let mut on = defaults;
+    let default_plugins = PLUGINS.iter().enumerate().filter(|(_, plugin)| plugin.1 == On);
+    let defaults: u32 = default_plugins.map(|(index, _)| 1 << index).sum();
+
+    let mut enabled_bits = defaults;
     for name in enabled {
         if disabled.contains(name) {
             return Err(format!("{name} is both enabled and disabled"));
         }
-        on |= bit(name)?;
+        enabled_bits |= bit(name)?;
     }
+
     for name in disabled {
         match bit(name)? {
             0 => return Err(format!("admission plugin {name:?} is always on")),
-            bit => on &= !bit,
+            bit => enabled_bits &= !bit,
         }
     }
-    Ok(Plugins { toggled: on ^ defaults })
+
+    Ok(Plugins { toggled: enabled_bits ^ defaults })
 }
 
 pub(crate) fn mutating(plugins: Plugins) -> impl Iterator<Item = Admit> {
@@ -106,8 +109,13 @@ pub(crate) fn validating(plugins: Plugins) -> impl Iterator<Item = Validate> {
 }
 
 fn enabled(Plugins { toggled }: Plugins) -> impl Iterator<Item = &'static Plugin> {
-    let is_on = move |at: usize, plugin: &Plugin| (plugin.1 == On) != (toggled & 1 << at != 0);
-    PLUGINS.iter().enumerate().filter(move |(at, row)| is_on(*at, row)).map(|(_, row)| row)
+    let is_on =
+        move |index: usize, plugin: &Plugin| (plugin.1 == On) != (toggled & 1 << index != 0);
+    PLUGINS
+        .iter()
+        .enumerate()
+        .filter(move |(index, plugin)| is_on(*index, plugin))
+        .map(|(_, plugin)| plugin)
 }
 
 /// A plugin's bit in the set; 0 for one that is always on.

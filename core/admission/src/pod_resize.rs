@@ -26,28 +26,31 @@ pub(crate) fn validate(
     let resize = (Operation::Update, ("", "pods", "resize"));
     let name = text(pod, "/spec/nodeName");
     let generation = |pod: &Value| pod["metadata"]["generation"].as_i64();
-    let same = attributes.old.is_some_and(|old| generation(old) == generation(pod));
-    if (attributes.operation, attributes.target()) != resize || same || name.is_empty() {
+    let is_unchanged = attributes.old.is_some_and(|old| generation(old) == generation(pod));
+    if (attributes.operation, attributes.target()) != resize || is_unchanged || name.is_empty() {
         return Ok(());
     }
+
     let node = find(ctx, "nodes", "", name)
         .ok_or_else(|| attributes.forbidden(pod, &format!("node {name:?} not found")))?;
-    let refused = |why: &str, reason: &str| {
-        let mut status = attributes.forbidden(pod, why);
+    let refuse = |message: &str, reason: &str| {
+        let mut status = attributes.forbidden(pod, message);
         status.details.get_or_insert_default()["causes"] = json!([{"reason": reason}]);
         Err(status)
     };
+
     let os = node["metadata"]["labels"]["kubernetes.io/os"].as_str().unwrap_or("linux");
     if os != "linux" {
-        let why = "pod resize is only supported on linux nodes";
-        return refused(&format!("{why}, node {name:?} is {os:?}"), "UnsupportedPlatform");
+        let message = "pod resize is only supported on linux nodes";
+        return refuse(&format!("{message}, node {name:?} is {os:?}"), "UnsupportedPlatform");
     }
+
     match exceeded_resources(pod, &node) {
         lacking if lacking.is_empty() => Ok(()),
         lacking => {
             let lacking = lacking.join("; ");
-            let why = format!("node didn't have enough allocatable resources: {lacking}");
-            refused(&why, "NodeCapacity")
+            let message = format!("node didn't have enough allocatable resources: {lacking}");
+            refuse(&message, "NodeCapacity")
         }
     }
 }

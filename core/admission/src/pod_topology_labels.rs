@@ -13,9 +13,9 @@ pub(crate) fn admit(
     attributes: &Attributes<'_>,
     object: &mut Value,
 ) -> Result<(), Status> {
-    let new = attributes.operation == Operation::Create;
+    let is_new = attributes.operation == Operation::Create;
     let node = match attributes.target() {
-        ("", "pods", "") if new => text(object, "/spec/nodeName"),
+        ("", "pods", "") if is_new => text(object, "/spec/nodeName"),
         // The labels of a Binding become the Pod's.
         ("", "pods", "binding") if text(object, "/target/kind") == "Node" => {
             text(object, "/target/name")
@@ -25,6 +25,7 @@ pub(crate) fn admit(
     if node.is_empty() {
         return Ok(());
     }
+
     let labels = find_labels(ctx, "nodes", node);
     for label in LABELS {
         if let Some(value) = labels.get(label) {

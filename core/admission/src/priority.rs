@@ -18,8 +18,8 @@ fn classes(ctx: &Context) -> Option<&Kind> {
 
 /// The `globalDefault` PriorityClass. If a race created several, the lowest priority wins.
 fn default_class(ctx: &Context, kind: &Kind) -> Option<Value> {
-    let all = ctx.snapshot.prefix(&kind.prefix());
-    let defaults = all.iter().filter(|kv| field(&kv.value, &["globalDefault"]) == true);
+    let stored = ctx.snapshot.prefix(&kind.prefix());
+    let defaults = stored.iter().filter(|kv| field(&kv.value, &["globalDefault"]) == true);
     defaults.filter_map(|kv| tree(&kv.value).ok()).min_by_key(|class| class["value"].as_i64())
 }
 
@@ -51,30 +51,33 @@ fn resolve(ctx: &Context, attributes: &Attributes<'_>, pod: &mut Value) -> Resul
         default_class(ctx, kind)
     } else {
         let class = ctx.snapshot.tree(kind, &ObjectKey::new("", &name));
-        let why = format!("no PriorityClass with name {name} was found");
-        Some(class.ok_or_else(|| attributes.forbidden(pod, &why))?)
+        let message = format!("no PriorityClass with name {name} was found");
+        Some(class.ok_or_else(|| attributes.forbidden(pod, &message))?)
     };
-    let none = || json!({"value": 0, "preemptionPolicy": "PreemptLowerPriority"});
-    let class = class.unwrap_or_else(none);
+    let no_class = || json!({"value": 0, "preemptionPolicy": "PreemptLowerPriority"});
+    let class = class.unwrap_or_else(no_class);
+
     let spec = &pod["spec"];
     let given = &spec["priority"];
     let computed = &class["value"];
     if !given.is_null() && given.as_i64() != computed.as_i64() {
-        let why = format!(
+        let message = format!(
             "the integer value of priority ({given}) must not be provided in pod spec; priority \
              admission controller computed {computed} from the given PriorityClass name"
         );
-        return Err(attributes.forbidden(pod, &why));
+        return Err(attributes.forbidden(pod, &message));
     }
+
     let given = text(spec, "/preemptionPolicy");
     let policy = text(&class, "/preemptionPolicy");
     if spec["preemptionPolicy"].is_string() && !policy.is_empty() && given != policy {
-        let why = format!(
+        let message = format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
              priority admission controller computed {policy} from the given PriorityClass name"
         );
-        return Err(attributes.forbidden(pod, &why));
+        return Err(attributes.forbidden(pod, &message));
     }
+
     set(pod, &["spec", "priority"], class["value"].clone());
     if !policy.is_empty() {
         set(pod, &["spec", "preemptionPolicy"], policy.into());
@@ -91,21 +94,23 @@ pub(crate) fn validate(
     attributes: &Attributes<'_>,
     class: &Value,
 ) -> Result<(), Status> {
-    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
-    if !written
+    let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !is_write
         || attributes.target() != (GROUP, "priorityclasses", "")
         || class["globalDefault"] != true
     {
         return Ok(());
     }
+
     let other = classes(ctx).and_then(|kind| default_class(ctx, kind));
     let Some(other) = other else { return Ok(()) };
     let name = text(&other, "/metadata/name");
-    let own = text(class, "/metadata/name");
-    if attributes.operation == Operation::Update && name == own {
+    let written_name = text(class, "/metadata/name");
+    if attributes.operation == Operation::Update && name == written_name {
         return Ok(());
     }
-    let why =
+
+    let message =
         format!("PriorityClass {name} is already marked as default. Only one default can exist");
-    Err(attributes.forbidden(class, &why))
+    Err(attributes.forbidden(class, &message))
 }

@@ -24,14 +24,18 @@ pub async fn charges(
     if exchange.is_bootstrap {
         return Ok(Vec::new());
     }
+
     let ctx = exchange.context();
     let charges = charges_in(&ctx, attributes, object)?;
     if charges.is_empty() {
         return Ok(charges);
     }
+
+    // The quotas may change while this request waits for its turn.
     let before = ctx.snapshot.revision();
     drop(ctx);
     exchange.quota_turn(attributes.namespace).await;
+
     let ctx = exchange.context();
     if ctx.snapshot.revision() == before {
         return Ok(charges);
@@ -51,12 +55,16 @@ fn charges_in(
     else {
         return Ok(Vec::new());
     };
+
     let mut charges = Vec::new();
     for kv in ctx.snapshot.prefix(&kind.namespace_prefix(attributes.namespace)) {
         let Ok(mut quota) = tree(&kv.value) else { continue };
         let ObjectKey { name, .. } = key_of(kind, &kv.key);
         let used = evaluator.charge(&quota, object, attributes.old, ctx.now);
-        let Some(used) = used.map_err(|why| attributes.forbidden(object, &why))? else { continue };
+        let Some(used) = used.map_err(|message| attributes.forbidden(object, &message))? else {
+            continue;
+        };
+
         quota["status"]["used"] = shown(&used);
         let value = stored::encode(kind, &mut quota);
         charges.push(Charge { name, key: kv.key, revision: kv.mod_revision, value });

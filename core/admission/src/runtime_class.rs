@@ -39,6 +39,7 @@ pub(crate) fn admit(
     if !is_new_pod(attributes) {
         return Ok(());
     }
+
     let class = class(ctx, attributes, pod)?;
     if class["overhead"].is_object() {
         let defined = &class["overhead"]["podFixed"];
@@ -50,6 +51,7 @@ pub(crate) fn admit(
             set(pod, &["spec", "overhead"], defined.clone());
         }
     }
+
     if class["scheduling"].is_object() {
         schedule(attributes, pod, &class["scheduling"])?;
     }
@@ -64,14 +66,15 @@ pub(crate) fn validate(
     if !is_new_pod(attributes) {
         return Ok(());
     }
+
     let class = class(ctx, attributes, pod)?;
     let overhead = &pod["spec"]["overhead"];
-    let why = match class["overhead"].is_object() {
+    let message = match class["overhead"].is_object() {
         true if amounts(overhead) != amounts(&class["overhead"]["podFixed"]) => DIFFERS,
         false if !overhead.is_null() => UNFOUNDED,
         _ => return Ok(()),
     };
-    Err(attributes.forbidden(pod, why))
+    Err(attributes.forbidden(pod, message))
 }
 
 fn amounts(list: &Value) -> BTreeMap<&str, Option<Quantity>> {
@@ -87,57 +90,58 @@ fn schedule(
     scheduling: &Value,
 ) -> Result<(), Status> {
     for (key, value) in scheduling["nodeSelector"].as_object().into_iter().flatten() {
-        let own = &pod["spec"]["nodeSelector"][key];
-        if !own.is_null() && own != value {
+        let pod_value = &pod["spec"]["nodeSelector"][key];
+        if !pod_value.is_null() && pod_value != value {
             let value = text(value, "");
-            let own = text(own, "");
-            let why = format!(
+            let pod_value = text(pod_value, "");
+            let message = format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {value}; \
-                 pod.spec.nodeSelector[{key}] = {own}"
+                 pod.spec.nodeSelector[{key}] = {pod_value}"
             );
-            return Err(attributes.forbidden(pod, &why));
+            return Err(attributes.forbidden(pod, &message));
         }
         set(pod, &["spec", "nodeSelector", key], value.clone());
     }
-    let own = items(&pod["spec"], "tolerations");
-    let all: Vec<Value> = own.chain(items(scheduling, "tolerations")).cloned().collect();
-    if !all.is_empty() {
-        set(pod, &["spec", "tolerations"], merged(&all).into());
+
+    let pod_tolerations = items(&pod["spec"], "tolerations");
+    let tolerations: Vec<Value> =
+        pod_tolerations.chain(items(scheduling, "tolerations")).cloned().collect();
+    if !tolerations.is_empty() {
+        set(pod, &["spec", "tolerations"], merged(&tolerations).into());
     }
     Ok(())
 }
 
 /// Removes tolerations that a broader toleration makes redundant.
-fn merged(all: &[Value]) -> Vec<Value> {
+fn merged(tolerations: &[Value]) -> Vec<Value> {
     let mut merged: Vec<Value> = Vec::new();
-    for (at, one) in all.iter().enumerate() {
-        let before = merged.iter().any(|other| includes(other, one));
-        let after = all[at + 1..].iter().any(|other| other != one && includes(other, one));
-        if !before && !after {
-            merged.push(one.to_owned());
+    for (index, toleration) in tolerations.iter().enumerate() {
+        let is_covered_earlier = merged.iter().any(|other| includes(other, toleration));
+        let is_covered_later = tolerations[index + 1..]
+            .iter()
+            .any(|other| other != toleration && includes(other, toleration));
+        if !is_covered_earlier && !is_covered_later {
+            merged.push(toleration.to_owned());
         }
     }
     merged
 }
 
-/// Whether `wide` tolerates every taint that `one` tolerates.
-fn includes(wide: &Value, one: &Value) -> bool {
-    let word = |toleration: &Value, field: &str| {
-        toleration.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
-    };
-    let exists = word(wide, "operator") == "Exists";
-    let [key, effect] = ["key", "effect"].map(|field| (word(wide, field), word(one, field)));
-    if wide == one {
+/// Whether `wide` tolerates every taint that `narrow` tolerates.
+fn includes(wide: &Value, narrow: &Value) -> bool {
+    if wide == narrow {
         return true;
     }
-    if key.0 != key.1 && !(key.0.is_empty() && exists)
-        || effect.0 != effect.1 && !effect.0.is_empty()
-    {
-        return false;
-    }
+
+    let is_same = |field: &str| text(wide, field) == text(narrow, field);
+    let is_exists = text(wide, "/operator") == "Exists";
+    let covers_key = is_same("/key") || text(wide, "/key").is_empty() && is_exists;
+    let covers_effect = is_same("/effect") || text(wide, "/effect").is_empty();
+    let covers_value = is_exists || text(narrow, "/operator") == "Equal" && is_same("/value");
+
     let seconds = |toleration: &Value| toleration["tolerationSeconds"].as_i64();
-    let lasts = effect.0 != "NoExecute"
-        || seconds(wide).is_none_or(|wide| seconds(one).is_some_and(|one| one <= wide));
-    let same = word(one, "operator") == "Equal" && word(wide, "value") == word(one, "value");
-    lasts && (exists || same)
+    let lasts_as_long = text(wide, "/effect") != "NoExecute"
+        || seconds(wide).is_none_or(|max| seconds(narrow).is_some_and(|it| it <= max));
+
+    covers_key && covers_effect && covers_value && lasts_as_long
 }

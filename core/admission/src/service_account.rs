@@ -33,29 +33,33 @@ pub(crate) fn admit(
     attributes: &Attributes<'_>,
     pod: &mut Value,
 ) -> Result<(), Status> {
-    let new = (attributes.operation, attributes.target()) == (Operation::Create, ("", "pods", ""));
-    if !new {
+    let is_new =
+        (attributes.operation, attributes.target()) == (Operation::Create, ("", "pods", ""));
+    if !is_new {
         return Ok(());
     }
     if is_mirror(pod) {
         return validate(ctx, attributes, pod);
     }
+
     if text(pod, "/spec/serviceAccountName").is_empty() {
         set(pod, &["spec", "serviceAccountName"], DEFAULT.into());
     }
     let name = text(pod, "/spec/serviceAccountName").to_owned();
     set(pod, &["spec", "serviceAccount"], name.into());
+
     let account = account(ctx, attributes, pod)?;
     if items(&pod["spec"], "imagePullSecrets").next().is_none()
         && let Some(secrets) = account.get("imagePullSecrets")
     {
         set(pod, &["spec", "imagePullSecrets"], secrets.clone());
     }
-    let wanted = pod["spec"]["automountServiceAccountToken"]
+
+    let mounts_token = pod["spec"]["automountServiceAccountToken"]
         .as_bool()
         .or(account["automountServiceAccountToken"].as_bool())
         .unwrap_or(true);
-    if wanted {
+    if mounts_token {
         mount_token(pod, ctx.object_seed);
     }
     validate(ctx, attributes, pod)
@@ -70,11 +74,12 @@ pub(crate) async fn await_default(exchange: &Exchange, attributes: &Attributes<'
     if !is_new_pod || !["", DEFAULT].contains(&text(pod, "/spec/serviceAccountName")) {
         return;
     }
+
     for _ in 0..PAUSES {
         let ctx = exchange.context();
         let namespace = find(&ctx, "namespaces", "", attributes.namespace);
-        let comes = namespace.is_some_and(|it| it["metadata"]["deletionTimestamp"].is_null());
-        if !comes || find(&ctx, "serviceaccounts", attributes.namespace, DEFAULT).is_some() {
+        let is_expected = namespace.is_some_and(|it| it["metadata"]["deletionTimestamp"].is_null());
+        if !is_expected || find(&ctx, "serviceaccounts", attributes.namespace, DEFAULT).is_some() {
             return;
         }
         exchange.pause().await;
@@ -99,19 +104,22 @@ pub(crate) fn validate(
 ) -> Result<(), Status> {
     let lists: &[&str] = match (attributes.operation, attributes.target()) {
         (Operation::Create, ("", "pods", "")) if is_mirror(pod) => {
-            return mirror_fault(pod).map_or(Ok(()), |why| Err(attributes.forbidden(pod, why)));
+            return mirror_fault(pod)
+                .map_or(Ok(()), |message| Err(attributes.forbidden(pod, message)));
         }
         (Operation::Create, ("", "pods", "")) => &["initContainers", "containers"],
         (Operation::Update, ("", "pods", "ephemeralcontainers")) => &["ephemeralContainers"],
         _ => return Ok(()),
     };
+
     let account = account(ctx, attributes, pod)?;
-    let limited = &account["metadata"]["annotations"][MOUNTABLE_ONLY];
-    if !matches!(limited.as_str(), Some("true" | "True" | "TRUE" | "t" | "T" | "1")) {
+    let enforcement = &account["metadata"]["annotations"][MOUNTABLE_ONLY];
+    if !matches!(enforcement.as_str(), Some("true" | "True" | "TRUE" | "t" | "T" | "1")) {
         return Ok(());
     }
+
     let fault = foreign_secret(pod, &account, lists);
-    fault.map_or(Ok(()), |why| Err(attributes.forbidden(pod, &why)))
+    fault.map_or(Ok(()), |message| Err(attributes.forbidden(pod, &message)))
 }
 
 /// The first forbidden reference of a mirror Pod.
@@ -130,27 +138,32 @@ fn mirror_fault(pod: &Value) -> Option<&'static str> {
 /// The first Secret that a Pod references but its ServiceAccount does not list.
 fn foreign_secret(pod: &Value, account: &Value, lists: &[&str]) -> Option<String> {
     let names = |list| items(account, list).map(|secret| text(secret, "/name")).collect::<Vec<_>>();
-    let known = names("secrets");
-    let pulls = names("imagePullSecrets");
-    let whole = !lists.contains(&"ephemeralContainers");
+    let mountable = names("secrets");
+    let pull_secrets = names("imagePullSecrets");
+    let is_whole_pod = !lists.contains(&"ephemeralContainers");
+
     let volumes = items(&pod["spec"], "volumes")
-        .filter(|_| whole)
+        .filter(|_| is_whole_pod)
         .map(|volume| ("volume with ".to_owned(), text(volume, "/secret/secretName")));
     let variables = lists
         .iter()
         .flat_map(|list| items(&pod["spec"], list).flat_map(|container| used_by(list, container)));
     let account = text(account, "/metadata/name");
     let mut used = volumes.chain(variables);
-    if let Some((what, name)) = used.find(|(_, name)| !name.is_empty() && !known.contains(name)) {
+    if let Some((usage, name)) =
+        used.find(|(_, name)| !name.is_empty() && !mountable.contains(name))
+    {
         return Some(format!(
-            "{what}secret.secretName=\"{name}\" is not allowed because service account {account} \
+            "{usage}secret.secretName=\"{name}\" is not allowed because service account {account} \
              does not reference that secret"
         ));
     }
-    let mut pulled = items(&pod["spec"], "imagePullSecrets").filter(|_| whole).enumerate();
-    let (at, secret) = pulled.find(|(_, secret)| !pulls.contains(&text(secret, "/name")))?;
+
+    let mut pulled = items(&pod["spec"], "imagePullSecrets").filter(|_| is_whole_pod).enumerate();
+    let (index, secret) =
+        pulled.find(|(_, secret)| !pull_secrets.contains(&text(secret, "/name")))?;
     Some(format!(
-        "imagePullSecrets[{at}].name=\"{}\" is not allowed because service account {account} does \
+        "imagePullSecrets[{index}].name=\"{}\" is not allowed because service account {account} does \
          not reference that imagePullSecret",
         text(secret, "/name")
     ))
@@ -163,24 +176,27 @@ fn used_by<'a>(list: &str, container: &'a Value) -> Vec<(String, &'a str)> {
         "containers" => "container",
         _ => "ephemeral container",
     };
-    let own = text(container, "/name");
-    let one = items(container, "env").map(|variable| {
-        let what = format!("{role} {own} with envVar {} referencing ", text(variable, "/name"));
-        (what, text(variable, "/valueFrom/secretKeyRef/name"))
+    let name = text(container, "/name");
+
+    let from_env = items(container, "env").map(|variable| {
+        let usage = format!("{role} {name} with envVar {} referencing ", text(variable, "/name"));
+        (usage, text(variable, "/valueFrom/secretKeyRef/name"))
     });
-    let all = items(container, "envFrom").map(|from| {
-        (format!("{role} {own} with envFrom referencing "), text(from, "/secretRef/name"))
+    let from_env_from = items(container, "envFrom").map(|from| {
+        (format!("{role} {name} with envFrom referencing "), text(from, "/secretRef/name"))
     });
-    one.chain(all).collect()
+    from_env.chain(from_env_from).collect()
 }
 
 fn mount_token(pod: &mut Value, seed: u128) {
     // The token volume may exist already: after a mutation added containers, or in a copied Pod.
-    let known = items(&pod["spec"], "volumes").map(|volume| text(volume, "/name"));
-    let known = known.into_iter().find(|name| name.starts_with(TOKEN_VOLUME)).map(str::to_owned);
-    let has_volume = known.is_some();
-    let volume = known.unwrap_or_else(|| generated_name(TOKEN_VOLUME, seed >> 8));
-    let mut used = false;
+    let existing = items(&pod["spec"], "volumes").map(|volume| text(volume, "/name"));
+    let existing =
+        existing.into_iter().find(|name| name.starts_with(TOKEN_VOLUME)).map(str::to_owned);
+    let has_volume = existing.is_some();
+    let volume = existing.unwrap_or_else(|| generated_name(TOKEN_VOLUME, seed >> 8));
+
+    let mut is_mounted = false;
     for list in ["initContainers", "containers"] {
         let containers = pod["spec"].get_mut(list).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
@@ -188,14 +204,16 @@ fn mount_token(pod: &mut Value, seed: u128) {
             if mounts.iter().any(|mount| mount["mountPath"] == TOKEN_MOUNT) {
                 continue;
             }
-            let own = json!({"name": volume, "readOnly": true, "mountPath": TOKEN_MOUNT});
-            container["volumeMounts"] = mounts.into_iter().chain([own]).collect();
-            used = true;
+
+            let mount = json!({"name": volume, "readOnly": true, "mountPath": TOKEN_MOUNT});
+            container["volumeMounts"] = mounts.into_iter().chain([mount]).collect();
+            is_mounted = true;
         }
     }
-    if !used || has_volume {
+    if !is_mounted || has_volume {
         return;
     }
+
     let field = json!({"path": "namespace",
         "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}});
     let sources = json!([
@@ -203,7 +221,9 @@ fn mount_token(pod: &mut Value, seed: u128) {
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [field]}},
     ]);
-    let own = json!({"name": volume, "projected": {"sources": sources, "defaultMode": 420}});
+
+    let token_volume =
+        json!({"name": volume, "projected": {"sources": sources, "defaultMode": 420}});
     let volumes = pod["spec"]["volumes"].as_array().cloned().unwrap_or_default();
-    pod["spec"]["volumes"] = volumes.into_iter().chain([own]).collect();
+    pod["spec"]["volumes"] = volumes.into_iter().chain([token_volume]).collect();
 }

@@ -17,8 +17,9 @@ pub(crate) fn admit(
         ("storage.k8s.io", "volumeattributesclasses", "") => "kubernetes.io/vac-protection",
         _ => return Ok(()),
     };
+
     let mut finalizers = strings(object, "/metadata/finalizers");
-    if attributes.operation == Operation::Create && !finalizers.iter().any(|own| own == finalizer) {
+    if attributes.operation == Operation::Create && !finalizers.iter().any(|it| it == finalizer) {
         finalizers.push(finalizer.into());
         set(object, &["metadata", "finalizers"], finalizers.into());
     }

@@ -23,6 +23,7 @@ pub(crate) fn warn(ctx: &Context, attributes: &Attributes<'_>, object: &Value) {
     if !matches!(attributes.operation, Operation::Create | Operation::Update) {
         return;
     }
+
     let warnings = match (attributes.target(), pod_template(attributes, object)) {
         ((NETWORKING, "ingresses", ""), _) => ingress(ctx, object),
         (("", "services", ""), _) => service(ctx, object),

@@ -37,52 +37,61 @@ pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
     if !matches!(attributes.operation, Operation::Create | Operation::Update) {
         return;
     }
+
     let target = match attributes.subresource {
         "" => attributes.resource.to_string(),
         subresource => format!("{}/{subresource}", attributes.resource),
     };
     let template = pod_template(attributes, object);
     let adds_ephemeral = target == "pods/ephemeralcontainers";
-    for Row { target: of, field, text } in rows() {
-        let of_containers = field.starts_with(CONTAINERS);
-        let own = of == target || of == "pods" && of_containers && adds_ephemeral;
-        let (own, at) = match template {
-            Some((at, template)) if of == "pods" && !field.is_empty() => (Some(template), at),
-            _ => (own.then_some(object), ""),
+
+    for Row { target: row_target, field, text } in rows() {
+        let is_container_field = field.starts_with(CONTAINERS);
+        let is_pod_row = row_target == "pods";
+        let applies = row_target == target || is_pod_row && is_container_field && adds_ephemeral;
+        let (root, prefix) = match template {
+            Some((prefix, template)) if is_pod_row && !field.is_empty() => (template, prefix),
+            _ if applies => (object, ""),
+            _ => continue,
         };
-        let Some(own) = own else { continue };
+
         let in_list = |list: &str| field.replace(CONTAINERS, &format!("spec.{list}[]"));
-        let fields = match (of_containers, adds_ephemeral) {
+        let fields = match (is_container_field, adds_ephemeral) {
             (true, true) => Vec::from([in_list("ephemeralContainers")]),
             (true, false) => Vec::from([field.to_owned(), in_list("initContainers")]),
             (false, _) => Vec::from([field.to_owned()]),
         };
-        let found = fields.iter().flat_map(|field| matching_paths(own, field, at.to_owned()));
-        found.for_each(|at| match at.as_str() {
-            "" => attributes.warn(text.to_owned()),
-            at => attributes.warn(format!("{at}: {text}")),
-        });
+
+        for path in fields.iter().flat_map(|field| matching_paths(root, field, prefix.to_owned())) {
+            match path.as_str() {
+                "" => attributes.warn(text.to_owned()),
+                path => attributes.warn(format!("{path}: {text}")),
+            }
+        }
     }
 }
 
 /// The paths in an object that match `FIELD[=VALUE]`, with `[]` expanded to list indexes.
-fn matching_paths(object: &Value, field: &str, at: String) -> Vec<String> {
+fn matching_paths(object: &Value, field: &str, prefix: String) -> Vec<String> {
     let (path, wanted) = field.split_once('=').unwrap_or((field, ""));
-    let Some((name, rest)) = path.split_once('.').or((!path.is_empty()).then_some((path, "")))
-    else {
-        let fits = wanted.is_empty() || object.as_str() == Some(wanted);
-        return if fits && !object.is_null() { [at].into() } else { Vec::new() };
-    };
+    if path.is_empty() {
+        let is_match = wanted.is_empty() || object.as_str() == Some(wanted);
+        return if is_match && !object.is_null() { [prefix].into() } else { Vec::new() };
+    }
+
+    let (name, rest) = path.split_once('.').unwrap_or((path, ""));
     if object.get(name.trim_end_matches("[]")).is_none() {
         return Vec::new();
     }
+
     let rest = if wanted.is_empty() { rest.to_owned() } else { format!("{rest}={wanted}") };
-    let at = if at.is_empty() { at } else { at + "." };
+    let prefix = if prefix.is_empty() { prefix } else { prefix + "." };
     let Some(list) = name.strip_suffix("[]") else {
-        return matching_paths(&object[name], &rest, at + name);
+        return matching_paths(&object[name], &rest, prefix + name);
     };
+
     let entries = object[list].as_array().into_iter().flatten().enumerate();
     entries
-        .flat_map(|(i, entry)| matching_paths(entry, &rest, format!("{at}{list}[{i}]")))
+        .flat_map(|(i, entry)| matching_paths(entry, &rest, format!("{prefix}{list}[{i}]")))
         .collect()
 }

@@ -64,16 +64,18 @@ fn evaluate(
     if !policy.conditions.all_match(variables)? {
         return Ok(evaluation);
     }
+
     let mut budget = BUDGET;
     policy.define(variables, &mut budget)?;
     for (index, validation) in policy.rules.validations.iter().enumerate() {
         let failed = match validation.expression.evaluate(variables, &mut budget)? {
             Ok(knarr_cel_core::Value::Bool(true)) => None,
             Ok(_) => Some(refusal(validation, variables, &mut budget)?),
-            Err(why) => evaluation_error(policy, why),
+            Err(error) => evaluation_error(policy, error),
         };
         evaluation.refusals.extend(failed.map(|refusal| Refusal { index, ..refusal }));
     }
+
     let mut budget = BUDGET;
     for (key, expression) in &policy.rules.audit_annotations {
         match expression.evaluate(variables, &mut budget)? {
@@ -82,7 +84,7 @@ fn evaluate(
                 let end = value.floor_char_boundary(MAX_ANNOTATION_LEN);
                 evaluation.annotations.push((key.clone(), value[..end].to_owned()));
             }
-            Err(why) => evaluation.faults.extend(evaluation_error(policy, why)),
+            Err(error) => evaluation.faults.extend(evaluation_error(policy, error)),
         }
     }
     Ok(evaluation)
@@ -94,9 +96,10 @@ fn refusal(
     budget: &mut u64,
 ) -> Result<Refusal, String> {
     let text = validation.message_expression.as_ref().map(|text| text.evaluate(variables, budget));
-    let text = text.transpose().map_err(|why| format!("failed messageExpression: {why}"))?;
+    let text = text.transpose().map_err(|error| format!("failed messageExpression: {error}"))?;
     let text = text.and_then(Result::ok);
     let text = text.as_ref().and_then(|text| text.as_str()).unwrap_or_default().trim();
+
     let is_usable = text.len() <= MAX_MESSAGE_LEN && !text.contains('\n');
     let message = match (if is_usable { text } else { "" }, validation.message.trim()) {
         ("", "") => format!("failed expression: {}", validation.expression.text.trim()),
@@ -114,22 +117,25 @@ pub(crate) async fn validate(
     let ctx = exchange.context();
     let policies = ctx.views.validating_policies.clone();
     let mut versions = Versions::new(exchange, attributes, object);
-    let mut first = None;
+    let mut first_denial = None;
     let mut annotations = BTreeMap::<String, Vec<String>>::new();
+
     for invocation in policies.invocations(exchange, attributes, object).await {
         let policy = &invocation.policy;
-        let mut by = format!("ValidatingAdmissionPolicy '{}'", invocation.name);
+        let mut source = format!("ValidatingAdmissionPolicy '{}'", invocation.name);
         let (binding, actions) = match &invocation.binding {
             Some((name, binding)) => {
-                by += &format!(" with binding '{name}'");
+                source += &format!(" with binding '{name}'");
                 (&**name, &*binding.validation_actions)
             }
             None => ("", &[][..]),
         };
+
         let uses = match invocation.uses {
             Ok(uses) => versions.get(&uses.kind).await.map(|trees| (uses, trees)),
-            Err(why) => {
-                first = first.or_else(|| Some((by, evaluation_error(policy, why)?)));
+            Err(error) => {
+                first_denial =
+                    first_denial.or_else(|| Some((source, evaluation_error(policy, error)?)));
                 continue;
             }
         };
@@ -141,22 +147,24 @@ pub(crate) async fn validate(
             Err(status) => Err(status.message),
         };
         let Evaluation { refusals, faults, annotations: added } =
-            evaluation.unwrap_or_else(|why| Evaluation {
-                refusals: evaluation_error(policy, why).into_iter().collect(),
+            evaluation.unwrap_or_else(|error| Evaluation {
+                refusals: evaluation_error(policy, error).into_iter().collect(),
                 ..Evaluation::default()
             });
+
         for (key, value) in added.into_iter().filter(|(_, value)| !value.is_empty()) {
             let values = annotations.entry(format!("{}/{key}", invocation.name)).or_default();
             if !values.contains(&value) {
                 values.push(value);
             }
         }
-        let has = |action: &str| actions.iter().any(|own| own == action);
+
+        let has_action = |action: &str| actions.iter().any(|it| it == action);
         for Refusal { message, index, .. } in &refusals {
-            if has("Warn") {
-                attributes.warn(format!("Validation failed for {by}: {message}"));
+            if has_action("Warn") {
+                attributes.warn(format!("Validation failed for {source}: {message}"));
             }
-            if has("Audit") {
+            if has_action("Audit") {
                 let failure = ValidationFailure {
                     message,
                     policy: &invocation.name,
@@ -168,13 +176,16 @@ pub(crate) async fn validate(
                 ctx.audit.annotate(AUDITED, || failure().expect("plain words have a JSON form"));
             }
         }
-        let denies = refusals.into_iter().filter(|_| has("Deny")).chain(faults).next();
-        first = first.or_else(|| Some((by, denies?)));
+
+        let denial = refusals.into_iter().filter(|_| has_action("Deny")).chain(faults).next();
+        first_denial = first_denial.or_else(|| Some((source, denial?)));
     }
+
     for (key, values) in annotations {
         ctx.audit.annotate(&key, || values.join(", "));
     }
-    first.map_or(Ok(()), |(by, refusal)| Err(refusal.status(&by, attributes, object)))
+    first_denial
+        .map_or(Ok(()), |(source, refusal)| Err(refusal.status(&source, attributes, object)))
 }
 
 impl Refusal {

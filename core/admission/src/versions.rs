@@ -44,10 +44,11 @@ impl<'a> Versions<'a> {
         if let Some(trees) = self.known.get(&version) {
             return Ok(trees.clone());
         }
+
         let old = self.attributes.old.cloned().unwrap_or_default();
-        let own = self.attributes.kind;
+        let request_kind = self.attributes.kind;
         let trees = [self.object.clone(), old];
-        let trees = in_version(self.exchange, self.attributes, (own, kind), trees).await?;
+        let trees = in_version(self.exchange, self.attributes, (request_kind, kind), trees).await?;
         let trees = Trees::new(trees);
         self.known.insert(version, trees.clone());
         Ok(trees)
@@ -68,6 +69,7 @@ pub(crate) async fn in_version<const N: usize>(
     let is_whole = ["", "status"].contains(&attributes.subresource);
     let by_webhook = is_whole && from.definition.has_webhook && from != to;
     let (api_version, kind) = attributes.shown_as(if by_webhook { from } else { to });
+
     let mut objects: Vec<&mut Value> = trees.iter_mut().filter(|tree| tree.is_object()).collect();
     for tree in &mut objects {
         if is_whole && !by_webhook {
@@ -76,6 +78,7 @@ pub(crate) async fn in_version<const N: usize>(
         tree["apiVersion"] = api_version.as_str().into();
         tree["kind"] = kind.as_str().into();
     }
+
     if by_webhook {
         let sent = objects.iter_mut().map(|tree| tree.take()).collect();
         let converted = custom::converted(exchange, to, sent).await?;
@@ -118,10 +121,11 @@ pub(crate) fn restore_if_invalid(attributes: &Attributes<'_>, before: &Value, af
     if old == new {
         return;
     }
-    let Err(why) = knarr_fieldmanager_core::validate(new) else { return };
+
+    let Err(error) = knarr_fieldmanager_core::validate(new) else { return };
     attributes.warn(format!(
         ".metadata.managedFields was in an invalid state after admission; this could be caused by \
-         an outdated mutating admission controller; please fix your requests: {why}"
+         an outdated mutating admission controller; please fix your requests: {error}"
     ));
     match old {
         Value::Null => drop(remove(after, &PATH)),

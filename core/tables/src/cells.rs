@@ -17,7 +17,7 @@ pub(crate) const UNKNOWN_FUNCTION: &str = "<no such function>";
 
 /// Computes a cell with the named function.
 pub(crate) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
-    let made: String = match function {
+    let content: String = match function {
         "age" => since(text(object, "/metadata/creationTimestamp"), now),
         "none" => "<none>".to_owned(),
         "health" if text(object, "/conditions/0/status") == "True" => "Healthy".to_owned(),
@@ -52,7 +52,7 @@ pub(crate) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
         "suspend" => "False".to_owned(),
         "last_schedule" => match text(object, "/status/lastScheduleTime") {
             "" => "<none>".to_owned(),
-            at => since(at, now),
+            time => since(time, now),
         },
         "claim_state" => claim_state(object),
         "role" => format!("{}/{}", text(object, "/roleRef/kind"), text(object, "/roleRef/name")),
@@ -76,11 +76,11 @@ pub(crate) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
         "certificate_state" => certificate_state(object).to_owned(),
         "event_count" => return event_count(object).into(),
         function => {
-            let made = networking(function, object).or_else(|| storage(function, object));
-            return made.map_or_else(|| grouped(function, object, now), Value::from);
+            let content = networking(function, object).or_else(|| storage(function, object));
+            return content.map_or_else(|| grouped(function, object, now), Value::from);
         }
     };
-    made.into()
+    content.into()
 }
 
 fn networking(function: &str, object: &Value) -> Option<String> {
@@ -207,7 +207,7 @@ fn claim_state(claim: &Value) -> String {
 
 /// Dispatches the cell functions whose names start with a kind.
 fn grouped(function: &str, object: &Value, now: Timestamp) -> Value {
-    let made = match function.split_once('_') {
+    let content = match function.split_once('_') {
         Some(("job", rest)) => job(rest, object, now),
         Some(("node", rest)) => node(rest, object),
         Some(("event", rest)) => event(rest, object, now),
@@ -228,7 +228,7 @@ fn grouped(function: &str, object: &Value, now: Timestamp) -> Value {
         }
         _ => UNKNOWN_FUNCTION.to_owned(),
     };
-    made.into()
+    content.into()
 }
 
 fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
@@ -284,10 +284,12 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
     if items(pod, "/status/conditions").any(|c| text(c, "/reason") == "SchedulingGated") {
         status = "SchedulingGated".to_owned();
     }
+
     let sidecars = items(pod, "/spec/initContainers")
         .filter(|c| text(c, "/restartPolicy") == "Always")
         .count();
     let total = items(pod, "/spec/containers").count() + sidecars;
+
     let (mut tally, sidecar_tally, initializing) = init_containers(pod);
     if let Some(reason) = &initializing {
         status = reason.clone();
@@ -297,14 +299,16 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
         tally = Tally { ready, ..sidecar_tally };
         app_containers(pod, &mut tally, &mut status);
     }
+
     if !text(pod, "/metadata/deletionTimestamp").is_empty() {
-        let over = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
+        let is_terminal = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
         if text(pod, "/status/reason") == "NodeLost" {
             status = "Unknown".to_owned();
-        } else if !over {
+        } else if !is_terminal {
             status = "Terminating".to_owned();
         }
     }
+
     let restarts = match (tally.restarts, tally.last.as_str()) {
         (count, "") | (count @ 0, _) => count.to_string(),
         (count, last) => format!("{count} ({} ago)", since(last, now)),
@@ -314,39 +318,43 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
 
 /// Tallies of all init containers and of the sidecars, and the status of the first unfinished one.
 fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
-    let mut all = Tally::default();
+    let mut total = Tally::default();
     let mut sidecars = Tally::default();
     let count = items(pod, "/spec/initContainers").count();
-    for (at, status) in items(pod, "/status/initContainerStatuses").enumerate() {
-        let sidecar = restartable(pod, text(status, "/name")).is_some();
-        all.add(status);
-        if sidecar {
+
+    for (index, status) in items(pod, "/status/initContainerStatuses").enumerate() {
+        let is_sidecar = restartable(pod, text(status, "/name")).is_some();
+        total.add(status);
+        if is_sidecar {
             sidecars.add(status);
         }
+
         let state = &status["state"];
         let waiting = text(state, "/waiting/reason");
         if state["terminated"].is_object() && number(state, "/terminated/exitCode") == 0 {
             continue;
         }
-        if sidecar && status["started"] == true {
-            all.ready += usize::from(status["ready"] == true);
+        if is_sidecar && status["started"] == true {
+            total.ready += usize::from(status["ready"] == true);
             continue;
         }
+
         let reason = if state["terminated"].is_object() {
             terminated(state, "Init:")
         } else if !waiting.is_empty() && waiting != "PodInitializing" {
             format!("Init:{waiting}")
         } else {
-            format!("Init:{at}/{count}")
+            format!("Init:{index}/{count}")
         };
-        return (all, sidecars, Some(reason));
+        return (total, sidecars, Some(reason));
     }
-    (all, sidecars, None)
+    (total, sidecars, None)
 }
 
 fn app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
-    let mut running = false;
+    let mut is_running = false;
     let mut error = String::new();
+
     for container in items(pod, "/status/containerStatuses").rev() {
         tally.add(container);
         let state = &container["state"];
@@ -359,16 +367,17 @@ fn app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
                 error.clone_from(status);
             }
         } else if container["ready"] == true && state["running"].is_object() {
-            running = true;
+            is_running = true;
             tally.ready += 1;
         }
     }
+
     if status == "Completed" {
-        if running && condition(pod, "Ready") == Some("True") {
+        if is_running && condition(pod, "Ready") == Some("True") {
             *status = "Running".to_owned();
         } else if !error.is_empty() {
             *status = error;
-        } else if running {
+        } else if is_running {
             *status = "NotReady".to_owned();
         }
     }
@@ -389,6 +398,7 @@ fn selector(selector: &Value) -> String {
     let labels = labels.map(|(key, value)| {
         (key.as_str(), format!("{key}={}", value.as_str().unwrap_or_default()))
     });
+
     let expressions = items(selector, "/matchExpressions").map(|expression| {
         let key = text(expression, "/key");
         let mut values = strings(expression, "/values");
@@ -400,6 +410,7 @@ fn selector(selector: &Value) -> String {
         };
         (key, shown)
     });
+
     let mut requirements: Vec<_> = labels.chain(expressions).collect();
     requirements.sort_by_key(|(key, _)| *key);
     joined(requirements.into_iter().map(|(_, shown)| shown))
@@ -408,35 +419,46 @@ fn selector(selector: &Value) -> String {
 /// The current and target values of an autoscaler's first two metrics.
 fn hpa_targets(object: &Value) -> String {
     let mut shown = Vec::new();
-    for (at, spec) in items(object, "/spec/metrics").enumerate() {
-        let mut field = text(spec, "/type").to_owned();
-        field.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
-        let current = items(object, "/status/currentMetrics").nth(at);
-        let current = current.map_or(&Value::Null, |status| &status[&field]["current"]);
-        let source = &spec[&field];
-        let target = &spec[&field]["target"];
-        let is_resource = source.get("metric").is_none();
-        let (of, end) = match target.get("averageValue") {
-            Some(_) if field == "pods" || is_resource => ("averageValue", ""),
-            Some(_) => ("averageValue", " (avg)"),
-            None if is_resource => ("averageUtilization", ""),
-            None => ("value", ""),
-        };
-        let cell = |value: &Value, missing: &str| match value {
-            Value::Null => missing.to_owned(),
-            Value::String(amount) => amount.to_string(),
-            percent => format!("{percent}%"),
-        };
-        let name = if is_resource { format!("{}: ", text(source, "/name")) } else { String::new() };
-        let current = cell(&current[of], "<unknown>");
-        let wanted = cell(&target[of], "<auto>");
-        shown.push(format!("{name}{current}/{wanted}{end}"));
+    for (index, spec) in items(object, "/spec/metrics").enumerate() {
+        let status = items(object, "/status/currentMetrics").nth(index);
+        shown.push(hpa_target(spec, status));
     }
+
     match shown.len() {
         0 => "<none>".to_owned(),
         1 | 2 => shown.join(", "),
         count => format!("{} + {} more...", shown[..2].join(", "), count - 2),
     }
+}
+
+/// One metric as `current/target`.
+fn hpa_target(spec: &Value, status: Option<&Value>) -> String {
+    // The source's field is its type in lower camel case.
+    let mut field = text(spec, "/type").to_owned();
+    if let Some(initial) = field.get_mut(..1) {
+        initial.make_ascii_lowercase();
+    }
+    let source = &spec[&field];
+    let target = &source["target"];
+    let current = status.map_or(&Value::Null, |status| &status[&field]["current"]);
+
+    let is_resource = source.get("metric").is_none();
+    let (value_field, suffix) = match target.get("averageValue") {
+        Some(_) if field == "pods" || is_resource => ("averageValue", ""),
+        Some(_) => ("averageValue", " (avg)"),
+        None if is_resource => ("averageUtilization", ""),
+        None => ("value", ""),
+    };
+
+    let show = |value: &Value, missing: &str| match value {
+        Value::Null => missing.to_owned(),
+        Value::String(amount) => amount.to_string(),
+        percent => format!("{percent}%"),
+    };
+    let name = if is_resource { format!("{}: ", text(source, "/name")) } else { String::new() };
+    let current = show(&current[value_field], "<unknown>");
+    let target = show(&target[value_field], "<auto>");
+    format!("{name}{current}/{target}{suffix}")
 }
 
 fn data(object: &Value) -> usize {
@@ -457,6 +479,7 @@ fn endpoints(object: &Value) -> String {
     if items(object, "/subsets").next().is_none() {
         return "<none>".to_owned();
     }
+
     let mut shown = Vec::new();
     for subset in items(object, "/subsets") {
         let ips = || items(subset, "/addresses").map(|address| text(address, "/ip"));
@@ -470,6 +493,7 @@ fn endpoints(object: &Value) -> String {
             }));
         }
     }
+
     if shown.is_empty() { String::new() } else { more(shown) }
 }
 
@@ -516,16 +540,21 @@ fn load_balancer(object: &Value) -> String {
 }
 
 fn external_ip(service: &Value) -> String {
-    let own = items(service, "/spec/externalIPs").filter_map(Value::as_str).map(str::to_owned);
-    let own: Vec<_> = own.collect();
+    let external_ips =
+        items(service, "/spec/externalIPs").filter_map(Value::as_str).map(str::to_owned);
+    let external_ips: Vec<_> = external_ips.collect();
     match text(service, "/spec/type") {
         "ExternalName" => text(service, "/spec/externalName").to_owned(),
         "LoadBalancer" => {
-            let given = load_balancer(service);
-            let all: Vec<_> = (!given.is_empty()).then_some(given).into_iter().chain(own).collect();
-            if all.is_empty() { "<pending>".to_owned() } else { all.join(",") }
+            let assigned = load_balancer(service);
+            let addresses: Vec<_> = (!assigned.is_empty())
+                .then_some(assigned)
+                .into_iter()
+                .chain(external_ips)
+                .collect();
+            if addresses.is_empty() { "<pending>".to_owned() } else { addresses.join(",") }
         }
-        _ => joined(own.into_iter()),
+        _ => joined(external_ips.into_iter()),
     }
 }
 
@@ -541,19 +570,20 @@ fn ports(service: &Value) -> String {
 
 /// The `accessModes` of a spec or status, abbreviated.
 fn access_modes(part: &Value) -> String {
-    let all = [
+    let abbreviations = [
         ("ReadWriteOnce", "RWO"),
         ("ReadOnlyMany", "ROX"),
         ("ReadWriteMany", "RWX"),
         ("ReadWriteOncePod", "RWOP"),
     ];
-    let listed = all.iter().filter(|(mode, _)| items(part, "/accessModes").any(|it| it == mode));
+    let listed =
+        abbreviations.iter().filter(|(mode, _)| items(part, "/accessModes").any(|it| it == mode));
     listed.map(|(_, short)| *short).collect::<Vec<_>>().join(",")
 }
 
-fn job(what: &str, job: &Value, now: Timestamp) -> String {
-    let is = |kind: &str| condition(job, kind) == Some("True");
-    match what {
+fn job(column: &str, job: &Value, now: Timestamp) -> String {
+    let has_condition = |kind: &str| condition(job, kind) == Some("True");
+    match column {
         "completions" => match job["spec"]["completions"].as_i64() {
             Some(wanted) => format!("{}/{wanted}", number(job, "/status/succeeded")),
             None => match number(job, "/spec/parallelism") {
@@ -562,35 +592,36 @@ fn job(what: &str, job: &Value, now: Timestamp) -> String {
             },
         },
         "duration" => {
-            let at = |pointer: &str| text(job, pointer).parse::<Timestamp>().ok();
-            let end = at("/status/completionTime").unwrap_or(now);
-            let start = at("/status/startTime");
+            let time_at = |pointer: &str| text(job, pointer).parse::<Timestamp>().ok();
+            let end = time_at("/status/completionTime").unwrap_or(now);
+            let start = time_at("/status/startTime");
             start.map_or(String::new(), |start| human(end.as_second() - start.as_second()))
         }
-        _ if is("Complete") => "Complete".to_owned(),
-        _ if is("Failed") => "Failed".to_owned(),
+        _ if has_condition("Complete") => "Complete".to_owned(),
+        _ if has_condition("Failed") => "Failed".to_owned(),
         _ if !text(job, "/metadata/deletionTimestamp").is_empty() => "Terminating".to_owned(),
-        _ if is("Suspended") => "Suspended".to_owned(),
-        _ if is("FailureTarget") => "FailureTarget".to_owned(),
-        _ if is("SuccessCriteriaMet") => "SuccessCriteriaMet".to_owned(),
+        _ if has_condition("Suspended") => "Suspended".to_owned(),
+        _ if has_condition("FailureTarget") => "FailureTarget".to_owned(),
+        _ if has_condition("SuccessCriteriaMet") => "SuccessCriteriaMet".to_owned(),
         _ => "Running".to_owned(),
     }
 }
 
-fn node(what: &str, node: &Value) -> String {
+fn node(column: &str, node: &Value) -> String {
     let address = |kind: &str| {
-        let found = items(node, "/status/addresses").find(|a| text(a, "/type") == kind);
-        found.map_or("<none>", |a| text(a, "/address")).to_owned()
+        let entry = items(node, "/status/addresses").find(|a| text(a, "/type") == kind);
+        entry.map_or("<none>", |a| text(a, "/address")).to_owned()
     };
-    match what {
+
+    match column {
         "status" => {
             let ready = match condition(node, "Ready") {
                 Some("True") => "Ready",
                 Some(_) => "NotReady",
                 None => "Unknown",
             };
-            let closed = node["spec"]["unschedulable"] == true;
-            format!("{ready}{}", if closed { ",SchedulingDisabled" } else { "" })
+            let is_cordoned = node["spec"]["unschedulable"] == true;
+            format!("{ready}{}", if is_cordoned { ",SchedulingDisabled" } else { "" })
         }
         "roles" => {
             let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
@@ -614,10 +645,10 @@ fn node(what: &str, node: &Value) -> String {
     }
 }
 
-fn event(what: &str, event: &Value, now: Timestamp) -> String {
+fn event(column: &str, event: &Value, now: Timestamp) -> String {
     let first = match text(event, "/firstTimestamp") {
         "" => text(event, "/eventTime"),
-        at => at,
+        time => time,
     };
     let series = text(event, "/series/lastObservedTime");
     let last = match (series, text(event, "/lastTimestamp")) {
@@ -625,7 +656,8 @@ fn event(what: &str, event: &Value, now: Timestamp) -> String {
         ("", last) => last,
         (series, _) => series,
     };
-    match what {
+
+    match column {
         "last_seen" => since(last, now),
         "first_seen" => since(first, now),
         "object" => {

@@ -175,8 +175,8 @@ fn quoted<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String {
 fn setters(pod: bool, containers: &[&str]) -> Option<String> {
     let pod = pod.then(|| "pod".to_string());
     let containers = (!containers.is_empty()).then(|| named("container", containers));
-    let all: Vec<String> = pod.into_iter().chain(containers).collect();
-    (!all.is_empty()).then(|| all.join(" and "))
+    let parts: Vec<String> = pod.into_iter().chain(containers).collect();
+    (!parts.is_empty()).then(|| parts.join(" and "))
 }
 
 fn outside_user_namespace(pod: PodLike<'_>, check: CheckPod) -> Option<Violation> {
@@ -190,31 +190,35 @@ fn not_on_windows(pod: PodLike<'_>, check: CheckPod) -> Option<Violation> {
 fn app_armor_profile(pod: PodLike<'_>) -> Option<Violation> {
     const KEY: &str = "container.apparmor.security.beta.kubernetes.io/";
     let mut values = Words::new();
-    let mut forbidden = |holder: &Value| {
+    let mut is_forbidden = |holder: &Value| {
         let Some(profile) = holder.pointer("/securityContext/appArmorProfile") else {
             return false;
         };
         let kind = text(profile, "/type");
-        let bad = !["RuntimeDefault", "Localhost"].contains(&kind);
-        if bad {
+        let is_bad = !["RuntimeDefault", "Localhost"].contains(&kind);
+        if is_bad {
             values.insert(kind.into());
         }
-        bad
+        is_bad
     };
-    let on_pod = forbidden(pod.spec);
-    let containers = pod.which(forbidden);
-    let allowed =
+
+    let on_pod = is_forbidden(pod.spec);
+    let containers = pod.which(is_forbidden);
+
+    let is_allowed =
         |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
     let annotations: Words = pod
         .annotations()
-        .filter(|(key, value)| key.starts_with(KEY) && !allowed(value))
+        .filter(|(key, value)| key.starts_with(KEY) && !is_allowed(value))
         .map(|(key, value)| format!("{key}={value:?}"))
         .collect();
+
     let annotated = (!annotations.is_empty()).then(|| plural("annotation", annotations.len()));
     let setters: Vec<String> = setters(on_pod, &containers).into_iter().chain(annotated).collect();
     if setters.is_empty() {
         return None;
     }
+
     let values: Vec<String> = values.into_iter().chain(annotations).collect();
     violation(
         &plural("forbidden AppArmor profile", values.len()),
@@ -243,8 +247,8 @@ const DEFAULT_CAPABILITIES: [&str; 13] = [
 ];
 
 fn capabilities<'a>(container: &'a Value, list: &str) -> impl Iterator<Item = &'a str> {
-    let all = container["securityContext"]["capabilities"][list].as_array();
-    all.into_iter().flatten().filter_map(Value::as_str)
+    let names = container["securityContext"]["capabilities"][list].as_array();
+    names.into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// The containers that add capabilities outside `allowed`, and those capabilities.
@@ -304,19 +308,23 @@ fn host_path_volumes(pod: PodLike<'_>) -> Option<Violation> {
 fn host_ports(pod: PodLike<'_>) -> Option<Violation> {
     let mut ports = Words::new();
     let containers = pod.which(|container| {
-        let all = container["ports"].as_array().into_iter().flatten();
-        let host: Vec<i64> =
-            all.filter_map(|port| port["hostPort"].as_i64()).filter(|port| *port != 0).collect();
+        let declared = container["ports"].as_array().into_iter().flatten();
+        let host: Vec<i64> = declared
+            .filter_map(|port| port["hostPort"].as_i64())
+            .filter(|port| *port != 0)
+            .collect();
         ports.extend(host.iter().map(ToString::to_string));
         !host.is_empty()
     });
+
     if containers.is_empty() {
         return None;
     }
+
     let ports: Vec<String> = ports.into_iter().collect();
     let uses = uses(containers.len());
-    let word = plural("hostPort", ports.len());
-    let detail = format!("{} {uses} {word} {}", named("container", containers), ports.join(", "));
+    let noun = plural("hostPort", ports.len());
+    let detail = format!("{} {uses} {noun} {}", named("container", containers), ports.join(", "));
     violation("hostPort", detail)
 }
 
@@ -328,20 +336,19 @@ fn host_probes_and_lifecycle(pod: PodLike<'_>) -> Option<Violation> {
         "/lifecycle/postStart",
         "/lifecycle/preStop",
     ];
+
     let mut hosts = Words::new();
-    let containers: Words = pod
-        .which(|container| {
-            let handlers = HANDLERS.iter().filter_map(|handler| container.pointer(handler));
-            let named = handlers.flat_map(|handler| {
-                ["/httpGet/host", "/tcpSocket/host"].map(|at| text(handler, at))
-            });
-            let named: Vec<&str> = named.filter(|host| !host.is_empty()).collect();
-            hosts.extend(named.iter().map(ToString::to_string));
-            !named.is_empty()
-        })
-        .into_iter()
-        .map(Into::into)
-        .collect();
+    let violators = pod.which(|container| {
+        let handlers = HANDLERS.iter().filter_map(|handler| container.pointer(handler));
+        let given: Vec<&str> = handlers
+            .flat_map(|handler| [text(handler, "/httpGet/host"), text(handler, "/tcpSocket/host")])
+            .filter(|host| !host.is_empty())
+            .collect();
+        hosts.extend(given.iter().map(ToString::to_string));
+        !given.is_empty()
+    });
+    let containers: Words = violators.into_iter().map(Into::into).collect();
+
     if containers.is_empty() {
         return None;
     }
@@ -375,36 +382,39 @@ fn proc_mount(pod: PodLike<'_>) -> Option<Violation> {
 const SELINUX: [&str; 4] = ["", "container_t", "container_init_t", "container_kvm_t"];
 const SELINUX_31: &[&str] = &["container_engine_t"];
 
-fn selinux(pod: PodLike<'_>, more: &[&str]) -> Option<Violation> {
+fn selinux(pod: PodLike<'_>, extra_types: &[&str]) -> Option<Violation> {
     let mut types = Words::new();
-    let mut user = false;
-    let mut role = false;
-    let mut forbidden = |holder: &Value| {
+    let mut has_user = false;
+    let mut has_role = false;
+    let mut is_forbidden = |holder: &Value| {
         let Some(options) = holder.pointer("/securityContext/seLinuxOptions") else {
             return false;
         };
         let kind = text(options, "/type");
-        let bad_type = !SELINUX.contains(&kind) && !more.contains(&kind);
+        let bad_type = !SELINUX.contains(&kind) && !extra_types.contains(&kind);
         if bad_type {
             types.insert(kind.into());
         }
+
         let sets_user = !text(options, "/user").is_empty();
         let sets_role = !text(options, "/role").is_empty();
-        user |= sets_user;
-        role |= sets_role;
+        has_user |= sets_user;
+        has_role |= sets_role;
         bad_type || sets_user || sets_role
     };
-    let on_pod = forbidden(pod.spec);
-    let containers = pod.which(forbidden);
+
+    let on_pod = is_forbidden(pod.spec);
+    let containers = pod.which(is_forbidden);
     let who = setters(on_pod, &containers)?;
+
     let types = (!types.is_empty()).then(|| named("type", types));
-    let user = user.then(|| "user may not be set".into());
-    let role = role.then(|| "role may not be set".into());
-    let what: Vec<String> = types.into_iter().chain(user).chain(role).collect();
-    let what = what.join("; ");
+    let user = has_user.then(|| "user may not be set".into());
+    let role = has_role.then(|| "role may not be set".into());
+    let problems: Vec<String> = types.into_iter().chain(user).chain(role).collect();
+    let problems = problems.join("; ");
     violation(
         "seLinuxOptions",
-        format!("{who} set forbidden securityContext.seLinuxOptions: {what}"),
+        format!("{who} set forbidden securityContext.seLinuxOptions: {problems}"),
     )
 }
 
@@ -412,21 +422,25 @@ fn selinux(pod: PodLike<'_>, more: &[&str]) -> Option<Violation> {
 fn seccomp_annotations(pod: PodLike<'_>) -> Option<Violation> {
     const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
     const CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
-    let allowed = |value: &str| {
+
+    let is_allowed = |value: &str| {
         matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/")
     };
     let names = pod.which(|_| true);
-    let read = |key: &str| {
+    let is_seccomp_key = |key: &str| {
         key == POD || key.strip_prefix(CONTAINER).is_some_and(|name| names.contains(&name))
     };
-    let bad = pod.annotations().filter(|(key, value)| read(key) && !allowed(value));
-    let bad: Words = bad.map(|(key, value)| format!("{key}={value:?}")).collect();
-    if bad.is_empty() {
+
+    let forbidden =
+        pod.annotations().filter(|(key, value)| is_seccomp_key(key) && !is_allowed(value));
+    let forbidden: Words = forbidden.map(|(key, value)| format!("{key}={value:?}")).collect();
+    if forbidden.is_empty() {
         return None;
     }
-    let word = plural("annotation", bad.len());
-    let list = Vec::from_iter(bad).join(", ");
-    violation("seccompProfile", format!("forbidden {word} {list}"))
+
+    let noun = plural("annotation", forbidden.len());
+    let list = Vec::from_iter(forbidden).join(", ");
+    violation("seccompProfile", format!("forbidden {noun} {list}"))
 }
 
 fn seccomp_type(holder: &Value) -> Option<&str> {
@@ -500,6 +514,7 @@ fn restricted_volumes(pod: PodLike<'_>) -> Option<Violation> {
         "projected",
         "secret",
     ];
+
     let mut names = Vec::new();
     let mut types = Words::new();
     for volume in pod.volumes() {
@@ -512,9 +527,11 @@ fn restricted_volumes(pod: PodLike<'_>) -> Option<Violation> {
             types.insert(source.into());
         }
     }
+
     if names.is_empty() {
         return None;
     }
+
     let uses = uses(names.len());
     let types = named("restricted volume type", types);
     violation("restricted volume types", format!("{} {uses} {types}", named("volume", names)))

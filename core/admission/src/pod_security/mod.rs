@@ -38,52 +38,60 @@ pub(crate) fn validate(
     if attributes.target() == ("", "namespaces", "") {
         return namespace(ctx, attributes, object);
     }
+
     let is_pod =
         matches!(attributes.target(), ("", "pods", sub) if !IGNORED_SUBRESOURCES.contains(&sub));
     let template = || pod_template(attributes, object).map(|(_, template)| template);
     let pod = if is_pod { Some(object) } else { template() };
-    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
-    let Some(pod) = pod.filter(|_| written) else { return Ok(()) };
-    let note = |key: &str, text: &dyn Fn() -> String| {
+    let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
+    let Some(pod) = pod.filter(|_| is_write) else { return Ok(()) };
+
+    let annotate = |key: &str, text: &dyn Fn() -> String| {
         ctx.audit.annotate(&format!("pod-security.kubernetes.io/{key}"), text);
     };
-    if let Some(what) = exempt(ctx, attributes) {
-        note("exempt", &|| what.to_owned());
+    if let Some(detail) = exempt(ctx, attributes) {
+        annotate("exempt", &|| detail.to_owned());
         return Ok(());
     }
+
     let policy = policy_of(ctx, attributes.namespace);
-    let unchanged = is_pod && attributes.old.is_some_and(|old| !is_significant(object, old));
-    if unchanged && !policy.is_privileged() {
+    let is_unchanged = is_pod && attributes.old.is_some_and(|old| !is_significant(object, old));
+    if is_unchanged && !policy.is_privileged() {
         return Ok(());
     }
     if !policy.is_privileged() && has_exempt_class(ctx, pod) {
-        note("exempt", &|| "runtimeClass".to_owned());
+        annotate("exempt", &|| "runtimeClass".to_owned());
         return Ok(());
     }
+
     if is_pod {
-        note("enforce-policy", &|| policy.enforce.to_string());
+        annotate("enforce-policy", &|| policy.enforce.to_string());
     }
     if policy.is_privileged() {
         return Ok(());
     }
+
     let pod = PodLike::of(pod);
     let violations = evaluate(policy.audit, pod);
     if !violations.is_empty() {
-        let what = details(&violations);
-        note("audit-violations", &|| {
-            format!("would violate PodSecurity \"{}\": {what}", policy.audit)
+        let detail = details(&violations);
+        annotate("audit-violations", &|| {
+            format!("would violate PodSecurity \"{}\": {detail}", policy.audit)
         });
     }
+
     let violations = if is_pod { evaluate(policy.enforce, pod) } else { Vec::new() };
     if !violations.is_empty() {
-        let why = format!("violates PodSecurity \"{}\": {}", policy.enforce, details(&violations));
+        let message =
+            format!("violates PodSecurity \"{}\": {}", policy.enforce, details(&violations));
         let name = text(object, "/metadata/name");
-        return Err(Status::forbidden(attributes.resource, name, &why));
+        return Err(Status::forbidden(attributes.resource, name, &message));
     }
+
     let violations = evaluate(policy.warn, pod);
     if !violations.is_empty() {
-        let what = details(&violations);
-        attributes.warn(format!("would violate PodSecurity \"{}\": {what}", policy.warn));
+        let detail = details(&violations);
+        attributes.warn(format!("would violate PodSecurity \"{}\": {detail}", policy.warn));
     }
     Ok(())
 }
@@ -130,23 +138,26 @@ fn namespace(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Resu
     let (policy, causes) = read(object);
     let (old_policy, old_causes) = attributes.old.map(read).unwrap_or_default();
     let name = text(object, "/metadata/name");
+
     if !causes.is_empty() && causes != old_causes {
         let kind = core(ctx, "namespaces").ok_or_else(Status::no_such_path)?;
         return Err(Status::invalid(kind, name, &causes));
     }
+
     let new = policy.enforce;
-    let was = old_policy.enforce;
-    let stricter = new.level != Level::Privileged
-        && new != was
-        && (new.version != was.version || new.level > was.level);
+    let old = old_policy.enforce;
+    let is_stricter = new.level != Level::Privileged
+        && new != old
+        && (new.version != old.version || new.level > old.level);
+
     let is_update = attributes.operation == Operation::Update;
     if config.exempt_namespaces.iter().any(|exempt| exempt == name) {
-        if stricter || !is_update {
+        if is_stricter || !is_update {
             exempt_warning(object, policy, config)
                 .into_iter()
                 .for_each(|text| attributes.warn(text));
         }
-    } else if stricter && is_update {
+    } else if is_stricter && is_update {
         violating_pods(ctx, name, new).into_iter().for_each(|text| attributes.warn(text));
     }
     Ok(())
@@ -157,18 +168,21 @@ fn exempt_warning(object: &Value, policy: Policy, config: &PodSecurity) -> Optio
     if policy.is_privileged() || policy == config.defaults {
         return None;
     }
+
     let labels = &object["metadata"]["labels"];
     let modes = [("enforce", policy.enforce), ("audit", policy.audit), ("warn", policy.warn)];
-    let set = modes.iter().filter(|(mode, level)| {
+    let labelled_modes = modes.iter().filter(|(mode, level)| {
         let key = format!("pod-security.kubernetes.io/{mode}");
-        let labelled = labels.get(&key).is_some() || labels.get(key + "-version").is_some();
-        level.level != Level::Privileged && labelled
+        let is_labelled = labels.get(&key).is_some() || labels.get(key + "-version").is_some();
+        level.level != Level::Privileged && is_labelled
     });
-    let set: Vec<String> = set.map(|(mode, level)| format!("{mode}={level}")).collect();
+    let labelled_modes: Vec<String> =
+        labelled_modes.map(|(mode, level)| format!("{mode}={level}")).collect();
+
     let name = text(object, "/metadata/name");
-    let set = set.join(", ");
+    let labelled_modes = labelled_modes.join(", ");
     Some(format!(
-        "namespace {name:?} is exempt from Pod Security, and the policy ({set}) will be ignored"
+        "namespace {name:?} is exempt from Pod Security, and the policy ({labelled_modes}) will be ignored"
     ))
 }
 
@@ -179,20 +193,23 @@ fn violating_pods(ctx: &Context, namespace: &str, enforce: LevelVersion) -> Vec<
     let pods: Vec<Value> = stored.iter().filter_map(|kv| tree(&kv.value).ok()).collect();
     let pods = pods.iter().filter(|pod| !has_exempt_class(ctx, pod));
     let pods = one_of_each_controller(pods);
-    let mut found: Vec<(String, Vec<&str>)> = Vec::new();
+
+    let mut by_reasons: Vec<(String, Vec<&str>)> = Vec::new();
     for pod in pods.iter().take(MAX_PODS_CHECKED) {
         let violations = evaluate(enforce, PodLike::of(pod));
         if violations.is_empty() {
             continue;
         }
+
         let reasons: Vec<&str> = violations.iter().map(|v| v.reason.as_str()).collect();
         let reasons = reasons.join(", ");
         let name = text(pod, "/metadata/name");
-        match found.iter_mut().find(|(known, _)| *known == reasons) {
+        match by_reasons.iter_mut().find(|(it, _)| *it == reasons) {
             Some((_, names)) => names.push(name),
-            None => found.push((reasons, [name].into())),
+            None => by_reasons.push((reasons, [name].into())),
         }
     }
+
     let mut warnings = Vec::new();
     if pods.len() > MAX_PODS_CHECKED {
         warnings.push(format!(
@@ -201,15 +218,16 @@ fn violating_pods(ctx: &Context, namespace: &str, enforce: LevelVersion) -> Vec<
             pods.len()
         ));
     }
-    if !found.is_empty() {
+    if !by_reasons.is_empty() {
         warnings.push(format!(
             "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \
              \"{enforce}\""
         ));
     }
-    let told: BTreeSet<String> =
-        found.iter().map(|(reasons, names)| format_warning(reasons, names)).collect();
-    warnings.into_iter().chain(told).collect()
+
+    let pod_warnings: BTreeSet<String> =
+        by_reasons.iter().map(|(reasons, names)| format_warning(reasons, names)).collect();
+    warnings.into_iter().chain(pod_warnings).collect()
 }
 
 /// `a (and 2 other pods): privileged`

@@ -60,9 +60,10 @@ impl Invocation {
     ) -> Result<Self, Failure> {
         if attributes.is_dry_run() && !["None", "NoneOnDryRun"].contains(&&*webhook.side_effects) {
             let name = &webhook.name;
-            let why = format!("admission webhook {name:?} does not support dry run");
-            return Err(Failure::Refused(Status::bad_request(why)));
+            let message = format!("admission webhook {name:?} does not support dry run");
+            return Err(Failure::Refused(Status::bad_request(message)));
         }
+
         let review = review::request(webhook, attributes, &kind, uid, trees.each_ref());
         let review = review.map_err(Failure::Calling)?;
         Ok(Self { webhook: webhook.clone(), kind, review })
@@ -80,10 +81,14 @@ impl Invocation {
         mutating: bool,
         attributes: &Attributes<'_>,
     ) -> Result<AdmissionResponse, Failure> {
-        let calling = |why: &str| Failure::Calling(format!("failed to call webhook: {why}"));
-        let answer = answer.map_err(|why| calling(&why))?;
-        let mut response = AdmissionResponse::read(&answer, &self.review, mutating)
-            .map_err(|why| Failure::Calling(format!("received invalid webhook response: {why}")))?;
+        let call_failure =
+            |error: &str| Failure::Calling(format!("failed to call webhook: {error}"));
+        let answer = answer.map_err(|error| call_failure(&error))?;
+        let mut response =
+            AdmissionResponse::read(&answer, &self.review, mutating).map_err(|error| {
+                Failure::Calling(format!("received invalid webhook response: {error}"))
+            })?;
+
         response.warnings.drain(..).for_each(|warning| attributes.warn(warning));
         match response.allowed {
             true => Ok(response),
@@ -107,7 +112,8 @@ impl Invocation {
                  for this operation"
             ))));
         }
-        let internal = |why: String| Failure::Refused(Status::internal(why));
+
+        let internal = |message: String| Failure::Refused(Status::internal(message));
         let patched = knarr_schema_core::json_patch(before, &patch)
             .map_err(|error| internal(format!("{error}")))?;
         let id = type_of(ctx, attributes, &self.kind).map_err(internal)?;
@@ -127,15 +133,17 @@ async fn matches(
     let ctx = exchange.context();
     let kind = webhook.matching.matching_kind(&ctx, attributes, object)?;
     let Some(kind) = kind else { return Ok(None) };
+
     let trees = versions.get(&kind).await.map_err(|status| Status::internal(status.message))?;
     if webhook.match_conditions.is_empty() {
         return Ok(Some((kind, trees)));
     }
+
     let variables = variables(&ctx, attributes, &kind, &trees);
     match webhook.match_conditions.all_match(&variables) {
-        Ok(hold) => Ok(hold.then_some((kind, trees))),
+        Ok(is_match) => Ok(is_match.then_some((kind, trees))),
         Err(_) if webhook.failure_policy == FailurePolicy::Ignore => Ok(None),
-        Err(why) => Err(Status::forbidden(attributes.resource, attributes.name, &why)),
+        Err(error) => Err(Status::forbidden(attributes.resource, attributes.name, &error)),
     }
 }
 
@@ -166,29 +174,33 @@ impl Mutating {
         if self.webhooks.is_empty() {
             return Ok(false);
         }
+
         self.reinvocation.begin(round, object);
-        let mut changed = false;
-        for (at, webhook) in self.webhooks.iter().enumerate() {
-            if !self.reinvocation.should_invoke(round, &at) {
+        let mut has_changed = false;
+        for (index, webhook) in self.webhooks.iter().enumerate() {
+            if !self.reinvocation.should_invoke(round, &index) {
                 continue;
             }
+
             let mut versions = Versions::new(exchange, attributes, object);
             let matched = matches(exchange, &mut versions, webhook, attributes, object).await?;
-            let Some(seen) = matched else { continue };
-            match mutate(exchange, attributes, webhook, seen).await {
+            let Some(matched) = matched else { continue };
+
+            match mutate(exchange, attributes, webhook, matched).await {
                 Ok(Some(mut tree)) => {
                     restore_if_invalid(attributes, object, &mut tree);
                     *object = tree;
-                    changed = true;
+                    has_changed = true;
                     self.reinvocation.require();
                 }
                 Ok(None) => {}
                 Err(failure) => failure.apply_policy(webhook)?,
             }
-            self.reinvocation.record_invocation(at, webhook.reinvocation_policy);
+            self.reinvocation.record_invocation(index, webhook.reinvocation_policy);
         }
+
         self.reinvocation.end(object);
-        Ok(changed)
+        Ok(has_changed)
     }
 }
 
@@ -202,19 +214,21 @@ async fn mutate(
     exchange: &Exchange,
     attributes: &Attributes<'_>,
     webhook: &Arc<Webhook>,
-    seen: (Arc<Kind>, Trees),
+    matched: (Arc<Kind>, Trees),
 ) -> Result<Option<Value>, Failure> {
     let ctx = exchange.context();
-    let invocation = Invocation::new(webhook, seen, attributes, &uid(&ctx, 0))?;
+    let invocation = Invocation::new(webhook, matched, attributes, &uid(&ctx, 0))?;
     let request = invocation.request(&ctx);
     drop(ctx);
+
     let answer = post(exchange, [request].into()).await.remove(0);
     let response = invocation.answer(answer, true, attributes)?;
     let patched = invocation.patched(&response, attributes, &exchange.context())?;
     let Some(tree) = patched else { return Ok(None) };
+
     let kinds = (&*invocation.kind, &**attributes.kind);
-    let own = in_version(exchange, attributes, kinds, [tree]).await;
-    own.map(|[tree]| Some(tree)).map_err(Failure::Refused)
+    let converted = in_version(exchange, attributes, kinds, [tree]).await;
+    converted.map(|[tree]| Some(tree)).map_err(Failure::Refused)
 }
 
 /// Calls all validating webhooks in parallel; the first denial is returned.
@@ -226,20 +240,23 @@ pub(crate) async fn validate(
     if is_exempt(attributes.kind) {
         return Ok(());
     }
+
     let ctx = exchange.context();
     let mut versions = Versions::new(exchange, attributes, object);
     let mut invocations = Vec::new();
     for webhook in ctx.views.validating_webhooks.iter() {
         let matched = matches(exchange, &mut versions, webhook, attributes, object).await?;
-        let Some(seen) = matched else { continue };
+        let Some(matched) = matched else { continue };
         let uid = uid(&ctx, invocations.len());
-        match Invocation::new(webhook, seen, attributes, &uid) {
+        match Invocation::new(webhook, matched, attributes, &uid) {
             Ok(invocation) => invocations.push(invocation),
             Err(failure) => failure.apply_policy(webhook)?,
         }
     }
+
     let requests = invocations.iter().map(|invocation| invocation.request(&ctx)).collect();
     drop(ctx);
+
     let answers = post(exchange, requests).await;
     for (invocation, answer) in invocations.iter().zip(answers) {
         if let Err(failure) = invocation.answer(answer, false, attributes) {

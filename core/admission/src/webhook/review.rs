@@ -36,6 +36,7 @@ pub(super) fn request(
          versions (v1, v1beta1)"
             .to_owned()
     })?;
+
     let mut request = admission_request(attributes, kind, uid);
     request["object"] = object.clone();
     request["oldObject"] = old.clone();
@@ -56,16 +57,17 @@ pub(crate) fn admission_request(attributes: &Attributes<'_>, kind: &Kind, uid: &
         "dryRun": attributes.is_dry_run(),
         "options": attributes.options,
     });
+
     // For a Namespace, the request's namespace is its own name.
     let is_namespace = attributes.resource == NAMESPACES;
     let namespace = if is_namespace { attributes.name } else { attributes.namespace };
-    let named = [
+    let optional_fields = [
         ("subResource", subresource),
         ("requestSubResource", subresource),
         ("name", attributes.name),
         ("namespace", namespace),
     ];
-    for (field, value) in named.into_iter().filter(|(_, value)| !value.is_empty()) {
+    for (field, value) in optional_fields.into_iter().filter(|(_, value)| !value.is_empty()) {
         request[field] = value.into();
     }
     request
@@ -115,9 +117,10 @@ impl AdmissionResponse {
         if self.uid != uid {
             return Err(format!("expected response.uid={uid:?}, got {:?}", self.uid));
         }
-        let word = |key: &str| review[key].as_str().unwrap_or_default();
-        let api_version = word("apiVersion");
-        let kind = word("kind");
+
+        let text_of = |key: &str| review[key].as_str().unwrap_or_default();
+        let api_version = text_of("apiVersion");
+        let kind = text_of("kind");
         if (api_version, kind) != (V1, "AdmissionReview") {
             return Err(format!(
                 "expected webhook response of {V1}, Kind=AdmissionReview, got {api_version}, \
@@ -152,8 +155,9 @@ impl AdmissionResponse {
             None | Some("JSONPatch") => {}
             Some(other) => return Err(format!("unsupported patch type {other:?}")),
         }
+
         let undecodable =
-            |why: String| format!("received undecodable patch in webhook response: {why}");
+            |error: String| format!("received undecodable patch in webhook response: {error}");
         let patch = STANDARD.decode(patch).map_err(|error| undecodable(error.to_string()))?;
         let patch: Value =
             serde_json::from_slice(&patch).map_err(|error| undecodable(error.to_string()))?;
@@ -163,19 +167,20 @@ impl AdmissionResponse {
     /// The Status for a denial.
     pub(super) fn refusal(&self, webhook: &str) -> Status {
         let result = self.result.as_ref().unwrap_or(&Value::Null);
-        let word = |key: &str| result[key].as_str().filter(|text| !text.is_empty());
+        let text_of = |key: &str| result[key].as_str().filter(|text| !text.is_empty());
         let denied = format!("admission webhook {webhook:?} denied the request");
-        let message = match word("message").or(word("reason")) {
-            Some(why) => format!("{denied}: {why}"),
+        let message = match text_of("message").or(text_of("reason")) {
+            Some(detail) => format!("{denied}: {detail}"),
             None => format!("{denied} without explanation"),
         };
+
         let code = result["code"].as_u64().and_then(|code| u16::try_from(code).ok());
         let mut status = Status::new(Reason::Unknown, message);
         status.code = code.filter(|code| (400..600).contains(code)).unwrap_or(400);
         status.details = result.get("details").filter(|details| details.is_object()).cloned();
-        match word("reason").map(|reason| (reason, Reason::parse(reason))) {
+        match text_of("reason").map(|reason| (reason, Reason::parse(reason))) {
             Some((_, Some(reason))) => status.reason = reason,
-            Some((own, None)) => status.own_reason = Some(own.to_owned()),
+            Some((unknown, None)) => status.own_reason = Some(unknown.to_owned()),
             None => {}
         }
         status
