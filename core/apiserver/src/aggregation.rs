@@ -33,9 +33,10 @@ pub(crate) const API_SERVICES: GroupResource<'_> =
 
 /// The request for an aggregated API server's OpenAPI document.
 pub fn openapi_request(ctx: &Context, name: &str) -> Option<ProxyTarget> {
-    let own = ctx.views.api_services.named(name).filter(|own| own.is_available)?;
+    let api_service =
+        ctx.views.api_services.named(name).filter(|api_service| api_service.is_available)?;
     let user = User { name: "system:aggregator".to_owned(), ..User::default() };
-    own.target(ctx, "/openapi/v2".to_owned(), identity(&user)).ok()
+    api_service.target(ctx, "/openapi/v2".to_owned(), identity(&user)).ok()
 }
 
 /// Whether requests for this path are proxied with their body unread.
@@ -108,48 +109,58 @@ impl Availability {
 /// # Errors
 /// If the server cannot be probed.
 pub fn discovery_check(ctx: &Context, name: &str) -> Result<ProxyTarget, Availability> {
-    let gone = || Availability::missing("ServiceNotFound", String::new());
-    let own = ctx.views.api_services.named(name).ok_or_else(gone)?;
-    let ServiceReference { namespace, name, port, .. } = own.service.as_ref().ok_or_else(gone)?;
+    let not_found = || Availability::missing("ServiceNotFound", String::new());
+    let api_service = ctx.views.api_services.named(name).ok_or_else(not_found)?;
+    let ServiceReference { namespace, name, port, .. } =
+        api_service.service.as_ref().ok_or_else(not_found)?;
     let service = format!("service/{name} in {namespace:?}");
+
     let key = ObjectKey::new(namespace, name);
     let services = GroupResource { group: "", resource: "services" };
     let kind = ctx.catalog().preferred(services);
-    let found = kind.and_then(|kind| ctx.snapshot.tree(kind, &key)).ok_or_else(|| {
+    let object = kind.and_then(|kind| ctx.snapshot.tree(kind, &key)).ok_or_else(|| {
         Availability::missing("ServiceNotFound", format!("{service} is not present"))
     })?;
-    let mut ports = found["spec"]["ports"].as_array().into_iter().flatten();
-    let service_port = ports.find(|one| one["port"] == *port);
-    let has_endpoints = found["spec"]["type"] != "ExternalName";
+
+    let mut ports = object["spec"]["ports"].as_array().into_iter().flatten();
+    let service_port = ports.find(|it| it["port"] == *port);
+    let has_endpoints = object["spec"]["type"] != "ExternalName";
     if has_endpoints && service_port.is_none() {
-        let why = format!("{service} is not listening on port {port}");
-        return Err(Availability::missing("ServicePortError", why));
+        let message = format!("{service} is not listening on port {port}");
+        return Err(Availability::missing("ServicePortError", message));
     }
     if has_endpoints && slices_of(ctx, &key).is_empty() {
-        let why = format!("cannot find endpointslices for {service}");
-        return Err(Availability::missing("EndpointsNotFound", why));
+        let message = format!("cannot find endpointslices for {service}");
+        return Err(Availability::missing("EndpointsNotFound", message));
     }
+
     let user = User { name: "system:kube-aggregator".to_owned(), ..User::default() };
     let user = User { groups: ["system:masters".to_owned()].into(), ..user };
-    let path = format!("/apis/{}/{}", own.group, own.version);
-    own.target(ctx, path, identity(&user)).map_err(|_| {
+    let path = format!("/apis/{}/{}", api_service.group, api_service.version);
+    api_service.target(ctx, path, identity(&user)).map_err(|_| {
         let port = service_port.map_or("", |port| text(port, "/name"));
-        let why = format!("endpointslices for {service} have no addresses with port name {port:?}");
-        Availability::missing("MissingEndpoints", why)
+        let message =
+            format!("endpointslices for {service} have no addresses with port name {port:?}");
+        Availability::missing("MissingEndpoints", message)
     })
 }
 
 /// The strategic merge patch for an APIService's status; `None` if it is up to date.
-pub fn availability(ctx: &Context, name: &str, now: &Availability) -> Option<Value> {
+pub fn availability(ctx: &Context, name: &str, probed: &Availability) -> Option<Value> {
     let kind = ctx.catalog().preferred(API_SERVICES)?;
     let object = ctx.snapshot.tree(kind, &ObjectKey::new("", name))?;
-    let status = if now.is_available { "True" } else { "False" };
+
+    let status = if probed.is_available { "True" } else { "False" };
     let old = condition(&object).unwrap_or(&Value::Null);
-    if old["status"] == status && old["reason"] == now.reason && old["message"] == *now.message {
+    if old["status"] == status
+        && old["reason"] == probed.reason
+        && old["message"] == *probed.message
+    {
         return None;
     }
-    let mut new = json!({"type": "Available", "status": status, "reason": now.reason,
-        "message": now.message});
+
+    let mut new = json!({"type": "Available", "status": status, "reason": probed.reason,
+        "message": probed.message});
     if old["status"] != status {
         new["lastTransitionTime"] = seconds(ctx.now).into();
     }

@@ -35,28 +35,33 @@ pub(crate) fn authorized(
 
 /// Records the request body: objects decoded, patches as sent.
 pub(crate) fn sent(ctx: &Context, info: &RequestInfo, body: &[u8]) {
-    let object = || {
-        let kind = info.kind.as_ref().filter(|_| ["create", "update"].contains(&info.verb))?;
-        let schema = ctx.schema();
-        let id = schema.kind_type(&kind.group, &kind.version, &kind.kind)?;
-        let mut tree = schema.decode(id, body).ok()?.tree;
-        schema.default(id, &mut tree);
-        tree["kind"] = kind.kind.as_str().into();
-        tree["apiVersion"] = kind.api_version().into();
-        Some(tree)
-    };
-    let plain = || serde_json::from_slice(body).ok();
-    let options = || {
-        let mut options = plain().filter(Value::is_object)?;
-        options["kind"] = "DeleteOptions".into();
-        options["apiVersion"] = "meta.k8s.io/__internal".into();
-        Some(options)
-    };
     if info.verb == "patch" {
-        ctx.audit.note(Level::Request, |record| record.request_patch(plain()));
+        ctx.audit
+            .note(Level::Request, |record| record.request_patch(serde_json::from_slice(body).ok()));
     } else if !body.is_empty() {
-        request_object(ctx, || object().or_else(options));
+        request_object(ctx, || {
+            decode_written_object(ctx, info, body).or_else(|| decode_delete_options(body))
+        });
     }
+}
+
+fn decode_written_object(ctx: &Context, info: &RequestInfo, body: &[u8]) -> Option<Value> {
+    let kind = info.kind.as_ref().filter(|_| ["create", "update"].contains(&info.verb))?;
+    let schema = ctx.schema();
+    let id = schema.kind_type(&kind.group, &kind.version, &kind.kind)?;
+
+    let mut tree = schema.decode(id, body).ok()?.tree;
+    schema.default(id, &mut tree);
+    tree["kind"] = kind.kind.as_str().into();
+    tree["apiVersion"] = kind.api_version().into();
+    Some(tree)
+}
+
+fn decode_delete_options(body: &[u8]) -> Option<Value> {
+    let mut options = serde_json::from_slice::<Value>(body).ok().filter(Value::is_object)?;
+    options["kind"] = "DeleteOptions".into();
+    options["apiVersion"] = "meta.k8s.io/__internal".into();
+    Some(options)
 }
 
 /// Records the request object.
@@ -73,16 +78,18 @@ pub(crate) fn answered(ctx: &Context, response: &Response) {
     let Body::Chunks(chunks) = &response.body else { return };
     let size: usize = chunks.iter().map(Bytes::len).sum();
     let body = || serde_json::from_slice::<Value>(&response.bytes()?).ok();
-    let says_status =
+    let mentions_status =
         |chunk: &Bytes| str::from_utf8(chunk).is_ok_and(|text| text.contains(r#""kind":"Status""#));
+
     ctx.audit.note(Level::Metadata, |record| {
         // Only a single-chunk body can be a Status: stored objects come in several chunks.
-        let status = matches!(&chunks[..], [chunk] if says_status(chunk)).then(body).flatten();
+        let status = matches!(&chunks[..], [chunk] if mentions_status(chunk)).then(body).flatten();
         if let Some(status) = status.filter(|status| status["kind"] == "Status") {
             let status = knarr_json_core::from_value(status);
             record.response_status(status.unwrap_or_default());
         }
     });
+
     ctx.audit.note(Level::RequestResponse, |record| {
         if size > MAX_OBJECT {
             record.response_object(None);

@@ -67,48 +67,63 @@ fn unauthorized() -> Status {
 
 /// Checks that a token's service account and bound objects still exist.
 fn service_account(ctx: &Context, claims: &Claims) -> Result<User, Status> {
-    let lives = |resource: &str, namespace: &str, name: &str, uid: &str| {
-        let kind = ctx.catalog().preferred(GroupResource { group: "", resource })?;
-        let object = ctx.snapshot.tree(kind, &ObjectKey::new(namespace, name))?;
-        let deleted = text(&object, "/metadata/deletionTimestamp").parse::<Timestamp>();
-        let gone = deleted.is_ok_and(|at| at < ctx.now - LEEWAY);
-        (text(&object, "/metadata/uid") == uid && !gone).then_some(())
-    };
-    let space = claims.namespace.as_str();
+    let token_namespace = claims.namespace.as_str();
     let account = Some((claims.name.clone(), claims.uid.clone()));
     // A Pod-bound token stays valid if the Pod's node is deleted.
     let node = claims.node.as_ref().filter(|_| claims.pod.is_none());
     for (resource, namespace, bound) in [
-        ("serviceaccounts", space, account.as_ref()),
-        ("secrets", space, claims.secret.as_ref()),
-        ("pods", space, claims.pod.as_ref()),
+        ("serviceaccounts", token_namespace, account.as_ref()),
+        ("secrets", token_namespace, claims.secret.as_ref()),
+        ("pods", token_namespace, claims.pod.as_ref()),
         ("nodes", "", node),
     ] {
-        if let Some((name, uid)) = bound {
-            lives(resource, namespace, name, uid).ok_or_else(unauthorized)?;
+        if let Some((name, uid)) = bound
+            && !bound_object_exists(ctx, resource, namespace, name, uid)
+        {
+            return Err(unauthorized());
         }
     }
-    if claims.legacy.as_ref().is_some_and(|legacy| !holds_token(ctx, space, legacy)) {
+
+    if claims.legacy.as_ref().is_some_and(|legacy| !holds_token(ctx, token_namespace, legacy)) {
         return Err(unauthorized());
     }
+
     let namespace = &claims.namespace;
     let groups = ["system:serviceaccounts", &format!("system:serviceaccounts:{namespace}")];
     let mut user = User::new(format!("system:serviceaccount:{namespace}:{}", claims.name), &groups);
     user.uid = claims.uid.clone();
-    let mut extra = |key: &str, value: &str| {
+
+    let mut add_extra = |key: &str, value: &str| {
         let key = format!("authentication.kubernetes.io/{key}");
         user.extra.insert(key, [value.to_owned()].into());
     };
     if !claims.id.is_empty() {
-        extra("credential-id", &format!("JTI={}", claims.id));
+        add_extra("credential-id", &format!("JTI={}", claims.id));
     }
-    for (what, bound) in [("pod", &claims.pod), ("node", &claims.node)] {
+    for (object_kind, bound) in [("pod", &claims.pod), ("node", &claims.node)] {
         if let Some((name, uid)) = bound {
-            extra(&format!("{what}-name"), name);
-            extra(&format!("{what}-uid"), uid);
+            add_extra(&format!("{object_kind}-name"), name);
+            add_extra(&format!("{object_kind}-uid"), uid);
         }
     }
     Ok(user)
+}
+
+/// An object counts as existing until `LEEWAY` after its deletion timestamp.
+fn bound_object_exists(
+    ctx: &Context,
+    resource: &str,
+    namespace: &str,
+    name: &str,
+    uid: &str,
+) -> bool {
+    let kind = ctx.catalog().preferred(GroupResource { group: "", resource });
+    let object = kind.and_then(|kind| ctx.snapshot.tree(kind, &ObjectKey::new(namespace, name)));
+    let Some(object) = object else { return false };
+
+    let deleted_at = text(&object, "/metadata/deletionTimestamp").parse::<Timestamp>();
+    let is_deleted = deleted_at.is_ok_and(|time| time < ctx.now - LEEWAY);
+    text(&object, "/metadata/uid") == uid && !is_deleted
 }
 
 /// Whether a Secret still holds a legacy token, and has not been invalidated for lack of use.
@@ -126,29 +141,34 @@ fn holds_token(ctx: &Context, namespace: &str, (name, digest): &(String, [u8; 32
 /// A bootstrap token: a Secret `bootstrap-token-ID` in kube-system that is not expired.
 fn bootstrap_token(ctx: &Context, token: &str) -> Result<User, Status> {
     let (id, secret) = token.split_once('.').ok_or_else(unauthorized)?;
-    let plain = |word: &str, length: usize| {
+    let is_alphanumeric = |word: &str, length: usize| {
         word.len() == length && word.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
     };
-    let is_well_formed = plain(id, TOKEN_ID_LEN) && plain(secret, TOKEN_SECRET_LEN);
+    let is_well_formed =
+        is_alphanumeric(id, TOKEN_ID_LEN) && is_alphanumeric(secret, TOKEN_SECRET_LEN);
     if !ctx.config.access.has_bootstrap_tokens || !is_well_formed {
         return Err(unauthorized());
     }
+
     let secrets = GroupResource { group: "", resource: "secrets" };
     let kind = ctx.catalog().preferred(secrets).ok_or_else(unauthorized)?;
     let name = format!("bootstrap-token-{id}");
     let object = ctx.snapshot.tree(kind, &ObjectKey::new("kube-system", name));
     let object = object.ok_or_else(unauthorized)?;
+
     let data = |key: &str| secret_data(&object, key).unwrap_or_default();
-    let same = data("token-secret").as_bytes().ct_eq(secret.as_bytes());
+    let secret_matches = data("token-secret").as_bytes().ct_eq(secret.as_bytes());
     // As upstream, an expiration that cannot be parsed counts as expired.
-    let end = data("expiration");
-    let expired = !end.is_empty() && !end.parse::<Timestamp>().is_ok_and(|at| at > ctx.now);
-    let usable = text(&object, "/type") == "bootstrap.kubernetes.io/token"
+    let expiration = data("expiration");
+    let is_expired =
+        !expiration.is_empty() && !expiration.parse::<Timestamp>().is_ok_and(|time| time > ctx.now);
+    let is_usable = text(&object, "/type") == "bootstrap.kubernetes.io/token"
         && data("usage-bootstrap-authentication") == "true"
         && text(&object, "/metadata/deletionTimestamp").is_empty();
-    if !bool::from(same) || expired || !usable {
+    if !bool::from(secret_matches) || is_expired || !is_usable {
         return Err(unauthorized());
     }
+
     let extra = data("auth-extra-groups");
     let extra = extra.split(',').filter(|group| group.starts_with("system:bootstrappers:"));
     let groups: Vec<&str> = ["system:bootstrappers"].into_iter().chain(extra).collect();
@@ -196,6 +216,7 @@ mod tests {
         let snapshot = Snapshot::new(Arc::new(keyspace), revision);
         let mut views = Views::new(Schema::builtin());
         views.advance(&snapshot);
+
         let config = Config::new("x", Vec::new());
         let now = "2026-01-01T00:00:00Z".parse().expect("a time");
         let views = Arc::new(views);
@@ -236,6 +257,7 @@ mod tests {
             (good, |data| data["expiration"] = "tomorrow".into(), false),
             (good, |data| data["usage-bootstrap-authentication"] = "false".into(), false),
         ];
+
         for (token, change, expected) in cases {
             let key = "/registry/secrets/kube-system/bootstrap-token-abcdef";
             let user = in_context(&[(key, token_secret(change))], |ctx| {

@@ -32,9 +32,10 @@ pub(crate) async fn serve(
     kind: &Arc<Kind>,
     user: &User,
 ) -> Result<Option<Response>, Status> {
-    let connects = || review(exchange, info, kind, user, streams::connect_options(info));
+    let admit_connect = || review(exchange, info, kind, user, streams::connect_options(info));
     let body = || body(exchange, request, info, kind, user);
-    let answer = match (info.group.as_str(), info.resource.as_str(), info.subresource.as_str()) {
+
+    let response = match (info.group.as_str(), info.resource.as_str(), info.subresource.as_str()) {
         ("authorization.k8s.io", "selfsubjectrulesreviews", _) => {
             reviews::rules(&exchange.context(), body().await?, user)?
         }
@@ -69,19 +70,19 @@ pub(crate) async fn serve(
         ("", "pods", "eviction") => evict(exchange, kind, info, &body().await?, user).await?,
         ("", "pods", "log") => streams::log(&exchange.context(), kind, info, &request.query)?,
         ("", "pods", "exec" | "attach" | "portforward") => {
-            connects().await?;
+            admit_connect().await?;
             streams::session(&exchange.context(), kind, info, user)?
         }
         ("", "componentstatuses", _) => {
             component_status::serve(&exchange.context(), request, info, kind)?
         }
         ("", _, "proxy") => {
-            connects().await?;
+            admit_connect().await?;
             streams::proxy(&exchange.context(), kind, info, request)?
         }
         _ => return Ok(None),
     };
-    Ok(Some(answer))
+    Ok(Some(response))
 }
 
 /// Runs admission on a body that is not stored.
@@ -98,10 +99,11 @@ async fn review(
         }
         _ => (attributes::Operation::Create, options(info, None)),
     };
-    let place = (kind, info.subresource.as_str());
+
+    let target = (kind, info.subresource.as_str());
     let writer = (user, &options);
     let features = exchange.context().config.features;
-    let mut attributes = Attributes::new(operation, place, &info.object, None, writer, features);
+    let mut attributes = Attributes::new(operation, target, &info.object, None, writer, features);
     admission::review(exchange, &mut attributes, &mut object).await?;
     Ok(object)
 }
@@ -119,6 +121,7 @@ async fn body(
         .map_err(|error| Status::bad_request(format!("{error}")))?;
     let object = typed(object, kind, &info.subresource)?;
     check_types(&exchange.context(), &object, &body.json)?;
+
     audit::request_object(&exchange.context(), || Some(object.clone()));
     review(exchange, info, kind, user, object).await
 }
@@ -139,9 +142,10 @@ fn typed(mut tree: Value, kind: &Kind, subresource: &str) -> Result<Value, Statu
     if !tree.is_object() {
         return Err(Status::bad_request("the body is not an object"));
     }
+
     let sub = kind.subresource(subresource);
-    let own = (kind.api_version(), kind.kind.clone());
-    let (api_version, name) = sub.map_or(own, |s| (s.api_version.clone(), s.kind.clone()));
+    let of_kind = (kind.api_version(), kind.kind.clone());
+    let (api_version, name) = sub.map_or(of_kind, |s| (s.api_version.clone(), s.kind.clone()));
     tree["apiVersion"] = api_version.into();
     tree["kind"] = name.into();
     Ok(tree)
@@ -152,12 +156,14 @@ async fn token_review(exchange: &Exchange, mut review: Value) -> Result<Response
     if token.is_empty() {
         return Err(Status::bad_request("token is required for TokenReview in authentication"));
     }
+
     let audiences = strings(&review, "/spec/audiences");
-    let whose = exchange.verify_token(token, audiences).await;
-    let user = |(whose, audiences)| {
-        Some((auth::authenticate(&exchange.context(), &whose).ok()?, audiences))
+    let verified = exchange.verify_token(token, audiences).await;
+    let authenticate = |(credential, audiences)| {
+        Some((auth::authenticate(&exchange.context(), &credential).ok()?, audiences))
     };
-    match whose.and_then(user) {
+
+    match verified.and_then(authenticate) {
         Some((user, audiences)) => {
             set(&mut review, &["status", "authenticated"], true.into());
             set(&mut review, &["status", "user"], user_info(&user));
@@ -183,6 +189,7 @@ async fn bind(
     if text(binding, "/target/name").is_empty() {
         return Err(Status::bad_request("Binding is invalid: target.name: Required value"));
     }
+
     let operation = Operation::Bind(binding.clone());
     let write = Write::bare(kind, Subresource::Whole, user.clone(), operation, pod);
     write.answering_status(dry_run(info)?).run(exchange).await
@@ -197,13 +204,14 @@ pub(crate) fn bound(
 ) -> Result<Value, Status> {
     let name = text(pod, "/metadata/name");
     let uid = text(binding, "/metadata/uid");
-    let conflict = |why: String| Status::conflict(kind.group_resource(), name, &why);
-    let found = text(pod, "/metadata/uid");
-    if !uid.is_empty() && uid != found {
+    let conflict = |message: String| Status::conflict(kind.group_resource(), name, &message);
+    let pod_uid = text(pod, "/metadata/uid");
+    if !uid.is_empty() && uid != pod_uid {
         return Err(conflict(format!(
-            "Precondition failed: UID in precondition: {uid}, UID in object meta: {found}"
+            "Precondition failed: UID in precondition: {uid}, UID in object meta: {pod_uid}"
         )));
     }
+
     if !text(pod, "/metadata/deletionTimestamp").is_empty() {
         return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
     }
@@ -216,14 +224,16 @@ pub(crate) fn bound(
     if pod["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
         return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
     }
+
     let mut pod = pod.clone();
     set(&mut pod, &["spec", "nodeName"], binding["target"]["name"].clone());
     remove(&mut pod, &["status", "nominatedNodeName"]);
-    for words in ["labels", "annotations"] {
-        for (key, value) in binding["metadata"][words].as_object().into_iter().flatten() {
-            set(&mut pod, &["metadata", words, key], value.as_str().unwrap_or_default().into());
+    for field in ["labels", "annotations"] {
+        for (key, value) in binding["metadata"][field].as_object().into_iter().flatten() {
+            set(&mut pod, &["metadata", field, key], value.as_str().unwrap_or_default().into());
         }
     }
+
     let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
     conditions.retain(|condition| condition["type"] != "PodScheduled");
     conditions.push(json!({"type": "PodScheduled", "status": "True", "lastProbeTime": null,
@@ -243,7 +253,8 @@ async fn evict(
     let options = serde_json::to_vec(&eviction["deleteOptions"]).unwrap_or_default();
     let options = if eviction["deleteOptions"].is_object() { options } else { Vec::new() };
     let options = DeleteOptions::parse(&options, info)?;
-    let dry = dry_run(info)? || options.dry_run;
+    let is_dry_run = dry_run(info)? || options.dry_run;
+
     let operation = Operation::Evict(options);
     let write = Write::bare(
         kind.clone(),
@@ -252,5 +263,5 @@ async fn evict(
         operation,
         info.object.clone(),
     );
-    write.answering_status(dry).run(exchange).await
+    write.answering_status(is_dry_run).run(exchange).await
 }

@@ -56,19 +56,21 @@ pub fn objects(config: &Config) -> Vec<Value> {
     for name in ["default", "kube-system", "kube-public", "kube-node-lease"] {
         objects.push(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}));
     }
-    for (name, value, about) in [
-        ("system-cluster-critical", 2_000_000_000, "cluster"),
-        ("system-node-critical", 2_000_001_000, "node"),
+    for (name, value, requirement) in [
+        (
+            "system-cluster-critical",
+            2_000_000_000,
+            "run in the cluster, but can be moved to another node if necessary.",
+        ),
+        ("system-node-critical", 2_000_001_000, "not be moved from their current node."),
     ] {
         objects.push(json!({
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "value": value,
             "metadata": {"name": name},
-            "description": format!("Used for system critical pods that must {}", match about {
-                "node" => "not be moved from their current node.",
-                _ => "run in the cluster, but can be moved to another node if necessary.",
-            }),
+            "description": format!("Used for system critical pods that must {requirement}"),
         }));
     }
+
     objects.push(storage_class());
     objects.push(ingress_class());
     for definitions in [ANNOUNCEMENTS, HELM_CHARTS] {
@@ -77,9 +79,11 @@ pub fn objects(config: &Config) -> Vec<Value> {
     for definition in [NETWORKS, CLUSTER_NETWORK_POLICIES] {
         objects.push(serde_json::from_str(definition).expect("it is an object"));
     }
+
     objects.extend(default_roles::objects(config.features));
     objects.extend(services(config));
     objects.extend(knarr_flowcontrol_core::defaults());
+
     objects.retain(|object| config.bootstrap == Scope::All || !is_add_on(object));
     objects.retain(|object| !config.disabled.iter().any(|add_on| add_on.owns(object)));
     objects
@@ -130,26 +134,30 @@ pub fn dns_addresses(config: &Config) -> Vec<IpAddr> {
 /// The default ServiceCIDR, and the Services of the API server (first address) and of cluster DNS.
 /// Each node answers DNS itself, so kube-proxy skips that Service.
 fn services(config: &Config) -> Vec<Value> {
-    let Some(first) = config.service_cidrs.first().and_then(|range| range.nth(1)) else {
+    let Some(api_address) = config.service_cidrs.first().and_then(|range| range.nth(1)) else {
         return Vec::new();
     };
+
     let cidrs: Vec<String> = config.service_cidrs.iter().map(ToString::to_string).collect();
     let dns: Vec<String> = dns_addresses(config).iter().map(ToString::to_string).collect();
     let policy = if dns.len() > 1 { "RequireDualStack" } else { "SingleStack" };
-    let secure = config.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    let secure: u16 = secure.unwrap_or(DEFAULT_SECURE_PORT);
+
+    let secure_port = config.advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+    let secure_port: u16 = secure_port.unwrap_or(DEFAULT_SECURE_PORT);
+
     let labels = json!({"component": "apiserver", "provider": "kubernetes"});
     let dns_labels = json!({"k8s-app": "kube-dns", "kubernetes.io/name": "CoreDNS",
         "kubernetes.io/cluster-service": "true",
         "service.kubernetes.io/service-proxy-name": "knarr"});
     let mut https = port("https", "TCP", 443);
-    https["targetPort"] = secure.into();
+    https["targetPort"] = secure_port.into();
+
     [
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
             "metadata": {"name": "kubernetes"}, "spec": {"cidrs": cidrs}}),
         json!({"apiVersion": "v1", "kind": "Service",
             "metadata": {"name": "kubernetes", "namespace": "default", "labels": labels},
-            "spec": {"clusterIP": first.to_string(), "ports": [https]}}),
+            "spec": {"clusterIP": api_address.to_string(), "ports": [https]}}),
         json!({"apiVersion": "v1", "kind": "Service",
             "metadata": {"name": "kube-dns", "namespace": "kube-system", "labels": dns_labels},
             "spec": {"clusterIP": dns[0], "clusterIPs": dns, "ipFamilyPolicy": policy, "ports": [
@@ -165,30 +173,34 @@ fn port(name: &str, protocol: &str, number: u16) -> Value {
 /// The Endpoints and EndpointSlice of the Service `kubernetes`, with the addresses in the cluster's
 /// primary family. They track the current servers, so they are updated as well as created.
 pub fn api_server_endpoints(config: &Config, servers: &BTreeSet<IpAddr>) -> Vec<Value> {
-    let Ok(own) = config.advertise.parse::<SocketAddr>() else { return Vec::new() };
-    let family = Family::of(own.ip());
+    let Ok(advertised) = config.advertise.parse::<SocketAddr>() else { return Vec::new() };
+    let family = Family::of(advertised.ip());
+
     // Pods cannot reach an API server that advertises a loopback address.
-    let reached =
+    let is_reachable =
         |ip: &&IpAddr| Family::of(**ip) == family && Class::of(**ip).no_endpoint().is_none();
-    let addresses: Vec<String> = servers.iter().filter(reached).map(IpAddr::to_string).collect();
+    let addresses: Vec<String> =
+        servers.iter().filter(is_reachable).map(IpAddr::to_string).collect();
     if addresses.is_empty() {
         return Vec::new();
     }
+
     let family = family.word();
-    let port = own.port();
+    let port = advertised.port();
     let subset: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip})).collect();
-    let ready = |ip| json!({"addresses": [ip], "conditions": {"ready": true}});
-    let ready: Vec<Value> = addresses.iter().map(ready).collect();
-    let port = json!([{"name": "https", "protocol": "TCP", "port": port}]);
+    let ready_endpoint = |ip| json!({"addresses": [ip], "conditions": {"ready": true}});
+    let endpoints: Vec<Value> = addresses.iter().map(ready_endpoint).collect();
+    let ports = json!([{"name": "https", "protocol": "TCP", "port": port}]);
+
     let metadata = |labels| json!({"name": "kubernetes", "namespace": "default", "labels": labels});
     let unmirrored = json!({"endpointslice.kubernetes.io/skip-mirror": "true"});
     let of_service = json!({"kubernetes.io/service-name": "kubernetes"});
     [
         json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata(unmirrored),
-            "subsets": [{"addresses": subset, "ports": port}]}),
+            "subsets": [{"addresses": subset, "ports": ports}]}),
         json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
-            "metadata": metadata(of_service), "addressType": family, "ports": port,
-            "endpoints": ready}),
+            "metadata": metadata(of_service), "addressType": family, "ports": ports,
+            "endpoints": endpoints}),
     ]
     .into()
 }

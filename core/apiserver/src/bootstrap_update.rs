@@ -30,6 +30,7 @@ pub fn updated(live: &Value, wanted: &Value) -> Option<Value> {
         }
         _ => {}
     }
+
     (new != *live).then_some(new)
 }
 

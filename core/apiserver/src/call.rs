@@ -31,16 +31,20 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
     let mut flow = None;
     let mut labels = RequestLabels::default();
     let mut is_unauthenticated = true;
+
     let answer = async {
         let (info, user) = authenticated(&exchange, &request).await?;
         is_unauthenticated = auth::is_anonymous(&user);
         let user = impersonated(&exchange, &request, &info, user).await?;
         labels = RequestLabels::of(&request, &info);
+
         let seated;
         (flow, seated) = flow::seat(&exchange, &info, &user).await;
         if let Err(refusal) = seated {
             return Ok(refusal);
         }
+
+        // An attempt may need webhook verdicts that it lacks; it is repeated once they are in.
         for _ in 0..MAX_ROUNDS {
             let answer = authorized(&exchange, &request, info.clone(), &user).await;
             if !exchange.resolve_verdicts().await {
@@ -49,11 +53,13 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
         }
         Err(Status::internal("authorization checks changed on every attempt"))
     };
+
     let mut response = answer.await.unwrap_or_else(Response::from);
     // A forbidden request must not create metric series for its resource.
     let labels = if response.code == 403 { labels.without_resource() } else { labels };
     (response.flow, response.labels) = (flow, labels);
     response.is_unauthenticated = is_unauthenticated;
+
     audit::answered(&exchange.context(), &response);
     response
 }
@@ -82,11 +88,12 @@ async fn impersonated(
 ) -> Result<User, Status> {
     let as_log = pod_facts::as_log(info);
     let wanted = Attributes::of(as_log.as_ref().unwrap_or(info));
+
     loop {
         let headers = &request.impersonate;
-        let other = impersonation::impersonate(&exchange.context(), &user, headers, &wanted);
+        let impersonated = impersonation::impersonate(&exchange.context(), &user, headers, &wanted);
         if !exchange.resolve_verdicts().await {
-            return Ok(other?.unwrap_or(user));
+            return Ok(impersonated?.unwrap_or(user));
         }
     }
 }
@@ -103,6 +110,7 @@ async fn authorized(
     // Any other request for facts is refused as it is for a log.
     let info = as_log.unwrap_or(info);
     auth::authorize(&exchange.context(), user, &info)?;
+
     if is_facts {
         return pod_facts::serve(&exchange.context(), &info);
     }
@@ -117,6 +125,7 @@ async fn dispatch(
 ) -> Result<Response, Status> {
     check_timeout(&info)?;
     projection::check(request, &info)?;
+
     if !request.at.is_empty() {
         return past::serve(exchange, request, info, user).await;
     }
@@ -135,16 +144,18 @@ async fn dispatch(
     if !info.is_resource() {
         return discovery::serve(&exchange.context(), request, &info);
     }
+
     let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
     if !serves(&kind, &info) {
         return Err(unserved(&kind, &info));
     }
     let is_table = !kind.serves("get") && Rendering::of(&request.accept) != Rendering::Object;
     if is_table || !flow::is_session(&info) && !Rendering::is_known(&request.accept) {
-        let why = "only the following media types are accepted: application/json, \
+        let message = "only the following media types are accepted: application/json, \
                    application/yaml, application/vnd.kubernetes.protobuf";
-        return Err(Status::new(Reason::NotAcceptable, why));
+        return Err(Status::new(Reason::NotAcceptable, message));
     }
+
     if let Some(response) = bindings::serve(exchange, request, &info, &kind, user).await? {
         return Ok(response);
     }
@@ -157,6 +168,7 @@ async fn dispatch(
         _ => write::serve(exchange, request, &info, user).await,
     };
     let mut response = answer.unwrap_or_else(Response::from);
+
     if let Body::Watch(spec) = &mut response.body
         && let WatchStart::After(after) = spec.start
     {
@@ -195,16 +207,18 @@ pub(crate) fn serves(kind: &Kind, info: &RequestInfo) -> bool {
     if info.verb == "options" {
         return info.subresource == "proxy";
     }
+
     // Without a subresource, POST needs a collection, and PUT and PATCH need a name.
-    let named = !info.object.name.is_empty();
-    let fits = match info.verb {
-        "create" => !named,
-        "update" | "patch" => named,
+    let has_name = !info.object.name.is_empty();
+    let is_valid_target = match info.verb {
+        "create" => !has_name,
+        "update" | "patch" => has_name,
         _ => true,
     };
-    let among = |verbs: &[String]| verbs.iter().any(|verb| verb == info.verb);
+    let has_verb = |verbs: &[String]| verbs.iter().any(|verb| verb == info.verb);
+
     match info.subresource.as_str() {
-        "" => fits && kind.serves(info.verb),
-        name => kind.subresource(name).is_some_and(|sub| among(&sub.verbs)),
+        "" => is_valid_target && kind.serves(info.verb),
+        name => kind.subresource(name).is_some_and(|sub| has_verb(&sub.verbs)),
     }
 }

@@ -16,17 +16,18 @@ pub(crate) const PARAMETER: &str = "knarr.io/allow-coalescing";
 /// behind a deletion, which may have waited for it.
 pub fn coalesce(events: &mut Vec<Event>) {
     let mut next_update = BTreeMap::<Bytes, usize>::new();
-    for at in (0..events.len()).rev() {
-        let event = &mut events[at];
+    for index in (0..events.len()).rev() {
+        let event = &mut events[index];
         if event.new.is_none() {
             next_update.clear();
         } else if let Some(&update) = next_update.get(&event.key) {
             event.new = None;
             events[update].old = event.old.take();
         } else if event.old.is_some() {
-            next_update.insert(event.key.clone(), at);
+            next_update.insert(event.key.clone(), index);
         }
     }
+
     events.retain(|event| event.old.is_some() || event.new.is_some());
 }
 
@@ -58,10 +59,15 @@ mod tests {
             live.extend(new.clone().map(|new| (key.clone(), new)));
             Event { revision, key, new, old }
         };
+
         let mut events: Vec<_> = writes.bytes().zip(1..).map(event).collect();
         coalesce(&mut events);
-        let at = |version: &Option<KeyValue>| version.as_ref().map_or(0, |it| it.mod_revision.0);
-        let text = |it: &Event| format!("{}{}{}", char::from(it.key[0]), at(&it.old), at(&it.new));
+
+        let revision_of =
+            |version: &Option<KeyValue>| version.as_ref().map_or(0, |it| it.mod_revision.0);
+        let text = |it: &Event| {
+            format!("{}{}{}", char::from(it.key[0]), revision_of(&it.old), revision_of(&it.new))
+        };
         events.iter().map(text).collect::<Vec<_>>().join(" ")
     }
 

@@ -33,6 +33,7 @@ pub(crate) fn serve(
     if info.verb == "get" && items.is_empty() {
         return Err(Status::not_found(kind.group_resource(), name));
     }
+
     let answer = match Rendering::requested(request, info)? {
         Rendering::Table(options) => table(kind, items, options, json!({}), ctx.now),
         _ if info.verb == "get" => items.remove(0),

@@ -52,6 +52,7 @@ impl DeleteOptions {
         if let Some(propagation) = self.propagation {
             options["propagationPolicy"] = format!("{propagation:?}").into();
         }
+
         for (name, wanted) in [("uid", &self.uid), ("resourceVersion", &self.revision)] {
             if let Some(wanted) = wanted {
                 options["preconditions"][name] = wanted.as_str().into();
@@ -70,9 +71,11 @@ impl DeleteOptions {
                 serde_json::from_slice(body).map_err(|e| Status::bad_request(format!("{e}")))?
             }
         };
+
         let queried = |key: &str| Some(info.query.get(key)).filter(|value| !value.is_empty());
         let grace = info.query.int("gracePeriodSeconds")?.or(tree["gracePeriodSeconds"].as_i64());
         let policy = queried("propagationPolicy").or(tree["propagationPolicy"].as_str());
+
         // As upstream, query parameters are ignored if the request has a body.
         let in_query = |key: &str| body.is_empty() && info.query.has(key);
         let orphan = match in_query("orphanDependents") {
@@ -80,9 +83,10 @@ impl DeleteOptions {
             false => tree["orphanDependents"].as_bool(),
         };
         if let Some((policy, _)) = policy.zip(orphan) {
-            let why = "orphanDependents and deletionPropagation cannot be both set";
-            return Err(refused(Cause::invalid("propagationPolicy", &policy.into(), why)));
+            let detail = "orphanDependents and deletionPropagation cannot be both set";
+            return Err(refused(Cause::invalid("propagationPolicy", &policy.into(), detail)));
         }
+
         let propagation = match (policy, orphan) {
             (Some("Orphan"), _) | (None, Some(true)) => Some(Propagation::Orphan),
             (Some("Background"), _) | (None, Some(false)) => Some(Propagation::Background),
@@ -94,6 +98,7 @@ impl DeleteOptions {
                 return Err(refused(cause));
             }
         };
+
         let precondition = |key: &str| match in_query(key) && info.verb == "delete" {
             true => queried(key).map(str::to_owned),
             false => tree["preconditions"][key].as_str().map(str::to_owned),
@@ -118,6 +123,7 @@ impl DeleteOptions {
         if !self.ignores_read_error {
             return Ok(());
         }
+
         let others = [
             ("dryRun", self.dry_run || info.query.has("dryRun")),
             ("orphanDependents", has_orphan),
@@ -125,7 +131,8 @@ impl DeleteOptions {
             ("gracePeriodSeconds", self.grace.is_some()),
             ("preconditions", self.uid.is_some() || self.revision.is_some()),
         ];
-        let why = match (others.iter().find(|(_, is_set)| *is_set), info.verb) {
+
+        let detail = match (others.iter().find(|(_, is_set)| *is_set), info.verb) {
             (Some((other, _)), _) => format!("cannot be set together with .{other}"),
             (None, "delete") => return Ok(()),
             (None, "deletecollection") => {
@@ -133,7 +140,7 @@ impl DeleteOptions {
             }
             (None, _) => "is not allowed with an eviction".into(),
         };
-        Err(refused(ignore_read_error_cause(&why)))
+        Err(refused(ignore_read_error_cause(&detail)))
     }
 }
 
@@ -162,15 +169,16 @@ pub(crate) fn check_preconditions(
         ("UID", &options.uid, "/metadata/uid", "deleted and then recreated"),
         ("ResourceVersion", &options.revision, "/metadata/resourceVersion", "modified"),
     ];
-    for (what, wanted, field, fear) in checks {
-        let found = text(live, field);
-        if let Some(wanted) = wanted.as_ref().filter(|wanted| *wanted != found) {
-            let why = format!(
+
+    for (what, wanted, field, explanation) in checks {
+        let actual = text(live, field);
+        if let Some(wanted) = wanted.as_ref().filter(|wanted| *wanted != actual) {
+            let message = format!(
                 "the {what} in the precondition ({wanted}) does not match the {what} in record \
-                 ({found}). The object might have been {fear}"
+                 ({actual}). The object might have been {explanation}"
             );
             let resource = GroupResource { group: &kind.group, resource: &kind.kind };
-            return Err(Status::conflict(resource, text(live, "/metadata/name"), &why));
+            return Err(Status::conflict(resource, text(live, "/metadata/name"), &message));
         }
     }
     Ok(())
@@ -183,32 +191,36 @@ pub(crate) fn deletion(
     options: &DeleteOptions,
     now: Timestamp,
 ) -> Deletion {
-    let marked = !text(live, "/metadata/deletionTimestamp").is_empty();
+    let is_marked = !text(live, "/metadata/deletionTimestamp").is_empty();
     let mut tree = live.clone();
     if let Some(mark) = Strategy::of(kind).mark_deleted {
-        if !marked {
+        if !is_marked {
             mark(&mut tree, now);
         }
         return Deletion::Marked(tree);
     }
+
     set_finalizers(&mut tree, wanted_finalizers(kind, live, options));
     let grace = (Strategy::of(kind).grace)(live, options.grace);
     if !has_finalizers(kind, &tree) && grace == 0 {
         return Deletion::Gone;
     }
+
     if let Some(phase) = Strategy::of(kind).terminating_phase {
-        if !marked {
+        if !is_marked {
             set(&mut tree, &["metadata", "deletionTimestamp"], seconds(now).into());
         }
         set(&mut tree, &["status", "phase"], phase.into());
         return Deletion::Marked(tree);
     }
-    let shorter = tree["metadata"]["deletionGracePeriodSeconds"].as_i64().is_none_or(|g| grace < g);
-    if !marked || shorter {
-        let at = now.saturating_add(SignedDuration::from_secs(grace)).unwrap_or(now);
-        set(&mut tree, &["metadata", "deletionTimestamp"], seconds(at).into());
+
+    let is_shorter =
+        tree["metadata"]["deletionGracePeriodSeconds"].as_i64().is_none_or(|g| grace < g);
+    if !is_marked || is_shorter {
+        let deadline = now.saturating_add(SignedDuration::from_secs(grace)).unwrap_or(now);
+        set(&mut tree, &["metadata", "deletionTimestamp"], seconds(deadline).into());
         set(&mut tree, &["metadata", "deletionGracePeriodSeconds"], grace.into());
-        if !marked && let Some(generation) = tree["metadata"]["generation"].as_i64() {
+        if !is_marked && let Some(generation) = tree["metadata"]["generation"].as_i64() {
             set(&mut tree, &["metadata", "generation"], (generation + 1).into());
         }
     }

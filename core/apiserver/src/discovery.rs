@@ -37,13 +37,15 @@ pub(crate) fn serve(
     if info.verb != "get" && info.verb != "head" {
         return Err(Status::no_such_path());
     }
-    let aggregated = request.accept.contains("as=APIGroupDiscoveryList")
+
+    let wants_aggregated = request.accept.contains("as=APIGroupDiscoveryList")
         && request.accept.contains("v=v2")
         && !request.accept.starts_with("application/json,");
     let json = |tree: Value| Ok(Response::json(200, &tree));
+
     match parts[..] {
         ["version"] => json(version(ctx)),
-        ["api" | "apis"] if aggregated => {
+        ["api" | "apis"] if wants_aggregated => {
             let mut response = Response::json(200, &aggregated_groups(ctx, parts[0] == "api"));
             response.content_type = AGGREGATED;
             Ok(response)
@@ -55,11 +57,11 @@ pub(crate) fn serve(
         ["api", version] => resource_list(catalog, "", version),
         ["apis", group] => groups(ctx)
             .into_iter()
-            .find(|found| found["name"] == group)
-            .map(|mut found| {
-                found["kind"] = "APIGroup".into();
-                found["apiVersion"] = "v1".into();
-                Response::json(200, &found)
+            .find(|entry| entry["name"] == group)
+            .map(|mut entry| {
+                entry["kind"] = "APIGroup".into();
+                entry["apiVersion"] = "v1".into();
+                Response::json(200, &entry)
             })
             .ok_or_else(Status::no_such_path),
         ["apis", group, version] => resource_list(catalog, group, version),
@@ -115,11 +117,12 @@ fn group_versions(ctx: &Context) -> Vec<(&str, Vec<&str>)> {
     let mut groups = views.catalog.groups();
     let is_built_in = |group| views.catalog.kinds().any(|kind| kind.group == group && !kind.custom);
     groups.sort_by_cached_key(|(group, _)| Some(*group).filter(|group| !is_built_in(*group)));
+
     let services = views.api_services.by_priority().into_iter();
     for service in services.filter(|it| !it.is_built_in() || ctx.config.serves_metrics()) {
         let group = &*service.group;
         let version = &*service.version;
-        match groups.iter_mut().find(|(known, _)| *known == group) {
+        match groups.iter_mut().find(|(name, _)| *name == group) {
             Some((_, versions)) if versions.contains(&version) => {}
             Some((_, versions)) => versions.push(version),
             None => groups.push((group, [version].into())),
@@ -145,8 +148,8 @@ fn group_list(ctx: &Context) -> Value {
 }
 
 fn served<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Vec<&'a Kind> {
-    let all = catalog.kinds().map(|kind| &**kind);
-    all.filter(|kind| kind.group == group && kind.version == version).collect()
+    let kinds = catalog.kinds().map(|kind| &**kind);
+    kinds.filter(|kind| kind.group == group && kind.version == version).collect()
 }
 
 /// `metav1.APIResource`, with its fields in upstream's order, on which scripts rely.
@@ -213,7 +216,7 @@ fn verbs(kind: &Kind) -> Vec<&str> {
 
 /// A kind and its subresources as APIResources.
 fn resources(kind: &Kind) -> impl Iterator<Item = ApiResource<'_>> {
-    let own = ApiResource {
+    let main = ApiResource {
         name: kind.plural.clone(),
         singular_name: &kind.singular,
         namespaced: kind.namespaced(),
@@ -224,6 +227,7 @@ fn resources(kind: &Kind) -> impl Iterator<Item = ApiResource<'_>> {
         storage_version_hash: kind.serves("watch").then(|| storage_version_hash(kind)),
         ..ApiResource::default()
     };
+
     let subs = kind.subresources.iter().map(|sub| {
         let is_foreign = sub.api_version != kind.api_version();
         let (group, version) = is_foreign.then(|| split(&sub.api_version)).unzip();
@@ -237,7 +241,7 @@ fn resources(kind: &Kind) -> impl Iterator<Item = ApiResource<'_>> {
             ..ApiResource::default()
         }
     });
-    core::iter::once(own).chain(subs)
+    core::iter::once(main).chain(subs)
 }
 
 fn split(api_version: &str) -> (String, String) {
@@ -278,9 +282,10 @@ fn version_discovery(views: &Views, group: &str, version: &str) -> Value {
 
 fn discovered(kind: &Kind) -> Value {
     let scope = if kind.namespaced() { "Namespaced" } else { "Cluster" };
-    let own = json!({"group": kind.group, "version": kind.version, "kind": kind.kind});
-    let mut entry = json!({"resource": kind.plural, "responseKind": own, "scope": scope,
+    let response_kind = json!({"group": kind.group, "version": kind.version, "kind": kind.kind});
+    let mut entry = json!({"resource": kind.plural, "responseKind": response_kind, "scope": scope,
         "singularResource": kind.singular, "verbs": verbs(kind)});
+
     for (key, list) in [("shortNames", &kind.short_names), ("categories", &kind.categories)] {
         if !list.is_empty() {
             entry[key] = json!(list);
@@ -308,12 +313,14 @@ fn openapi_index(ctx: &Context) -> Value {
                 group => format!("apis/{group}/{version}"),
             };
             let kinds = served(ctx.catalog(), group, version);
-            let elsewhere = ctx.views.aggregated(&format!("/{path}")).map(|own| &own.resources);
+            let aggregated =
+                ctx.views.aggregated(&format!("/{path}")).map(|service| &service.resources);
             // The built-in metrics API has no document, and clients fail on a dead link.
-            if kinds.is_empty() && elsewhere.is_none() {
+            if kinds.is_empty() && aggregated.is_none() {
                 continue;
             }
-            let text = format!("{kinds:?}{elsewhere:?}");
+
+            let text = format!("{kinds:?}{aggregated:?}");
             let hash = fingerprint(text.as_bytes(), ctx.config.version.as_bytes());
             paths.insert(
                 path.clone(),
@@ -354,18 +361,20 @@ pub fn openapi_document(views: &Views, path: &str) -> Option<Value> {
     let document = |group: &str, version: &str| {
         Some(views.schema.openapi_v3(group, version, &kinds_of(group, version)?))
     };
+
     let path = path.trim_matches('/');
     if path.starts_with("openapi/v2") {
-        let mut all = Value::Null;
+        let mut combined = Value::Null;
         for (group, versions) in views.catalog.groups() {
             for version in versions {
                 if let Some(kinds) = kinds_of(group, version) {
-                    views.schema.add_openapi(group, version, &kinds, &mut all);
+                    views.schema.add_openapi(group, version, &kinds, &mut combined);
                 }
             }
         }
-        return Some(all);
+        return Some(combined);
     }
+
     let (root, group_version) = path.strip_prefix("openapi/v3/")?.split_once('/')?;
     match root {
         "api" => document("", group_version),
@@ -379,6 +388,7 @@ fn api_kind(kind: &Kind) -> ApiKind {
         let gvk: (String, String, String) = (group, version, sub.kind.to_string());
         ApiSubresource { name: sub.name.clone(), gvk, verbs: sub.verbs.clone() }
     });
+
     ApiKind {
         kind: kind.kind.clone(),
         list_kind: kind.list_kind.clone(),
@@ -399,19 +409,21 @@ mod tests {
     #[test]
     fn discovery_field_order_and_storage_hashes_match_upstream() {
         let catalog = Catalog::builtin();
-        let own = |group, plural| resources(catalog.resource(group, "v1", plural).unwrap()).next();
+        let resource =
+            |group, plural| resources(catalog.resource(group, "v1", plural).unwrap()).next();
         let config_maps = concat!(
             r#"{"name":"configmaps","singularName":"configmap","namespaced":true,"#,
             r#""kind":"ConfigMap","verbs":["create","delete","deletecollection","get","list","#,
             r#""patch","update","watch"],"shortNames":["cm"],"storageVersionHash":"qFsyl6wFWjQ="}"#,
         );
-        assert_eq!(serde_json::to_string(&own("", "configmaps")).unwrap(), config_maps);
+        assert_eq!(serde_json::to_string(&resource("", "configmaps")).unwrap(), config_maps);
+
         for (group, plural, hash) in [
             ("", "componentstatuses", None),
             ("events.k8s.io", "events", Some("r2yiGXH7wu8=")),
             ("autoscaling", "horizontalpodautoscalers", Some("qwQve8ut294=")),
         ] {
-            assert_eq!(own(group, plural).unwrap().storage_version_hash.as_deref(), hash);
+            assert_eq!(resource(group, plural).unwrap().storage_version_hash.as_deref(), hash);
         }
     }
 }

@@ -84,12 +84,14 @@ impl<T> Call<T> {
         }
         let mut ctx = Context { audit, verdicts, object_seed: self.object_seed, ..ctx };
         ctx.snapshot.unreadable = self.unreadable.clone();
+
         self.exchange.resume(ctx, answer);
         let polled = self.future.as_mut().poll(&mut task::Context::from_waker(Waker::noop()));
-        let asked = self.exchange.suspend();
+        let io_request = self.exchange.suspend();
+
         match polled {
             Poll::Ready(response) => Step::Reply(response),
-            Poll::Pending => Step::Ask(asked.expect("a request waits for the shell only")),
+            Poll::Pending => Step::Ask(io_request.expect("a request waits for the shell only")),
         }
     }
 }

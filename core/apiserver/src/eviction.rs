@@ -27,30 +27,34 @@ fn number(budget: &Value, field: &str) -> i64 {
 /// The update of the Pod's PodDisruptionBudget, if one applies. Fails if the budget allows no
 /// disruption now.
 pub(crate) fn charge_budget(ctx: &Context, pod: &Value) -> Result<Option<Charge>, Status> {
-    let gone = !text(pod, "/metadata/deletionTimestamp").is_empty();
-    if gone || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed" | "Pending") {
+    let is_deleting = !text(pod, "/metadata/deletionTimestamp").is_empty();
+    if is_deleting || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed" | "Pending") {
         return Ok(None);
     }
+
     let Some(kind) = ctx.catalog().preferred(BUDGETS) else { return Ok(None) };
     let namespace = text(pod, "/metadata/namespace");
     let selects = |budget: &Value| {
         let selector = LabelSelector::from_object(&budget["spec"]["selector"]);
         selector.is_some_and(|selector| selector.matches(&pod["metadata"]["labels"]))
     };
-    let all = ctx.snapshot.prefix(&kind.namespace_prefix(namespace));
-    let all = all.into_iter().filter_map(|kv| Some((tree(&kv.value).ok()?, kv)));
-    let mut ours = all.filter(|(budget, _)| selects(budget));
-    let Some((mut budget, kv)) = ours.next() else { return Ok(None) };
-    if ours.next().is_some() {
-        let why = "This pod has more than one PodDisruptionBudget, which the eviction subresource \
+
+    let stored = ctx.snapshot.prefix(&kind.namespace_prefix(namespace));
+    let budgets = stored.into_iter().filter_map(|kv| Some((tree(&kv.value).ok()?, kv)));
+    let mut matching = budgets.filter(|(budget, _)| selects(budget));
+    let Some((mut budget, kv)) = matching.next() else { return Ok(None) };
+    if matching.next().is_some() {
+        let message = "This pod has more than one PodDisruptionBudget, which the eviction subresource \
                    does not support.";
-        return Err(Status::new(Reason::Unknown, why));
+        return Err(Status::new(Reason::Unknown, message));
     }
+
     if !is_ready(pod) && lets_unhealthy_go(&budget) {
         return Ok(None);
     }
     let name = key_of(kind, &kv.key).name;
     allow(kind, &name, &budget)?;
+
     record_disruption(&mut budget, text(pod, "/metadata/name"), ctx.now);
     let value = stored::encode(kind, &mut budget);
     Ok(Some(Charge { name, key: kv.key, revision: kv.mod_revision, value }))
@@ -72,23 +76,30 @@ fn lets_unhealthy_go(budget: &Value) -> bool {
 fn allow(kind: &Kind, name: &str, budget: &Value) -> Result<(), Status> {
     let generation = budget["metadata"]["generation"].as_i64().unwrap_or(0);
     if number(budget, "observedGeneration") < generation {
-        let why = format!("The disruption budget {name} is still being processed by the server.");
-        return Err(too_many(&why, Some(10)));
+        let message =
+            format!("The disruption budget {name} is still being processed by the server.");
+        return Err(too_many(&message, Some(10)));
     }
-    let noted = budget["status"]["disruptedPods"].as_object().map_or(0, knarr_json_core::Map::len);
-    if noted > MAX_DISRUPTED {
-        let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
-        return Err(Status::forbidden(kind.group_resource(), name, why));
+
+    let disrupted_count =
+        budget["status"]["disruptedPods"].as_object().map_or(0, knarr_json_core::Map::len);
+    if disrupted_count > MAX_DISRUPTED {
+        let message =
+            "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+        return Err(Status::forbidden(kind.group_resource(), name, message));
     }
+
     if number(budget, "disruptionsAllowed") > 0 {
         return Ok(());
     }
+
     let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
-    let said: Vec<&Value> = conditions.filter(|one| one["type"] == "DisruptionAllowed").collect();
-    let failed = said.iter().find(|one| one["reason"] == "SyncFailed");
+    let allowed_conditions: Vec<&Value> =
+        conditions.filter(|it| it["type"] == "DisruptionAllowed").collect();
+    let failed = allowed_conditions.iter().find(|it| it["reason"] == "SyncFailed");
     let healthy = number(budget, "currentHealthy");
     let desired = number(budget, "desiredHealthy");
-    let why = match failed {
+    let message = match failed {
         Some(failed) => format!(
             "The disruption budget {name} does not allow evicting pods currently because it failed \
              sync: {}",
@@ -99,7 +110,7 @@ fn allow(kind: &Kind, name: &str, budget: &Value) -> Result<(), Status> {
         ),
         None => format!("The disruption budget {name} does not allow evicting pods currently"),
     };
-    Err(too_many(&why, None))
+    Err(too_many(&message, None))
 }
 
 fn too_many(why: &str, retry_after: Option<i64>) -> Status {

@@ -34,23 +34,25 @@ pub(crate) struct Filter {
 
 impl Filter {
     pub(crate) fn parse(info: &RequestInfo, kind: &Kind) -> Result<Self, Status> {
-        let bad = |error: knarr_api_core::SelectorError| Status::bad_request(error.0);
-        let labels = LabelSelector::parse(info.query.get("labelSelector")).map_err(bad)?;
-        let fields = FieldSelector::parse(info.query.get("fieldSelector")).map_err(bad)?;
-        let known = |path: &str| {
+        let bad_request = |error: knarr_api_core::SelectorError| Status::bad_request(error.0);
+        let labels = LabelSelector::parse(info.query.get("labelSelector")).map_err(bad_request)?;
+        let fields = FieldSelector::parse(info.query.get("fieldSelector")).map_err(bad_request)?;
+
+        let is_selectable = |path: &str| {
             path == "metadata.name"
                 || path == "metadata.namespace" && kind.namespaced()
-                || kind.selectable.iter().any(|known| known == path)
+                || kind.selectable.iter().any(|it| it == path)
         };
-        if let Some(path) = fields.paths().find(|path| !known(path)) {
+        if let Some(path) = fields.paths().find(|path| !is_selectable(path)) {
             return Err(Status::bad_request(format!(
                 "Unable to find {:?} that match label selector {:?}, field selector {:?}: field \
-                 label not supported: {path}",
+                         label not supported: {path}",
                 format!("{}, Resource={}", kind.api_version(), kind.plural),
                 info.query.get("labelSelector"),
                 info.query.get("fieldSelector"),
             )));
         }
+
         let name = (!info.object.name.is_empty()).then(|| info.object.name.clone());
         let read = Fields::for_selectors(fields.paths());
         Ok(Self { labels, fields, name, is_custom: kind.custom, read })
@@ -76,12 +78,13 @@ impl Filter {
         views: &Views,
         kind: &Kind,
         range: &KeyRange,
-        at: Revision,
+        revision: Revision,
     ) -> Option<Vec<Bytes>> {
         let mut keys: Vec<Bytes> = match self.node(kind).filter(|_| kind.plural == "pods") {
-            Some(node) => views.pods_of(node, at)?.map(|pod| kind.key(pod).into()).collect(),
-            None => views.keys_by_field(kind, |path| self.exact(path), at)?,
+            Some(node) => views.pods_of(node, revision)?.map(|pod| kind.key(pod).into()).collect(),
+            None => views.keys_by_field(kind, |path| self.exact(path), revision)?,
         };
+
         keys.retain(|key| range.contains(key));
         keys.sort_unstable();
         Some(keys)
@@ -207,17 +210,12 @@ impl<'de> Visitor<'de> for Reader<'_> {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let value = match inner.0.is_empty() {
-                true => map.next_value()?,
-                false => {
-                    let mut found = Map::new();
-                    map.next_value_seed(Reader {
-                        fields: inner,
-                        found: &mut found,
-                        reads_on: true,
-                    })?;
-                    Value::Object(found)
-                }
+            let value = if inner.0.is_empty() {
+                map.next_value()?
+            } else {
+                let mut nested = Map::new();
+                map.next_value_seed(Reader { fields: inner, found: &mut nested, reads_on: true })?;
+                Value::Object(nested)
             };
             self.found.insert(name.clone(), value);
         }
@@ -259,6 +257,7 @@ mod tests {
         let kvs = Vec::from(["/registry/events/x/a", "/registry/events/y/a"].map(warning));
         let mut views = Views::new(Schema::builtin());
         views.advance(&PastRange { revision, time: None, kvs }.into_snapshot());
+
         let fields = FieldSelector::parse("type=Warning").unwrap();
         let filter = Filter { fields, ..Filter::default() };
         let kind = views.catalog.kind("v1", "Event").unwrap();
@@ -277,10 +276,12 @@ mod tests {
         // The escapes that Go's JSON encoder writes.
         let objects = objects.chain([r#"{"spec":{"field":"a\u0026"}}"#.into()]);
         let objects: Vec<String> = objects.collect();
+
         let labels = ["k/v=a", "k/v=", "k/v!=a", "k/v", "!k/v", "k/v in (a,1)", "k/v>0"];
         let fields = ["=a", "=a&", "=", "=1", "=true", "=\"é\n", "=[\"a\"]", "!=a"];
         let labels = labels.map(|it| (it, String::new()));
         let fields = fields.map(|it| ("", format!("spec.field{it}")));
+
         for (labels, fields) in labels.into_iter().chain(fields) {
             let filter = Filter {
                 labels: LabelSelector::parse(labels).unwrap(),
@@ -288,11 +289,11 @@ mod tests {
                 read: Fields::for_selectors(["spec.field"].into_iter()),
                 ..Filter::default()
             };
-            let all = objects.iter().map(String::as_bytes);
+            let encoded = objects.iter().map(String::as_bytes);
             let scanner = filter.scanner();
-            let expected: Vec<bool> = all.clone().map(|it| filter.matches(it)).collect();
+            let expected: Vec<bool> = encoded.clone().map(|it| filter.matches(it)).collect();
             assert!(expected.contains(&true) && expected.contains(&false), "{labels}{fields}");
-            assert_eq!(Vec::from_iter(all.map(scanner)), expected, "{labels}{fields}");
+            assert_eq!(Vec::from_iter(encoded.map(scanner)), expected, "{labels}{fields}");
         }
     }
 

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api_core::{GroupResource, ObjectKey, User};
+use knarr_api_core::{GroupResource, Kind, ObjectKey, User};
 use knarr_apiserver_context_core::exchange::Cost;
 use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::text;
@@ -40,6 +40,7 @@ pub(crate) async fn seat(
     if is_session(info) {
         return (None, Ok(()));
     }
+
     let ctx = exchange.context();
     let flow = ctx.views.flow.flow(&info.attributes(user));
     let seated = exchange.seat(flow.clone(), cost(&ctx, info)).await;
@@ -52,24 +53,25 @@ pub(crate) async fn seat(
 
 fn cost(ctx: &Context, info: &RequestInfo) -> Cost {
     let Some(kind) = &info.kind else { return Cost::Seats(1) };
-    let begins = matches!(info.query.get("resourceVersion"), "" | "0");
+    let starts_with_state = matches!(info.query.get("resourceVersion"), "" | "0");
+
     match info.verb {
         "list" => Cost::Seats(list_seats(ctx, info)),
         // A watch that sends initial events costs as many seats as a list.
-        "watch" if begins || info.query.flag("sendInitialEvents") => {
+        "watch" if starts_with_state || info.query.flag("sendInitialEvents") => {
             Cost::Seats(list_seats(ctx, info))
         }
         // A token request causes no watch events.
         "create" | "update" | "patch" | "delete" if info.subresource != "token" => {
             let ObjectKey { namespace, name } = &info.object;
-            let mut places = Vec::from([kind.prefix()]);
+            let mut watch_keys = Vec::from([kind.prefix()]);
             if !namespace.is_empty() {
-                places.push(kind.namespace_prefix(namespace));
+                watch_keys.push(kind.namespace_prefix(namespace));
             }
             if !name.is_empty() {
-                places.push(kind.key(&info.object));
+                watch_keys.push(kind.key(&info.object));
             }
-            Cost::Watched(places)
+            Cost::Watched(watch_keys)
         }
         _ => Cost::Seats(1),
     }
@@ -80,16 +82,19 @@ fn list_seats(ctx: &Context, info: &RequestInfo) -> u32 {
     let is_named = !info.attributes(&User::default()).name.is_empty();
     let Some(kind) = info.kind.as_ref().filter(|_| !is_named) else { return 1 };
     let filter = Filter::parse(info, kind).unwrap_or_default();
+
     let snapshot = &ctx.snapshot;
-    let at = ctx.snapshot.revision();
+    let revision = ctx.snapshot.revision();
     let range = KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes());
     let size = snapshot.first(&range).map_or(1, |kv| kv.value.len().max(1));
+
     let limit = info.query.get("limit").parse().ok().filter(|limit| *limit > 0);
     let limit = MAX_LOADED.div_ceil(size).min(limit.unwrap_or(usize::MAX));
-    let count = match filter.indexed_keys(&ctx.views, kind, &range, at) {
+    let count = match filter.indexed_keys(&ctx.views, kind, &range, revision) {
         Some(keys) => keys.len().min(limit),
-        None => snapshot.count(&range, at, limit).unwrap_or_default(),
+        None => snapshot.count(&range, revision, limit).unwrap_or_default(),
     };
+
     let loaded = (count * size).min(MAX_LOADED);
     loaded.div_ceil(BYTES_PER_SEAT).max(1) as u32
 }
@@ -108,31 +113,36 @@ pub enum FlowUpkeep {
 pub fn flow_upkeep(ctx: &Context) -> Vec<FlowUpkeep> {
     let kind = |resource| ctx.catalog().preferred(GroupResource { group: GROUP, resource });
     let (Some(schemas), Some(levels)) = (kind(SCHEMAS), kind(LEVELS)) else { return Vec::new() };
+
     let due = knarr_flowcontrol_core::due(|kind, name| {
-        let of = if kind == "FlowSchema" { schemas } else { levels };
-        ctx.snapshot.tree(of, &ObjectKey::new("", name))
+        let of_kind = if kind == "FlowSchema" { schemas } else { levels };
+        ctx.snapshot.tree(of_kind, &ObjectKey::new("", name))
     });
+
     let stored = ctx.snapshot.prefix(&schemas.prefix());
-    let stale = stored.iter().filter_map(|kv| {
-        let schema: Value = serde_json::from_slice(&kv.value).ok()?;
-        let level = text(&schema, "/spec/priorityLevelConfiguration/name");
-        let is_there = ctx.snapshot.get(levels, &ObjectKey::new("", level)).is_some();
-        let (status, reason, what) = match is_there {
-            true => ("False", "Found", "and it exists"),
-            false => ("True", "NotFound", "but there is no such object"),
-        };
-        let message = format!(
-            "This FlowSchema references the PriorityLevelConfiguration object named {level:?} \
-             {what}"
-        );
-        let mut told = schema["status"]["conditions"].as_array().into_iter().flatten();
-        if told.any(|told| told["type"] == "Dangling" && told["message"] == *message) {
-            return None;
-        }
-        let condition = json!({"type": "Dangling", "status": status, "reason": reason,
-            "message": message, "lastTransitionTime": seconds(ctx.now)});
-        let patch = json!({"status": {"conditions": [condition]}});
-        Some(FlowUpkeep::Status(text(&schema, "/metadata/name").into(), patch))
-    });
+    let stale = stored.iter().filter_map(|kv| dangling_update(ctx, levels, &kv.value));
     due.into_iter().map(FlowUpkeep::Object).chain(stale).collect()
+}
+
+/// The update of a stored FlowSchema's Dangling condition; `None` if it is up to date.
+fn dangling_update(ctx: &Context, levels: &Kind, stored: &[u8]) -> Option<FlowUpkeep> {
+    let schema: Value = serde_json::from_slice(stored).ok()?;
+    let level = text(&schema, "/spec/priorityLevelConfiguration/name");
+    let (status, reason, outcome) = match ctx.snapshot.get(levels, &ObjectKey::new("", level)) {
+        Some(_) => ("False", "Found", "and it exists"),
+        None => ("True", "NotFound", "but there is no such object"),
+    };
+    let message = format!(
+        "This FlowSchema references the PriorityLevelConfiguration object named {level:?} {outcome}"
+    );
+
+    let mut conditions = schema["status"]["conditions"].as_array().into_iter().flatten();
+    if conditions.any(|it| it["type"] == "Dangling" && it["message"] == *message) {
+        return None;
+    }
+
+    let condition = json!({"type": "Dangling", "status": status, "reason": reason,
+        "message": message, "lastTransitionTime": seconds(ctx.now)});
+    let patch = json!({"status": {"conditions": [condition]}});
+    Some(FlowUpkeep::Status(text(&schema, "/metadata/name").into(), patch))
 }

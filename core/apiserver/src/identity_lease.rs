@@ -37,13 +37,15 @@ pub fn lease(host: &str, process: u128, now: Timestamp) -> Value {
 /// Upstream's name: 128 bits of a hash of the host name and the component, in base32.
 pub fn name(host: &str) -> String {
     const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
+
     let mut hash = Sha256::new();
     for part in [host, COMPONENT] {
         hash.update(u16::try_from(part.len()).unwrap_or(u16::MAX).to_be_bytes());
         hash.update(part);
     }
-    let bits = hash.finalize()[..16].iter().fold(0, |all, byte| all << 8 | u128::from(*byte));
-    let digits = (0..26).map(|at| char::from(BASE32[(bits << (5 * at) >> 123) as usize]));
+
+    let bits = hash.finalize()[..16].iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte));
+    let digits = (0..26).map(|index| char::from(BASE32[(bits << (5 * index) >> 123) as usize]));
     "apiserver-".chars().chain(digits).collect()
 }
 
@@ -62,6 +64,7 @@ pub fn expired(list: &Value, now: Timestamp) -> Vec<(String, Value)> {
         let path = format!("{PATH}/{}", text(lease, "/metadata/name"));
         (path, json!({"preconditions": {"resourceVersion": version}}))
     };
+
     let leases = list["items"].as_array().into_iter().flatten();
     leases.filter(|lease| !is_valid(lease)).map(deletion).collect()
 }

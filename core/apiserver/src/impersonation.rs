@@ -44,26 +44,27 @@ const MODES: [Mode; 5] =
 
 /// The user in a request's impersonation headers; `None` if there are none.
 fn wanted(headers: &[(String, String)]) -> Result<Option<User>, Status> {
-    let mut wanted = User::default();
+    let mut user = User::default();
     for (name, value) in headers {
         match name.as_str() {
-            "impersonate-user" if wanted.name.is_empty() => wanted.name.clone_from(value),
-            "impersonate-uid" if wanted.uid.is_empty() => wanted.uid.clone_from(value),
-            "impersonate-group" => wanted.groups.push(value.clone()),
+            "impersonate-user" if user.name.is_empty() => user.name.clone_from(value),
+            "impersonate-uid" if user.uid.is_empty() => user.uid.clone_from(value),
+            "impersonate-group" => user.groups.push(value.clone()),
             name => {
                 let Some(key) = name.strip_prefix(EXTRA) else { continue };
                 let key = percent::decode(key).into_owned();
-                wanted.extra.entry(key).or_default().push(value.clone());
+                user.extra.entry(key).or_default().push(value.clone());
             }
         }
     }
-    if !wanted.name.is_empty() {
-        return Ok(Some(wanted));
+
+    if !user.name.is_empty() {
+        return Ok(Some(user));
     }
-    if wanted == User::default() {
+    if user == User::default() {
         return Ok(None);
     }
-    let text = format!("requested {} without impersonating a user name", in_go(&wanted));
+    let text = format!("requested {} without impersonating a user name", in_go(&user));
     Err(Status::bad_request(text))
 }
 
@@ -73,14 +74,16 @@ fn in_go(user: &User) -> String {
         let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
         format!("[]string{{{}}}", words.join(", "))
     };
+
     let groups = if user.groups.is_empty() { "[]string(nil)".into() } else { list(&user.groups) };
     let pairs = |extra: &BTreeMap<String, Vec<String>>| {
         let pairs: Vec<String> =
             extra.iter().map(|(key, values)| format!("{key:?}:{}", list(values))).collect();
         format!("map[string][]string{{{}}}", pairs.join(", "))
     };
-    let none = "map[string][]string(nil)".to_owned();
-    let extra = if user.extra.is_empty() { none } else { pairs(&user.extra) };
+    let nil = "map[string][]string(nil)".to_owned();
+    let extra = if user.extra.is_empty() { nil } else { pairs(&user.extra) };
+
     format!("&user.DefaultInfo{{Name:\"\", UID:{:?}, Groups:{groups}, Extra:{extra}}}", user.uid)
 }
 
@@ -92,6 +95,7 @@ pub(crate) fn impersonate(
     request: &Attributes,
 ) -> Result<Option<User>, Status> {
     let Some(wanted) = wanted(headers)? else { return Ok(None) };
+
     let mut refusal = None;
     for mode in MODES.into_iter().filter(|mode| mode.fits(&wanted, requestor)) {
         let check = Check { ctx, requestor, mode };
@@ -131,19 +135,20 @@ impl Mode {
     /// Whether this mode applies to the user to impersonate.
     fn fits(self, wanted: &User, requestor: &User) -> bool {
         let User { name, uid, groups, extra } = wanted;
-        let only_name = uid.is_empty() && groups.is_empty() && extra.is_empty();
+        let has_only_name = uid.is_empty() && groups.is_empty() && extra.is_empty();
         let own_node = requestor.extra.get(NODE).and_then(|nodes| match &nodes[..] {
             [node] => Some(node.as_str()),
             _ => None,
         });
+
         match self {
             Self::AssociatedNode => {
-                only_name
+                has_only_name
                     && service_account(&requestor.name).is_some()
                     && node(name).is_some_and(|node| own_node == Some(node))
             }
-            Self::ArbitraryNode => only_name && node(name).is_some(),
-            Self::ServiceAccount => only_name && service_account(name).is_some(),
+            Self::ArbitraryNode => has_only_name && node(name).is_some(),
+            Self::ServiceAccount => has_only_name && service_account(name).is_some(),
             Self::UserInfo => node(name).is_none() && service_account(name).is_none(),
             Self::Legacy => true,
         }
@@ -198,6 +203,7 @@ impl Check<'_> {
         }
         self.groups(&wanted.groups)?;
         self.extra(&wanted.extra)?;
+
         let group = match user.name.as_str() {
             "system:anonymous" => UNAUTHENTICATED,
             _ if user.in_group(UNAUTHENTICATED) => UNAUTHENTICATED,
@@ -211,58 +217,63 @@ impl Check<'_> {
 
     /// Checks the name. Nodes and service accounts get their own groups.
     fn name(&self, user: &mut User) -> Result<(), Status> {
-        let mut wanted = self.attributes("users", &user.name);
+        let mut request = self.attributes("users", &user.name);
         if let Some(node) = node(&user.name).filter(|_| self.constrained()) {
-            let any = self.mode == Mode::AssociatedNode;
-            wanted = self.attributes("nodes", if any { "*" } else { node });
+            let is_associated = self.mode == Mode::AssociatedNode;
+            request = self.attributes("nodes", if is_associated { "*" } else { node });
             user.groups = ["system:nodes".to_owned()].into();
         } else if let Some((namespace, name)) = service_account(&user.name) {
-            wanted = self.attributes("serviceaccounts", name);
-            wanted.namespace = namespace.to_owned();
+            request = self.attributes("serviceaccounts", name);
+            request.namespace = namespace.to_owned();
             if user.groups.is_empty() {
-                let own = format!("system:serviceaccounts:{namespace}");
-                user.groups = ["system:serviceaccounts".to_owned(), own].into();
+                let namespace_group = format!("system:serviceaccounts:{namespace}");
+                user.groups = ["system:serviceaccounts".to_owned(), namespace_group].into();
             }
         }
-        self.allowed(&wanted)
+
+        self.allowed(&request)
     }
 
     fn groups(&self, groups: &[String]) -> Result<(), Status> {
         if self.constrained() {
-            let refused = |name: &str, why: &str| {
-                Err(self.attributes("groups", name).forbidden(self.requestor, why))
+            let refuse = |name: &str, reason: &str| {
+                Err(self.attributes("groups", name).forbidden(self.requestor, reason))
             };
             if groups.iter().any(String::is_empty) {
-                return refused("", "impersonating the empty string group is not allowed");
+                return refuse("", "impersonating the empty string group is not allowed");
             }
             if groups.iter().any(|group| group == "system:masters") {
-                let why = "impersonating the system:masters group is not allowed";
-                return refused("system:masters", why);
+                let reason = "impersonating the system:masters group is not allowed";
+                return refuse("system:masters", reason);
             }
-            let all = self.attributes("groups", "*");
-            if groups.len() >= MANY && self.allowed(&all).is_ok() {
+
+            let any_group = self.attributes("groups", "*");
+            if groups.len() >= MANY && self.allowed(&any_group).is_ok() {
                 return Ok(());
             }
         }
+
         groups.iter().try_for_each(|group| self.allowed(&self.attributes("groups", group)))
     }
 
     fn extra(&self, extra: &BTreeMap<String, Vec<String>>) -> Result<(), Status> {
-        let one = |key: &str, value: &str| {
+        let check_value = |key: &str, value: &str| {
             self.allowed(&self.attributes(&format!("userextras/{key}"), value))
         };
+
         if self.constrained() {
-            if let Some(why) = extra.iter().find_map(|(key, values)| extra_fault(key, values)) {
-                return Err(self.attributes("userextras", "").forbidden(self.requestor, &why));
+            if let Some(reason) = extra.iter().find_map(|(key, values)| extra_fault(key, values)) {
+                return Err(self.attributes("userextras", "").forbidden(self.requestor, &reason));
             }
-            let many = extra.values().map(Vec::len).sum::<usize>() >= MANY;
-            if many && one("*", "*").is_ok() {
+            let has_many = extra.values().map(Vec::len).sum::<usize>() >= MANY;
+            if has_many && check_value("*", "*").is_ok() {
                 return Ok(());
             }
         }
+
         let mut pairs =
-            extra.iter().flat_map(|(key, all)| all.iter().map(move |value| (key, value)));
-        pairs.try_for_each(|(key, value)| one(key, value))
+            extra.iter().flat_map(|(key, values)| values.iter().map(move |value| (key, value)));
+        pairs.try_for_each(|(key, value)| check_value(key, value))
     }
 }
 
@@ -271,26 +282,26 @@ fn extra_fault(key: &str, values: &[String]) -> Option<String> {
     if key.is_empty() {
         return Some("impersonating the empty string key in extra is not allowed".to_owned());
     }
-    let invalid = |value: &str, why: &str| {
+
+    let invalid = |value: &str, detail: &str| {
         Some(format!(
             "impersonating an invalid key in extra is not allowed: extra.key: Invalid value: \
-             {value:?}: {why}"
+             {value:?}: {detail}"
         ))
     };
-    match key.split_once('/').filter(|(domain, path)| !domain.is_empty() && !path.is_empty()) {
-        None => {
-            return invalid(key, "must be a domain-prefixed path (such as \"acme.io/foo\")");
-        }
-        Some((domain, _)) => {
-            if let Err(why) = names::dns1123_subdomain(domain) {
-                return invalid(domain, &why);
-            }
-        }
+    let parts = key.split_once('/').filter(|(domain, path)| !domain.is_empty() && !path.is_empty());
+    let Some((domain, _)) = parts else {
+        return invalid(key, "must be a domain-prefixed path (such as \"acme.io/foo\")");
+    };
+    if let Err(detail) = names::dns1123_subdomain(domain) {
+        return invalid(domain, &detail);
     }
+
     if key.chars().any(char::is_uppercase) {
-        let why = "impersonating a non-lowercase key in extra is not allowed";
-        return Some(format!("{why}: {key:?}"));
+        let detail = "impersonating a non-lowercase key in extra is not allowed";
+        return Some(format!("{detail}: {key:?}"));
     }
-    let empty = values.iter().any(String::is_empty);
-    empty.then(|| "impersonating the empty string value in extra is not allowed".to_owned())
+    let has_empty_value = values.iter().any(String::is_empty);
+    has_empty_value
+        .then(|| "impersonating the empty string value in extra is not allowed".to_owned())
 }

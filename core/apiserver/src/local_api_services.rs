@@ -50,6 +50,7 @@ pub fn local_api_service_writes(ctx: &Context) -> Vec<(Method, String, Value)> {
     let Some(kind) = ctx.catalog().preferred(API_SERVICES) else { return Vec::new() };
     let named = ctx.catalog().kinds().map(|it| (format!("{}.{}", it.version, it.group), &**it));
     let mut missing: BTreeMap<String, &Kind> = named.collect();
+
     let mut writes = Vec::new();
     let prefix = kind.prefix();
     for stored in ctx.snapshot.prefix(&prefix) {
@@ -57,28 +58,31 @@ pub fn local_api_service_writes(ctx: &Context) -> Vec<(Method, String, Value)> {
         if missing.remove(&*name).is_some() {
             continue;
         }
+
         let object = tree(&stored.value).unwrap_or_default();
         if object["metadata"]["labels"][AUTOMANAGED] == "true"
             && object["spec"]["service"].is_null()
         {
             let version = format!("{}", stored.mod_revision.0);
-            let unchanged =
+            let preconditions =
                 json!({"uid": text(&object, "/metadata/uid"), "resourceVersion": version});
-            let options = json!({"preconditions": unchanged});
+            let options = json!({"preconditions": preconditions});
             writes.push((Method::Delete, format!("{PATH}/{name}"), options));
         }
     }
+
     let objects = missing.iter().filter_map(|(name, kind)| api_service(name, kind));
     writes.extend(objects.map(|object| (Method::Post, PATH.into(), object)));
     writes
 }
 
 fn api_service(name: &str, kind: &Kind) -> Option<Value> {
-    let (managed, (group, version)) = match PRIORITIES.iter().find(|row| row.0 == name) {
+    let (managed, (group, version)) = match PRIORITIES.iter().find(|it| it.0 == name) {
         Some((_, priorities)) => ("onstart", *priorities),
         None if kind.custom => ("true", CUSTOM_PRIORITIES),
         None => return None,
     };
+
     Some(json!({"apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService",
         "metadata": {"name": name, "labels": {AUTOMANAGED: managed}},
         "spec": {"group": kind.group, "version": kind.version,

@@ -105,21 +105,23 @@ pub(crate) fn manager(request: &Request, info: &RequestInfo) -> String {
 }
 
 /// Validates the `fieldManager` and `force` options.
-pub(crate) fn check_options(info: &RequestInfo, applies: bool) -> Vec<Cause> {
+pub(crate) fn check_options(info: &RequestInfo, is_apply: bool) -> Vec<Cause> {
     let name = info.query.get("fieldManager");
     let mut causes = Vec::new();
-    if applies && name.is_empty() {
+    if is_apply && name.is_empty() {
         causes.push(Cause::required("fieldManager", "is required for apply patch"));
     }
-    if !applies && info.verb == "patch" && info.query.has("force") {
+    if !is_apply && info.verb == "patch" && info.query.has("force") {
         causes.push(Cause::forbidden("force", "may not be specified for non-apply patch"));
     }
+
     if name.len() > MAX_NAME {
         causes.push(Cause::too_long("fieldManager", MAX_NAME));
     }
-    for (at, letter) in name.char_indices().filter(|(_, letter)| !is_print(*letter)) {
-        let why = format!("invalid character U+{:04X} (at position {at})", u32::from(letter));
-        causes.push(Cause::invalid("fieldManager", &name.into(), &why));
+    for (position, letter) in name.char_indices().filter(|(_, letter)| !is_print(*letter)) {
+        let detail =
+            format!("invalid character U+{:04X} (at position {position})", u32::from(letter));
+        causes.push(Cause::invalid("fieldManager", &name.into(), &detail));
     }
     causes
 }
@@ -156,16 +158,17 @@ impl Conversions {
     pub(crate) async fn complete(
         &mut self,
         exchange: &Exchange,
-        applies: bool,
+        is_apply: bool,
     ) -> Result<bool, Status> {
         let missing = self.missing.get_mut().take().filter(|_| !self.failed);
         let Some((object, kind)) = missing else { return Ok(false) };
+
         match custom::converted(exchange, &kind, [object.clone()].into()).await {
             Ok(mut converted) => {
                 let converted = converted.pop().unwrap_or_default();
                 self.known.push((object, kind.api_version(), converted));
             }
-            Err(status) if applies => return Err(status),
+            Err(status) if is_apply => return Err(status),
             Err(_) => self.failed = true,
         }
         Ok(true)
@@ -234,7 +237,7 @@ impl ManagedFields<'_> {
     ) -> Result<Value, Status> {
         let apply = |mode| self.with(|fields| fields.apply(live, config, self.manager, mode));
         let is_crd = !self.kind.custom && self.kind.kind == "CustomResourceDefinition";
-        match apply(mode) {
+        let applied = match apply(mode) {
             // Upstream has no preinstalled CRDs, so installers do not expect these conflicts.
             Err(Refusal::Conflicts(conflicts))
                 if is_crd && conflicts.iter().all(|it| it.manager.starts_with(PREINSTALLED)) =>
@@ -242,8 +245,8 @@ impl ManagedFields<'_> {
                 apply(Mode::Force)
             }
             applied => applied,
-        }
-        .map_err(refused)
+        };
+        applied.map_err(refused)
     }
 
     /// Copies the managed fields of a subresource's body to the object.
@@ -260,6 +263,7 @@ impl ManagedFields<'_> {
             }
             sent => sent,
         };
+
         match sent.filter(|list| list.as_array().is_some_and(|list| !list.is_empty())) {
             Some(list) => set(object, &MANAGED_FIELDS, list),
             None => drop(take(object)),

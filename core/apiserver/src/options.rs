@@ -24,16 +24,17 @@ impl FieldValidation {
     /// writes report them with the other decoding errors.
     pub(crate) fn of_yaml(
         self,
-        applies: bool,
+        is_apply: bool,
         duplicates: &[String],
     ) -> Result<Vec<String>, Status> {
         if self != Self::Strict || duplicates.is_empty() {
             return Ok(duplicates.to_vec());
         }
+
         let errors = format!("yaml: unmarshal errors:\n  {}", duplicates.join("\n  "));
-        let refused = "error strict decoding YAML: error converting YAML to JSON";
-        match applies {
-            true => Err(Status::bad_request(format!("{refused}: {errors}"))),
+        let prefix = "error strict decoding YAML: error converting YAML to JSON";
+        match is_apply {
+            true => Err(Status::bad_request(format!("{prefix}: {errors}"))),
             false => Ok([errors].into()),
         }
     }
@@ -43,6 +44,7 @@ impl FieldValidation {
 pub(crate) fn check(info: &RequestInfo, applies: bool) -> Result<FieldValidation, Status> {
     let mut causes: Vec<Cause> = managed_fields::check_options(info, applies);
     causes.extend(bad_dry_run(info));
+
     let validation = match info.query.get("fieldValidation") {
         "Ignore" => FieldValidation::Ignore,
         "" | "Warn" => FieldValidation::Warn,
@@ -53,6 +55,7 @@ pub(crate) fn check(info: &RequestInfo, applies: bool) -> Result<FieldValidation
             FieldValidation::Ignore
         }
     };
+
     match causes.is_empty() {
         true => Ok(validation),
         false => Err(Status::invalid_options(options_kind(info), &causes)),

@@ -58,6 +58,7 @@ pub(crate) async fn serve(
     if !info.is_resource() {
         return discovery::serve(&exchange.context(), request, &info);
     }
+
     // Parse this late: kubectl does not print the message of a failed discovery request.
     let moment = Moment::parse(&request.at, exchange.context().now).map_err(Status::bad_request)?;
     let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
@@ -67,6 +68,7 @@ pub(crate) async fn serve(
     if Subresource::of(&kind, &info.subresource).is_none() {
         return Err(only_reads("only stored objects support point-in-time reads"));
     }
+
     // A later page continues at the first page's revision.
     let moment = read::continued(&info)?.map_or(moment, Moment::Revision);
     Lookup { exchange, request, info: &info, kind: &kind, user, purpose: Purpose::TimeTravel }
@@ -82,25 +84,27 @@ pub(crate) async fn list(
     kind: &Arc<Kind>,
     user: &User,
 ) -> Result<Response, Status> {
-    let at = {
+    let revision = {
         let ctx = exchange.context();
-        let at = read::list_revision(&ctx, info)?;
+        let revision = read::list_revision(&ctx, info)?;
         let snapshot = ctx.snapshot.clone();
-        if at < snapshot.revision() && hidden_until(&ctx, user, info, at).is_some() {
+        if revision < snapshot.revision() && hidden_until(&ctx, user, info, revision).is_some() {
             return Err(read::gone_list(info));
         }
-        if at >= snapshot.oldest_readable() {
+
+        if revision >= snapshot.oldest_readable() {
             let (ctx, kind) = prepared(exchange, ctx, info, kind).await?;
             match read::serve(exchange, &ctx, request, info, &kind).await {
                 // The revision left memory during the read.
-                Err(status) if status.code == 410 && at < snapshot.oldest_readable() => {}
+                Err(status) if status.code == 410 && revision < snapshot.oldest_readable() => {}
                 done => return done,
             }
         }
-        at
+        revision
     };
+
     let lookup = Lookup { exchange, request, info, kind, user, purpose: Purpose::List };
-    lookup.run(Moment::Revision(at)).await
+    lookup.run(Moment::Revision(revision)).await
 }
 
 /// Why a request reads a past revision.
@@ -126,24 +130,26 @@ struct Lookup<'a> {
 const SCAN_GROWTH: usize = 8;
 
 impl Lookup<'_> {
-    async fn run(&self, mut at: Moment) -> Result<Response, Status> {
+    async fn run(&self, mut moment: Moment) -> Result<Response, Status> {
         let Self { exchange, request, info, kind, .. } = *self;
         if info.verb == "get" {
             let range = KeyRange::single(kind.key(&info.object).into_bytes());
-            let found = self.read(range, at, 1).await?;
-            let time = self.time(&found);
-            let (ctx, kind) = self.context(found).await?;
+            let past = self.read(range, moment, 1).await?;
+            let time = self.time(&past);
+            let (ctx, kind) = self.context(past).await?;
             let response = read::serve(exchange, &ctx, request, info, &kind).await?;
             return Ok(Response { time, ..response });
         }
+
         let (range, mut limit) = read::scan_bounds(info, kind)?;
         let mut next_limit = limit.saturating_mul(SCAN_GROWTH);
         loop {
-            let found = self.read(range.clone(), at, limit).await?;
-            let reached_end = found.kvs.len() < limit;
-            at = Moment::Revision(found.revision);
-            let time = self.time(&found);
-            let (ctx, kind) = self.context(found).await?;
+            let past = self.read(range.clone(), moment, limit).await?;
+            let reached_end = past.kvs.len() < limit;
+            moment = Moment::Revision(past.revision);
+            let time = self.time(&past);
+            let (ctx, kind) = self.context(past).await?;
+
             let page = read::list(exchange, &ctx, request, info, &kind).await?;
             if reached_end || page.has_more {
                 return Ok(Response { time, ..page.response });
@@ -152,26 +158,32 @@ impl Lookup<'_> {
         }
     }
 
-    async fn read(&self, range: KeyRange, at: Moment, limit: usize) -> Result<PastRange, Status> {
+    async fn read(
+        &self,
+        range: KeyRange,
+        moment: Moment,
+        limit: usize,
+    ) -> Result<PastRange, Status> {
         let is_time_travel = self.purpose == Purpose::TimeTravel;
-        let found = self.exchange.past(range, at, limit, is_time_travel).await;
-        let found = found.and_then(|found| {
-            match hidden_until(&self.exchange.context(), self.user, self.info, found.revision) {
+        let past = self.exchange.past(range, moment, limit, is_time_travel).await;
+        let past = past.and_then(|past| {
+            match hidden_until(&self.exchange.context(), self.user, self.info, past.revision) {
                 Some(created) => Err(PastRefusal::Gone(format!(
                     "the history of this namespace begins at revision {}",
                     created.0
                 ))),
-                None => Ok(found),
+                None => Ok(past),
             }
         });
-        found.map_err(|refusal| match refusal {
-            PastRefusal::Gone(why) if is_time_travel => Status::expired(why),
+
+        past.map_err(|refusal| match refusal {
+            PastRefusal::Gone(message) if is_time_travel => Status::expired(message),
             PastRefusal::Gone(_) => read::gone_list(self.info),
             PastRefusal::Future(newest) => Status::bad_request(format!(
                 "that point is in the future: the newest revision is {}",
                 newest.0
             )),
-            PastRefusal::Failed(why) => Status::internal(why),
+            PastRefusal::Failed(message) => Status::internal(message),
         })
     }
 
@@ -202,6 +214,7 @@ pub(crate) async fn prepared(
     if !kind.definition.has_webhook || info.verb == "watch" {
         return Ok((ctx, kind.clone()));
     }
+
     let range = match info.object.name.as_str() {
         "" => KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes()),
         _ => KeyRange::single(kind.key(&info.object).into_bytes()),
@@ -210,10 +223,12 @@ pub(crate) async fn prepared(
         "list" => read::list_revision(&ctx, info)?,
         _ => ctx.snapshot.revision(),
     };
+
     let pieces: Result<Vec<_>, _> = ctx.snapshot.pieces(&range, revision).collect();
-    let found = pieces.map_err(|error| read::gone(&error, info))?.concat();
-    let kvs = custom::served(exchange, &ctx, kind, found).await?;
+    let stored = pieces.map_err(|error| read::gone(&error, info))?.concat();
+    let kvs = custom::served(exchange, &ctx, kind, stored).await?;
     let ctx = Context { snapshot: PastRange { revision, time: None, kvs }.into_snapshot(), ..ctx };
+
     // All objects are converted now.
     let definition = DefinitionVersion { since: 0, ..(*kind.definition).clone() };
     Ok((ctx, Arc::new(Kind { definition: Arc::new(definition), ..(**kind).clone() })))

@@ -93,18 +93,20 @@ pub(crate) fn issues(schema: &Schema, patch: &Patch, body: &[u8]) -> Vec<String>
     if matches!(patch, Patch::Merge(it) | Patch::Strategic(it) if !has_duplicate_names(body, it)) {
         return Vec::new();
     }
+
     let Ok(decoded) = schema.decode_any(body) else { return Vec::new() };
-    let twice = decoded.issues.iter().map(ToString::to_string);
+    let duplicates = decoded.issues.iter().map(ToString::to_string);
     if !matches!(patch, Patch::Json(_)) {
-        return twice.collect();
+        return duplicates.collect();
     }
+
     let operations = decoded.tree.as_array().into_iter().flatten().enumerate();
-    let unknown = operations.flat_map(|(at, operation)| {
+    let unknown = operations.flat_map(|(index, operation)| {
         let names = operation.as_object().into_iter().flat_map(Map::keys);
         let names = names.filter(|name| !["op", "path", "from", "value"].contains(&name.as_str()));
-        names.map(move |name| format!("unknown field \"[{at}].{name}\""))
+        names.map(move |name| format!("unknown field \"[{index}].{name}\""))
     });
-    unknown.chain(twice).map(|issue| format!("json patch {issue}")).collect()
+    unknown.chain(duplicates).map(|issue| format!("json patch {issue}")).collect()
 }
 
 fn refusal(kind: &Kind, name: &str, error: &PatchError) -> Status {

@@ -37,7 +37,8 @@ pub(crate) fn check(request: &Request, info: &RequestInfo) -> Result<(), Status>
     if !is_requested(info) || info.kind.is_none() || info.subresource == "proxy" {
         return Ok(());
     }
-    let why = if let Some(value) = info.query.all(PARAMETER).find(|value| *value != NETWORK) {
+
+    let problem = if let Some(value) = info.query.all(PARAMETER).find(|value| *value != NETWORK) {
         format!("unsupported value {value:?}: the only supported value is {NETWORK:?}")
     } else if (info.verb, &*info.group, &*info.resource) != ("watch", "", "nodes") {
         format!("supported only to watch nodes, not to {} {}", info.verb, info.resource)
@@ -46,7 +47,7 @@ pub(crate) fn check(request: &Request, info: &RequestInfo) -> Result<(), Status>
     } else {
         return Ok(());
     };
-    Err(Status::bad_request(format!("{PARAMETER}: {why}")))
+    Err(Status::bad_request(format!("{PARAMETER}: {problem}")))
 }
 
 /// The projection of a stored Node, in canonical form. An unreadable object is returned unchanged.
@@ -56,19 +57,23 @@ pub fn project_node(stored: &Bytes) -> Bytes {
     for (section, names) in FIELDS {
         projected[section] = entries(&node[section], |name| names.contains(&name)).into();
     }
+
     let annotations = entries(&node["metadata"]["annotations"], |key| key.starts_with(ANNOTATIONS));
     if !annotations.is_empty() {
         projected["metadata"]["annotations"] = annotations.into();
     }
+
     let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
     if let Some(ready) = conditions.find(|condition| condition["type"] == "Ready") {
         projected["status"]["conditions"] = json!([{"type": "Ready", "status": ready["status"]}]);
     }
+
     if let Some(version) =
         node["status"]["nodeInfo"]["kubeletVersion"].as_str().filter(|it| !it.is_empty())
     {
         projected["status"]["nodeInfo"] = json!({"kubeletVersion": version});
     }
+
     Bytes::copy_from_slice(&knarr_schema_core::encode("Node", "v1", &projected))
 }
 

@@ -60,18 +60,20 @@ impl Rendering {
     pub(crate) fn of(accept: &str) -> Self {
         for media in accept.split(',') {
             let has = |word: &str| media.split(';').any(|part| part.trim() == word);
-            let table = TableOptions::new;
-            let is_partial = has("as=PartialObjectMetadata") || has("as=PartialObjectMetadataList");
-            match has("g=meta.k8s.io") {
-                true if has("as=Table") && has("v=v1") => {
-                    return Self::Table(table("meta.k8s.io/v1"));
+            if has("g=meta.k8s.io") {
+                let is_partial =
+                    has("as=PartialObjectMetadata") || has("as=PartialObjectMetadataList");
+                if has("as=Table") && has("v=v1") {
+                    return Self::Table(TableOptions::new("meta.k8s.io/v1"));
                 }
-                true if has("as=Table") && has("v=v1beta1") => {
-                    return Self::Table(table("meta.k8s.io/v1beta1"));
+                if has("as=Table") && has("v=v1beta1") {
+                    return Self::Table(TableOptions::new("meta.k8s.io/v1beta1"));
                 }
-                true if is_partial && has("v=v1") => return Self::Metadata,
-                _ => {}
+                if is_partial && has("v=v1") {
+                    return Self::Metadata;
+                }
             }
+
             if media.split(';').next().is_some_and(|kind| kind.trim() == "application/json")
                 && !media.contains("as=")
             {
@@ -103,9 +105,10 @@ fn get(
     kind: &Arc<Kind>,
     rendering: Rendering,
 ) -> Result<Response, Status> {
-    let found = ctx.snapshot.get(kind, &info.object);
-    let kv = found.ok_or_else(|| Status::not_found(kind.group_resource(), &info.object.name))?;
+    let stored = ctx.snapshot.get(kind, &info.object);
+    let kv = stored.ok_or_else(|| Status::not_found(kind.group_resource(), &info.object.name))?;
     readable(kind, &kv)?;
+
     if let Some(subresource) =
         Subresource::of(kind, &info.subresource).filter(|subresource| subresource.projects())
     {
@@ -118,6 +121,7 @@ fn get(
         }
         return Ok(Response::json(200, &shown));
     }
+
     let value = served(ctx.schema(), kind, &kv);
     Ok(object_response(200, kind, rendering, &value, kv.mod_revision, ctx.now))
 }
@@ -137,6 +141,7 @@ pub(crate) fn object_response(
         chunks.push(Bytes::from_static(b"\n"));
         return Response::chunks(code, chunks);
     }
+
     Response::chunks(code, [render(kind, rendering, value, revision, now).into()].into())
 }
 
@@ -150,6 +155,7 @@ pub(crate) fn render(
 ) -> Vec<u8> {
     let mut object = tree(value).unwrap_or_default();
     set_revision(&mut object, revision);
+
     let shown = match rendering {
         Rendering::Table(options) => {
             let metadata = json!({"resourceVersion": revision.0.to_string()});
@@ -221,16 +227,18 @@ impl ContinueToken {
         if token.is_empty() {
             return Ok(None);
         }
+
         let json = URL_SAFE_NO_PAD.decode(token).map_err(|_| bad_token())?;
         let token: Value = serde_json::from_slice(&json).map_err(|_| bad_token())?;
-        let at = match token["rv"].as_i64() {
+
+        let revision = match token["rv"].as_i64() {
             Some(-1) => None,
             _ => Some(Revision(token["rv"].as_u64().filter(|rv| *rv > 0).ok_or_else(bad_token)?)),
         };
         let after = token["start"].as_str().ok_or_else(bad_token)?.to_owned();
         let since = token["since"].as_i64().unwrap_or(i64::MAX);
-        let remaining = at.and(token["remaining"].as_u64()).and_then(|it| it.try_into().ok());
-        Ok(Some(Self { at, after, since, remaining }))
+        let remaining = revision.and(token["remaining"].as_u64()).and_then(|it| it.try_into().ok());
+        Ok(Some(Self { at: revision, after, since, remaining }))
     }
 
     /// The part of a list's range that follows the previous page.
@@ -258,37 +266,42 @@ const TOO_OLD: &str = "The provided continue parameter is too old to display a c
                        result. You can start a new list without the continue parameter";
 
 /// Validates the options of a list or watch.
-fn check_options(query: &Query, watch: bool) -> Result<(), Status> {
+fn check_options(query: &Query, is_watch: bool) -> Result<(), Status> {
     const MATCH: &str = "resourceVersionMatch";
-    let wanted = query.get(MATCH);
-    let initial = query.has("sendInitialEvents");
+    let version_match = query.get(MATCH);
+    let has_initial_events = query.has("sendInitialEvents");
+
     let mut causes = Vec::new();
-    let mut forbid = |holds: bool, why: &str| {
-        if holds {
-            causes.push(Cause::forbidden(MATCH, why));
+    let mut forbid = |is_violated: bool, detail: &str| {
+        if is_violated {
+            causes.push(Cause::forbidden(MATCH, detail));
         }
     };
-    let given = !wanted.is_empty();
-    let continued = given && !query.get("continue").is_empty();
+    let has_match = !version_match.is_empty();
+    let is_continued = has_match && !query.get("continue").is_empty();
+
     let text = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
-    forbid(watch && initial && wanted != "NotOlderThan", text);
+    forbid(is_watch && has_initial_events && version_match != "NotOlderThan", text);
     let text = "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided";
-    forbid(watch && given && !initial, text);
+    forbid(is_watch && has_match && !has_initial_events, text);
     let text = "resourceVersionMatch is forbidden unless resourceVersion is provided";
-    forbid(!watch && given && query.get("resourceVersion").is_empty(), text);
-    forbid(continued, "resourceVersionMatch is forbidden when continue is provided");
-    let exact = !watch && wanted == "Exact";
+    forbid(!is_watch && has_match && query.get("resourceVersion").is_empty(), text);
+    forbid(is_continued, "resourceVersionMatch is forbidden when continue is provided");
+
+    let is_exact = !is_watch && version_match == "Exact";
     let text = "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"";
-    forbid(exact && query.get("resourceVersion") == "0", text);
-    if given && wanted != "NotOlderThan" && !exact {
+    forbid(is_exact && query.get("resourceVersion") == "0", text);
+
+    if has_match && version_match != "NotOlderThan" && !is_exact {
         let allowed: &[&str] =
-            if watch { &["NotOlderThan"] } else { &["Exact", "NotOlderThan", ""] };
-        causes.push(Cause::not_supported(MATCH, &wanted.into(), allowed));
+            if is_watch { &["NotOlderThan"] } else { &["Exact", "NotOlderThan", ""] };
+        causes.push(Cause::not_supported(MATCH, &version_match.into(), allowed));
     }
-    if initial && !watch {
-        let why = "sendInitialEvents is forbidden for list";
-        causes.push(Cause::forbidden("sendInitialEvents", why));
+    if has_initial_events && !is_watch {
+        let detail = "sendInitialEvents is forbidden for list";
+        causes.push(Cause::forbidden("sendInitialEvents", detail));
     }
+
     match causes.is_empty() {
         true => Ok(()),
         false => Err(Status::invalid_options("ListOptions.meta.k8s.io", &causes)),
@@ -338,22 +351,25 @@ pub(crate) fn continued(info: &RequestInfo) -> Result<Option<Revision>, Status> 
 pub(crate) fn list_revision(ctx: &Context, info: &RequestInfo) -> Result<Revision, Status> {
     check_options(&info.query, false)?;
     info.query.int("timeoutSeconds")?;
+
     let current = ctx.snapshot.revision();
     if let Some(token) = ContinueToken::of(&info.query)? {
         if !matches!(info.query.get("resourceVersion"), "" | "0") {
-            let why = "specifying resource version is not allowed when using continue";
-            return Err(Status::bad_request(why));
+            let message = "specifying resource version is not allowed when using continue";
+            return Err(Status::bad_request(message));
         }
+
         let age = ctx.now.as_second().saturating_sub(token.since);
-        let is_over = token.at.is_some() && age > LIST_LIFETIME.as_secs();
-        return if is_over { Err(token.expired()) } else { Ok(token.at.unwrap_or(current)) };
+        let is_expired = token.at.is_some() && age > LIST_LIFETIME.as_secs();
+        return if is_expired { Err(token.expired()) } else { Ok(token.at.unwrap_or(current)) };
     }
+
     let wanted = revision_of(info.query.get("resourceVersion"))?;
     if wanted > current {
         return Err(too_large(wanted, current));
     }
-    let exact = info.query.get("resourceVersionMatch") == "Exact";
-    Ok(if exact { wanted } else { current })
+    let is_exact = info.query.get("resourceVersionMatch") == "Exact";
+    Ok(if is_exact { wanted } else { current })
 }
 
 fn too_large(wanted: Revision, current: Revision) -> Status {
@@ -402,11 +418,13 @@ pub(crate) async fn list(
     let filter = Filter::parse(info, kind)?;
     let page = page(ctx, info, filter.range(kind, &info.object.namespace))?;
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
+
     let mut objects = Vec::<KeyValue>::new();
     let mut has_more = false;
     let indexed = filter.indexed_keys(&ctx.views, kind, &page.range, page.at);
     let matches = filter.scanner();
     let mut pieces = ctx.snapshot.pieces(&page.range, page.at).only(indexed);
+
     while !has_more && let Some(piece) = pieces.next() {
         for kv in piece.map_err(|error| gone(&error, info))? {
             readable(kind, &kv)?;
@@ -414,30 +432,35 @@ pub(crate) async fn list(
             if !matches(&value) {
                 continue;
             }
+
             has_more = objects.len() == limit;
             if has_more {
                 break;
             }
             objects.push(KeyValue { value, ..kv });
         }
+
         if pieces.has_more() && !has_more {
             exchange.yield_now().await;
         }
     }
+
     let mut metadata = json!({"resourceVersion": page.at.0.to_string()});
     if let Some(last) = objects.last().filter(|_| has_more) {
         let after = String::from_utf8_lossy(&last.key).into_owned();
         let mut remaining = None;
         if filter.is_empty() {
             let count = || ctx.snapshot.count(&page.range, page.at, 0);
-            let all = page.count.map_or_else(count, Ok).map_err(|error| gone(&error, info))?;
+            let total = page.count.map_or_else(count, Ok).map_err(|error| gone(&error, info))?;
             // The count may come from the client's continue token, so it cannot be trusted.
-            remaining = Some(all.saturating_sub(objects.len()).max(1));
+            remaining = Some(total.saturating_sub(objects.len()).max(1));
             metadata["remainingItemCount"] = remaining.into();
         }
+
         let token = ContinueToken { at: Some(page.at), after, since: page.since, remaining };
         metadata["continue"] = token.encode().into();
     }
+
     let rendering = Rendering::requested(request, info)?;
     Ok(ListPage { response: list_response(kind, rendering, &objects, metadata, ctx.now), has_more })
 }
@@ -468,6 +491,7 @@ fn list_response(
         };
         return Response::json(200, &list);
     }
+
     let head = format!(
         "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":[",
         kind.list_kind,
@@ -476,13 +500,15 @@ fn list_response(
     let skip = item_skip(kind);
     let mut chunks = Vec::with_capacity(objects.len() * 5 + 2);
     chunks.push(Bytes::from(head));
-    for (at, kv) in objects.iter().enumerate() {
-        chunks.push(Bytes::from_static(if at == 0 { b"{" } else { b",{" }));
+
+    for (index, kv) in objects.iter().enumerate() {
+        chunks.push(Bytes::from_static(if index == 0 { b"{" } else { b",{" }));
         let first = chunks.len();
         pieces(&kv.value, kv.mod_revision, &mut chunks);
         let skip = skip.min(chunks[first].len());
         chunks[first] = chunks[first].slice(skip..);
     }
+
     chunks.push(Bytes::from_static(b"]}\n"));
     Response::chunks(200, chunks)
 }
@@ -508,12 +534,15 @@ fn watch(
     let send_initial = query.flag("sendInitialEvents");
     check_options(query, true)?;
     let timeout = query.int("timeoutSeconds")?.filter(|seconds| *seconds != 0);
-    let unset = wanted == Revision(0) && (send_initial || !query.has("sendInitialEvents"));
-    let start = match send_initial || unset {
-        true => WatchStart::Initial,
-        false if wanted == Revision(0) => WatchStart::After(ctx.snapshot.revision()),
-        false => WatchStart::After(wanted),
+    let is_unset = wanted == Revision(0);
+    let start = if send_initial || is_unset && !query.has("sendInitialEvents") {
+        WatchStart::Initial
+    } else if is_unset {
+        WatchStart::After(ctx.snapshot.revision())
+    } else {
+        WatchStart::After(wanted)
     };
+
     let mut spec = WatchSpec {
         range: filter.range(kind, &info.object.namespace),
         start,
@@ -532,6 +561,7 @@ fn watch(
     if query.has(KNOWN_VERSION) {
         spec.skip_known(&ctx.snapshot, revision_of(query.get(KNOWN_VERSION))?);
     }
+
     let mut response = Response::chunks(200, Vec::new());
     response.body = Body::Watch(spec);
     Ok(response)
@@ -544,10 +574,10 @@ pub(crate) fn selected(
     kind: &Kind,
 ) -> Result<Vec<KeyValue>, Status> {
     let filter = Filter::parse(info, kind)?;
-    let all = ctx.snapshot.all(&filter.range(kind, &info.object.namespace));
-    all.iter().try_for_each(|kv| readable(kind, kv))?;
-    let is_meant = |kv: &KeyValue| filter.matches(&served(ctx.schema(), kind, kv));
-    Ok(all.into_iter().filter(is_meant).collect())
+    let stored = ctx.snapshot.all(&filter.range(kind, &info.object.namespace));
+    stored.iter().try_for_each(|kv| readable(kind, kv))?;
+    let is_selected = |kv: &KeyValue| filter.matches(&served(ctx.schema(), kind, kv));
+    Ok(stored.into_iter().filter(is_selected).collect())
 }
 
 /// A list's `metadata.resourceVersion`, for callers that made the list themselves.

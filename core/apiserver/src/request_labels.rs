@@ -35,12 +35,14 @@ impl RequestLabels {
             "get" => "GET",
             _ => "other",
         };
+
         let scope = match (&*info.object.namespace, &*info.object.name) {
             _ if !info.is_resource() => "",
             (_, name) if !name.is_empty() || info.verb == "create" => "resource",
             ("", _) => "cluster",
             _ => "namespace",
         };
+
         let kind = info.kind.clone().filter(|kind| serves(kind, info));
         let subresource = if kind.is_some() { info.subresource.clone() } else { String::new() };
         Self { verb, kind, subresource, scope, is_dry_run: info.query.has("dryRun") }

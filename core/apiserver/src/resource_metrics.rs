@@ -34,15 +34,18 @@ pub(crate) async fn serve(exchange: &Exchange, info: &RequestInfo) -> Result<Res
         let text = "the server does not allow this method on the requested resource";
         return Err(Status::new(Reason::MethodNotAllowed, text));
     }
+
     let targets = targets(&exchange.context());
     let metrics = exchange.resource_metrics(targets).await;
     let ctx = exchange.context();
     let mut items = objects(&ctx, info, &metrics)?;
+
     if info.verb == "get" {
         let resource = GroupResource { group: GROUP, resource: &info.resource };
         let missing = || Status::not_found(resource, &format!("{}", info.object));
-        return items.pop().map(|found| Response::json(200, &found)).ok_or_else(missing);
+        return items.pop().map(|item| Response::json(200, &item)).ok_or_else(missing);
     }
+
     let list = json!({"kind": format!("{kind}List"), "apiVersion": API_VERSION, "metadata": {},
         "items": items});
     Ok(Response::json(200, &list))
@@ -57,8 +60,8 @@ fn resource_list() -> Value {
 fn targets(ctx: &Context) -> Vec<(String, ProxyTarget)> {
     let nodes = GroupResource { group: "", resource: "nodes" };
     let Some(kind) = ctx.catalog().preferred(nodes) else { return Vec::new() };
-    let all = ctx.snapshot.prefix(&kind.prefix());
-    let targets = all.iter().filter_map(|kv| {
+    let stored = ctx.snapshot.prefix(&kind.prefix());
+    let targets = stored.iter().filter_map(|kv| {
         let node = key_of(kind, &kv.key).name;
         let (host, transport) = server_of(ctx, &node).ok()?;
         let target = "/metrics/resource".to_owned();
@@ -76,18 +79,21 @@ fn objects(
     let resource = GroupResource { group: "", resource: &info.resource };
     let kind = ctx.catalog().preferred(resource).ok_or_else(Status::no_such_path)?;
     let selector = LabelSelector::parse(info.query.get("labelSelector"));
-    let selector = selector.map_err(|why| Status::bad_request(format!("{why}")))?;
+    let selector = selector.map_err(|error| Status::bad_request(format!("{error}")))?;
+
     let ObjectKey { namespace, name } = &info.object;
     let prefix = match &**namespace {
         "" => kind.prefix(),
         namespace => kind.namespace_prefix(namespace),
     };
+
     let mut objects = Vec::new();
     for kv in ctx.snapshot.prefix(&prefix) {
         let key = key_of(kind, &kv.key);
         if !name.is_empty() && key.name != *name {
             continue;
         }
+
         let node = metrics.nodes.get(&key.name);
         let pod = metrics.pods.get(&key);
         let mut object = match (&*info.resource, node, pod) {
@@ -101,11 +107,13 @@ fn objects(
             }
             _ => continue,
         };
-        let labels = tree(&kv.value).map(|mut own| own["metadata"]["labels"].take());
+
+        let labels = tree(&kv.value).map(|mut subject| subject["metadata"]["labels"].take());
         let labels = labels.unwrap_or_default();
         if !selector.matches(&labels) {
             continue;
         }
+
         object["apiVersion"] = API_VERSION.into();
         object["metadata"] = json!({"name": key.name, "labels": labels,
             "creationTimestamp": seconds(ctx.now)});

@@ -23,7 +23,7 @@ pub(crate) fn access(
     ctx: &Context,
     info: &RequestInfo,
     mut review: Value,
-    asker: &User,
+    requestor: &User,
 ) -> Result<Response, Status> {
     let namespace = text(&review, "/metadata/namespace");
     if ![namespace, &info.object.namespace].contains(&"") && namespace != info.object.namespace {
@@ -34,14 +34,16 @@ pub(crate) fn access(
         // Upstream omits the kind here.
         return Err(Status::invalid_options(".authorization.k8s.io", &causes));
     }
+
     let spec = &review["spec"];
-    let own = info.resource == "selfsubjectaccessreviews";
-    let subject = if own { asker.clone() } else { subject(spec) };
-    let wanted = attributes(spec);
-    let (allowed, reason) = match authz::decide(ctx, &subject, &wanted) {
-        Ok(()) => (true, ctx.views.rbac.grant(&subject, &wanted).unwrap_or_default()),
+    let is_self_review = info.resource == "selfsubjectaccessreviews";
+    let subject = if is_self_review { requestor.clone() } else { subject(spec) };
+    let request = attributes(spec);
+    let (allowed, reason) = match authz::decide(ctx, &subject, &request) {
+        Ok(()) => (true, ctx.views.rbac.grant(&subject, &request).unwrap_or_default()),
         Err(authz::Denied(reason)) => (false, reason),
     };
+
     let mut status = json!({"allowed": allowed});
     if !reason.is_empty() {
         status["reason"] = reason.into();
@@ -54,49 +56,54 @@ fn faults(info: &RequestInfo, review: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
     let spec = &review["spec"];
     let [resource, path] = ["resourceAttributes", "nonResourceAttributes"].map(|name| &spec[name]);
+
     if resource.is_object() && path.is_object() {
-        let why = "cannot be specified in combination with resourceAttributes";
-        causes.push(Cause::invalid("spec.nonResourceAttributes", path, why));
+        let detail = "cannot be specified in combination with resourceAttributes";
+        causes.push(Cause::invalid("spec.nonResourceAttributes", path, detail));
     }
     if !resource.is_object() && !path.is_object() {
-        let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
-        causes.push(Cause::invalid("spec.resourceAttributes", &Value::Null, why));
+        let detail = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+        causes.push(Cause::invalid("spec.resourceAttributes", &Value::Null, detail));
     }
-    let own = info.resource == "selfsubjectaccessreviews";
-    if !own && text(spec, "/user").is_empty() && strings(spec, "/groups").is_empty() {
-        let why = "at least one of user or group must be specified";
-        causes.push(Cause::invalid("spec.user", &"".into(), why));
+
+    let is_self_review = info.resource == "selfsubjectaccessreviews";
+    if !is_self_review && text(spec, "/user").is_empty() && strings(spec, "/groups").is_empty() {
+        let detail = "at least one of user or group must be specified";
+        causes.push(Cause::invalid("spec.user", &"".into(), detail));
     }
+
     for name in ["fieldSelector", "labelSelector"] {
         causes.extend(selector_fault(&resource[name], &format!("spec.resourceAttributes.{name}")));
     }
     validate_review(review, &mut causes);
+
     if info.resource != "localsubjectaccessreviews" {
         return causes;
     }
     let namespace = text(resource, "/namespace");
     if resource.is_object() && namespace != info.object.namespace {
-        let why = "must match metadata.namespace";
-        causes.push(Cause::invalid("spec.resourceAttributes.namespace", &namespace.into(), why));
+        let detail = "must match metadata.namespace";
+        causes.push(Cause::invalid("spec.resourceAttributes.namespace", &namespace.into(), detail));
     }
     if path.is_object() {
-        let why = "disallowed on this kind of request";
-        causes.push(Cause::invalid("spec.nonResourceAttributes", path, why));
+        let detail = "disallowed on this kind of request";
+        causes.push(Cause::invalid("spec.nonResourceAttributes", path, detail));
     }
     causes
 }
 
-fn selector_fault(selector: &Value, at: &str) -> Option<Cause> {
+fn selector_fault(selector: &Value, path: &str) -> Option<Cause> {
     let raw = text(selector, "/rawSelector");
     match (raw.is_empty(), items(selector, "requirements").next().is_none()) {
         _ if !selector.is_object() => None,
         (false, false) => {
-            let why = "may not specified at the same time as requirements";
-            Some(Cause::invalid(format!("{at}.rawSelector"), &raw.into(), why))
+            let detail = "may not specified at the same time as requirements";
+            Some(Cause::invalid(format!("{path}.rawSelector"), &raw.into(), detail))
         }
         (true, true) => {
-            let why = format!("when {at} is specified, requirements or rawSelector is required");
-            Some(Cause::required(format!("{at}.requirements"), &why))
+            let detail =
+                format!("when {path} is specified, requirements or rawSelector is required");
+            Some(Cause::required(format!("{path}.requirements"), &detail))
         }
         _ => None,
     }
@@ -104,19 +111,22 @@ fn selector_fault(selector: &Value, at: &str) -> Option<Cause> {
 
 fn attributes(spec: &Value) -> Attributes {
     let resource = &spec["resourceAttributes"];
-    let plain = spec.get("nonResourceAttributes").filter(|plain| plain.is_object());
-    let word = |key: &str| text(resource, &format!("/{key}")).to_owned();
+    let non_resource =
+        spec.get("nonResourceAttributes").filter(|non_resource| non_resource.is_object());
+    let field = |key: &str| text(resource, &format!("/{key}")).to_owned();
+
     Attributes {
-        verb: plain.map_or_else(|| word("verb"), |plain| text(plain, "/verb").to_owned()),
-        group: word("group"),
-        version: word("version"),
+        verb: non_resource
+            .map_or_else(|| field("verb"), |non_resource| text(non_resource, "/verb").to_owned()),
+        group: field("group"),
+        version: field("version"),
         resource: match text(resource, "/subresource") {
-            "" => word("resource"),
-            sub => format!("{}/{sub}", word("resource")),
+            "" => field("resource"),
+            sub => format!("{}/{sub}", field("resource")),
         },
-        namespace: word("namespace"),
-        name: word("name"),
-        path: plain.map(|plain| text(plain, "/path").to_owned()),
+        namespace: field("namespace"),
+        name: field("name"),
+        path: non_resource.map(|non_resource| text(non_resource, "/path").to_owned()),
         fields: fields(&resource["fieldSelector"]),
         labels: labels(&resource["labelSelector"]),
     }
@@ -136,21 +146,20 @@ fn labels(selector: &Value) -> LabelSelector {
 /// Parses a review's field selector. Unsupported terms are dropped, which only widens it.
 fn fields(selector: &Value) -> FieldSelector {
     let raw = text(selector, "/rawSelector");
-    let terms = items(selector, "requirements").filter_map(|term| {
-        let sign = match text(term, "/operator") {
-            "In" => "=",
-            "NotIn" => "!=",
-            _ => return None,
-        };
-        match &strings(term, "/values")[..] {
-            [value] => {
-                Some(format!("{}{sign}{}", text(term, "/key"), FieldSelector::escape(value)))
-            }
-            _ => None,
-        }
-    });
+    let terms = items(selector, "requirements").filter_map(field_term);
     let terms: Vec<String> = terms.chain([raw.to_owned()]).filter(|t| !t.is_empty()).collect();
     FieldSelector::parse(&terms.join(",")).unwrap_or_default()
+}
+
+fn field_term(requirement: &Value) -> Option<String> {
+    let sign = match text(requirement, "/operator") {
+        "In" => "=",
+        "NotIn" => "!=",
+        _ => return None,
+    };
+    let values = strings(requirement, "/values");
+    let [value] = &values[..] else { return None };
+    Some(format!("{}{sign}{}", text(requirement, "/key"), FieldSelector::escape(value)))
 }
 
 fn subject(spec: &Value) -> User {
@@ -171,6 +180,7 @@ pub(crate) fn rules(ctx: &Context, mut review: Value, user: &User) -> Result<Res
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));
     }
+
     let mut rules = Vec::new();
     let mut paths = Vec::new();
     if user.in_group("system:masters") {
@@ -180,12 +190,13 @@ pub(crate) fn rules(ctx: &Context, mut review: Value, user: &User) -> Result<Res
     for rule in ctx.views.rbac.rules_for(user, &namespace) {
         rule.list_into(&mut rules, &mut paths);
     }
-    let node = authz::node_of(user).is_some();
+
+    let is_node = authz::node_of(user).is_some();
     review["status"] =
-        json!({"resourceRules": rules, "nonResourceRules": paths, "incomplete": node});
-    if node {
-        let why = "node authorizer does not support user rule resolution";
-        review["status"]["evaluationError"] = why.into();
+        json!({"resourceRules": rules, "nonResourceRules": paths, "incomplete": is_node});
+    if is_node {
+        let error = "node authorizer does not support user rule resolution";
+        review["status"]["evaluationError"] = error.into();
     }
     Ok(Response::json(201, &review))
 }

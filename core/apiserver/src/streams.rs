@@ -36,16 +36,18 @@ pub(crate) fn log(
     info: &RequestInfo,
     query: &str,
 ) -> Result<Response, Status> {
-    let wrong = wrong_log_options(&info.query)?;
-    if !wrong.is_empty() {
-        return Err(Status::invalid_options("PodLogOptions", &wrong));
+    let causes = wrong_log_options(&info.query)?;
+    if !causes.is_empty() {
+        return Err(Status::invalid_options("PodLogOptions", &causes));
     }
+
     let pod = pod(ctx, kind, info)?;
     let container = container_of(&pod, info)?;
     if text(&pod, "/spec/nodeName").is_empty() {
         // As upstream: the log is still empty.
         return Ok(Response::text(200, ""));
     }
+
     let ObjectKey { namespace, name } = &info.object;
     let target = format!("/containerLogs/{namespace}/{name}/{container}?{query}");
     let (host, transport) = node_of(ctx, &pod)?;
@@ -59,28 +61,30 @@ fn wrong_log_options(query: &Query) -> Result<Vec<Cause>, Status> {
         ("limitBytes", 1, "must be greater than 0"),
         ("sinceSeconds", 1, "must be greater than 0"),
     ];
-    let mut wrong: Vec<Cause> = Vec::new();
-    for (name, least, rule) in numbers {
-        let number = query.int(name)?.filter(|number| *number < least);
-        wrong.extend(number.map(|number| Cause::invalid(name, &number.into(), rule)));
+    let mut causes: Vec<Cause> = Vec::new();
+    for (name, min, rule) in numbers {
+        let number = query.int(name)?.filter(|number| *number < min);
+        causes.extend(number.map(|number| Cause::invalid(name, &number.into(), rule)));
     }
+
     if query.has("sinceSeconds") && query.has("sinceTime") {
         let rule = "at most one of `sinceTime` or `sinceSeconds` may be specified";
-        wrong.push(Cause::forbidden("", rule));
+        causes.push(Cause::forbidden("", rule));
     }
+
     let streams = ["All", "Stderr", "Stdout"];
     match query.get("stream") {
         "" | "All" => {}
         stream if !streams.contains(&stream) => {
-            wrong.push(Cause::not_supported("stream", &stream.into(), &streams));
+            causes.push(Cause::not_supported("stream", &stream.into(), &streams));
         }
         _ if query.has("tailLines") => {
             let rule = "`tailLines` and specific `stream` are mutually exclusive for now";
-            wrong.push(Cause::forbidden("", rule));
+            causes.push(Cause::forbidden("", rule));
         }
         _ => {}
     }
-    Ok(wrong)
+    Ok(causes)
 }
 
 /// Serves exec, attach and port-forward. They need the `create` verb, whatever the HTTP method.
@@ -91,6 +95,7 @@ pub(crate) fn session(
     user: &User,
 ) -> Result<Response, Status> {
     auth::authorize(ctx, user, &RequestInfo { verb: "create", ..info.clone() })?;
+
     let pod = pod(ctx, kind, info)?;
     let ObjectKey { namespace, name } = &info.object;
     // An earlier Pod of this name may still be terminating on the node.
@@ -105,6 +110,7 @@ pub(crate) fn session(
             format!("/{verb}/{namespace}/{name}/{uid}/{container}?{}", options(info)?)
         }
     };
+
     let (host, transport) = node_of(ctx, &pod)?;
     Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Upgrade }))
 }
@@ -116,6 +122,7 @@ pub(crate) fn connect_options(info: &RequestInfo) -> Value {
         "kind": sub.map(|sub| sub.kind.as_str()),
         "apiVersion": sub.map(|sub| sub.api_version.as_str()),
     });
+
     for name in ["stdin", "stdout", "stderr", "tty"].into_iter().filter(|n| info.query.flag(n)) {
         options[name] = true.into();
     }
@@ -132,10 +139,11 @@ pub(crate) fn connect_options(info: &RequestInfo) -> Value {
 fn options(info: &RequestInfo) -> Result<String, Status> {
     let names = [("stdin", "input"), ("stdout", "output"), ("stderr", "error")];
     let wanted = names.iter().filter(|(name, _)| info.query.flag(name));
-    let streams: Vec<&str> = wanted.map(|(_, there)| *there).collect();
+    let streams: Vec<&str> = wanted.map(|(_, kubelet_name)| *kubelet_name).collect();
     if streams.is_empty() {
         return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }
+
     let terminal = info.query.flag("tty").then_some("tty");
     let flags = streams.into_iter().chain(terminal).map(|name| format!("{name}=1"));
     let commands: Vec<String> =
@@ -144,6 +152,7 @@ fn options(info: &RequestInfo) -> Result<String, Status> {
         let text = "you must specify at least one command for the container";
         return Err(Status::bad_request(text));
     }
+
     Ok(flags.chain(commands).collect::<Vec<_>>().join("&"))
 }
 
@@ -160,13 +169,15 @@ pub(crate) fn proxy(
     if request.path.ends_with("/proxy") && info.verb == "get" {
         return Ok(Response::moved_permanently(format!("{}/{query}", request.path)));
     }
+
     let wanted = Wanted::parse(&info.object.name).ok_or_else(|| {
-        let what = kind.singular.as_str();
-        Status::bad_request(format!("invalid {what} request {:?}", info.object.name))
+        let singular = kind.singular.as_str();
+        Status::bad_request(format!("invalid {singular} request {:?}", info.object.name))
     })?;
     let key = ObjectKey::new(&info.object.namespace, wanted.name);
     let missing = || Status::not_found(kind.group_resource(), wanted.name);
     let object = ctx.snapshot.tree(kind, &key).ok_or_else(missing)?;
+
     let transport = if wanted.scheme == "https" { Transport::Https } else { Transport::Http };
     let (host, transport) = match info.resource.as_str() {
         "nodes" if wanted.port.is_empty() || wanted.port == kubelet_port(&object) => {
@@ -179,6 +190,7 @@ pub(crate) fn proxy(
         "pods" => (pod_host(&object, wanted.port)?, transport),
         _ => (pod_endpoint(ctx, &object, &key, wanted.port)?, transport),
     };
+
     let path = proxy_suffix(&request.path);
     let prefix = request.path.strip_suffix(path).unwrap_or_default().trim_end_matches('/').into();
     let target = format!("/{path}{query}");
@@ -240,6 +252,7 @@ fn pod_endpoint(
 ) -> Result<String, Status> {
     let pods = GroupResource { group: "", resource: "pods" };
     let pods = ctx.catalog().preferred(pods).ok_or_else(Status::no_such_path)?;
+
     ready_endpoint(ctx, service, key, port, |endpoint| {
         let pod = ObjectKey::new(&*key.namespace, text(endpoint, "/targetRef/name"));
         let pod = ctx.snapshot.tree(pods, &pod).unwrap_or_default();
@@ -274,11 +287,13 @@ pub(crate) fn server_of(ctx: &Context, node: &str) -> Result<(String, Transport)
     let missing = || Status::not_found(nodes, node);
     let object = ctx.snapshot.tree(kind, &ObjectKey::new("", node)).ok_or_else(missing)?;
     let port = kubelet_port(&object);
+
     let types = &ctx.config.kubelet_address_types;
     if types.is_empty() {
         let host = joined(address(&object, "InternalIP").unwrap_or(node), &port);
         return Ok((host, Transport::Node(node_server_name(node))));
     }
+
     let address = types.iter().find_map(|kind| address(&object, kind)).ok_or_else(|| {
         Status::internal(format!("node {node} has no address of the types {}", types.join(", ")))
     })?;
@@ -304,14 +319,15 @@ fn container_of(pod: &Value, info: &RequestInfo) -> Result<String, Status> {
         let list = pod["spec"][list].as_array().into_iter().flatten();
         list.map(|container| text(container, "/name")).collect()
     };
-    let all = ["initContainers", "containers", "ephemeralContainers"].map(names).concat();
+    let all_names = ["initContainers", "containers", "ephemeralContainers"].map(names).concat();
+
     match (wanted, &names("containers")[..]) {
         ("", [only]) => Ok((*only).to_owned()),
         ("", _) => Err(Status::bad_request(format!(
             "a container name must be specified for pod {name}, choose one of: [{}]",
-            all.join(" ")
+            all_names.join(" ")
         ))),
-        (wanted, _) if all.contains(&wanted) => Ok(wanted.to_owned()),
+        (wanted, _) if all_names.contains(&wanted) => Ok(wanted.to_owned()),
         (wanted, _) => {
             Err(Status::bad_request(format!("container {wanted} is not valid for pod {name}")))
         }

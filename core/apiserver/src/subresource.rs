@@ -84,6 +84,7 @@ impl Subresource {
         if self != Self::Scale {
             return object.clone();
         }
+
         let mut metadata = Map::new();
         for key in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
             if let Some(value) = object["metadata"].get(key) {
@@ -92,6 +93,7 @@ impl Subresource {
         }
         let mut scale = json!({"kind": "Scale", "apiVersion": "autoscaling/v1",
             "metadata": metadata});
+
         if let Some(paths) = &kind.definition.scale {
             let count = |path| value_at(object, path).and_then(Value::as_i64);
             let selector = value_at(object, &paths.label_selector).and_then(Value::as_str);
@@ -102,6 +104,7 @@ impl Subresource {
             }
             return scale;
         }
+
         let count = |pointer: &str| object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
         scale["spec"] = json!({"replicas": count("/spec/replicas")});
         scale["status"] =
@@ -137,7 +140,7 @@ impl Subresource {
 
     /// Merges what was `sent` to this subresource into the object.
     pub(crate) fn write(self, kind: &Kind, live: &Value, mut sent: Value) -> Value {
-        let take = |path: &[&str]| {
+        let with_sent_field = |path: &[&str]| {
             let mut object = live.clone();
             let pointer = path.iter().fold(String::new(), |p, step| p + "/" + step);
             match sent.pointer(&pointer) {
@@ -146,6 +149,7 @@ impl Subresource {
             }
             object
         };
+
         match self {
             Self::Object => {
                 if kind.has_status() {
@@ -160,11 +164,11 @@ impl Subresource {
             Self::Whole => sent,
             Self::Status => {
                 let is_sent = |name: &str| name == "status" || name == "metadata";
-                let kept =
+                let from_live =
                     live.as_object().into_iter().flatten().filter(|(name, _)| !is_sent(name));
                 let sent = sent.as_object_mut().map(core::mem::take).unwrap_or_default();
                 let sent = sent.into_iter().filter(|(name, _)| is_sent(name));
-                kept.map(|(name, value)| (name.clone(), value.clone())).chain(sent).collect()
+                from_live.map(|(name, value)| (name.clone(), value.clone())).chain(sent).collect()
             }
             Self::Scale => {
                 let paths = kind.definition.scale.as_ref().map(|paths| &paths.spec_replicas);
@@ -175,13 +179,13 @@ impl Subresource {
                 set(&mut object, &path.unwrap_or(["spec", "replicas"].into()), replicas.into());
                 object
             }
-            Self::Finalize => take(&["spec", "finalizers"]),
+            Self::Finalize => with_sent_field(&["spec", "finalizers"]),
             Self::Approval => {
-                let mut object = take(&["status", "conditions"]);
+                let mut object = with_sent_field(&["status", "conditions"]);
                 copy(&sent, &mut object, "metadata");
                 object
             }
-            Self::EphemeralContainers => take(&["spec", "ephemeralContainers"]),
+            Self::EphemeralContainers => with_sent_field(&["spec", "ephemeralContainers"]),
             Self::Resize => resized(live, &sent),
         }
     }
@@ -190,21 +194,25 @@ impl Subresource {
 /// Applies a resize. Changed container lists are copied as sent, for validation to reject.
 fn resized(live: &Value, sent: &Value) -> Value {
     const LISTS: [&str; 2] = ["containers", "initContainers"];
-    let of =
+    let containers_of =
         |object: &Value, list: &str| object["spec"][list].as_array().cloned().unwrap_or_default();
     let names = |object: &Value| {
-        LISTS.map(|list| of(object, list).iter().map(|c| c["name"].clone()).collect::<Value>())
+        LISTS.map(|list| {
+            containers_of(object, list).iter().map(|c| c["name"].clone()).collect::<Value>()
+        })
     };
+
     let mut object = live.clone();
     if names(live) != names(sent) {
         object["spec"] = sent["spec"].clone();
         return object;
     }
+
     copy(&sent["spec"], &mut object["spec"], "resources");
     for list in LISTS {
-        let own = object["spec"].get_mut(list).and_then(Value::as_array_mut);
-        for (own, sent) in own.into_iter().flatten().zip(of(sent, list)) {
-            ["resources", "resizePolicy"].iter().for_each(|field| copy(&sent, own, field));
+        let containers = object["spec"].get_mut(list).and_then(Value::as_array_mut);
+        for (container, sent) in containers.into_iter().flatten().zip(containers_of(sent, list)) {
+            ["resources", "resizePolicy"].iter().for_each(|field| copy(&sent, container, field));
         }
     }
     object
@@ -235,6 +243,7 @@ mod tests {
         let sent = json!({"metadata": {"name": "a", "labels": {"x": "y"}}, "spec": {"replicas": 3},
             "status": {"replicas": 9}});
         let by = |subresource: Subresource| subresource.write(kind, &live, sent.clone());
+
         assert_eq!(by(Subresource::Object)["status"]["replicas"], 1);
         assert_eq!(by(Subresource::Object)["spec"], json!({"replicas": 3}));
         assert_eq!(by(Subresource::Status)["spec"], live["spec"]);

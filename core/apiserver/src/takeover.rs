@@ -68,15 +68,16 @@ impl Takeover {
             return self.count_skipped("keys outside of the prefix");
         };
         let key = REGISTRY.to_string() + rest;
-        if let Some(what) = note_of_a_server(&key) {
-            return self.count_skipped(what);
+        if let Some(category) = note_of_a_server(&key) {
+            return self.count_skipped(category);
         }
+
         match canonical(&self.catalog, &self.schema, &key, &kv.value) {
             Ok(stored) => self.accept(kv, &key, stored),
-            Err(why) => {
-                let stays = KeyValue { key: key.into(), ..kv.clone() };
-                self.report.unreadable.push((name.into_owned(), why.to_string()));
-                self.kept.insert(stays.key.clone(), stays);
+            Err(error) => {
+                let unchanged = KeyValue { key: key.into(), ..kv.clone() };
+                self.report.unreadable.push((name.into_owned(), error.to_string()));
+                self.kept.insert(unchanged.key.clone(), unchanged);
             }
         }
     }
@@ -113,19 +114,21 @@ impl Takeover {
             let key = Bytes::from(key);
             base.insert(key.clone(), claim(key, value, revision));
         }
+
         let meta = Meta { index: 1, revision, compacted: revision, floor: revision };
         let used: BTreeSet<LeaseId> = base.values().map(|kv| kv.lease).collect();
         let leases = from.leases().filter(|lease| used.contains(&lease.id));
         let leases = leases.map(|l| Item::Lease { id: l.id, ttl_secs: l.ttl_secs });
         let base = base.values().map(|kv| Item::Base(Version::of(kv)));
+
         core::iter::once(Item::Meta(meta)).chain(leases).chain(base).collect()
     }
 }
 
 /// Every key of a state as it is now.
 pub fn everything(state: &Keyspace) -> impl Iterator<Item = KeyValue> + use<'_> {
-    let all = KeyRange::prefix(Bytes::new());
-    state.iter(&all, Revision(0)).into_iter().flatten()
+    let all_keys = KeyRange::prefix(Bytes::new());
+    state.iter(&all_keys, Revision(0)).into_iter().flatten()
 }
 
 fn claim(key: Bytes, value: Bytes, revision: Revision) -> KeyValue {

@@ -57,51 +57,62 @@ fn wanted(
     request: &mut Value,
 ) -> Result<(Claims, Vec<String>, i64), Status> {
     let ObjectKey { namespace, name } = &info.object;
-    for (field, own) in [("name", name), ("namespace", namespace)] {
+    for (field, expected) in [("name", name), ("namespace", namespace)] {
         let given = text(&request["metadata"], &format!("/{field}"));
-        if !given.is_empty() && given != own {
-            let why = format!("must match the service account {field} if specified");
-            let cause = Cause::invalid(format!("metadata.{field}"), &given.into(), &why);
+        if !given.is_empty() && given != expected {
+            let detail = format!("must match the service account {field} if specified");
+            let cause = Cause::invalid(format!("metadata.{field}"), &given.into(), &detail);
             return Err(Status::invalid_options(KIND, &[cause]));
         }
     }
+
     let account = find(ctx, "serviceaccounts", namespace, name)?;
     let given = text(request, "/metadata/uid");
-    let found = uid(&account);
-    if !given.is_empty() && given != found {
-        let why = format!(
+    let account_uid = uid(&account);
+    if !given.is_empty() && given != account_uid {
+        let detail = format!(
             "the UID in the token request ({given}) does not match the UID of the service account \
-             ({found})"
+             ({account_uid})"
         );
         let resource = GroupResource { group: "authentication.k8s.io", resource: "TokenRequest" };
-        return Err(Status::conflict(resource, name, &why));
+        return Err(Status::conflict(resource, name, &detail));
     }
-    let wanted = request["spec"]["expirationSeconds"].as_i64().unwrap_or(USUAL);
-    check_life(wanted)?;
+
+    let requested_seconds = request["spec"]["expirationSeconds"].as_i64().unwrap_or(USUAL);
+    check_life(requested_seconds)?;
+
     let mut claims = Claims {
         namespace: namespace.clone(),
         name: name.clone(),
-        uid: found.clone(),
+        uid: account_uid.clone(),
         id: knarr_apiserver_context_core::metadata::uid(ctx.seed),
         ..Claims::default()
     };
     bind(ctx, &request["spec"]["boundObjectRef"], &mut claims)?;
+
     let mut audiences = strings(request, "/spec/audiences");
     let policy = &ctx.config.tokens;
     if audiences.is_empty() {
         audiences.clone_from(&policy.audiences);
     }
-    let own = audiences.iter().all(|audience| policy.audiences.contains(audience));
-    let lasting = policy.extends_expiration && own && claims.pod.is_some() && wanted == MOUNTED;
-    let ends = jiff::Timestamp::from_second(ctx.now.as_second() + wanted).unwrap_or(ctx.now);
-    let metadata = json!({"name": name, "namespace": namespace, "uid": found,
+
+    let has_own_audiences = audiences.iter().all(|audience| policy.audiences.contains(audience));
+    let is_extended = policy.extends_expiration
+        && has_own_audiences
+        && claims.pod.is_some()
+        && requested_seconds == MOUNTED;
+    let expires_at =
+        jiff::Timestamp::from_second(ctx.now.as_second() + requested_seconds).unwrap_or(ctx.now);
+
+    let metadata = json!({"name": name, "namespace": namespace, "uid": account_uid,
         "creationTimestamp": seconds(ctx.now)});
     set(request, &["metadata"], metadata);
     set(request, &["spec", "audiences"], json!(audiences));
-    set(request, &["spec", "expirationSeconds"], wanted.into());
-    set(request, &["status"], json!({"expirationTimestamp": seconds(ends)}));
-    let life = if lasting { EXTENDED } else { wanted };
-    Ok((claims, audiences, life))
+    set(request, &["spec", "expirationSeconds"], requested_seconds.into());
+    set(request, &["status"], json!({"expirationTimestamp": seconds(expires_at)}));
+
+    let lifetime = if is_extended { EXTENDED } else { requested_seconds };
+    Ok((claims, audiences, lifetime))
 }
 
 fn check_life(wanted: i64) -> Result<(), Status> {
@@ -119,11 +130,13 @@ fn bind(ctx: &Context, bound: &Value, claims: &mut Claims) -> Result<(), Status>
     if !bound.is_object() {
         return Ok(());
     }
-    let word = |field: &str| text(bound, &format!("/{field}"));
-    let kind = word("kind");
-    let name = word("name");
+
+    let field_text = |field: &str| text(bound, &format!("/{field}"));
+    let kind = field_text("kind");
+    let name = field_text("name");
     let namespace = claims.namespace.as_str();
-    let object = match (word("apiVersion"), kind) {
+
+    let object = match (field_text("apiVersion"), kind) {
         ("v1", "Pod") => {
             let pod = find(ctx, "pods", namespace, name)?;
             if text(&pod, "/spec/serviceAccountName") != claims.name {
@@ -134,11 +147,12 @@ fn bind(ctx: &Context, bound: &Value, claims: &mut Claims) -> Result<(), Status>
                 )));
             }
             claims.pod = named(&pod);
+
             let node = text(&pod, "/spec/nodeName");
             if !node.is_empty() {
                 // A deleted node is still named in the claims.
-                let found = find(ctx, "nodes", "", node).unwrap_or_default();
-                claims.node = Some((node.to_owned(), uid(&found)));
+                let node_object = find(ctx, "nodes", "", node).unwrap_or_default();
+                claims.node = Some((node.to_owned(), uid(&node_object)));
             }
             pod
         }
@@ -158,14 +172,15 @@ fn bind(ctx: &Context, bound: &Value, claims: &mut Claims) -> Result<(), Status>
             return Err(Status::bad_request(format!("cannot bind token to object of type {kind}")));
         }
     };
-    let given = word("uid");
-    let found = uid(&object);
-    if !given.is_empty() && given != found {
-        let why = format!(
+
+    let given = field_text("uid");
+    let actual = uid(&object);
+    if !given.is_empty() && given != actual {
+        let message = format!(
             "the UID in the bound object reference ({given}) does not match the UID in record. The \
              object might have been deleted and then recreated"
         );
-        return Err(Status::conflict(GroupResource { group: "", resource: kind }, name, &why));
+        return Err(Status::conflict(GroupResource { group: "", resource: kind }, name, &message));
     }
     Ok(())
 }

@@ -27,20 +27,22 @@ pub struct TunnelOffer {
 }
 
 pub(crate) fn offer(ctx: &Context, request: &Request, user: &User) -> Result<Response, Status> {
-    let is_own = matches!(request.credential, Credential::Certificate { .. })
+    let has_own_certificate = matches!(request.credential, Credential::Certificate { .. })
         && request.impersonate.is_empty();
-    let Some(name) = node_of(user).filter(|_| is_own) else {
-        let why = "only a node can open a tunnel, with its own client certificate";
-        return Err(Status::new(Reason::Forbidden, why));
+    let Some(name) = node_of(user).filter(|_| has_own_certificate) else {
+        let message = "only a node can open a tunnel, with its own client certificate";
+        return Err(Status::new(Reason::Forbidden, message));
     };
+
     // With address types, a kubelet is known by an address, and any node can report any address.
     if !ctx.config.kubelet_address_types.is_empty() {
         return Err(Status::no_such_path());
     }
+
     // A node takes 404 as final, but this server may only lag behind its registration.
-    let unknown = |status: Status| Status::new(Reason::ServiceUnavailable, status.message);
+    let unavailable = |status: Status| Status::new(Reason::ServiceUnavailable, status.message);
     let node = node_server_name(name);
-    let (host, _) = server_of(ctx, name).map_err(unknown)?;
+    let (host, _) = server_of(ctx, name).map_err(unavailable)?;
     let is_allowed = |address: &SocketAddr| proxyable(&address.ip().to_string()).is_ok();
     let offer = TunnelOffer { node, address: host.parse().ok().filter(is_allowed) };
     Ok(Response { body: Body::Tunnel(offer), ..Response::chunks(200, Vec::new()) })

@@ -198,10 +198,12 @@ impl WatchSpec {
             };
             return Some(Seen::new(kind, served_builtin(&self.kind, &kv.value), event.revision));
         }
+
         let selected = |kv: &Option<KeyValue>| {
             let object = decode(&kv.as_ref()?.value);
             self.filter.selects(object.fields.as_ref()?).then(|| object.served.clone())
         };
+
         let (kind, value) = match (selected(&event.old), selected(&event.new)) {
             (Some(_), Some(new)) => (EventType::Modified, new),
             (None, Some(new)) => (EventType::Added, new),
@@ -243,6 +245,7 @@ impl WatchSpec {
         }
         let object = json!({"kind": self.kind.kind, "apiVersion": self.kind.api_version(),
             "metadata": metadata});
+
         let object = match self.rendering {
             Rendering::Object => object,
             Rendering::Table(mut options) => {
@@ -257,6 +260,7 @@ impl WatchSpec {
             Rendering::Metadata => json!({"kind": "PartialObjectMetadata",
                 "apiVersion": "meta.k8s.io/v1", "metadata": metadata}),
         };
+
         out.push(event_line("BOOKMARK", &object));
     }
 

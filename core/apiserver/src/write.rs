@@ -83,8 +83,10 @@ pub(crate) async fn serve(
     if let ("patch", Some(kind)) = (info.verb, &info.kind) {
         patch::check_type(kind, &request.content_type)?;
     }
+
     let body = exchange.body(request).await?;
     audit::sent(&exchange.context(), info, &body.json);
+
     let write = Write::new(&exchange.context(), request, &body, info, user)?;
     match (info.verb, &write.operation) {
         ("deletecollection", _) => write.run_on_all(exchange, info).await,
@@ -138,6 +140,7 @@ impl Write {
         let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
         let subresource =
             Subresource::of(&kind, &info.subresource).ok_or_else(Status::no_such_path)?;
+
         let operation = match info.verb {
             "create" => Operation::Create(Value::Null),
             "update" => Operation::Update(Value::Null),
@@ -148,29 +151,32 @@ impl Write {
             "patch" => Operation::Patch(Patch::parse(&request.content_type, body)?),
             _ => Operation::Delete(DeleteOptions::parse(body, info)?),
         };
+
         let mut write = Self::bare(kind, subresource, user.clone(), operation, info.object.clone());
         write.manager = managed_fields::manager(request, info);
         write.rendering = Rendering::requested(request, info)?;
-        let applies = matches!(write.operation, Operation::Apply(..));
-        write.validation = options::check(info, applies)?;
+        let is_apply = matches!(write.operation, Operation::Apply(..));
+        write.validation = options::check(info, is_apply)?;
         write.dry_run = dry_run(info)?;
         write.options = match &write.operation {
             Operation::Delete(deletion) => options(info, Some(deletion)),
             _ => options(info, None),
         };
+
         if let (Operation::Patch(patch), FieldValidation::Warn | FieldValidation::Strict) =
             (&write.operation, write.validation)
         {
             write.body_issues = patch::issues(ctx.schema(), patch, body);
         }
-        write.body_issues.extend(write.validation.of_yaml(applies, duplicates)?);
+        write.body_issues.extend(write.validation.of_yaml(is_apply, duplicates)?);
+
         if let Operation::Create(_) | Operation::Update(_) = write.operation {
             let tree = write.decode(ctx, body)?;
-            match &mut write.operation {
-                Operation::Create(into) | Operation::Update(into) => *into = tree,
-                _ => {}
+            if let Operation::Create(sent) | Operation::Update(sent) = &mut write.operation {
+                *sent = tree;
             }
         }
+
         if let Operation::Delete(options) = &write.operation {
             write.dry_run |= options.dry_run;
             write.answer = Answer::Status;
@@ -236,6 +242,7 @@ impl Write {
                 Err(status) => return Err(status),
             }
         }
+
         Ok(Response::json(
             200,
             &json!({
@@ -247,34 +254,39 @@ impl Write {
 
     /// Decides and commits, and retries on a conflict. Returns the decision and its revision.
     async fn execute(&mut self, exchange: &Exchange) -> Result<(Decided, Revision), Status> {
-        let mut live = None;
+        let mut conflicting = None;
         for _ in 0..MAX_ATTEMPTS {
-            let found = live.take().unwrap_or_else(|| self.live(&exchange.context()));
-            let served = custom::live(exchange, &self.kind, found.as_ref()).await?;
+            let live = conflicting.take().unwrap_or_else(|| self.live(&exchange.context()));
+            let served = custom::live(exchange, &self.kind, live.as_ref()).await?;
             let mut decided = self.decide(exchange, served.as_ref()).await?;
             exchange.context().verdicts.settled()?;
+
             let shown = custom::store(exchange, &self.kind, decided.stored.as_mut()).await?;
             decided.shown = shown.unwrap_or_else(|| served_builtin(&self.kind, &decided.shown));
-            let unchanged = found.as_ref().filter(|kv| decided.stored.as_ref() == Some(&kv.value));
+
+            let unchanged = live.as_ref().filter(|kv| decided.stored.as_ref() == Some(&kv.value));
             let is_stale = |kv: &KeyValue| exchange.context().snapshot.is_stale(&kv.key);
             if unchanged.is_some_and(|kv| !is_stale(kv)) || self.dry_run {
-                let revision = found.map_or(Revision(0), |kv| kv.mod_revision);
+                let revision = live.map_or(Revision(0), |kv| kv.mod_revision);
                 return Ok((decided, revision));
             }
-            let mut txn = self.txn(&exchange.context(), &decided, found.as_ref());
+
+            let mut txn = self.txn(&exchange.context(), &decided, live.as_ref());
             if !self.claim(exchange, &mut decided.claims).await {
                 continue;
             }
             decided.claims.join(&mut txn);
+
             let response = exchange.commit(txn).await;
             if response.succeeded {
                 return Ok((decided, response.revision));
             }
-            live = Some(self.conflicting_object(response)?);
+            conflicting = Some(self.conflicting_object(response)?);
         }
-        let why = "the object has been modified; please apply your changes to the latest version \
+
+        let message = "the object has been modified; please apply your changes to the latest version \
                    and try again";
-        Err(Status::conflict(self.kind.group_resource(), &self.target.name, why))
+        Err(Status::conflict(self.kind.group_resource(), &self.target.name, message))
     }
 
     /// Commits the allocations that precede the object's write; false on a conflict.
@@ -282,6 +294,7 @@ impl Write {
         // Skip quotas that an earlier attempt has charged.
         claims.charges.retain(|charge| !self.charged.contains(&charge.name));
         let names: Vec<String> = claims.charges.iter().map(|charge| charge.name.clone()).collect();
+
         // A transaction writes at most one object per resource, so a ResourceQuota cannot share its
         // transaction with a quota charge.
         let joined = usize::from(self.kind.plural != "resourcequotas");
@@ -289,8 +302,8 @@ impl Write {
             if !exchange.commit(txn).await.succeeded {
                 return false;
             }
-            let left = claims.charges.len();
-            self.charged.extend(names.iter().take(names.len() - left).cloned());
+            let remaining = claims.charges.len();
+            self.charged.extend(names.iter().take(names.len() - remaining).cloned());
         }
         true
     }
@@ -376,12 +389,13 @@ impl Write {
         let tree = self.managed_fields(ctx).apply(live, config, mode)?;
         let uid = text(&tree, "/metadata/uid");
         if live.is_none() && !uid.is_empty() {
-            let why = format!(
+            let message = format!(
                 "uid mismatch: the provided object specified uid {uid}, and no existing object was \
                  found"
             );
-            return Err(Status::conflict(self.kind.group_resource(), &self.target.name, &why));
+            return Err(Status::conflict(self.kind.group_resource(), &self.target.name, &message));
         }
+
         self.decode_tree(ctx, &tree)
     }
 
@@ -414,12 +428,14 @@ impl Write {
     fn txn(&self, ctx: &Context, decided: &Decided, live: Option<&KeyValue>) -> Txn {
         let key = Bytes::copy_from_slice(decided.key.as_bytes());
         let range = KeyRange::single(key.clone());
+
         let target = match live {
             Some(kv) => CompareTarget::Mod(kv.mod_revision),
             None => CompareTarget::Version(0),
         };
         let mut compare = [Compare { range: range.clone(), op: CompareOp::Equal, target }].to_vec();
         let mut failure = [Op::Range(Query::of(range.clone()))].to_vec();
+
         if live.is_none()
             && self.kind.namespaced()
             && let Some(namespace) = admission::namespace_key(ctx, &self.target.namespace)
@@ -429,6 +445,7 @@ impl Write {
             compare.push(Compare { range: namespace, op: CompareOp::Greater, target });
         }
         compare.extend(custom::by_same_definition(ctx, &self.kind));
+
         let write = match &decided.stored {
             Some(value) => Op::Put { key, value: value.clone(), lease: LeaseId(0) },
             None => Op::Delete { range },
@@ -437,12 +454,18 @@ impl Write {
     }
 
     /// Prepares a sent object for creation.
-    fn new_object(&mut self, ctx: &Context, mut tree: Value, taken: bool) -> Result<Value, Status> {
+    fn new_object(
+        &mut self,
+        ctx: &Context,
+        mut tree: Value,
+        is_name_taken: bool,
+    ) -> Result<Value, Status> {
         meta::check_target(&self.kind, &mut tree, &self.target)?;
-        let generated = text(&tree, "/metadata/name").is_empty();
-        if taken {
+        let is_generated = text(&tree, "/metadata/name").is_empty();
+
+        if is_name_taken {
             self.names_tried += 1;
-            if !generated {
+            if !is_generated {
                 let name = text(&tree, "/metadata/name");
                 return Err(Status::already_exists(self.kind.group_resource(), name));
             }
@@ -451,9 +474,11 @@ impl Write {
                 return Err(meta::name_exhausted(&self.kind, prefix));
             }
         }
+
         let namespace = &self.target.namespace;
         let given = managed_fields::take(&mut tree);
         meta::prepare_create(&self.kind, &mut tree, namespace, ctx.now, ctx.object_seed);
+
         let id = self.object_type(ctx)?;
         codec::apply_defaults(ctx, id, &mut tree)?;
         ctx.schema().normalize(id, &mut tree);
@@ -465,17 +490,19 @@ impl Write {
         &mut self,
         exchange: &Exchange,
         sent: Value,
-        taken: bool,
+        is_name_taken: bool,
     ) -> Result<Decided, Status> {
         let name = text(&sent, "/metadata/name").to_owned();
         let version = text(&sent, "/metadata/resourceVersion").parse::<u64>().unwrap_or_default();
-        let again = self.kind.definition.has_webhook.then(|| sent.clone());
-        let mut tree = self.new_object(&exchange.context(), sent, taken)?;
-        while let Some(sent) = &again
+
+        let sent_for_retry = self.kind.definition.has_webhook.then(|| sent.clone());
+        let mut tree = self.new_object(&exchange.context(), sent, is_name_taken)?;
+        while let Some(sent) = &sent_for_retry
             && self.conversions.complete(exchange, false).await?
         {
             tree = self.new_object(&exchange.context(), sent.clone(), false)?;
         }
+
         let object = ObjectKey::new(&*self.target.namespace, name);
         let kind = self.kind.clone();
         let user = self.user.clone();
@@ -490,10 +517,12 @@ impl Write {
         );
         attributes.is_bootstrap = exchange.is_bootstrap;
         admission::admit(exchange, &attributes, &mut tree).await?;
+
         let ctx = &exchange.context();
         (self.strategy().authorize)(ctx, &attributes, &tree)?;
         prepare(ctx, &attributes, &mut tree);
         let mut claims = self.strategy().allocate(ctx, &self.kind, &mut tree, None)?;
+
         let mut causes = strategies::validate(ctx, &attributes, &tree);
         let id = self.object_type(ctx)?;
         let warnings = ctx.schema().validate(id, &tree, None, false, &mut causes);
@@ -502,14 +531,16 @@ impl Write {
         if !causes.is_empty() {
             return Err(Status::invalid(&self.kind, &name, &causes));
         }
+
         self.authorize_create(ctx)?;
         admission::validate(exchange, &mut attributes, &tree).await?;
         // Upstream checks this in storage, so validation and admission answer first.
         if version != 0 {
-            let why = "resourceVersion should not be set on objects to be created";
-            return Err(Status::bad_request(why));
+            let message = "resourceVersion should not be set on objects to be created";
+            return Err(Status::bad_request(message));
         }
         claims.charges = resource_quota::charges(exchange, &attributes, &tree).await?;
+
         let ctx = &exchange.context();
         self.admission_warnings = attributes.into_warnings();
         let stored = self.encode(ctx, None, &mut tree)?;
@@ -546,11 +577,13 @@ impl Write {
         self.subresource.check_sent(&self.kind, &sent)?;
         meta::check_target(&self.kind, &mut sent, &self.target)?;
         meta::check_expectations(&self.kind, &sent, live)?;
+
         let given = managed_fields::take(&mut sent);
         // Normalize first: an omitted empty field is no change.
         let sent_type = self.type_id(ctx)?;
         codec::apply_defaults(ctx, sent_type, &mut sent)?;
         ctx.schema().normalize(sent_type, &mut sent);
+
         match self.subresource {
             // The server's own changes have no manager.
             Subresource::Whole => {
@@ -566,6 +599,7 @@ impl Write {
     async fn update(&mut self, exchange: &Exchange, live_kv: &KeyValue) -> Result<Decided, Status> {
         let live = self.defaulted(&exchange.context(), live_kv)?;
         let mut sent = self.sent(exchange, &live).await?;
+
         let kind = self.kind.clone();
         let user = self.user.clone();
         let target = self.target.clone();
@@ -578,20 +612,24 @@ impl Write {
             (&user, &options),
             exchange.context().config.features,
         );
+
         // A write on behalf of a request was already admitted as that request.
-        let admitted = self.subresource != Subresource::Whole;
-        if admitted {
+        let needs_admission = self.subresource != Subresource::Whole;
+        if needs_admission {
             admission::admit(exchange, &attributes, &mut sent).await?;
             (self.strategy().authorize)(&exchange.context(), &attributes, &sent)?;
         }
+
         let ctx = &exchange.context();
         let managed = managed_fields::take(&mut sent);
         let mut tree = self.subresource.write(&kind, &live, sent);
         self.managed_fields(ctx).copy_from_subresource(&live, managed, &mut tree);
+
         let mut causes = meta::validate_deletion(&tree, &live);
         meta::preserve_immutable(&mut tree, &live);
         let status_only = self.subresource == Subresource::Status;
         let only_finalizes = meta::only_removes_finalizers(&tree, &live);
+
         if self.subresource.projects() {
             codec::apply_defaults(ctx, self.object_type(ctx)?, &mut tree)?;
         }
@@ -601,6 +639,7 @@ impl Write {
             meta::count_generation(&kind, &mut tree, &live);
         }
         let mut claims = self.strategy().allocate(ctx, &self.kind, &mut tree, Some(&live))?;
+
         if !only_finalizes {
             causes.extend(strategies::validate(ctx, &attributes, &tree));
         }
@@ -611,20 +650,22 @@ impl Write {
         if !causes.is_empty() {
             return Err(Status::invalid(&self.kind, &self.target.name, &causes));
         }
-        if admitted {
+
+        if needs_admission {
             admission::validate(exchange, &mut attributes, &tree).await?;
             claims.charges = resource_quota::charges(exchange, &attributes, &tree).await?;
         }
         self.admission_warnings = attributes.into_warnings();
+
         let key = self.kind.key(&self.target);
         let ctx = &exchange.context();
         let bytes = self.encode(ctx, Some(&live), &mut tree)?;
-        let over = delete::finished(&self.kind, &tree);
-        if over {
+        let is_finalized = delete::finished(&self.kind, &tree);
+        if is_finalized {
             claims = self.strategy().release(ctx, &live)?;
         }
         ctx.views.written.put(&self.kind, &key, &bytes, tree);
-        let stored = (!over).then(|| bytes.clone());
+        let stored = (!is_finalized).then(|| bytes.clone());
         Ok(Decided { stored, shown: bytes, code: 200, key, claims })
     }
 
@@ -636,8 +677,9 @@ impl Write {
     ) -> Result<Decided, Status> {
         let tree = tree_at(&self.kind, live)?;
         delete::check_preconditions(&self.kind, &tree, options)?;
+
         if let Operation::Delete(_) = self.operation {
-            let mut nothing = Value::Null;
+            let mut no_object = Value::Null;
             let mut attributes = Attributes::new(
                 attributes::Operation::Delete,
                 (&self.kind, ""),
@@ -646,18 +688,21 @@ impl Write {
                 (&self.user, &self.options),
                 exchange.context().config.features,
             );
-            admission::review(exchange, &mut attributes, &mut nothing).await?;
+            admission::review(exchange, &mut attributes, &mut no_object).await?;
             self.admission_warnings = attributes.into_warnings();
-            let silent = self.strategy().orphans.filter(|why| !why.is_empty());
-            let silent = silent.filter(|_| !options.propagates());
-            self.admission_warnings.extend(silent.map(String::from));
+
+            let orphan_warning = self.strategy().orphans.filter(|text| !text.is_empty());
+            let orphan_warning = orphan_warning.filter(|_| !options.propagates());
+            self.admission_warnings.extend(orphan_warning.map(String::from));
         }
+
         let ctx = &exchange.context();
         let key = self.kind.key(&self.target);
         let decided = |stored, shown, claims| Decided { stored, shown, code: 200, key, claims };
-        let evicts = matches!(self.operation, Operation::Evict(_));
-        let charges = if evicts { eviction::charge_budget(ctx, &tree)? } else { None };
+        let is_eviction = matches!(self.operation, Operation::Evict(_));
+        let charges = if is_eviction { eviction::charge_budget(ctx, &tree)? } else { None };
         let charges: Vec<Charge> = charges.into_iter().collect();
+
         match delete::deletion(&self.kind, &tree, options, ctx.now) {
             Deletion::Gone => {
                 self.answer_deletion(self.strategy().returns_deleted);
@@ -666,7 +711,7 @@ impl Write {
             }
             Deletion::Marked(mut tree) => {
                 self.answer_deletion(true);
-                if evicts {
+                if is_eviction {
                     eviction::mark(&mut tree, ctx.now);
                 }
                 let bytes = self.encode(ctx, None, &mut tree)?;
@@ -703,6 +748,7 @@ impl Write {
             let shown = &decided.shown;
             object_response(decided.code, &self.kind, self.rendering, shown, revision, now)
         };
+
         response.warnings = self.warnings;
         response.warnings.append(&mut self.admission_warnings);
         Ok(response)
@@ -715,6 +761,7 @@ impl Write {
             status["code"] = 201.into();
             return Response::json(201, &status);
         }
+
         let tree = knarr_apiserver_context_core::object::tree(&decided.shown).unwrap_or_default();
         status["details"] = json!({"name": self.target.name, "kind": self.kind.plural,
             "uid": text(&tree, "/metadata/uid")});

@@ -24,12 +24,14 @@ pub(crate) fn columns_and_cells(
     let columns = &kind.definition.columns;
     // Upstream stops at the first invalid path.
     let columns: Vec<(&PrinterColumn, JsonPath)> =
-        columns.iter().map_while(|one| Some((one, parse_path(one)?))).collect();
+        columns.iter().map_while(|column| Some((column, parse_path(column)?))).collect();
+
     let definitions = columns.iter().map(|(column, _)| definition(column));
     let definitions = core::iter::once(name).chain(definitions).collect();
+
     let cells = objects.iter().map(|object| {
-        let own = columns.iter().map(|(column, path)| cell(column, path, object, now));
-        core::iter::once(object["metadata"]["name"].clone()).chain(own).collect()
+        let custom_cells = columns.iter().map(|(column, path)| cell(column, path, object, now));
+        core::iter::once(object["metadata"]["name"].clone()).chain(custom_cells).collect()
     });
     (definitions, cells.collect())
 }
@@ -41,8 +43,8 @@ fn parse_path(column: &PrinterColumn) -> Option<JsonPath> {
 
 fn definition(column: &PrinterColumn) -> Value {
     let PrinterColumn { name, column_type, format, description, priority, json_path } = column;
-    let own = format!("Custom resource definition column (in JSONPath format): {json_path}");
-    let description = if description.is_empty() { &own } else { description };
+    let default = format!("Custom resource definition column (in JSONPath format): {json_path}");
+    let description = if description.is_empty() { &default } else { description };
     json!({"name": name, "type": column_type, "format": format, "description": description,
         "priority": priority})
 }
@@ -51,6 +53,7 @@ fn cell(column: &PrinterColumn, path: &JsonPath, object: &Value, now: Timestamp)
     let Ok(Some(value)) = path.first(object) else {
         return Value::Null;
     };
+
     match (column.column_type.as_str(), value) {
         ("string", Value::Null) => "<no value>".into(),
         ("string", value) => to_text(value).into(),

@@ -168,20 +168,22 @@ pub fn table(
     metadata: Value,
     now: Timestamp,
 ) -> Value {
-    let is = |plural: &str| !kind.custom && kind.plural == plural;
-    if is("flowschemas") {
+    let is_resource = |plural: &str| !kind.custom && kind.plural == plural;
+    if is_resource("flowschemas") {
         // The objects arrive sorted by name, which breaks ties.
         objects.sort_by_key(|schema| number(schema, "/spec/matchingPrecedence"));
     }
+
     let (definitions, cells) = match kind.custom {
         true => custom::columns_and_cells(kind, &objects, now),
         false => columns_and_cells(kind, &objects, now),
     };
     let mut table = json!({"kind": "Table", "apiVersion": api_version, "metadata": metadata,
         "columnDefinitions": has_columns.then_some(definitions)});
+
     // `json!` would copy the objects.
     let rows = objects.into_iter().zip(cells).map(|(object, cells)| {
-        let conditions = is("pods").then(|| completed(&object)).flatten();
+        let conditions = is_resource("pods").then(|| completed(&object)).flatten();
         let fields = [("cells", cells.into()), ("object", row.of(object, api_version))];
         Value::from_iter(fields.into_iter().chain(conditions.map(|list| ("conditions", list))))
     });
@@ -210,6 +212,7 @@ fn columns_and_cells(
         [only] if only["kind"] == "Scale" => SCALE.split(' ').map(Column::parse).collect(),
         _ => columns(kind),
     };
+
     // Column paths refer to the fields of the storage version.
     let is_stored = convert::is_stored_version(kind, &kind.api_version());
     let cells = |object: &Value| {
@@ -219,6 +222,7 @@ fn columns_and_cells(
         }
         columns.iter().map(|column| column.cell(&object, now)).collect()
     };
+
     (columns.iter().map(Column::definition).collect(), objects.iter().map(cells).collect())
 }
 
@@ -234,21 +238,22 @@ pub(crate) fn human(seconds: i64) -> String {
     let hours = seconds / 3600;
     let days = hours / 24;
     let years = hours / 24 / 365;
-    let two = |a: i64, unit: &str, b: i64, small: &str| match b {
+    let two_units = |a: i64, unit: &str, b: i64, small: &str| match b {
         0 => format!("{a}{unit}"),
         b => format!("{a}{unit}{b}{small}"),
     };
+
     match seconds {
         ..-1 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),
         _ if seconds < 120 => format!("{seconds}s"),
-        _ if minutes < 10 => two(minutes, "m", seconds % 60, "s"),
+        _ if minutes < 10 => two_units(minutes, "m", seconds % 60, "s"),
         _ if minutes < 180 => format!("{minutes}m"),
-        _ if hours < 8 => two(hours, "h", minutes % 60, "m"),
+        _ if hours < 8 => two_units(hours, "h", minutes % 60, "m"),
         _ if hours < 48 => format!("{hours}h"),
-        _ if hours < 24 * 8 => two(days, "d", hours % 24, "h"),
+        _ if hours < 24 * 8 => two_units(days, "d", hours % 24, "h"),
         _ if years < 2 => format!("{days}d"),
-        _ if years < 8 => two(years, "y", days % 365, "d"),
+        _ if years < 8 => two_units(years, "y", days % 365, "d"),
         _ => format!("{years}y"),
     }
 }
@@ -316,10 +321,11 @@ mod tests {
             let unknown = cells.iter().find(|cell| **cell == cells::UNKNOWN_FUNCTION);
             assert!(unknown.is_none(), "{}: {cells:?}", kind.plural);
         }
+
         for line in COLUMNS.lines().filter(|line| !line.starts_with('#')) {
             let resource = line.split(' ').next().expect("a first word");
-            let known = catalog.kinds().any(|kind| kind.group_resource().to_string() == resource);
-            assert!(known, "{resource}");
+            let exists = catalog.kinds().any(|kind| kind.group_resource().to_string() == resource);
+            assert!(exists, "{resource}");
         }
     }
 
@@ -335,6 +341,7 @@ mod tests {
                 {"ready": false, "restartCount": 3,
                  "lastState": {"terminated": {"finishedAt": "2026-01-01T00:09:00Z"}},
                  "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}});
+
         let options = TableOptions::new("meta.k8s.io/v1");
         let table = table(kind, [pod].into(), options, json!({}), now);
         let cells = table["rows"][0]["cells"].as_array().expect("cells");

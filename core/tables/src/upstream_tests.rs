@@ -46,10 +46,12 @@ fn volume_and_claim_cells_match_upstream() {
     let spec =
         json!({"accessModes": ["ReadWriteMany", "ReadWriteOnce"], "storageClassName": "new"});
     let object = json!({"metadata": metadata, "spec": spec, "status": {"phase": "Pending"}});
+
     let cells =
         |modes| json!({"Status": "Terminating", "Access Modes": modes, "StorageClass": "old"});
     check("v1/PersistentVolume", object.clone(), cells("RWO,RWX"));
     check("v1/PersistentVolumeClaim", object, cells(""));
+
     check(
         "v1/PersistentVolumeClaim",
         json!({"spec": {"volumeName": "v"},
@@ -72,6 +74,7 @@ fn storage_cells_match_upstream() {
             "source": {"persistentVolumeName": "v"}}}),
         json!({"Attacher": "a", "PV": "v", "Node": "n", "Attached": false}),
     );
+
     check("storage.k8s.io/v1/CSINode", json!({"spec": {"drivers": [{}]}}), json!({"Drivers": 1}));
     check(
         "storage.k8s.io/v1/CSIDriver",
@@ -102,11 +105,13 @@ fn endpoint_and_service_cells_match_upstream() {
     );
     let not_ready = json!({"subsets": [{"notReadyAddresses": [{"ip": "a"}]}]});
     check("v1/Endpoints", not_ready, json!({"Endpoints": ""}));
+
     check(
         "discovery.k8s.io/v1/EndpointSlice",
         json!({"ports": [{"name": "a", "port": 1}, {"name": "b"}, {}]}),
         json!({"Ports": "1,b,*", "Endpoints": "<unset>"}),
     );
+
     check(
         "v1/Service",
         json!({"spec": {"type": "LoadBalancer", "externalIPs": ["1.1.1.1"],
@@ -145,6 +150,7 @@ fn workload_cells_match_upstream() {
             {"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "a", "controller": true}]}}),
         json!({"Controller": "daemonset.apps/a", "Revision": 3}),
     );
+
     check(
         "v1/PodTemplate",
         json!({"template": {"spec": {"containers": [{"name": "c", "image": "i"}]}}}),
@@ -152,6 +158,7 @@ fn workload_cells_match_upstream() {
     );
     let cron_job = json!({"spec": {"suspend": false}});
     check("batch/v1/CronJob", cron_job, json!({"Suspend": "False", "Active": 0}));
+
     check(
         "autoscaling/v1/HorizontalPodAutoscaler",
         json!({"metadata": {},
@@ -173,18 +180,21 @@ fn cluster_cells_match_upstream() {
             "reportingInstance": "i", "deprecatedCount": 5, "series": {"count": 2}}),
         json!({"Object": "node", "Source": "a.io/b, i", "Message": "n", "Count": 2}),
     );
+
     check(
         "v1/Node",
         json!({"metadata": {"labels": {"kubernetes.io/role": "z", "node-role.kubernetes.io/a": "",
             "node-role.kubernetes.io/z": ""}}, "status": {"nodeInfo": {"architecture": "arm64"}}}),
         json!({"Roles": "a,z", "Kernel-Version": "<unknown> (arm64)"}),
     );
+
     check(
         "apiregistration.k8s.io/v1/APIService",
         json!({"status": {"conditions": [
             {"type": "Available", "status": "False", "reason": "MissingEndpoints"}]}}),
         json!({"Available": "False (MissingEndpoints)"}),
     );
+
     check(
         "certificates.k8s.io/v1/CertificateSigningRequest",
         json!({"status": {"conditions": [{"type": "Failed"}]}}),
@@ -201,9 +211,11 @@ fn admission_and_flow_control_cells_match_upstream() {
         json!({"spec": {"validations": [{}], "paramKind": {"apiVersion": "v1", "kind": "Secret"}}}),
         json!({"Validations": 1, "ParamKind": "v1/Secret"}),
     );
+
     let binding = "admissionregistration.k8s.io/v1/MutatingAdmissionPolicyBinding";
     check(binding, json!({"spec": {"paramRef": {"name": "p"}}}), json!({"ParamRef": "*/p"}));
     check(binding, json!({"spec": {}}), json!({"ParamRef": "<unset>"}));
+
     check(
         "flowcontrol.apiserver.k8s.io/v1/PriorityLevelConfiguration",
         json!({"spec": {"limited": {"nominalConcurrencyShares": 5}}}),

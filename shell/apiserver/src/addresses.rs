@@ -29,10 +29,11 @@ impl Server {
     /// Renews this server's endpoint lease and reconciles the `kubernetes` Service's endpoints
     /// until shutdown.
     pub async fn stay_announced(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
-        let Some(own) = self.reachable() else { return };
+        let Some(address) = self.reachable() else { return };
+
         let mut lease = None;
         while !*drain.borrow() {
-            if let Err(error) = self.announce(own, &mut lease).await {
+            if let Err(error) = self.announce(address, &mut lease).await {
                 warn!(%error, "failed to renew this server's endpoint lease");
             }
             tokio::select! {
@@ -40,6 +41,7 @@ impl Server {
                 _ = drain.wait_for(|drain| *drain) => {}
             }
         }
+
         if let Some(lease) = lease {
             // If this fails, the lease expires.
             let _ = self.store().lease_revoke(lease).await;
@@ -49,14 +51,15 @@ impl Server {
 
     /// This server's address, if Pods can reach it.
     fn reachable(&self) -> Option<IpAddr> {
-        let own = self.pipeline().advertise.parse::<SocketAddr>().ok()?.ip();
-        let leads = !api_server_endpoints(self.pipeline(), &BTreeSet::from([own])).is_empty();
-        leads.then_some(own)
+        let address = self.pipeline().advertise.parse::<SocketAddr>().ok()?.ip();
+        let is_reachable =
+            !api_server_endpoints(self.pipeline(), &BTreeSet::from([address])).is_empty();
+        is_reachable.then_some(address)
     }
 
     async fn announce(
         self: &Arc<Self>,
-        own: IpAddr,
+        address: IpAddr,
         held: &mut Option<LeaseId>,
     ) -> Result<(), StoreError> {
         // The leader renews a lease without this server's disk, so a renewal proves no health.
@@ -68,8 +71,8 @@ impl Server {
         };
         if !is_renewed {
             let (lease, _) = self.store().lease_grant(LeaseId(0), LEASE_TTL_SECONDS).await?;
-            let key = Bytes::from(format!("{KEYS}{own}"));
-            let endpoints = api_server_endpoints(self.pipeline(), &BTreeSet::from([own]));
+            let key = Bytes::from(format!("{KEYS}{address}"));
+            let endpoints = api_server_endpoints(self.pipeline(), &BTreeSet::from([address]));
             let success = vec![Op::Put { key, value: endpoints[0].to_string().into(), lease }];
             self.store().txn(Txn { success, ..Txn::default() }).await?;
 

@@ -44,31 +44,36 @@ impl Server {
         let kind = views.catalog.preferred(API_SERVICES).expect("it is built in");
         let range = KeyRange::prefix(kind.prefix().into_bytes());
         drop(views);
+
         let mut names: Vec<String> = Vec::new();
         while !*drain.borrow() {
             let mut changes = self.store().watch(range.clone(), self.store().durable());
-            let mut described: Option<Instant> = None;
+            let mut openapi_fetched_at: Option<Instant> = None;
             loop {
-                let before = std::mem::replace(&mut names, self.context().views.aggregated_names());
-                for gone in before.iter().filter(|name| !names.contains(name)) {
-                    remove(apiserver::aggregator_unavailable_apiservice, &[gone]);
+                let previous =
+                    std::mem::replace(&mut names, self.context().views.aggregated_names());
+                for removed in previous.iter().filter(|name| !names.contains(name)) {
+                    remove(apiserver::aggregator_unavailable_apiservice, &[removed]);
                 }
-                if described.is_none_or(|last| last.elapsed() >= OPENAPI_INTERVAL) {
-                    described = Some(Instant::now());
+
+                if openapi_fetched_at.is_none_or(|last| last.elapsed() >= OPENAPI_INTERVAL) {
+                    openapi_fetched_at = Some(Instant::now());
                     join_all(names.iter().map(|name| self.describe(name))).await;
                 }
-                let answers = join_all(names.iter().map(|name| self.check(name))).await;
-                let again = match answers.iter().all(|answers| *answers) {
+
+                let available = join_all(names.iter().map(|name| self.check(name))).await;
+                let interval = match available.iter().all(|available| *available) {
                     true => AVAILABLE_INTERVAL,
                     false => UNAVAILABLE_INTERVAL,
                 };
+
                 tokio::select! {
                     changed = changes.next() => match changed {
                         // An APIService may have become available.
-                        Ok(_) => described = None,
+                        Ok(_) => openapi_fetched_at = None,
                         Err(_) => break,
                     },
-                    () = sleep(again), if !names.is_empty() => {}
+                    () = sleep(interval), if !names.is_empty() => {}
                     _ = drain.wait_for(|drain| *drain) => return,
                 }
             }
@@ -83,17 +88,20 @@ impl Server {
                 let prefix = self.views().catalog.preferred(resource).expect("built in").prefix();
                 self.store().watch(KeyRange::prefix(prefix.into_bytes()), since)
             });
+
             let writes = local_api_service_writes(&self.context());
             let codes = writes.into_iter().map(|(method, path, body)| {
                 let server = &self;
                 async move { server.send(method, path, &body).await.code }
             });
+
             // 404 and 409 mean that another server wrote first; a watch will show that.
             let is_refusal = |code: &u16| *code >= 300 && ![404, 409].contains(code);
             let refused = join_all(codes).await.into_iter().find(is_refusal);
             if let Some(code) = refused {
                 warn!(code, "failed to write a local APIService; will retry");
             }
+
             tokio::select! {
                 Ok(_) = services.next() => {}
                 Ok(_) = definitions.next() => {}
@@ -105,14 +113,15 @@ impl Server {
 
     /// Checks whether an APIService's server responds, and updates its condition.
     async fn check(self: &Arc<Self>, name: &str) -> bool {
-        let found = match discovery_check(&self.context(), name) {
+        let probed = match discovery_check(&self.context(), name) {
             Ok(target) => self.discover(name, target).await,
             Err(missing) => missing,
         };
-        set(apiserver::aggregator_unavailable_apiservice, &[name], (!found.is_available).into());
-        if let Some(patch) = availability(&self.context(), name, &found) {
-            if !found.is_available {
-                count(apiserver::aggregator_unavailable_apiservice_total, &[name, found.reason]);
+        set(apiserver::aggregator_unavailable_apiservice, &[name], (!probed.is_available).into());
+
+        if let Some(patch) = availability(&self.context(), name, &probed) {
+            if !probed.is_available {
+                count(apiserver::aggregator_unavailable_apiservice_total, &[name, probed.reason]);
             }
             let path = format!("/apis/apiregistration.k8s.io/v1/apiservices/{name}/status");
             let response = self.send(Method::Patch, path, &patch).await;
@@ -120,7 +129,7 @@ impl Server {
                 warn!(name, code = response.code, "failed to update the status of an APIService");
             }
         }
-        found.is_available
+        probed.is_available
     }
 
     /// Sends a request to another server or a node; returns the status code and body, or
@@ -128,12 +137,12 @@ impl Server {
     pub(crate) async fn delegate(
         self: &Arc<Self>,
         target: &ProxyTarget,
-        own: OwnRequest,
+        request: OwnRequest,
     ) -> Result<(u16, Bytes), Status> {
-        let within = if own.method == http::Method::POST { POST_TIMEOUT } else { PATIENCE };
-        let answer = timeout(within, nodes::ask(self, target, own)).await;
+        let deadline = if request.method == http::Method::POST { POST_TIMEOUT } else { PATIENCE };
+        let answer = timeout(deadline, nodes::ask(self, target, request)).await;
         let answer = answer.unwrap_or_else(|_| Err("context deadline exceeded".into()));
-        answer.map_err(|why| Status::new(Reason::ServiceUnavailable, why.to_string()))
+        answer.map_err(|error| Status::new(Reason::ServiceUnavailable, error.to_string()))
     }
 
     /// Fetches an APIService's OpenAPI document. On failure the previous one stays.

@@ -90,6 +90,7 @@ impl Audit {
             };
             let path = log.path.clone();
             let file = AuditFile::open(log).map_err(|error| PkiError::Io(path, error))?;
+
             let (outlet, queue) = Outlet::new("log", write);
             let errors = counts.clone();
             std::thread::Builder::new()
@@ -98,6 +99,7 @@ impl Audit {
                 .map_err(|error| PkiError::Material(error.to_string()))?;
             outlets.push(outlet);
         }
+
         if let Some(webhook) = config.webhook {
             let client = ConfiguredWebhook::new(&webhook.config)?;
             let (outlet, queue) = Outlet::new("webhook", Event::to_json);
@@ -105,6 +107,7 @@ impl Audit {
             tokio::spawn(call_webhook(client, webhook, queue, end, counts.clone()));
             outlets.push(outlet);
         }
+
         Ok(Self { policy: config.policy.into(), outlets, counts })
     }
 
@@ -133,8 +136,8 @@ impl Audit {
     pub(crate) async fn finish(&self) {
         for outlet in &self.outlets {
             outlet.end.notify_one();
-            let all = outlet.room.acquire_many(ROOM as u32);
-            if tokio::time::timeout(FLUSH_TIMEOUT, all).await.is_err() {
+            let whole_queue = outlet.room.acquire_many(ROOM as u32);
+            if tokio::time::timeout(FLUSH_TIMEOUT, whole_queue).await.is_err() {
                 warn!(plugin = outlet.plugin, "failed to flush the last audit events");
             }
         }
@@ -188,16 +191,17 @@ async fn call_webhook(
     counts: Arc<AuditCounts>,
 ) {
     while let Some(first) = queue.recv().await {
-        let due = Instant::now() + webhook.batch_max_wait;
+        let deadline = Instant::now() + webhook.batch_max_wait;
         let mut batch = vec![first];
         while batch.len() < BATCH {
             tokio::select! {
                 biased;
                 next = queue.recv() => batch.extend(next),
-                () = sleep_until(due) => break,
+                () = sleep_until(deadline) => break,
                 () = end.notified() => break,
             }
         }
+
         if let Err(error) = post(&client, &webhook, &batch).await {
             warn!(%error, events = batch.len(), "failed to send audit events; dropping them");
             counts.errors.add(&["webhook"], batch.len() as u64);
@@ -213,14 +217,15 @@ async fn post(
     let items: Vec<&str> = batch.iter().map(|(event, _)| event.as_str()).collect();
     let head = r#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#;
     let body = bytes::Bytes::from(format!("{head}{}]}}", items.join(",")));
-    let mut pause = webhook.initial_backoff;
+
+    let mut backoff = webhook.initial_backoff;
     for attempt in 1.. {
         match client.post(body.clone(), CALL).await {
             Ok(_) => break,
-            Err(why) if attempt == ATTEMPTS => return Err(why),
-            Err(_) => tokio::time::sleep(pause).await,
+            Err(error) if attempt == ATTEMPTS => return Err(error),
+            Err(_) => tokio::time::sleep(backoff).await,
         }
-        pause = pause.mul_f32(1.5);
+        backoff = backoff.mul_f32(1.5);
     }
     Ok(())
 }

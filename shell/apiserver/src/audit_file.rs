@@ -65,6 +65,7 @@ impl AuditFile {
             self.size = 0;
             self.log.forget()?;
         }
+
         file.write_all(line.as_bytes())?;
         self.size += len;
         Ok(())
@@ -92,23 +93,24 @@ impl AuditLog {
 
     /// Deletes rotated files beyond the age or count limit.
     fn forget(&self) -> io::Result<()> {
-        let (before, after) = self.around();
+        let (prefix, suffix) = self.around();
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let mut old: Vec<PathBuf> = fs::read_dir(dir.unwrap_or(Path::new(".")))?
+        let mut backups: Vec<PathBuf> = fs::read_dir(dir.unwrap_or(Path::new(".")))?
             .filter_map(|entry| Some(entry.ok()?.path()))
             .filter(|path| {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
-                let time = name.strip_prefix(&*before).and_then(|rest| rest.strip_suffix(&*after));
+                let time = name.strip_prefix(&*prefix).and_then(|rest| rest.strip_suffix(&*suffix));
                 time.is_some_and(|time| time.len() == 23 && time.as_bytes()[10] == b'T')
             })
             .collect();
-        old.sort_unstable_by(|a, b| b.cmp(a));
-        let kept = if self.max_backups == 0 { usize::MAX } else { self.max_backups };
-        for (at, path) in old.iter().enumerate() {
+
+        backups.sort_unstable_by(|a, b| b.cmp(a));
+        let max_count = if self.max_backups == 0 { usize::MAX } else { self.max_backups };
+        for (index, path) in backups.iter().enumerate() {
             let written = fs::metadata(path).and_then(|file| file.modified());
-            let age = written.ok().and_then(|at| SystemTime::now().duration_since(at).ok());
+            let age = written.ok().and_then(|time| SystemTime::now().duration_since(time).ok());
             let is_old = !self.max_age.is_zero() && age.is_some_and(|age| age > self.max_age);
-            if at >= kept || is_old {
+            if index >= max_count || is_old {
                 fs::remove_file(path)?;
             }
         }
@@ -132,11 +134,13 @@ mod tests {
             max_age: Duration::ZERO,
             max_backups: 2,
         };
+
         let mut file = AuditFile::open(log).expect("open");
         for line in ["1111\n", "2222\n", "3333\n", "44444444444\n", "5\n", "6\n"] {
             file.write(line).expect("written");
             std::thread::sleep(Duration::from_millis(2));
         }
+
         let mut texts: Vec<String> = fs::read_dir(dir.path())
             .expect("a folder")
             .map(|entry| fs::read_to_string(entry.expect("an entry").path()).expect("a text"))

@@ -87,13 +87,15 @@ impl Authentication {
     pub(crate) fn new(config: AuthenticationConfig, old: Option<&Self>) -> Result<Self, PkiError> {
         let AuthenticationConfig { issuers, algorithms, webhook, hashes: _ } = config;
         let issuer = |authenticator: Authenticator| {
-            let known = old.into_iter().flat_map(|old| &old.issuers).map(|old| &old.signer);
-            let known = known.into_iter().find(|old| old.has_keys_of(&authenticator.issuer));
-            let keys = known.map(|old| old.keys.load_full()).unwrap_or_default();
+            let old_signers = old.into_iter().flat_map(|old| &old.issuers).map(|old| &old.signer);
+            let same_source =
+                old_signers.into_iter().find(|old| old.has_keys_of(&authenticator.issuer));
+            let keys = same_source.map(|old| old.keys.load_full()).unwrap_or_default();
             let signer = Signer::new(authenticator.issuer.clone(), algorithms.clone(), keys);
             tokio::spawn(Signer::prepare(Arc::downgrade(&signer)));
             Arc::new(Issuer { authenticator, signer, others: Mutex::default() })
         };
+
         let connect = |(config, ttl)| Ok::<_, PkiError>((ConfiguredWebhook::new(&config)?, ttl));
         Ok(Self {
             issuers: issuers.into_iter().map(issuer).collect(),
@@ -119,22 +121,25 @@ impl Authentication {
         if let Some(user) = self.users.get(token) {
             return user;
         }
+
         let claimed = unverified_issuer(token).unwrap_or_default();
         let mut issuers = self.issuers.iter();
-        if let Some(issuer) = issuers.find(|one| one.authenticator.issuer.url == claimed) {
+        if let Some(issuer) = issuers.find(|it| it.authenticator.issuer.url == claimed) {
             let user = issuer.user(token).await.map(authenticated);
-            let user = user.inspect_err(|why| debug!(issuer = claimed, %why, "a token")).ok()?;
+            let user =
+                user.inspect_err(|error| debug!(issuer = claimed, why = %error, "a token")).ok()?;
             self.users.put(token, Some(user.clone()), REMEMBERED);
             return Some(user);
         }
+
         let (webhook, ttl) = self.webhook.as_ref()?;
         match review(webhook, token).await {
             Ok(user) => {
                 self.users.put(token, user.clone(), *ttl);
                 user
             }
-            Err(why) => {
-                warn!(%why, "failed to authenticate a token with the webhook");
+            Err(error) => {
+                warn!(why = %error, "failed to authenticate a token with the webhook");
                 None
             }
         }
@@ -162,20 +167,22 @@ async fn review(webhook: &ConfiguredWebhook, token: &str) -> Result<Option<User>
         "metadata": {}, "spec": {"token": token}, "status": {"user": {}}});
     let answer = webhook.post(review.to_string().into(), PATIENCE).await?;
     let answer: Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
+
     let status = &answer["status"];
     if status["authenticated"] != true {
         return Ok(None);
     }
+
     let user = &status["user"];
-    let word = |key: &str| user[key].as_str().unwrap_or_default().to_owned();
+    let text_of = |key: &str| user[key].as_str().unwrap_or_default().to_owned();
     let strings = |list: &Value| -> Vec<String> {
         let list = list.as_array().into_iter().flatten();
-        list.filter_map(|one| one.as_str().map(str::to_owned)).collect()
+        list.filter_map(|it| it.as_str().map(str::to_owned)).collect()
     };
     let extra = user["extra"].as_object().into_iter().flatten();
     Ok(Some(authenticated(User {
-        name: word("username"),
-        uid: word("uid"),
+        name: text_of("username"),
+        uid: text_of("uid"),
         groups: strings(&user["groups"]),
         extra: extra.map(|(key, list)| (key.to_string(), strings(list))).collect(),
     })))
@@ -195,12 +202,13 @@ impl Issuer {
         let ClaimSource { claim, endpoint, access_token } = source;
         let ca = self.signer.issuer.certificate_authority.clone().into();
         let answer = self.signer.client.get(endpoint, ca, access_token).await;
-        let answer = answer.map_err(|why| format!("distributed claim {claim:?}: {why}"))?;
+        let answer = answer.map_err(|error| format!("distributed claim {claim:?}: {error}"))?;
+
         let token = str::from_utf8(&answer).map_err(|error| error.to_string())?.trim();
         let claimed =
             unverified_issuer(token).ok_or("a distributed claim's source did not return a JWT")?;
-        let mut told = self.signer_named(claimed).await.claims(token).await?;
-        match told.get_mut(claim) {
+        let mut claims = self.signer_named(claimed).await.claims(token).await?;
+        match claims.get_mut(claim) {
             Some(value) => Ok(value.take()),
             None => Err(format!("the token from {endpoint:?} does not contain claim {claim:?}")),
         }

@@ -53,40 +53,43 @@ impl Drop for Group {
     }
 }
 
-/// Runs a program with `input` on its standard input and `patience` as its timeout.
+/// Runs a program with `input` on its standard input and `timeout` as its timeout.
 ///
 /// # Errors
 /// It cannot be started, exceeds the output limit, or times out.
 pub async fn run(
     mut command: Command,
     input: &[u8],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Ended, ExecError> {
     command.process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let program = command.as_std().get_program().to_owned();
     let child = command.spawn();
     let mut child = child.map_err(|error| ExecError::Spawn(program.into(), error))?;
+
     let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     let mut group = Group(id);
-    let ended = tokio::time::timeout(patience, talk(&mut child, input)).await;
-    let ended = ended.map_err(|_| ExecError::TimedOut(patience))??;
+    let output = tokio::time::timeout(timeout, talk(&mut child, input)).await;
+    let output = output.map_err(|_| ExecError::TimedOut(timeout))??;
     group.0 = None;
-    Ok(ended)
+    Ok(output)
 }
 
 async fn talk(child: &mut Child, input: &[u8]) -> Result<Ended, ExecError> {
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
-    let tell = async {
+
+    let write_input = async {
         // A program may answer without reading its input.
         if let Some(mut stdin) = stdin {
             stdin.write_all(input).await.ok();
         }
         Ok(())
     };
-    let ((), stdout, stderr) = tokio::try_join!(tell, read(stdout), read(stderr))?;
+
+    let ((), stdout, stderr) = tokio::try_join!(write_input, read(stdout), read(stderr))?;
     let status = child.wait().await?;
     Ok(Ended { stdout, stderr, status })
 }

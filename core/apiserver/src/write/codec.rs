@@ -83,20 +83,21 @@ impl Write {
         let (api_version, kind) = self.subresource.shows(&self.kind);
         let decoded = ctx.schema().decode(id, body);
         let decoded =
-            decoded.map_err(|why| decode_errors::of_body(&api_version, &kind, body, &why))?;
-        let sent = (text(&decoded.tree, "/apiVersion"), text(&decoded.tree, "/kind"));
-        if !sent.0.is_empty() && sent.0 != api_version {
+            decoded.map_err(|error| decode_errors::of_body(&api_version, &kind, body, &error))?;
+        let sent_version = text(&decoded.tree, "/apiVersion");
+        if !sent_version.is_empty() && sent_version != api_version {
             return Err(Status::bad_request(format!(
-                "the API version in the data ({}) does not match the expected API version \
-                 ({api_version})",
-                sent.0
+                "the API version in the data ({sent_version}) does not match the expected API \
+                         version ({api_version})"
             )));
         }
-        if !sent.1.is_empty() && sent.1 != kind {
-            return Err(decode_errors::unrecognized(&kind, &format_args!("got kind {}", sent.1)));
+        let sent_kind = text(&decoded.tree, "/kind");
+        if !sent_kind.is_empty() && sent_kind != kind {
+            return Err(decode_errors::unrecognized(&kind, &format_args!("got kind {sent_kind}")));
         }
+
         self.take_issues(&decoded.issues)
-            .map_err(|why| decode_errors::invalid_object(&api_version, &kind, &why))?;
+            .map_err(|error| decode_errors::invalid_object(&api_version, &kind, &error))?;
         Ok(decoded.tree)
     }
 
@@ -130,7 +131,8 @@ impl Write {
 /// An apply that owns no field does not start field tracking, which would cause a write.
 fn skip_empty_tracking(live: &Value, tree: &mut Value) {
     let entries = tree["metadata"]["managedFields"].as_array();
-    let owns_nothing = |all: &Vec<Value>| all.iter().all(|e| e["manager"] == "before-first-apply");
+    let owns_nothing =
+        |list: &Vec<Value>| list.iter().all(|e| e["manager"] == "before-first-apply");
     if live["metadata"]["managedFields"].is_null() && entries.is_some_and(owns_nothing) {
         remove(tree, &["metadata", "managedFields"]);
     }

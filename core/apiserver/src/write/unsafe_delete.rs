@@ -23,19 +23,22 @@ impl Write {
         ctx.audit.annotate(AUDIT_ANNOTATION, String::new);
         let resource = self.kind.group_resource();
         authz::check(&ctx, &self.user, &rbac::Attributes::on(VERB, (resource, ""), &self.target))?;
+
         let live = self.live(&ctx);
         if readable(&self.kind, self.found(live.as_ref())?).is_ok() {
-            let why = "is exclusively used to delete corrupt object(s), try again by removing \
+            let detail = "is exclusively used to delete corrupt object(s), try again by removing \
                        this option";
-            let causes = [ignore_read_error_cause(why)];
+            let causes = [ignore_read_error_cause(detail)];
             return Err(Status::invalid(&self.kind, &self.target.name, &causes));
         }
+
         let key = self.kind.key(&self.target);
         let claims = Strategy::of(&self.kind).release_unreadable(&ctx, &self.target);
         let mut decided = Decided { stored: None, shown: Bytes::new(), code: 200, key, claims };
         let mut txn = self.txn(&ctx, &decided, live.as_ref());
         decided.claims.join(&mut txn);
         drop(ctx);
+
         match exchange.commit(txn).await.succeeded {
             true => Ok(self.success(&decided)),
             false => Err(Status::conflict(resource, &self.target.name, "the object was modified")),
