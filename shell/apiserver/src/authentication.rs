@@ -216,17 +216,19 @@ impl Issuer {
 
     /// The signer for an issuer URL.
     async fn signer_named(&self, url: String) -> Arc<Signer> {
-        let own = &self.signer;
-        if own.issuer.url == url {
-            return own.clone();
+        let primary = &self.signer;
+        if primary.issuer.url == url {
+            return primary.clone();
         }
+
         let mut others = self.others.lock().await;
-        if let Some(known) = others.iter().find(|other| other.issuer.url == url) {
-            return known.clone();
+        if let Some(cached) = others.iter().find(|other| other.issuer.url == url) {
+            return cached.clone();
         }
-        let mut issuer = own.issuer.clone();
+
+        let mut issuer = primary.issuer.clone();
         (issuer.url, issuer.discovery_url) = (url, None);
-        let other = Signer::new(issuer, own.algorithms.clone(), Arc::default());
+        let other = Signer::new(issuer, primary.algorithms.clone(), Arc::default());
         if others.len() == MAX_OTHERS {
             others.pop_front();
         }
@@ -253,10 +255,10 @@ impl Signer {
 
     /// Whether another issuer has the same key source.
     fn has_keys_of(&self, other: &knarr_auth_core::Issuer) -> bool {
-        let own = &self.issuer;
-        own.url == other.url
-            && own.discovery_url == other.discovery_url
-            && own.certificate_authority == other.certificate_authority
+        let issuer = &self.issuer;
+        issuer.url == other.url
+            && issuer.discovery_url == other.discovery_url
+            && issuer.certificate_authority == other.certificate_authority
     }
 
     /// Fetches the keys before the first token arrives.
@@ -274,25 +276,27 @@ impl Signer {
     }
 
     async fn refresh(&self) -> Result<(), String> {
-        let mut asked = self.asked.lock().await;
-        if asked.is_some_and(|asked| asked.elapsed() < PAUSE) {
-            let why = "the last attempt to fetch the issuer's keys failed";
-            return if self.keys.load().is_empty() { Err(why.to_owned()) } else { Ok(()) };
+        let mut last_fetch = self.asked.lock().await;
+        if last_fetch.is_some_and(|last_fetch| last_fetch.elapsed() < PAUSE) {
+            let error = "the last attempt to fetch the issuer's keys failed";
+            return if self.keys.load().is_empty() { Err(error.to_owned()) } else { Ok(()) };
         }
-        *asked = Some(Instant::now());
+        *last_fetch = Some(Instant::now());
+
         let issuer = &self.issuer;
-        let usual =
+        let default_url =
             || format!("{}/.well-known/openid-configuration", issuer.url.trim_end_matches('/'));
-        let discovery = issuer.discovery_url.clone().unwrap_or_else(usual);
+        let discovery = issuer.discovery_url.clone().unwrap_or_else(default_url);
         let document = self.get(&discovery).await?;
         if document["issuer"] != *issuer.url {
             return Err(format!("{discovery} names a different issuer: {}", document["issuer"]));
         }
-        let found = self.get(document["jwks_uri"].as_str().ok_or("no jwks_uri")?).await?;
-        let found = found["keys"].as_array().into_iter().flatten();
+
+        let key_set = self.get(document["jwks_uri"].as_str().ok_or("no jwks_uri")?).await?;
+        let keys = key_set["keys"].as_array().into_iter().flatten();
         // Skip unsupported key types.
-        let found = found.filter_map(|key| knarr_json_core::from_value(key.clone()).ok());
-        self.keys.store(Arc::new(found.collect()));
+        let keys = keys.filter_map(|key| knarr_json_core::from_value(key.clone()).ok());
+        self.keys.store(Arc::new(keys.collect()));
         Ok(())
     }
 
@@ -308,13 +312,14 @@ impl Signer {
         if !self.algorithms.contains(&header.alg) {
             return Err(format!("token signing algorithm {:?} is not allowed", header.alg));
         }
+
         let claims = match self.verify(token, &header) {
             // The token may be signed with a key that is not fetched yet.
             None => {
                 self.refresh().await?;
                 self.verify(token, &header)
             }
-            known => known,
+            verified => verified,
         };
         claims.ok_or("no signing key of the issuer matches the token")?
     }
@@ -326,9 +331,10 @@ impl Signer {
         rules.set_issuer(&[&self.issuer.url]);
         rules.set_required_spec_claims(&["exp", "iss", "aud"]);
         rules.validate_nbf = true;
+
         let keys = self.keys.load();
-        let fits = |key: &&Jwk| header.kid.is_none() || key.common.key_id == header.kid;
-        for key in keys.iter().filter(fits) {
+        let is_candidate = |key: &&Jwk| header.kid.is_none() || key.common.key_id == header.kid;
+        for key in keys.iter().filter(is_candidate) {
             let Ok(key) = DecodingKey::from_jwk(key) else { continue };
             match jsonwebtoken::decode::<Value>(token, &key, &rules) {
                 Ok(token) => return Some(Ok(token.claims)),

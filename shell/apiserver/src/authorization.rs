@@ -35,10 +35,12 @@ impl Authorization {
         let Some((webhook, client)) = self.0.get(name) else {
             return Verdict::Deny(format!("no webhook {name:?}"));
         };
+
         let key = format!("{name} {spec}");
         if let Some(verdict) = self.1.get(&key) {
             return verdict;
         }
+
         let head = r#"{"kind":"SubjectAccessReview","apiVersion":"authorization.k8s.io/v1""#;
         let review =
             format!(r#"{head},"metadata":{{}},"spec":{spec},"status":{{"allowed":false}}}}"#);
@@ -48,16 +50,17 @@ impl Authorization {
         });
         let status = match &answer {
             Ok(answer) => &answer["status"],
-            Err(why) if webhook.denies_on_failure => return Verdict::Deny(why.clone()),
-            Err(why) => return Verdict::NoOpinion(why.clone()),
+            Err(error) if webhook.denies_on_failure => return Verdict::Deny(error.clone()),
+            Err(error) => return Verdict::NoOpinion(error.clone()),
         };
+
         let reason = status["reason"].as_str().unwrap_or_default().to_owned();
-        let (verdict, good_for) = match (&status["denied"], &status["allowed"]) {
+        let (verdict, ttl) = match (&status["denied"], &status["allowed"]) {
             (Value::Bool(true), _) => (Verdict::Deny(reason), webhook.unauthorized),
             (_, Value::Bool(true)) => (Verdict::Allow, webhook.authorized),
             _ => (Verdict::NoOpinion(reason), webhook.unauthorized),
         };
-        self.1.put(&key, verdict.clone(), good_for);
+        self.1.put(&key, verdict.clone(), ttl);
         verdict
     }
 }

@@ -27,29 +27,33 @@ impl Server {
     /// When one of them is refused in a new cluster, or none can be read.
     pub async fn bootstrap(self: &Arc<Self>) -> Result<bool, StartError> {
         let objects = bootstrap::objects(self.pipeline());
-        let (grounds, others): (Vec<_>, Vec<_>) = objects.into_iter().partition(|object| {
+        let (prerequisites, others): (Vec<_>, Vec<_>) = objects.into_iter().partition(|object| {
             ["Namespace", "ServiceCIDR"].iter().any(|kind| object["kind"] == *kind)
         });
+
         // Create namespaces and ServiceCIDRs before their contents. The rest is written
         // in parallel, to share fsyncs.
         let mut refusals = Vec::new();
-        let count = grounds.len();
-        let mut made = self.ensure_all(grounds, FirstRequest::Get, &mut refusals).await;
-        let is_new = made + refusals.len() == count;
-        let first = if is_new { FirstRequest::Create } else { FirstRequest::Get };
-        made += self.ensure_all(others, first, &mut refusals).await;
+        let count = prerequisites.len();
+        let mut created = self.ensure_all(prerequisites, FirstRequest::Get, &mut refusals).await;
+        let is_new_cluster = created + refusals.len() == count;
+        let first = if is_new_cluster { FirstRequest::Create } else { FirstRequest::Get };
+        created += self.ensure_all(others, first, &mut refusals).await;
+
         match refusals.first() {
-            Some(refusal) if is_new => return Err(StartError::Bootstrap(refusal.clone())),
+            Some(refusal) if is_new_cluster => return Err(StartError::Bootstrap(refusal.clone())),
             Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
             None => {}
         }
+
         let mut is_complete = self.publish_authentication().await;
-        let own = self.pipeline().advertise.parse::<SocketAddr>().map(|at| at.ip());
+        let address = self.pipeline().advertise.parse::<SocketAddr>().map(|it| it.ip());
         if !self.store().is_shared() {
-            is_complete &= self.set_service_endpoints(&own.into_iter().collect()).await;
+            is_complete &= self.set_service_endpoints(&address.into_iter().collect()).await;
         }
-        if made > 0 {
-            info!(objects = made, "bootstrap objects created");
+
+        if created > 0 {
+            info!(objects = created, "bootstrap objects created");
         }
         self.ready.store(true, Ordering::Release);
         Ok(is_complete && refusals.is_empty())
@@ -69,8 +73,8 @@ impl Server {
         for object in bootstrap::api_server_endpoints(self.pipeline(), servers) {
             let response = self.put_bootstrap(&object).await;
             if response.code >= 300 {
-                let why = response.bytes().unwrap_or_default();
-                let why = String::from_utf8_lossy(&why);
+                let body = response.bytes().unwrap_or_default();
+                let why = String::from_utf8_lossy(&body);
                 warn!(%why, "failed to reconcile the endpoints of the `kubernetes` Service");
                 is_written = false;
             }
@@ -117,9 +121,9 @@ impl Server {
     ) -> usize {
         let tasks = objects.into_iter().map(|object| self.clone().ensure(object, first));
         let results = tasks.collect::<JoinSet<_>>().join_all().await;
-        let made = results.iter().filter(|result| **result == Ok(true)).count();
+        let created = results.iter().filter(|result| **result == Ok(true)).count();
         refusals.extend(results.into_iter().filter_map(Result::err));
-        made
+        created
     }
 
     /// Creates or updates an object. Returns whether it is new, or the refusal.

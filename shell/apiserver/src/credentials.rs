@@ -67,6 +67,7 @@ impl Credentials {
                 data[key] = list.to_string().into();
             }
         }
+
         json!({"apiVersion": "v1", "kind": "ConfigMap", "data": data, "metadata":
             {"namespace": "kube-system", "name": "extension-apiserver-authentication"}})
     }
@@ -108,12 +109,14 @@ impl PeerTls {
         let Some((leaf, rest)) = chain.and_then(<[_]>::split_first) else {
             return ClientIdentity::default();
         };
-        let is_from = |ca: &Option<Arc<dyn ClientCertVerifier>>| {
+        let is_signed_by = |ca: &Option<Arc<dyn ClientCertVerifier>>| {
             ca.as_ref().is_some_and(|ca| ca.verify_client_cert(leaf, rest, UnixTime::now()).is_ok())
         };
+
         let subject = knarr_pki::peer_identity(chain);
         let names = &self.front_proxy_names;
         let is_named = subject.as_ref().is_some_and(|(name, _)| names.contains(name));
+
         let uid = match features.has(Feature::AllowParsingUserUidFromCertAuth) {
             true => knarr_pki::user_uid(leaf),
             false => Some(String::new()),
@@ -124,9 +127,10 @@ impl PeerTls {
             Some(uid) => Credential::Certificate { name, groups, uid, public_key },
             None => Credential::Invalid,
         };
+
         ClientIdentity {
-            is_front_proxy: (is_named || names.is_empty()) && is_from(&self.front_proxies),
-            user: subject.filter(|_| is_from(&self.clients)).map(user),
+            is_front_proxy: (is_named || names.is_empty()) && is_signed_by(&self.front_proxies),
+            user: subject.filter(|_| is_signed_by(&self.clients)).map(user),
         }
     }
 }
@@ -152,22 +156,24 @@ impl ClientIdentity {
 }
 
 fn proxied_user(headers: &HeaderMap) -> Option<User> {
-    let all = |name: &str| {
+    let values_of = |name: &str| {
         let values = headers.get_all(name).into_iter();
         let values = values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
         values.filter(|value| !value.is_empty()).collect::<Vec<_>>()
     };
-    let first = |name| all(name).into_iter().next();
+    let first = |name| values_of(name).into_iter().next();
+
     let extra = headers.keys().filter_map(|name| {
         let key = name.as_str().strip_prefix("x-remote-extra-")?;
-        Some((percent::decode(key).into_owned(), all(name.as_str())))
+        Some((percent::decode(key).into_owned(), values_of(name.as_str())))
     });
     let mut user = User {
         name: first("x-remote-user")?,
         uid: first("x-remote-uid").unwrap_or_default(),
-        groups: all("x-remote-group"),
+        groups: values_of("x-remote-group"),
         extra: extra.collect(),
     };
+
     let is_marked = |it: &String| it == "system:authenticated" || it == "system:unauthenticated";
     if user.name != "system:anonymous" && !user.groups.iter().any(is_marked) {
         user.groups.push("system:authenticated".to_owned());

@@ -49,6 +49,7 @@ impl Encoding {
     fn accepted(accept: &mut String, cbor: bool, messages: Messages) -> Self {
         let mut clauses: Vec<&str> = accept.split(',').collect();
         clauses.sort_by_key(|clause| Reverse(quality(clause)));
+
         let chosen = clauses.into_iter().find_map(|clause| {
             let encoding = match media(clause) {
                 CBOR | SEQUENCE if cbor => Self::Cbor,
@@ -59,6 +60,7 @@ impl Encoding {
             };
             Some((encoding, clause.trim().replacen(media(clause), JSON, 1)))
         });
+
         let Some((encoding, clause)) = chosen else { return Self::Json };
         *accept = clause;
         encoding
@@ -69,6 +71,7 @@ impl Encoding {
         if self == Self::Json || response.content_type != JSON {
             return response;
         }
+
         match &mut response.body {
             Body::Chunks(chunks) => {
                 if let Some((media, body)) = self.written(schema, &chunks.concat()) {
@@ -76,10 +79,10 @@ impl Encoding {
                 }
             }
             Body::Watch(_) if self == Self::Yaml => {
-                let why = "only the following media types are accepted: \
+                let message = "only the following media types are accepted: \
                            application/json;stream=watch, \
                            application/vnd.kubernetes.protobuf;stream=watch";
-                return Status::new(Reason::NotAcceptable, why).into();
+                return Status::new(Reason::NotAcceptable, message).into();
             }
             Body::Watch(_) if self == Self::Protobuf => response.content_type = PROTOBUF_STREAM,
             Body::Watch(_) => response.content_type = SEQUENCE,
@@ -167,6 +170,7 @@ mod tests {
             let mut passed = accept.to_owned();
             (Encoding::accepted(&mut passed, cbor, messages), passed)
         };
+
         let metadata = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadata";
         let table = "application/vnd.kubernetes.protobuf;as=Table, application/json;as=Table";
         for (accept, messages, expected, passed) in [
@@ -195,9 +199,10 @@ mod tests {
                 "application/json;as=PartialObjectMetadata",
             ),
         ] {
-            let found = accepted(accept, true, messages);
-            assert_eq!(found, (expected, passed.to_owned()), "{accept}");
+            let actual = accepted(accept, true, messages);
+            assert_eq!(actual, (expected, passed.to_owned()), "{accept}");
         }
+
         let off = accepted("application/cbor", false, Messages::None);
         assert_eq!(off, (Encoding::Json, "application/cbor".to_owned()));
     }

@@ -74,8 +74,8 @@ impl<K, V> Default for Recent<K, V> {
 
 impl<K: PartialEq, V: Clone> Recent<K, V> {
     fn get(&self, revision: Revision, key: K, object: &Bytes, compute: impl FnOnce() -> V) -> V {
-        let is_hit = |(own, bytes, _): &&(K, Bytes, V)| {
-            *own == key && (std::ptr::eq(&bytes[..], &object[..]) || bytes == object)
+        let is_hit = |(cached_key, bytes, _): &&(K, Bytes, V)| {
+            *cached_key == key && (std::ptr::eq(&bytes[..], &object[..]) || bytes == object)
         };
         let entries = self.entries();
         if let Some((_, _, value)) =
@@ -84,10 +84,12 @@ impl<K: PartialEq, V: Clone> Recent<K, V> {
             return value.clone();
         }
         drop(entries);
+
         let value = compute();
         let mut entries = self.entries();
         entries.bytes += weight(object);
         entries.by_revision.entry(revision).or_default().push((key, object.clone(), value.clone()));
+
         while entries.bytes > BUDGET
             && let Some((_, oldest)) = entries.by_revision.pop_first()
         {

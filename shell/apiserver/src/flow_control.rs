@@ -113,6 +113,7 @@ impl FlowControl {
             waiting: HashMap::new(),
             watches: HashMap::new(),
         });
+
         Arc::new(Self {
             state,
             patience,
@@ -173,11 +174,13 @@ impl FlowControl {
             state.share(classes);
             let work = state.work(cost, state.seats.widest(&flow.level));
             let ticket = state.seats.enqueue(flow, work, now)?;
-            let (call, turn) = oneshot::channel();
-            state.waiting.insert(ticket, call);
+
+            let (wake, turn) = oneshot::channel();
+            state.waiting.insert(ticket, wake);
             state.dispatch(now);
             (Seat { control: self.clone(), ticket }, turn)
         };
+
         match tokio::time::timeout(self.patience, turn).await {
             Ok(_) => Ok(seat),
             Err(_) => Err(Refusal::TimeOut),
@@ -189,6 +192,7 @@ impl FlowControl {
         let mut state = self.state();
         state.share(classes);
         let figures = state.seats.figures();
+
         let mut gauge = |metric, value: fn(&Figures) -> u32| {
             for ((level, schema), figures) in &figures {
                 page.sample(metric, &[level, schema], value(figures));
@@ -200,10 +204,12 @@ impl FlowControl {
         gauge(apiserver::apiserver_flowcontrol_current_executing_seats, |it| it.executing_seats);
         gauge(apiserver::apiserver_flowcontrol_current_inqueue_requests, |it| it.waiting_requests);
         gauge(apiserver::apiserver_flowcontrol_current_inqueue_seats, |it| it.waiting_seats);
+
         for (level, seats) in state.seats.nominal() {
             page.sample(apiserver::apiserver_flowcontrol_nominal_limit_seats, &[level], seats);
         }
         drop(state);
+
         self.dispatched.write(page);
         self.rejected.write(page);
     }
@@ -212,18 +218,21 @@ impl FlowControl {
 impl Server {
     /// Maintains the bootstrap flow control objects until shutdown.
     pub async fn keep_flow_control(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
-        let of = |resource| GroupResource { group: "flowcontrol.apiserver.k8s.io", resource };
+        let group_resource =
+            |resource| GroupResource { group: "flowcontrol.apiserver.k8s.io", resource };
         let ranges = ["flowschemas", "prioritylevelconfigurations"].map(|resource| {
-            let kind = self.views().catalog.preferred(of(resource)).cloned();
+            let kind = self.views().catalog.preferred(group_resource(resource)).cloned();
             KeyRange::prefix(kind.expect("it is built in").prefix().into_bytes())
         });
+
         while !*drain.borrow() {
-            let now = self.store().durable();
+            let revision = self.store().durable();
             let [mut schemas, mut levels] =
-                ranges.clone().map(|range| self.store().watch(range, now));
+                ranges.clone().map(|range| self.store().watch(range, revision));
             for upkeep in flow_upkeep(&self.context()) {
                 self.keep_up(upkeep).await;
             }
+
             tokio::select! {
                 _ = schemas.next() => {}
                 _ = levels.next() => {}
@@ -263,9 +272,11 @@ mod tests {
         classes.put_level("a", Some(&spec));
         let classes = Arc::new(classes);
         let flow = Flow { level: "a".to_owned(), ..Flow::default() };
+
         let one = Cost::Seats(1);
         let first = control.seat(&classes, &flow, &one).await.expect("there is a seat");
         assert_eq!(control.seat(&classes, &flow, &one).await.err(), Some(Refusal::TimeOut));
+
         let next = control.seat(&classes, &flow, &one);
         tokio::pin!(next);
         tokio::select! {
@@ -273,6 +284,7 @@ mod tests {
             _ = &mut next => panic!("there is one seat"),
             () = std::future::ready(()) => {}
         }
+
         drop(first);
         drop(next.await.expect("it is its turn"));
         assert!(control.state().seats.figures().is_empty());
@@ -284,12 +296,13 @@ mod tests {
         let classes = Arc::new(Classes::default());
         let flow = Flow::default();
         let watches: Vec<_> = (0..20)
-            .map(|at| control.count_watch(format!("/pods/{}", ["", "a/"][at % 2])))
+            .map(|index| control.count_watch(format!("/pods/{}", ["", "a/"][index % 2])))
             .collect();
         let executing = || control.state().seats.figures().len();
         let write = |places: &[&str]| {
             Cost::Watched(places.iter().map(|place| (*place).to_owned()).collect())
         };
+
         drop(control.seat(&classes, &flow, &write(&["/secrets/"])).await.expect("seats"));
         assert_eq!(executing(), 0);
         drop(control.seat(&classes, &flow, &write(&["/pods/", "/pods/a/"])).await.expect("seats"));
@@ -297,6 +310,7 @@ mod tests {
         while executing() > 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+
         drop(watches);
         assert!(control.state().watches.is_empty());
     }

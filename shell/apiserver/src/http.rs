@@ -123,6 +123,7 @@ pub async fn serve(
             accepted = listener.accept() => accepted,
             () = drained(&mut drain) => return,
         };
+
         match accepted {
             Ok((stream, address)) => {
                 let acceptor = TlsAcceptor::from(tls.borrow().clone());
@@ -157,19 +158,23 @@ async fn connection(
         Ok(Err(error)) => return debug!(%address, %error, "TLS handshake failed"),
         Err(_) => return debug!(%address, "TLS handshake timed out"),
     };
+
     let chain = stream.get_ref().1.peer_certificates();
     let validity = chain.and_then(|chain| knarr_pki::Validity::of_der(chain.first()?));
     let expires = validity.map(|validity| validity.not_after);
     let identity = server.peer_tls.load().identify(chain, server.pipeline().features);
+
     let watches = Arc::new(Semaphore::new(multiplex::MAX_WATCHES));
     let streams = Arc::new(Semaphore::new(multiplex::MAX_STREAMS));
     let peer = Peer { identity, expires, address, watches, streams };
+
     let closing = drain.clone();
     let handle = move |request: http::Request<LingeringBody>| {
         // The query is left out: that of an exec request holds the command.
         let span = debug_span!("request", method = %request.method(), path = request.uri().path());
         handle(server.clone(), peer.clone(), request, closing.clone()).instrument(span)
     };
+
     let result = knarr_http::serve_connection(stream, handle, drained(&mut drain)).await;
     if let Err(error) = result {
         debug!(%address, %error, "connection ended");
@@ -183,13 +188,19 @@ async fn handle(
     drain: watch::Receiver<bool>,
 ) -> http::Response<OutBody> {
     if let Some(expires) = peer.expires {
-        let left = expires - now().as_second();
-        observe(apiserver::apiserver_client_certificate_expiration_seconds, &[], left as f64);
+        let seconds_left = expires - now().as_second();
+        observe(
+            apiserver::apiserver_client_certificate_expiration_seconds,
+            &[],
+            seconds_left as f64,
+        );
     }
+
     let method = request.method().clone();
     let is_http2 = request.version() == http::Version::HTTP_2;
     let path = request.uri().path().to_owned();
     let (request, body, arrived) = receive(&server, &peer, request);
+
     let mut encoding = Encoding::Json;
     let is_pretty = request.as_ref().is_ok_and(|it| it.is_for_api() && pretty::is_wanted(it));
     let response = match request {
@@ -204,20 +215,24 @@ async fn handle(
         }
         Err(status) => Response { is_unauthenticated: true, ..status.into() },
     };
+
     // Streams are cheap for an HTTP/2 client and costly for the server (CVE-2023-44487).
-    let closes = is_http2
+    let must_close = is_http2
         && response.is_unauthenticated
         && server.pipeline().features.has(Feature::UnauthenticatedHttp2DosMitigation);
+
     let mut response = encoding.answer(&server.views().schema, response);
     if is_pretty {
         pretty::indent(&mut response);
     }
+
     let code = response.code;
     debug!(%method, path, code, peer = %peer.address, "request");
+
     let compress = gzip::is_accepted_by(&arrived.headers)
         && is_compressible(&response, &path, server.response_compression);
     let mut sent = send(&server, response, (&peer, arrived), (drain, encoding, compress)).await;
-    if closes {
+    if must_close {
         sent.extensions_mut().insert(CloseConnection);
     }
     sent
@@ -256,18 +271,20 @@ fn receive(
     let (mut parts, body) = request.into_parts();
     // Before the headers are copied for a backend.
     let token = websocket_token::take(&mut parts.headers);
+
     let method = parts.method.clone();
     let headers = parts.headers.clone();
     let path = parts.uri.path();
     let is_streamed =
         path == frames::PATH || knarr_apiserver_core::is_proxied(&server.views(), path);
-    let (ours, theirs) = match is_streamed {
+    let (api_body, streamed_body) = match is_streamed {
         true => (None, Some(body)),
         false => (Some(body), None),
     };
+
     let request = head(server, peer, &parts, token);
     let audit = request.as_ref().map(|request| request.audit.clone()).unwrap_or_default();
-    (request, ours, Arrived { method, headers, body: theirs, upgrade, audit })
+    (request, api_body, Arrived { method, headers, body: streamed_body, upgrade, audit })
 }
 
 /// Parses a request without its body.
@@ -277,17 +294,17 @@ fn head(
     parts: &http::request::Parts,
     websocket_token: Option<String>,
 ) -> Result<Request, Status> {
-    let word = |name| header(&parts.headers, name).to_owned();
+    let header_text = |name| header(&parts.headers, name).to_owned();
     Ok(Request {
         method: method_of(&parts.method).ok_or_else(Status::no_such_path)?,
         path: parts.uri.path().to_owned(),
         query: parts.uri.query().unwrap_or_default().to_owned(),
-        accept: word(ACCEPT),
-        content_type: word(CONTENT_TYPE),
-        user_agent: word(USER_AGENT),
+        accept: header_text(ACCEPT),
+        content_type: header_text(CONTENT_TYPE),
+        user_agent: header_text(USER_AGENT),
         body: None,
         credential: credential(server, peer, &parts.headers, websocket_token),
-        at: word(AT),
+        at: header_text(AT),
         impersonate: impersonate(&parts.headers),
         audit: audit(server, peer, parts),
         is_bootstrap: false,
@@ -323,17 +340,19 @@ async fn read_body(
 ) -> Result<Content, Status> {
     let Some(body) = body else { return Ok(Content::default()) };
     let collected = tokio::time::timeout(BODY, Limited::new(body, MAX_BODY).collect()).await;
-    let late = |_| {
+
+    let timed_out = |_| {
         let text = "Timeout: request did not complete within the allotted timeout";
         Status::new(Reason::Timeout, text)
     };
-    let collected = collected.map_err(late)?.map_err(|error| {
+    let collected = collected.map_err(timed_out)?.map_err(|error| {
         if error.is::<LengthLimitError>() {
             let text = format!("Request entity too large: limit is {MAX_BODY}");
             return Status::new(Reason::RequestEntityTooLarge, text);
         }
         Status::bad_request(format!("failed to read the request body: {error}"))
     })?;
+
     match collected.to_bytes() {
         body if body.is_empty() => Ok(body.into()),
         body if server.cbor && is_cbor(content_type) => cbor_as_json(&body),
@@ -364,6 +383,7 @@ fn credential(
         Some(Credential::Invalid) => Credential::Invalid,
         Some(credential) => return credential,
     };
+
     match header(headers, AUTHORIZATION).split_once(' ') {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
             server.credential(token.trim())
@@ -459,6 +479,7 @@ pub(crate) fn whole(chunks: Vec<Bytes>) -> OutBody {
     if total <= FRAME {
         return Full::new(chunks.concat().into()).boxed();
     }
+
     let mut chunks = chunks.into_iter();
     let frames = std::iter::from_fn(move || {
         let mut frame = Vec::with_capacity(FRAME * 2);

@@ -30,8 +30,10 @@ impl Server {
         if !self.pipeline().features.has(Feature::ApiServerIdentity) {
             return;
         }
+
         self.id.get_or_init(|| name(&host));
         let process = random();
+
         let renew = async {
             loop {
                 self.renew_identity(&lease(&host, process, now())).await;
@@ -44,6 +46,7 @@ impl Server {
                 sleep(COLLECT).await;
             }
         };
+
         tokio::select! {
             () = renew => {}
             () = collect => {}
@@ -94,12 +97,13 @@ mod tests {
         let server = test_server::start(&[]).await;
         let mut other = lease("other", 0, Timestamp::UNIX_EPOCH);
         other["metadata"]["labels"] = json!({});
-        let [own, gone] = ["own", "gone"].map(|host| lease(host, 0, Timestamp::UNIX_EPOCH));
-        for lease in [&own, &gone, &other, &lease("own", 1, now())] {
+        let [renewed, expired] = ["own", "gone"].map(|host| lease(host, 0, Timestamp::UNIX_EPOCH));
+
+        for lease in [&renewed, &expired, &other, &lease("own", 1, now())] {
             server.renew_identity(lease).await;
         }
         server.delete_expired_identities().await;
-        for (lease, code) in [(own, 200), (gone, 404), (other, 200)] {
+        for (lease, code) in [(renewed, 200), (expired, 404), (other, 200)] {
             let response = server.send(Method::Get, server.object_path(&lease), &Value::Null).await;
             assert_eq!(response.code, code, "{lease}");
         }

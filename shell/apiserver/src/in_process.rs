@@ -63,13 +63,14 @@ impl InProcess for Component {
         let target = raw.target;
         let content_type = raw.content_type;
         let body = raw.body.clone();
+
         let response = self.call(raw).await;
         match &response.body {
             Body::Proxy(backend) => {
                 let content = content_type.parse().ok().filter(|_| !body.is_empty());
-                let own =
+                let request =
                     OwnRequest { method: http_method(method), content: content.zip(Some(body)) };
-                self.server.delegate(backend, own).await.map_err(ClientError::Refused)
+                self.server.delegate(backend, request).await.map_err(ClientError::Refused)
             }
             _ => {
                 let streamed = || {
@@ -87,8 +88,8 @@ impl InProcess for Component {
             Body::Proxy(backend) => {
                 let opened = nodes::open(&self.server, &backend, OwnRequest::default());
                 let opened =
-                    timeout(PATIENCE, opened).await.unwrap_or_else(|late| Err(late.into()));
-                let response = opened.map_err(|why| ClientError::Unknown(why.to_string()))?;
+                    timeout(PATIENCE, opened).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+                let response = opened.map_err(|error| ClientError::Unknown(error.to_string()))?;
                 match response.status().as_u16() {
                     200 => Ok(proxied_events(response.into_body())),
                     code => Err(ClientError::of_answer(code, b"")),

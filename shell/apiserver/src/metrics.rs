@@ -40,6 +40,7 @@ impl Server {
         let id = self.id.get().map(|id| config_hash(id.as_bytes())).unwrap_or_default();
         let ConfigHashes { authentication, authorization } = self.config_hashes();
         let encryption = self.encryption.as_ref().map(|it| it.config_hash());
+
         for (metric, hash) in [
             (
                 apiserver::apiserver_authentication_config_controller_last_config_info,
@@ -77,16 +78,18 @@ impl RequestTimer {
         let mut labels = [status.as_str(); 9];
         labels[..8].copy_from_slice(&response.labels.values());
         count(apiserver::apiserver_request_total, &labels);
+
         if !matches!(response.body, Body::Watch(_) | Body::WatchStream | Body::Proxy(_)) {
-            let took = self.began.elapsed();
+            let duration = self.began.elapsed();
             observe(
                 apiserver::apiserver_request_duration_seconds,
                 &labels[..8],
-                took.as_secs_f64(),
+                duration.as_secs_f64(),
             );
-            let own = took.saturating_sub(self.excluded).as_secs_f64();
-            observe(apiserver::apiserver_request_sli_duration_seconds, &labels[..7], own);
+            let sli_seconds = duration.saturating_sub(self.excluded).as_secs_f64();
+            observe(apiserver::apiserver_request_sli_duration_seconds, &labels[..7], sli_seconds);
         }
+
         if self.is_rejected || status == http::StatusCode::GATEWAY_TIMEOUT {
             labels[7] = status.as_str();
             count(apiserver::apiserver_request_terminations_total, &labels[..8]);
@@ -101,9 +104,15 @@ fn write_object_counts(store: &Store, catalog: &Catalog, page: &mut Page) {
     {
         counts.entry(kind.group_resource().to_string()).or_insert_with(|| {
             let range = KeyRange::prefix(kind.prefix());
-            (kind, store.read(|keyspace, at| keyspace.count(&range, at).unwrap_or_default()))
+            (
+                kind,
+                store.read(|keyspace, revision| {
+                    keyspace.count(&range, revision).unwrap_or_default()
+                }),
+            )
         });
     }
+
     for (kind, count) in counts.values() {
         page.sample(apiserver::apiserver_resource_objects, &[&kind.group, &kind.plural], count);
     }
@@ -120,6 +129,7 @@ fn forget_deleted_resources(catalog: &Catalog) {
         }
         _ => true,
     };
+
     for metric in [
         apiserver::apiserver_request_total,
         apiserver::apiserver_request_duration_seconds,
@@ -143,6 +153,7 @@ fn write_store_gauges(store: &Store, page: &mut Page) {
     ] {
         page.sample(metric, &[], value);
     }
+
     if let Some(millis) = store.group().and_then(|group| group.borrow().behind_since(store.now())) {
         page.sample(replication::knarr_group_lag_seconds, &[], millis as f64 / 1000.0);
     }

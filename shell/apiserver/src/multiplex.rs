@@ -54,6 +54,7 @@ pub(crate) fn serve(
     let open = Open(server.clone(), audit);
     let mut is_cut_off = server.is_cut_off.subscribe();
     let server = server.clone();
+
     let permit = head.stream_permit();
     let body = match permit {
         Some(_) => body.ok_or_else(|| "the path must not have a prefix".to_owned()),
@@ -61,6 +62,7 @@ pub(crate) fn serve(
     };
     let stream =
         Stream { server, head, watches: HashMap::new(), out: out.clone(), began: Instant::now() };
+
     tokio::spawn(async move {
         let _open = open;
         tokio::select! {
@@ -71,6 +73,7 @@ pub(crate) fn serve(
             () = drained(&mut is_cut_off) => {}
         }
     });
+
     // The queue outlives the task, so the response holds the permit.
     let writes = stream::unfold(messages, next_write).inspect(move |_| _ = &permit);
     BodyExt::boxed(StreamBody::new(writes))
@@ -112,6 +115,7 @@ fn batches(
             if let Some(frame) = decoder.next(&mut chunk)? {
                 return Ok(Some((frame, (body, decoder, chunk))));
             }
+
             tokio::task::coop::consume_budget().await;
             chunk = match body.next().await {
                 Some(chunk) => chunk.map_err(|error| error.to_string())?,
@@ -120,6 +124,7 @@ fn batches(
             };
         }
     });
+
     frames.ready_chunks(MAX_BATCH).map(Result::from_iter)
 }
 
@@ -167,6 +172,7 @@ impl Stream {
         if !watches.is_empty() {
             self.open(watches).await?;
         }
+
         // An unknown ID belongs to a watch that has just ended.
         for Frame { kind, id, .. } in others {
             match kind {
@@ -177,6 +183,7 @@ impl Stream {
                 _ => return Err(format!("a client cannot send a {kind:?} frame")),
             }
         }
+
         tokio::task::coop::consume_budget().await;
         Ok(())
     }
@@ -184,6 +191,7 @@ impl Stream {
     /// Admits watches as one batch, answers them in one message, and starts those that are granted.
     async fn open(&mut self, frames: Vec<Frame>) -> Result<(), String> {
         self.watches.retain(|_, watch| !watch.task.is_closed());
+
         let mut batch = Batch::default();
         let mut statuses = Vec::new();
         let mut tasks = Vec::new();
@@ -199,6 +207,7 @@ impl Stream {
                 Err(refusal) => write_status(id, &refusal, &mut statuses),
             }
         }
+
         drop(batch);
         self.out.send(vec![statuses.into()]).await.ok();
         tasks.into_iter().for_each(|task| drop(tokio::spawn(task.run())));
@@ -214,9 +223,11 @@ impl Stream {
         let target = PathAndQuery::try_from(&target[..]).map_err(invalid)?;
         let request = self.head.request(&self.server, target)?;
         check(&self.server.views(), &request)?;
+
         let permit = self.head.watch_permit().ok_or_else(|| {
             misdirected(&format!("the connection has {MAX_WATCHES} multiplexed watches"))
         })?;
+
         let no_body = async { Err(Status::internal("a watch has no body")) };
         match self.server.call_with_body(request, no_body, batch).await {
             Response { body: Body::Watch(spec), flow, .. } => {
@@ -283,6 +294,7 @@ impl Watch {
                 self.credit.acquire().await.ok()?.forget();
                 unacknowledged -= CREDIT;
             }
+
             let first = match self.watcher.next().await {
                 Ok(first) => first,
                 Err(end) => break end,
@@ -291,6 +303,7 @@ impl Watch {
             unacknowledged += size(&events);
             self.send(events).await?;
         };
+
         self.send(vec![self.watcher.error_event(end)?]).await
     }
 

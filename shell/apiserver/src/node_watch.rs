@@ -66,11 +66,12 @@ struct Queue {
 
 impl Dispatchers {
     fn get(&self, server: &Arc<Server>, prefix: String) -> Arc<Dispatcher> {
-        let mut all = lock(&self.0);
-        let running = all.get(&prefix).and_then(Weak::upgrade);
+        let mut dispatchers = lock(&self.0);
+        let running = dispatchers.get(&prefix).and_then(Weak::upgrade);
         if let Some(dispatcher) = running.filter(|dispatcher| !lock(&dispatcher.state).has_ended) {
             return dispatcher;
         }
+
         let position = server.store().durable();
         let range = KeyRange::prefix(prefix.clone().into_bytes());
         let watch = server.store().watch(range.clone(), position);
@@ -78,9 +79,10 @@ impl Dispatchers {
             Arc::new(Mutex::new(State { position, indexed_after: position, ..State::default() }));
         let task = tokio::spawn(dispatch(server.clone(), watch, Ending(state.clone())));
         let task = task.abort_handle();
+
         let dispatcher =
             Arc::new(Dispatcher { state, task, range, backfilling: tokio::sync::Mutex::default() });
-        all.insert(prefix, Arc::downgrade(&dispatcher));
+        dispatchers.insert(prefix, Arc::downgrade(&dispatcher));
         dispatcher
     }
 }
@@ -120,22 +122,25 @@ async fn backfill(
 ) -> Result<(), WatchError> {
     let _turn = dispatcher.backfilling.lock().await;
     let end = lock(&dispatcher.state).indexed_after;
+
     let mut cursor = after;
-    let mut found = Vec::new();
+    let mut entries = Vec::new();
     while cursor < end {
         let mut batch = server.store().events(&dispatcher.range, cursor, end).await?;
         server.decrypt(&mut batch.events);
         for event in &batch.events {
-            found.extend(nodes_of(event).into_iter().flatten().map(|node| (node, event.revision)));
+            entries
+                .extend(nodes_of(event).into_iter().flatten().map(|node| (node, event.revision)));
         }
         cursor = batch.next;
         tokio::task::yield_now().await;
     }
+
     let mut state = lock(&dispatcher.state);
     // The index may have been trimmed meanwhile.
     if state.indexed_after == end {
         state.indexed_after = after.min(end);
-        for (node, revision) in found.into_iter().rev() {
+        for (node, revision) in entries.into_iter().rev() {
             state.index.entry(node).or_default().push_front(revision);
         }
     }
@@ -156,15 +161,14 @@ impl State {
     ) {
         for (event, nodes) in events {
             for node in nodes.into_iter().flatten() {
-                self.queues
-                    .get_mut(&node)
-                    .into_iter()
-                    .flatten()
-                    .for_each(|queue| queue.push(event));
+                for queue in self.queues.get_mut(&node).into_iter().flatten() {
+                    queue.push(event);
+                }
                 self.index.entry(node).or_default().push_back(event.revision);
             }
         }
         self.position = position;
+
         if position.0.saturating_sub(self.indexed_after.0) > 2 * INDEX_SPAN {
             let after = Revision(position.0 - INDEX_SPAN);
             self.indexed_after = after;
@@ -178,13 +182,15 @@ impl State {
     /// The revisions of a node's events with `after < revision <= upto`; `None` if the index
     /// begins later.
     fn revisions(&self, node: &str, after: Revision, upto: Revision) -> Option<VecDeque<Revision>> {
-        let all = self.index.get(node).into_iter().flatten().rev().copied();
-        let found = all.skip_while(|it| *it > upto).take_while(|it| *it > after);
-        (after >= self.indexed_after).then(|| {
-            let mut found: Vec<Revision> = found.collect();
-            found.dedup();
-            found.into_iter().rev().collect()
-        })
+        if after < self.indexed_after {
+            return None;
+        }
+
+        let newest_first = self.index.get(node).into_iter().flatten().rev().copied();
+        let mut in_range: Vec<Revision> =
+            newest_first.skip_while(|it| *it > upto).take_while(|it| *it > after).collect();
+        in_range.dedup();
+        Some(in_range.into_iter().rev().collect())
     }
 
     fn queue(&mut self, node: &str, notify: &Arc<Notify>) -> &mut Queue {
@@ -240,9 +246,11 @@ impl NodeWatch {
         {
             return None;
         }
+
         let dispatcher = server.dispatchers.get(server, spec.kind().prefix());
         let notify = Arc::<Notify>::default();
         let range = spec.range.clone();
+
         let mut state = lock(&dispatcher.state);
         let queue =
             Queue { events: Vec::new(), bytes: 0, has_overflowed: false, notify: notify.clone() };
@@ -250,6 +258,7 @@ impl NodeWatch {
         let end = state.position;
         let revisions = state.revisions(&node, after, end);
         drop(state);
+
         let backlog = match revisions {
             Some(revisions) if revisions.is_empty() => None,
             Some(revisions) => Some(Backlog::Revisions(revisions)),
@@ -270,11 +279,12 @@ impl NodeWatch {
     async fn read_backlog(&mut self, server: &Server) -> Result<Vec<Event>, WatchError> {
         let Some((backlog, end)) = &mut self.backlog else { return Ok(Vec::new()) };
         let scan = |cursor| Backlog::Scan(server.store().watch(self.range.clone(), cursor));
+
         match backlog {
             Backlog::Backfill(task) => {
                 let _ = task.await;
-                let found = lock(&self.dispatcher.state).revisions(&self.node, self.cursor, *end);
-                *backlog = found.map_or_else(|| scan(self.cursor), Backlog::Revisions);
+                let indexed = lock(&self.dispatcher.state).revisions(&self.node, self.cursor, *end);
+                *backlog = indexed.map_or_else(|| scan(self.cursor), Backlog::Revisions);
             }
             Backlog::Revisions(revisions) => match revisions.front().copied() {
                 None => self.backlog = None,
@@ -326,9 +336,11 @@ impl NodeWatch {
                 Ok(None)
             };
         };
+
         queue.bytes = 0;
         let mut events = std::mem::take(&mut queue.events);
         drop(state);
+
         events.retain(|event| event.revision > self.cursor && self.range.contains(&event.key));
         self.cursor = self.cursor.max(last);
         Ok(Some(events))

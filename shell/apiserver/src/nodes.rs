@@ -68,17 +68,20 @@ pub(crate) async fn dispatch(
     arrived: Arrived,
 ) -> Answer {
     let trail = arrived.audit.clone();
-    let takes_long = !matches!(target.mode, ProxyMode::Delegate(_));
+    let is_long_running = !matches!(target.mode, ProxyMode::Delegate(_));
     let answer = answer(server, target, arrived).await;
+
     trail.responded(answer.status().as_u16());
-    if takes_long {
+    if is_long_running {
         trail.started(now());
     }
     server.write_audit(&trail);
+
     if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
         // The audit record stays open until the session ends.
         return answer;
     }
+
     let open = Open(server.clone(), trail);
     answer.map(|body| {
         let until_sent = move |frame| {
@@ -100,6 +103,7 @@ async fn answer(server: &Arc<Server>, target: ProxyTarget, arrived: Arrived) -> 
         // The body was consumed before the APIService was known.
         return plain(503, "service unavailable\n".to_owned());
     }
+
     match pass(server, &target, arrived).await {
         Ok(answer) => answer,
         Err(why) => {
@@ -151,9 +155,9 @@ pub(crate) struct OwnRequest {
 pub(crate) async fn ask(
     server: &Arc<Server>,
     target: &ProxyTarget,
-    own: OwnRequest,
+    request: OwnRequest,
 ) -> Result<(u16, Bytes), Failure> {
-    let response = open(server, target, own).await?;
+    let response = open(server, target, request).await?;
     let code = response.status().as_u16();
     Ok((code, Limited::new(response.into_body(), MAX_PAGE).collect().await?.to_bytes()))
 }
@@ -183,6 +187,7 @@ async fn pass(
     let links = links(target, &arrived.headers);
     let request = request(target, arrived, upgrade.is_some())?;
     let response = send(server, target, request).await?;
+
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let open = Open(server.clone(), trail);
         return switch(
@@ -191,15 +196,18 @@ async fn pass(
             open,
         );
     }
+
     if target.mode == ProxyMode::Stream && !response.status().is_success() {
         return refusal(response).await;
     }
-    let is_moved = response.status().is_redirection() && response.headers().contains_key(LOCATION);
-    if matches!(target.mode, ProxyMode::Delegate(_)) && is_moved {
+    let is_redirect =
+        response.status().is_redirection() && response.headers().contains_key(LOCATION);
+    if matches!(target.mode, ProxyMode::Delegate(_)) && is_redirect {
         // The client would follow a redirect with its credentials.
         let text = "the backend attempted to redirect this request, which is not permitted";
         return Ok(plain(502, text.to_owned()));
     }
+
     let mut response = response;
     strip(response.headers_mut(), Upgrading::No);
     if target.mode == ProxyMode::Stream {
@@ -211,6 +219,7 @@ async fn pass(
             Rewritten::HeadersOnly(response) => response,
         };
     }
+
     // The status code is already sent, so a broken connection just ends the stream.
     Ok(response.map(|body| {
         let frames = futures_util::stream::unfold(body, |mut body| async {
@@ -244,11 +253,13 @@ async fn through_proxy(
         }
         return Ok(Rewritten::HeadersOnly(response));
     }
+
     let media = headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
     let is_html = media.split(';').next().is_some_and(|media| media.trim() == "text/html");
     if !is_html || headers.contains_key(CONTENT_ENCODING) {
         return Ok(Rewritten::HeadersOnly(response));
     }
+
     headers.remove(CONTENT_LENGTH);
     let (parts, body) = response.into_parts();
     let page = Limited::new(body, MAX_PAGE).collect().await?.to_bytes();
@@ -271,14 +282,16 @@ fn request(
             (arrived.method, arrived.headers, arrived.body.map_or_else(empty, BodyExt::boxed))
         }
     };
+
     strip(&mut headers, if upgrading { Upgrading::Yes } else { Upgrading::No });
     // The backend must not get the client's credentials or identity headers.
     headers.remove(http::header::AUTHORIZATION);
-    let says_who = |name: &&HeaderName| {
+    let is_identity = |name: &&HeaderName| {
         [IMPERSONATE, REMOTE].iter().any(|prefix| name.as_str().starts_with(prefix))
     };
-    let foreign: Vec<HeaderName> = headers.keys().filter(says_who).cloned().collect();
-    foreign.into_iter().for_each(|name| drop(headers.remove(name)));
+    let identity_headers: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
+    identity_headers.into_iter().for_each(|name| drop(headers.remove(name)));
+
     headers.insert(HOST, HeaderValue::from_str(&target.host)?);
     if let ProxyMode::Http { prefix } = &target.mode {
         let path = target.target.split('?').next().unwrap_or_default();
@@ -292,6 +305,7 @@ fn request(
             headers.append(HeaderName::from_bytes(name.as_bytes())?, HeaderValue::from_str(value)?);
         }
     }
+
     let mut request = http::Request::builder().method(method).uri(&target.target).body(body)?;
     *request.headers_mut() = headers;
     Ok(request)
@@ -306,7 +320,7 @@ enum Upgrading {
 
 /// Removes hop-by-hop headers.
 fn strip(headers: &mut HeaderMap, upgrading: Upgrading) {
-    let named: Vec<HeaderName> = headers
+    let listed: Vec<HeaderName> = headers
         .get_all(CONNECTION)
         .iter()
         .filter_map(|value| value.to_str().ok())
@@ -314,10 +328,12 @@ fn strip(headers: &mut HeaderMap, upgrading: Upgrading) {
         .filter_map(|name| name.trim().parse().ok())
         .collect();
     let upgrade = headers.get(UPGRADE).cloned();
-    named.into_iter().for_each(|name| drop(headers.remove(name)));
+
+    listed.into_iter().for_each(|name| drop(headers.remove(name)));
     for name in ["connection", "keep-alive", "proxy-connection", "te", "trailer", "upgrade"] {
         headers.remove(name);
     }
+
     if let (Upgrading::Yes, Some(upgrade)) = (upgrading, upgrade) {
         headers.insert(UPGRADE, upgrade);
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -341,6 +357,7 @@ async fn send(
         Transport::Node(name) => server.tunnels.open.connect(name, dial(&target.host)).await?,
         _ => dial(&target.host).await?,
     };
+
     let host = target.host.rsplit_once(':').map_or(target.host.as_str(), |(host, _)| host);
     let (tls, name) = match &target.transport {
         Transport::Http => return Ok(send_once(stream, request).await?),
@@ -352,10 +369,11 @@ async fn send(
                 ([], _) => Trust::System,
                 (bundle, _) => Trust::Bundle(std::str::from_utf8(bundle)?),
             };
-            let own = server.peer_tls.load();
-            (knarr_pki::client_config(trust, own.front_proxy_client.as_ref())?, name.as_str())
+            let peer_tls = server.peer_tls.load();
+            (knarr_pki::client_config(trust, peer_tls.front_proxy_client.as_ref())?, name.as_str())
         }
     };
+
     let name = ServerName::try_from(name.to_owned())?;
     let stream =
         tls_handshake(HANDSHAKE_TIMEOUT, TlsConnector::from(tls).connect(name, stream)).await?;
@@ -388,22 +406,24 @@ fn switch(
     client: OnUpgrade,
     open: Open,
 ) -> Result<Answer, Failure> {
-    let behind = hyper::upgrade::on(&mut response);
+    let backend = hyper::upgrade::on(&mut response);
     tokio::spawn(async move {
         let _open = open;
-        let (client, behind) = match tokio::try_join!(client, behind) {
+        let (client, backend) = match tokio::try_join!(client, backend) {
             Ok(both) => both,
             Err(error) => return debug!(%error, "failed to upgrade a connection"),
         };
+
         let mut client = TokioIo::new(client);
-        let mut behind = TokioIo::new(behind);
+        let mut backend = TokioIo::new(backend);
         // Either side may disconnect at any time; the other then sees EOF.
-        let moved =
-            tokio::io::copy_bidirectional_with_sizes(&mut client, &mut behind, BUFFER, BUFFER);
-        if let Err(error) = moved.await {
+        let copy =
+            tokio::io::copy_bidirectional_with_sizes(&mut client, &mut backend, BUFFER, BUFFER);
+        if let Err(error) = copy.await {
             debug!(%error, "streaming session was interrupted");
         }
     });
+
     Ok(response.map(|_| whole(Vec::new())))
 }
 
@@ -438,8 +458,10 @@ mod tests {
         let name = node_server_name(node);
         let identity = Identity { dns: vec![name.clone()], ..Identity::default() };
         let signed = authority.issue(&identity, Usage::Server).expect("a certificate");
+
         let acceptor = TlsAcceptor::from(server_config(&signed, Clients::Anyone).expect("TLS"));
         let trusting = client_config(Trust::Authority(authority.certificate()), None).expect("TLS");
+
         let (near, far) = tokio::io::duplex(BUFFER);
         let connecting =
             TlsConnector::from(trusting).connect(ServerName::try_from(name).expect(node), near);
@@ -461,6 +483,7 @@ mod tests {
             upgrade: None,
             audit: Trail::default(),
         };
+
         let mode = ProxyMode::Delegate(vec![("x-remote-user".into(), "jane".into())]);
         let path = "/apis/example.com/v1".to_owned();
         let target = ProxyTarget {
@@ -469,6 +492,7 @@ mod tests {
             transport: Transport::Http,
             mode,
         };
+
         let request = request(&target, arrived, false).expect("a request");
         let headers = request.headers().iter();
         let mut headers: Vec<(&str, &[u8])> =
@@ -504,11 +528,13 @@ mod tests {
             far.write_all(frame.as_bytes()).await.expect("there is room");
             far.flush().await.expect("there is room");
         }
+
         let mut read = [0; 100];
         let mut next = async |room: usize| {
             let len = near.read(&mut read[..room]).await.expect("TLS");
             String::from_utf8_lossy(&read[..len]).into_owned()
         };
+
         assert_eq!(next(100).await, "one");
         assert_eq!(next(4).await, "anot");
         assert_eq!(next(100).await, "her");

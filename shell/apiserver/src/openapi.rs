@@ -36,22 +36,24 @@ impl Documents {
     /// The document of a path such as `openapi/v3/apis/apps/v1`. Others wait while one is
     /// made, so that descriptions are unpacked once and not once per request.
     pub(crate) fn get(&self, views: &Views, path: &str) -> Option<Bytes> {
-        let mut made = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The Weak keeps the allocation, so another catalog cannot reuse its address.
-        let elsewhere = views.aggregated_openapi();
-        if made.catalog.as_ptr() != Arc::as_ptr(&views.catalog) || made.elsewhere != elsewhere {
+        let aggregated = views.aggregated_openapi();
+        if cache.catalog.as_ptr() != Arc::as_ptr(&views.catalog) || cache.elsewhere != aggregated {
             let catalog = Arc::downgrade(&views.catalog);
-            *made = Made { catalog, elsewhere, packed: VecDeque::new() };
+            *cache = Made { catalog, elsewhere: aggregated, packed: VecDeque::new() };
         }
-        let asked = match made.packed.iter().position(|(of, _)| of == path) {
-            Some(at) => made.packed.remove(at).expect("at is its position"),
+
+        let entry = match cache.packed.iter().position(|(cached_path, _)| cached_path == path) {
+            Some(at) => cache.packed.remove(at).expect("at is its position"),
             None => (path.to_owned(), make_apart(views, path)?),
         };
-        if made.packed.len() == KEPT {
-            made.packed.pop_front();
+        if cache.packed.len() == KEPT {
+            cache.packed.pop_front();
         }
-        let document = unpack(&asked.1);
-        made.packed.push_back(asked);
+
+        let document = unpack(&entry.1);
+        cache.packed.push_back(entry);
         Some(document)
     }
 }
@@ -60,8 +62,8 @@ impl Documents {
 /// thread's own heap is returned to the system, while allocations mixed with other threads' would
 /// stay resident.
 fn make_apart(views: &Views, path: &str) -> Option<Vec<u8>> {
-    let made = thread::scope(|scope| scope.spawn(|| make(views, path)).join());
-    made.expect("making a document does not panic").map(|packed| packed.as_slice().to_vec())
+    let built = thread::scope(|scope| scope.spawn(|| make(views, path)).join());
+    built.expect("making a document does not panic").map(|packed| packed.as_slice().to_vec())
 }
 
 /// Makes a document, compressed as it is written, so that it is never whole in memory twice.
@@ -70,6 +72,7 @@ fn make(views: &Views, path: &str) -> Option<Vec<u8>> {
     let descriptions = Descriptions::unpack();
     knarr_schema_core::describe(&mut document, |name, field| descriptions.get(name, field));
     drop(descriptions);
+
     if path.starts_with("openapi/v2") {
         document = openapi_v2(&document);
         for text in views.aggregated_openapi() {
@@ -77,6 +80,7 @@ fn make(views: &Views, path: &str) -> Option<Vec<u8>> {
             merge_document(&mut document, theirs);
         }
     }
+
     let mut out = BufWriter::new(DeflateEncoder::new(Vec::new(), Compression::default()));
     match path == OPENAPI_V2_PROTOBUF.trim_matches('/') {
         true => out.write_all(&openapi_v2_protobuf(&document)).expect("writing to memory"),
@@ -126,19 +130,20 @@ mod tests {
 
     #[test]
     fn openapi_v2_has_all_groups_and_no_dangling_references() {
-        let all = document("openapi/v2");
-        let definitions = all["definitions"].as_object().expect("definitions");
+        let combined = document("openapi/v2");
+        let definitions = combined["definitions"].as_object().expect("definitions");
         let text = Value::Object(definitions.clone()).to_string();
         for part in text.split("\"$ref\":\"").skip(1) {
             let name = part.split('"').next().and_then(|name| name.strip_prefix("#/definitions/"));
             assert!(definitions.contains_key(name.expect("a reference")), "{name:?}");
         }
         assert!(!text.contains("\"oneOf\":[") && !text.contains("\"allOf\":["));
-        let of = |name: &str| definitions.get(name).expect("it is there");
-        let spec = &of("io.k8s.api.apps.v1.Deployment")["properties"]["spec"];
+
+        let definition = |name: &str| definitions.get(name).expect("it is there");
+        let spec = &definition("io.k8s.api.apps.v1.Deployment")["properties"]["spec"];
         assert_eq!(spec["$ref"], "#/definitions/io.k8s.api.apps.v1.DeploymentSpec");
         assert!(spec["description"].is_string());
-        let port = of("io.k8s.apimachinery.pkg.util.intstr.IntOrString");
+        let port = definition("io.k8s.apimachinery.pkg.util.intstr.IntOrString");
         assert_eq!((&port["type"], &port["format"]), (&"string".into(), &"int-or-string".into()));
         assert!(definitions.contains_key("io.k8s.api.core.v1.ConfigMap"));
     }
@@ -151,27 +156,35 @@ mod tests {
             .iter()
             .filter(|(name, _)| name.starts_with("io.k8s.api.core.v1.") && !name.ends_with("List"));
         let fields: Vec<(String, bool)> = types
-            .flat_map(|(of, schema)| {
+            .flat_map(|(type_name, schema)| {
                 let properties = schema["properties"].as_object().into_iter().flatten();
                 properties.map(move |(field, p)| {
-                    (format!("{of}.{field}"), p["description"] != Value::Null)
+                    (format!("{type_name}.{field}"), p["description"] != Value::Null)
                 })
             })
             .collect();
-        let bare: Vec<&String> = fields.iter().filter(|f| !f.1).map(|f| &f.0).collect();
+
+        let undescribed: Vec<&String> = fields.iter().filter(|f| !f.1).map(|f| &f.0).collect();
         assert!(fields.len() > 800, "only {} fields", fields.len());
-        assert!(bare.len() * 20 <= fields.len(), "{} of {}: {bare:#?}", bare.len(), fields.len());
+        assert!(
+            undescribed.len() * 20 <= fields.len(),
+            "{} of {}: {undescribed:#?}",
+            undescribed.len(),
+            fields.len()
+        );
     }
 
     #[test]
     fn document_cache_is_bounded_and_cleared_with_the_catalog() {
         let mut views = Views::new(Schema::builtin());
         let documents = Documents::default();
-        let kept = || documents.0.lock().expect("nobody panicked").packed.len();
+        let cached_count = || documents.0.lock().expect("nobody panicked").packed.len();
+
         let first = documents.get(&views, "openapi/v3/apis/apps/v1");
         assert_eq!(documents.get(&views, "openapi/v3/apis/apps/v1"), first);
         assert_eq!(documents.get(&views, "openapi/v3/apis/nobody/v1"), None);
-        assert_eq!(kept(), 1);
+        assert_eq!(cached_count(), 1);
+
         let groups = views.catalog.groups();
         let named = groups.iter().filter(|(group, _)| !group.is_empty());
         let paths =
@@ -179,9 +192,10 @@ mod tests {
         let paths: Vec<String> = paths.collect();
         assert!(paths.len() > KEPT);
         assert!(paths.iter().all(|path| documents.get(&views, path).is_some()));
-        assert_eq!(kept(), KEPT);
+        assert_eq!(cached_count(), KEPT);
+
         views.catalog = Arc::new(Catalog::builtin());
         assert_eq!(documents.get(&views, "openapi/v3/apis/apps/v1"), first);
-        assert_eq!(kept(), 1);
+        assert_eq!(cached_count(), 1);
     }
 }

@@ -14,26 +14,28 @@ use crate::encryption::Encryption;
 pub(crate) async fn read(
     (store, encryption): (&Store, Option<&Arc<Encryption>>),
     range: KeyRange,
-    at: Moment,
+    moment: Moment,
     limit: usize,
     compacted: bool,
 ) -> Result<PastRange, PastRefusal> {
     let oldest = store.read(|keyspace, _| keyspace.compacted());
-    let found = store.aside(move |past| {
-        let at = match at {
+    let result = store.aside(move |past| {
+        let revision = match moment {
             Moment::Revision(revision) => revision,
             Moment::Time(time) => past.revision_at(millis(time), millis(crate::server::now()))?,
         };
-        if at < oldest && !compacted {
+        if revision < oldest && !compacted {
             return Err(PastError::Compacted(oldest));
         }
-        state(past, &range, at, limit)
+        state(past, &range, revision, limit)
     });
-    let mut found = found.await;
-    if let (Ok(found), Some(encryption)) = (&mut found, encryption) {
-        found.kvs.iter_mut().for_each(|kv| encryption.open(kv));
+
+    let mut result = result.await;
+    if let (Ok(result), Some(encryption)) = (&mut result, encryption) {
+        result.kvs.iter_mut().for_each(|kv| encryption.open(kv));
     }
-    found.map_err(|error| match error {
+
+    result.map_err(|error| match error {
         PastError::Gone { .. }
         | PastError::RenewalsExpired { .. }
         | PastError::Compacted(_)

@@ -25,16 +25,21 @@ fn indented(json: impl Iterator<Item = u8>) -> Vec<u8> {
     let mut json = json.peekable();
     let mut out = Vec::new();
     let mut depth = 0_usize;
+
     let break_line = |out: &mut Vec<u8>, depth: usize| {
         out.push(b'\n');
         out.resize(out.len() + 2 * depth, b' ');
     };
+
     while let Some(byte) = json.next() {
         if matches!(byte, b'}' | b']') {
             depth = depth.saturating_sub(1);
             break_line(&mut out, depth);
         }
-        out.extend(Some(byte).filter(|byte| !byte.is_ascii_whitespace()));
+
+        if !byte.is_ascii_whitespace() {
+            out.push(byte);
+        }
         match byte {
             b'"' => copy_string(&mut json, &mut out),
             b':' => out.push(b' '),
@@ -49,6 +54,7 @@ fn indented(json: impl Iterator<Item = u8>) -> Vec<u8> {
             _ => {}
         }
     }
+
     out.push(b'\n');
     out
 }

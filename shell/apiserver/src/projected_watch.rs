@@ -55,18 +55,22 @@ impl Projections {
         if !kv.value.starts_with(b"{") {
             return kv.value.clone();
         }
+
         let mut cache = lock(&self.cache);
         let versions = cache.entry(kv.key.clone()).or_default();
-        let at = match versions.binary_search_by_key(&kv.mod_revision, |(revision, _)| *revision) {
-            Ok(at) => return versions[at].1.clone(),
-            Err(at) => at,
+        let index = match versions.binary_search_by_key(&kv.mod_revision, |(revision, _)| *revision)
+        {
+            Ok(index) => return versions[index].1.clone(),
+            Err(index) => index,
         };
+
         #[cfg(test)]
         self.computed.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let projected = project_node(&kv.value);
-        let equal = versions.iter().map(|(_, known)| known).find(|known| **known == projected);
+        let equal = versions.iter().map(|(_, cached)| cached).find(|cached| **cached == projected);
         let projected = equal.cloned().unwrap_or(projected);
-        versions.insert(at, (kv.mod_revision, projected.clone()));
+
+        versions.insert(index, (kv.mod_revision, projected.clone()));
         if versions.len() > MAX_VERSIONS {
             versions.remove(0);
         }
@@ -91,17 +95,20 @@ impl Projections {
     fn dispatcher(&self, server: &Arc<Server>, prefix: String) -> Arc<Dispatcher> {
         let mut current = lock(&self.dispatcher);
         let is_running = |dispatcher: &Arc<Dispatcher>| dispatcher.log.has_changed().is_ok();
-        current.upgrade().filter(is_running).unwrap_or_else(|| {
-            let position = server.store().durable();
-            let range = KeyRange::prefix(prefix.into_bytes());
-            let (send, log) = watch::channel(Log { start: position, position, ..Log::default() });
-            let (wanted, requests) = watch::channel(position);
-            let mut task = JoinSet::new();
-            task.spawn(dispatch(server.clone(), range, send, requests));
-            let dispatcher = Arc::new(Dispatcher { log, wanted, _task: task });
-            *current = Arc::downgrade(&dispatcher);
-            dispatcher
-        })
+        if let Some(dispatcher) = current.upgrade().filter(is_running) {
+            return dispatcher;
+        }
+
+        let position = server.store().durable();
+        let range = KeyRange::prefix(prefix.into_bytes());
+        let (send, log) = watch::channel(Log { start: position, position, ..Log::default() });
+        let (wanted, requests) = watch::channel(position);
+        let mut task = JoinSet::new();
+        task.spawn(dispatch(server.clone(), range, send, requests));
+
+        let dispatcher = Arc::new(Dispatcher { log, wanted, _task: task });
+        *current = Arc::downgrade(&dispatcher);
+        dispatcher
     }
 }
 
@@ -189,6 +196,7 @@ async fn dispatch(
 ) {
     let projections = &server.event_cache.projections;
     let mut watch = server.store().watch(range.clone(), log.borrow().position);
+
     loop {
         let start = *wanted.borrow_and_update();
         let needs_backfill = !log.borrow().is_truncated && start < log.borrow().start;
@@ -200,12 +208,14 @@ async fn dispatch(
                 continue;
             }
         };
+
         let events = match next {
             Ok(Ok(batch)) => projections.project_events(&server, batch.events),
             // Clients resume their watches, and then get the error that applies to each.
             Ok(Err(_)) => return,
             Err(_idle) => Vec::new(),
         };
+
         for deletion in events.iter().filter(|event| event.new.is_none()) {
             lock(&projections.cache).remove(&deletion.key);
         }
@@ -218,6 +228,7 @@ async fn dispatch(
 async fn backfill(server: &Server, range: &KeyRange, log: &watch::Sender<Log>, wanted: Revision) {
     let end = log.borrow().start;
     let start = wanted.max(Revision(end.0.saturating_sub(BACKFILL_STEP)));
+
     let mut cursor = start;
     let mut events = Vec::new();
     while cursor < end && size(&events) <= MAX_BYTES {
@@ -226,6 +237,7 @@ async fn backfill(server: &Server, range: &KeyRange, log: &watch::Sender<Log>, w
         cursor = batch.next;
         tokio::task::yield_now().await;
     }
+
     log.send_modify(|log| match cursor < end {
         true => log.is_truncated = true,
         false => log.prepend(events, start),
@@ -267,6 +279,7 @@ impl ProjectedWatch {
                 Some(events) if !events.is_empty() => return Ok(events),
                 Some(_) => {}
                 None if self.log.borrow().can_reach(self.cursor) => {
+                    // Ask the dispatcher to backfill the log down to the cursor.
                     let lower =
                         |wanted: &mut _| replace(wanted, self.cursor.min(*wanted)) != *wanted;
                     self.dispatcher.wanted.send_if_modified(lower);
@@ -275,6 +288,8 @@ impl ProjectedWatch {
             }
             self.log.changed().await.map_err(|_| WatchError::Closed)?;
         }
+
+        // The log cannot reach back to the cursor, so read from the store.
         let open = || server.store().watch(self.range.clone(), self.cursor);
         let backlog = self.backlog.get_or_insert_with(open);
         let events = backlog.try_next().await?.map(|batch| batch.events).unwrap_or_default();
@@ -288,6 +303,7 @@ impl ProjectedWatch {
         let wanted = log.after(self.cursor)?.filter(|event| {
             self.range.contains(&event.key) && !(self.skips_superseded && log.is_superseded(event))
         });
+
         let mut events = Vec::<Event>::new();
         let mut end = log.position;
         for event in wanted {
@@ -299,6 +315,7 @@ impl ProjectedWatch {
             }
             events.push(event.clone());
         }
+
         self.cursor = self.cursor.max(end);
         drop(log);
         self.backlog = None;

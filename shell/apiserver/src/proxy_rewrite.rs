@@ -48,33 +48,38 @@ pub(crate) struct Links {
 impl Links {
     /// The rewritten link; `None` if it is relative, external or already rewritten.
     pub(crate) fn through_proxy(&self, link: &str) -> Option<String> {
-        let after_scheme = link.find("//").filter(|at| *at == 0 || link[..*at].ends_with(':'));
+        let after_scheme =
+            link.find("//").filter(|slashes| *slashes == 0 || link[..*slashes].ends_with(':'));
         let (origin, path) = match after_scheme {
-            Some(at) => {
-                let rest = &link[at + 2..];
-                link.split_at(at + 2 + rest.find(['/', '?', '#']).unwrap_or(rest.len()))
+            Some(slashes) => {
+                let rest = &link[slashes + 2..];
+                link.split_at(slashes + 2 + rest.find(['/', '?', '#']).unwrap_or(rest.len()))
             }
             None => ("", link),
         };
+
         let host = origin.rsplit('/').next().unwrap_or_default();
-        let foreign = !host.is_empty() && host != self.server && host != self.asked;
-        if foreign || !path.starts_with('/') {
+        let is_external = !host.is_empty() && host != self.server && host != self.asked;
+        if is_external || !path.starts_with('/') {
             return None;
         }
+
         // A link to the client's own host name counts as local.
         let origin = if host == self.asked { origin } else { "" };
         let prefix = if path.starts_with(&self.prefix) { "" } else { &*self.prefix };
-        let through = format!("{origin}{prefix}{path}");
-        (through != link).then_some(through)
+        let rewritten = format!("{origin}{prefix}{path}");
+        (rewritten != link).then_some(rewritten)
     }
 
     /// Rewrites the links of an HTML page.
     pub(crate) fn page(&self, page: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(page.len() + page.len() / 8);
-        let mut done = 0;
+        let mut copied_up_to = 0;
+
         let mut emitter = DefaultEmitter::<usize>::new_with_span();
         emitter.naively_switch_states(true);
         let tokens = Tokenizer::new_with_emitter(page, emitter);
+
         for token in tokens.map(|Ok(token)| token) {
             let Token::StartTag(tag) = token else { continue };
             let urls = URLS.iter().find(|(name, _)| name.as_bytes() == &**tag.name);
@@ -82,17 +87,19 @@ impl Links {
             let mut values: Vec<&Spanned<_, usize>> =
                 urls.iter().filter_map(|name| tag.attributes.get(name.as_bytes())).collect();
             values.sort_by_key(|value| value.span.start);
+
             for value in values {
                 let link = std::str::from_utf8(&value.value).unwrap_or_default();
                 if let Some(link) = self.through_proxy(link) {
                     let written = written_value(page, value.span.start);
-                    out.extend_from_slice(&page[done..written.start]);
+                    out.extend_from_slice(&page[copied_up_to..written.start]);
                     out.extend_from_slice(escaped(&link).as_bytes());
-                    done = written.end;
+                    copied_up_to = written.end;
                 }
             }
         }
-        out.extend_from_slice(&page[done..]);
+
+        out.extend_from_slice(&page[copied_up_to..]);
         out
     }
 }

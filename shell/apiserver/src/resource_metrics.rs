@@ -66,17 +66,19 @@ impl Meter {
         {
             return metrics.clone();
         }
-        let before = match last.take().filter(|(reading, _)| reading.at.elapsed() < MAX_READING_AGE)
-        {
-            Some((reading, _)) => reading,
-            None => {
-                let first = read(server, &nodes).await;
-                sleep(SHORTEST_WINDOW).await;
-                first
-            }
-        };
+
+        let previous =
+            match last.take().filter(|(reading, _)| reading.at.elapsed() < MAX_READING_AGE) {
+                Some((reading, _)) => reading,
+                None => {
+                    let first = read(server, &nodes).await;
+                    sleep(SHORTEST_WINDOW).await;
+                    first
+                }
+            };
+
         let reading = read(server, &nodes).await;
-        let metrics = Arc::new(rates(&before, &reading));
+        let metrics = Arc::new(rates(&previous, &reading));
         *last = Some((reading, metrics.clone()));
         metrics
     }
@@ -85,6 +87,7 @@ impl Meter {
 async fn read(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading {
     let at = Instant::now();
     let time = now();
+
     let pages = nodes.iter().map(async |(node, target)| {
         match timeout(PATIENCE, nodes::ask(server, target, <_>::default())).await {
             Ok(Ok((200, page))) => {
@@ -96,6 +99,7 @@ async fn read(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading 
         }
         None
     });
+
     Reading { at, time, nodes: join_all(pages).await.into_iter().flatten().collect() }
 }
 
@@ -108,12 +112,14 @@ fn counters(page: &str) -> Counters {
             Some(both) => both,
             None => ("", rest),
         };
+
         let mut words = rest.split_whitespace();
         let Some(value) = words.next().and_then(|value| value.parse().ok()) else { continue };
+
         let label = |wanted: &str| {
             let mut labels = labels.split(',').filter_map(|label| label.split_once('='));
-            let found = labels.find(|(name, _)| *name == wanted);
-            found.map_or("", |(_, value)| value.trim_matches('"')).to_owned()
+            let pair = labels.find(|(name, _)| *name == wanted);
+            pair.map_or("", |(_, value)| value.trim_matches('"')).to_owned()
         };
         let counter = match name.starts_with("container_") {
             true => {
@@ -122,10 +128,11 @@ fn counters(page: &str) -> Counters {
             }
             false => &mut counters.node,
         };
+
         match name {
             "container_cpu_usage_seconds_total" | "node_cpu_usage_seconds_total" => {
                 counter.cpu = value;
-                counter.cpu_at = words.next().and_then(|at| at.parse().ok());
+                counter.cpu_at = words.next().and_then(|millis| millis.parse().ok());
             }
             "container_memory_working_set_bytes" | "node_memory_working_set_bytes" => {
                 counter.memory = value;
@@ -140,19 +147,13 @@ fn counters(page: &str) -> Counters {
 fn rates(before: &Reading, now: &Reading) -> ResourceMetrics {
     let window = (now.at - before.at).as_secs_f64();
     let mut metrics = ResourceMetrics { timestamp: now.time, window, ..<_>::default() };
-    let usage = |before: Option<&Counter>, now: &Counter| {
-        let before = before.filter(|before| before.cpu <= now.cpu)?;
-        // A scrape takes a varying time, so the kubelet's timestamps count where they advance.
-        let millis = now.cpu_at.zip(before.cpu_at).map(|(now, before)| now.saturating_sub(before));
-        let window =
-            millis.filter(|millis| *millis > 0).map_or(window, |millis| millis as f64 / 1e3);
-        let cpu_nanocores = ((now.cpu - before.cpu) / window * 1e9) as u64;
-        Some(Usage { cpu_nanocores, memory_bytes: now.memory as u64 })
-    };
+    let usage = |before: Option<&Counter>, now: &Counter| usage_between(before?, now, window);
+
     for (node, counters) in &now.nodes {
         let Some(before) = before.nodes.get(node) else { continue };
-        let own = usage(Some(&before.node), &counters.node);
-        metrics.nodes.extend(own.map(|usage| (node.clone(), usage)));
+        let node_usage = usage(Some(&before.node), &counters.node);
+        metrics.nodes.extend(node_usage.map(|usage| (node.clone(), usage)));
+
         for (key, counter) in &counters.containers {
             if let Some(usage) = usage(before.containers.get(key), counter) {
                 metrics.pods.entry(key.0.clone()).or_default().insert(key.1.clone(), usage);
@@ -160,6 +161,16 @@ fn rates(before: &Reading, now: &Reading) -> ResourceMetrics {
         }
     }
     metrics
+}
+
+/// `window` is the time between the two scrapes, in seconds.
+fn usage_between(before: &Counter, now: &Counter, window: f64) -> Option<Usage> {
+    // A scrape takes a varying time, so the kubelet's timestamps count where they advance.
+    let millis = now.cpu_at.zip(before.cpu_at).map(|(now, before)| now.saturating_sub(before));
+    let seconds = millis.filter(|millis| *millis > 0).map_or(window, |millis| millis as f64 / 1e3);
+
+    let cpu_nanocores = ((now.cpu - before.cpu) / seconds * 1e9) as u64;
+    (before.cpu <= now.cpu).then_some(Usage { cpu_nanocores, memory_bytes: now.memory as u64 })
 }
 
 #[cfg(test)]

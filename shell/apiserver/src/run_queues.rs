@@ -75,6 +75,7 @@ pub(crate) async fn await_without_slot<T>(
     if let Some(output) = poll_immediate(&mut future).await {
         return output;
     }
+
     *slot = None;
     let output = future.await;
     if let Some(queue) = queue {
@@ -128,6 +129,7 @@ mod tests {
         let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
             "metadata": {"name": "kube-controller-manager", "namespace": "kube-system"}});
         assert_eq!(server.create(&lease).await.code, 201);
+
         let mut requests = JoinSet::new();
         let done = Arc::new(AtomicUsize::new(0));
         let mut get = |path: String| {
@@ -141,11 +143,13 @@ mod tests {
                 (is_lease, done.fetch_add(1, Ordering::Relaxed))
             });
         };
+
         // In the middle, so that neither FIFO nor LIFO order favours it.
-        for at in 0..=BACKLOG {
-            let is_lease = at == BACKLOG / 2;
+        for index in 0..=BACKLOG {
+            let is_lease = index == BACKLOG / 2;
             get(if is_lease { server.object_path(&lease) } else { test_server::NAMESPACES.into() });
         }
+
         let finished = requests.join_all().await;
         let (_, before) = finished.into_iter().find(|(is_lease, _)| *is_lease).unwrap();
         assert!(before <= 3, "{before} of {BACKLOG} other requests ran first");
@@ -162,10 +166,12 @@ mod tests {
             let Body::Watch(spec) = response.body else { panic!("status {}", response.code) };
             server.watch(spec).remote(response.flow.as_ref())
         };
+
         let nodes = server.run_queues.level("system");
         let _busy = nodes.lists.enter().await;
         let mut of_node = watch("system:node:a", "system:nodes").await;
         let mut of_admin = watch("admin", "system:masters").await;
+
         tokio::select! {
             biased;
             _ = of_node.next() => panic!("the node's watch did not wait for its level"),
@@ -180,6 +186,7 @@ mod tests {
         let level = RunQueues::new().for_request(&flow);
         let mut renewals = Vec::new();
         renewals.resize_with(500, || Box::pin(level.requests(true).enter()));
+
         // A slot takes two polls: one to be granted, and one after the yield.
         for _ in 0..2 * 10 {
             let mut slots = Vec::new();
@@ -190,6 +197,7 @@ mod tests {
                 }
             }
         }
+
         assert_eq!(renewals.len(), 0);
     }
 }

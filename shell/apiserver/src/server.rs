@@ -178,17 +178,20 @@ impl Server {
     ) -> Result<Arc<Self>, StartError> {
         let peer_tls = PeerTls::new(&credentials).map_err(StartError::Pki)?;
         let pod_tls = knarr_pki::client_config(Trust::Anyone, None).map_err(StartError::Pki)?;
-        let (tokens, used) = Tokens::new(config.pipeline.tokens.clone(), credentials.token_keys);
+        let (tokens, legacy_uses) =
+            Tokens::new(config.pipeline.tokens.clone(), credentials.token_keys);
         let encryption = match config.encryption {
             Some(config) => Some(Encryption::start(config).await?),
             None => None,
         };
+
         let flow_control = FlowControl::new(config.max_requests_inflight);
         let audit_counts = Arc::<AuditCounts>::default();
         let audit = config.audit.map(|config| Audit::new(config, audit_counts.clone()));
         let access = AccessControl::new(config.pipeline, config.authentication, None)?;
         let features = access.config.features;
         let may_be_unreadable = encryption.is_some();
+
         let server = Arc::new(Self {
             store,
             views: RwLock::new(Arc::new(Views::with_features(Schema::builtin(), features))),
@@ -216,7 +219,8 @@ impl Server {
             quota_queues: QuotaQueues::default(),
             run_queues: RunQueues::new(),
         });
-        tokio::spawn(record_legacy_use(Arc::downgrade(&server), used));
+
+        tokio::spawn(record_legacy_use(Arc::downgrade(&server), legacy_uses));
         if server.store.group().is_some() {
             tokio::spawn(crate::quorum::probe(Arc::downgrade(&server)));
         }
@@ -286,9 +290,9 @@ impl Server {
 
     /// Creates or replaces an object.
     pub(crate) async fn put(self: &Arc<Self>, object: &knarr_json_core::Value) -> Response {
-        let made = self.create(object).await;
-        if made.code != 409 {
-            return made;
+        let created = self.create(object).await;
+        if created.code != 409 {
+            return created;
         }
         self.send(Method::Put, self.object_path(object), object).await
     }
@@ -384,6 +388,7 @@ impl Server {
         let trail = request.audit.clone();
         let mut timer = RequestTimer::start();
         let answer = guarded(self.dispatch(request, body, &mut timer, batch)).await;
+
         trail.responded(answer.as_ref().map_or(500, |response| response.code));
         match &answer {
             None => trail.panicked(now()),
@@ -393,6 +398,7 @@ impl Server {
             Some(_) => trail.completed(now()),
         }
         self.write_audit(&trail);
+
         let response = answer.unwrap_or_else(panicked);
         timer.finish(&response);
         response
@@ -423,6 +429,7 @@ impl Server {
         let shows_objects = request.is_for_api() || request.path == frames::PATH;
         let is_withheld = shows_objects && self.store.is_corrupt();
         let is_remote = !matches!(request.credential, Credential::Component(_));
+
         // The pipeline labels its own responses for metrics, but not if a store failure aborted it.
         let line = RequestLine::of(&request);
         let failed = |error: &StoreError| Response {
@@ -434,6 +441,7 @@ impl Server {
         {
             return failed(&error);
         }
+
         let accept = (!request.is_for_api()).then(|| request.accept.clone());
         match self.pump(Call::new(request), body, is_remote, timer, batch).await {
             Ok(Response { body: Body::Watch(_) | Body::WatchStream, .. })
@@ -479,14 +487,21 @@ impl Server {
     ) -> Result<T, StoreError> {
         let mut body = Some(body);
         let mut answer = None;
-        let mut turn = None;
+        let mut quota_turn = None;
+
         loop {
             let queue = batch.level.as_ref().map(|level| level.requests(is_remote));
             let step = call.step(self.context(), answer);
+
             let keeps_slot = matches!(step, Step::Reply(_) | Step::Ask(Ask::Body | Ask::Seat(..)));
-            batch.slot.take_if(|_| !keeps_slot);
-            turn.take_if(|_| !matches!(step, Step::Ask(Ask::Commit(_))));
+            if !keeps_slot {
+                batch.slot = None;
+            }
+            if !matches!(step, Step::Ask(Ask::Commit(_))) {
+                drop(quota_turn.take());
+            }
             self.write_audit(call.audit());
+
             answer = Some(match step {
                 Step::Reply(reply) => return Ok(reply),
                 Step::Ask(Ask::Body) => {
@@ -502,11 +517,13 @@ impl Server {
                 }
                 Step::Ask(Ask::Commit(txn)) => {
                     let response = self.commit(txn).await?;
-                    turn.take_if(|_| !response.succeeded);
+                    if !response.succeeded {
+                        drop(quota_turn.take());
+                    }
                     Answer::Committed(response)
                 }
                 Step::Ask(Ask::QuotaTurn(namespace)) => {
-                    turn = Some(self.quota_queues.acquire(namespace).await);
+                    quota_turn = Some(self.quota_queues.acquire(namespace).await);
                     Answer::Paused
                 }
                 Step::Ask(Ask::Yield) => {
@@ -518,7 +535,9 @@ impl Server {
                 Step::Ask(ask) => {
                     let began = matches!(ask, Ask::Webhooks(_)).then(Instant::now);
                     let answer = Box::pin(self.answer(ask)).await;
-                    began.into_iter().for_each(|began| timer.exclude_since(began));
+                    if let Some(began) = began {
+                        timer.exclude_since(began);
+                    }
                     answer
                 }
             });
@@ -536,8 +555,8 @@ impl Server {
             }
             Ask::Authorize(questions) => {
                 let authorization = &self.access.load_full().authorization;
-                let asked = questions.iter().map(|question| authorization.ask(question));
-                Answer::Authorized(join_all(asked).await)
+                let verdicts = questions.iter().map(|question| authorization.ask(question));
+                Answer::Authorized(join_all(verdicts).await)
             }
             Ask::Webhooks(requests) => Answer::Webhooks(self.webhooks.send(requests).await),
             Ask::Pause => {
@@ -562,11 +581,12 @@ impl Server {
         if let Some((claims, audiences)) = self.tokens.review(token, audiences) {
             return Some((Credential::ServiceAccount(claims), audiences));
         }
+
         // Externally verified tokens are valid only for this server's audiences.
-        let own = self.tokens.own_audiences(audiences);
-        let others = &self.access.load_full().authentication;
-        let user = if own.is_empty() { None } else { others.user(token).await };
-        Some((Credential::Component(user?), own))
+        let server_audiences = self.tokens.own_audiences(audiences);
+        let external = &self.access.load_full().authentication;
+        let user = if server_audiences.is_empty() { None } else { external.user(token).await };
+        Some((Credential::Component(user?), server_audiences))
     }
 
     async fn commit(&self, mut txn: Txn) -> Result<TxnResponse, StoreError> {
@@ -608,11 +628,13 @@ impl Server {
     pub(crate) fn context(&self) -> Context {
         let mut snapshot = self.snapshot();
         let views = self.views_at(&snapshot);
+
         // Another request advanced the views further. Their index is valid only at their revision.
-        let at = views.revision();
-        if at > snapshot.revision() && at <= self.store.durable() {
-            snapshot = self::snapshot(&self.store, self.encryption.as_ref(), at);
+        let views_revision = views.revision();
+        if views_revision > snapshot.revision() && views_revision <= self.store.durable() {
+            snapshot = self::snapshot(&self.store, self.encryption.as_ref(), views_revision);
         }
+
         Context {
             views,
             snapshot,
@@ -702,8 +724,8 @@ pub(crate) fn body_as_json(
         | "application/x-yaml"
         | "text/yaml"
         | "application/apply-patch+yaml" => {
-            let what = if media.ends_with("+yaml") { "error decoding YAML: " } else { "" };
-            yaml::as_json(what, &body)
+            let error_prefix = if media.ends_with("+yaml") { "error decoding YAML: " } else { "" };
+            yaml::as_json(error_prefix, &body)
         }
         "application/vnd.kubernetes.protobuf" => {
             let json = schema.protobuf_to_json(&body).map(Bytes::from);

@@ -13,6 +13,7 @@ pub fn verify_signature(signed: &Signed<'_>) -> bool {
     let verify = |algorithm: &'static dyn VerificationAlgorithm, key: &[u8]| {
         UnparsedPublicKey::new(algorithm, key).verify(message, signature).is_ok()
     };
+
     match (key, scheme) {
         (PublicKey::Ed25519(key), Some(Scheme::Ed25519)) => verify(&signature::ED25519, key),
         (PublicKey::Ecdsa(curve, point), Some(Scheme::Ecdsa(hash))) => {
@@ -53,6 +54,8 @@ fn is_pss(n: &[u8], e: &[u8], signed: &Signed<'_>) -> Option<bool> {
     if signed.signature.len() != n.len() || signature >= modulus || exponent.bits() < 2 {
         return None;
     }
+
+    // Recover the encoded message: masked block, hash, 0xBC.
     let bits = usize::try_from(modulus.bits() - 1).ok()?;
     let number = signature.modpow(&exponent, &modulus);
     let mut encoded = number.to_bytes_le();
@@ -60,10 +63,14 @@ fn is_pss(n: &[u8], e: &[u8], signed: &Signed<'_>) -> Option<bool> {
     encoded.reverse();
     let encoded = encoded.strip_suffix(&[0xBC]).filter(|_| number.bits() < modulus.bits())?;
     let (masked, hash) = encoded.split_at(encoded.len().checked_sub(SHA256_OUTPUT_LEN)?);
+
+    // Unmask the block with MGF1.
     let sha256 = |parts: &[&[u8]]| digest(&SHA256, &parts.concat()).as_ref().to_vec();
     let mask = (0u32..).flat_map(|counter| sha256(&[hash, &counter.to_be_bytes()]));
     let mut block: Vec<u8> = masked.iter().zip(mask).map(|(byte, mask)| byte ^ mask).collect();
     *block.first_mut()? &= 0xFF >> (bits.next_multiple_of(8) - bits);
+
+    // The block is zeros, 0x01 and the salt, of any length.
     let padding = block.iter().take_while(|byte| **byte == 0).count();
     let salt = block[padding..].strip_prefix(&[1])?;
     Some(sha256(&[&[0; 8], &sha256(&[signed.message]), salt]) == hash)
@@ -82,9 +89,10 @@ mod tests {
     fn only_the_signed_message_verifies() {
         let blocks = pem::blocks(REQUESTS);
         assert_eq!(blocks.len(), 9);
-        for (at, block) in blocks.iter().enumerate() {
+        for (index, block) in blocks.iter().enumerate() {
             let signed = Signed::of_request(&block.der).unwrap();
-            assert!(verify_signature(&signed), "{at}");
+            assert!(verify_signature(&signed), "{index}");
+
             let mut signature = signed.signature.to_vec();
             signature[20] ^= 1;
             for forged in [
@@ -93,7 +101,7 @@ mod tests {
                 Signed { signature: &[], ..signed },
                 Signed { scheme: None, ..signed },
             ] {
-                assert!(!verify_signature(&forged), "{at}");
+                assert!(!verify_signature(&forged), "{index}");
             }
         }
     }

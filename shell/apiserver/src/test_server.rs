@@ -25,6 +25,7 @@ pub(crate) async fn start_with(authority: &Authority, namespaces: &[&str]) -> Ar
         .await
         .unwrap();
     server.bootstrap().await.unwrap();
+
     for name in namespaces {
         let namespace =
             json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});

@@ -146,6 +146,7 @@ impl PublicKey {
     fn parse(der: &[u8]) -> Option<Self> {
         let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
         let number = |bytes: &[u8]| BASE64.encode(bytes.strip_prefix(&[0]).unwrap_or(bytes));
+
         let (algorithm, mut jwk) = match info.parsed().ok()? {
             Parsed::RSA(key) if key.modulus.len() >= 256 => {
                 let jwk =
@@ -165,6 +166,7 @@ impl PublicKey {
             }
             _ => return None,
         };
+
         jwk["use"] = "sig".into();
         jwk["alg"] = json!(algorithm);
         jwk["kid"] = BASE64.encode(digest(&SHA256, der)).into();

@@ -44,6 +44,7 @@ impl Tokens {
         let reference = |bound: &Option<(String, String)>| {
             bound.as_ref().map(|(name, uid)| json!({"name": name, "uid": uid}))
         };
+
         let mut private = json!({"namespace": claims.namespace,
             "serviceaccount": {"name": claims.name, "uid": claims.uid}});
         let bound = [("pod", &claims.pod), ("secret", &claims.secret), ("node", &claims.node)];
@@ -52,6 +53,7 @@ impl Tokens {
                 private[key] = reference;
             }
         }
+
         let audiences = if audiences.is_empty() { &self.policy.audiences } else { audiences };
         self.keys.sign(&json!({
             "iss": self.policy.issuers[0], "aud": audiences, "jti": claims.id,
@@ -62,8 +64,8 @@ impl Tokens {
 
     /// The API server's audiences among `wanted`; all of them if that is empty.
     pub(crate) fn own_audiences(&self, wanted: &[String]) -> Vec<String> {
-        let own = self.policy.audiences.iter();
-        own.filter(|own| wanted.is_empty() || wanted.contains(own)).cloned().collect()
+        let audiences = self.policy.audiences.iter();
+        audiences.filter(|it| wanted.is_empty() || wanted.contains(it)).cloned().collect()
     }
 
     /// The claims of a valid token for this server.
@@ -106,13 +108,14 @@ impl Tokens {
             (legacy_claims(token, body)?, self.own_audiences(wanted))
         } else if self.policy.issuers.iter().any(|issuer| body["iss"] == **issuer) {
             let is_for = |audience: &&String| match &body["aud"] {
-                Value::Array(list) => list.iter().any(|one| one == *audience),
-                one => one == *audience,
+                Value::Array(list) => list.iter().any(|it| it == *audience),
+                it => it == *audience,
             };
             (bound_claims(body)?, wanted.iter().filter(is_for).cloned().collect())
         } else {
             return None;
         };
+
         if let Some((secret, _)) = &claims.legacy {
             let path = format!("/api/v1/namespaces/{}/secrets/{secret}", claims.namespace);
             self.used.try_send(path).ok();
@@ -140,12 +143,14 @@ impl Tokens {
 
 fn bound_claims(body: &Value) -> Option<Claims> {
     let private = body.get("kubernetes.io").filter(|_| body["exp"].is_u64())?;
-    let word = |pointer: &str| Some(private.pointer(pointer)?.as_str()?.to_owned());
-    let bound = |what: &str| word(&format!("/{what}/name")).zip(word(&format!("/{what}/uid")));
+    let text_at = |pointer: &str| Some(private.pointer(pointer)?.as_str()?.to_owned());
+    let bound =
+        |object: &str| text_at(&format!("/{object}/name")).zip(text_at(&format!("/{object}/uid")));
+
     Some(Claims {
-        namespace: word("/namespace")?,
-        name: word("/serviceaccount/name")?,
-        uid: word("/serviceaccount/uid")?,
+        namespace: text_at("/namespace")?,
+        name: text_at("/serviceaccount/name")?,
+        uid: text_at("/serviceaccount/uid")?,
         pod: bound("pod"),
         secret: bound("secret"),
         node: bound("node"),
@@ -206,28 +211,35 @@ mod tests {
     fn token_needs_a_valid_key_issuer_audience_and_lifetime() {
         let keys = keys();
         let claims = claims();
-        let own = tokens(&["https://a"], &keys);
+        let issuer = tokens(&["https://a"], &keys);
         let [a, b] = ["https://a", "https://b"].map(|name| vec![name.to_owned()]);
-        let token = own.sign(&claims, &[], 600);
-        assert_eq!(own.authenticate(&token), Some(claims.clone()));
-        assert_eq!(own.verified.get(&token), Some(claims.clone()));
-        assert_eq!(own.review(&token, &b), None);
-        assert_eq!(own.review(&token, &[&b[..], &a].concat()), Some((claims.clone(), a.clone())));
-        let foreign = own.sign(&claims, &b, 600);
-        assert!(own.review(&foreign, &b).is_some() && own.authenticate(&foreign).is_none());
+
+        let token = issuer.sign(&claims, &[], 600);
+        assert_eq!(issuer.authenticate(&token), Some(claims.clone()));
+        assert_eq!(issuer.verified.get(&token), Some(claims.clone()));
+        assert_eq!(issuer.review(&token, &b), None);
+        assert_eq!(
+            issuer.review(&token, &[&b[..], &a].concat()),
+            Some((claims.clone(), a.clone()))
+        );
+
+        let foreign = issuer.sign(&claims, &b, 600);
+        assert!(issuer.review(&foreign, &b).is_some() && issuer.authenticate(&foreign).is_none());
+
         // A token within the leeway is not cached.
-        let expired = own.sign(&claims, &[], -5);
-        assert!(own.authenticate(&expired).is_some() && own.verified.get(&expired).is_none());
-        let mut endless = own.decode(&token).unwrap();
+        let expired = issuer.sign(&claims, &[], -5);
+        assert!(issuer.authenticate(&expired).is_some() && issuer.verified.get(&expired).is_none());
+
+        let mut endless = issuer.decode(&token).unwrap();
         endless.as_object_mut().unwrap().remove("exp");
         for bad in [
-            own.sign(&claims, &[], -600),
+            issuer.sign(&claims, &[], -600),
             token.replace('.', ".x"),
             keys.sign(&endless),
             tokens(&["https://b"], &keys).sign(&claims, &a, 600),
             tokens(&["https://a"], &self::keys()).sign(&claims, &[], 600),
         ] {
-            assert_eq!(own.authenticate(&bad), None, "{bad}");
+            assert_eq!(issuer.authenticate(&bad), None, "{bad}");
         }
     }
 
@@ -237,8 +249,8 @@ mod tests {
         let mut new = keys();
         let token = tokens(&["https://a"], &old).sign(&claims(), &[], 600);
         new.trust_keys(old);
-        let own = tokens(&["https://b", "https://a"], &new);
-        assert_eq!(own.review(&token, &[]), Some((claims(), vec!["https://a".to_owned()])));
-        assert_eq!(own.decode(&own.sign(&claims(), &[], 600)).unwrap()["iss"], "https://b");
+        let issuer = tokens(&["https://b", "https://a"], &new);
+        assert_eq!(issuer.review(&token, &[]), Some((claims(), vec!["https://a".to_owned()])));
+        assert_eq!(issuer.decode(&issuer.sign(&claims(), &[], 600)).unwrap()["iss"], "https://b");
     }
 }

@@ -63,12 +63,14 @@ pub(crate) async fn answer(
     let Some(_guard) = ProbeGuard::acquire(&server.tunnels, &offer.node) else {
         return failed(&Status::new(Reason::TooManyRequests, "an earlier offer is pending"));
     };
+
     let mut response = http::Response::new(whole(Vec::new()));
     if is_reachable(server, &offer).await {
         server.tunnels.open.remove(&offer.node);
         *response.status_mut() = StatusCode::NO_CONTENT;
         return response;
     }
+
     let tunnels = server.tunnels.clone();
     let node = offer.node.clone();
     tokio::spawn(async move {
@@ -76,6 +78,7 @@ pub(crate) async fn answer(
             tunnels.open.serve(&node, host, knarr_tunnel::stream(upgraded)).await;
         }
     });
+
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static(PROTOCOL));

@@ -69,6 +69,7 @@ impl WatchStream {
                     _ => continue,
                 },
             };
+
             let mut out = Vec::new();
             let format = (self.encoding, &*self.schema);
             match next {
@@ -76,11 +77,13 @@ impl WatchStream {
                 Err(end) => break end,
             }
             socket.send(self.message(out.concat().into())?).await.ok()?;
+
             if unyielded >= FRAME {
                 unyielded = 0;
                 self.watcher.yield_to_others().await;
             }
         };
+
         socket.send(self.message(self.last_event(end)?)?).await.ok()
     }
 

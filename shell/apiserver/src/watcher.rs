@@ -112,8 +112,10 @@ impl Watcher {
         let now = Instant::now();
         let end = now + timeout;
         let bookmark = now + BOOKMARK_EVERY;
+
         let _open = Open(server.clone(), spec.audit.clone());
         let _counted = spec.place().map(|place| server.flow_control.count_watch(place));
+
         Self {
             spec,
             server,
@@ -154,6 +156,7 @@ impl Watcher {
             if let Some(next) = self.queue.pop_front() {
                 return Ok(next);
             }
+
             // The initial objects may have grown the queue.
             self.queue.shrink_to(0);
             if self.watch.is_none() {
@@ -173,57 +176,70 @@ impl Watcher {
 
     pub(crate) async fn begin(&mut self) -> Result<(), WatcherEnd> {
         let after = match self.spec.start {
-            WatchStart::After(after) => {
-                if let Some(oldest) = self.spec.hidden_until {
-                    return Err(WatcherEnd::Expired { after, oldest });
-                }
-                // The request has waited for etcd's current revision, so a later one is from before
-                // a restore.
-                let store = self.server.store();
-                if store.is_shared() && store.group().is_none() && after > store.durable() {
-                    return Err(WatcherEnd::Expired { after, oldest: store.durable() });
-                }
-                if self.spec.is_unchanged {
-                    self.queue.push_back(Next::Bookmark(after, false));
-                }
-                after
-            }
-            WatchStart::Initial => {
-                if self.spec.node().is_none() && self.spec.range.end != RangeEnd::Single {
-                    self.yield_to_others().await;
-                }
-                let ctx = self.server.context();
-                let revision = ctx.snapshot.revision();
-                let stored = self.spec.stored(&ctx.snapshot, &ctx.views);
-                drop(ctx);
-                let projections = &self.server.event_cache.projections;
-                if self.spec.is_projected {
-                    projections.evict_deleted(&self.spec.range, &stored);
-                }
-                let mut found = self.served(stored).await?.into_iter();
-                while found.len() > 0 {
-                    let mut piece: Vec<_> = found.by_ref().take(PIECE).collect();
-                    if self.spec.is_projected {
-                        piece.iter_mut().for_each(|kv| kv.value = projections.project(kv));
-                    }
-                    self.queue.extend(self.spec.select(piece).into_iter().map(Next::Seen));
-                    if found.len() > 0 {
-                        self.yield_to_others().await;
-                    }
-                }
-                if self.spec.mark_initial {
-                    self.queue.push_back(Next::Bookmark(revision, true));
-                }
-                revision
-            }
+            WatchStart::After(after) => self.resume_after(after)?,
+            WatchStart::Initial => self.queue_initial_objects().await?,
         };
+
         let server = &self.server;
         let spec = &self.spec;
         let shared = (NodeWatch::start(server, spec, after).map(Source::Node))
             .or_else(|| ProjectedWatch::start(server, spec, after).map(Source::Projected));
-        let own = || Source::Store(server.store().watch(spec.range.clone(), after));
-        self.watch = Some(shared.unwrap_or_else(own));
+        let from_store = || Source::Store(server.store().watch(spec.range.clone(), after));
+        self.watch = Some(shared.unwrap_or_else(from_store));
         Ok(())
+    }
+
+    /// Checks that the watch can resume after a revision, and returns that revision.
+    fn resume_after(&mut self, after: Revision) -> Result<Revision, WatcherEnd> {
+        if let Some(oldest) = self.spec.hidden_until {
+            return Err(WatcherEnd::Expired { after, oldest });
+        }
+
+        // The request has waited for etcd's current revision, so a later one is from before a
+        // restore.
+        let store = self.server.store();
+        if store.is_shared() && store.group().is_none() && after > store.durable() {
+            return Err(WatcherEnd::Expired { after, oldest: store.durable() });
+        }
+
+        if self.spec.is_unchanged {
+            self.queue.push_back(Next::Bookmark(after, false));
+        }
+        Ok(after)
+    }
+
+    /// Queues the existing objects, and returns the revision at which they were read.
+    async fn queue_initial_objects(&mut self) -> Result<Revision, WatcherEnd> {
+        if self.spec.node().is_none() && self.spec.range.end != RangeEnd::Single {
+            self.yield_to_others().await;
+        }
+
+        let ctx = self.server.context();
+        let revision = ctx.snapshot.revision();
+        let stored = self.spec.stored(&ctx.snapshot, &ctx.views);
+        drop(ctx);
+
+        let projections = &self.server.event_cache.projections;
+        if self.spec.is_projected {
+            projections.evict_deleted(&self.spec.range, &stored);
+        }
+
+        let mut objects = self.served(stored).await?.into_iter();
+        while objects.len() > 0 {
+            let mut piece: Vec<_> = objects.by_ref().take(PIECE).collect();
+            if self.spec.is_projected {
+                piece.iter_mut().for_each(|kv| kv.value = projections.project(kv));
+            }
+            self.queue.extend(self.spec.select(piece).into_iter().map(Next::Seen));
+            if objects.len() > 0 {
+                self.yield_to_others().await;
+            }
+        }
+
+        if self.spec.mark_initial {
+            self.queue.push_back(Next::Bookmark(revision, true));
+        }
+        Ok(revision)
     }
 
     /// Converts stored objects to the watched version.
@@ -232,10 +248,11 @@ impl Watcher {
         if !kind.custom || stored.is_empty() {
             return Ok(stored);
         }
+
         // In its own task, so that the watch stream stays `Sync`.
         let server = self.server.clone();
-        let of = kind.clone();
-        let served = tokio::spawn(async move { server.served(of, stored).await }).await;
+        let task_kind = kind.clone();
+        let served = tokio::spawn(async move { server.served(task_kind, stored).await }).await;
         served.unwrap_or_else(|error| Err(Status::internal(error))).map_err(|why| {
             warn!(
                 resource = %kind.group_resource(),
@@ -251,9 +268,11 @@ impl Watcher {
         if let Some(oldest) = self.spec.unreadable_deletion(&self.events) {
             return Err(WatcherEnd::Expired { after: Revision(oldest.0 - 1), oldest });
         }
+
         let objects = self.spec.extract_objects(&mut self.events);
         let objects = self.served(objects).await?;
         self.spec.restore_objects(&mut self.events, objects);
+
         let spec = &self.spec;
         let cache = &self.server.event_cache;
         let seen = std::mem::take(&mut self.events).into_iter().filter_map(|event| {
@@ -266,6 +285,7 @@ impl Watcher {
     async fn fill(&mut self) -> Result<(), WatcherEnd> {
         // Reading a backlog from memory never waits.
         tokio::task::coop::consume_budget().await;
+
         let watch = self.watch.as_mut().expect("the watch has begun");
         let wake = if self.spec.bookmarks { self.bookmark.min(self.end) } else { self.end };
         tokio::select! {
@@ -321,12 +341,14 @@ impl Watcher {
         let source = self.watch.as_mut().filter(|_| self.spec.allows_coalescing);
         let Some(Source::Store(watch)) = source else { return };
         coalesce(&mut self.events);
+
         for _ in 0..READ_AHEAD_BATCHES {
             let versions = self.events.iter().flat_map(|it| it.old.iter().chain(&it.new));
             let bytes: usize = versions.map(|version| version.value.len()).sum();
             if self.events.len() >= READ_AHEAD_EVENTS || bytes >= READ_AHEAD_BYTES {
                 return;
             }
+
             let Ok(Some(mut batch)) = watch.try_next().await else { return };
             self.server.decrypt(&mut batch.events);
             self.events.extend(batch.events);
@@ -348,6 +370,7 @@ impl Watcher {
         {
             size += self.encode(&next, format, &mut out);
         }
+
         if size >= FRAME {
             self.yield_to_others().await;
         }
@@ -367,16 +390,17 @@ impl Watcher {
         (encoding, schema): (Encoding, &Schema),
         out: &mut Vec<Bytes>,
     ) -> usize {
-        let before = out.len();
+        let first_chunk = out.len();
         let json = |out: &mut Vec<Bytes>| match next {
             Next::Seen(seen) => self.spec.encode(seen, now(), out),
-            Next::Bookmark(at, initial) => self.spec.bookmark(*at, *initial, out),
+            Next::Bookmark(revision, initial) => self.spec.bookmark(*revision, *initial, out),
         };
         let transcode = || {
             let mut chunks = Vec::new();
             json(&mut chunks);
             encoding.event(schema, &chunks)
         };
+
         match next {
             _ if encoding == Encoding::Json => json(out),
             Next::Seen(seen) if self.spec.sends_objects() => {
@@ -384,8 +408,9 @@ impl Watcher {
             }
             _ => out.push(transcode()),
         }
+
         self.spec.event_sent();
-        out[before..].iter().map(Bytes::len).sum()
+        out[first_chunk..].iter().map(Bytes::len).sum()
     }
 }
 
@@ -428,17 +453,19 @@ mod tests {
             let patch = json!({"data": {"key": digit.repeat(300_000)}});
             assert_eq!(server.send(Method::Patch, format!("{MAPS}/a"), &patch).await.code, 200);
         }
+
         let newest = server.store().durable();
-        let all = [&[Added][..], &[Modified; 5]].concat();
+        let every_version = [&[Added][..], &[Modified; 5]].concat();
         for (options, expected) in [
-            ("", &all[..]),
-            ("knarr.io/allow-coalescing=true&labelSelector=!x", &all),
+            ("", &every_version[..]),
+            ("knarr.io/allow-coalescing=true&labelSelector=!x", &every_version),
             ("knarr.io/allow-coalescing=true", &[Added]),
         ] {
             let admin = Credential::Component(User::new("admin", &["system:masters"]));
             let query = format!("watch=true&resourceVersion={after}&{options}");
             let request = Request { query, ..Request::new(Method::Get, MAPS, admin) };
             let Body::Watch(spec) = server.call(request).await.body else { panic!("refused") };
+
             let mut watcher = server.watch(spec);
             let mut events = Vec::new();
             while let Ok(Next::Seen(seen)) = watcher.next().await {

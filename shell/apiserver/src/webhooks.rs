@@ -91,6 +91,7 @@ impl Webhooks {
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
         }
+
         let trust = match &*key.1 {
             [] => Trust::System,
             ca => Trust::Bundle(std::str::from_utf8(ca)?),
@@ -99,6 +100,7 @@ impl Webhooks {
         let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
         let options = Options { server_name: Some(name), requires_tls: true, ..Options::default() };
         let client = Connector::new(config, options).into_pool();
+
         if clients.len() >= MAX_CLIENTS {
             clients.clear();
         }

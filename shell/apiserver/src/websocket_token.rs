@@ -21,6 +21,7 @@ pub(crate) fn take(headers: &mut HeaderMap) -> Option<String> {
         [only] if !others.is_empty() => decode(&only[PREFIX.len()..]).unwrap_or_default(),
         _ => String::new(),
     };
+
     let others = HeaderValue::from_str(&others.join(",")).ok().filter(|list| !list.is_empty());
     headers.remove(SEC_WEBSOCKET_PROTOCOL);
     headers.extend(others.map(|list| (SEC_WEBSOCKET_PROTOCOL, list)));
@@ -49,15 +50,17 @@ mod tests {
             ("websocket", "a,@_w", Some(""), Some("a")),
             ("SPDY/3.1", "a,@dG9rZW4", None, Some("a")),
         ];
-        for (upgrade, offered, token, left) in cases {
+
+        for (upgrade, offered, token, expected) in cases {
             let mut headers = HeaderMap::new();
             headers.insert(UPGRADE, HeaderValue::from_static(upgrade));
             for list in offered.replace('@', PREFIX).split('|') {
                 headers.append(SEC_WEBSOCKET_PROTOCOL, list.parse().unwrap());
             }
+
             assert_eq!(take(&mut headers).as_deref(), token, "{offered}");
-            let now = headers.get(SEC_WEBSOCKET_PROTOCOL).map(|list| list.to_str().unwrap());
-            assert_eq!(now, left, "{offered}");
+            let remaining = headers.get(SEC_WEBSOCKET_PROTOCOL).map(|list| list.to_str().unwrap());
+            assert_eq!(remaining, expected, "{offered}");
         }
     }
 }

@@ -141,6 +141,7 @@ impl Connection {
                     });
                 }
             };
+
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
@@ -200,12 +201,14 @@ async fn dial(connector: Connector, url: String, timeouts: &Timeouts) -> Result<
     if !stream.connected().is_negotiated_h2() {
         return Ok(Sender::Http1(Box::new(connector.into_pool())));
     }
+
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
         .keep_alive_interval(timeouts.read_idle)
         .keep_alive_timeout(timeouts.ping)
         .keep_alive_while_idle(true);
+
     let (sender, connection) = builder.handshake(stream).await?;
     // A connection error is reported to the requests on it.
     tokio::spawn(connection);
@@ -233,6 +236,7 @@ mod tests {
         let signed = authority.issue(&Default::default(), Usage::Server).unwrap();
         let mut config = (*knarr_pki::server_config(&signed, Clients::Anyone).unwrap()).clone();
         config.alpn_protocols.clear();
+
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         std::thread::spawn(move || {
@@ -244,9 +248,11 @@ mod tests {
                 }
             }
         });
+
         let tls = knarr_pki::client_config(Trust::Anyone, None).unwrap();
         let mut tls = (*tls).clone();
         tls.alpn_protocols.clear();
+
         let request = Request::get(&url).body(Either::Left(Full::default())).unwrap();
         let connection = Connection::new(&tls, &Default::default(), &TIMEOUTS).unwrap();
         let response = connection.send(&url, request).await;

@@ -59,13 +59,14 @@ pub async fn get(client: &Client, target: &str) -> Result<Value, ClientError> {
 /// The resources of an API version; none if it is not served.
 pub async fn resources(client: &Client, version: &str) -> Result<Vec<Served>, ClientError> {
     let (group, base) = match version.split_once('/') {
-        Some((group, own)) => (group, format!("/apis/{}/{}", encoded(group), encoded(own))),
+        Some((group, name)) => (group, format!("/apis/{}/{}", encoded(group), encoded(name))),
         None => ("", format!("/api/{}", encoded(version))),
     };
     let list = match get(client, &base).await {
         Err(error) if error.is(Reason::NotFound) => return Ok(Vec::new()),
         list => list?,
     };
+
     let served = items(&list, "/resources").map(|resource| Served {
         group: group.to_owned(),
         kind: text(resource, "/kind").to_owned(),
@@ -77,19 +78,20 @@ pub async fn resources(client: &Client, version: &str) -> Result<Vec<Served>, Cl
     Ok(served.filter(|resource| !resource.plural.contains('/')).collect())
 }
 
-/// The URLs of the running API servers. `own` is the one that the client uses.
-pub async fn servers(client: &Client, own: &str) -> Result<Vec<String>, ClientError> {
+/// The URLs of the running API servers. `current_url` is the one that the client uses.
+pub async fn servers(client: &Client, current_url: &str) -> Result<Vec<String>, ClientError> {
     let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
     let slice = match get(client, path).await {
         // Servers on the loopback have no endpoints.
         Err(error) if error.is(Reason::NotFound) => Value::Null,
         slice => slice?,
     };
+
     let url = |endpoint: &Value| {
         let port = slice["ports"][0]["port"].as_u64()?.try_into().ok()?;
         let address = SocketAddr::new(text(endpoint, "/addresses/0").parse().ok()?, port);
         Some(format!("https://{address}"))
     };
     let urls: Vec<String> = items(&slice, "/endpoints").filter_map(url).collect();
-    Ok(if urls.len() > 1 { urls } else { vec![own.to_owned()] })
+    Ok(if urls.len() > 1 { urls } else { vec![current_url.to_owned()] })
 }

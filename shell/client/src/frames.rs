@@ -105,6 +105,7 @@ impl Decoder {
             let Some(line) = self.take(chunk, length) else { return Ok(None) };
             self.header = Some(self.parse(&line[..length - 1])?);
         }
+
         let (kind, id, length) = self.header.expect("the header was parsed");
         let Some(payload) = self.take(chunk, length) else { return Ok(None) };
         self.header = None;
@@ -135,6 +136,7 @@ impl Decoder {
             let kind = Kind::ALL.into_iter().find(|kind| kind.name() == name)?;
             Some((kind, id.parse().ok()?, length.parse().ok()?))
         });
+
         match header {
             None => Err("a frame header is not KIND ID LENGTH".to_owned()),
             Some((_, _, length)) if length > self.max_payload => {

@@ -30,7 +30,7 @@ impl Client {
             // A server whose etcd is too old responds with 200 and an ERROR event.
             Ok(mut stream) => match stream.next().await {
                 Ok(first) => return Ok(stream.preceded_by([first].into())),
-                Err(WatchError::Garbled(why)) => why,
+                Err(WatchError::Garbled(message)) => message,
                 Err(error) => return Err(ClientError::Unknown(error.to_string())),
             },
             Err(ClientError::Refused(status)) if UNSUPPORTED.contains(&status.code) => {
@@ -38,9 +38,11 @@ impl Client {
             }
             Err(error) => return Err(error),
         };
+
         debug!(%resource, refusal, "streaming list refused; falling back to LIST");
-        let kept = query.split('&').filter(|parameter| !STREAMING_LIST.contains(parameter));
-        let query = kept.collect::<Vec<_>>().join("&");
+        let list_parameters =
+            query.split('&').filter(|parameter| !STREAMING_LIST.contains(parameter));
+        let query = list_parameters.collect::<Vec<_>>().join("&");
         let (items, revision) = self.list_items(resource, namespace, &query).await?;
         let query = format!("{query}&resourceVersion={revision}");
         Ok(self.open_watch(resource, namespace, &query).await?.preceded_by(items))
@@ -55,12 +57,14 @@ impl Client {
     ) -> Result<(VecDeque<StreamItem>, u64), ClientError> {
         let mut items = VecDeque::new();
         let mut token = String::new();
+
         loop {
             let query = format!("{query}&limit={PAGE_SIZE}&continue={}", encoded(&token));
             let mut page = self.list(resource, namespace, &query).await?;
             let revision = revision_of(&page).ok_or_else(|| {
                 ClientError::Unknown(format!("the list of {resource} has no resource version"))
             })?;
+
             let kind = page["kind"].as_str().unwrap_or_default();
             let kind = kind.strip_suffix("List").unwrap_or(kind).to_owned();
             let objects = page["items"].as_array_mut().into_iter().flatten();
@@ -72,6 +76,7 @@ impl Client {
                 let object = object.to_string().into();
                 items.push_back(StreamItem::Event { event: EventType::Added, object, revision });
             }
+
             page["metadata"]["continue"].as_str().unwrap_or_default().clone_into(&mut token);
             if token.is_empty() {
                 items.push_back(StreamItem::Bookmark { revision, initial_end: true });

@@ -44,6 +44,7 @@ mod tests {
         let event = |event, revision| StreamItem::Event { event, object: "{}".into(), revision };
         let bookmark = |initial_end| StreamItem::Bookmark { revision: 99, initial_end };
         let mut known = KnownVersion::default();
+
         for (items, expected) in [
             (vec![event(EventType::Added, 7), bookmark(true)], "7"),
             (vec![bookmark(false)], "7"),

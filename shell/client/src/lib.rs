@@ -354,6 +354,7 @@ impl Client {
                 agent: "",
                 body: Bytes::new(),
             };
+
             match &self.transport {
                 Transport::InProcess(server) => {
                     server.watch(request).await.map(WatchStream::in_process)

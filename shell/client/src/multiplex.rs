@@ -85,17 +85,19 @@ impl Multiplexer {
     ) -> Result<Option<Subscription>, ClientError> {
         let stream = (target.len() <= MAX_TARGET).then(|| self.stream(remote));
         let Some((commands, state)) = stream.flatten() else { return Ok(None) };
+
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let (reply, outcome) = oneshot::channel();
         let (send, data) = mpsc::unbounded_channel();
         let entry = Entry { pending: Some((target.to_owned(), reply)), data: send };
         commands.send(Command::Watch(id, entry)).ok();
         let subscription = Subscription { id, commands, data, consumed: 0 };
+
         match (response(outcome, &state, RESPONSE_TIMEOUT).await, &*lock(&state)) {
             (Ok(Ok(Outcome::Granted)), _) => Ok(Some(subscription)),
             (Ok(Ok(Outcome::Refused(error))), _) => Err(error),
             (Ok(Ok(Outcome::UseStandardWatch)), _) | (_, State::Unsupported(..)) => Ok(None),
-            (_, State::Connecting(Some(why))) => Err(ClientError::Unknown(why.clone())),
+            (_, State::Connecting(Some(error))) => Err(ClientError::Unknown(error.clone())),
             (Ok(Err(_)), _) => Err(ClientError::Unknown("the watch stream ended".to_owned())),
             (Err(_), _) => Err(ClientError::Unknown("request timed out".to_owned())),
         }
@@ -112,7 +114,9 @@ impl Multiplexer {
             let is_usable = match &*lock(state) {
                 State::Connecting(_) => true,
                 State::Open(url, _) => *url == server,
-                State::Unsupported(url, at) if *url == server && at.elapsed() < PROBE_INTERVAL => {
+                State::Unsupported(url, refused_at)
+                    if *url == server && refused_at.elapsed() < PROBE_INTERVAL =>
+                {
                     return None;
                 }
                 State::Unsupported(..) => false,
@@ -121,6 +125,7 @@ impl Multiplexer {
                 return Some((commands, state.clone()));
             }
         }
+
         let (commands, receiver) = mpsc::unbounded_channel();
         let state = Arc::new(Mutex::new(State::Connecting(None)));
         *current = Some(Stream { commands: commands.downgrade(), state: state.clone() });

@@ -16,6 +16,7 @@ pub(crate) const TEXT: char = '\u{1f}';
 pub(crate) fn record(source: &str) -> Option<String> {
     let mut lines = source.lines().skip_while(|line| !line.contains("fn schema_name()")).skip(1);
     let mut out = format!("{TYPE}{}{TEXT}", literal(lines.next()?.trim_start())?.0);
+
     let mut field = None;
     for line in lines {
         let code = line.trim_start();

@@ -61,18 +61,18 @@ mod tests {
 
     #[test]
     fn types_and_fields_are_found_by_their_names() {
-        let all = Descriptions::unpack();
-        let of = |name, field| all.get(name, field).unwrap_or_default();
+        let descriptions = Descriptions::unpack();
+        let describe = |name, field| descriptions.get(name, field).unwrap_or_default();
         let port = "io.k8s.api.core.v1.ContainerPort";
-        assert!(of(port, None).contains("network port"));
-        assert!(of(port, Some("hostIP")).contains("host IP"));
+        assert!(describe(port, None).contains("network port"));
+        assert!(describe(port, Some("hostIP")).contains("host IP"));
         let spec = "io.k8s.api.apps.v1.DeploymentSpec";
-        assert!(of(spec, Some("replicas")).contains("pods"));
-        assert_eq!(all.get(spec, Some("replica")), None);
-        assert_eq!(all.get(spec, Some("")), None);
-        assert_eq!(all.get("io.k8s.api.apps.v1.Deploy", None), None);
+        assert!(describe(spec, Some("replicas")).contains("pods"));
+        assert_eq!(descriptions.get(spec, Some("replica")), None);
+        assert_eq!(descriptions.get(spec, Some("")), None);
+        assert_eq!(descriptions.get("io.k8s.api.apps.v1.Deploy", None), None);
         let crd = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-        assert!(of(crd, Some("default")).contains("default value"));
+        assert!(describe(crd, Some("default")).contains("default value"));
     }
 
     #[test]

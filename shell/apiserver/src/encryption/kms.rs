@@ -160,6 +160,7 @@ impl Service {
         };
         let service = Arc::new(Self { client, state: Mutex::default() });
         let mut pause = service.refresh().await;
+
         let weak = Arc::downgrade(&service);
         RUNTIME.spawn(async move {
             loop {
@@ -192,13 +193,15 @@ impl Service {
         if status.healthz != "ok" {
             return Err(format!("healthz is {:?}", status.healthz));
         }
-        let ends = Instant::now() + SEED_LIFETIME;
+
+        let expires_at = Instant::now() + SEED_LIFETIME;
         if let Some((_, object, until)) = &mut self.state().writing
             && object.key_id == status.key_id
         {
-            *until = ends;
+            *until = expires_at;
             return Ok(());
         }
+
         let mut seed = vec![0; 32];
         getrandom::fill(&mut seed).map_err(|error| error.to_string())?;
         let request = EncryptRequest { plaintext: seed.clone(), uid: uid() };
@@ -207,6 +210,7 @@ impl Service {
         if ciphertext.is_empty() || ciphertext.len() > 1024 || key_id.is_empty() {
             return Err("the KMS plugin returned an invalid ciphertext or key ID".to_owned());
         }
+
         let object = EncryptedObject {
             encrypted_data: Vec::new(),
             key_id,
@@ -217,7 +221,7 @@ impl Service {
         let seed = Arc::<[u8]>::from(seed);
         let mut state = self.state();
         state.known.insert(ciphertext, seed.clone());
-        state.writing = Some((seed, object, ends));
+        state.writing = Some((seed, object, expires_at));
         Ok(())
     }
 
@@ -256,9 +260,10 @@ impl Service {
     /// Has the plugin decrypt another server's seed. Blocks this thread.
     fn learn(&self, object: &EncryptedObject) -> Result<Arc<[u8]>, String> {
         // Fail fast, so that a list does not wait for a timeout per object.
-        if self.state().failed.is_some_and(|at| at.elapsed() < RETRY) {
+        if self.state().failed.is_some_and(|time| time.elapsed() < RETRY) {
             return Err("failed to decrypt DEK a moment ago".to_owned());
         }
+
         let request = DecryptRequest {
             ciphertext: object.encrypted_dek_source.clone(),
             uid: uid(),
@@ -272,10 +277,11 @@ impl Service {
             let _ = send.send(client.call("Decrypt", request).await);
         });
         let answer = answer.recv().unwrap_or_else(|_| Err("nobody answers".to_owned()));
+
         let mut state = self.state();
         state.failed = answer.is_err().then(Instant::now);
         let DecryptResponse { plaintext } =
-            answer.map_err(|why| format!("failed to decrypt DEK, error: {why}"))?;
+            answer.map_err(|error| format!("failed to decrypt DEK, error: {error}"))?;
         let source = Arc::<[u8]>::from(plaintext);
         state.known.insert(object.encrypted_dek_source.clone(), source.clone());
         Ok(source)
@@ -298,12 +304,14 @@ impl Client {
         let path = format!("/v2.KeyManagementService/{method}");
         let path = PathAndQuery::try_from(path).expect("a path");
         let mut client = Grpc::new(self.channel.clone());
+
         let exchange = async {
             client.ready().await.map_err(|error| error.to_string())?;
             let codec = ProstCodec::<Q, A>::default();
             let answer = client.unary(tonic::Request::new(request), path, codec).await;
             answer.map(tonic::Response::into_inner).map_err(|status| status.to_string())
         };
+
         let answer = tokio::time::timeout(self.timeout, exchange).await;
         answer.unwrap_or_else(|_| Err(format!("{method}: timed out")))
     }

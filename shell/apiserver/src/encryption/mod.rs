@@ -58,10 +58,12 @@ impl Providers {
         let text = read_file(file).map_err(|error| error.to_string())?;
         let document = knarr_yaml_core::Document::strict(&text)?;
         let configuration = document.decode_with(|tree| Configuration::read(tree))?;
+
         let mut services = Vec::new();
         for kms in configuration.services() {
-            let known = old.iter().find(|(old, _)| old == kms).map(|(_, service)| service.clone());
-            let service = match known {
+            let running =
+                old.iter().find(|(old, _)| old == kms).map(|(_, service)| service.clone());
+            let service = match running {
                 Some(service) => service,
                 None => Service::start(kms).await,
             };
@@ -71,8 +73,8 @@ impl Providers {
     }
 
     fn service(&self, name: &str) -> Result<&Service, String> {
-        let found = self.services.iter().find(|(own, _)| own.name == name);
-        found.map(|(_, service)| &**service).ok_or_else(|| format!("no service {name:?}"))
+        let entry = self.services.iter().find(|(kms, _)| kms.name == name);
+        entry.map(|(_, service)| &**service).ok_or_else(|| format!("no service {name:?}"))
     }
 
     fn seal(&self, provider: &Provider, place: &[u8], text: &[u8]) -> Result<Vec<u8>, String> {
@@ -90,20 +92,27 @@ impl Providers {
         Ok([provider.prefix().as_bytes(), name.as_bytes(), b":", &sealed].concat())
     }
 
-    fn open(&self, provider: &Provider, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, String> {
+    fn open(
+        &self,
+        provider: &Provider,
+        storage_key: &[u8],
+        sealed: &[u8],
+    ) -> Result<Vec<u8>, String> {
         if let Provider::Kms(kms) = provider {
-            return self.service(&kms.name)?.open(place, sealed);
+            return self.service(&kms.name)?.open(storage_key, sealed);
         }
+
         let open = match provider {
             Provider::Aesgcm(_) => AesGcm::open as Run,
             Provider::Aescbc(_) => AesCbc::open,
             _ => Secretbox::open,
         };
-        let of_key = |key: &Key| {
+        let open_with = |key: &Key| {
             let sealed = sealed.strip_prefix(key.name.as_bytes())?.strip_prefix(b":")?;
-            open(&key.secret, place, sealed).ok()
+            open(&key.secret, storage_key, sealed).ok()
         };
-        let text = provider.keys().iter().find_map(of_key);
+
+        let text = provider.keys().iter().find_map(open_with);
         text.ok_or_else(|| "no matching key was found for the provider".to_owned())
     }
 }
@@ -118,10 +127,11 @@ impl Encryption {
 
     /// Reads the configuration, and watches it if reloading is on.
     pub(crate) async fn start(config: EncryptionConfig) -> Result<Arc<Self>, StartError> {
-        let providers = Providers::read(&config.file, &[]).await.map_err(|why| {
+        let providers = Providers::read(&config.file, &[]).await.map_err(|error| {
             let file = config.file.display();
-            StartError::Configuration(format!("--encryption-provider-config {file}: {why}"))
+            StartError::Configuration(format!("--encryption-provider-config {file}: {error}"))
         })?;
+
         let encryption = Arc::new(Self {
             keys: StorageKeys::default(),
             current: ArcSwap::from_pointee(providers),
@@ -172,19 +182,20 @@ impl Encryption {
     fn text(&self, key: &[u8], value: &[u8]) -> Result<Bytes, String> {
         let current = self.current.load();
         let providers = self.providers(&current, key).into_iter();
-        let mut able = providers.filter_map(|provider| {
+        let mut matching = providers.filter_map(|provider| {
             let prefix = provider.prefix();
             Some((provider, value.strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?))
         });
-        let (provider, sealed) = able.next().ok_or("no matching prefix found")?;
+        let (provider, sealed) = matching.next().ok_or("no matching prefix found")?;
         let text = current.open(provider, key, sealed)?;
+
         let (catalog, schema) = &self.builtin;
         if !knarr_apiserver_core::needs_conversion(catalog, &text) {
             return Ok(text.into());
         }
         let stored =
             knarr_apiserver_core::canonical(catalog, schema, &String::from_utf8_lossy(key), &text);
-        stored.map(|stored| stored.value).map_err(|why| why.to_string())
+        stored.map(|stored| stored.value).map_err(|error| error.to_string())
     }
 
     /// Decrypts watch events.
@@ -208,6 +219,7 @@ impl Encryption {
         let Some(first) = self.providers(&current, &kv.key).first().copied() else {
             return kv.value.starts_with(MARK);
         };
+
         let prefix = first.prefix();
         match (first, first.keys(), kv.value.strip_prefix(prefix.as_bytes())) {
             (_, _, None) => true,
@@ -232,7 +244,7 @@ fn read_file(file: &std::path::Path) -> std::io::Result<Vec<u8>> {
 
 /// Reloads the file when it changes. An invalid file is ignored with a warning.
 async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
-    let mut refused = Vec::new();
+    let mut rejected_text = Vec::new();
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
         let Some(encryption) = encryption.upgrade() else { return };
@@ -241,26 +253,28 @@ async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
         if text == current.text {
             continue;
         }
+
         let read = Providers::read(&file, &current.services).await;
         let usable = read.and_then(|providers| {
-            let unwell = providers.services.iter().find(|(_, service)| !service.is_ready());
-            match unwell {
+            let unready = providers.services.iter().find(|(_, service)| !service.is_ready());
+            match unready {
                 Some((kms, _)) => Err(format!("KMS provider {:?} is not ready", kms.name)),
                 None => Ok(providers),
             }
         });
+
         match usable {
             Ok(providers) => {
                 encryption.current.store(Arc::new(providers));
                 info!(file = %file.display(), "reloaded the encryption configuration");
             }
-            Err(why) if text != refused => {
+            Err(why) if text != rejected_text => {
                 warn!(
                     file = %file.display(),
                     %why,
                     "failed to reload the encryption configuration; keeping the previous one"
                 );
-                refused = text;
+                rejected_text = text;
             }
             Err(_) => {}
         }
@@ -303,6 +317,7 @@ resources:
         fs::write(&file, CONFIGURATION.replace("KEY", key)).expect("written");
         let config = EncryptionConfig { file, reload: false };
         let encryption = Encryption::start(config).await.expect("a configuration");
+
         let lines = include_str!("testdata/upstream.txt").lines();
         for line in lines.filter(|line| !line.starts_with('#')) {
             let [key, value, part] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!() };

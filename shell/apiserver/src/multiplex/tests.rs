@@ -136,11 +136,13 @@ async fn unread_watch_is_paused_and_delays_no_other() {
     let large = "x".repeat(WINDOW / 4);
     let mut unread = by_name(&client, "one", LIST).await.unwrap();
     let mut other = by_name(&client, "two", LIST).await.unwrap();
+
     // More than the windows of the watch and of HTTP/2.
     for version in 0..16 {
         fixture.put("one", &format!("{version}{large}")).await;
     }
     fixture.put("two", "2").await;
+
     assert_eq!([next(&mut other).await, next(&mut other).await], ["listed", "ADDED 2"]);
     assert_eq!(next(&mut unread).await, "listed");
     for version in 0..16 {
@@ -155,15 +157,18 @@ async fn watch_without_credit_stops_at_its_window() {
     for version in 0..8 {
         fixture.put("one", &format!("{version}{}", "x".repeat(WINDOW / 4))).await;
     }
+
     let path = "/api/v1/namespaces/x/configmaps".to_owned();
     let mut request = Server::own_request(Method::Get, path, &Value::Null);
     request.query = format!("watch=true&resourceVersion={from}&timeoutSeconds=1");
     let Body::Watch(spec) = fixture.server.call(request).await.body else { panic!("refused") };
+
     let watcher = fixture.server.watch(spec);
     let schema = fixture.server.views().schema.clone();
     let (out, mut sent) = mpsc::channel(MAX_MESSAGES);
     let credit = Arc::new(Semaphore::new(1));
     let _permit = credit.clone().try_acquire_owned().unwrap();
+
     // A watch that waits for credit then returns.
     credit.close();
     Watch { id: 1, watcher, schema, credit, out, _permit }.forward().await;
@@ -218,13 +223,15 @@ async fn known_version_of_an_object_that_is_not_selected_is_not_confirmed() {
 async fn batch_shares_a_seat_and_watches_beyond_the_limit_are_standard_ones() {
     let fixture = Fixture::start().await;
     let client = fixture.node();
-    let all = join_all((0..MAX_WATCHES + 2).map(|_| by_name(&client, "one", LIST))).await;
+    let streams = join_all((0..MAX_WATCHES + 2).map(|_| by_name(&client, "one", LIST))).await;
     fixture.put("one", "1").await;
-    let mut all: Vec<WatchStream> = all.into_iter().map(Result::unwrap).collect();
-    for stream in &mut all {
+
+    let mut streams: Vec<WatchStream> = streams.into_iter().map(Result::unwrap).collect();
+    for stream in &mut streams {
         assert_eq!([next(stream).await, next(stream).await], ["listed", "ADDED 1"]);
     }
     assert_eq!(fixture.requests("GET", 200), 2);
+
     let page = fixture.server.metrics_page();
     let is_seats =
         |line: &&str| line.contains("dispatched_requests") && line.contains("system-nodes");
@@ -263,6 +270,7 @@ async fn new_credentials_apply_to_the_next_watch() {
     let fixture = Fixture::start().await;
     let client = fixture.node();
     let mut open = by_name(&client, "one", "").await.unwrap();
+
     let groups = vec!["system:nodes".to_owned()];
     let other = fixture.authority.issue(
         &Identity { name: "system:node:b".to_owned(), groups, ..<_>::default() },
@@ -270,6 +278,7 @@ async fn new_credentials_apply_to_the_next_watch() {
     );
     let config = Kubeconfig::new("", fixture.authority.certificate());
     client.set_credentials(&config.with_client(other.unwrap())).unwrap();
+
     assert!(by_name(&client, "one", "").await.err().unwrap().is(Reason::Forbidden));
     fixture.put("one", "1").await;
     assert_eq!(next(&mut open).await, "ADDED 1");
@@ -281,6 +290,7 @@ async fn invalid_frames_and_targets_get_status_400() {
     let client = fixture.node();
     let watch = |id, target: &str| format!("watch {id} {}\n{target}", target.len());
     let services = "/api/v1/services?watch=true";
+
     for (body, id, message) in [
         (watch(1, "/api/v1/services"), 1, "carries only watches"),
         (watch(1, "/version?watch=true"), 1, "carries only watches"),

@@ -56,15 +56,16 @@ async fn until_last(watcher: &mut Watcher) -> Vec<(EventType, Revision, Bytes)> 
 
 /// Creates, binds, labels or deletes a random Pod. Many of these requests fail, which is harmless.
 async fn mutate(server: &Arc<Server>, random: &mut impl FnMut(usize) -> usize) {
-    let space = SPACES[random(2)];
+    let namespace = SPACES[random(2)];
     let name = format!("p{}", random(4));
     let node = NODES[random(3)];
-    let path = format!("{NAMESPACES}/{space}/pods/{name}");
+    let path = format!("{NAMESPACES}/{namespace}/pods/{name}");
     let binding = json!({"metadata": {"name": name}, "target": {"kind": "Node", "name": node}});
     let labels = json!({"metadata": {"labels": {"l": random(2).to_string()}}});
+
     match random(5) {
-        0 => server.create(&pod(space, &name, "")).await,
-        1 => server.create(&pod(space, &name, node)).await,
+        0 => server.create(&pod(namespace, &name, "")).await,
+        1 => server.create(&pod(namespace, &name, node)).await,
         2 => server.send(Method::Post, path + "/binding", &binding).await,
         3 => server.send(Method::Patch, path, &labels).await,
         _ => server.send(Method::Delete, path, &json!({"gracePeriodSeconds": 0})).await,
@@ -80,15 +81,18 @@ async fn indexed_and_unindexed_watches_and_lists_agree() {
         let server = test_server::start(&SPACES).await;
         let mut pairs = Vec::new();
         let mut revisions = vec![server.store().durable()];
+
         for _ in 0..80 {
             mutate(&server, &mut random).await;
             revisions.push(server.store().durable());
+
             let node = NODES[random(3)];
             let path = ["/api/v1/pods", "/api/v1/namespaces/x/pods"][random(2)];
             let labels = ["", "&labelSelector=l!%3D0"][random(2)];
             let [indexed, scanned] = [on(node), on_no_other(node)].map(|fields| fields + labels);
             let list = async |query: &String| get(&server, path, query.clone()).await.bytes();
             assert_eq!(list(&indexed).await, list(&scanned).await, "seed {seed}");
+
             let from = [0, revisions[random(revisions.len())].0][random(2)];
             let open = async |query| {
                 let mut watcher =
@@ -98,6 +102,7 @@ async fn indexed_and_unindexed_watches_and_lists_agree() {
             };
             pairs.push([open(indexed).await, open(scanned).await]);
         }
+
         for node in NODES {
             server.create(&pod("x", &format!("zz-last-{node}"), node)).await;
         }
@@ -107,6 +112,7 @@ async fn indexed_and_unindexed_watches_and_lists_agree() {
             compared += expected.len();
         }
     }
+
     assert!(compared > 1000, "only {compared} events were compared");
 }
 
@@ -122,15 +128,18 @@ impl Wake for CountedWakes {
 #[tokio::test]
 async fn pod_event_wakes_only_the_watchers_of_its_node() {
     let server = test_server::start(&["x"]).await;
-    let mut own = watch(&server, "/api/v1/pods", &on("a")).await;
+    let mut on_node_a = watch(&server, "/api/v1/pods", &on("a")).await;
     let mut other = watch(&server, "/api/v1/pods", &on("b")).await;
+
     let wakes = Arc::new(CountedWakes::default());
     let mut waiting = Box::pin(tokio::task::unconstrained(other.next()));
     let waker = Waker::from(wakes.clone());
     assert!(waiting.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+
     server.create(&pod("x", "zz-last-a", "a")).await;
-    until_last(&mut own).await;
+    until_last(&mut on_node_a).await;
     assert_eq!(wakes.0.load(Ordering::SeqCst), 0);
+
     server.create(&pod("x", "zz-last-b", "b")).await;
     until_last(&mut watch(&server, "/api/v1/pods", &on("b")).await).await;
     assert!(matches!(waiting.await, Ok(Next::Seen(_))));
@@ -143,13 +152,15 @@ async fn lagging_watch_ends_and_resumes_without_a_gap() {
     let mut fast = watch(&server, "/api/v1/pods", &on("a")).await;
     slow.begin().await.unwrap();
     fast.begin().await.unwrap();
+
     const PODS: usize = QUEUE_BYTES / 200_000 + 3;
-    for at in 0..PODS {
-        let mut pod = pod("x", &format!("p{at}"), "a");
+    for index in 0..PODS {
+        let mut pod = pod("x", &format!("p{index}"), "a");
         pod["metadata"]["annotations"] = json!({"padding": "x".repeat(200_000)});
         assert_eq!(server.create(&pod).await.code, 201);
         fast.next().await.unwrap();
     }
+
     let mut seen = 0;
     let mut last = Revision(0);
     let end = loop {
@@ -160,6 +171,7 @@ async fn lagging_watch_ends_and_resumes_without_a_gap() {
     };
     assert_eq!(end, Some(WatcherEnd::Done));
     assert!(seen < PODS);
+
     server.create(&pod("x", "zz-last", "a")).await;
     let query = format!("{}&resourceVersion={}", on("a"), last.0);
     let rest = until_last(&mut watch(&server, "/api/v1/pods", &query).await).await;
@@ -192,6 +204,7 @@ async fn watches_that_resume_before_the_dispatcher_share_one_scan() {
             server.create(&pod("x", &format!("{name}-{node}"), &format!("n{node}"))).await;
         }
     }
+
     let scans = &server.store().measures().watch_scans;
     let mut watchers = Vec::new();
     let before = scans.get();
@@ -203,6 +216,7 @@ async fn watches_that_resume_before_the_dispatcher_share_one_scan() {
         assert_eq!(revisions, [start.0 + node + 1, start.0 + NODES + node + 1]);
         watchers.push(watcher);
     }
+
     // Every revision is read once for the index, and once by its watch.
     assert_eq!(scans.get() - before, 2 * 3 * NODES);
 }
@@ -230,12 +244,15 @@ async fn watch_expires_when_an_undecryptable_object_is_deleted() {
         lease: LeaseId(0),
     };
     let stored = server.store().txn(Txn { success: vec![put], ..Txn::default() }).await.unwrap();
+
     let from = format!("resourceVersion={}", stored.revision.0);
     let mut secrets = watch(&server, "/api/v1/secrets", &from).await;
+
     let admin = Credential::Component(User::new("admin", &["system:masters"]));
     let delete = Request::new(Method::Delete, "/api/v1/namespaces/x/secrets/lost", admin);
     let query = "ignoreStoreReadErrorWithClusterBreakingPotential=true".to_owned();
     assert_eq!(server.call(Request { query, ..delete }).await.code, 200);
+
     let end = secrets.next().await;
     assert!(matches!(end, Err(WatcherEnd::Expired { .. })), "{end:?}");
 }

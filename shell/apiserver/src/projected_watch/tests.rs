@@ -108,12 +108,14 @@ async fn only_projection_changes_produce_events_live_and_after_resume() {
     let server = start().await;
     let from = format!("resourceVersion={}", server.store().durable().0);
     let mut live = watch(&server, &format!("{from}&{EVERY_VERSION}")).await;
+
     heartbeat(&server, 1).await;
     let moved = set_status(&server, "addresses", addresses(2)).await;
     set_status(&server, "images", json!([{"names": ["i"], "sizeBytes": 1}])).await;
     patch(&server, "a", json!({"metadata": {"annotations": {"other": "y"}}})).await;
     let unready = set_status(&server, "conditions", ready("Unknown", 1)).await;
     server.send(Method::Delete, format!("{NODES}/a"), &json!({})).await;
+
     let expected = [(Modified, moved), (Modified, unready), (Deleted, server.store().durable())];
     let check = async |watcher: &mut Watcher, expected: &[(EventType, Revision)]| {
         for expected in expected {
@@ -123,9 +125,11 @@ async fn only_projection_changes_produce_events_live_and_after_resume() {
             assert!(node["status"]["capacity"].is_null());
         }
     };
+
     check(&mut live, &expected).await;
     let resumed = format!("resourceVersion={}&{EVERY_VERSION}", moved.0);
     check(&mut watch(&server, &resumed).await, &expected[1..]).await;
+
     // A new dispatcher's log begins later.
     drop(live);
     let mut behind = watch(&server, &format!("{from}&{EVERY_VERSION}")).await;
@@ -167,14 +171,17 @@ async fn heartbeat_wakes_no_watcher_and_each_version_is_projected_once() {
         next(&mut watcher).await;
         watchers.push(watcher);
     }
+
     let wakes = Arc::new(CountedWakes::default());
     let mut waiting = Box::pin(tokio::task::unconstrained(watchers[0].next()));
     let waker = Waker::from(wakes.clone());
     assert!(waiting.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+
     heartbeat(&server, 1).await;
     dispatched(&server).await;
     assert_eq!(wakes.0.load(Ordering::SeqCst), 0);
     drop(waiting);
+
     let moved = set_status(&server, "addresses", addresses(2)).await;
     for watcher in &mut watchers {
         assert_eq!(next(watcher).await.1, moved);
@@ -201,6 +208,7 @@ async fn slow_watch_gets_the_newest_versions_and_every_deletion() {
     let server = start().await;
     let mut slow = watch(&server, "").await;
     next(&mut slow).await;
+
     let mut expected = Vec::new();
     for last in 2..5 {
         set_status(&server, "addresses", addresses(last)).await;
@@ -213,6 +221,7 @@ async fn slow_watch_gets_the_newest_versions_and_every_deletion() {
         expected.push((Added, server.store().durable()));
     }
     expected.push((Modified, set_status(&server, "addresses", addresses(5)).await));
+
     dispatched(&server).await;
     for expected in expected {
         let (event, revision, _) = next(&mut slow).await;
@@ -254,10 +263,12 @@ async fn stale_watch_does_not_prevent_backfill_for_a_recent_one() {
     for last in 2..2 * MAX_EVENTS {
         revisions.push(set_status(&server, "addresses", addresses(last)).await);
     }
+
     let from = |revision: Revision| format!("resourceVersion={}", revision.0);
     let newest = revisions.pop().unwrap();
     let mut stale = watch(&server, &from(revisions[0])).await;
     while next(&mut stale).await.1 < newest {}
+
     let scanned = server.store().measures().watch_scans.get();
     let mut recent = watch(&server, &from(revisions[revisions.len() - 9])).await;
     assert_eq!(next(&mut recent).await.1, newest);
@@ -271,11 +282,13 @@ async fn large_projections_are_limited_by_size_and_still_delivered() {
     let mut slow = watch(&server, EVERY_VERSION).await;
     let mut revisions = Vec::new();
     next(&mut slow).await;
-    for at in 0..2 * MAX_BYTES / LARGE {
+
+    for index in 0..2 * MAX_BYTES / LARGE {
         let address =
-            json!([{"type": "Hostname", "address": format!("{at}{}", "a".repeat(LARGE))}]);
+            json!([{"type": "Hostname", "address": format!("{index}{}", "a".repeat(LARGE))}]);
         revisions.push(set_status(&server, "addresses", address).await);
     }
+
     dispatched(&server).await;
     let dispatcher = lock(&server.event_cache.projections.dispatcher).upgrade().unwrap();
     assert!((1..=MAX_BYTES).contains(&size(&dispatcher.log.borrow().events)));
@@ -301,7 +314,8 @@ async fn invalid_uses_of_the_projection_parameter_are_bad_requests() {
     let server = start().await;
     let watched = format!("watch=true&{PROJECTED}");
     let accept = "application/json;as=Table;v=v1;g=meta.k8s.io".to_owned();
-    for (request, why) in [
+
+    for (request, expected) in [
         (request(Method::Get, NODES, "watch=true&knarr.io/projection=x"), "unsupported value"),
         (request(Method::Get, NODES, "watch=true&knarr.io/projection="), "unsupported value"),
         (request(Method::Get, NODES, PROJECTED), "not to list nodes"),
@@ -312,7 +326,7 @@ async fn invalid_uses_of_the_projection_parameter_are_bad_requests() {
     ] {
         let response: Response = server.call(request).await;
         let body = String::from_utf8(response.bytes().unwrap().into()).unwrap();
-        assert!(response.code == 400 && body.contains(why), "{why}: {body}");
+        assert!(response.code == 400 && body.contains(expected), "{expected}: {body}");
     }
 }
 

@@ -41,6 +41,7 @@ pub(super) async fn run(
         *lock(&state) = State::Unsupported(server.url, Instant::now());
         return;
     }
+
     *lock(&state) = State::Open(server.url.clone(), Instant::now());
     if let Err(error) = driver.serve(response.into_body(), &server, &upload).await {
         warn!(server.url, error, "watch stream failed; reopening its watches");
