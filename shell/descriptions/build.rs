@@ -28,18 +28,21 @@ fn main() -> Result<(), Box<dyn Error>> {
     for name in [OVERRIDE, "CARGO_HOME"] {
         println!("cargo::rerun-if-env-changed={name}");
     }
+
     let (version, minor) = linked()?;
     let dir = find(&version, minor)?;
     println!("cargo::rerun-if-changed={}", dir.display());
+
     let mut types = Vec::new();
     read_tree(&dir, &mut types)?;
     if types.len() < MIN_TYPES {
-        let found = types.len();
+        let count = types.len();
         let dir = dir.display();
         return Err(
-            format!("only {found} described types in {dir}: has its layout changed?").into()
+            format!("only {count} described types in {dir}: has its layout changed?").into()
         );
     }
+
     types.sort();
     let out = PathBuf::from(env::var("OUT_DIR")?).join("descriptions.deflate");
     let mut encoder = DeflateEncoder::new(File::create(out)?, Compression::best());
@@ -85,6 +88,7 @@ fn candidates(version: &str) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     if let Some(dir) = env::var_os(OVERRIDE) {
         return Ok(vec![dir.into()]);
     }
+
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(env::home_dir()?.join(".cargo")));
     let here = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
@@ -95,8 +99,10 @@ fn candidates(version: &str) -> Result<Vec<PathBuf>, Box<dyn Error>> {
         let registries = fs::read_dir(home.join("registry/src"));
         parents.extend(registries.into_iter().flatten().filter_map(|e| Some(e.ok()?.path())));
     }
-    let both = |dir: PathBuf| [dir.join(format!("k8s-openapi-{version}")), dir.join("k8s-openapi")];
-    Ok(parents.into_iter().flat_map(both).collect())
+
+    let crate_dirs =
+        |dir: PathBuf| [dir.join(format!("k8s-openapi-{version}")), dir.join("k8s-openapi")];
+    Ok(parents.into_iter().flat_map(crate_dirs).collect())
 }
 
 /// The vendor directories named in cargo's `config`, and the default one.

@@ -19,6 +19,7 @@ fn main() {
     let pods: usize = std::env::args().nth(1).map_or(5_000, |pods| pods.parse().unwrap());
     let mut cluster = pod_life::cluster();
     let mut times = pod_life::writes(0).map(|(name, _)| (name, Vec::<Duration>::new()));
+
     for number in 0..pods {
         for ((name, sent), (_, times)) in pod_life::writes(number).iter().zip(&mut times) {
             let started = Instant::now();
@@ -27,6 +28,7 @@ fn main() {
             assert!(response.code < 300, "{name}: {:?}", response.bytes());
         }
     }
+
     for (name, times) in &mut times {
         times.sort();
         println!("{name}: {:.1} µs", times[times.len() / 2].as_secs_f64() * 1e6);

@@ -30,11 +30,13 @@ fn dot_segments_in_a_path_do_not_reach_another_resource() {
     }
     cluster.create(&json!({"apiVersion": "x.example/v1", "kind": "Vault",
         "metadata": {"name": "v", "namespace": "default", "labels": {"hidden": "content"}}}));
+
     let mut is_shown = |path: &str| {
         let sent = Sent::new(Method::Get, &format!("/apis/x.example/v1/{path}"));
         let body = cluster.respond(&sent).bytes().unwrap();
         String::from_utf8_lossy(&body).contains("hidden")
     };
+
     assert!(is_shown("namespaces/default/vaults"));
     for path in [
         "namespaces/../opens",
@@ -58,6 +60,7 @@ fn node_proxy_rejects_local_addresses_or_verifies_the_kubelet() {
         let status = json!({"status": {"addresses": [{"type": "InternalIP", "address": address}]}});
         let patched = write(&mut cluster, Method::Patch, "/api/v1/nodes/n/status", &status);
         assert!(patched.starts_with("200"), "{patched}");
+
         let mut proxy = |node: &str| {
             cluster.send(&Sent::new(Method::Get, &format!("/api/v1/nodes/{node}/proxy/x")))
         };
@@ -81,12 +84,14 @@ fn mountable_secrets_are_enforced_for_every_container_and_reference() {
         "metadata": {"name": "p", "namespace": "default"},
         "spec": {"serviceAccountName": "limited", "containers": [{"name": "c", "image": "i"}]}});
     cluster.create(&pod);
+
     let references = |name: &str| {
         let key = json!({"secretKeyRef": {"name": name, "key": "k"}});
         let env = json!({"name": "A", "valueFrom": key});
         let from = json!({"secretRef": {"name": name}});
         [("env", env), ("envFrom", from)]
     };
+
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for secret in ["own", "other"] {
             for (field, reference) in references(secret) {
@@ -99,6 +104,7 @@ fn mountable_secrets_are_enforced_for_every_container_and_reference() {
                     pod["metadata"]["name"] = "q".into();
                     write(&mut cluster, Method::Post, &format!("{PODS}?dryRun=All"), &pod)
                 };
+
                 let refusal = "is not allowed because service account limited does not reference";
                 let outcome = (answer.starts_with("20"), answer.contains(refusal));
                 assert_eq!(outcome, (secret == "own", secret != "own"), "{list} {field} {answer}");

@@ -36,6 +36,7 @@ fn custom_resource_whose_defaults_exceed_3_mib_is_refused() {
             "names": {"plural": "foos", "kind": "Foo"},
             "versions": [{"name": "v1", "served": true, "storage": true,
                 "schema": {"openAPIV3Schema": schema}}]}}));
+
     for (count, expected) in [(49, "413 RequestEntityTooLarge"), (2, "201")] {
         let foo = json!({"apiVersion": "example.com/v1", "kind": "Foo",
             "metadata": {"name": "a"}, "items": vec![json!({}); count]});
@@ -48,10 +49,11 @@ fn custom_resource_whose_defaults_exceed_3_mib_is_refused() {
 fn pod_with_over_1000_references_or_scheduling_terms_is_refused() {
     let mut cluster = Cluster::new();
     for (count, code) in [(1001, "403"), (990, "201")] {
-        let secrets: Value = (0..count).map(|at| json!({"name": format!("s{at}")})).collect();
+        let secrets: Value = (0..count).map(|index| json!({"name": format!("s{index}")})).collect();
         let terms = vec![json!({"topologyKey": "zone", "labelSelector": {}}); count];
         let affinity =
             json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}});
+
         for (field, value) in [("imagePullSecrets", secrets), ("affinity", affinity)] {
             let pod = json!({"metadata": {"name": field.to_lowercase()},
                 "spec": {"containers": [{"name": "c", "image": "i"}], field: value}});

@@ -13,10 +13,11 @@ fn check(resource: &str, field: &str, values: [&str; 3], paths: &[&str]) {
     let mut cluster = Cluster::new();
     let mut random = Random(1);
     let [wanted, second, third] = values;
+
     for step in 0..4 * OBJECTS {
-        let at = if step < OBJECTS { step } else { random.index(OBJECTS) };
-        let namespace = ["x", "x-y"][at % 2];
-        let name = format!("o{at}");
+        let index = if step < OBJECTS { step } else { random.index(OBJECTS) };
+        let namespace = ["x", "x-y"][index % 2];
+        let name = format!("o{index}");
         let value = random.pick(&[wanted, second, second, second, second, third]);
         let (kind, rest) = match resource {
             "pods" => ("Pod", format!(r#""spec":{{}},"status":{{"phase":"{value}"}}"#)),
@@ -26,11 +27,13 @@ fn check(resource: &str, field: &str, values: [&str; 3], paths: &[&str]) {
         let object =
             format!(r#"{{"kind":"{kind}","apiVersion":"v1","metadata":{metadata},{rest}}}"#);
         cluster.put(&format!("/registry/{resource}/{namespace}/{name}"), object.into());
+
         if step % 10 != 9 || step < OBJECTS {
             continue;
         }
         let target = format!("/api/v1/namespaces/{namespace}/{resource}/{name}");
         assert_eq!(cluster.respond(&Sent::new(Method::Delete, &target)).code, 200);
+
         for path in paths {
             let scan = format!("{path}?fieldSelector={field}!={second},{field}!={third}");
             let expected = cluster.get(&scan);
@@ -40,6 +43,7 @@ fn check(resource: &str, field: &str, values: [&str; 3], paths: &[&str]) {
             assert!(KEYS_READ.get() <= matches + 2, "{path}: read {} keys", KEYS_READ.get());
         }
     }
+
     // An object that cannot be read fails the list, as it does without the index.
     cluster.encrypt(&format!("/registry/{resource}/x/o0"));
     let target = format!("{}?fieldSelector={field}={wanted}", paths[0]);

@@ -58,6 +58,7 @@ impl Player {
             if changes.is_some() {
                 self.command(&core::mem::take(&mut request), out);
             }
+
             writeln!(out, "{line}").unwrap();
             match changes {
                 Some(changes) => show(&self.vary(changes), out),
@@ -65,6 +66,7 @@ impl Player {
                 None => request.push(line),
             }
         }
+
         self.command(&request, out);
     }
 
@@ -75,8 +77,8 @@ impl Player {
     }
 
     fn answer(&mut self, command: &str, rest: &[&str]) -> String {
-        let (word, argument) = command.split_once(' ').unwrap_or((command, ""));
-        match word {
+        let (verb, argument) = command.split_once(' ').unwrap_or((command, ""));
+        match verb {
             "WAIT" => {
                 self.cluster.wait(argument.parse().unwrap());
                 String::new()
@@ -127,8 +129,8 @@ impl Player {
                 self.base = Some(base);
                 String::new()
             }
-            word => {
-                let sent = read_request(word, argument, rest);
+            verb => {
+                let sent = read_request(verb, argument, rest);
                 self.cluster.send(&sent)
             }
         }
@@ -146,6 +148,7 @@ impl Player {
                 }
             }
         }
+
         sent.target += "?dryRun=All";
         sent.body = tree.to_string();
         sent.show = Some(Vec::new());
@@ -174,8 +177,8 @@ fn show(answer: &str, out: &mut String) {
     answer.lines().for_each(|line| writeln!(out, "=> {line}").unwrap());
 }
 
-fn read_request(word: &str, target: &str, rest: &[&str]) -> Sent {
-    let method = match word {
+fn read_request(verb: &str, target: &str, rest: &[&str]) -> Sent {
+    let method = match verb {
         "GET" | "WATCH" => Method::Get,
         "POST" => Method::Post,
         "PUT" => Method::Put,
@@ -184,6 +187,7 @@ fn read_request(word: &str, target: &str, rest: &[&str]) -> Sent {
         "OPTIONS" => Method::Options,
         other => panic!("no command {other}"),
     };
+
     let mut sent = Sent::new(method, target);
     let mut body = Vec::new();
     for line in rest {
@@ -201,6 +205,7 @@ fn read_request(word: &str, target: &str, rest: &[&str]) -> Sent {
             _ => body.push(*line),
         }
     }
+
     let body = body.join("\n");
     let is_json = body.starts_with(['{', '[']) || body.is_empty();
     sent.body = if is_json { body } else { yaml(&body).to_string() };
@@ -350,6 +355,7 @@ fn job_stored_before_selector_validation_can_be_updated() {
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
     cluster.create(&json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j",
         "namespace": "default", "finalizers": ["a.b/c"]}, "spec": {"template": {"spec": pod}}}));
+
     let path = "/apis/batch/v1/namespaces/default/jobs/j";
     let stored = cluster.respond(&Sent::new(Method::Get, path)).bytes().unwrap();
     let stored = String::from_utf8(stored.to_vec()).unwrap();
@@ -358,11 +364,13 @@ fn job_stored_before_selector_validation_can_be_updated() {
     let old = stored.replace("\"matchLabels\":{", "\"matchLabels\":{\"app\":\"a\",");
     assert_ne!(old, stored);
     cluster.put("/registry/jobs/default/j", old.into());
+
     let patch = |body: &str| {
         format!("PATCH {path}\ntype: application/merge-patch+json\nshow: /metadata/name\n{body}")
     };
     let script = [patch("metadata: {finalizers: null}"), patch("spec: {parallelism: 2}")];
     let answers = play(&script.join("\n\n"), cluster);
+
     let codes = answers.lines().filter_map(|line| line.strip_prefix("=> ")?.get(..3));
     let codes: Vec<&str> = codes.filter(|code| code.starts_with(['2', '4'])).collect();
     assert_eq!(codes, ["200", "200"], "{answers}");
@@ -401,6 +409,7 @@ fn as_built_in(answers: &str) -> String {
         .replace("ConfigMap.example.com", "ConfigMap")
         .replace("\"group\":\"example.com\",", "")
         .replace("{\"kind\":\"ConfigMap\",\"apiVersion\":\"v1\",\"metadata\"", "{\"metadata\"");
+
     let mut parts = text.split("\"generation\":");
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -413,10 +422,10 @@ fn as_built_in(answers: &str) -> String {
 #[test]
 fn custom_resource_behaves_like_a_built_in_kind() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let other = |block: &&str| {
+    let is_comparable = |block: &&str| {
         // Skip other formats, paging (tokens hold storage keys), and type errors, which are found
         // later.
-        let apart = [
+        let skipped = [
             "strategic-merge",
             "as=Table",
             "limit=",
@@ -426,11 +435,12 @@ fn custom_resource_behaves_like_a_built_in_kind() {
             // A custom kind reports these in another order.
             "unknown field",
         ];
-        !apart.iter().any(|word| block.contains(word))
+        !skipped.iter().any(|word| block.contains(word))
     };
+
     for file in ["objects.txt", "lists.txt", "watches.txt", "deletes.txt"] {
         let script = fs::read_to_string(folder.join(file)).unwrap();
-        let blocks: Vec<&str> = script.trim_end().split("\n\n").filter(other).collect();
+        let blocks: Vec<&str> = script.trim_end().split("\n\n").filter(is_comparable).collect();
         let script = blocks.join("\n\n");
         let declared: Vec<String> = blocks
             .iter()
@@ -441,6 +451,7 @@ fn custom_resource_behaves_like_a_built_in_kind() {
                 false => (*block).to_owned(),
             })
             .collect();
+
         let cluster = || {
             let mut cluster = Cluster::new();
             cluster.create(&yaml(DECLARED));
@@ -449,6 +460,7 @@ fn custom_resource_behaves_like_a_built_in_kind() {
         let built_in =
             play(&script.replace("apiVersion: v1\nkind: ConfigMap", "kind: ConfigMap"), cluster());
         let declared = play(&declared.join("\n\n"), cluster());
+
         let built_in = as_built_in(&built_in);
         let declared = as_built_in(&declared);
         for (built_in, declared) in built_in.lines().zip(declared.lines()) {
@@ -555,13 +567,15 @@ fn escalation_check_rejects_a_role_with_too_many_permissions() {
         "kind": "ClusterRoleBinding", "metadata": {"name": "writers"},
         "roleRef": {"apiGroup": api, "kind": "ClusterRole", "name": "writer"},
         "subjects": [{"apiGroup": api, "kind": "User", "name": "eve"}]}));
-    let many: Vec<String> = (0..1000).map(|at| format!("x{at}")).collect();
+
+    let many: Vec<String> = (0..1000).map(|index| format!("x{index}")).collect();
     let path = format!("/apis/{api}/v1/namespaces/default/roles");
     let mut sent = Sent::new(Method::Post, &path);
     sent.user = "eve".into();
     sent.body = knarr_json_core::json!({"metadata": {"name": "huge"},
         "rules": [{"verbs": many, "apiGroups": many, "resources": many}]})
     .to_string();
+
     let answer = cluster.send(&sent);
     assert!(answer.starts_with("403") && answer.contains("too many permissions"), "{answer}");
 }

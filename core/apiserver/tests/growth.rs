@@ -16,9 +16,10 @@ fn pod(name: &str, node: &str) -> Value {
 /// Each namespace has a user, a quota, a Secret, and a Pod on a node of its own.
 fn cluster(namespaces: usize) -> Cluster {
     let mut cluster = Cluster::new();
-    for name in (0..namespaces).map(|at| format!("n{at}")) {
+    for name in (0..namespaces).map(|index| format!("n{index}")) {
         cluster.create(&json!({"apiVersion": "v1", "kind": "Namespace",
             "metadata": {"name": name}}));
+
         let core =
             |kind| json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "default"}});
         let role = json!({"apiVersion": format!("{RBAC}/v1"), "kind": "RoleBinding",
@@ -29,11 +30,13 @@ fn cluster(namespaces: usize) -> Cluster {
             object["metadata"]["namespace"] = name.as_str().into();
             cluster.create(&object);
         }
+
         let quota = json!({"kind": "ResourceQuota", "apiVersion": "v1",
             "metadata": {"name": "q", "namespace": name}, "spec": {"hard": {"pods": "9"}},
             "status": {"hard": {"pods": "9"}, "used": {"pods": "1"}}});
         cluster.put(&format!("/registry/resourcequotas/{name}/q"), quota.to_string().into());
     }
+
     cluster.get("/version");
     cluster
 }
@@ -49,6 +52,7 @@ fn keys_read(cluster: &mut Cluster) -> Vec<(&'static str, usize)> {
         (node, Method::Get, "/api/v1/pods?fieldSelector=spec.nodeName%3Dn0", none.clone()),
         ("n0", Method::Delete, "/api/v1/namespaces/n0/pods/old", none),
     ];
+
     let cost = |(user, method, target, body): (&str, _, _, Value)| {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         KEYS_READ.set(0);

@@ -30,6 +30,7 @@ fn create_shop(cluster: &mut Cluster) -> u64 {
 fn only_cluster_wide_readers_see_an_earlier_namespace_of_the_same_name() {
     let mut cluster = Cluster::new();
     let former = create_shop(&mut cluster);
+
     for path in [&format!("{SECRETS}/db"), "/api/v1/namespaces/shop"] {
         cluster.send(&Sent::new(Method::Delete, path));
     }
@@ -38,6 +39,7 @@ fn only_cluster_wide_readers_see_an_earlier_namespace_of_the_same_name() {
     let finalize = Sent::new(Method::Put, "/api/v1/namespaces/shop/finalize");
     cluster.send(&Sent { body: finalized.to_string(), ..finalize });
     let current = create_shop(&mut cluster);
+
     let api_version = "rbac.authorization.k8s.io/v1";
     cluster.create(&json!({"apiVersion": api_version, "kind": "ClusterRole",
         "metadata": {"name": "read"},
@@ -50,6 +52,7 @@ fn only_cluster_wide_readers_see_an_earlier_namespace_of_the_same_name() {
             "roleRef": {"kind": "ClusterRole", "name": "read"},
             "subjects": [{"kind": "User", "name": user}]}));
     }
+
     for (revision, is_own) in [(former, false), (current, true)] {
         for target in [
             format!("/at/{revision}{SECRETS}/db"),

@@ -15,6 +15,7 @@ const GROUPS: [&str; 4] =
 fn openapi_operations_match_upstream() {
     let document = openapi_document(&Views::new(Schema::builtin()), "openapi/v2").unwrap();
     let document = openapi_v2(&document);
+
     let mut ours = BTreeSet::new();
     for (path, item) in document["paths"].as_object().unwrap() {
         let of_group = GROUPS.iter().any(|group| path.starts_with(group));
@@ -26,8 +27,9 @@ fn openapi_operations_match_upstream() {
             ours.insert(format!("{id} {method} {path} {answer}"));
         }
     }
+
     let upstream: BTreeSet<String> = UPSTREAM.lines().map(String::from).collect();
     let missing: Vec<&String> = upstream.difference(&ours).collect();
-    let more: Vec<&String> = ours.difference(&upstream).collect();
-    assert!(missing.is_empty() && more.is_empty(), "missing: {missing:#?}\nmore: {more:#?}");
+    let extra: Vec<&String> = ours.difference(&upstream).collect();
+    assert!(missing.is_empty() && extra.is_empty(), "missing: {missing:#?}\nmore: {extra:#?}");
 }

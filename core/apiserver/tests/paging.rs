@@ -38,9 +38,10 @@ fn pages_from_history_match_memory_and_read_a_bounded_key_count() {
     let cases = [("limit=10", 29, 29 * 11), ("limit=2&labelSelector=l%3D0", 7, 8 * OBJECTS)];
     for (query, pages, keys) in cases {
         let mut cluster = Cluster::new();
-        (0..OBJECTS).for_each(|at| create(&mut cluster, &format!("c{at:03}"), at % 20));
+        (0..OBJECTS).for_each(|index| create(&mut cluster, &format!("c{index:03}"), index % 20));
         let first = cluster.get(&format!("{PATH}?{query}"));
-        (0..20).for_each(|at| create(&mut cluster, &format!("c{:03}-later", at * 13), 0));
+        (0..20).for_each(|index| create(&mut cluster, &format!("c{:03}-later", index * 13), 0));
+
         let expected = rest(&mut cluster, query, &first);
         assert_eq!(expected.len(), pages);
         archive(&mut cluster);

@@ -57,12 +57,14 @@ fn check(cluster: &mut Cluster, (method, target): &(Method, String), query: &str
     if *method == Method::Patch {
         sent.content_type = "application/merge-patch+json".into();
     }
+
     let response = cluster.respond(&sent);
     assert_ne!(response.code, 500, "{method:?} {}", sent.target);
     if let Body::Watch(spec) = &response.body {
         // The server adds the timeout to the current time, which must not overflow.
         assert!(spec.timeout.unwrap_or(0) <= u64::from(u32::MAX), "{}", sent.target);
     }
+
     if *method == Method::Delete && response.code < 300 || query.is_empty() {
         cluster.respond(&Sent::new(Method::Delete, &format!("{POD}?gracePeriodSeconds=0")));
         cluster.respond(&Sent { body: pod.to_string(), ..Sent::new(Method::Post, PODS) });
@@ -77,18 +79,22 @@ fn arbitrary_query_parameter_values_are_handled() {
     let targets = targets();
     let document = core_document();
     check(&mut cluster, &targets[0], "");
+
     let mut names: BTreeSet<&str> = UNLISTED.split_whitespace().collect();
     collect_parameters(&document, &mut names);
     assert!(names.contains("timeoutSeconds") && names.contains("gracePeriodSeconds"));
     let pairs = names.iter().flat_map(|name| VALUES.split(' ').map(move |v| format!("{name}={v}")));
     let pairs: Vec<String> = pairs.collect();
+
     for target in &targets {
         pairs.iter().for_each(|pair| check(&mut cluster, target, pair));
     }
+
     seeds::for_each(3000, |seed| {
         let random = scattered(seed).to_le_bytes();
-        let pick = |at: usize| usize::from(u16::from_le_bytes([random[at], random[at + 1]]));
-        let query = [2, 4, 6].map(|at| pairs[pick(at) % pairs.len()].as_str()).join("&");
+        let pick =
+            |index: usize| usize::from(u16::from_le_bytes([random[index], random[index + 1]]));
+        let query = [2, 4, 6].map(|index| pairs[pick(index) % pairs.len()].as_str()).join("&");
         check(&mut cluster, &targets[pick(0) % targets.len()], &query);
     });
 }

@@ -91,6 +91,7 @@ fn service_account_is_an_alias_in_both_directions() {
         let mut cluster = Cluster::new();
         let path = format!("{APPS}/deployments/w");
         let deployment = workload("Deployment", &given);
+
         let object = |kind: &str, name: &str| {
             json!({"apiVersion": "v1", "kind": kind,
                 "metadata": {"name": name, "namespace": "default"}})
@@ -100,6 +101,7 @@ fn service_account_is_an_alias_in_both_directions() {
         for object in [object("ServiceAccount", "worker"), pod, deployment] {
             cluster.create(&object);
         }
+
         assert_eq!(both(&cluster.get("/api/v1/namespaces/default/pods/p")["spec"]), ["worker"; 2]);
         for field in ["serviceAccount", "serviceAccountName"] {
             store_without(&mut cluster, &path, &[&format!("/spec/template/spec/{field}")]);

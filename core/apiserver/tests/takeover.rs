@@ -20,6 +20,7 @@ fn objects() -> Vec<Value> {
         "resources": {"limits": {"cpu": "1500m", "memory": "1Gi"}},
         "livenessProbe": {"httpGet": {"port": "web", "path": "/"}}}]});
     let meta = |name: &str| json!({"name": name, "namespace": "default"});
+
     vec![
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": meta("p"), "spec": pod}),
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta("c"),
@@ -62,22 +63,25 @@ fn protobuf_json_and_cbor_convert_to_the_same_stored_form() {
     let catalog = Catalog::builtin();
     let schema = Schema::builtin();
     let mut kinds = std::collections::BTreeSet::new();
+
     for kv in stored() {
         let key = std::str::from_utf8(&kv.key).unwrap();
         let Ok(object) = serde_json::from_slice::<Value>(&kv.value) else {
             assert!(key.starts_with("/registry/ranges/"), "{key}");
             continue;
         };
+
         let upstream = protobuf(&schema, &object);
         let json = object.to_string().into();
         let cbor = to_cbor(&object).into();
         for value in [&upstream, &kv.value, &json, &cbor] {
-            let made = canonical(&catalog, &schema, key, value).unwrap();
-            assert_eq!(made.key, key);
-            assert_eq!(made.value, kv.value, "{key}");
-            kinds.insert(made.kind);
+            let converted = canonical(&catalog, &schema, key, value).unwrap();
+            assert_eq!(converted.key, key);
+            assert_eq!(converted.value, kv.value, "{key}");
+            kinds.insert(converted.kind);
         }
     }
+
     assert!(kinds.len() >= 15, "{kinds:?}");
 }
 
@@ -86,10 +90,12 @@ fn older_stored_api_versions_are_converted_to_the_current_one() {
     let catalog = Catalog::builtin();
     let schema = Schema::builtin();
     let read = |object: Value| {
-        let made = canonical(&catalog, &schema, "/registry/x/y", object.to_string().as_bytes());
-        let made = made.unwrap();
-        (made.key, serde_json::from_slice::<Value>(&made.value).unwrap())
+        let converted =
+            canonical(&catalog, &schema, "/registry/x/y", object.to_string().as_bytes());
+        let converted = converted.unwrap();
+        (converted.key, serde_json::from_slice::<Value>(&converted.value).unwrap())
     };
+
     let (key, autoscaler) = read(json!({"apiVersion": "autoscaling/v1",
         "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h", "namespace": "a"},
         "spec": {"maxReplicas": 2, "targetCPUUtilizationPercentage": 50,
@@ -97,12 +103,14 @@ fn older_stored_api_versions_are_converted_to_the_current_one() {
     assert_eq!(key, "/registry/horizontalpodautoscalers/a/h");
     assert_eq!(autoscaler["apiVersion"], "autoscaling/v2");
     assert_eq!(autoscaler["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 50);
+
     let (key, address) = read(json!({"apiVersion": "networking.k8s.io/v1beta1",
         "kind": "IPAddress", "metadata": {"name": "10.96.0.1", "resourceVersion": "7"},
         "spec": {"parentRef": {"resource": "services", "namespace": "a", "name": "s"}}}));
     assert_eq!(key, "/registry/ipaddresses/10.96.0.1");
     assert_eq!(address["apiVersion"], "networking.k8s.io/v1");
     assert!(address["metadata"].get("resourceVersion").is_none());
+
     // Fields that the older server lacked get today's defaults.
     let (_, service) = read(json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "s", "namespace": "a"}, "spec": {"ports": [{"port": 1}]}}));
@@ -114,17 +122,21 @@ fn unreadable_values_report_the_reason() {
     let catalog = Catalog::builtin();
     let schema = Schema::builtin();
     let read = |key: &str, value: &[u8]| canonical(&catalog, &schema, key, value).unwrap_err();
+
     let encrypted = read("/registry/secrets/a/b", b"k8s:enc:aescbc:v1:key1:\x01\x02");
     assert_eq!(encrypted, Unreadable::Encrypted("aescbc".to_owned()));
     for value in [&b""[..], b"\x00\x01", b"text", b"{}", b"k8s\0", b"k8s\0\x0a\xff"] {
         assert_eq!(read("/registry/pods/a/b", value), Unreadable::NoObject);
     }
+
     let old = json!({"apiVersion": "policy/v1beta1", "kind": "PodSecurityPolicy"}).to_string();
     let unserved = "PodSecurityPolicy in version policy/v1beta1 is not served here";
     assert_eq!(read("/registry/podsecuritypolicy/x", old.as_bytes()).to_string(), unserved);
+
     // An unknown kind counts as custom only under a custom resource's key.
     let boat = json!({"apiVersion": "example.com/v1", "kind": "Boat"}).to_string();
     assert!(matches!(read("/registry/pods/a/b", boat.as_bytes()), Unreadable::Kind(..)));
+
     let nameless = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {}}).to_string();
     assert_eq!(read("/registry/pods/a/b", nameless.as_bytes()).to_string(), "it has no name");
     let wrong = json!({"apiVersion": "v1", "kind": "Pod", "metadata": 1}).to_string();

@@ -27,11 +27,12 @@ fn offer_names_the_certificates_node_and_no_address_local_to_the_server() {
     ] {
         cluster.create(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": node},
             "status": {"addresses": [{"type": "InternalIP", "address": ip}]}}));
-        let Body::Tunnel(found) = offer(&mut cluster, certificate(node)).body else {
+        let Body::Tunnel(offered) = offer(&mut cluster, certificate(node)).body else {
             panic!("{ip} was refused")
         };
-        assert_eq!(found, TunnelOffer { node: node.into(), address: probed });
+        assert_eq!(offered, TunnelOffer { node: node.into(), address: probed });
     }
+
     let without_certificate = Credential::Component(User::new("system:node:a", &["system:nodes"]));
     assert_eq!(offer(&mut cluster, without_certificate).code, 403);
 }

@@ -13,6 +13,7 @@ fn only_anonymous_and_rejected_clients_are_unauthenticated() {
         uid: String::new(),
         public_key: String::new(),
     };
+
     for (credential, path, wanted) in [
         (Credential::None, "/version", (200, true)),
         (Credential::Token("wrong".into()), "/version", (401, true)),

@@ -113,6 +113,7 @@ fn changed_by_the_server() -> Vec<(&'static str, Value)> {
     let claim = json!({"metadata": {"name": "d"},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
     let device = json!({"name": "d", "taints": [{"key": "k", "effect": "NoSchedule"}]});
+
     vec![
         (
             "/apis/apps/v1/namespaces/default/statefulsets",

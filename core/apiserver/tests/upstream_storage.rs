@@ -93,15 +93,17 @@ fn assert_all_served(is_converted: fn(&Catalog, &[u8]) -> bool) {
     let catalog = Catalog::storable();
     let schema = Schema::builtin();
     let mut cluster = Cluster::with_features(Features::ALL);
+
     for fixture in Fixture::all().iter().filter(|it| !it.is_unsupported()) {
         let mut value = fixture.stored.clone();
         if is_converted(&catalog, &value) {
             let converted = canonical(&catalog, &schema, &fixture.key, &value);
-            let converted = converted.unwrap_or_else(|why| panic!("{}: {why}", fixture.key));
+            let converted = converted.unwrap_or_else(|error| panic!("{}: {error}", fixture.key));
             assert_eq!(converted.key, fixture.key);
             assert!(!needs_conversion(&catalog, &converted.value), "{}", fixture.key);
             value = converted.value;
         }
+
         cluster.put(&fixture.key, value);
         fixture.assert_served(&mut cluster, &catalog);
     }
@@ -138,6 +140,7 @@ fn crds_that_release_0_2_imported_unconverted_are_repaired_on_read() {
         cluster.put(&crd.key, imported.into());
         crd.assert_served(&mut cluster, &catalog);
     }
+
     let widget = |size: u8| {
         json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "w"},
             "spec": {"size": size}})
@@ -145,11 +148,13 @@ fn crds_that_release_0_2_imported_unconverted_are_repaired_on_read() {
     assert!(send(&mut cluster, Method::Post, WIDGETS, &widget(99)).starts_with("422"));
     assert!(send(&mut cluster, Method::Post, WIDGETS, &widget(2)).starts_with("201"));
     cluster.get(&format!("{WIDGETS}/w/status"));
+
     for crd in Fixture::crds() {
         let path = format!("{CRDS}/{}", crd.text("/metadata/name"));
         let label = json!({"metadata": {"labels": {"a": "b"}}});
         let answer = send(&mut cluster, Method::Patch, &path, &label);
         assert!(answer.starts_with("200"), "{answer}");
+
         let written = cluster.get(&path);
         assert_eq!(written["spec"], crd.served["spec"]);
         assert_eq!(written["metadata"]["generation"], 1);
@@ -164,9 +169,11 @@ fn unknown_storage_versions_are_not_imported() {
         needs_conversion(&catalog, value)
             && matches!(canonical(&catalog, &schema, key, value), Err(Unreadable::Kind(..)))
     };
+
     for fixture in Fixture::all().iter().filter(|it| it.is_unsupported()) {
         assert!(is_refused(&fixture.key, &fixture.stored), "{}", fixture.key);
     }
+
     for (key, version, kind) in [
         ("apiextensions.k8s.io/customresourcedefinitions/a", "v2", "CustomResourceDefinition"),
         ("apiregistration.k8s.io/apiservices/a", "v2", "APIService"),

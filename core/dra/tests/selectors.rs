@@ -48,17 +48,18 @@ fn selector_costs_match_upstream() {
 
 #[test]
 fn invalid_or_too_complex_selectors_are_rejected() {
-    let whys = [
+    let cases = [
         ("1", "must evaluate to bool or the unknown type, not int"),
         ("?!", "Syntax error"),
         (r#"device.attributes["a"].b.includes("c")"#, "undeclared reference to 'includes'"),
     ];
-    for (expression, expected) in whys {
-        let Err(CheckError::Invalid(why)) = Selector::check(expression) else {
+    for (expression, expected) in cases {
+        let Err(CheckError::Invalid(error)) = Selector::check(expression) else {
             panic!("{expression} was taken")
         };
-        assert!(why.contains(expected), "{why}");
+        assert!(error.contains(expected), "{error}");
     }
+
     let ten = "[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]";
     let mut expression = "int('1'.find('[0-9]*')) < 100".to_owned();
     for depth in 0..7 {

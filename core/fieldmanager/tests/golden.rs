@@ -41,6 +41,7 @@ fn play(object: &mut Object, block: &str, out: &mut String) {
 fn answer(object: &mut Object, command: &str, body: &str) -> String {
     let words: Vec<&str> = command.split(' ').collect();
     let body = (!body.is_empty()).then(|| serde_saphyr::from_str::<Value>(body).unwrap());
+
     let result = match words[..] {
         ["NEW"] => {
             object.live = None;
@@ -54,12 +55,13 @@ fn answer(object: &mut Object, command: &str, body: &str) -> String {
             object.update((manager, version), body.unwrap_or_default());
             Ok(())
         }
-        [word, manager, version] => {
-            let mode = if word == "FORCE" { Mode::Force } else { Mode::Fail };
+        [verb, manager, version] => {
+            let mode = if verb == "FORCE" { Mode::Force } else { Mode::Fail };
             object.apply((manager, version), body.unwrap_or_default(), mode)
         }
         _ => panic!("no command {command}"),
     };
+
     match result {
         Ok(()) => shown(object),
         Err(refusal) => refusal.message(),

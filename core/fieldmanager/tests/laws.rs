@@ -18,6 +18,7 @@ fn schema() -> Value {
         |kind: &str| json!({"type": "array", "x-kubernetes-list-type": kind, "items": text});
     let map = json!({"type": "object", "additionalProperties": text});
     let item = json!({"type": "object", "properties": {"name": text, "tags": texts("set")}});
+
     json!({"type": "object", "properties": {
         "size": {"type": "integer"},
         "labels": map,
@@ -40,6 +41,7 @@ fn content() -> impl Strategy<Value = Value> {
     let items = btree_map(word(), option::of(words()), 0..3);
     let maps = (option::of(map()), option::of(map()));
     let lists = (words(), vec(word(), 0..3));
+
     (option::of(0..3), maps, option::of(items), option::of(lists)).prop_map(
         |(size, (labels, selector), items, lists)| {
             let mut out = json!({});
@@ -48,9 +50,11 @@ fn content() -> impl Strategy<Value = Value> {
                     out[key] = value;
                 }
             };
+
             put("size", size.map(Value::from));
             put("labels", labels.map(|labels| json!(labels)));
             put("selector", selector.map(|selector| json!(selector)));
+
             let item = |(name, tags)| match tags {
                 Some(tags) => json!({"name": name, "tags": tags}),
                 None => json!({"name": name}),
@@ -99,6 +103,7 @@ fn holds(live: &Value, applied: &Value) -> bool {
         Some(name) => other["name"] == *name,
         None => item == other,
     };
+
     match (live, applied) {
         (Value::Object(_), Value::Object(applied)) => {
             applied.iter().all(|(name, value)| holds(&live[name], value))

@@ -26,6 +26,7 @@ fn described() -> impl Strategy<Value = Value> {
         Just(json!({"type": 5, "properties": [], "default": null})),
         Just(Value::Null),
     ];
+
     leaf.prop_recursive(4, 24, 4, |inner| {
         let fields = proptest::collection::btree_map("[a-d]", inner.clone(), 0..4);
         prop_oneof![
@@ -44,6 +45,7 @@ fn tree() -> impl Strategy<Value = Value> {
         any::<i32>().prop_map(Value::from),
         "[a-c]?".prop_map(Value::from),
     ];
+
     leaf.prop_recursive(5, 30, 4, |inner| {
         prop_oneof![
             proptest::collection::vec(inner.clone(), 0..4).prop_map(Value::from),

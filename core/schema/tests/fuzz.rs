@@ -22,6 +22,7 @@ fn objects() -> [Value; 6] {
     };
     let container = json!({"resources": {"limits": {"cpu": "1500m", "memory": "1e3"}},
         "livenessProbe": {"httpGet": {"port": "http"}}, "stdin": true});
+
     [
         json!({"apiVersion": "v1", "kind": "Pod",
             "metadata": {"creationTimestamp": "2024-05-06T07:08:09Z", "labels": {"a": "é"}},
@@ -51,6 +52,7 @@ fn take_field(bytes: &mut &[u8]) -> Option<Element> {
     if bytes.starts_with(b"k8s\0") {
         return Some((bytes.split_off(..4)?.into(), Vec::new()));
     }
+
     let mut rest = *bytes;
     let tag = take_varint(&mut rest)?;
     let number = take_varint(&mut rest)?;
@@ -62,6 +64,7 @@ fn take_field(bytes: &mut &[u8]) -> Option<Element> {
         }
         _ => return None,
     };
+
     *bytes = rest;
     Some((tag.into(), content.into()))
 }

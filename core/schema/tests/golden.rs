@@ -17,10 +17,12 @@ fn check(file: &str) {
         "merge_item.txt" => Schema::parse(include_str!("merge_item.types")),
         _ => Schema::builtin(),
     };
+
     let mut out = String::new();
     for block in script.trim_end().split("\n\n") {
         let lines = block.lines().filter(|line| !line.starts_with("=> "));
         lines.clone().for_each(|line| writeln!(out, "{line}").unwrap());
+
         let mut lines = lines.filter(|line| !line.starts_with('#'));
         if let Some(command) = lines.next() {
             let inputs: Vec<&str> = lines.collect();
@@ -28,17 +30,19 @@ fn check(file: &str) {
         }
         out.push('\n');
     }
+
     let out = out.trim_end().to_owned() + "\n";
     golden::check(&path, &out);
 }
 
 fn run(schema: &Schema, command: &str, inputs: &[&str]) -> String {
     let (operation, kind) = command.split_once(' ').unwrap_or((command, ""));
-    let json = |at: usize| -> Value { serde_json::from_str(inputs[at]).unwrap() };
+    let json = |index: usize| -> Value { serde_json::from_str(inputs[index]).unwrap() };
     let patched = |result: Result<Value, PatchError>| match result {
         Ok(value) => value.to_string(),
         Err(error) => format!("{error:?}"),
     };
+
     match operation {
         "decode" => decode(schema, type_of(schema, kind), inputs[0]),
         "parse" => match schema.decode_any(inputs[0].as_bytes()) {

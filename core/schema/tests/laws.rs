@@ -53,6 +53,7 @@ fn merge_keys_name_fields_of_the_list_elements() {
                 ListKind::Map(keys) => keys.iter().map(AsRef::as_ref).collect(),
                 _ => vec![],
             };
+
             for key in keys.into_iter().chain(merge_key) {
                 let Shape::Ref(element) = inner(&field.shape) else {
                     panic!("{}.{} is merged by {key}", SCHEMA.get(id).name, field.name)
@@ -96,12 +97,14 @@ fn openapi_document_has_operations_and_no_dangling_references() {
             sub("status", ("apps", "v1", "Deployment")),
         ],
     };
+
     let doc = SCHEMA.openapi_v3("apps", "v1", &[kind]);
     let text = doc.to_string();
     for part in text.split("#/components/schemas/").skip(1) {
         let name = part.split('"').next().unwrap();
         assert!(doc["components"]["schemas"].get(name).is_some(), "{name} is missing");
     }
+
     let path = "/apis/apps/v1/namespaces/{namespace}/deployments/{name}";
     assert!(!text.contains(":[]"), "upstream omits empty lists");
     let patch = &doc["paths"][path]["patch"];
@@ -111,9 +114,11 @@ fn openapi_document_has_operations_and_no_dangling_references() {
     assert_eq!(patch["x-kubernetes-group-version-kind"]["kind"], "Deployment");
     let media = "application/strategic-merge-patch+json";
     assert!(patch["requestBody"]["content"].get(media).is_some());
+
     let everywhere = &doc["paths"]["/apis/apps/v1/deployments"]["get"]["operationId"];
     assert_eq!(everywhere, "listAppsV1DeploymentForAllNamespaces");
     assert!(doc["paths"].get(format!("{path}/scale")).is_some());
+
     let spec = &doc["components"]["schemas"]["io.k8s.api.apps.v1.DeploymentSpec"];
     assert_eq!(spec["required"], json!(["selector", "template"]));
     let containers =
@@ -131,6 +136,7 @@ fn any_json() -> impl Strategy<Value = Value> {
         Just(json!("delete")),
         Just(json!("replace")),
     ];
+
     let key = prop_oneof![
         Just("name"),
         Just("metadata"),
@@ -144,6 +150,7 @@ fn any_json() -> impl Strategy<Value = Value> {
         Just("$setElementOrder/finalizers"),
         Just("$deleteFromPrimitiveList/finalizers"),
     ];
+
     leaf.prop_recursive(5, 40, 4, move |inner| {
         prop_oneof![
             proptest::collection::vec(inner.clone(), 0..4).prop_map(Value::from),

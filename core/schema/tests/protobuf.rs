@@ -142,10 +142,12 @@ fn option_and_subresource_messages_convert_to_json() {
         let id = SCHEMA
             .kind_type(group, version, name)
             .unwrap_or_else(|| kind("meta.k8s.io", "v1", name));
+
         let raw = SCHEMA.encode_protobuf(id, &body);
         let bytes = Envelope { api_version, kind: name, raw: &raw }.wrap();
         let json: Value =
             serde_json::from_slice(&SCHEMA.protobuf_to_json(&bytes).unwrap()).unwrap();
+
         assert_eq!((&json["apiVersion"], &json["kind"]), (&api_version.into(), &name.into()));
         assert!(SCHEMA.decode(id, json.to_string().as_bytes()).unwrap().issues.is_empty());
         assert_eq!(blurred(id, json), blurred(id, body), "{name}");
@@ -164,6 +166,7 @@ fn malformed_protobuf_is_rejected() {
     assert_eq!(error(&[0x0c]), ProtobufError::Tag);
     assert_eq!(error(&[0xff; 11]), ProtobufError::Overflow);
     assert_eq!(error(&[0x0a, 3, 0x0a, 1, 0xff]), ProtobufError::Utf8);
+
     let refused = |bytes: &[u8]| SCHEMA.protobuf_to_json(bytes).unwrap_err();
     assert!(refused(b"{}").starts_with("provided data does not appear"));
     let unknown = Envelope { api_version: "v1", kind: "Foo", raw: b"" }.wrap();
@@ -212,6 +215,7 @@ fn json_schema_union_types_round_trip() {
     ] {
         assert_eq!(there_and_back(props, &tree), tree);
     }
+
     let bytes = SCHEMA.encode_protobuf(props, &json!({"additionalItems": {"type": "x"}}));
     let allowed = [0x8a, 2, 35, 0x08, 1, 0x12, 31];
     assert!(bytes.windows(allowed.len()).any(|part| part == allowed), "{bytes:?}");
@@ -235,9 +239,11 @@ fn lists_are_encoded_item_by_item() {
     let items = ["a", "b"].map(|name| json!({"metadata": {"name": name}}));
     let list = json!({"kind": "ConfigMapList", "apiVersion": "v1",
         "metadata": {"resourceVersion": "7"}, "items": items});
+
     let bytes = SCHEMA.json_to_protobuf(list.to_string().as_bytes()).unwrap();
     let items_last = format!(r#"{{"kind":"ConfigMapList",{}"#, &list.to_string()[1..]);
     assert_eq!(SCHEMA.json_to_protobuf(items_last.as_bytes()).unwrap(), bytes);
+
     let envelope = Envelope::unwrap(&bytes).unwrap();
     assert_eq!((envelope.api_version, envelope.kind), ("v1", "ConfigMapList"));
     let metadata = [0x0a, 7, 0x0a, 0, 0x12, 1, b'7', 0x1a, 0];

@@ -68,6 +68,7 @@ fn tree() -> impl Strategy<Value = Value> {
         any::<i16>().prop_map(|whole| Value::from(f64::from(whole) + 0.25)),
         text().prop_map(Value::from),
     ];
+
     leaf.prop_recursive(4, 30, 4, move |inner| {
         prop_oneof![
             vec(inner.clone(), 0..4).prop_map(Value::from),

@@ -58,6 +58,7 @@ fn depth_is_limited_also_through_aliases() {
     let nested = |depth: usize, inner: &str| "[".repeat(depth) + inner + &"]".repeat(depth);
     assert!(to_json(nested(MAX_DEPTH, "").as_bytes()).is_ok());
     assert!(to_json("- ".repeat(MAX_DEPTH).as_bytes()).is_ok());
+
     for text in [
         nested(MAX_DEPTH + 1, ""),
         "[".repeat(1 << 20),
@@ -76,10 +77,12 @@ fn alias_expansion_is_limited() {
     let aliases = |name: &str, count: usize| vec![format!("*{name}"); count].join(",");
     let ordinary = format!("- &a {{b: [1, 2, 3]}}\n- [{}]", aliases("a", 5000));
     assert_eq!(to_json(ordinary.as_bytes()).unwrap()[1][4999], json!({"b": [1, 2, 3]}));
+
     let laughs = |form: fn(String) -> String| {
         let level = |n: usize| format!("- &a{} {}\n", n + 1, form(aliases(&format!("a{n}"), 9)));
         "- &a0 {}\n".to_owned() + &(0..40).map(level).collect::<String>()
     };
+
     for text in [
         laughs(|aliases| format!("[{aliases}]")),
         laughs(|aliases| format!("{{<<: [{aliases}]}}")),

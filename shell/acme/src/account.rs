@@ -22,6 +22,7 @@ pub(crate) async fn load_or_create(issuer: &Issuer, https: &Https) -> Result<Acc
     let key = ObjectKey::new(ORDER_LOG.0, name);
     let mut secret = issuer.objects.get(SECRETS, &key).await?;
     let exists = !secret.is_null();
+
     let contact = format!("mailto:{email}");
     let builder = Account::builder_with_http(Box::new(https.clone()));
     let account = if exists {
@@ -30,6 +31,7 @@ pub(crate) async fn load_or_create(issuer: &Issuer, https: &Https) -> Result<Acc
         let unreadable = |_| format!("Secret {key} has no ACME account: delete it");
         let credentials = serde_json::from_slice(&stored).map_err(unreadable)?;
         let account = builder.from_credentials(credentials).await?;
+
         if secret["data"]["email"] == STANDARD.encode(email) {
             return Ok(account);
         }
@@ -42,12 +44,14 @@ pub(crate) async fn load_or_create(issuer: &Issuer, https: &Https) -> Result<Acc
             NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
         let (account, credentials) = builder.create(&new, directory.clone(), None).await?;
         info!(directory, terms, "created an ACME account, which accepts the CA's terms of service");
+
         let annotations = json!({"network.knarr.io/acme-terms-of-service": terms});
         secret = json!({"apiVersion": "v1", "kind": "Secret",
             "metadata": {"name": key.name, "annotations": annotations},
             "data": {"account.json": STANDARD.encode(serde_json::to_vec(&credentials)?)}});
         account
     };
+
     secret["data"]["email"] = STANDARD.encode(email).into();
     let is_written = issuer.objects.put((SECRETS, &key), secret, "").await?;
     is_written.then_some(account).ok_or_else(|| format!("Secret {key} has changed").into())

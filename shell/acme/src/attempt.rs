@@ -24,15 +24,18 @@ impl Issuer {
         if !self.objects.write_log(&log).await? {
             return Ok(());
         }
+
         let result = timeout(ORDER_TIMEOUT, self.issue(wanted, &mut attempt)).await;
         let result = result.unwrap_or_else(|_| Err("it did not finish within 3 minutes".into()));
         attempt.error = result.err().map(|error| with_causes(&*error));
+
         let secret = &wanted.secret;
         let hosts = &wanted.hosts;
         match &attempt.error {
             None => info!(%secret, ?hosts, "stored a certificate from the ACME CA"),
             Some(error) => warn!(%secret, ?hosts, error, "failed to order a certificate"),
         }
+
         self.objects.update_log(|log| log.finish(&attempt)).await
     }
 
@@ -71,6 +74,7 @@ impl Issuer {
             if wanted.need(&live, directory, now()) == Need::Foreign {
                 return Err("another program has created the Secret".into());
             }
+
             let secret = wanted.secret(&live, directory, chain, key);
             let written = self.objects.put((SECRETS, &wanted.secret), secret, query).await;
             if written.map_err(|error| format!("failed to write the Secret: {error}"))? {

@@ -61,13 +61,16 @@ impl Https {
             let remedy = if causes.contains("UnknownIssuer") { remedy } else { "" };
             format!("failed to reach {uri}: {causes}{remedy}")
         };
+
         let response = self.pool.request(request).await.map_err(failed)?;
         let mut copy = Response::new(());
         (*copy.status_mut(), *copy.headers_mut()) = (response.status(), response.headers().clone());
+
         let retry_after = copy.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
         if let Some(time) = retry_after.filter(|_| !copy.status().is_success()).and_then(end_of) {
             self.retry_at.store(time, Ordering::Relaxed);
         }
+
         let body = read_body(response, MAX_RESPONSE).await?;
         Ok(copy.map(|()| body))
     }

@@ -53,6 +53,7 @@ pub async fn run(config: Option<Config>, client: Client, mut demand: watch::Rece
         started: now(),
         needs: BTreeMap::new(),
     });
+
     loop {
         let requests = demand.borrow_and_update().requests.clone();
         let pause = match &mut issuer {
@@ -70,6 +71,7 @@ pub async fn run(config: Option<Config>, client: Client, mut demand: watch::Rece
                 WHILE_READY
             }
         };
+
         tokio::select! {
             changed = demand.changed() => if changed.is_err() { return },
             () = sleep(pause) => {}
@@ -91,17 +93,19 @@ impl Issuer {
     /// next check.
     async fn check(
         &mut self,
-        all: &[Certificate],
+        certificates: &[Certificate],
         reports: &mut Reports,
     ) -> Result<Duration, BoxError> {
         let log = self.objects.read_log().await?;
         self.needs.retain(|_, (_, need, read)| read.elapsed() < pause_after(*need));
+
         let mut states = Vec::new();
         let mut due = Vec::new();
         let mut pause = WHILE_READY;
-        for wanted in all {
+        for wanted in certificates {
             let need = self.need(wanted).await?;
             let (state, delay) = self.state(wanted, need, &log);
+
             pause = pause.min(if delay == Some(Delay::Locked) {
                 WHILE_LOCKED
             } else {
@@ -110,15 +114,19 @@ impl Issuer {
             if state == State::Pending && delay.is_none() && !wanted.is_pending {
                 due.push((need, log.attempts_of(&wanted.secret.namespace), wanted));
             }
+
             for (requester, refusals) in &wanted.requesters {
-                states.extend(refusals.iter().map(|why| (requester, State::Problem(why.clone()))));
+                states.extend(
+                    refusals.iter().map(|refusal| (requester, State::Problem(refusal.clone()))),
+                );
                 states.push((requester, state.clone()));
             }
         }
+
         reports.record(states);
-        let Some((need, _, wanted)) = due.into_iter().min_by_key(|it| (it.0, it.1)) else {
-            return Ok(pause);
-        };
+        let most_urgent = due.into_iter().min_by_key(|&(need, attempts, _)| (need, attempts));
+        let Some((need, _, wanted)) = most_urgent else { return Ok(pause) };
+
         // The Secret is read after the log. If the log is still current when the lock is taken, no
         // other server has written the Secret since.
         self.needs.remove(&wanted.secret);
@@ -144,8 +152,10 @@ impl Issuer {
 
     fn state(&self, wanted: &Certificate, need: Need, log: &OrderLog) -> (State, Option<Delay>) {
         let directory = &self.config.directory;
-        let problem =
-            |why: &str| (State::Problem(format!("Secret {}: {why}", wanted.secret.name)), None);
+        let problem = |detail: &str| {
+            (State::Problem(format!("Secret {}: {detail}", wanted.secret.name)), None)
+        };
+
         match need {
             Need::Nothing => (State::Ready, None),
             Need::Foreign => problem("knarr did not create it: delete it, or name another"),
@@ -153,7 +163,7 @@ impl Issuer {
                 problem("the servers differ in --acme-directory")
             }
             _ => match log.delay(wanted, need, directory, now()) {
-                Some(Delay::BackOff(why)) => problem(&why),
+                Some(Delay::BackOff(detail)) => problem(&detail),
                 delay => (State::Pending, delay),
             },
         }

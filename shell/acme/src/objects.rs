@@ -37,6 +37,7 @@ impl Objects {
             true => (Method::Post, resource.path(&key.namespace)),
             false => (Method::Put, resource.object_path(key, "")),
         };
+
         match self.0.request(&ApiRequest::new(method, path + query, Some(object))).await {
             Err(error) if error.is(Reason::Conflict) || error.is(Reason::AlreadyExists) => {
                 Ok(false)

@@ -20,6 +20,7 @@ pub(crate) async fn order(
 ) -> Result<(String, String), BoxError> {
     let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
     let mut order = account.new_order(&NewOrder::new(&identifiers)).await?;
+
     let mut authorizations = order.authorizations();
     while let Some(mut authorization) = authorizations.next().await.transpose()? {
         if authorization.status == AuthorizationStatus::Pending {
@@ -27,13 +28,17 @@ pub(crate) async fn order(
             challenge.ok_or("the CA offers no HTTP-01 challenge")?.set_ready().await?;
         }
     }
+
     let status = order.poll_ready(&POLLING).await;
     if !matches!(status, Ok(OrderStatus::Ready)) {
         let order = account.order(order.url().to_owned()).await?;
-        let why = validation_error(order, failed).await?;
-        let why = why.or_else(|| status.err().map(|error| error.to_string()));
-        return Err(why.unwrap_or_else(|| "the CA has declared the order invalid".into()).into());
+        let reason = validation_error(order, failed).await?;
+        let reason = reason.or_else(|| status.err().map(|error| error.to_string()));
+        return Err(reason
+            .unwrap_or_else(|| "the CA has declared the order invalid".into())
+            .into());
     }
+
     let key = order.finalize().await?;
     Ok((order.poll_certificate(&POLLING).await?, key))
 }
@@ -44,18 +49,19 @@ async fn validation_error(
     failed: &mut BTreeSet<String>,
 ) -> Result<Option<String>, BoxError> {
     let mut authorizations = order.authorizations();
-    let mut first = None;
+    let mut first_error = None;
     while let Some(authorization) = authorizations.next().await.transpose()? {
         let Some(problem) = authorization.challenges.iter().find_map(|it| it.error.as_ref()) else {
             continue;
         };
+
         let host = authorization.identifier().to_string();
-        first.get_or_insert(format!(
+        first_error.get_or_insert(format!(
             "the CA could not validate {host}, whose DNS records must lead to port 80 of the \
              gateway: {}",
             problem.detail.as_deref().unwrap_or_default()
         ));
         failed.insert(host);
     }
-    Ok(first)
+    Ok(first_error)
 }

@@ -35,17 +35,19 @@ impl Reports {
 
     /// Records the states of all requesters, which may have several each.
     pub(crate) fn record<'a>(&mut self, states: impl IntoIterator<Item = (&'a Requester, State)>) {
-        let mut all = BTreeMap::<&Requester, BTreeSet<State>>::new();
+        let mut by_requester = BTreeMap::<&Requester, BTreeSet<State>>::new();
         for (requester, state) in states {
-            all.entry(requester).or_default().insert(state);
+            by_requester.entry(requester).or_default().insert(state);
         }
-        self.recorded.retain(|requester, _| all.contains_key(requester));
-        for (requester, states) in all {
+        self.recorded.retain(|requester, _| by_requester.contains_key(requester));
+
+        for (requester, states) in by_requester {
             let problems = states.iter().filter_map(|state| match state {
-                State::Problem(why) => Some(why.as_str()),
+                State::Problem(problem) => Some(problem.as_str()),
                 State::Pending | State::Ready => None,
             });
             let problems = Vec::from_iter(problems.take(MAX_PROBLEMS)).join("; ");
+
             if !problems.is_empty() {
                 self.event(requester, EventKind::Warning, NOT_ISSUED, problems);
             } else if !states.contains(&State::Pending) {

@@ -114,6 +114,7 @@ impl Remote {
             let answer = self.send_to(&server, method, target, headers, body.clone()).await;
             let code = answer.as_ref().ok().map(|answer| answer.status().as_u16());
             crate::metrics::record(&server.url, method, code, began);
+
             let is_unavailable =
                 |it: &http::Response<_>| it.status() == StatusCode::SERVICE_UNAVAILABLE;
             // A 503 to a read may come from an aggregated API, and then a failover does not help.
@@ -123,6 +124,7 @@ impl Remote {
             {
                 server.fail_over();
             }
+
             match answer {
                 Ok(answer) => return Ok((answer, server)),
                 Err(error) if error.allows_failover(method) && attempts < server.server_count => {
@@ -149,7 +151,7 @@ impl Remote {
         Headers { accept, content_type, agent }: Headers<'_>,
         body: Payload,
     ) -> Result<http::Response<Incoming>, SendError> {
-        let aborted = |why: &dyn std::fmt::Display| SendError::Aborted(why.to_string());
+        let aborted = |error: &dyn std::fmt::Display| SendError::Aborted(error.to_string());
         let session = lock(&self.session).clone();
         let mut request = http::Request::builder()
             .method(http_method(method))
@@ -159,15 +161,18 @@ impl Remote {
             .header(CONTENT_TYPE, content_type)
             .body(body)
             .map_err(|error| aborted(&error))?;
+
         let authorized =
             tokio::time::timeout(PLUGIN_TIMEOUT, session.authorize(request.headers_mut()));
         let authorized =
             authorized.await.map_err(|_| aborted(&"the credential plugin timed out"))?;
-        let (connections, credentials) = authorized.map_err(|why| aborted(&why))?;
+        let (connections, credentials) = authorized.map_err(|error| aborted(&error))?;
+
         let connection =
             if server.server_count > 1 { &connections.several } else { &connections.only };
         let sent = tokio::time::timeout(connections.timeout, connection.send(&server.url, request));
         let answer = sent.await.map_err(|_| aborted(&"request timed out"))?;
+
         if answer.as_ref().is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED) {
             credentials.reject();
         }
@@ -186,7 +191,8 @@ impl Remote {
         let headers = Headers { content_type, agent, ..Headers::DEFAULT };
         let (response, _) = self.request(method, target, headers, whole(body)).await?;
         let code = response.status().as_u16();
-        let unknown = |why: String| ClientError::Unknown(why);
+
+        let unknown = |message: String| ClientError::Unknown(message);
         let body = tokio::time::timeout(RESPONSE_TIMEOUT, response.into_body().collect()).await;
         let body = body.map_err(|_| unknown("incomplete response".to_owned()))?;
         Ok((code, body.map_err(|error| unknown(error.to_string()))?.to_bytes()))

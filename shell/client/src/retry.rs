@@ -31,6 +31,7 @@ pub async fn retry<T, E: Display, F: Future<Output = Result<T, E>>>(
 ) -> Result<T, E> {
     let start = Instant::now();
     let mut backoff = Backoff::new(FIRST_DELAY, MAX_DELAY);
+
     loop {
         match request().await {
             Err(error) if is_transient(&error) && start.elapsed() < timeout => {
@@ -53,14 +54,15 @@ mod tests {
         let refused = |reason| ClientError::Refused(Status::new(reason, ""));
         for (timeout, expected) in [(60, Reason::Forbidden), (0, Reason::ServiceUnavailable)] {
             let start = Instant::now();
-            let asked = &std::cell::Cell::new(0);
+            let attempts = &std::cell::Cell::new(0);
             let request = || async move {
-                Err::<(), _>(match asked.replace(asked.get() + 1) {
+                Err::<(), _>(match attempts.replace(attempts.get() + 1) {
                     0 => refused(Reason::ServiceUnavailable),
                     1 => ClientError::Unknown("connection refused".to_owned()),
                     _ => refused(Reason::Forbidden),
                 })
             };
+
             let result = retry(Duration::from_secs(timeout), request, is_transient).await;
             assert!(result.unwrap_err().is(expected));
             assert!(timeout == 0 || start.elapsed() >= FIRST_DELAY * 3, "no back-off");

@@ -70,6 +70,7 @@ impl<T> Session<T> {
         for (name, value) in &self.impersonation {
             headers.append(name, value.clone());
         }
+
         Ok((self.connections(credentials.client.as_ref())?, credentials))
     }
 
@@ -126,9 +127,11 @@ mod tests {
         let signed = authority.issue(&identity, Usage::Server).unwrap();
         let mut tls = (*knarr_pki::server_config(&signed, Clients::Anyone).unwrap()).clone();
         tls.alpn_protocols.clear();
+
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || serve(&listener, &Arc::new(tls)));
+
         std::fs::write(dir.path().join("trusted"), authority.certificate()).unwrap();
         let text = format!(
             "clusters: [cluster: {{server: 'https://{address}', proxy-url: 'http://{address}', \
@@ -136,9 +139,11 @@ mod tests {
              users: [user: {{token: t, as: ada, as-groups: [a, b]}}]\n"
         );
         std::fs::write(dir.path().join("config"), text).unwrap();
+
         let client = Client::connect(&Kubeconfig::read(&dir.path().join("config")).unwrap());
         let answer = client.unwrap().send(Method::Get, "/", crate::JSON, Bytes::new()).await;
         let answer = String::from_utf8(answer.unwrap().to_vec()).unwrap();
+
         assert!(answer.starts_with(&format!("CONNECT {address} ")), "{answer}");
         for header in ["authorization: Bearer t", "impersonate-user: ada", "impersonate-group: b"] {
             assert!(answer.contains(header), "{answer}");

@@ -128,6 +128,7 @@ impl WatchStream {
             return Ok(item);
         }
         self.first.shrink_to_fit();
+
         match &mut self.source {
             Source::InProcess(watcher) => watcher.next().await,
             Source::Remote(body, lines, server) => tokio::select! {
@@ -155,6 +156,7 @@ async fn next_item(
         if let Some(item) = lines.next_item()? {
             return Ok(item);
         }
+
         let frame = body.frame().await.ok_or(WatchError::Closed)?;
         let frame = frame.inspect_err(|_| server.into_iter().for_each(Current::fail_over));
         let frame = frame.map_err(|_| WatchError::Closed)?;
@@ -248,6 +250,7 @@ fn parse(line: &Bytes) -> Result<StreamItem, WatchError> {
     let head: Head = serde_json::from_str(text).map_err(garbled)?;
     let metadata = head.metadata.as_ref();
     let revision = metadata.and_then(|m| m.resource_version.as_ref()?.parse().ok());
+
     let event = match parsed.kind {
         "ADDED" => EventType::Added,
         "MODIFIED" => EventType::Modified,
@@ -261,6 +264,7 @@ fn parse(line: &Bytes) -> Result<StreamItem, WatchError> {
             return Ok(StreamItem::Bookmark { revision: revision.unwrap_or(0), initial_end });
         }
     };
+
     let object = line.slice_ref(text.as_bytes());
     Ok(StreamItem::Event { event, object, revision: revision.unwrap_or(0) })
 }

@@ -51,6 +51,7 @@ impl WatchPacer {
         if let Some(backoff) = backoff.as_mut() {
             backoff.sleep().await;
         }
+
         let Ok(result) = timeout(self.max_turn, &mut attempt).await else {
             drop(backoff);
             return attempt.await;

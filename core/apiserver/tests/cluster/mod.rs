@@ -197,6 +197,7 @@ impl Cluster {
             past_keys: 0,
             audit: None,
         };
+
         bootstrap::objects(&cluster.config).iter().for_each(|object| cluster.create(object));
         cluster.begin_at(FIRST_REVISION - 1);
         cluster.create(&json!({"apiVersion": "v1", "kind": "ServiceAccount",
@@ -216,9 +217,11 @@ impl Cluster {
                 true => vec![Op::Delete { range }],
                 false => vec![put],
             };
+
             let txn = Txn { compare: vec![], success, failure: vec![] };
             self.keyspace.get().apply(self.index, &Command::Txn(txn)).unwrap();
         }
+
         self.seed = revision;
     }
 
@@ -281,15 +284,16 @@ impl Cluster {
 
     /// Creates an object as an administrator.
     pub fn create(&mut self, object: &Value) {
-        let word = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or("");
-        let api_version = word("/apiVersion");
-        let namespace = word("/metadata/namespace");
-        let plural = self.views.catalog.kind(api_version, word("/kind")).unwrap().plural.clone();
+        let text_at = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or("");
+        let api_version = text_at("/apiVersion");
+        let namespace = text_at("/metadata/namespace");
+        let plural = self.views.catalog.kind(api_version, text_at("/kind")).unwrap().plural.clone();
         let root = if api_version.contains('/') { "apis" } else { "api" };
         let path = match namespace {
             "" => format!("/{root}/{api_version}/{plural}"),
             namespace => format!("/{root}/{api_version}/namespaces/{namespace}/{plural}"),
         };
+
         let mut sent = Sent::new(Method::Post, &path);
         sent.body = object.to_string();
         let response = self.call(sent.request(), &sent.body);
@@ -304,6 +308,7 @@ impl Cluster {
         let response = self.call(request, &sent.body);
         trail.responded(response.code);
         trail.completed(self.now);
+
         let mut lines = core::mem::take(&mut self.asked);
         lines.extend(trail.take().iter().map(|event| format!("audit: {}", event.to_json())));
         lines.extend(response.warnings.iter().map(|warning| format!("warning: {warning}")));
@@ -337,6 +342,7 @@ impl Cluster {
     fn drive<T>(&mut self, mut call: Call<T>, body: &str) -> T {
         let mut answer = None;
         self.seed += 1;
+
         loop {
             match self.step(&mut call, answer) {
                 Step::Reply(reply) => return reply,
@@ -354,6 +360,7 @@ impl Cluster {
     fn step<T>(&mut self, call: &mut Call<T>, answer: Option<Answer>) -> Step<T> {
         let snapshot = self.keyspace.snapshot();
         Arc::make_mut(&mut self.views).advance(&snapshot);
+
         let views = self.views.clone();
         let config = self.config.clone();
         let seed = scattered(self.seed);
@@ -385,20 +392,22 @@ impl Cluster {
     pub fn race(&mut self, first: &Sent, second: &Sent) -> [(u16, Value); 2] {
         let mut calls = [first, second].map(|sent| Call::new(sent.request()));
         self.seed += 1;
-        let mut answers = [(0, first), (1, second)].map(|(at, sent)| {
-            self.step(&mut calls[at], None);
-            self.step(&mut calls[at], Some(Answer::Seat(Ok(()))));
+
+        let mut txns = [(0, first), (1, second)].map(|(index, sent)| {
+            self.step(&mut calls[index], None);
+            self.step(&mut calls[index], Some(Answer::Seat(Ok(()))));
             let body = Answer::Body(Ok(Bytes::from(sent.body.clone()).into()));
-            match self.step(&mut calls[at], Some(body)) {
+            match self.step(&mut calls[index], Some(body)) {
                 Step::Ask(Ask::Commit(txn)) => Some(txn),
                 other => panic!("{other:?} is no decision"),
             }
         });
-        let mut finish = |cluster: &mut Cluster, at: usize| {
-            let mut answer = cluster.commit(answers[at].take().unwrap());
+
+        let mut finish = |cluster: &mut Cluster, index: usize| {
+            let mut answer = cluster.commit(txns[index].take().unwrap());
             loop {
                 cluster.seed += 1;
-                answer = match cluster.step(&mut calls[at], Some(answer)) {
+                answer = match cluster.step(&mut calls[index], Some(answer)) {
                     Step::Ask(ask) => cluster.answer(ask, ""),
                     Step::Reply(response) => {
                         let body = serde_json::from_slice(&response.bytes().unwrap()).unwrap();
@@ -407,6 +416,7 @@ impl Cluster {
                 };
             }
         };
+
         let late = finish(self, 1);
         let early = finish(self, 0);
         [early, late]
@@ -438,6 +448,7 @@ impl Cluster {
         ) {
             self.asked.push(format!("ask: {ask:?}"));
         }
+
         match ask {
             Ask::Body => {
                 self.bodies += 1;
@@ -446,8 +457,8 @@ impl Cluster {
             Ask::Commit(txn) => self.commit(txn),
             Ask::Seat(..) => Answer::Seat(Ok(())),
             Ask::Pause | Ask::Yield | Ask::QuotaTurn(_) => Answer::Paused,
-            Ask::Authorize(asked) => {
-                Answer::Authorized(asked.iter().map(webhook_verdict).collect())
+            Ask::Authorize(questions) => {
+                Answer::Authorized(questions.iter().map(webhook_verdict).collect())
             }
             Ask::Past { range, at, limit, .. } => Answer::Past(self.look_back(&range, at, limit)),
             Ask::ResourceMetrics(_) => Answer::ResourceMetrics(self.metrics().into()),
@@ -459,13 +470,13 @@ impl Cluster {
                 let parts: Vec<&str> = token.split('/').collect();
                 Answer::Verified(match parts[..] {
                     [namespace, name, uid] => {
-                        let whose = Credential::ServiceAccount(Claims {
+                        let credential = Credential::ServiceAccount(Claims {
                             namespace: namespace.into(),
                             name: name.into(),
                             uid: uid.into(),
                             ..Claims::default()
                         });
-                        Some((whose, audiences.into_iter().take(1).collect()))
+                        Some((credential, audiences.into_iter().take(1).collect()))
                     }
                     _ => None,
                 })
@@ -480,19 +491,23 @@ impl Cluster {
         let review: Value = serde_json::from_slice(body).unwrap();
         let ca = if ca_bundle.is_empty() { "the system's CAs" } else { "its CA" };
         self.asked.push(format!("POST {url} at {address} by {ca} within {timeout:?}: {review}"));
-        let known = self.webhooks.iter().rev().find(|(start, _)| url.starts_with(start));
-        let mut response = known.map_or(json!({"error": "connection refused"}), |(_, r)| r.clone());
-        if let Some(why) = response["error"].as_str() {
-            return Err(why.into());
+
+        let scripted = self.webhooks.iter().rev().find(|(start, _)| url.starts_with(start));
+        let mut response =
+            scripted.map_or(json!({"error": "connection refused"}), |(_, r)| r.clone());
+        if let Some(error) = response["error"].as_str() {
+            return Err(error.into());
         }
         if review["kind"] == "ConversionReview" {
             return Ok(WebhookResponse { code: 200, body: convert(&review, response) });
         }
+
         if let Some(patch) = response["patch"].as_array() {
             let patch = serde_json::to_vec(patch).unwrap();
             response["patch"] = base64::prelude::BASE64_STANDARD.encode(patch).into();
             response["patchType"] = "JSONPatch".into();
         }
+
         let code = response["code"].as_u64().unwrap_or(200) as u16;
         response["uid"] = review["request"]["uid"].clone();
         let answer = json!({"kind": "AdmissionReview", "apiVersion": review["apiVersion"],
@@ -511,23 +526,23 @@ impl Cluster {
             Moment::Revision(revision) => (revision, None),
             Moment::Time(time) => (Revision(time.as_second() as u64), Some(time)),
         };
+
         let memory = self.keyspace.get();
         let keyspace = self.archive.as_ref().unwrap_or(&memory);
-        match revision > keyspace.revision() {
-            true => Err(PastRefusal::Future(keyspace.revision())),
-            false if revision < keyspace.floor() => {
-                Err(PastRefusal::Gone("history begins later".into()))
-            }
-            false => {
-                let kvs = keyspace.held_at(range, revision, limit);
-                self.past_keys += kvs.len();
-                Ok(PastRange { revision, time, kvs })
-            }
+        if revision > keyspace.revision() {
+            return Err(PastRefusal::Future(keyspace.revision()));
         }
+        if revision < keyspace.floor() {
+            return Err(PastRefusal::Gone("history begins later".into()));
+        }
+
+        let kvs = keyspace.held_at(range, revision, limit);
+        self.past_keys += kvs.len();
+        Ok(PastRange { revision, time, kvs })
     }
 
     fn open(&mut self, mut spec: WatchSpec) -> String {
-        let at = self.keyspace.get().revision();
+        let current = self.keyspace.get().revision();
         let mut out = vec![Bytes::from_static(b"200 watch\n")];
         let after = match spec.start {
             WatchStart::After(revision) => revision,
@@ -538,11 +553,12 @@ impl Cluster {
                     spec.event_sent();
                 }
                 if spec.mark_initial {
-                    spec.bookmark(at, true, &mut out);
+                    spec.bookmark(current, true, &mut out);
                 }
-                at
+                current
             }
         };
+
         self.watch = Some((spec, after));
         String::from_utf8(out.concat()).unwrap()
     }
@@ -563,9 +579,10 @@ impl Cluster {
     pub fn events(&mut self) -> String {
         let (spec, after) = self.watch.clone().expect("WATCH comes before EVENTS");
         let upto = self.keyspace.get().revision();
+
         let mut out = Vec::new();
-        let found = self.keyspace.get().events(&spec.range, after, upto, usize::MAX);
-        match found {
+        let history = self.keyspace.get().events(&spec.range, after, upto, usize::MAX);
+        match history {
             Ok(mut batch) => {
                 let objects = spec.extract_objects(&mut batch.events);
                 let objects = self.served(&spec, objects);
@@ -577,6 +594,7 @@ impl Cluster {
             }
             Err(compacted) => out.push(spec.expired(after, compacted.oldest)),
         }
+
         self.watch = Some((spec.clone(), upto));
         if spec.bookmarks {
             spec.bookmark(upto, false, &mut out);
@@ -609,8 +627,8 @@ fn convert(review: &Value, mut response: Value) -> Bytes {
     let convert = |object: &Value| {
         let mut object = object.clone();
         let mut take = |field| object.as_object_mut().unwrap().remove(field);
-        if let Some(both) = take("hostPort") {
-            let (host, port) = both.as_str().unwrap().split_once(':').unwrap();
+        if let Some(host_port) = take("hostPort") {
+            let (host, port) = host_port.as_str().unwrap().split_once(':').unwrap();
             (object["host"], object["port"]) = (host.into(), port.into());
         } else if let (Some(host), Some(port)) = (take("host"), take("port")) {
             let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -619,6 +637,7 @@ fn convert(review: &Value, mut response: Value) -> Bytes {
         object["apiVersion"] = request["desiredAPIVersion"].clone();
         object
     };
+
     if response["convertedObjects"].is_null() {
         let objects = request["objects"].as_array().unwrap();
         response["convertedObjects"] = objects.iter().map(convert).collect();
@@ -629,6 +648,7 @@ fn convert(review: &Value, mut response: Value) -> Bytes {
     if response["uid"].is_null() {
         response["uid"] = request["uid"].clone();
     }
+
     let answer = json!({"kind": "ConversionReview", "apiVersion": review["apiVersion"],
         "response": response});
     answer.to_string().into()
@@ -646,6 +666,7 @@ fn worded(response: &Response, show: Option<&[String]>) -> String {
     let Ok(tree) = serde_json::from_slice::<Value>(&bytes) else {
         return format!("{} {}", response.code, String::from_utf8_lossy(&bytes));
     };
+
     let code = response.code;
     match show {
         Some(pointers) if code < 400 => {
@@ -666,11 +687,12 @@ fn refusal(code: u16, status: &Value) -> String {
     let named = causes.filter(|causes| causes.iter().all(|cause| cause["field"].is_string()));
     match named.filter(|causes| !causes.is_empty()) {
         Some(causes) => lines.extend(causes.iter().map(|cause| {
-            let word = |key: &str| cause[key].as_str().unwrap_or_default();
-            format!("  {} {}: {}", word("reason"), word("field"), word("message"))
+            let text_of = |key: &str| cause[key].as_str().unwrap_or_default();
+            format!("  {} {}: {}", text_of("reason"), text_of("field"), text_of("message"))
         })),
         None => lines.push(format!("  {}", status["message"].as_str().unwrap_or_default())),
     }
+
     if let Some(details) = status.get("details").filter(|_| code != 422) {
         lines.push(format!("  {details}"));
     }

@@ -34,12 +34,14 @@ pub fn writes(number: usize) -> [(&'static str, Sent); 6] {
         content_type: "application/strategic-merge-patch+json".into(),
         ..sent(NODE, Method::Patch, &format!("{PODS}/{name}/status"), json!({"status": status}))
     };
+
     let binding = json!({"metadata": {"name": name}, "target": {"kind": "Node", "name": "n1"}});
     let bind = format!("{PODS}/{name}/binding");
     let renew = Sent {
         content_type: "application/merge-patch+json".into(),
         ..sent(NODE, Method::Patch, &format!("{LEASES}/n1"), lease(number + 1))
     };
+
     [
         ("create", sent(CONTROLLER, Method::Post, PODS, pod(&name))),
         ("bind", sent("system:kube-scheduler", Method::Post, &bind, binding)),
@@ -58,6 +60,7 @@ fn pod(name: &str) -> Value {
         "resources": {"requests": {"cpu": "10m", "memory": "10Mi"}},
         "volumeMounts": [{"name": "config", "mountPath": "/var/config"},
             {"name": "secret", "mountPath": "/var/secret"}]});
+
     json!({"apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": name, "generateName": "web-7c5ddbdf54-", "ownerReferences": [owner],
             "labels": {"app": "web", "pod-template-hash": "7c5ddbdf54"}},
@@ -76,6 +79,7 @@ fn status(is_running: bool) -> Value {
     ];
     let conditions = conditions
         .map(|(kind, status)| json!({"type": kind, "status": status, "lastTransitionTime": NOW}));
+
     let state = match is_running {
         true => json!({"running": {"startedAt": NOW}}),
         false => json!({"waiting": {"reason": "ContainerCreating"}}),

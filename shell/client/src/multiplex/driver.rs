@@ -90,9 +90,11 @@ impl Driver {
                 Ok((response, server)) => return Some((response, server, upload)),
                 Err(error) => error.to_string(),
             };
+
             debug!(error, "failed to open the watch stream; will retry");
             *lock(state) = State::Connecting(Some(error));
             backoff.sleep().await;
+
             self.apply_queued();
             self.unsent.retain(|id| self.watches.contains_key(id));
             self.out.clear();
@@ -109,6 +111,7 @@ impl Driver {
         let mut decoder = Decoder::new(MAX_LINE);
         // A single server's connection has timeouts that are too long for failover.
         let mut gets_alternatives = std::pin::pin!(server.gets_alternatives());
+
         loop {
             self.flush(upload);
             let paused_until = self.paused_until;
@@ -116,6 +119,7 @@ impl Driver {
                 sleep_until(paused_until?).await;
                 Some(())
             };
+
             tokio::select! {
                 command = self.commands.recv() => match command {
                     Some(command) => self.apply(command),
@@ -159,6 +163,7 @@ impl Driver {
     /// Sends all queued commands in one write, so that the server admits the watches as a batch.
     fn flush(&mut self, upload: &UnboundedSender<Bytes>) {
         self.apply_queued();
+
         if self.paused_until.is_none() {
             let pending = |id| Some((id, &self.watches.get(&id)?.pending.as_ref()?.0));
             let mut unsent: Vec<_> =
@@ -169,6 +174,7 @@ impl Driver {
                 Kind::Watch.write(id, target.as_bytes(), &mut self.out);
             }
         }
+
         if !self.out.is_empty() {
             // If the request has failed, so does the response.
             upload.send(std::mem::take(&mut self.out).into()).ok();
@@ -206,9 +212,11 @@ impl Driver {
             401 | 421 | 503 => Outcome::UseStandardWatch,
             _ => Outcome::Refused(ClientError::of_answer(code, body)),
         };
+
         if let Some((_, reply)) = self.watches.get_mut(&id).and_then(|it| it.pending.take()) {
             reply.send(outcome).ok();
         }
+
         if code != 200 {
             self.watches.remove(&id);
         } else if self.paused_until.is_none() {
@@ -251,17 +259,21 @@ mod tests {
             commands.send(Command::Watch(id, entry)).unwrap();
             outcome
         };
+
         let mut outcomes = [watch(1), watch(2)];
         driver.flush(&upload);
         assert_eq!(sent.try_recv().unwrap(), "watch 1 2\n/awatch 2 2\n/a");
+
         driver.answer(1, 200, b"");
         driver.answer(2, 429, b"");
         assert!(matches!(outcomes[0].try_recv(), Ok(Outcome::Granted)));
         assert!(outcomes[1].try_recv().is_err());
+
         watch(3);
         commands.send(Command::Cancel(1)).unwrap();
         driver.flush(&upload);
         assert_eq!(sent.try_recv().unwrap(), "cancel 1 0\n");
+
         driver.paused_until = None;
         driver.flush(&upload);
         assert_eq!(sent.try_recv().unwrap(), "watch 2 2\n/awatch 3 2\n/a");
