@@ -34,7 +34,7 @@ pub(crate) fn validate(
     }
 
     let message = "only dynamically provisioned pvc can be resized and the storageclass that \
-               provisions the pvc must support resize";
+                   provisions the pvc must support resize";
     Err(attributes.forbidden(claim, message))
 }
 

@@ -163,8 +163,8 @@ fn foreign_secret(pod: &Value, account: &Value, lists: &[&str]) -> Option<String
     let (index, secret) =
         pulled.find(|(_, secret)| !pull_secrets.contains(&text(secret, "/name")))?;
     Some(format!(
-        "imagePullSecrets[{index}].name=\"{}\" is not allowed because service account {account} does \
-         not reference that imagePullSecret",
+        "imagePullSecrets[{index}].name=\"{}\" is not allowed because service account {account} \
+         does not reference that imagePullSecret",
         text(secret, "/name")
     ))
 }

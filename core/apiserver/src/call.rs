@@ -152,7 +152,7 @@ async fn dispatch(
     let is_table = !kind.serves("get") && Rendering::of(&request.accept) != Rendering::Object;
     if is_table || !flow::is_session(&info) && !Rendering::is_known(&request.accept) {
         let message = "only the following media types are accepted: application/json, \
-                   application/yaml, application/vnd.kubernetes.protobuf";
+                       application/yaml, application/vnd.kubernetes.protobuf";
         return Err(Status::new(Reason::NotAcceptable, message));
     }
 

@@ -44,8 +44,8 @@ pub(crate) fn charge_budget(ctx: &Context, pod: &Value) -> Result<Option<Charge>
     let mut matching = budgets.filter(|(budget, _)| selects(budget));
     let Some((mut budget, kv)) = matching.next() else { return Ok(None) };
     if matching.next().is_some() {
-        let message = "This pod has more than one PodDisruptionBudget, which the eviction subresource \
-                   does not support.";
+        let message = "This pod has more than one PodDisruptionBudget, which the eviction \
+                       subresource does not support.";
         return Err(Status::new(Reason::Unknown, message));
     }
 

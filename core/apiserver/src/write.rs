@@ -284,8 +284,8 @@ impl Write {
             conflicting = Some(self.conflicting_object(response)?);
         }
 
-        let message = "the object has been modified; please apply your changes to the latest version \
-                   and try again";
+        let message = "the object has been modified; please apply your changes to the latest \
+                       version and try again";
         Err(Status::conflict(self.kind.group_resource(), &self.target.name, message))
     }
 

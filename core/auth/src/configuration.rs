@@ -88,7 +88,7 @@ struct JwtAuthenticator {
 }
 
 impl Configuration {
-    /// Parses a configuration. `cluster_issuer` is the cluster's own issuer, which no entry may use.
+    /// Parses a configuration. No entry may use `cluster_issuer`.
     ///
     /// # Errors
     /// If the input is invalid; the error describes the problem.

@@ -240,8 +240,8 @@ impl Provider {
             }
             if !sizes.contains(&key.secret.len()) {
                 return Err(format!(
-                    "{name}.keys[{index}].secret: Invalid value: \"REDACTED\": secret is not of the \
-                     expected length, got {}, expected one of {sizes:?}",
+                    "{name}.keys[{index}].secret: Invalid value: \"REDACTED\": secret is not of \
+                     the expected length, got {}, expected one of {sizes:?}",
                     key.secret.len()
                 ));
             }

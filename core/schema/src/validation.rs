@@ -125,7 +125,7 @@ impl Validator {
 
         if causes.iter().any(|cause| BLOCKING.contains(&cause.kind)) {
             let detail = "some validation rules were not checked because the object was invalid; \
-                       correct the existing errors to complete validation";
+                          correct the existing errors to complete validation";
             causes.push(Cause::invalid(NO_FIELD, &Value::Null, detail));
             return Vec::new();
         }

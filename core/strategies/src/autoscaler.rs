@@ -60,8 +60,8 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     let scales_from_zero =
         |entry: Part<'_>| ["Object", "External"].contains(&entry.get("type").text());
     if min.int() == Some(0) && !metrics.items().any(scales_from_zero) {
-        let detail = "must specify at least one Object or External metric to support scaling to zero \
-                   replicas";
+        let detail = "must specify at least one Object or External metric to support scaling to \
+                      zero replicas";
         metrics.forbidden(detail, out);
     }
 

@@ -540,7 +540,7 @@ fn zone(zone: &Part<'_>, out: &mut Vec<Cause>) {
         "" => zone.invalid("timeZone must be nil or non-empty string", out),
         _ if name.eq_ignore_ascii_case("local") => {
             let detail = "timeZone must be an explicit time zone as defined in \
-                       https://www.iana.org/time-zones";
+                          https://www.iana.org/time-zones";
             zone.invalid(detail, out);
             // Go's time zone lookup accepts `Local`.
             if name != "Local" {

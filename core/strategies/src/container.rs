@@ -370,8 +370,8 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
             None => name.not_found(out),
             Some(volume) if is_claim(volume) => {}
             Some(_) => {
-                let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral \
-                           for block mode";
+                let detail = "can only use volume source type of PersistentVolumeClaim or \
+                              Ephemeral for block mode";
                 name.invalid(detail, out);
             }
         }

@@ -51,7 +51,7 @@ fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let was_preserving = live.is_some_and(|live| live["spec"]["preserveUnknownFields"] == true);
     if spec.value["preserveUnknownFields"] == true && !was_preserving {
         let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in \
-                   spec.versions[*].schema instead";
+                      spec.versions[*].schema instead";
         spec.get("preserveUnknownFields").invalid(detail, out);
     }
 
@@ -255,7 +255,7 @@ fn selectable(fields: &Part<'_>, schema: &Value, out: &mut Vec<Cause>) {
         }
         if !["string", "boolean", "integer"].iter().any(|ty| field_schema["type"] == *ty) {
             let detail = "must point to a field of type string, boolean or integer. Enum string \
-                       fields and strings with formats are allowed.";
+                          fields and strings with formats are allowed.";
             path.invalid(detail, out);
         }
         if !seen.insert(path.text()) {

@@ -156,7 +156,7 @@ pub(crate) fn domain_prefixed_path(part: &Part<'_>, out: &mut Vec<Cause>) {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(c);
     if !path.chars().all(is_plain) {
         let detail = "Invalid path (regex used for validation is \
-                   '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
+                      '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
         part.invalid_as(&path.into(), detail, out);
     }
 }

@@ -229,7 +229,7 @@ impl Update<'_> {
         }
         if !is_met && has_condition("Complete") && self.new["spec"]["successPolicy"].is_object() {
             let detail = "cannot set Complete=True for Job with SuccessPolicy unless \
-                       SuccessCriteriaMet=True";
+                          SuccessCriteriaMet=True";
             wrong(&conditions, detail, out);
         }
     }
@@ -276,7 +276,7 @@ impl Update<'_> {
         }
         if was("Complete") && !was("SuccessCriteriaMet") && is("SuccessCriteriaMet") {
             let detail = "cannot set SuccessCriteriaMet=True for Job already has Complete=true \
-                       conditions";
+                          conditions";
             wrong(&conditions, detail, out);
         }
     }

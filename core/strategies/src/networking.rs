@@ -375,7 +375,7 @@ pub(crate) fn service_cidr(tree: &Value, live: Option<&Value>, out: &mut Vec<Cau
 
     if cidrs.len() == 2 && families.len() == 1 {
         let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and \
-                   2001:db8::/64";
+                      2001:db8::/64";
         list.invalid(detail, out);
     }
 }

@@ -74,8 +74,8 @@ pub(crate) fn validate(schema: &Part<'_>, has_status: bool, out: &mut Vec<Cause>
 fn root(schema: &Part<'_>, out: &mut Vec<Cause>) {
     let ty = schema.get("type");
     if !ty.is_empty() && ty.text() != "object" {
-        let detail = "only \"object\" is allowed as the type at the root of the schema if the status \
-                   subresource is enabled";
+        let detail = "only \"object\" is allowed as the type at the root of the schema if the \
+                      status subresource is enabled";
         ty.invalid(detail, out);
     }
 
@@ -264,8 +264,8 @@ fn map(keys: &Part<'_>, items: &Part<'_>, out: &mut Vec<Cause>) {
         }
         let is_required = items.get("required").items().any(|name| name.text() == key);
         if property.is_set() && !is_required && !property.get("default").is_set() {
-            let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default \
-                       or be a required property";
+            let detail = "this property is in x-kubernetes-list-map-keys, so it must have a \
+                          default or be a required property";
             property.get("default").required(detail, out);
         }
         if property.value["nullable"] == true {

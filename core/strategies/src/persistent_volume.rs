@@ -211,7 +211,7 @@ pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     };
     if immutable_fields(live) != immutable_fields(tree) {
         let detail = "spec is immutable after creation except resources.requests and \
-                   volumeAttributesClassName for bound claims";
+                      volumeAttributesClassName for bound claims";
         root.get("spec").forbidden(detail, out);
     }
 

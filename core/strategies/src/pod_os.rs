@@ -128,7 +128,7 @@ fn host_processes(spec: &Part<'_>, contexts: &[Part<'_>], out: &mut Vec<Cause>) 
 
     if count > 0 && count < contexts.len() {
         let detail = "If pod contains any hostProcess containers then all containers must be \
-                   HostProcess containers";
+                      HostProcess containers";
         spec.invalid_as(&"".into(), detail, out);
     }
     if count > 0 && spec.value["hostNetwork"] != true {

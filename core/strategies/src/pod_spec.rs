@@ -236,7 +236,7 @@ fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
         match rule.get("operator").text() {
             "In" | "NotIn" if values.items().count() != 1 => {
                 let detail = "must be only one value when `operator` is 'In' or 'NotIn' for node \
-                           field selector";
+                              field selector";
                 values.required(detail, out);
             }
             "In" | "NotIn" => {}

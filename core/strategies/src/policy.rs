@@ -297,7 +297,7 @@ pub(crate) fn validating_binding(tree: &Value, out: &mut Vec<Cause>) {
 
     if seen.contains("Deny") && seen.contains("Warn") {
         let detail = "must not contain both Deny and Warn (repeating the same validation failure \
-                   information in the API response and headers serves no purpose)";
+                      information in the API response and headers serves no purpose)";
         actions.invalid(detail, out);
     }
     if seen.is_empty() {

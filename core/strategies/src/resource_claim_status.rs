@@ -242,7 +242,7 @@ pub(crate) fn validate(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
         };
         if !reserved.items().all(was_reserved) {
             let detail = "new entries may not be added while `deallocationRequested` or \
-                       `deletionTimestamp` are set";
+                          `deletionTimestamp` are set";
             reserved.forbidden(detail, out);
         }
     }

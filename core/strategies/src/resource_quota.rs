@@ -109,21 +109,21 @@ fn scope_selector(spec: &Part<'_>, out: &mut Vec<Cause>) {
             .map(|name| term.get(name).shown_at(format!("{}.{name}", terms.path())));
         if PLAIN.contains(&term.get("scopeName").text()) && operator.text() != "Exists" {
             let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, \
-                       ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, \
-                       ResourceQuotaScopeNotBestEffort or \
-                       ResourceQuotaScopeCrossNamespacePodAffinity";
+                          ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, \
+                          ResourceQuotaScopeNotBestEffort or \
+                          ResourceQuotaScopeCrossNamespacePodAffinity";
             operator.invalid(detail, out);
         }
 
         match operator.text() {
             "In" | "NotIn" if values.is_empty() => {
-                let detail = "must be at least one value when `operator` is 'In' or 'NotIn' for scope \
-                           selector";
+                let detail = "must be at least one value when `operator` is 'In' or 'NotIn' for \
+                              scope selector";
                 values.required(detail, out);
             }
             "Exists" | "DoesNotExist" if !values.is_empty() => {
-                let detail = "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope \
-                           selector";
+                let detail = "must be no value when `operator` is 'Exist' or 'DoesNotExist' for \
+                              scope selector";
                 values.invalid(detail, out);
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}

@@ -134,8 +134,8 @@ fn selections(
 fn slice_nodes(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let empty = "must be either unset or set to a non-empty string";
     let used = selections(spec, &SELECTIONS, empty, out);
-    let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is \
-               required";
+    let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` \
+                  is required";
     match &used[..] {
         [] => spec.required(detail, out),
         [_] => {}
@@ -256,14 +256,14 @@ fn device_nodes(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
     if !is_per_device {
         if fields.iter().any(|field| device.get(field).is_set()) {
             let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if \
-                       `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+                          `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
             device.invalid_as(&Value::Null, detail, out);
         }
         return;
     }
 
     let detail = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
-               `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+                  `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
     match &selections(device, fields, "must not be empty", out)[..] {
         [] => device.required(detail, out),
         [_] => {}

@@ -67,7 +67,7 @@ pub(crate) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
     let added = part.get("capabilities").get("add").texts();
     if denies_escalation && added.iter().any(|capability| capability == "CAP_SYS_ADMIN") {
         let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` \
-                   CAP_SYS_ADMIN";
+                      CAP_SYS_ADMIN";
         part.invalid_struct(&part.go_struct(&CONTEXT), detail, out);
     }
 

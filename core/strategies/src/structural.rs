@@ -114,7 +114,7 @@ fn check_type(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
         let properties = schema.get("properties");
         if !preserves && properties.is_empty() {
             let detail = "must not be empty if x-kubernetes-embedded-resource is true without \
-                       x-kubernetes-preserve-unknown-fields";
+                          x-kubernetes-preserve-unknown-fields";
             properties.required(detail, out);
         }
     } else if ty.is_empty() && !is_true("x-kubernetes-int-or-string") && !preserves {
@@ -159,7 +159,7 @@ fn metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     if level == Level::Root && !keywords.map(|(name, value)| (name.as_str(), value)).all(is_allowed)
     {
         let detail = "must not specify anything other than name and generateName, but metadata is \
-                   implicitly specified";
+                      implicitly specified";
         metadata.forbidden(detail, out);
     }
 }

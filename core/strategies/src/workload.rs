@@ -52,7 +52,7 @@ fn selector_stays(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-/// Validates a workload's selector and Pod template. `workload_kind` is the workload's kind.
+/// Validates a workload's selector and Pod template.
 fn selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mut Vec<Cause>) {
     let selector = spec.get("selector");
     let template = spec.get("template");
@@ -247,8 +247,8 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
     let spec = Part::root(tree).get("spec");
     let live = attributes.old;
     if spec.get("revisionHistoryLimit").int().is_some_and(|limit| limit < 0) {
-        let detail = "spec.revisionHistoryLimit: a negative value retains all historical revisions; a \
-                   value >= 0 is recommended";
+        let detail = "spec.revisionHistoryLimit: a negative value retains all historical \
+                      revisions; a value >= 0 is recommended";
         attributes.warn(detail.into());
     }
 
@@ -366,8 +366,8 @@ fn stateful_set_stays(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 
     if immutable_fields(spec.value) != immutable_fields(live) {
         let detail = "updates to statefulset spec for fields other than 'replicas', 'ordinals', \
-                   'template', 'updateStrategy', 'revisionHistoryLimit', \
-                   'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
+                      'template', 'updateStrategy', 'revisionHistoryLimit', \
+                      'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
         spec.forbidden(detail, out);
     }
 }

@@ -80,8 +80,8 @@ impl Encoding {
             }
             Body::Watch(_) if self == Self::Yaml => {
                 let message = "only the following media types are accepted: \
-                           application/json;stream=watch, \
-                           application/vnd.kubernetes.protobuf;stream=watch";
+                               application/json;stream=watch, \
+                               application/vnd.kubernetes.protobuf;stream=watch";
                 return Status::new(Reason::NotAcceptable, message).into();
             }
             Body::Watch(_) if self == Self::Protobuf => response.content_type = PROTOBUF_STREAM,

@@ -37,7 +37,11 @@ struct Component {
 
 impl Component {
     async fn call(&self, raw: RawRequest<'_>) -> Response {
-        let span = debug_span!("request", method = %http_method(raw.method), path = raw.target.split('?').next());
+        let span = debug_span!(
+            "request",
+            method = %http_method(raw.method),
+            path = raw.target.split('?').next()
+        );
 
         let response = self.server.call(self.request(raw)).instrument(span.clone()).await;
         debug!(parent: &span, code = response.code, user = %self.user.name, "in-process request");

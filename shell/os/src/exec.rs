@@ -53,7 +53,7 @@ impl Drop for Group {
     }
 }
 
-/// Runs a program with `input` on its standard input and `timeout` as its timeout.
+/// Runs a program with `input` on its standard input.
 ///
 /// # Errors
 /// It cannot be started, exceeds the output limit, or times out.

@@ -182,7 +182,8 @@ fn exempt_warning(object: &Value, policy: Policy, config: &PodSecurity) -> Optio
     let name = text(object, "/metadata/name");
     let labelled_modes = labelled_modes.join(", ");
     Some(format!(
-        "namespace {name:?} is exempt from Pod Security, and the policy ({labelled_modes}) will be ignored"
+        "namespace {name:?} is exempt from Pod Security, and the policy ({labelled_modes}) will be \
+         ignored"
     ))
 }
 

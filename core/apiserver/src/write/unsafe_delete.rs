@@ -27,7 +27,7 @@ impl Write {
         let live = self.live(&ctx);
         if readable(&self.kind, self.found(live.as_ref())?).is_ok() {
             let detail = "is exclusively used to delete corrupt object(s), try again by removing \
-                       this option";
+                          this option";
             let causes = [ignore_read_error_cause(detail)];
             return Err(Status::invalid(&self.kind, &self.target.name, &causes));
         }

@@ -39,7 +39,7 @@ struct Check {
 }
 
 impl Check {
-    /// Checks a schema's rules. `cardinality` is its maximum cardinality per object, if bounded. `uncorrelatable_list`
+    /// Checks a schema's rules. `cardinality` is its maximum cardinality per object, if bounded.
     /// `uncorrelatable_list` is the enclosing list whose elements have no matching old values.
     fn visit(
         &mut self,

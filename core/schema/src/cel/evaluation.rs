@@ -222,7 +222,7 @@ impl Findings {
             Ok(_) => return self.broken(rule, schema, place, variables),
             Err(Failure::OutOfBudget) => {
                 let detail = "validation failed due to running out of cost budget, no further \
-                            validation rules will be run";
+                              validation rules will be run";
                 (detail.to_string(), ControlFlow::Break(()))
             }
             Err(Failure::Failed(error @ Error::CostLimit)) => {

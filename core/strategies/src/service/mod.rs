@@ -266,7 +266,7 @@ fn policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
         }
     } else if port != 0 {
         let detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is \
-                   'Local'";
+                      'Local'";
         health.invalid(detail, out);
     }
 
