@@ -87,13 +87,15 @@ impl Authentication {
     pub(crate) fn new(config: AuthenticationConfig, old: Option<&Self>) -> Result<Self, PkiError> {
         let AuthenticationConfig { issuers, algorithms, webhook, hashes: _ } = config;
         let issuer = |authenticator: Authenticator| {
-            let known = old.into_iter().flat_map(|old| &old.issuers).map(|old| &old.signer);
-            let known = known.into_iter().find(|old| old.has_keys_of(&authenticator.issuer));
-            let keys = known.map(|old| old.keys.load_full()).unwrap_or_default();
+            let old_signers = old.into_iter().flat_map(|old| &old.issuers).map(|old| &old.signer);
+            let same_source =
+                old_signers.into_iter().find(|old| old.has_keys_of(&authenticator.issuer));
+            let keys = same_source.map(|old| old.keys.load_full()).unwrap_or_default();
             let signer = Signer::new(authenticator.issuer.clone(), algorithms.clone(), keys);
             tokio::spawn(Signer::prepare(Arc::downgrade(&signer)));
             Arc::new(Issuer { authenticator, signer, others: Mutex::default() })
         };
+
         let connect = |(config, ttl)| Ok::<_, PkiError>((ConfiguredWebhook::new(&config)?, ttl));
         Ok(Self {
             issuers: issuers.into_iter().map(issuer).collect(),
@@ -119,22 +121,25 @@ impl Authentication {
         if let Some(user) = self.users.get(token) {
             return user;
         }
+
         let claimed = unverified_issuer(token).unwrap_or_default();
         let mut issuers = self.issuers.iter();
-        if let Some(issuer) = issuers.find(|one| one.authenticator.issuer.url == claimed) {
+        if let Some(issuer) = issuers.find(|it| it.authenticator.issuer.url == claimed) {
             let user = issuer.user(token).await.map(authenticated);
-            let user = user.inspect_err(|why| debug!(issuer = claimed, %why, "a token")).ok()?;
+            let user =
+                user.inspect_err(|error| debug!(issuer = claimed, why = %error, "a token")).ok()?;
             self.users.put(token, Some(user.clone()), REMEMBERED);
             return Some(user);
         }
+
         let (webhook, ttl) = self.webhook.as_ref()?;
         match review(webhook, token).await {
             Ok(user) => {
                 self.users.put(token, user.clone(), *ttl);
                 user
             }
-            Err(why) => {
-                warn!(%why, "failed to authenticate a token with the webhook");
+            Err(error) => {
+                warn!(why = %error, "failed to authenticate a token with the webhook");
                 None
             }
         }
@@ -162,20 +167,22 @@ async fn review(webhook: &ConfiguredWebhook, token: &str) -> Result<Option<User>
         "metadata": {}, "spec": {"token": token}, "status": {"user": {}}});
     let answer = webhook.post(review.to_string().into(), PATIENCE).await?;
     let answer: Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
+
     let status = &answer["status"];
     if status["authenticated"] != true {
         return Ok(None);
     }
+
     let user = &status["user"];
-    let word = |key: &str| user[key].as_str().unwrap_or_default().to_owned();
+    let text_of = |key: &str| user[key].as_str().unwrap_or_default().to_owned();
     let strings = |list: &Value| -> Vec<String> {
         let list = list.as_array().into_iter().flatten();
-        list.filter_map(|one| one.as_str().map(str::to_owned)).collect()
+        list.filter_map(|it| it.as_str().map(str::to_owned)).collect()
     };
     let extra = user["extra"].as_object().into_iter().flatten();
     Ok(Some(authenticated(User {
-        name: word("username"),
-        uid: word("uid"),
+        name: text_of("username"),
+        uid: text_of("uid"),
         groups: strings(&user["groups"]),
         extra: extra.map(|(key, list)| (key.to_string(), strings(list))).collect(),
     })))
@@ -195,12 +202,13 @@ impl Issuer {
         let ClaimSource { claim, endpoint, access_token } = source;
         let ca = self.signer.issuer.certificate_authority.clone().into();
         let answer = self.signer.client.get(endpoint, ca, access_token).await;
-        let answer = answer.map_err(|why| format!("distributed claim {claim:?}: {why}"))?;
+        let answer = answer.map_err(|error| format!("distributed claim {claim:?}: {error}"))?;
+
         let token = str::from_utf8(&answer).map_err(|error| error.to_string())?.trim();
         let claimed =
             unverified_issuer(token).ok_or("a distributed claim's source did not return a JWT")?;
-        let mut told = self.signer_named(claimed).await.claims(token).await?;
-        match told.get_mut(claim) {
+        let mut claims = self.signer_named(claimed).await.claims(token).await?;
+        match claims.get_mut(claim) {
             Some(value) => Ok(value.take()),
             None => Err(format!("the token from {endpoint:?} does not contain claim {claim:?}")),
         }
@@ -208,17 +216,19 @@ impl Issuer {
 
     /// The signer for an issuer URL.
     async fn signer_named(&self, url: String) -> Arc<Signer> {
-        let own = &self.signer;
-        if own.issuer.url == url {
-            return own.clone();
+        let primary = &self.signer;
+        if primary.issuer.url == url {
+            return primary.clone();
         }
+
         let mut others = self.others.lock().await;
-        if let Some(known) = others.iter().find(|other| other.issuer.url == url) {
-            return known.clone();
+        if let Some(cached) = others.iter().find(|other| other.issuer.url == url) {
+            return cached.clone();
         }
-        let mut issuer = own.issuer.clone();
+
+        let mut issuer = primary.issuer.clone();
         (issuer.url, issuer.discovery_url) = (url, None);
-        let other = Signer::new(issuer, own.algorithms.clone(), Arc::default());
+        let other = Signer::new(issuer, primary.algorithms.clone(), Arc::default());
         if others.len() == MAX_OTHERS {
             others.pop_front();
         }
@@ -245,10 +255,10 @@ impl Signer {
 
     /// Whether another issuer has the same key source.
     fn has_keys_of(&self, other: &knarr_auth_core::Issuer) -> bool {
-        let own = &self.issuer;
-        own.url == other.url
-            && own.discovery_url == other.discovery_url
-            && own.certificate_authority == other.certificate_authority
+        let issuer = &self.issuer;
+        issuer.url == other.url
+            && issuer.discovery_url == other.discovery_url
+            && issuer.certificate_authority == other.certificate_authority
     }
 
     /// Fetches the keys before the first token arrives.
@@ -266,25 +276,27 @@ impl Signer {
     }
 
     async fn refresh(&self) -> Result<(), String> {
-        let mut asked = self.asked.lock().await;
-        if asked.is_some_and(|asked| asked.elapsed() < PAUSE) {
-            let why = "the last attempt to fetch the issuer's keys failed";
-            return if self.keys.load().is_empty() { Err(why.to_owned()) } else { Ok(()) };
+        let mut last_fetch = self.asked.lock().await;
+        if last_fetch.is_some_and(|last_fetch| last_fetch.elapsed() < PAUSE) {
+            let error = "the last attempt to fetch the issuer's keys failed";
+            return if self.keys.load().is_empty() { Err(error.to_owned()) } else { Ok(()) };
         }
-        *asked = Some(Instant::now());
+        *last_fetch = Some(Instant::now());
+
         let issuer = &self.issuer;
-        let usual =
+        let default_url =
             || format!("{}/.well-known/openid-configuration", issuer.url.trim_end_matches('/'));
-        let discovery = issuer.discovery_url.clone().unwrap_or_else(usual);
+        let discovery = issuer.discovery_url.clone().unwrap_or_else(default_url);
         let document = self.get(&discovery).await?;
         if document["issuer"] != *issuer.url {
             return Err(format!("{discovery} names a different issuer: {}", document["issuer"]));
         }
-        let found = self.get(document["jwks_uri"].as_str().ok_or("no jwks_uri")?).await?;
-        let found = found["keys"].as_array().into_iter().flatten();
+
+        let key_set = self.get(document["jwks_uri"].as_str().ok_or("no jwks_uri")?).await?;
+        let keys = key_set["keys"].as_array().into_iter().flatten();
         // Skip unsupported key types.
-        let found = found.filter_map(|key| knarr_json_core::from_value(key.clone()).ok());
-        self.keys.store(Arc::new(found.collect()));
+        let keys = keys.filter_map(|key| knarr_json_core::from_value(key.clone()).ok());
+        self.keys.store(Arc::new(keys.collect()));
         Ok(())
     }
 
@@ -300,13 +312,14 @@ impl Signer {
         if !self.algorithms.contains(&header.alg) {
             return Err(format!("token signing algorithm {:?} is not allowed", header.alg));
         }
+
         let claims = match self.verify(token, &header) {
             // The token may be signed with a key that is not fetched yet.
             None => {
                 self.refresh().await?;
                 self.verify(token, &header)
             }
-            known => known,
+            verified => verified,
         };
         claims.ok_or("no signing key of the issuer matches the token")?
     }
@@ -318,9 +331,10 @@ impl Signer {
         rules.set_issuer(&[&self.issuer.url]);
         rules.set_required_spec_claims(&["exp", "iss", "aud"]);
         rules.validate_nbf = true;
+
         let keys = self.keys.load();
-        let fits = |key: &&Jwk| header.kid.is_none() || key.common.key_id == header.kid;
-        for key in keys.iter().filter(fits) {
+        let is_candidate = |key: &&Jwk| header.kid.is_none() || key.common.key_id == header.kid;
+        for key in keys.iter().filter(is_candidate) {
             let Ok(key) = DecodingKey::from_jwk(key) else { continue };
             match jsonwebtoken::decode::<Value>(token, &key, &rules) {
                 Ok(token) => return Some(Ok(token.claims)),
