@@ -40,10 +40,12 @@ impl AccessMode {
     fn of_all(modes: &[&str], single_node_multi_writer: bool) -> Result<Self, String> {
         let has = |mode: &str| modes.contains(&mode);
         let refused = |what: &str| Err(format!("{what} on the same PersistentVolume"));
+
         if has("ReadWriteOncePod") && modes.len() > 1 {
             let other = "ReadWriteOncePod with other access modes";
             return refused(&format!("Kubernetes does not support use of {other}"));
         }
+
         if has("ReadWriteMany") {
             return Ok(Self::MultiNodeMultiWriter);
         }
@@ -92,8 +94,8 @@ mod tests {
             ("ReadOnlyMany", AccessMode::MultiNodeReaderOnly, AccessMode::MultiNodeReaderOnly),
             ("ReadWriteMany", AccessMode::MultiNodeMultiWriter, AccessMode::MultiNodeMultiWriter),
         ] {
-            let told = [false, true].map(|can_tell| AccessMode::of(mode, can_tell));
-            assert_eq!(told, [with_plain, with_fine], "{mode}");
+            let mapped = [false, true].map(|has_capability| AccessMode::of(mode, has_capability));
+            assert_eq!(mapped, [with_plain, with_fine], "{mode}");
         }
     }
 

@@ -31,14 +31,16 @@ pub fn publish_context(
     if attachment["metadata"]["deletionTimestamp"].is_string() {
         return Err("volume attachment is being deleted".to_owned());
     }
+
     let status = &attachment["status"];
     if status["attached"] != true {
         let name = text(&attachment["metadata"]["name"]);
         return Err(match status["attachError"]["message"].as_str() {
-            Some(why) => why.to_owned(),
+            Some(message) => message.to_owned(),
             None => format!("volume {handle} is not attached for volume attachment {name}"),
         });
     }
+
     let metadata = status["attachmentMetadata"].as_object().into_iter().flatten();
     Ok(metadata.map(|(name, value)| (name.to_string(), text(value))).collect())
 }

@@ -126,11 +126,11 @@ mod tests {
     /// The expected values follow the sidecars' `isFinalError` and `IsInfeasibleError`.
     #[test]
     fn grpc_codes_are_classified_as_in_progress_or_infeasible() {
-        let which = |is: fn(&CallError) -> bool| -> alloc::vec::Vec<i64> {
-            let all = (1..17).map(|code| CallError { code, message: String::new() });
-            all.filter(is).map(|error| error.code).collect()
+        let codes_where = |is: fn(&CallError) -> bool| -> alloc::vec::Vec<i64> {
+            let errors = (1..17).map(|code| CallError { code, message: String::new() });
+            errors.filter(is).map(|error| error.code).collect()
         };
-        assert_eq!(which(CallError::may_be_in_progress), [1, 4, 8, 10, 14]);
-        assert_eq!(which(CallError::is_infeasible), [3, 5, 11]);
+        assert_eq!(codes_where(CallError::may_be_in_progress), [1, 4, 8, 10, 14]);
+        assert_eq!(codes_where(CallError::is_infeasible), [3, 5, 11]);
     }
 }

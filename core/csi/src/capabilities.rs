@@ -26,7 +26,7 @@ pub struct DriverCapabilities {
 }
 
 fn has(list: &[String], name: &str) -> bool {
-    list.iter().any(|own| own == name)
+    list.iter().any(|entry| entry == name)
 }
 
 impl DriverCapabilities {
@@ -42,7 +42,7 @@ impl DriverCapabilities {
 
     /// Whether its controller has a capability.
     pub fn controller_can(&self, name: &str) -> bool {
-        self.controller.as_deref().is_some_and(|own| has(own, name))
+        self.controller.as_deref().is_some_and(|capabilities| has(capabilities, name))
     }
 
     /// Fails if the controller lacks a capability.
@@ -67,25 +67,26 @@ impl DriverCapabilities {
 
 /// The capabilities of a node's drivers, by driver name.
 pub fn capabilities(csi_node: &Value) -> BTreeMap<String, DriverCapabilities> {
-    let told = text(&csi_node["metadata"]["annotations"][CAPABILITIES]);
-    serde_json::from_str(&told).unwrap_or_default()
+    let annotation = text(&csi_node["metadata"]["annotations"][CAPABILITIES]);
+    serde_json::from_str(&annotation).unwrap_or_default()
 }
 
-/// The annotation with a driver's capabilities set, or removed if `own` is `None`. Returns `None`
+/// The annotation with a driver's capabilities set, or removed if `update` is `None`. Returns `None`
 /// if it is unchanged.
 pub fn with_capabilities(
     csi_node: &Value,
     driver: &str,
-    own: Option<&DriverCapabilities>,
+    update: Option<&DriverCapabilities>,
 ) -> Option<Value> {
     let before = capabilities(csi_node);
-    let mut all = before.clone();
-    match own {
-        Some(own) => drop(all.insert(driver.into(), own.clone())),
-        None => drop(all.remove(driver)),
+    let mut after = before.clone();
+    match update {
+        Some(update) => drop(after.insert(driver.into(), update.clone())),
+        None => drop(after.remove(driver)),
     }
-    let text = || if all.is_empty() { Value::Null } else { format!("{}", json!(all)).into() };
-    (all != before).then(text)
+
+    let text = || if after.is_empty() { Value::Null } else { format!("{}", json!(after)).into() };
+    (after != before).then(text)
 }
 
 #[cfg(test)]
@@ -95,21 +96,24 @@ mod tests {
     #[test]
     fn driver_capabilities_round_trip_through_the_csi_node() {
         let names = |names: &[&str]| names.iter().map(|name| (*name).into()).collect();
-        let own = DriverCapabilities {
+        let reported = DriverCapabilities {
             plugin: names(&["CONTROLLER_SERVICE"]),
             controller: Some(names(&["CREATE_DELETE_VOLUME"])),
             node: Vec::new(),
         };
+
         let mut node = json!({"metadata": {}});
         assert_eq!(with_capabilities(&node, "d", None), None);
-        let told = with_capabilities(&node, "d", Some(&own)).expect("it is new");
-        node["metadata"]["annotations"] = json!({CAPABILITIES: told});
-        assert_eq!(with_capabilities(&node, "d", Some(&own)), None);
+        let annotation = with_capabilities(&node, "d", Some(&reported)).expect("it is new");
+        node["metadata"]["annotations"] = json!({CAPABILITIES: annotation});
+        assert_eq!(with_capabilities(&node, "d", Some(&reported)), None);
+
         let read = &capabilities(&node)["d"];
         assert!(!read.has_controller_elsewhere() && read.controller_can("CREATE_DELETE_VOLUME"));
         assert!(!read.has_topology() && !read.expands_on_nodes());
         assert_eq!(with_capabilities(&node, "d", None), Some(Value::Null));
-        let elsewhere = DriverCapabilities { controller: None, ..own };
+
+        let elsewhere = DriverCapabilities { controller: None, ..reported };
         assert!(elsewhere.has_controller_elsewhere());
         assert!(!DriverCapabilities::default().has_controller_elsewhere(), "it has none at all");
     }

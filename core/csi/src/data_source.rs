@@ -45,6 +45,7 @@ pub fn clone_source(
         if source["metadata"]["deletionTimestamp"].is_string() {
             return Err(format!("the PVC DataSource {name} is currently being deleted"));
         }
+
         if size(claim) < size(source) {
             return Err(format!(
                 "error, new PVC request must be greater than or equal in size to the specified PVC \
@@ -53,6 +54,7 @@ pub fn clone_source(
                 size(source)
             ));
         }
+
         let spec = &volume["spec"];
         if spec["csi"]["driver"] != driver
             || spec["claimRef"]["uid"] != source["metadata"]["uid"]
@@ -68,8 +70,10 @@ pub fn clone_source(
                 mode(claim)
             ));
         }
+
         Ok(json!({"volume": {"volume_id": spec["csi"]["volumeHandle"]}}))
     };
+
     check().map_err(failed("PersistentVolumeClaim", name))
 }
 
@@ -92,6 +96,7 @@ pub fn snapshot_source(
         if snapshot["metadata"]["deletionTimestamp"].is_string() {
             return Err(format!("snapshot {name} is being deleted"));
         }
+
         let Some(bound) = status["boundVolumeSnapshotContentName"].as_str() else {
             return Err(format!("snapshot {name} not bound"));
         };
@@ -109,29 +114,33 @@ pub fn snapshot_source(
                 "snapshotcontent {bound} for snapshot {name} is not handled by CSI driver {driver}"
             ));
         }
+
         let handle = text(&content["status"]["snapshotHandle"]);
         if status["readyToUse"] != true || handle.is_empty() {
             return Err(format!("snapshot {name} is not Ready"));
         }
-        let least = bytes(&status["restoreSize"]);
-        if size(claim) < least {
+        let restore_size = bytes(&status["restoreSize"]);
+        if size(claim) < restore_size {
             return Err(format!(
-                "requested volume size {} is less than the size {least} for the source snapshot \
+                "requested volume size {} is less than the size {restore_size} for the source snapshot \
                  {name}",
                 size(claim)
             ));
         }
-        let was = spec["sourceVolumeMode"].as_str();
+
+        let source_mode = spec["sourceVolumeMode"].as_str();
         let may_change = content["metadata"]["annotations"][ALLOW_MODE_CHANGE] == "true";
-        if was.is_some_and(|was| was != mode(claim)) && !may_change {
+        if source_mode.is_some_and(|source_mode| source_mode != mode(claim)) && !may_change {
             return Err(format!(
                 "requested volume modifies the mode of the source volume but does not have \
                  permission to do so. {ALLOW_MODE_CHANGE} is not \"true\" on snapshotcontent \
                  {bound}"
             ));
         }
+
         Ok(json!({"snapshot": {"snapshot_id": handle}}))
     };
+
     check().map_err(failed("VolumeSnapshot", name))
 }
 
@@ -149,17 +158,18 @@ mod tests {
         let source = claim("2Gi", "Block");
         let volume = json!({"status": {"phase": "Bound"}, "spec": {"volumeMode": "Block",
             "claimRef": {"uid": "u"}, "csi": {"driver": "d", "volumeHandle": "h"}}});
-        let of = |size, mode, driver| {
+        let clone = |size, mode, driver| {
             clone_source(&claim(size, mode), "data", (&source, &volume), driver)
         };
-        assert_eq!(of("2Gi", "Block", "d"), Ok(json!({"volume": {"volume_id": "h"}})));
-        for (size, mode, driver, why) in [
+
+        assert_eq!(clone("2Gi", "Block", "d"), Ok(json!({"volume": {"volume_id": "h"}})));
+        for (size, mode, driver, message) in [
             ("1Gi", "Block", "d", "requested 1073741824 but source is 2147483648"),
             ("2Gi", "Filesystem", "d", "must have the same volume mode"),
             ("2Gi", "Block", "other", "claim in dataSource not bound or invalid"),
         ] {
-            let error = of(size, mode, driver).expect_err(why);
-            assert!(error.contains(why), "{error}");
+            let error = clone(size, mode, driver).expect_err(message);
+            assert!(error.contains(message), "{error}");
         }
     }
 
@@ -170,14 +180,16 @@ mod tests {
         let content = json!({"metadata": {"annotations": {}}, "status": {"snapshotHandle": "h"},
             "spec": {"driver": "d", "volumeSnapshotRef": {"uid": "s"},
                 "sourceVolumeMode": "Filesystem"}});
-        let of = |mode, content: &Value| {
+        let restore = |mode, content: &Value| {
             snapshot_source(&claim("1Gi", mode), "s", (&snapshot, content), "d")
         };
-        assert_eq!(of("Filesystem", &content), Ok(json!({"snapshot": {"snapshot_id": "h"}})));
-        of("Block", &content).expect_err("nobody allows it");
+
+        assert_eq!(restore("Filesystem", &content), Ok(json!({"snapshot": {"snapshot_id": "h"}})));
+        restore("Block", &content).expect_err("nobody allows it");
+
         let mut allowed = content.clone();
         allowed["metadata"]["annotations"][ALLOW_MODE_CHANGE] = "true".into();
-        of("Block", &allowed).expect("somebody does");
-        of("Filesystem", &Value::Null).expect_err("it has no content");
+        restore("Block", &allowed).expect("somebody does");
+        restore("Filesystem", &Value::Null).expect_err("it has no content");
     }
 }

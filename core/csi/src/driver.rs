@@ -151,10 +151,12 @@ impl CsiDriver {
                 )),
             };
         };
+
         let modes = &spec.volume_lifecycle_modes;
-        if modes.iter().any(|own| own == mode) {
+        if modes.iter().any(|supported| supported == mode) {
             return Ok(());
         }
+
         let modes = modes.iter().map(|mode| format!("{mode:?}")).collect::<Vec<_>>().join(" ");
         Err(format!(
             "volume mode {mode:?} not supported by driver {name} (only supports [{modes}])"
@@ -247,6 +249,7 @@ mod tests {
             let driver = driver(json!({"fsGroupPolicy": policy}));
             let mut volume = volume(mode, fs_type, access);
             assert_eq!(driver.changes_group(&volume), changed, "{policy} {fs_type} {access}");
+
             volume.read_only = true;
             assert!(!driver.changes_group(&volume), "nobody can change what is only read");
         }

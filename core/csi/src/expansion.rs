@@ -39,27 +39,28 @@ pub fn volume_size(volume: &Value) -> i64 {
 }
 
 impl Expansion {
-    /// The expansion that a node must perform, if any. `had` is the size that it last knew.
-    pub fn needed(claim: &Value, volume: &Value, had: i64) -> Option<Self> {
+    /// The expansion that a node must perform, if any. `known_size` is the size that it last knew.
+    pub fn needed(claim: &Value, volume: &Value, known_size: i64) -> Option<Self> {
         let status = &claim["status"];
-        let whole = &volume["spec"]["capacity"]["storage"];
+        let capacity = &volume["spec"]["capacity"]["storage"];
         let allocated = &status["allocatedResources"]["storage"];
         let state = status["allocatedResourceStatuses"]["storage"].as_str().unwrap_or_default();
-        let is_awaited = bytes(&status["capacity"]["storage"]) < bytes(whole);
+
+        let is_awaited = bytes(&status["capacity"]["storage"]) < bytes(capacity);
         let is_pending = match state {
             "NodeResizePending" | "NodeResizeInProgress" => true,
             // Older resizers set neither a resize status nor `allocatedResources`.
             "" => allocated.is_null(),
             _ => false,
         };
-        let modes = claim["spec"]["accessModes"].as_array().into_iter().flatten();
-        let is_shared = { modes }.any(|mode| mode == "ReadWriteMany")
+
+        let mut modes = claim["spec"]["accessModes"].as_array().into_iter().flatten();
+        let is_shared = modes.any(|mode| mode == "ReadWriteMany")
             && claim["metadata"]["annotations"][NOT_REQUIRED].is_null();
-        let is_needed = match is_awaited {
-            true => is_pending,
-            false => is_shared && state.is_empty() && had < bytes(whole),
-        };
-        let size = if is_awaited && !allocated.is_null() { allocated } else { whole };
+        let lags_other_nodes = is_shared && state.is_empty() && known_size < bytes(capacity);
+
+        let is_needed = if is_awaited { is_pending } else { lags_other_nodes };
+        let size = if is_awaited && !allocated.is_null() { allocated } else { capacity };
         is_needed.then(|| Self { size: text(size), bytes: bytes(size), is_awaited })
     }
 
@@ -98,9 +99,10 @@ fn change(claim: &Value, status: Value) -> Value {
 }
 
 pub(crate) fn other(claim: &Value, types: &[&str]) -> Vec<Value> {
-    let all = claim["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let is_other = |own: &&Value| types.iter().all(|kind| own["type"] != *kind);
-    all.iter().filter(is_other).map(ToOwned::to_owned).collect()
+    let conditions =
+        claim["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let is_other = |condition: &&Value| types.iter().all(|kind| condition["type"] != *kind);
+    conditions.iter().filter(is_other).map(ToOwned::to_owned).collect()
 }
 
 #[cfg(test)]
@@ -117,11 +119,13 @@ mod tests {
     #[test]
     fn node_expansion_starts_only_after_controller_expansion() {
         let volume = json!({"spec": {"capacity": {"storage": "3Gi"}}});
-        let needed = |modes, capacity, state: Value, had: i64| {
-            let found = Expansion::needed(&claim(modes, capacity, state), &volume, had << 30);
-            found.map(|found| (found.bytes >> 30, found.is_awaited))
+        let needed = |modes, capacity, state: Value, known_size: i64| {
+            let expansion =
+                Expansion::needed(&claim(modes, capacity, state), &volume, known_size << 30);
+            expansion.map(|expansion| (expansion.bytes >> 30, expansion.is_awaited))
         };
-        for (modes, capacity, state, had, wanted) in [
+
+        for (modes, capacity, state, known_size, wanted) in [
             ("ReadWriteOnce", "1Gi", json!("NodeResizePending"), 1, Some((3, true))),
             ("ReadWriteOnce", "1Gi", json!("NodeResizeInProgress"), 1, Some((3, true))),
             ("ReadWriteOnce", "1Gi", json!("ControllerResizeInProgress"), 1, None),
@@ -131,8 +135,13 @@ mod tests {
             ("ReadWriteMany", "3Gi", Value::Null, 1, Some((3, false))),
             ("ReadWriteMany", "3Gi", Value::Null, 3, None),
         ] {
-            assert_eq!(needed(modes, capacity, state.clone(), had), wanted, "{modes} {state}");
+            assert_eq!(
+                needed(modes, capacity, state.clone(), known_size),
+                wanted,
+                "{modes} {state}"
+            );
         }
+
         // Resizers before 1.9 report only the volume's size.
         let old = json!({"status": {"capacity": {"storage": "1Gi"}}});
         assert!(Expansion::needed(&old, &volume, 0).is_some());

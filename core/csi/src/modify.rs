@@ -25,8 +25,8 @@ pub struct Modify<'a> {
 
 impl Modify<'_> {
     fn has_failed(&self) -> bool {
-        let mut all = self.claim["status"]["conditions"].as_array().into_iter().flatten();
-        all.any(|own| own["type"] == ERROR && own["status"] == "True")
+        let mut conditions = self.claim["status"]["conditions"].as_array().into_iter().flatten();
+        conditions.any(|condition| condition["type"] == ERROR && condition["status"] == "True")
     }
 
     /// The class to apply; `None` if it is applied. A modification that may be in progress is
@@ -45,9 +45,9 @@ impl Modify<'_> {
 
     fn with(&self, state: Value, conditions: &[Value]) -> Value {
         let mut claim = self.claim.clone();
-        let mut all = other(self.claim, &[MODIFYING, ERROR]);
-        all.extend(conditions.iter().cloned());
-        claim["status"]["conditions"] = all.into();
+        let mut merged = other(self.claim, &[MODIFYING, ERROR]);
+        merged.extend(conditions.iter().cloned());
+        claim["status"]["conditions"] = merged.into();
         claim["status"]["modifyVolumeStatus"] = state;
         claim
     }
@@ -119,6 +119,7 @@ mod tests {
     fn in_progress_attributes_class_precedes_a_newly_requested_one() {
         let begun = || json!({"targetVolumeAttributesClassName": "b", "status": "InProgress"});
         let failed = || json!([{"type": ERROR, "status": "True"}]);
+
         for (wanted, begun, conditions, class) in [
             ("a", Value::Null, json!([]), None),
             ("c", Value::Null, json!([]), Some("c")),
@@ -128,22 +129,24 @@ mod tests {
             ("", begun(), failed(), Some("b")),
             ("", Value::Null, json!([]), None),
         ] {
-            let own = claim(wanted, "a", begun, conditions);
-            let found = Modify { claim: &own, volume: &Value::Null }.class();
-            assert_eq!(found.as_deref(), class, "{own}");
+            let pvc = claim(wanted, "a", begun, conditions);
+            let found = Modify { claim: &pvc, volume: &Value::Null }.class();
+            assert_eq!(found.as_deref(), class, "{pvc}");
         }
     }
 
     #[test]
     fn modify_volume_progress_is_recorded_in_claim_status() {
-        let own = claim("b", "a", Value::Null, json!([{"type": "Odd"}]));
-        let begun = Modify { claim: &own, volume: &Value::Null }.begun("b", "now").expect("new");
+        let pvc = claim("b", "a", Value::Null, json!([{"type": "Odd"}]));
+        let begun = Modify { claim: &pvc, volume: &Value::Null }.begun("b", "now").expect("new");
         let modify = Modify { claim: &begun, volume: &Value::Null };
         assert_eq!(modify.begun("b", "later"), None);
+
         let error = CallError { code: 3, message: "no such speed".into() };
         let failed = modify.failed("b", &error, "now");
         assert_eq!(failed["status"]["modifyVolumeStatus"]["status"], "Infeasible");
         assert_eq!(failed["status"]["conditions"][2]["reason"], "InvalidArgument");
+
         let finished = modify.finished("b");
         assert_eq!(finished["status"]["conditions"], json!([{"type": "Odd"}]));
         assert_eq!(finished["status"]["currentVolumeAttributesClassName"], "b");

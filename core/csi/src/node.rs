@@ -42,23 +42,25 @@ pub fn is_owned_by(csi_node: &Value, node_uid: &str) -> bool {
 
 fn others(csi_node: &Value, driver: &str) -> Vec<Value> {
     let drivers = csi_node["spec"]["drivers"].as_array().into_iter().flatten();
-    drivers.filter(|own| own["name"] != driver).cloned().collect()
+    drivers.filter(|entry| entry["name"] != driver).cloned().collect()
 }
 
 /// The CSINode with a driver added or updated; `None` if it is unchanged.
 pub fn with_driver(csi_node: &Value, driver: &str, info: &NodeInfo) -> Option<Value> {
     let keys: Vec<&String> = info.topology.keys().collect();
-    let mut own = json!({"name": driver, "nodeID": info.node_id, "topologyKeys": keys});
+    let mut entry = json!({"name": driver, "nodeID": info.node_id, "topologyKeys": keys});
     if info.max_volumes > 0 {
-        own["allocatable"] = json!({"count": info.max_volumes.min(i64::from(i32::MAX))});
+        entry["allocatable"] = json!({"count": info.max_volumes.min(i64::from(i32::MAX))});
     }
+
     let mut drivers = csi_node["spec"]["drivers"].as_array().into_iter().flatten();
-    if drivers.any(|known| is_same(known, &own)) {
+    if drivers.any(|existing| is_same(existing, &entry)) {
         return None;
     }
+
     let mut changed = csi_node.clone();
     let mut drivers = others(csi_node, driver);
-    drivers.push(own);
+    drivers.push(entry);
     changed["spec"]["drivers"] = drivers.into();
     Some(changed)
 }
@@ -72,11 +74,11 @@ fn is_same(one: &Value, other: &Value) -> bool {
 
 /// The CSINode without a driver; `None` when it does not name it.
 pub fn without_driver(csi_node: &Value, driver: &str) -> Option<Value> {
-    let left = others(csi_node, driver);
-    let all = csi_node["spec"]["drivers"].as_array().map_or(0, Vec::len);
-    (left.len() != all).then(|| {
+    let remaining = others(csi_node, driver);
+    let count = csi_node["spec"]["drivers"].as_array().map_or(0, Vec::len);
+    (remaining.len() != count).then(|| {
         let mut changed = csi_node.clone();
-        changed["spec"]["drivers"] = left.into();
+        changed["spec"]["drivers"] = remaining.into();
         changed
     })
 }
@@ -105,13 +107,15 @@ pub fn node_patch(
             None => labels[key] = value.as_str().into(),
         }
     }
-    let told = text(&metadata["annotations"][NODE_IDS]);
-    let mut ids: BTreeMap<String, String> = serde_json::from_str(&told).unwrap_or_default();
+
+    let annotation = text(&metadata["annotations"][NODE_IDS]);
+    let mut ids: BTreeMap<String, String> = serde_json::from_str(&annotation).unwrap_or_default();
     let before = ids.clone();
     match info {
         Some(info) => drop(ids.insert(driver.into(), info.node_id.clone())),
         None => drop(ids.remove(driver)),
     }
+
     if ids == before && labels == json!({}) {
         return Ok(None);
     }
@@ -132,16 +136,19 @@ mod tests {
     fn csi_node_lists_each_driver_once() {
         let empty = csi_node("n", "u");
         assert!(is_owned_by(&empty, "u") && !is_owned_by(&empty, "other"));
-        let one = with_driver(&empty, "d", &info()).expect("a change");
-        let told = json!([{"name": "d", "nodeID": "id", "topologyKeys": ["zone"],
+
+        let added = with_driver(&empty, "d", &info()).expect("a change");
+        let expected = json!([{"name": "d", "nodeID": "id", "topologyKeys": ["zone"],
             "allocatable": {"count": 5}}]);
-        assert_eq!(one["spec"]["drivers"], told);
-        assert_eq!(with_driver(&one, "d", &info()), None);
+        assert_eq!(added["spec"]["drivers"], expected);
+        assert_eq!(with_driver(&added, "d", &info()), None);
+
         let other = NodeInfo { node_id: "new".into(), ..NodeInfo::default() };
-        let two = with_driver(&one, "d", &other).expect("a change");
-        let told = json!([{"name": "d", "nodeID": "new", "topologyKeys": []}]);
-        assert_eq!(two["spec"]["drivers"], told);
-        assert_eq!(without_driver(&two, "d"), Some(empty.clone()));
+        let updated = with_driver(&added, "d", &other).expect("a change");
+        let expected = json!([{"name": "d", "nodeID": "new", "topologyKeys": []}]);
+        assert_eq!(updated["spec"]["drivers"], expected);
+
+        assert_eq!(without_driver(&updated, "d"), Some(empty.clone()));
         assert_eq!(without_driver(&empty, "d"), None);
     }
 

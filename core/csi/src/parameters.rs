@@ -61,51 +61,58 @@ impl Parameters<'_> {
     /// # Errors
     /// The Secret reference is invalid, with upstream's message.
     pub(crate) fn secret(&self, purpose: Purpose) -> Result<Option<ObjectKey>, String> {
-        let failed = |what: &str, why| {
-            format!("failed to get {what}name and namespace template from params: {why}")
+        let failed = |what: &str, error| {
+            format!("failed to get {what}name and namespace template from params: {error}")
         };
-        let own = self.templates(purpose).map_err(|why| failed("", why))?;
-        let templates = match own {
-            None => self.templates(DEFAULT).map_err(|why| failed("default ", why))?,
-            own => own,
+        let specific = self.templates(purpose).map_err(|error| failed("", error))?;
+        let templates = match specific {
+            None => self.templates(DEFAULT).map_err(|error| failed("default ", error))?,
+            specific => specific,
         };
         let Some([name, namespace]) = templates else { return Ok(None) };
+
         // The claim's author must not control the Secret's namespace.
         let metadata = &self.claim["metadata"];
-        let mut words: BTreeMap<String, String> = BTreeMap::new();
-        words.insert("pv.name".into(), self.volume.into());
-        words.insert("pvc.namespace".into(), text(&metadata["namespace"]));
-        let namespace = expand(&namespace, &words, dns1123_label, "namespace name")?;
-        words.insert("pvc.name".into(), text(&metadata["name"]));
+        let mut tokens: BTreeMap<String, String> = BTreeMap::new();
+        tokens.insert("pv.name".into(), self.volume.into());
+        tokens.insert("pvc.namespace".into(), text(&metadata["namespace"]));
+        let namespace = expand(&namespace, &tokens, dns1123_label, "namespace name")?;
+
+        tokens.insert("pvc.name".into(), text(&metadata["name"]));
         for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
-            words.insert(format!("pvc.annotations['{key}']"), text(value));
+            tokens.insert(format!("pvc.annotations['{key}']"), text(value));
         }
-        let name = expand(&name, &words, dns1123_subdomain, "secret name")?;
+        let name = expand(&name, &tokens, dns1123_subdomain, "secret name")?;
         Ok(Some(ObjectKey::new(namespace, name)))
     }
 
     /// The templates for a name and a namespace.
     fn templates(&self, purpose: Purpose) -> Result<Option<[String; 2]>, String> {
         let Purpose(what, _) = purpose;
-        let old = WITH_OLD_NAMES.contains(&what);
-        let old = old.then(|| ["Name", "Namespace"].map(|field| format!("csi{what}Secret{field}")));
-        let old = old.map(|keys| keys.map(|key| self.all.get(&key)));
-        let new = purpose.keys().map(|key| self.all.get(&key));
-        let old = old.unwrap_or([None, None]);
-        if (0..2).any(|at| old[at].is_some() && new[at].is_some()) {
+        let [name, namespace] = purpose.keys().map(|key| self.all.get(&key));
+
+        let has_deprecated_keys = WITH_OLD_NAMES.contains(&what);
+        let deprecated = |field: &str| {
+            let key = has_deprecated_keys.then(|| format!("csi{what}Secret{field}"))?;
+            self.all.get(&key)
+        };
+        let old_name = deprecated("Name");
+        let old_namespace = deprecated("Namespace");
+        if old_name.and(name).is_some() || old_namespace.and(namespace).is_some() {
             return Err(format!(
                 "{what} secrets specified in parameters with both \"csi\" and \"{PREFIX}\" keys"
             ));
         }
-        match [old[0].or(new[0]), old[1].or(new[1])] {
-            [None, None] => Ok(None),
-            [Some(name), Some(namespace)] if name.is_empty() || namespace.is_empty() => {
+
+        match (old_name.or(name), old_namespace.or(namespace)) {
+            (None, None) => Ok(None),
+            (Some(name), Some(namespace)) if name.is_empty() || namespace.is_empty() => {
                 Err(format!(
                     "{what} secrets specified in parameters but value of either namespace or name \
-                     is empty"
+                             is empty"
                 ))
             }
-            [Some(name), Some(namespace)] => Ok(Some([name.clone(), namespace.clone()])),
+            (Some(name), Some(namespace)) => Ok(Some([name.clone(), namespace.clone()])),
             _ => Err(format!(
                 "either name and namespace for {what} secrets specified, Both must be specified"
             )),
@@ -127,17 +134,18 @@ impl Parameters<'_> {
 
     /// The parameters passed to the driver.
     pub(crate) fn for_driver(&self) -> Result<BTreeMap<String, String>, String> {
-        let known: BTreeSet<String> = PURPOSES.into_iter().flat_map(Purpose::keys).collect();
-        let is_ours = |key: &&String| key.starts_with(PREFIX);
-        let odd = |key: &&String| *key != FS_TYPE && !known.contains(*key);
-        match self.all.keys().filter(is_ours).find(odd) {
+        let secret_keys: BTreeSet<String> = PURPOSES.into_iter().flat_map(Purpose::keys).collect();
+        let is_reserved = |key: &&String| key.starts_with(PREFIX);
+        let is_unknown = |key: &&String| *key != FS_TYPE && !secret_keys.contains(*key);
+
+        match self.all.keys().filter(is_reserved).find(is_unknown) {
             Some(key) => Err(format!(
                 "failed to strip CSI Parameters of prefixed keys: found unknown parameter key \
                  {key:?} with reserved namespace {PREFIX}"
             )),
             None => {
-                let theirs = self.all.iter().filter(|(key, _)| !is_ours(key));
-                Ok(theirs.map(|(key, value)| (key.clone(), value.clone())).collect())
+                let unreserved = self.all.iter().filter(|(key, _)| !is_reserved(key));
+                Ok(unreserved.map(|(key, value)| (key.clone(), value.clone())).collect())
             }
         }
     }
@@ -146,29 +154,32 @@ impl Parameters<'_> {
 /// Expands `${...}` in a template, and validates the result with `rule`.
 fn expand(
     template: &str,
-    words: &BTreeMap<String, String>,
+    tokens: &BTreeMap<String, String>,
     rule: fn(&str) -> Result<(), String>,
     what: &str,
 ) -> Result<String, String> {
     let mut resolved = String::new();
     let mut rest = template;
     let mut unknown = BTreeSet::new();
+
     while let Some((before, after)) = rest.split_once("${") {
         resolved.push_str(before);
-        let (word, after) = after.split_once('}').unwrap_or((after, ""));
-        match words.get(word) {
+        let (token, after) = after.split_once('}').unwrap_or((after, ""));
+        match tokens.get(token) {
             Some(value) => resolved.push_str(value),
-            None => drop(unknown.insert(word.to_owned())),
+            None => drop(unknown.insert(token.to_owned())),
         }
         rest = after;
     }
     resolved.push_str(rest);
+
     if !unknown.is_empty() {
         let unknown: alloc::vec::Vec<String> =
-            unknown.iter().map(|word| format!("{word:?}")).collect();
+            unknown.iter().map(|token| format!("{token:?}")).collect();
         let unknown = unknown.join(" ");
         return Err(format!("error resolving value {template:?}: invalid tokens: [{unknown}]"));
     }
+
     match rule(&resolved) {
         Ok(()) => Ok(resolved),
         Err(_) if resolved == template => Err(format!("{template:?} is not a valid {what}")),
@@ -181,42 +192,44 @@ mod tests {
     use super::*;
     use knarr_json_core::json;
 
-    fn of<T>(all: Value, read: impl Fn(&Parameters<'_>) -> T) -> T {
-        let all = knarr_json_core::from_value(all).expect("texts");
+    fn of<T>(entries: Value, read: impl Fn(&Parameters<'_>) -> T) -> T {
+        let entries = knarr_json_core::from_value(entries).expect("texts");
         let claim = json!({"metadata": {"namespace": "team", "name": "data",
             "annotations": {"example.com/key": "mine"}}});
-        read(&Parameters { all: &all, volume: "pvc-1", claim: &claim })
+        read(&Parameters { all: &entries, volume: "pvc-1", claim: &claim })
     }
 
-    fn secret(all: Value, purpose: Purpose) -> Result<String, String> {
-        let found = of(all, |parameters| parameters.secret(purpose));
+    fn secret(entries: Value, purpose: Purpose) -> Result<String, String> {
+        let found = of(entries, |parameters| parameters.secret(purpose));
         found.map(|key| key.map_or(String::new(), |key| format!("{key}")))
     }
 
     /// The cases are those of `TestGetSecretReference`.
     #[test]
     fn secret_name_templates_are_resolved() {
-        let of = |name: &str, namespace: &str| {
-            let all = json!({"csi.storage.k8s.io/node-publish-secret-name": name,
+        let resolve = |name: &str, namespace: &str| {
+            let entries = json!({"csi.storage.k8s.io/node-publish-secret-name": name,
                 "csi.storage.k8s.io/node-publish-secret-namespace": namespace});
-            secret(all, NODE_PUBLISH)
+            secret(entries, NODE_PUBLISH)
         };
-        assert_eq!(of("name", "ns").as_deref(), Ok("ns/name"));
+
+        assert_eq!(resolve("name", "ns").as_deref(), Ok("ns/name"));
         let annotated = "static-${pv.name}-${pvc.namespace}-${pvc.name}-\
                          ${pvc.annotations['example.com/key']}";
         assert_eq!(
-            of(annotated, "static-${pv.name}-${pvc.namespace}").as_deref(),
+            resolve(annotated, "static-${pv.name}-${pvc.namespace}").as_deref(),
             Ok("static-pvc-1-team/static-pvc-1-team-data-mine")
         );
-        for (name, namespace, why) in [
+
+        for (name, namespace, message) in [
             ("${pvc.x}${b}", "ns", "invalid tokens: [\"b\" \"pvc.x\"]"),
             ("name", "${pvc.name}", "invalid tokens: [\"pvc.name\"]"),
             ("name", "Bad", "\"Bad\" is not a valid namespace name"),
             ("-${pvc.name}", "ns", "resolved to \"-data\" which is not a valid secret name"),
             ("", "ns", "value of either namespace or name is empty"),
         ] {
-            let error = of(name, namespace).expect_err(why);
-            assert!(error.contains(why), "{error}");
+            let error = resolve(name, namespace).expect_err(message);
+            assert!(error.contains(message), "{error}");
         }
     }
 
@@ -235,16 +248,19 @@ mod tests {
 
     #[test]
     fn reserved_parameters_are_not_passed_to_the_driver() {
-        let all = json!({"csi.storage.k8s.io/fstype": "xfs", "type": "fast",
+        let entries = json!({"csi.storage.k8s.io/fstype": "xfs", "type": "fast",
             "csi.storage.k8s.io/provisioner-secret-name": "x", "csiNodeStageSecretName": "y"});
-        let (fs_type, theirs) = of(all, |own| (own.fs_type(), own.for_driver()));
+        let (fs_type, theirs) =
+            of(entries, |parameters| (parameters.fs_type(), parameters.for_driver()));
         assert_eq!(fs_type.as_deref(), Ok("xfs"));
         let names: alloc::vec::Vec<String> = theirs.expect("all known").into_keys().collect();
         assert_eq!(names, ["csiNodeStageSecretName", "type"]);
+
         let both = json!({"fsType": "ext4", "csi.storage.k8s.io/fstype": "xfs"});
-        of(both, |own| own.fs_type().expect_err("which one?"));
+        of(both, |parameters| parameters.fs_type().expect_err("which one?"));
+
         let odd = json!({"csi.storage.k8s.io/colour": "red"});
-        let why = of(odd, |own| own.for_driver().expect_err("nobody knows it"));
-        assert!(why.contains("unknown parameter key \"csi.storage.k8s.io/colour\""), "{why}");
+        let error = of(odd, |parameters| parameters.for_driver().expect_err("nobody knows it"));
+        assert!(error.contains("unknown parameter key \"csi.storage.k8s.io/colour\""), "{error}");
     }
 }

@@ -97,13 +97,15 @@ impl<'a> Provision<'a> {
             Value::Null => &spec["dataSourceRef"],
             source => source,
         };
+
         if source.is_null() {
             return Ok(None);
         }
-        if source["namespace"].as_str().is_some_and(|own| !own.is_empty()) {
+        if source["namespace"].as_str().is_some_and(|namespace| !namespace.is_empty()) {
             let feature = "CrossNamespaceVolumeDataSource feature";
             return Err(format!("dataSourceRef namespace specified but the {feature} is disabled"));
         }
+
         let name = text(&source["name"]);
         let group = text(&source["apiGroup"]);
         match source["kind"].as_str().unwrap_or_default() {
@@ -144,6 +146,7 @@ impl<'a> Provision<'a> {
         }
         // Find errors in the class before creating a volume.
         self.persistent_volume(&Value::Null)?;
+
         let parameters = self.parameters();
         let mut request = json!({
             "name": self.name,
@@ -152,21 +155,24 @@ impl<'a> Provision<'a> {
             "parameters": parameters.for_driver()?,
             "secrets": inputs.secrets,
         });
+
         if let Some(source) = inputs.content_source {
             request["volume_content_source"] = source;
         }
-        if let Some(places) = inputs.places.filter(|_| self.capabilities.has_topology()) {
+        if let Some(topology) = inputs.places.filter(|_| self.capabilities.has_topology()) {
             let allowed = self.class["allowedTopologies"].as_array();
             let name = text(&self.claim["metadata"]["name"]);
             let allowed = allowed.map(Vec::as_slice).unwrap_or_default();
-            let requirement = places.requirement(&name, allowed);
+            let requirement = topology.requirement(&name, allowed);
             request["accessibility_requirements"] = requirement
-                .map_err(|why| format!("error generating accessibility requirements: {why}"))?;
+                .map_err(|error| format!("error generating accessibility requirements: {error}"))?;
         }
+
         if let Some(name) = self.attributes_class() {
             self.capabilities.require("MODIFY_VOLUME", "VolumeAttributesClass")?;
             request["mutable_parameters"] = self.mutable(&name, inputs.attributes_class)?;
         }
+
         Ok(request)
     }
 
@@ -199,15 +205,16 @@ impl<'a> Provision<'a> {
     ///
     /// # Errors
     /// The volume is too small, or lacks the requested content source.
-    pub fn check(&self, request: &Value, made: &Value) -> Result<(), String> {
+    pub fn check(&self, request: &Value, created: &Value) -> Result<(), String> {
         let size = self.size();
-        let capacity = capacity(made);
+        let capacity = capacity(created);
         if capacity != 0 && capacity < size {
             return Err(format!(
                 "created volume capacity {capacity} less than requested capacity {size}"
             ));
         }
-        if !request["volume_content_source"].is_null() && made["content_source"].is_null() {
+
+        if !request["volume_content_source"].is_null() && created["content_source"].is_null() {
             return Err("volume content source missing".into());
         }
         Ok(())
@@ -217,12 +224,13 @@ impl<'a> Provision<'a> {
     ///
     /// # Errors
     /// A Secret reference of the class is invalid.
-    pub fn persistent_volume(&self, made: &Value) -> Result<Value, String> {
+    pub fn persistent_volume(&self, created: &Value) -> Result<Value, String> {
         // A driver may not know how large its volumes are.
-        let capacity = if capacity(made) == 0 { self.size() } else { capacity(made) };
+        let capacity = if capacity(created) == 0 { self.size() } else { capacity(created) };
         let claim = self.claim;
         let class = self.class;
-        let affinity = node_affinity(&made["accessible_topology"]);
+        let affinity = node_affinity(&created["accessible_topology"]);
+
         Ok(json!({"apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {"name": self.name, "annotations": self.annotations()?,
             "finalizers": [PROVISIONER_FINALIZER]},
@@ -232,7 +240,7 @@ impl<'a> Provision<'a> {
             "claimRef": {"apiVersion": "v1", "kind": "PersistentVolumeClaim",
                 "namespace": claim["metadata"]["namespace"], "name": claim["metadata"]["name"],
                 "uid": claim["metadata"]["uid"]},
-            "csi": self.source(made)?,
+            "csi": self.source(created)?,
             "mountOptions": class["mountOptions"],
             "nodeAffinity": affinity.filter(|_| self.capabilities.has_topology()),
             "persistentVolumeReclaimPolicy": class["reclaimPolicy"],
@@ -243,26 +251,28 @@ impl<'a> Provision<'a> {
     }
 
     fn annotations(&self) -> Result<BTreeMap<String, String>, String> {
-        let mut all = BTreeMap::from([(PROVISIONED_BY.into(), self.driver.into())]);
-        let mut name = |annotation: &str, secret: ObjectKey| {
-            all.insert(format!("{annotation}-name"), secret.name);
-            all.insert(format!("{annotation}-namespace"), secret.namespace);
+        let mut annotations = BTreeMap::from([(PROVISIONED_BY.into(), self.driver.into())]);
+        let mut annotate = |annotation: &str, secret: ObjectKey| {
+            annotations.insert(format!("{annotation}-name"), secret.name);
+            annotations.insert(format!("{annotation}-namespace"), secret.namespace);
         };
-        name(DELETION_SECRET, self.secret()?.unwrap_or_default());
+
+        annotate(DELETION_SECRET, self.secret()?.unwrap_or_default());
         if let Some(secret) = self.parameters().secret(CONTROLLER_MODIFY)? {
-            name(MODIFY_SECRET, secret);
+            annotate(MODIFY_SECRET, secret);
         }
-        Ok(all)
+        Ok(annotations)
     }
 
     /// `spec.csi`
-    fn source(&self, made: &Value) -> Result<Value, String> {
+    fn source(&self, created: &Value) -> Result<Value, String> {
         let parameters = self.parameters();
-        let mut source = json!({"driver": self.driver, "volumeHandle": made["volume_id"],
-            "volumeAttributes": made["volume_context"]});
+        let mut source = json!({"driver": self.driver, "volumeHandle": created["volume_id"],
+            "volumeAttributes": created["volume_context"]});
         if self.claim["spec"]["volumeMode"] != "Block" {
             source["fsType"] = parameters.fs_type()?.into();
         }
+
         let secrets: [(&str, Purpose); 5] = [
             ("controllerPublishSecretRef", CONTROLLER_PUBLISH),
             ("nodeStageSecretRef", NODE_STAGE),
@@ -286,8 +296,8 @@ pub(crate) fn secret_of(volume: &Value, annotation: &str) -> Option<ObjectKey> {
     (!secret.name.is_empty() && !secret.namespace.is_empty()).then_some(secret)
 }
 
-fn capacity(made: &Value) -> i64 {
-    made["capacity_bytes"].as_i64().unwrap_or_default()
+fn capacity(created: &Value) -> i64 {
+    created["capacity_bytes"].as_i64().unwrap_or_default()
 }
 
 /// The Secret for DeleteVolume: the one that the PersistentVolume names, or else its class's.
@@ -296,9 +306,10 @@ pub fn deletion_secret(volume: &Value, class: Option<&Value>) -> Option<ObjectKe
     if metadata["annotations"][format!("{DELETION_SECRET}-name")].is_string() {
         return secret_of(volume, DELETION_SECRET);
     }
-    let all = class?["parameters"].as_object().into_iter().flatten();
-    let all = all.map(|(key, value)| (key.to_string(), text(value))).collect();
+
+    let entries = class?["parameters"].as_object().into_iter().flatten();
+    let entries = entries.map(|(key, value)| (key.to_string(), text(value))).collect();
     let claim = json!({"metadata": volume["spec"]["claimRef"]});
-    let parameters = Parameters { all: &all, volume: &text(&metadata["name"]), claim: &claim };
+    let parameters = Parameters { all: &entries, volume: &text(&metadata["name"]), claim: &claim };
     parameters.secret(PROVISIONER).ok().flatten()
 }

@@ -25,7 +25,7 @@ pub fn attacher_finalizer(driver: &str) -> String {
 /// A driver's node id, from the CSINode.
 pub fn node_id<'a>(csi_node: &'a Value, driver: &str) -> Option<&'a str> {
     let mut drivers = csi_node["spec"]["drivers"].as_array().into_iter().flatten();
-    drivers.find(|own| own["name"] == driver)?["nodeID"].as_str()
+    drivers.find(|entry| entry["name"] == driver)?["nodeID"].as_str()
 }
 
 /// The Secret with which a PersistentVolume is attached and detached.
@@ -51,6 +51,7 @@ pub fn publish_request(
     let csi = &volume["spec"]["csi"];
     let can = |name| capabilities.controller_can(name);
     let context = &csi["volumeAttributes"];
+
     Ok(json!({
         "volume_id": csi["volumeHandle"],
         "node_id": node_id,
@@ -102,18 +103,20 @@ mod tests {
         let volume = json!({"spec": {"accessModes": ["ReadWriteOnce"], "mountOptions": ["noatime"],
             "csi": {"driver": "d", "volumeHandle": "h", "readOnly": true, "fsType": "ext4",
                 "volumeAttributes": {"a": "b"}}}});
-        let told = |can: &[&str]| {
+        let request = |can: &[&str]| {
             let controller = Some(can.iter().map(|name| (*name).into()).collect());
             let capabilities = DriverCapabilities { controller, ..DriverCapabilities::default() };
             publish_request(&volume, "n", &capabilities, &BTreeMap::new()).expect("one mode")
         };
+
         let mut expected = json!({"volume_id": "h", "node_id": "n", "readonly": false,
             "volume_context": {"a": "b"}, "secrets": {}, "volume_capability": {
                 "mount": {"fs_type": "ext4", "mount_flags": ["noatime"]},
                 "access_mode": {"mode": 1}}});
-        assert_eq!(told(&[]), expected);
+        assert_eq!(request(&[]), expected);
+
         expected["readonly"] = true.into();
         expected["volume_capability"]["access_mode"]["mode"] = 7.into();
-        assert_eq!(told(&["PUBLISH_READONLY", "SINGLE_NODE_MULTI_WRITER"]), expected);
+        assert_eq!(request(&["PUBLISH_READONLY", "SINGLE_NODE_MULTI_WRITER"]), expected);
     }
 }

@@ -80,6 +80,7 @@ impl MountContext<'_> {
         let group = self.fs_group.filter(|_| capabilities.volume_mount_group);
         // As upstream, only the first access mode is passed to the driver.
         let mode = volume.access_modes.first().map_or("ReadWriteOnce", String::as_str);
+
         MountRequest {
             volume_id: volume.handle.clone(),
             access_mode: AccessMode::of(mode, capabilities.single_node_multi_writer),
@@ -99,13 +100,14 @@ impl MountContext<'_> {
         if self.driver.wants_pod_info() {
             request.volume_context.extend(pod_info(self.pod, self.volume.mode));
         }
+
         if !tokens.is_empty() {
-            let place = match self.driver.wants_tokens_as_secrets() {
+            let destination = match self.driver.wants_tokens_as_secrets() {
                 true => &mut request.secrets,
                 false => &mut request.volume_context,
             };
             let name = "csi.storage.k8s.io/serviceAccount.tokens";
-            place.insert(name.into(), json!(tokens).to_string());
+            destination.insert(name.into(), json!(tokens).to_string());
         }
         request
     }
@@ -137,7 +139,7 @@ mod tests {
     fn node_publish_includes_pod_info_and_tokens_on_request() {
         let pod = PodInfo { name: "p".into(), ..PodInfo::default() };
         let volume = Volume { mode: LifecycleMode::Ephemeral, ..Volume::default() };
-        let told = |spec| {
+        let publish = |spec| {
             let driver = knarr_json_core::from_value(json!({"spec": spec})).expect("a CSIDriver");
             let tokens = [(
                 "vault".into(),
@@ -155,13 +157,15 @@ mod tests {
             assert_eq!(request.volume_mount_group, "", "the driver cannot change it");
             (request.volume_context, request.secrets)
         };
+
         let tokens = "csi.storage.k8s.io/serviceAccount.tokens";
         let text = r#"{"vault":{"expirationTimestamp":"then","token":"t"}}"#;
-        let (context, secrets) = told(json!({"podInfoOnMount": true}));
+        let (context, secrets) = publish(json!({"podInfoOnMount": true}));
         assert_eq!((&*context["csi.storage.k8s.io/pod.name"], secrets.len()), ("p", 0));
         assert_eq!(context["csi.storage.k8s.io/ephemeral"], "true");
         assert_eq!(context[tokens], text);
-        let (context, secrets) = told(json!({"serviceAccountTokenInSecrets": true}));
+
+        let (context, secrets) = publish(json!({"serviceAccountTokenInSecrets": true}));
         assert_eq!((context.len(), &*secrets[tokens]), (0, text));
     }
 }

@@ -33,30 +33,31 @@ impl Resize<'_> {
     }
 
     fn condition(&self, kind: &str) -> Option<&Value> {
-        let mut all = self.claim["status"]["conditions"].as_array().into_iter().flatten();
-        all.find(|own| own["type"] == kind && own["status"] == "True")
+        let mut conditions = self.claim["status"]["conditions"].as_array().into_iter().flatten();
+        conditions.find(|condition| condition["type"] == kind && condition["status"] == "True")
     }
 
     /// The size to expand to, as written in the claim; `None` if the node must finish first. An
     /// expansion that may have taken effect is completed before another, possibly smaller one.
     pub fn size(&self) -> Option<String> {
-        let asked = &self.claim["spec"]["resources"]["requests"]["storage"];
+        let requested = &self.claim["spec"]["resources"]["requests"]["storage"];
         let allocated = &self.claim["status"]["allocatedResources"]["storage"];
-        let begun = if allocated.is_null() { asked } else { allocated };
-        let has = bytes(&self.volume["spec"]["capacity"]["storage"]);
-        let is_behind = has < bytes(asked);
+        let in_progress = if allocated.is_null() { requested } else { allocated };
+        let capacity = bytes(&self.volume["spec"]["capacity"]["storage"]);
+        let is_behind = capacity < bytes(requested);
+
         let size = match self.state() {
             "NodeResizePending" | "NodeResizeInProgress" => {
-                (is_behind && has < bytes(begun)).then_some(begun)
+                (is_behind && capacity < bytes(in_progress)).then_some(in_progress)
             }
-            "NodeResizeInfeasible" => Some(begun),
-            IN_PROGRESS if is_behind && self.condition(ERROR).is_some() => Some(asked),
-            IN_PROGRESS => Some(begun),
-            _ if is_behind => Some(asked),
+            "NodeResizeInfeasible" => Some(in_progress),
+            IN_PROGRESS if is_behind && self.condition(ERROR).is_some() => Some(requested),
+            IN_PROGRESS => Some(in_progress),
+            _ if is_behind => Some(requested),
             "" if allocated.is_null() && self.condition("FileSystemResizePending").is_some() => {
                 None
             }
-            _ => Some(begun),
+            _ => Some(in_progress),
         };
         size.map(text)
     }
@@ -72,10 +73,11 @@ impl Resize<'_> {
     /// clears earlier errors, so an error means that no call is in progress.
     pub fn begun(&self, size: &str, now: &str) -> Option<Value> {
         let allocated = &self.claim["status"]["allocatedResources"]["storage"];
-        let is_told = self.state() == IN_PROGRESS
+        let is_recorded = self.state() == IN_PROGRESS
             && *allocated == size
             && self.condition("Resizing").is_some()
             && self.condition(ERROR).is_none();
+
         let mut claim = self.with(|status| {
             let mut conditions = other(self.claim, &CONDITIONS);
             conditions.push(json!({"type": "Resizing", "status": "True",
@@ -84,9 +86,11 @@ impl Resize<'_> {
             status["allocatedResources"]["storage"] = size.into();
             status["allocatedResourceStatuses"]["storage"] = IN_PROGRESS.into();
         });
-        let annotations = claim["metadata"]["annotations"].as_object_mut();
-        annotations.map(|annotations| annotations.remove(NOT_REQUIRED));
-        (!is_told).then_some(claim)
+
+        if let Some(annotations) = claim["metadata"]["annotations"].as_object_mut() {
+            annotations.remove(NOT_REQUIRED);
+        }
+        (!is_recorded).then_some(claim)
     }
 
     /// The Secret for ControllerExpandVolume.
@@ -105,11 +109,11 @@ impl Resize<'_> {
         secrets: &BTreeMap<String, String>,
     ) -> Result<Value, String> {
         let spec = &self.volume["spec"];
-        let can_tell = capabilities.controller_can("SINGLE_NODE_MULTI_WRITER");
+        let has_multi_writer = capabilities.controller_can("SINGLE_NODE_MULTI_WRITER");
         Ok(json!({
             "volume_id": spec["csi"]["volumeHandle"],
             "capacity_range": {"required_bytes": bytes_of(size)},
-            "volume_capability": capability_of(spec, can_tell)?,
+            "volume_capability": capability_of(spec, has_multi_writer)?,
             "secrets": secrets,
         }))
     }
@@ -179,12 +183,13 @@ mod tests {
     /// The branches of upstream's `expandAndRecover`.
     #[test]
     fn in_progress_resize_precedes_a_newly_requested_size() {
-        let of = |has: &str, claim: &Value| {
-            let volume = json!({"spec": {"capacity": {"storage": has}}});
+        let target_size = |capacity: &str, claim: &Value| {
+            let volume = json!({"spec": {"capacity": {"storage": capacity}}});
             Resize { claim, volume: &volume }.size().unwrap_or_default()
         };
         let begun = || json!("5Gi");
-        for (has, allocated, state, conditions, expected) in [
+
+        for (capacity, allocated, state, conditions, expected) in [
             ("1Gi", Value::Null, "", &[][..], "3Gi"),
             ("1Gi", begun(), IN_PROGRESS, &[], "5Gi"),
             ("1Gi", begun(), IN_PROGRESS, &[ERROR], "3Gi"),
@@ -198,30 +203,34 @@ mod tests {
             ("3Gi", Value::Null, "", &["FileSystemResizePending"], ""),
             ("3Gi", Value::Null, "", &[], "3Gi"),
         ] {
-            let own = claim("3Gi", allocated, state, conditions);
-            assert_eq!(of(has, &own), expected, "{has} {own}");
+            let pvc = claim("3Gi", allocated, state, conditions);
+            assert_eq!(target_size(capacity, &pvc), expected, "{capacity} {pvc}");
         }
     }
 
     #[test]
     fn resize_progress_is_recorded_in_claim_status() {
         let volume = json!({"spec": {"capacity": {"storage": "1Gi"}}});
-        let own = claim("3Gi", Value::Null, "", &["Odd", ERROR]);
-        let begun = Resize { claim: &own, volume: &volume }.begun("3Gi", "now").expect("new");
+        let pvc = claim("3Gi", Value::Null, "", &["Odd", ERROR]);
+        let begun = Resize { claim: &pvc, volume: &volume }.begun("3Gi", "now").expect("new");
         let resize = Resize { claim: &begun, volume: &volume };
         assert_eq!(resize.begun("3Gi", "later"), None);
+
         let kinds = |claim: &Value| -> Vec<String> {
-            let all = claim["status"]["conditions"].as_array().into_iter().flatten();
-            all.map(|own| text(&own["type"])).collect()
+            let conditions = claim["status"]["conditions"].as_array().into_iter().flatten();
+            conditions.map(|condition| text(&condition["type"])).collect()
         };
         assert_eq!(kinds(&begun), ["Odd", "Resizing"]);
+
         let error = CallError { code: 3, message: "too large".into() };
         let failed = resize.failed(&error, "now");
         assert_eq!(kinds(&failed), ["Odd", "Resizing", ERROR]);
         let state = "/status/allocatedResourceStatuses/storage";
         assert_eq!(failed.pointer(state), Some(&json!("ControllerResizeInfeasible")));
+
         let pending = resize.pending_on_node("now");
         assert_eq!(pending.pointer(state), Some(&json!("NodeResizePending")));
+
         let finished = resize.finished("3Gi");
         assert_eq!((kinds(&finished).len(), finished.pointer(state)), (1, None));
         assert_eq!(finished["metadata"]["annotations"][NOT_REQUIRED], "true");

@@ -51,33 +51,36 @@ impl Places {
     pub(crate) fn requirement(&self, claim: &str, allowed: &[Value]) -> Result<Value, String> {
         let allowed: Vec<Segments> = allowed.iter().flat_map(flatten).collect();
         let mut requisite = match (&self.selected, self.strictness) {
-            (Some(own), Strictness::Strict) => {
-                if !allowed.is_empty() && !allowed.iter().any(|term| holds(term, own)) {
-                    let own = json!(own);
+            (Some(selected), Strictness::Strict) => {
+                if !allowed.is_empty() && !allowed.iter().any(|term| holds(term, selected)) {
+                    let selected = json!(selected);
                     return Err(format!(
-                        "selected node topology '{own}' is not in allowed topologies: {}",
+                        "selected node topology '{selected}' is not in allowed topologies: {}",
                         json!(allowed)
                     ));
                 }
-                [own.clone()].into()
+                [selected.clone()].into()
             }
             _ if allowed.is_empty() => self.all.clone(),
             _ => allowed,
         };
+
         if requisite.is_empty() {
             return Err("no available topology found".into());
         }
         requisite.sort_by(|one, other| (one.len(), one).cmp(&(other.len(), other)));
         requisite.dedup();
+
         let first = match &self.selected {
             None => spread(claim) as usize % requisite.len(),
-            Some(own) => {
-                let first = requisite.iter().position(|term| holds(term, own));
+            Some(selected) => {
+                let first = requisite.iter().position(|term| holds(term, selected));
                 first.ok_or_else(|| {
-                    format!("topology {} from selected node is not in requisite", json!(own))
+                    format!("topology {} from selected node is not in requisite", json!(selected))
                 })?
             }
         };
+
         let list = |terms: &[Segments]| -> Vec<Value> {
             terms.iter().map(|term| json!({"segments": term})).collect()
         };
@@ -93,20 +96,21 @@ fn holds(term: &Segments, place: &Segments) -> bool {
 
 /// Expands an `allowedTopologies` term into every combination of its keys' values.
 fn flatten(term: &Value) -> Vec<Segments> {
-    let mut places = Vec::from([Segments::new()]);
+    let mut combinations = Vec::from([Segments::new()]);
     for expression in term["matchLabelExpressions"].as_array().into_iter().flatten() {
-        let values = expression["values"].as_array().into_iter().flatten();
-        let with = |value: &Value| {
-            let key = text(&expression["key"]);
-            let value = text(value);
-            let mut all = places.clone();
-            all.iter_mut().for_each(|place| drop(place.insert(key.clone(), value.clone())));
-            all
-        };
-        places = values.flat_map(with).collect();
+        let key = text(&expression["key"]);
+        let mut extended = Vec::new();
+        for value in expression["values"].as_array().into_iter().flatten() {
+            for mut segments in combinations.iter().cloned() {
+                segments.insert(key.clone(), text(value));
+                extended.push(segments);
+            }
+        }
+        combinations = extended;
     }
-    places.retain(|place| !place.is_empty());
-    places
+
+    combinations.retain(|segments| !segments.is_empty());
+    combinations
 }
 
 /// Hashes a claim name, `CLAIM-SET-ORDINAL`, to a topology index. A StatefulSet's Pods spread
@@ -135,8 +139,8 @@ pub(crate) fn node_affinity(accessible: &Value) -> Option<Value> {
 /// A driver's topology keys on a node, from its CSINode.
 pub fn topology_keys<'a>(csi_node: &'a Value, driver: &str) -> BTreeSet<&'a str> {
     let mut drivers = csi_node["spec"]["drivers"].as_array().into_iter().flatten();
-    let own = drivers.find(|own| own["name"] == driver);
-    let keys = own.and_then(|own| own["topologyKeys"].as_array()).into_iter().flatten();
+    let entry = drivers.find(|entry| entry["name"] == driver);
+    let keys = entry.and_then(|entry| entry["topologyKeys"].as_array()).into_iter().flatten();
     keys.filter_map(Value::as_str).collect()
 }
 
@@ -156,15 +160,17 @@ mod tests {
 
     #[test]
     fn topology_requirement_prefers_the_selected_node() {
-        let all = [at("2", "b"), at("1", "a"), at("2", "b"), at("1", "b")].into();
-        let places = Places { selected: Some(at("1", "b")), all, ..Places::default() };
+        let available = [at("2", "b"), at("1", "a"), at("2", "b"), at("1", "b")].into();
+        let places = Places { selected: Some(at("1", "b")), all: available, ..Places::default() };
         let wanted = places.requirement("data", &[]).expect("there are places");
         // Sorted by rack, then by zone, because the keys are sorted.
         assert_eq!(shown(&wanted["requisite"]), ["1a", "1b", "2b"]);
         assert_eq!(shown(&wanted["preferred"]), ["1b", "2b", "1a"]);
+
         let strict = Places { strictness: Strictness::Strict, ..places.clone() };
         let wanted = strict.requirement("data", &[]).expect("it is one");
         assert_eq!(shown(&wanted["requisite"]), ["1b"]);
+
         let allowed = [json!({"matchLabelExpressions": [{"key": "zone", "values": ["2", "3"]}]})];
         strict.requirement("data", &allowed).expect_err("the class does not allow it");
         places.requirement("data", &allowed).expect_err("the same");

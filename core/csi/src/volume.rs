@@ -113,6 +113,7 @@ impl Volume {
         let spec = &volume["spec"];
         let source = Source::deserialize(&spec["csi"]).ok()?;
         let key = |secret: SecretRef| ObjectKey::new(secret.namespace, secret.name);
+
         Some(Self {
             name: name.into(),
             spec_name: text(&volume["metadata"]["name"]),
@@ -136,6 +137,7 @@ impl Volume {
         let source = Source::deserialize(&volume["csi"]).ok()?;
         let name = text(&volume["name"]);
         let key = |secret: SecretRef| ObjectKey::new(&*pod.namespace, secret.name);
+
         Some(Self {
             spec_name: name.clone(),
             driver: source.driver,
@@ -231,11 +233,13 @@ mod tests {
         assert_eq!((&*read.name, &*read.spec_name, &*read.handle), ("data", "pv", "h"));
         assert_eq!(read.stage_secret, Some(ObjectKey::new("n", "s")));
         assert_eq!((read.publish_secret, read.read_only), (None, true));
+
         let record = VolumeRecord::of_pod(&Volume::persistent("", &volume, false).unwrap(), "n1");
         let written = knarr_json_core::to_value(&record).expect("written");
         assert_eq!(written["specVolID"], "pv");
         assert_eq!(written["volumeLifecycleMode"], "Persistent");
         assert_eq!(written["attachmentID"], attachment_name("d", "h", "n1"));
+
         assert!(Volume::persistent("x", &json!({"spec": {"nfs": {}}}), false).is_none());
     }
 

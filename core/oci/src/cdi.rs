@@ -108,74 +108,86 @@ struct MountEdit {
 /// # Errors
 /// If a device is unknown or needs an unsupported feature.
 pub fn edits(devices: &[String], folders: &[Vec<Spec>]) -> Result<ContainerEdits, String> {
-    let mut all = ContainerEdits::default();
-    let mut seen = Vec::<*const Spec>::new();
+    let mut merged = ContainerEdits::default();
+    let mut merged_specs = Vec::<*const Spec>::new();
+
     for name in devices {
         let unknown = || format!("unresolvable CDI devices {name}{}", crate::nvidia::remedy(name));
         let (spec, device) = find(name, folders)?.ok_or_else(unknown)?;
-        if !seen.contains(&core::ptr::from_ref(spec)) {
-            seen.push(spec);
-            all.add(name, &spec.container_edits)?;
+
+        if !merged_specs.contains(&core::ptr::from_ref(spec)) {
+            merged_specs.push(spec);
+            merged.add(name, &spec.container_edits)?;
         }
-        all.add(name, &device.container_edits)?;
+        merged.add(name, &device.container_edits)?;
     }
-    Ok(all)
+
+    Ok(merged)
 }
 
 fn find<'s>(
     name: &str,
     folders: &'s [Vec<Spec>],
 ) -> Result<Option<(&'s Spec, &'s Device)>, String> {
-    let Some((kind, own)) = name.split_once('=') else { return Ok(None) };
+    let Some((kind, device_name)) = name.split_once('=') else { return Ok(None) };
+
     for specs in folders.iter().rev() {
-        let found = specs.iter().filter(|spec| spec.kind == kind).flat_map(|spec| {
+        let matching = specs.iter().filter(|spec| spec.kind == kind).flat_map(|spec| {
             spec.devices
                 .iter()
-                .filter(|device| device.name == own)
+                .filter(|device| device.name == device_name)
                 .map(move |device| (spec, device))
         });
-        match found.collect::<Vec<_>>()[..] {
+        match matching.collect::<Vec<_>>()[..] {
             [] => {}
             [found] => return Ok(Some(found)),
             _ => return Err(format!("CDI device {name} is defined more than once")),
         }
     }
+
     Ok(None)
 }
 
 impl ContainerEdits {
-    fn add(&mut self, device: &str, more: &Self) -> Result<(), String> {
-        for (is_used, what) in [
-            (!more.net_devices.is_empty(), "network devices"),
-            (more.intel_rdt.is_some(), "Intel RDT"),
+    fn add(&mut self, device: &str, other: &Self) -> Result<(), String> {
+        for (is_used, feature) in [
+            (!other.net_devices.is_empty(), "network devices"),
+            (other.intel_rdt.is_some(), "Intel RDT"),
         ] {
             if is_used {
-                return Err(format!("CDI device {device} needs {what}, which are not supported"));
+                return Err(format!(
+                    "CDI device {device} needs {feature}, which are not supported"
+                ));
             }
         }
-        let is_other = |own: &&HookEdit| own.hook_name != "createContainer";
-        if let Some(HookEdit { hook_name, .. }) = more.hooks.iter().find(is_other) {
+
+        let is_unsupported = |edit: &&HookEdit| edit.hook_name != "createContainer";
+        if let Some(HookEdit { hook_name, .. }) = other.hooks.iter().find(is_unsupported) {
             return Err(format!(
                 "CDI device {device} needs a hook {hook_name:?}, and only createContainer is \
                  supported"
             ));
         }
+
         let is_absolute = |path: &String| path.starts_with('/');
-        let nodes = more.device_nodes.iter().map(|node| &node.path);
-        let mounts = more.mounts.iter().flat_map(|one| [&one.host_path, &one.container_path]);
-        let hooks = more.hooks.iter().map(|own| &own.hook.path);
+        let nodes = other.device_nodes.iter().map(|node| &node.path);
+        let mounts = other.mounts.iter().flat_map(|edit| [&edit.host_path, &edit.container_path]);
+        let hooks = other.hooks.iter().map(|edit| &edit.hook.path);
         if let Some(path) = nodes.chain(mounts).chain(hooks).find(|path| !is_absolute(path)) {
             return Err(format!("CDI device {device}: {path:?} is not an absolute path"));
         }
-        more.mounts
+
+        other
+            .mounts
             .iter()
-            .try_for_each(|one| mount(one).map(drop))
-            .map_err(|why| format!("CDI device {device}: {why}"))?;
-        self.env.extend_from_slice(&more.env);
-        self.device_nodes.extend_from_slice(&more.device_nodes);
-        self.mounts.extend_from_slice(&more.mounts);
-        self.additional_gids.extend_from_slice(&more.additional_gids);
-        self.hooks.extend_from_slice(&more.hooks);
+            .try_for_each(|edit| mount(edit).map(drop))
+            .map_err(|error| format!("CDI device {device}: {error}"))?;
+
+        self.env.extend_from_slice(&other.env);
+        self.device_nodes.extend_from_slice(&other.device_nodes);
+        self.mounts.extend_from_slice(&other.mounts);
+        self.additional_gids.extend_from_slice(&other.additional_gids);
+        self.hooks.extend_from_slice(&other.hooks);
         Ok(())
     }
 
@@ -183,18 +195,19 @@ impl ContainerEdits {
     pub fn apply(&self, spec: &mut ContainerSpec) {
         for variable in &self.env {
             let name = variable.split('=').next().unwrap_or_default();
-            let is_same = |own: &String| own.split('=').next() == Some(name);
-            spec.process.env.retain(|own| !is_same(own));
+            let is_same = |existing: &String| existing.split('=').next() == Some(name);
+            spec.process.env.retain(|existing| !is_same(existing));
             spec.process.env.push(variable.clone());
         }
+
         for node in &self.device_nodes {
-            let or =
+            let non_empty_or =
                 |text: &str, other: &str| if text.is_empty() { other } else { text }.to_owned();
-            spec.devices.retain(|own| own.path != node.path);
+            spec.devices.retain(|existing| existing.path != node.path);
             spec.devices.push(DeviceNode {
                 path: node.path.clone(),
-                host_path: or(&node.host_path, &node.path),
-                access: or(&node.permissions, "rwm"),
+                host_path: non_empty_or(&node.host_path, &node.path),
+                access: non_empty_or(&node.permissions, "rwm"),
                 kind: DeviceKind::Char,
                 major: 0,
                 minor: 0,
@@ -202,9 +215,10 @@ impl ContainerEdits {
                 cdi: Some(node.attributes),
             });
         }
-        spec.mounts.extend(self.mounts.iter().filter_map(|one| mount(one).ok()));
+
+        spec.mounts.extend(self.mounts.iter().filter_map(|edit| mount(edit).ok()));
         spec.process.user.additional_gids.extend_from_slice(&self.additional_gids);
-        spec.hooks.extend(self.hooks.iter().map(|own| own.hook.clone()));
+        spec.hooks.extend(self.hooks.iter().map(|edit| edit.hook.clone()));
     }
 }
 
@@ -212,6 +226,7 @@ fn mount(edit: &MountEdit) -> Result<MountSpec, String> {
     if !matches!(&*edit.kind, "" | "bind") {
         return Err(format!("mounts of type {:?} are not supported", edit.kind));
     }
+
     let mut flags = Vec::new();
     let mut propagation = MountPropagation::Private;
     for option in &edit.options {
@@ -225,6 +240,7 @@ fn mount(edit: &MountEdit) -> Result<MountSpec, String> {
             other => return Err(format!("mount option {other:?} is not supported")),
         }
     }
+
     let target = edit.container_path.clone();
     let kind = MountKind::Bind {
         source: edit.host_path.clone(),

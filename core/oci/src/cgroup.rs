@@ -45,7 +45,8 @@ fn text(value: &str) -> Option<&str> {
 pub fn v1(resources: &LinuxContainerResources) -> Vec<Setting> {
     let r = resources;
     let memsw = "memory.memsw.limit_in_bytes";
-    let rows = [
+
+    let settings = [
         positive(r.cpu_shares).map(|v| setting("cpu", "cpu.shares", v)),
         positive(r.cpu_period).map(|v| setting("cpu", "cpu.cfs_period_us", v)),
         limit(r.cpu_quota).map(|v| setting("cpu", "cpu.cfs_quota_us", v)),
@@ -56,19 +57,20 @@ pub fn v1(resources: &LinuxContainerResources) -> Vec<Setting> {
             .map(|v| Setting { optional: true, ..setting("memory", memsw, v) }),
         limit(r.pids_limit).map(|v| setting("pids", "pids.max", or_max(v))),
     ];
-    rows.into_iter().flatten().collect()
+
+    settings.into_iter().flatten().collect()
 }
 
 /// The huge page limits. Their controller may be in a v1 hierarchy or in the unified one.
 #[must_use]
 pub fn huge_pages(resources: &LinuxContainerResources, is_v1: bool) -> Vec<Setting> {
     let (controller, file) = if is_v1 { ("hugetlb", "limit_in_bytes") } else { ("", "max") };
-    let bound = |own: &HugepageLimit| {
-        let name = format!("hugetlb.{}.{file}", own.page_size);
+    let to_setting = |limit: &HugepageLimit| {
+        let name = format!("hugetlb.{}.{file}", limit.page_size);
         // Without the hugetlb controller a limit of 0 is skipped, as in upstream's runtimes.
-        Setting { optional: own.limit == 0, ..setting(controller, &name, own.limit) }
+        Setting { optional: limit.limit == 0, ..setting(controller, &name, limit.limit) }
     };
-    resources.hugepage_limits.iter().map(bound).collect()
+    resources.hugepage_limits.iter().map(to_setting).collect()
 }
 
 /// The settings of the unified hierarchy, in the order to write them.
@@ -80,7 +82,8 @@ pub fn v2(resources: &LinuxContainerResources) -> Vec<Setting> {
         -1 => -1,
         total => (total - r.memory_limit_in_bytes.max(0)).max(0),
     });
-    let rows = [
+
+    let settings = [
         positive(r.cpu_shares).map(|v| setting("", "cpu.weight", weight(v))),
         limit(r.cpu_quota).map(|v| setting("", "cpu.max", format!("{} {period}", or_max(v)))),
         text(&r.cpuset_cpus).map(|v| setting("", "cpuset.cpus", v)),
@@ -89,8 +92,9 @@ pub fn v2(resources: &LinuxContainerResources) -> Vec<Setting> {
         swap.map(|v| Setting { optional: true, ..setting("", "memory.swap.max", or_max(v)) }),
         limit(r.pids_limit).map(|v| setting("", "pids.max", or_max(v))),
     ];
+
     let unified = r.unified.iter().map(|(file, value)| setting("", file, value));
-    rows.into_iter().flatten().chain(unified).collect()
+    settings.into_iter().flatten().chain(unified).collect()
 }
 
 fn or_max(value: i64) -> String {

@@ -132,14 +132,17 @@ pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
     let cpu = read("cpu.stat");
     let memory = read("memory.stat");
     let events = read("memory.events");
-    let cpu = |word: &str| 1000 * number(cpu.as_ref(), word);
-    let memory = |word: &str| number(memory.as_ref(), word);
+
+    let cpu = |key: &str| 1000 * number(cpu.as_ref(), key);
+    let memory = |key: &str| number(memory.as_ref(), key);
+
     let usage = whole(read("memory.current").as_ref()).unwrap_or(0);
-    let pressure = read("cpu.pressure").map(|own| Pressure {
-        cpu: stall(Some(&own)),
+    let pressure = read("cpu.pressure").map(|text| Pressure {
+        cpu: stall(Some(&text)),
         memory: stall(read("memory.pressure").as_ref()),
         io: stall(read("io.pressure").as_ref()),
     });
+
     CgroupStats {
         cpu: cpu("usage_usec"),
         cpu_user: cpu("user_usec"),
@@ -184,13 +187,16 @@ fn io_v2(line: &str) -> Io {
 #[must_use]
 pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
     const NO_LIMIT: u64 = 1 << 62;
+
     let memory = |file: &str| whole(read("memory", file).as_ref());
     let stat = read("memory", "memory.stat");
     let cpu = read("cpu", "cpu.stat");
-    let stat = |word| number(stat.as_ref(), word);
-    let cpu = |word| number(cpu.as_ref(), word);
+    let stat = |key| number(stat.as_ref(), key);
+    let cpu = |key| number(cpu.as_ref(), key);
+
     let usage = memory("memory.usage_in_bytes").unwrap_or(0);
     let time = |file: &str| whole(read("cpuacct", file).as_ref()).unwrap_or(0);
+
     CgroupStats {
         cpu: time("cpuacct.usage"),
         cpu_user: time("cpuacct.usage_user"),
@@ -249,13 +255,17 @@ pub fn interfaces(text: &str) -> Vec<InterfaceStats> {
     let line = |line: &str| {
         let (name, counts) = line.split_once(':')?;
         let counts: Vec<u64> =
-            counts.split_whitespace().filter_map(|own| own.parse().ok()).collect();
-        let traffic = |at: usize| {
-            let [bytes, packets, errors, dropped] = *counts.get(at..at + 4)? else { return None };
+            counts.split_whitespace().filter_map(|count| count.parse().ok()).collect();
+
+        let traffic = |column: usize| {
+            let [bytes, packets, errors, dropped] = *counts.get(column..column + 4)? else {
+                return None;
+            };
             Some(Traffic { bytes, packets, errors, dropped })
         };
         Some(InterfaceStats { name: name.trim().into(), received: traffic(0)?, sent: traffic(8)? })
     };
+
     text.lines().filter_map(line).filter(|link| link.name != "lo").collect()
 }
 
@@ -292,11 +302,13 @@ mod tests {
             };
             Some(text.to_string())
         };
+
         let stats = v2(read);
         assert_eq!((stats.cpu, stats.cpu_user, stats.cpu_system), (70_000, 50_000, 20_000));
         assert_eq!(stats.throttling, Throttling { periods: 9, throttled: 2, time: 11_000 });
         assert_eq!((stats.memory_working_set, stats.memory_limit), (900, None));
         assert_eq!((stats.oom_kills, stats.tasks), (2, 4));
+
         let io = Io { device: "8:0".into(), reads: 3, writes: 4, read_bytes: 1, written_bytes: 2 };
         assert_eq!((&stats.io[0], &*stats.io[1].device), (&io, "8:16"));
         let cpu = stats.pressure.expect("the kernel tells").cpu;
@@ -318,6 +330,7 @@ mod tests {
             };
             Some(text.to_string())
         };
+
         let stats = v1(read);
         assert_eq!((stats.cpu, stats.memory_working_set, stats.memory_rss), (70, 900, 3));
         assert_eq!((stats.memory_limit, stats.throttling.time), (None, 11));

@@ -27,26 +27,29 @@ impl Challenge {
     /// The challenges of a header; unknown schemes are left out.
     #[must_use]
     pub fn parse(header: &str) -> Vec<Challenge> {
-        let mut found = Vec::new();
+        let mut challenges = Vec::new();
         let mut scheme = String::new();
         let mut parameters = BTreeMap::new();
+
         for part in split_outside_quotes(header) {
             let (words, value) = part.split_once('=').unwrap_or((part, ""));
             let mut name = words.trim();
-            if let Some((opens, first)) = name.split_once(' ') {
-                found.extend(made(&scheme, &parameters));
-                (scheme, name) = (opens.to_ascii_lowercase(), first.trim());
+            if let Some((next_scheme, first_name)) = name.split_once(' ') {
+                challenges.extend(made(&scheme, &parameters));
+                (scheme, name) = (next_scheme.to_ascii_lowercase(), first_name.trim());
                 parameters.clear();
             } else if !part.contains('=') {
-                found.extend(made(&scheme, &parameters));
+                challenges.extend(made(&scheme, &parameters));
                 scheme = name.to_ascii_lowercase();
                 parameters.clear();
                 continue;
             }
+
             parameters.insert(name.to_ascii_lowercase(), unquoted(value.trim()));
         }
-        found.extend(made(&scheme, &parameters));
-        found
+
+        challenges.extend(made(&scheme, &parameters));
+        challenges
     }
 }
 
@@ -66,20 +69,22 @@ fn made(scheme: &str, parameters: &BTreeMap<String, String>) -> Option<Challenge
 fn split_outside_quotes(text: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let mut start = 0;
-    let mut quoted = false;
-    let mut escaped = false;
-    for (at, c) in text.char_indices() {
+    let mut is_quoted = false;
+    let mut is_escaped = false;
+
+    for (index, c) in text.char_indices() {
         match c {
-            _ if escaped => escaped = false,
-            '\\' if quoted => escaped = true,
-            '"' => quoted = !quoted,
-            ',' if !quoted => {
-                parts.push(text[start..at].trim());
-                start = at + 1;
+            _ if is_escaped => is_escaped = false,
+            '\\' if is_quoted => is_escaped = true,
+            '"' => is_quoted = !is_quoted,
+            ',' if !is_quoted => {
+                parts.push(text[start..index].trim());
+                start = index + 1;
             }
             _ => {}
         }
     }
+
     parts.push(text[start..].trim());
     parts.retain(|part| !part.is_empty());
     parts

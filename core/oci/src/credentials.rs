@@ -118,7 +118,8 @@ impl<T: Clone> Keyring<T> {
     #[must_use]
     pub fn lookup(&self, image: &str) -> Vec<T> {
         let matching = self.by_key.iter().rev().filter(|(key, _)| matches(key, image));
-        let found: Vec<_> = matching.flat_map(|(_, all)| all.iter().cloned()).collect();
+        let found: Vec<_> =
+            matching.flat_map(|(_, credentials)| credentials.iter().cloned()).collect();
         if found.is_empty() && is_default_registry(image) {
             return self.by_key.get(DEFAULT_REGISTRY).cloned().unwrap_or_default();
         }
@@ -160,10 +161,12 @@ pub fn matches(key: &str, image: &str) -> bool {
         let (host, port) = host.rsplit_once(':').unwrap_or((host, ""));
         (host.to_string(), port.to_string(), path.to_string())
     };
+
     let (glob, glob_port, prefix) = split(key);
     let (host, port, path) = split(image);
     let globs = glob.split('.');
     let labels = host.split('.');
+
     glob_port == port
         && path.starts_with(&prefix)
         && globs.clone().count() == labels.clone().count()

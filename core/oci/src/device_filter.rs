@@ -48,14 +48,16 @@ pub fn program(rules: &[DeviceRule]) -> Vec<u64> {
         op(SHIFT_RIGHT, ACCESS, 0, 0, 16),
         op(AND_NUMBER, KIND, 0, 0, 0xffff),
     ];
+
     // The kernel refuses unreachable code, so nothing follows a rule that always matches.
-    let last = rules.iter().rposition(always_matches);
-    for rule in rules[last.unwrap_or(0)..].iter().rev() {
+    let catch_all = rules.iter().rposition(always_matches);
+    for rule in rules[catch_all.unwrap_or(0)..].iter().rev() {
         code.extend(lay_out(rule));
     }
-    if last.is_none() {
+    if catch_all.is_none() {
         code.extend(answer(false));
     }
+
     code
 }
 
@@ -73,12 +75,14 @@ fn answer(allow: bool) -> [u64; 2] {
 fn lay_out(rule: &DeviceRule) -> Vec<u64> {
     let mut conditions: Vec<(u8, u8, u8, i32)> = Vec::new();
     let mut code = Vec::new();
+
     let access = access_mask(&rule.access);
     if access != EVERY_ACCESS {
         code.push(op(MOVE, SCRATCH, ACCESS, 0, 0));
         code.push(op(AND_NUMBER, SCRATCH, 0, 0, access));
         conditions.push((JUMP_UNEQUAL, SCRATCH, ACCESS, 0));
     }
+
     match rule.kind {
         DeviceKind::All => {}
         DeviceKind::Char => conditions.push((JUMP_UNEQUAL_NUMBER, KIND, 0, CHAR)),
@@ -88,11 +92,13 @@ fn lay_out(rule: &DeviceRule) -> Vec<u64> {
     for (register, number) in numbers.into_iter().filter_map(|(r, n)| Some((r, n?))) {
         conditions.push((JUMP_UNEQUAL_NUMBER, register, 0, number.cast_signed()));
     }
-    for (at, &(code_of, to, from, number)) in conditions.iter().enumerate() {
+
+    for (index, &(opcode, to, from, number)) in conditions.iter().enumerate() {
         // Jump over the remaining conditions and the verdict, to the next rule.
-        let skip = i16::try_from(conditions.len() - at - 1 + 2).expect("a rule is short");
-        code.push(op(code_of, to, from, skip, number));
+        let skip = i16::try_from(conditions.len() - index - 1 + 2).expect("a rule is short");
+        code.push(op(opcode, to, from, skip, number));
     }
+
     code.extend(answer(rule.allow));
     code
 }

@@ -139,13 +139,15 @@ pub fn sandbox_spec(
     users: Option<IdRange>,
 ) -> Result<SandboxSpec, GenerateError> {
     check_group(&config.linux.cgroup_parent)?;
+
     let options = &config.linux.security_context.namespace_options;
     let parent = config.linux.cgroup_parent.trim_end_matches('/');
-    let own_name = network != NetworkNs::Node && !config.hostname.is_empty();
+    let has_hostname = network != NetworkNs::Node && !config.hostname.is_empty();
+
     Ok(SandboxSpec {
         sysctls: sysctls(&config.linux.sysctls, &network)?,
         network,
-        hostname: own_name.then(|| config.hostname.clone()),
+        hostname: has_hostname.then(|| config.hostname.clone()),
         ipc: options.ipc,
         pid: options.pid,
         cgroup_parent: parent.to_string(),
@@ -165,9 +167,10 @@ fn time_offsets(
         None => Ok(None),
         Some(text) => text.parse().map(Some).map_err(|_| GenerateError::TimeOffset(name)),
     };
-    let [monotonic, boottime] = TIME_OFFSETS.map(offset);
-    let monotonic: Option<i64> = monotonic?;
-    let boottime: Option<i64> = boottime?;
+    let [monotonic_key, boottime_key] = TIME_OFFSETS;
+    let monotonic: Option<i64> = offset(monotonic_key)?;
+    let boottime: Option<i64> = offset(boottime_key)?;
+
     let offsets = TimeOffsets {
         monotonic: monotonic.unwrap_or_default(),
         boottime: boottime.unwrap_or_default(),
@@ -207,14 +210,15 @@ const NETWORK_SYSCTLS: [(&str, &str); 2] =
 
 /// A sandbox's sysctls as paths below /proc/sys. In a dotted name, a slash stands for a dot.
 fn sysctls(
-    asked: &BTreeMap<String, String>,
+    requested: &BTreeMap<String, String>,
     network: &NetworkNs,
 ) -> Result<BTreeMap<String, String>, GenerateError> {
-    let mut all = BTreeMap::new();
+    let mut by_path = BTreeMap::new();
     if *network != NetworkNs::Node {
-        all.extend(NETWORK_SYSCTLS.map(|(path, value)| (path.to_string(), value.to_string())));
+        by_path.extend(NETWORK_SYSCTLS.map(|(path, value)| (path.to_string(), value.to_string())));
     }
-    for (name, value) in asked {
+
+    for (name, value) in requested {
         let swap = |c| match c {
             '.' => '/',
             '/' => '.',
@@ -224,9 +228,10 @@ fn sysctls(
         if !descends(&path) {
             return Err(GenerateError::Path(name.clone()));
         }
-        all.insert(path, value.clone());
+        by_path.insert(path, value.clone());
     }
-    Ok(all)
+
+    Ok(by_path)
 }
 
 /// Generates a container's spec.
@@ -263,6 +268,7 @@ fn process(request: &ContainerRequest<'_>) -> Result<Process, GenerateError> {
     let ContainerRequest { config, image, profile, .. } = request;
     let security = &config.linux.security_context;
     let capabilities = capability::sets(&security.capabilities, security.privileged);
+
     Ok(Process {
         args: arguments(config, image)?,
         env: environment(request),
@@ -301,21 +307,24 @@ fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String
 fn environment(request: &ContainerRequest<'_>) -> Vec<String> {
     let ContainerRequest { sandbox, config, image, node_hostname, .. } = request;
     let mut env: Vec<(String, String)> = Vec::new();
-    let mut set = |key: &str, value: &str| match env.iter_mut().find(|(known, _)| known == key) {
+    let mut set = |key: &str, value: &str| match env.iter_mut().find(|(name, _)| name == key) {
         Some((_, old)) => *old = value.to_string(),
         None => env.push((key.to_string(), value.to_string())),
     };
+
     set("PATH", DEFAULT_PATH);
     set("HOSTNAME", if sandbox.hostname.is_empty() { node_hostname } else { &sandbox.hostname });
     if config.tty {
         set("TERM", "xterm");
     }
+
     for (key, value) in image.config.env.iter().filter_map(|pair| pair.split_once('=')) {
         set(key, value);
     }
     for pair in &config.envs {
         set(&pair.key, &pair.value);
     }
+
     env.into_iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
@@ -337,18 +346,19 @@ fn user(
     security: &LinuxContainerSecurityContext,
     image: &ImageConfig,
 ) -> Result<UserSpec, GenerateError> {
-    let number = |n: i64| u32::try_from(n).map_err(|_| GenerateError::Number(n));
-    let named = match security.run_as_user {
-        Some(uid) => number(uid)?.to_string(),
+    let to_id = |n: i64| u32::try_from(n).map_err(|_| GenerateError::Number(n));
+    let requested_user = match security.run_as_user {
+        Some(uid) => to_id(uid)?.to_string(),
         None => security.run_as_username.clone(),
     };
-    let user = match (named.is_empty(), security.run_as_group) {
-        (false, Some(gid)) => format!("{named}:{}", number(gid)?),
-        (false, None) => named,
-        (true, Some(gid)) => format!("{}:{}", own_user(image), number(gid)?),
+    let user = match (requested_user.is_empty(), security.run_as_group) {
+        (false, Some(gid)) => format!("{requested_user}:{}", to_id(gid)?),
+        (false, None) => requested_user,
+        (true, Some(gid)) => format!("{}:{}", own_user(image), to_id(gid)?),
         (true, None) => image.config.user.clone(),
     };
-    let gids = security.supplemental_groups.iter().copied().map(number);
+
+    let gids = security.supplemental_groups.iter().copied().map(to_id);
     Ok(UserSpec {
         user,
         additional_gids: gids.collect::<Result<_, _>>()?,
@@ -379,15 +389,17 @@ fn file_system(target: &str, fs_type: &str, data: &str, flags: &[MountFlag]) -> 
 /// The default mounts of every container. A user's mount at the same path replaces one.
 fn default_mounts(privileged: bool, shm: &str) -> Vec<MountSpec> {
     use MountFlag::{NoDev, NoExec, NoSuid, ReadOnly};
-    let mut system = vec![NoSuid, NoExec, NoDev];
+    let mut sysfs_flags = vec![NoSuid, NoExec, NoDev];
     if !privileged {
-        system.push(ReadOnly);
+        sysfs_flags.push(ReadOnly);
     }
+
     let shm = Mount {
         container_path: "/dev/shm".to_string(),
         host_path: shm.to_string(),
         ..Mount::default()
     };
+
     vec![
         file_system("/proc", "proc", "", &[NoSuid, NoExec, NoDev]),
         file_system("/dev", "tmpfs", "mode=755,size=65536k", &[NoSuid]),
@@ -398,8 +410,12 @@ fn default_mounts(privileged: bool, shm: &str) -> Vec<MountSpec> {
             &[NoSuid, NoExec],
         ),
         file_system("/dev/mqueue", "mqueue", "", &[NoSuid, NoExec, NoDev]),
-        file_system("/sys", "sysfs", "", &system),
-        MountSpec { target: "/sys/fs/cgroup".to_string(), kind: MountKind::Cgroup, flags: system },
+        file_system("/sys", "sysfs", "", &sysfs_flags),
+        MountSpec {
+            target: "/sys/fs/cgroup".to_string(),
+            kind: MountKind::Cgroup,
+            flags: sysfs_flags,
+        },
         bind(&shm),
     ]
 }
@@ -435,6 +451,7 @@ fn check_mount(mount: &Mount) -> Result<(), GenerateError> {
     let Mount { container_path, host_path, sub_path, .. } = mount;
     let ascends = |path: &str| path.split('/').any(|part| part == "..");
     let invalid = |path: &String| Err(GenerateError::Path(path.clone()));
+
     if !container_path.starts_with('/') {
         return invalid(container_path);
     }
@@ -444,6 +461,7 @@ fn check_mount(mount: &Mount) -> Result<(), GenerateError> {
     if sub_path.starts_with('/') || ascends(sub_path) {
         return invalid(sub_path);
     }
+
     let is_private = mount.propagation == MountPropagation::Private;
     if mount.recursive_read_only && !(mount.readonly && is_private) {
         return Err(GenerateError::RecursiveReadOnly(container_path.clone()));
@@ -455,26 +473,31 @@ fn check_mount(mount: &Mount) -> Result<(), GenerateError> {
 /// parents before children.
 fn mounts(request: &ContainerRequest<'_>) -> Result<Vec<MountSpec>, GenerateError> {
     let ContainerRequest { config, image, shm, image_volumes, .. } = request;
-    let asked: Vec<&Mount> = config.mounts.iter().collect();
-    asked.iter().try_for_each(|mount| check_mount(mount))?;
-    let free = |own: &MountSpec| !asked.iter().any(|m| clean(&m.container_path) == own.target);
-    let mut all = default_mounts(config.linux.security_context.privileged, shm);
-    all.retain(free);
-    let own = image.config.volumes.keys().map(|path| MountSpec {
+    config.mounts.iter().try_for_each(check_mount)?;
+
+    let mut specs = default_mounts(config.linux.security_context.privileged, shm);
+    specs.extend(image.config.volumes.keys().map(|path| MountSpec {
         target: clean(path),
         kind: MountKind::Volume,
         flags: Vec::new(),
-    });
-    all.extend(own.filter(free));
-    let parts = |path: &str| path.split('/').filter(|part| !part.is_empty()).count();
-    let made = |mount: &Mount| match &mount.image {
-        Some(image) => image_volume(mount, &image.image, image_volumes),
-        None => Ok(bind(mount)),
+    }));
+    let is_overridden = |spec: &MountSpec| {
+        config.mounts.iter().any(|mount| clean(&mount.container_path) == spec.target)
     };
-    let mut asked = asked.into_iter().map(made).collect::<Result<Vec<_>, _>>()?;
-    asked.sort_by_key(|mount| parts(&mount.target));
-    all.extend(asked);
-    Ok(all)
+    specs.retain(|spec| !is_overridden(spec));
+
+    let mut requested = Vec::new();
+    for mount in &config.mounts {
+        requested.push(match &mount.image {
+            Some(image) => image_volume(mount, &image.image, image_volumes)?,
+            None => bind(mount),
+        });
+    }
+
+    let depth = |path: &str| path.split('/').filter(|part| !part.is_empty()).count();
+    requested.sort_by_key(|mount| depth(&mount.target));
+    specs.extend(requested);
+    Ok(specs)
 }
 
 /// The device nodes of every container: name, major, minor.
@@ -498,7 +521,8 @@ fn devices(config: &ContainerConfig) -> Vec<DeviceNode> {
         mode: 0o666,
         cdi: None,
     });
-    let asked = config.devices.iter().map(|device| DeviceNode {
+
+    let requested = config.devices.iter().map(|device| DeviceNode {
         path: device.container_path.clone(),
         host_path: device.host_path.clone(),
         access: device.permissions.clone(),
@@ -508,7 +532,8 @@ fn devices(config: &ContainerConfig) -> Vec<DeviceNode> {
         mode: 0o660,
         cdi: None,
     });
-    standard.chain(asked).collect()
+
+    standard.chain(requested).collect()
 }
 
 /// The default device cgroup rules: `mknod` and the standard devices, or everything if privileged.
@@ -523,11 +548,13 @@ fn device_rules(privileged: bool) -> Vec<DeviceRule> {
     if privileged {
         return vec![rule(true, DeviceKind::All, None, None, "rwm")];
     }
+
     let mut rules = vec![
         rule(false, DeviceKind::All, None, None, "rwm"),
         rule(true, DeviceKind::Char, None, None, "m"),
         rule(true, DeviceKind::Block, None, None, "m"),
     ];
+
     // Pseudo-terminals, /dev/ptmx, and /dev/net/tun, which runc allows without creating it.
     let others = [(Some(136), None), (Some(5), Some(2)), (Some(10), Some(200))];
     let nodes = DEVICES.iter().map(|&(_, major, minor)| (Some(major), Some(minor)));
@@ -571,30 +598,35 @@ pub fn exec_process(container: &ContainerSpec, command: &[String], stdio: Stdio)
 /// Merges an update into the current resources. Unset fields keep their value.
 #[must_use]
 pub fn updated(
-    held: &crate::cri::LinuxContainerResources,
+    current: &crate::cri::LinuxContainerResources,
     change: &crate::cri::LinuxContainerResources,
 ) -> crate::cri::LinuxContainerResources {
-    let number = |old: i64, new: i64| if new == 0 { old } else { new };
-    let text = |old: &String, new: &String| if new.is_empty() { old } else { new }.clone();
+    let merge_number = |old: i64, new: i64| if new == 0 { old } else { new };
+    let merge_text = |old: &String, new: &String| if new.is_empty() { old } else { new }.clone();
+
     let hugepage_limits = match &change.hugepage_limits[..] {
-        [] => held.hugepage_limits.clone(),
+        [] => current.hugepage_limits.clone(),
         changed => changed.to_vec(),
     };
-    let mut unified: BTreeMap<String, String> = held.unified.clone();
+    let mut unified: BTreeMap<String, String> = current.unified.clone();
     unified.extend(change.unified.clone());
+
     crate::cri::LinuxContainerResources {
-        cpu_period: number(held.cpu_period, change.cpu_period),
-        cpu_quota: number(held.cpu_quota, change.cpu_quota),
-        cpu_shares: number(held.cpu_shares, change.cpu_shares),
-        memory_limit_in_bytes: number(held.memory_limit_in_bytes, change.memory_limit_in_bytes),
-        memory_swap_limit_in_bytes: number(
-            held.memory_swap_limit_in_bytes,
+        cpu_period: merge_number(current.cpu_period, change.cpu_period),
+        cpu_quota: merge_number(current.cpu_quota, change.cpu_quota),
+        cpu_shares: merge_number(current.cpu_shares, change.cpu_shares),
+        memory_limit_in_bytes: merge_number(
+            current.memory_limit_in_bytes,
+            change.memory_limit_in_bytes,
+        ),
+        memory_swap_limit_in_bytes: merge_number(
+            current.memory_swap_limit_in_bytes,
             change.memory_swap_limit_in_bytes,
         ),
-        oom_score_adj: number(held.oom_score_adj, change.oom_score_adj),
-        cpuset_cpus: text(&held.cpuset_cpus, &change.cpuset_cpus),
-        cpuset_mems: text(&held.cpuset_mems, &change.cpuset_mems),
-        pids_limit: number(held.pids_limit, change.pids_limit),
+        oom_score_adj: merge_number(current.oom_score_adj, change.oom_score_adj),
+        cpuset_cpus: merge_text(&current.cpuset_cpus, &change.cpuset_cpus),
+        cpuset_mems: merge_text(&current.cpuset_mems, &change.cpuset_mems),
+        pids_limit: merge_number(current.pids_limit, change.pids_limit),
         hugepage_limits,
         unified,
     }

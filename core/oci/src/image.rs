@@ -48,10 +48,11 @@ pub fn document_kind(document: &[u8], sent_as: &str) -> Result<DocumentKind, Str
         schema_version: u32,
         media_type: String,
     }
-    let said: Kind = crate::go_json::from_slice(document).map_err(|error| error.to_string())?;
-    let media_type = if said.media_type.is_empty() { sent_as } else { &said.media_type };
+
+    let header: Kind = crate::go_json::from_slice(document).map_err(|error| error.to_string())?;
+    let media_type = if header.media_type.is_empty() { sent_as } else { &header.media_type };
     match media_type {
-        _ if said.schema_version == 1 => Ok(DocumentKind::Schema1),
+        _ if header.schema_version == 1 => Ok(DocumentKind::Schema1),
         OCI_INDEX | DOCKER_LIST => Ok(DocumentKind::Index),
         known if MANIFEST_TYPES.contains(&known) => Ok(DocumentKind::Manifest),
         other => Err(other.to_string()),
@@ -243,6 +244,7 @@ impl Platform {
     fn normalized(&self) -> (String, String) {
         let architecture = self.architecture.to_ascii_lowercase();
         let variant = self.variant.to_ascii_lowercase();
+
         let (architecture, variant) = match (&*architecture, variant.trim_start_matches('v')) {
             ("i386" | "386", _) => ("386", ""),
             ("x86_64" | "x86-64" | "amd64", "1") => ("amd64", ""),
@@ -260,16 +262,20 @@ impl Platform {
     /// above the baseline (`amd64/v3`) need instructions that the CPU may lack, and never match.
     fn rank(&self, other: &Platform) -> Option<usize> {
         const ARM: [(&str, &str); 4] = [("arm", "8"), ("arm", "7"), ("arm", "6"), ("arm", "5")];
-        let own = self.normalized();
-        let theirs = other.normalized();
-        let older: &[(&str, &str)] = match (&*own.0, &*own.1) {
+
+        let (architecture, variant) = self.normalized();
+        let native = (&*architecture, &*variant);
+        let older: &[(&str, &str)] = match native {
             ("amd64", _) => &[("386", "")],
             ("arm64", _) => &ARM,
             ("arm", "7") => &ARM[2..],
             _ => &[],
         };
-        let mut runnable = core::iter::once((&*own.0, &*own.1)).chain(older.iter().copied());
-        runnable.position(|one| one == (&*theirs.0, &*theirs.1)).filter(|_| self.has_os(&other.os))
+
+        let (image_architecture, image_variant) = other.normalized();
+        let wanted = (&*image_architecture, &*image_variant);
+        let mut runnable = core::iter::once(native).chain(older.iter().copied());
+        runnable.position(|platform| platform == wanted).filter(|_| self.has_os(&other.os))
     }
 
     fn has_os(&self, os: &str) -> bool {

@@ -12,6 +12,7 @@ use crate::spec::{ContainerSpec, MountFlag, MountKind, MountSpec, SandboxSpec};
 pub fn container(spec: &ContainerSpec, sandbox_id: &str, pid: i32) -> Value {
     let process = &spec.process;
     let limits = &spec.resources;
+
     json!({
         "sandboxID": sandbox_id,
         "pid": pid,
@@ -50,6 +51,7 @@ fn mount(mount: &MountSpec) -> Value {
         MountKind::Cgroup => ("cgroup", "cgroup"),
         MountKind::Image { .. } | MountKind::Volume => ("bind", ""),
     };
+
     let option = |flag: &MountFlag| match flag {
         MountFlag::ReadOnly => "ro",
         MountFlag::NoSuid => "nosuid",
@@ -57,6 +59,7 @@ fn mount(mount: &MountSpec) -> Value {
         MountFlag::NoExec => "noexec",
     };
     let options: Vec<&str> = mount.flags.iter().map(option).collect();
+
     json!({"destination": mount.target, "type": kind, "source": source, "options": options})
 }
 

@@ -26,6 +26,7 @@ impl LogStream {
         while !bytes.is_empty() {
             let room = MAX_LINE - self.pending.len();
             let window = &bytes[..bytes.len().min(room)];
+
             match window.iter().position(|byte| *byte == b'\n') {
                 Some(end) => {
                     self.line(&window[..end], 'F', time, out);
@@ -71,21 +72,24 @@ pub fn rfc3339_nanos(nanos: i64) -> String {
     let seconds = nanos.div_euclid(1_000_000_000);
     let fraction = nanos.rem_euclid(1_000_000_000);
     let days = seconds.div_euclid(86_400);
-    let second = seconds.rem_euclid(86_400);
+    let second_of_day = seconds.rem_euclid(86_400);
+
     // Days to civil date in the proleptic Gregorian calendar, years starting in March.
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
-    let day = shifted.rem_euclid(146_097);
-    let year_of_era = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let day_of_year = day - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let day_of_era = shifted.rem_euclid(146_097);
+    let year_of_era =
+        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let from_march = (5 * day_of_year + 2) / 153;
     let date = day_of_year - (153 * from_march + 2) / 5 + 1;
     let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
     let year = year_of_era + era * 400 + i64::from(month <= 2);
-    let hour = second / 3600;
-    let minute = second / 60 % 60;
+
+    let hour = second_of_day / 3600;
+    let minute = second_of_day / 60 % 60;
     alloc::format!(
         "{year:04}-{month:02}-{date:02}T{hour:02}:{minute:02}:{:02}.{fraction:09}Z",
-        second % 60
+        second_of_day % 60
     )
 }

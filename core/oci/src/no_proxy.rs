@@ -36,7 +36,8 @@ impl NoProxy {
     #[must_use]
     pub fn matches(&self, host: &str, port: u16) -> bool {
         let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
-        let applies = |rule: &Rule| rule.port.is_none_or(|own| own == port) && rule.covers(&host);
+        let applies =
+            |rule: &Rule| rule.port.is_none_or(|rule_port| rule_port == port) && rule.covers(&host);
         is_loopback(&host) || self.0.iter().any(applies)
     }
 }
@@ -53,18 +54,22 @@ impl Rule {
         if entry == "*" {
             return Some(Self { hosts: Hosts::All, port: None });
         }
+
         if let Some((address, prefix)) = entry.split_once('/') {
             let address = address.parse().ok()?;
             let prefix = prefix.parse().ok()?;
             let hosts = Hosts::Network(address, prefix);
-            return (prefix <= bits(address).1).then_some(Self { hosts, port: None });
+            let (_, width) = bits(address);
+            return (prefix <= width).then_some(Self { hosts, port: None });
         }
+
         let (host, port) = match entry.rsplit_once(':') {
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
                 (host.trim_matches(['[', ']']), Some(port.parse().ok()?))
             }
             _ => (entry, None),
         };
+
         let hosts = match (host.parse(), host.strip_prefix("*.").or(host.strip_prefix('.'))) {
             _ if host.is_empty() => return None,
             (Ok(address), _) => Hosts::Network(address, bits(address).1),
@@ -76,13 +81,14 @@ impl Rule {
 
     fn covers(&self, host: &str) -> bool {
         let is_below = |parent| host.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'));
+
         match (&self.hosts, host.parse::<IpAddr>()) {
             (Hosts::All, _) => true,
             (Hosts::Network(network, prefix), Ok(address)) => {
                 let (network, width) = bits(*network);
-                let (address, own_width) = bits(address);
+                let (address, address_width) = bits(address);
                 let differing = (network ^ address).checked_shr(width - prefix).unwrap_or(0);
-                width == own_width && differing == 0
+                width == address_width && differing == 0
             }
             (Hosts::Domain(name), Err(_)) => host == name || is_below(name.as_str()),
             (Hosts::Subdomains(name), Err(_)) => is_below(name.as_str()),

@@ -27,9 +27,10 @@ pub fn cdi_devices(list: &str) -> impl Iterator<Item = String> {
 
 /// The CDI devices that a container selects by its variable, if that is accepted.
 pub fn selected(config: &ContainerConfig, image_env: &[String]) -> Vec<String> {
-    let of_image = image_env.iter().filter_map(|variable| variable.split_once('='));
-    let mut all = of_image.chain(config.envs.iter().map(|own| (&*own.key, &*own.value)));
-    let list = all.rfind(|(name, _)| *name == VISIBLE_DEVICES);
+    let image_variables = image_env.iter().filter_map(|variable| variable.split_once('='));
+    let mut variables =
+        image_variables.chain(config.envs.iter().map(|pair| (&*pair.key, &*pair.value)));
+    let list = variables.rfind(|(name, _)| *name == VISIBLE_DEVICES);
     let list = list.filter(|_| config.annotations.contains_key(ACCEPT_VARIABLE));
     list.into_iter().flat_map(|(_, list)| cdi_devices(list)).collect()
 }

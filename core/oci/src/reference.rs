@@ -57,6 +57,7 @@ impl Reference {
             Some(_) => return Err(ReferenceError::Format),
             None => (text, None),
         };
+
         // A colon after the last slash starts a tag; one before belongs to a port.
         let (name, tag) = match named.rsplit_once(':') {
             Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
@@ -65,11 +66,13 @@ impl Reference {
         if tag.is_some_and(|tag| !is_tag(tag)) {
             return Err(ReferenceError::Format);
         }
+
         let (registry, repository) = split_registry(name);
         check_repository(&repository)?;
         if !is_registry(registry) {
             return Err(ReferenceError::Format);
         }
+
         let tag = match (tag, &digest) {
             (None, None) => Some("latest"),
             (tag, _) => tag,

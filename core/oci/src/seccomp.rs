@@ -226,20 +226,27 @@ impl Profile {
             Action::Allow | Action::Log => action_value(Action::Errno, Some(ENOSYS)),
             _ => default,
         };
+
         let mut program = alloc::vec![op(LOAD, OFFSET_ARCH)];
-        let listed = |name| self.architectures.iter().any(|listed| listed == name);
-        let abis = abis(arch).iter().enumerate();
-        let used = abis
-            .filter(|(at, (.., name))| *at == 0 || self.architectures.is_empty() || listed(name));
-        for (_, &(audit, column, _)) in used {
-            let mut body = alloc::vec![op(LOAD, OFFSET_NR)];
+        for (index, &(audit, column, name)) in abis(arch).iter().enumerate() {
+            let is_native = index == 0;
+            let is_listed = self.architectures.is_empty()
+                || self.architectures.iter().any(|listed| listed == name);
+            if !is_native && !is_listed {
+                continue;
+            }
+
             let mut ranges = self.ranges(column, default);
             push_range(&mut ranges, X32, Verdict { guarded: Vec::new(), settled: Some(foreign) });
+            let mut body = alloc::vec![op(LOAD, OFFSET_NR)];
             body.extend(search(&ranges, default));
+
+            // A call of another ABI jumps over the body.
             program.push(jump(JEQ, audit, 1, 0));
             program.push(op(JUMP, length(&body)));
             program.extend(body);
         }
+
         program.push(op(RETURN, foreign));
         program
     }
@@ -259,11 +266,12 @@ impl Profile {
                 }
             }
         }
-        let plain = Verdict { guarded: Vec::new(), settled: Some(default) };
-        let mut ranges = alloc::vec![(0, plain.clone())];
+
+        let fallback = Verdict { guarded: Vec::new(), settled: Some(default) };
+        let mut ranges = alloc::vec![(0, fallback.clone())];
         for (nr, verdict) in verdicts {
             push_range(&mut ranges, nr, verdict);
-            push_range(&mut ranges, nr + 1, plain.clone());
+            push_range(&mut ranges, nr + 1, fallback.clone());
         }
         ranges
     }
@@ -296,12 +304,16 @@ fn search(ranges: &[(u32, Verdict<'_>)], default: u32) -> Vec<Instruction> {
     if let [(_, verdict)] = ranges {
         return leaf(verdict, default);
     }
+
     let (low, high) = ranges.split_at(ranges.len() / 2);
     let below = search(low, default);
     let above = search(high, default);
+
+    // A conditional jump has an 8-bit offset; a longer one needs a second instruction.
+    let (pivot, _) = high[0];
     let mut code = match u8::try_from(below.len()) {
-        Ok(skip) => alloc::vec![jump(JGE, high[0].0, skip, 0)],
-        Err(_) => alloc::vec![jump(JGE, high[0].0, 0, 1), op(JUMP, length(&below))],
+        Ok(skip) => alloc::vec![jump(JGE, pivot, skip, 0)],
+        Err(_) => alloc::vec![jump(JGE, pivot, 0, 1), op(JUMP, length(&below))],
     };
     code.extend(below);
     code.extend(above);
@@ -313,38 +325,44 @@ fn leaf(verdict: &Verdict<'_>, default: u32) -> Vec<Instruction> {
     for (conditions, value) in &verdict.guarded {
         let mut rule: Vec<Instruction> = conditions.iter().flat_map(check).collect();
         rule.push(op(RETURN, *value));
+
+        // Resolve the `FAIL` placeholders to the end of this rule.
         let end = rule.len();
-        for (at, instruction) in rule.iter_mut().enumerate() {
-            let out = u8::try_from(end - at - 1).expect("six arguments make a short rule");
+        for (index, instruction) in rule.iter_mut().enumerate() {
+            let to_next_rule =
+                u8::try_from(end - index - 1).expect("six arguments make a short rule");
             for offset in [&mut instruction.jt, &mut instruction.jf] {
                 if *offset == FAIL {
-                    *offset = out;
+                    *offset = to_next_rule;
                 }
             }
         }
         code.extend(rule);
     }
+
     code.push(op(RETURN, verdict.settled.unwrap_or(default)));
     code
 }
 
 /// Code that falls through when the condition holds and jumps to `FAIL` when not.
 fn check(condition: &Condition) -> Vec<Instruction> {
-    let low = OFFSET_ARGS + 8 * condition.index.min(5);
-    let load_low = op(LOAD, low);
-    let load_high = op(LOAD, low + 4);
+    let arg_offset = OFFSET_ARGS + 8 * condition.index.min(5);
+    let load_low = op(LOAD, arg_offset);
+    let load_high = op(LOAD, arg_offset + 4);
     let halves = |value: u64| ((value >> 32) as u32, value as u32);
     let (high, lower) = halves(condition.value);
+
     // Ordered comparisons: decided by the high half unless it is equal.
-    let ordered = |code: u16, pass: (u8, u8), decided: (u8, u8)| {
+    let ordered = |code: u16, (if_true, if_false): (u8, u8), (if_above, if_below): (u8, u8)| {
         alloc::vec![
             load_high,
-            jump(JGT, high, decided.0, 0),
-            jump(JEQ, high, 0, decided.1),
+            jump(JGT, high, if_above, 0),
+            jump(JEQ, high, 0, if_below),
             load_low,
-            jump(code, lower, pass.0, pass.1),
+            jump(code, lower, if_true, if_false),
         ]
     };
+
     match condition.op {
         Operator::Equal => {
             alloc::vec![load_high, jump(JEQ, high, 0, FAIL), load_low, jump(JEQ, lower, 0, FAIL),]

@@ -25,6 +25,7 @@ pub fn runtime_default(bounding: u64) -> Profile {
         .filter(|(needs, _)| needs.is_none_or(|cap| bounding >> cap & 1 == 1))
         .map(|(_, names)| allow(names))
         .collect();
+
     syscalls.extend(PERSONALITIES.map(|value| when(&["personality"], equal(value))));
     syscalls.extend(socket_rules());
     syscalls.push(when(
@@ -36,6 +37,7 @@ pub fn runtime_default(bounding: u64) -> Profile {
         errno_ret: Some(ENOSYS),
         ..allow(vec![String::from("clone3")])
     });
+
     Profile { default_action: Action::Errno, syscalls, ..Profile::default() }
 }
 
@@ -58,8 +60,8 @@ fn groups() -> impl Iterator<Item = (Option<u8>, Vec<String>)> {
         match line.strip_prefix("    ") {
             None => rows.push((capability::number(line), Vec::new())),
             Some(names) => {
-                let row = rows.last_mut().expect("the file starts with a heading");
-                row.1.extend(names.split(' ').map(String::from));
+                let (_, syscalls) = rows.last_mut().expect("the file starts with a heading");
+                syscalls.extend(names.split(' ').map(String::from));
             }
         }
     }

@@ -100,24 +100,27 @@ mod tests {
     fn selinux_labels_combine_policy_defaults_and_requested_options() {
         let contexts = ContainerContexts::parse(POLICY).expect("it has some");
         let level = unused_level(0, |level| level == "s0:c0,c1").expect("there are many");
-        let of = |asked: &SeLinuxOption| {
+        let labels = |requested: &SeLinuxOption| {
             let [process, file] =
-                [contexts.of_processes(asked, &level), contexts.of_files(asked, &level)];
+                [contexts.of_processes(requested, &level), contexts.of_files(requested, &level)];
             [process.to_string(), file.to_string()]
         };
-        let own = [
+
+        let expected = [
             "system_u:system_r:container_t:s0:c0,c2",
             "system_u:object_r:container_file_t:s0:c0,c2",
         ];
-        assert_eq!(of(&SeLinuxOption::default()), own);
-        let asked = SeLinuxOption {
+        assert_eq!(labels(&SeLinuxOption::default()), expected);
+
+        let requested = SeLinuxOption {
             r#type: "spc_t".into(),
             level: "s0:c7,c9".into(),
             ..SeLinuxOption::default()
         };
-        let own =
+        let expected =
             ["system_u:system_r:spc_t:s0:c7,c9", "system_u:object_r:container_file_t:s0:c7,c9"];
-        assert_eq!(of(&asked), own);
+        assert_eq!(labels(&requested), expected);
+
         assert_eq!(ContainerContexts::parse("process = \"x\""), None);
     }
 }

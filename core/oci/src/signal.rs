@@ -17,17 +17,24 @@ pub fn number(name: &str) -> Option<i32> {
     if let Ok(number) = name.parse() {
         return (1..=RTMAX).contains(&number).then_some(number);
     }
+
     let upper = name.to_ascii_uppercase();
     let short = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let real_time = || match short.strip_prefix("RT")? {
-        "MIN" => Some(RTMIN),
-        "MAX" => Some(RTMAX),
-        rest => {
-            let offset = |text: &str| text.parse::<i32>().ok().filter(|n| (0..=30).contains(n));
-            let up = rest.strip_prefix("MIN+").and_then(offset).map(|n| RTMIN + n);
-            up.or_else(|| rest.strip_prefix("MAX-").and_then(offset).map(|n| RTMAX - n))
-        }
-    };
-    let at = NAMES.iter().position(|known| *known == short);
-    at.and_then(|at| i32::try_from(at + 1).ok()).or_else(real_time)
+    match NAMES.iter().position(|candidate| *candidate == short) {
+        Some(index) => i32::try_from(index + 1).ok(),
+        None => real_time_number(short),
+    }
+}
+
+/// The number of `RTMIN`, `RTMAX`, `RTMIN+n` or `RTMAX-n`.
+fn real_time_number(name: &str) -> Option<i32> {
+    let offset = |text: &str| text.parse::<i32>().ok().filter(|n| (0..=30).contains(n));
+    match name {
+        "RTMIN" => Some(RTMIN),
+        "RTMAX" => Some(RTMAX),
+        _ => match name.strip_prefix("RTMIN+") {
+            Some(rest) => Some(RTMIN + offset(rest)?),
+            None => Some(RTMAX - offset(name.strip_prefix("RTMAX-")?)?),
+        },
+    }
 }

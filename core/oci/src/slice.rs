@@ -82,8 +82,10 @@ mod tests {
             ..LinuxContainerResources::default()
         };
         let both = [("TasksMax", u64::MAX), ("CPUQuotaPerSecUSec", 130_000)];
+
         let v1 = [("CPUShares", 1024), ("MemoryLimit", 1 << 30)];
         assert_eq!(properties(&limits, false), [v1, both].concat());
+
         let v2 = [("CPUWeight", 39), ("MemoryMax", 1 << 30)];
         assert_eq!(properties(&limits, true), [v2, both].concat());
         assert_eq!(properties(&LinuxContainerResources::default(), true), []);

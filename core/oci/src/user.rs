@@ -56,6 +56,7 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, S
         None => (spec.user.as_str(), None),
     };
     let user = if user.is_empty() { "0" } else { user };
+
     let number = user.parse::<u32>().ok();
     let account = accounts(passwd).find(|a| a.name == user || number == Some(a.uid));
     let uid = match (&account, number) {
@@ -69,23 +70,27 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, S
         None => account.as_ref().map_or(0, |account| account.gid),
         Some(name) => group_number(name, group)?,
     };
-    let mut all: BTreeSet<u32> = spec.additional_gids.iter().copied().chain([gid]).collect();
+
+    let mut gids: BTreeSet<u32> = spec.additional_gids.iter().copied().chain([gid]).collect();
     if let (SupplementalGroupsPolicy::Merge, Some(account)) = (spec.groups, &account) {
-        let member = |members: &str| members.split(',').any(|member| member == account.name);
+        let is_member =
+            |members: &str| members.split(',').any(|is_member| is_member == account.name);
         // containerd assumes that the group named like the user is the primary one, and skips it.
         let others = groups(group).filter(|(name, ..)| *name != account.name);
-        all.extend(others.filter(|(_, _, m)| member(m)).map(|(_, gid, _)| gid));
+        gids.extend(others.filter(|(_, _, members)| is_member(members)).map(|(_, gid, _)| gid));
     }
+
     // To setresuid and setresgid this is -1, which keeps the caller's ID: root.
-    if uid == u32::MAX || all.contains(&u32::MAX) {
+    if uid == u32::MAX || gids.contains(&u32::MAX) {
         return Err(format!(
             "invalid user {:?}: {} is not a user or group ID",
             spec.user,
             u32::MAX
         ));
     }
+
     let home = account.map(|account| account.home).filter(|home| !home.is_empty());
-    let groups = all.into_iter().collect();
+    let groups = gids.into_iter().collect();
     Ok(Identity { uid, gid, groups, home: home.unwrap_or("/").to_string() })
 }
 

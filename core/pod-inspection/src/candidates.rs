@@ -146,14 +146,15 @@ fn has_flag(word: &str, letters: &[char]) -> bool {
 fn arguments(words: &[String]) -> Paths {
     let words = &words[..words.len().min(MAX_WORDS)];
     let script = inline_script(words);
-    let own = command(&words[..script.unwrap_or(words.len())]);
-    let mut paths: Paths = own.into_iter().filter(|(path, _)| *path != words[0]).collect();
-    let mut has_moved = false;
-    for words in script.into_iter().flat_map(|at| shell_words::commands(&words[at])) {
+    let direct = command(&words[..script.unwrap_or(words.len())]);
+    let mut paths: Paths = direct.into_iter().filter(|(path, _)| *path != words[0]).collect();
+
+    let mut has_changed_dir = false;
+    for words in script.into_iter().flat_map(|index| shell_words::commands(&words[index])) {
         // The working directory is unknown after a `cd`.
-        let is_known = |(path, _): &(String, Usage)| !has_moved || path.starts_with('/');
+        let is_known = |(path, _): &(String, Usage)| !has_changed_dir || path.starts_with('/');
         paths.extend(command(&words).into_iter().filter(is_known));
-        has_moved |= words.iter().any(|word| word == "cd");
+        has_changed_dir |= words.iter().any(|word| word == "cd");
     }
     paths
 }
@@ -162,6 +163,7 @@ fn arguments(words: &[String]) -> Paths {
 fn command(words: &[String]) -> Paths {
     let mut paths = Paths::new();
     let mut usage = Usage::Command;
+
     for word in words {
         if let Some((_, value)) = word.split_once('=') {
             paths.extend(is_path(value).then(|| (value.to_owned(), Usage::Data)));

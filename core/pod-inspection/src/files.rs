@@ -58,10 +58,12 @@ impl Examiner<'_> {
         let Some(path) = self.locate(path)? else {
             return Ok(FileFacts { path: path.clone(), source: *source, ..FileFacts::default() });
         };
+
         let file = self.root.resolve(&path)?;
         let mount = self.mount_path(&file);
         let inode = self.unsearchable(&file).cloned();
         let inode = inode.or_else(|| Some((path.clone(), file.entry.clone()?)));
+
         Ok(FileFacts {
             source: *source,
             exists: file.entry.is_some(),
@@ -79,6 +81,7 @@ impl Examiner<'_> {
         if name.contains('/') {
             return Ok(Some(self.absolute(name)));
         }
+
         let mut existing = None;
         let mut hidden = None;
         let mut absent = Ok(None);
@@ -92,6 +95,7 @@ impl Examiner<'_> {
                 Err(Unknown) => absent = Err(Unknown),
             }
         }
+
         existing.or(hidden).map_or(absent, |path| Ok(Some(path)))
     }
 
@@ -134,6 +138,7 @@ impl Examiner<'_> {
     fn exec_error(&self, file: &Resolved, usage: Usage) -> Option<ExecError> {
         let is_directory = file.entry.as_ref()?.kind == FileKind::Directory;
         let format = || self.format(file);
+
         match usage {
             Usage::Data => None,
             Usage::MaybeProgram if format()? == Format::Unknown => None,

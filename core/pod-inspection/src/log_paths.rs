@@ -96,18 +96,23 @@ pub(crate) fn paths(line: &str) -> Vec<(String, Usage)> {
     if !ERRORS.iter().any(|error| lower.contains(error)) || lower.contains(" http/1.") {
         return Vec::new();
     }
+
     let accesses = ["open", "creat", "read", "writ", "mkdir", "ownership"];
     let is_data = accesses.iter().any(|verb| lower.contains(verb));
     let usage = if is_data { Usage::Data } else { Usage::MaybeProgram };
+
     let words = words(&line);
-    let found = words.iter().enumerate().filter_map(|(at, word)| {
-        let before = at.checked_sub(1).map_or("", |at| words[at].text);
-        if is_missing_command(word, before) {
-            return Some((word.text.into(), Usage::Command));
+    let mut paths: Vec<(String, Usage)> = Vec::new();
+    let mut previous = "";
+    for word in &words {
+        if is_missing_command(word, previous) {
+            paths.push((word.text.into(), Usage::Command));
+        } else if is_path(word, previous) && !is_reporter(word) {
+            paths.push((relative(word.text), usage));
         }
-        (is_path(word, before) && !is_reporter(word)).then(|| (relative(word.text), usage))
-    });
-    found.collect()
+        previous = word.text;
+    }
+    paths
 }
 
 /// A line without colours and JSON's escapes of quotes. nginx's details of a request are dropped.
@@ -127,6 +132,7 @@ fn words(mut rest: &str) -> Vec<Word<'_>> {
     while let Some(start) = rest.find(|c| !is_separator(c)) {
         let quote = rest[..start].chars().next_back().filter(|c| matches!(c, '"' | '\''));
         rest = &rest[start..];
+
         let plain_end = rest.find(is_separator).unwrap_or(rest.len());
         let closing = quote.and_then(|quote| rest.find(quote));
         // Only a quoted absolute path may have spaces: any other quoted text is a message.
@@ -134,6 +140,7 @@ fn words(mut rest: &str) -> Vec<Word<'_>> {
             *end == plain_end || rest.starts_with('/') && !rest[..*end].contains(": ")
         };
         let closing = closing.filter(is_whole);
+
         let (text, after) = rest.split_at(closing.unwrap_or(plain_end));
         let text = if closing.is_some() { text } else { text.trim_end_matches('.') };
         words.push(Word { text, is_quoted: closing.is_some(), after });
@@ -147,17 +154,21 @@ fn is_path(word: &Word<'_>, before: &str) -> bool {
     if text.starts_with('/') {
         return !text.starts_with("//") && text.len() > 1;
     }
+
     let is_name = text.chars().all(|c| c.is_alphanumeric() || "._-/@+".contains(c))
         && text.contains(char::is_alphabetic)
         && !PROSE.contains(&text.to_ascii_lowercase().as_str())
         && text != "fork/exec"
         && !text.ends_with("Exception");
+
     let operation = before.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
     let is_delimited = word.is_quoted || word.after.starts_with(':') || text.contains(['.', '/']);
     let is_object = OPERATIONS.contains(&operation.as_str()) && is_delimited;
+
     // Python puts the path after the message.
     let is_last = word.is_quoted && word.after.len() == 1 && ["denied", "system"].contains(&before);
     let is_explicit = text.starts_with("./") || text.starts_with("../");
+
     is_name && (is_explicit || is_object || is_last || precedes_errno(word))
 }
 

@@ -67,17 +67,20 @@ impl Lookups {
         if self.is_namespace(query) {
             return;
         }
+
         let hash = fnv64a(query.as_bytes());
         self.answers[hash as usize % ANSWER_SLOTS] = (hash, now);
         if self.names.is_empty() {
             return;
         }
+
         let name = self.name_of(query);
         let search = &self.search;
         self.names.retain(|other, lookup| {
-            let entry = other.strip_prefix(name).filter(|_| lookup.is_absolute);
-            !entry.is_some_and(|entry| search.iter().any(|it| it == entry))
+            let suffix = other.strip_prefix(name).filter(|_| lookup.is_absolute);
+            !suffix.is_some_and(|suffix| search.iter().any(|it| it == suffix))
         });
+
         for name in origins(&self.search, query) {
             if let Some(lookup) = self.names.get_mut(name) {
                 lookup.failing_since = None;
@@ -91,11 +94,13 @@ impl Lookups {
         if !query.ends_with(&self.domain) || !query.bytes().all(is_plain) {
             return;
         }
+
         let name = self.name_of(query);
         let is_earlier = |other: &str| other != name && self.is_recent(other, now);
         if origins(&self.search, query).any(|it| is_earlier(it) || self.was_answered(it, now)) {
             return;
         }
+
         if !self.names.contains_key(name) {
             self.start(name, now, exists);
         }
@@ -121,20 +126,22 @@ impl Lookups {
 
     fn start(&mut self, name: &str, now: i64, exists: impl Fn(&str) -> bool) {
         // The other queries of this lookup may have been answered first.
-        let later = self.search.iter().skip(1).map(String::as_str).chain([""]);
-        for query in later.map(|entry| [name, entry].concat()).collect::<Vec<_>>() {
+        let later_suffixes = self.search.iter().skip(1).map(String::as_str).chain([""]);
+        for query in later_suffixes.map(|suffix| [name, suffix].concat()).collect::<Vec<_>>() {
             let other = self.name_of(&query);
             if self.is_recent(other, now) {
                 self.names.remove(other);
             }
         }
+
         if self.names.len() >= MAX_NAMES {
-            let worth =
+            let priority =
                 |it: &Lookup| (it.is_cluster_name && it.failing_since.is_some(), it.last_failure);
-            let least = self.names.iter().min_by_key(|(_, lookup)| worth(lookup));
-            let least = least.map(|(name, _)| name.clone()).unwrap_or_default();
-            self.names.remove(&least);
+            let evicted = self.names.iter().min_by_key(|(_, lookup)| priority(lookup));
+            let evicted = evicted.map(|(name, _)| name.clone()).unwrap_or_default();
+            self.names.remove(&evicted);
         }
+
         let is_cluster_name = self.is_cluster_name(name, exists);
         let lookup =
             Lookup { is_cluster_name, is_absolute: true, failing_since: None, last_failure: now };

@@ -29,27 +29,31 @@ pub struct Redactor(BTreeSet<String>);
 impl Redactor {
     /// A redactor for these values; `None` if there are too many to search for.
     pub fn new(values: impl IntoIterator<Item = String>) -> Option<Self> {
-        let mut all = BTreeSet::new();
+        let mut needles = BTreeSet::new();
         let mut bytes = 0;
+
         for value in values {
             let value = value.trim().to_ascii_lowercase();
             bytes += value.len();
             if value.len() <= MAX_PATH {
                 let words = value.split(|c: char| c.is_whitespace() || "\"'`,;".contains(c));
-                all.extend(words.clone().flat_map(passwords));
+                needles.extend(words.clone().flat_map(passwords));
+
                 // The script of `sh -c` is read without its quoting.
                 let unquoted = value.replace(['"', '\'', '\\'], "");
                 let parts =
                     words.filter(|word| word.len() >= MIN_WORD).chain([&*value, &*unquoted]);
-                all.extend(parts.map(|part| components(part).collect::<Vec<_>>().join("/")));
+                needles.extend(parts.map(|part| components(part).collect::<Vec<_>>().join("/")));
             }
-            all.insert(value);
-            if all.len() > MAX_VALUES || bytes > MAX_BYTES {
+
+            needles.insert(value);
+            if needles.len() > MAX_VALUES || bytes > MAX_BYTES {
                 return None;
             }
         }
-        all.remove("");
-        Some(Self(all))
+
+        needles.remove("");
+        Some(Self(needles))
     }
 
     /// A text without the values, cut to [`MAX_PATH`] bytes.
@@ -58,15 +62,18 @@ impl Redactor {
         if text.len() > 2 * MAX_PATH {
             return REDACTED.to_owned();
         }
+
         let lower = text.to_ascii_lowercase();
         let mut is_secret = vec![false; text.len()];
         self.0.iter().for_each(|value| mark(&lower, value, &mut is_secret));
+
         let mut clean = String::new();
-        for (at, character) in text.char_indices() {
-            match is_secret[at] {
-                false => clean.push(character),
-                true if at == 0 || !is_secret[at - 1] => clean.push_str(REDACTED),
-                true => {}
+        for (index, character) in text.char_indices() {
+            if !is_secret[index] {
+                clean.push(character);
+            } else if index == 0 || !is_secret[index - 1] {
+                // One marker replaces a whole run of secret bytes.
+                clean.push_str(REDACTED);
             }
         }
         clean[..clean.floor_char_boundary(MAX_PATH)].to_owned()
@@ -81,6 +88,7 @@ impl Redactor {
                 peer.clear();
             }
         }
+
         for container in &mut facts.containers {
             redact(&mut container.image_entrypoint);
             redact(&mut container.image_cmd);
@@ -120,6 +128,7 @@ fn mark(text: &str, value: &str, is_secret: &mut [bool]) {
     if is_part_of(text, value) {
         return is_secret.fill(true);
     }
+
     let text = text.as_bytes();
     let value = value.as_bytes();
     for start in 0..text.len() {
@@ -128,6 +137,7 @@ fn mark(text: &str, value: &str, is_secret: &mut [bool]) {
             !value[length].is_ascii_alphanumeric()
                 && value[..length].iter().any(u8::is_ascii_alphanumeric)
         };
+
         if text[start..start + length] == value[..length]
             && (length == value.len() || is_cut_at_delimiter())
         {

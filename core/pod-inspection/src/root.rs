@@ -219,6 +219,7 @@ impl Walk {
         let mut links = 0;
         for _ in 0..MAX_STEPS {
             let Some(entry) = root.entry(&self.resolved.physical)? else { return Ok(()) };
+
             if let FileKind::Link(target) = &entry.kind {
                 links += 1;
                 if links > MAX_LINKS {

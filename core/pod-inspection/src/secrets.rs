@@ -49,8 +49,8 @@ pub fn has_lost_volume(pod: &Value, secrets: &Secrets) -> bool {
 pub fn versions(container: &Value, secrets: &Secrets) -> Option<String> {
     let version =
         |name| secrets.get(name).map_or("", |it| text(&it["metadata"]["resourceVersion"]));
-    let all: Vec<&str> = in_environment(container).map(version).collect();
-    (!all.is_empty()).then(|| format!("{:016x}", fnv64a(all.join(",").as_bytes())))
+    let versions: Vec<&str> = in_environment(container).map(version).collect();
+    (!versions.is_empty()).then(|| format!("{:016x}", fnv64a(versions.join(",").as_bytes())))
 }
 
 /// All current values of the Secrets.
@@ -69,12 +69,16 @@ pub fn in_process<'a>(
     image_environment: &'a [String],
 ) -> impl Iterator<Item = &'a str> {
     let variables = environment.iter().filter(|pair| !image_environment.contains(pair));
-    let is_secret = |name: &str| {
-        let mut imports = items(&container["envFrom"]).filter(|it| it["secretRef"].is_object());
-        let named = || items(&container["env"]).filter(|it| it["name"] == name);
-        named().any(|it| it["valueFrom"]["secretKeyRef"].is_object())
-            || named().next().is_none() && imports.any(|it| name.starts_with(text(&it["prefix"])))
-    };
     let pairs = variables.filter_map(|pair| pair.split_once('='));
-    pairs.filter(move |(name, _)| is_secret(name)).map(|(_, value)| value)
+    pairs.filter(move |(name, _)| may_be_from_secret(container, name)).map(|(_, value)| value)
+}
+
+fn may_be_from_secret(container: &Value, variable: &str) -> bool {
+    let mut definitions = items(&container["env"]).filter(|it| it["name"] == variable).peekable();
+    if definitions.peek().is_some() {
+        return definitions.any(|it| it["valueFrom"]["secretKeyRef"].is_object());
+    }
+
+    let mut imports = items(&container["envFrom"]).filter(|it| it["secretRef"].is_object());
+    imports.any(|it| variable.starts_with(text(&it["prefix"])))
 }

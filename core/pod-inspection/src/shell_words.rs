@@ -12,6 +12,7 @@ const MAX_SCRIPT: usize = 16 << 10;
 pub(crate) fn commands(script: &str) -> Vec<Vec<String>> {
     let mut split = Split::default();
     let mut chars = script.chars().take(MAX_SCRIPT).peekable();
+
     while let Some(next) = chars.next() {
         match next {
             '\'' | '"' => split.word.extend(chars.by_ref().take_while(|inner| *inner != next)),
@@ -32,6 +33,7 @@ pub(crate) fn commands(script: &str) -> Vec<Vec<String>> {
             other => split.word.push(other),
         }
     }
+
     split.end_command();
     split.commands
 }

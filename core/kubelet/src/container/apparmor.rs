@@ -15,10 +15,15 @@ const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 /// A container's AppArmor profile: from its field, its annotation or else the Pod (upstream's
 /// `GetProfile`). Without one, the runtime chooses.
 pub(crate) fn profile(pod: &Pod, container: &Container) -> Option<SecurityProfile> {
-    let own = container.security_context.as_ref().and_then(|own| own.app_armor_profile.as_ref());
-    let whole = pod.spec.as_ref()?.security_context.as_ref();
-    let whole = whole.and_then(|pod| pod.app_armor_profile.as_ref());
-    own.map(of_field).or_else(|| annotated(pod, &container.name)).or_else(|| whole.map(of_field))
+    let context = container.security_context.as_ref();
+    let container_profile = context.and_then(|it| it.app_armor_profile.as_ref());
+    let pod_context = pod.spec.as_ref()?.security_context.as_ref();
+    let pod_profile = pod_context.and_then(|it| it.app_armor_profile.as_ref());
+
+    container_profile
+        .map(of_field)
+        .or_else(|| annotated(pod, &container.name))
+        .or_else(|| pod_profile.map(of_field))
 }
 
 fn of_field(AppArmorProfile { type_, localhost_profile }: &AppArmorProfile) -> SecurityProfile {
@@ -45,10 +50,14 @@ pub fn reject(pod: &Pod, is_enabled: bool) -> Option<Rejection> {
     if is_enabled || phase.is_some_and(|phase| phase != "Pending") {
         return None;
     }
+
     let spec = pod.spec.as_ref()?;
-    let all = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let asked = all.filter_map(|container| profile(pod, container));
-    { asked }.find(|asked| *asked != SecurityProfile::Unconfined)?;
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let mut profiles = containers.filter_map(|container| profile(pod, container));
+    if profiles.all(|profile| profile == SecurityProfile::Unconfined) {
+        return None;
+    }
+
     let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host".into();
     Some(Rejection { reason: "AppArmor".into(), message })
 }
@@ -61,9 +70,9 @@ mod tests {
 
     #[test]
     fn container_apparmor_profile_overrides_the_pod_profile() {
-        let annotated = |annotation: &str, pod: &Value, own: &Value| {
+        let annotated = |annotation: &str, pod: &Value, container_profile: &Value| {
             let context = |profile: &Value| json!({"appArmorProfile": profile});
-            let container = json!({"name": "a", "securityContext": context(own)});
+            let container = json!({"name": "a", "securityContext": context(container_profile)});
             let spec = json!({"securityContext": context(pod), "containers": [container]});
             let annotation = json!({format!("{ANNOTATION}a"): annotation});
             let pod = json!({"metadata": {"annotations": annotation}, "spec": spec});
@@ -71,14 +80,17 @@ mod tests {
             let container = &pod.spec.as_ref().expect("a spec").containers[0];
             (profile(&pod, container), reject(&pod, false).is_some(), reject(&pod, true).is_some())
         };
-        let of = |pod: &Value, own: &Value| annotated("", pod, own);
+
+        let of = |pod: &Value, container_profile: &Value| annotated("", pod, container_profile);
         let unconfined = json!({"type": "Unconfined"});
         let none = Value::Null;
         let local = json!({"type": "Localhost", "localhostProfile": "mine"});
         let mine = || Some(SecurityProfile::Localhost("mine".into()));
+
         assert_eq!(of(&none, &none), (None, false, false));
         assert_eq!(of(&local, &none), (mine(), true, false));
         assert_eq!(of(&unconfined, &local), (mine(), true, false));
+
         let free = || Some(SecurityProfile::Unconfined);
         assert_eq!(of(&local, &unconfined), (free(), false, false));
         assert_eq!(annotated("unconfined", &local, &none), (free(), false, false));

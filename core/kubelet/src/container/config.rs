@@ -78,15 +78,16 @@ pub fn cgroup(pod: &Pod, paths: &Paths) -> String {
 
 fn namespaces(spec: &PodSpec) -> cri::NamespaceOption {
     use cri::NamespaceMode::{Container, Node, Pod};
-    let on = |flag: Option<bool>| flag.unwrap_or(false);
+    let is_set = |flag: Option<bool>| flag.unwrap_or(false);
+
     cri::NamespaceOption {
-        network: if on(spec.host_network) { Node } else { Pod },
-        pid: match (on(spec.host_pid), on(spec.share_process_namespace)) {
+        network: if is_set(spec.host_network) { Node } else { Pod },
+        pid: match (is_set(spec.host_pid), is_set(spec.share_process_namespace)) {
             (true, _) => Node,
             (_, true) => Pod,
             _ => Container,
         },
-        ipc: if on(spec.host_ipc) { Node } else { Pod },
+        ipc: if is_set(spec.host_ipc) { Node } else { Pod },
         users: match spec.host_users {
             Some(false) => cri::UserNamespace::Pod,
             _ => cri::UserNamespace::Node,
@@ -145,6 +146,7 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
     let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.clone());
     let sysctls = sysctls.unwrap_or_default().into_iter();
     let sysctls = sysctls.map(|sysctl| (normalized(&sysctl.name), sysctl.value));
+
     let mut linux = cri::LinuxPodSandboxConfig {
         cgroup_parent: cgroup(pod, paths),
         sysctls: sysctls.collect(),
@@ -154,12 +156,15 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
         true => resources::of_group(pod),
         false => resources::share_of(pod),
     });
+
     linux.security_context.namespace_options = namespaces(&spec);
     let inits = spec.init_containers.iter().flatten();
     linux.security_context.privileged = inits.chain(&spec.containers).any(privileged);
-    let whole = spec.security_context.as_ref();
-    linux.security_context.selinux_options =
-        whole.and_then(|whole| whole.se_linux_options.as_ref()).map(selinux_options);
+    let pod_context = spec.security_context.as_ref();
+    linux.security_context.selinux_options = pod_context
+        .and_then(|pod_context| pod_context.se_linux_options.as_ref())
+        .map(selinux_options);
+
     cri::PodSandboxConfig {
         metadata: cri::PodSandboxMetadata {
             name: word(&pod.metadata.name),
@@ -184,7 +189,7 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
 /// If the Pod needs such a feature; the message is user-facing.
 pub fn check_runtime(pod: &Pod, runtime: &str) -> Result<(), SpecError> {
     let annotations = pod.metadata.annotations.as_ref();
-    let has = |name: &&str| annotations.is_some_and(|own| own.contains_key(*name));
+    let has = |name: &&str| annotations.is_some_and(|annotations| annotations.contains_key(*name));
     match TIME_OFFSETS.into_iter().find(has) {
         Some(name) if runtime != EMBEDDED_RUNTIME => {
             Err(format!("annotation {name}: {runtime} does not give Pods a time namespace").into())
@@ -280,6 +285,7 @@ pub fn container(
 ) -> Result<cri::ContainerConfig, SpecError> {
     let spec = spec(pod);
     check_non_root(pod, &spec, container, &options.image)?;
+
     let mut security_context = security(&spec, container, options);
     security_context.apparmor = apparmor::profile(pod, container);
     let namespaces = &mut security_context.namespace_options;
@@ -287,17 +293,20 @@ pub fn container(
         namespaces.pid = cri::NamespaceMode::Target;
         namespaces.target_id.clone_from(&options.target_id);
     }
+
     let variables = options.variables();
     let mut budget = Budget::of(pod);
     let mut expanded = |field: &str, list: &Option<Vec<String>>| {
         let expand = |text: &String| budget.expand(text, |name| variables.get(name).copied());
         let words: Result<Vec<String>, String> = list.iter().flatten().map(expand).collect();
-        words.map_err(|why| format!("failed to expand {field}: {why}"))
+        words.map_err(|error| format!("failed to expand {field}: {error}"))
     };
+
     let plugins = &options.devices;
     // The Pod's own variables override those of device plugins.
     let envs = plugins.envs.iter().chain(options.envs.iter().map(|(key, value)| (key, value)));
     let envs = envs.map(|(key, value)| cri::KeyValue { key: key.clone(), value: value.clone() });
+
     Ok(cri::ContainerConfig {
         metadata: cri::ContainerMetadata { name: container.name.clone(), attempt },
         image: cri::ImageSpec {
@@ -344,14 +353,20 @@ fn check_non_root(
     container: &Container,
     image: &cri::Image,
 ) -> Result<(), SpecError> {
-    let own = container.security_context.as_ref();
-    let whole = spec.security_context.as_ref();
-    let wanted = own.and_then(|own| own.run_as_non_root);
-    if !wanted.or(whole.and_then(|whole| whole.run_as_non_root)).unwrap_or(false) {
+    let context = container.security_context.as_ref();
+    let pod_context = spec.security_context.as_ref();
+    let non_root = context.and_then(|context| context.run_as_non_root);
+    if !non_root
+        .or(pod_context.and_then(|pod_context| pod_context.run_as_non_root))
+        .unwrap_or(false)
+    {
         return Ok(());
     }
-    let asked = own.and_then(|own| own.run_as_user).or(whole.and_then(|whole| whole.run_as_user));
-    let why = match (asked, image.uid, image.username.as_str()) {
+
+    let run_as_user = context
+        .and_then(|context| context.run_as_user)
+        .or(pod_context.and_then(|pod_context| pod_context.run_as_user));
+    let message = match (run_as_user, image.uid, image.username.as_str()) {
         (Some(0), ..) => "container's runAsUser breaks non-root policy".to_owned(),
         (Some(_), ..) => return Ok(()),
         (None, Some(0), _) | (None, None, "") => {
@@ -367,11 +382,12 @@ fn check_non_root(
              user is non-root"
         ),
     };
+
     let name = word(&pod.metadata.name);
     let namespace = word(&pod.metadata.namespace);
     let uid = word(&pod.metadata.uid);
-    let whose = format!("{name}_{namespace}({uid})");
-    Err(format!("{why} (pod: {whose:?}, container: {})", container.name).into())
+    let pod_id = format!("{name}_{namespace}({uid})");
+    Err(format!("{message} (pod: {pod_id:?}, container: {})", container.name).into())
 }
 
 /// A container's cgroup limits. Missing ones are the Pod-level limits (upstream's
@@ -381,14 +397,17 @@ pub(crate) fn linux_resources(
     container: &Container,
     node_memory: i64,
 ) -> cri::LinuxContainerResources {
-    let asked = container.resources.as_ref();
-    let requests = asked.and_then(|own| own.requests.as_ref());
-    let whole = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let container_level = container.resources.as_ref();
+    let requests = container_level.and_then(|it| it.requests.as_ref());
+    let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+
     let limit = |name: &str, read: fn(&Quantity) -> i64| {
-        let limits = [asked, whole].into_iter().flatten().filter_map(|own| own.limits.as_ref());
+        let limits =
+            [container_level, pod_level].into_iter().flatten().filter_map(|it| it.limits.as_ref());
         let mut limits = limits.filter_map(|list| amount(Some(list), name, read));
         limits.find(|limit| *limit > 0).unwrap_or(0)
     };
+
     let cpu = limit("cpu", Quantity::milli_value);
     let weight = amount(requests, "cpu", Quantity::milli_value).unwrap_or(cpu);
     cri::LinuxContainerResources {
@@ -398,10 +417,12 @@ pub(crate) fn linux_resources(
 }
 
 /// The seccomp profile: the container's, else the Pod's, else the node's default.
-fn profile(spec: &PodSpec, own: &SecurityContext, node: &Seccomp) -> cri::SecurityProfile {
+fn profile(spec: &PodSpec, context: &SecurityContext, node: &Seccomp) -> cri::SecurityProfile {
     let pod = spec.security_context.as_ref().and_then(|pod| pod.seccomp_profile.as_ref());
-    let Some(asked) = own.seccomp_profile.as_ref().or(pod) else { return node.default.clone() };
-    match (asked.type_.as_str(), &asked.localhost_profile) {
+    let Some(requested) = context.seccomp_profile.as_ref().or(pod) else {
+        return node.default.clone();
+    };
+    match (requested.type_.as_str(), &requested.localhost_profile) {
         ("RuntimeDefault", _) => cri::SecurityProfile::RuntimeDefault,
         ("Localhost", Some(path)) => {
             cri::SecurityProfile::Localhost(format!("{}/{path}", node.profiles))
@@ -416,21 +437,25 @@ fn security(
     options: &RunContainerOptions,
 ) -> cri::LinuxContainerSecurityContext {
     let none = SecurityContext::default();
-    let own = container.security_context.as_ref().unwrap_or(&none);
+    let context = container.security_context.as_ref().unwrap_or(&none);
     let pod = spec.security_context.as_ref();
-    let privileged = own.privileged.unwrap_or(false);
-    let escalation = own.allow_privilege_escalation.unwrap_or(true);
-    let capabilities = own.capabilities.clone().unwrap_or_default();
-    let labels = own.se_linux_options.as_ref();
+
+    let privileged = context.privileged.unwrap_or(false);
+    let allows_escalation = context.allow_privilege_escalation.unwrap_or(true);
+    let capabilities = context.capabilities.clone().unwrap_or_default();
+    let labels = context.se_linux_options.as_ref();
     let labels = labels.or(pod.and_then(|pod| pod.se_linux_options.as_ref()));
+
     let mut groups = pod.and_then(|pod| pod.supplemental_groups.clone()).unwrap_or_default();
     groups.extend(pod.and_then(|pod| pod.fs_group));
-    let run_as_group = own.run_as_group.or(pod.and_then(|pod| pod.run_as_group));
+    let run_as_group = context.run_as_group.or(pod.and_then(|pod| pod.run_as_group));
     // CRI requires a user whenever a group is set.
-    let (run_as_user, run_as_username) = match own.run_as_user.or(pod.and_then(|p| p.run_as_user)) {
-        None if run_as_group.is_some() => image_user(&options.image),
-        user => (user, String::new()),
-    };
+    let (run_as_user, run_as_username) =
+        match context.run_as_user.or(pod.and_then(|p| p.run_as_user)) {
+            None if run_as_group.is_some() => image_user(&options.image),
+            user => (user, String::new()),
+        };
+
     cri::LinuxContainerSecurityContext {
         capabilities: cri::Capability {
             add_capabilities: capabilities.add.unwrap_or_default(),
@@ -442,25 +467,25 @@ fn security(
         run_as_user,
         run_as_username,
         run_as_group,
-        readonly_rootfs: own.read_only_root_filesystem.unwrap_or(false),
+        readonly_rootfs: context.read_only_root_filesystem.unwrap_or(false),
         supplemental_groups: groups,
         supplemental_groups_policy: match pod.and_then(|p| p.supplemental_groups_policy.as_deref())
         {
             Some("Strict") => cri::SupplementalGroupsPolicy::Strict,
             _ => cri::SupplementalGroupsPolicy::Merge,
         },
-        no_new_privs: !escalation,
-        masked_paths: if privileged || unmasked(own) {
+        no_new_privs: !allows_escalation,
+        masked_paths: if privileged || unmasked(context) {
             Vec::new()
         } else {
             [paths(&DEFAULT_MASKED_PATHS), options.masked_paths.clone()].concat()
         },
-        readonly_paths: if privileged || unmasked(own) {
+        readonly_paths: if privileged || unmasked(context) {
             Vec::new()
         } else {
             paths(&DEFAULT_READONLY_PATHS)
         },
-        seccomp: profile(spec, own, &options.seccomp),
+        seccomp: profile(spec, context, &options.seccomp),
         selinux_options: labels.map(selinux_options),
         ..cri::LinuxContainerSecurityContext::default()
     }

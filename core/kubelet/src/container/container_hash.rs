@@ -28,7 +28,7 @@ pub(crate) fn annotations(container: &Container, attempt: u32) -> [(String, Stri
 pub(crate) fn has_changed(container: &Container, run: &ContainerStatus) -> bool {
     match run.annotations.get(IMAGE) {
         Some(image) => container.image.as_ref() != Some(image),
-        None => run.annotations.get(HASH).is_some_and(|own| *own != hash(container)),
+        None => run.annotations.get(HASH).is_some_and(|recorded| *recorded != hash(container)),
     }
 }
 

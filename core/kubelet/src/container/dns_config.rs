@@ -52,42 +52,44 @@ struct Resolver {
 
 impl Resolver {
     fn parse(text: &str) -> Self {
-        let mut out = Self::default();
+        let mut resolver = Self::default();
         for line in text.lines() {
             let mut words = line.split_whitespace().map(str::to_owned);
             match words.next().as_deref() {
-                Some("nameserver") => out.servers.extend(words.next()),
+                Some("nameserver") => resolver.servers.extend(words.next()),
                 Some("search") => {
                     // As upstream, strip trailing dots, which also drops the root domain.
                     let domains = words.map(|word| word.trim_end_matches('.').to_owned());
-                    out.search = domains.filter(|domain| !domain.is_empty()).collect();
+                    resolver.search = domains.filter(|domain| !domain.is_empty()).collect();
                 }
-                Some("options") => out.options = words.map(|word| option(&word)).collect(),
+                Some("options") => resolver.options = words.map(|word| option(&word)).collect(),
                 _ => {}
             }
         }
-        out
+        resolver
     }
 
     /// Drops what exceeds the resolver's limits, and returns upstream's warnings about it.
     fn fit_limits(&mut self) -> Vec<String> {
-        let servers = self.servers.len();
-        let domains = self.search.len();
+        let server_count = self.servers.len();
+        let domain_count = self.search.len();
+
         self.servers.truncate(MAX_SERVERS);
         self.search.truncate(MAX_SEARCH);
         self.search.retain(|domain| domain.len() <= MAX_DOMAIN_BYTES);
         while self.search.join(" ").len() > MAX_SEARCH_BYTES {
             self.search.pop();
         }
+
         let mut warnings = Vec::new();
-        if self.servers.len() < servers {
+        if self.servers.len() < server_count {
             warnings.push(format!(
                 "Nameserver limits were exceeded, some nameservers have been omitted, the applied \
                  nameserver line is: {}",
                 self.servers.join(" ")
             ));
         }
-        if self.search.len() < domains {
+        if self.search.len() < domain_count {
             warnings.push(format!(
                 "Search Line limits were exceeded, some search paths have been omitted, the \
                  applied search line is: {}",
@@ -133,26 +135,28 @@ pub fn warnings(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> Vec
 fn resolver(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> Resolver {
     let spec = pod.spec.clone().unwrap_or_default();
     let host = Resolver::parse(node.resolv_conf);
-    let wanted = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
-    let in_cluster = match wanted {
+    let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
+    let uses_cluster_dns = match policy {
         "ClusterFirstWithHostNet" => true,
         "ClusterFirst" => !host_network(pod),
         _ => false,
     };
-    let mut resolver = match wanted {
+
+    let mut resolver = match policy {
         "None" => Resolver::default(),
-        _ if in_cluster && !cluster.servers.is_empty() => inside(pod, cluster, &host),
+        _ if uses_cluster_dns && !cluster.servers.is_empty() => inside(pod, cluster, &host),
         _ if host_network(pod) => host,
         _ => reachable_from_pod(host, node.resolved_uplink, cluster),
     };
+
     let config = spec.dns_config.unwrap_or_default();
     add_new(&mut resolver.servers, config.nameservers.into_iter().flatten());
     add_new(&mut resolver.search, config.searches.into_iter().flatten());
-    for wish in config.options.into_iter().flatten() {
-        let Some(name) = wish.name else { continue };
-        match resolver.options.iter_mut().find(|(known, _)| *known == name) {
-            Some(known) => known.1 = wish.value,
-            None => resolver.options.push((name, wish.value)),
+    for option in config.options.into_iter().flatten() {
+        let Some(name) = option.name else { continue };
+        match resolver.options.iter_mut().find(|(existing, _)| *existing == name) {
+            Some((_, value)) => *value = option.value,
+            None => resolver.options.push((name, option.value)),
         }
     }
     resolver
@@ -183,10 +187,11 @@ fn is_reachable_from_pod(server: &str) -> bool {
 fn inside(pod: &Pod, cluster: &ClusterDns, host: &Resolver) -> Resolver {
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     let domain = &cluster.domain;
-    let own = [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
+    let suffixes = [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
     let mut search = Vec::new();
-    let own = own.into_iter().filter(|_| !domain.is_empty());
-    add_new(&mut search, own.chain(host.search.iter().cloned()));
+    let suffixes = suffixes.into_iter().filter(|_| !domain.is_empty());
+    add_new(&mut search, suffixes.chain(host.search.iter().cloned()));
+
     let options = [("ndots".to_owned(), Some("5".to_owned()))].into();
     Resolver { servers: cluster.servers.clone(), search, options }
 }
@@ -211,9 +216,10 @@ pub fn hosts(pod: &Pod, addresses: &[String], cluster: &ClusterDns, host: &str) 
              ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\n\
              fe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n",
         );
-        let own = own_names(pod, cluster);
-        addresses.iter().for_each(|address| entry(&mut out, address, &own));
+        let names = own_names(pod, cluster);
+        addresses.iter().for_each(|address| entry(&mut out, address, &names));
     }
+
     let aliases = pod.spec.iter().flat_map(|spec| spec.host_aliases.iter().flatten());
     let mut aliases = aliases.peekable();
     if aliases.peek().is_some() {
@@ -235,10 +241,12 @@ fn entry(out: &mut String, address: &str, names: &[String]) {
 /// When it is longer than the kernel takes; upstream's text.
 pub fn kernel_hostname(pod: &Pod, cluster: &ClusterDns) -> Result<String, SpecError> {
     const MAX: usize = 64;
-    let wanted = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
+
+    let uses_fqdn = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
     let names = own_names(pod, cluster);
-    let name = if wanted { names.first() } else { names.last() };
+    let name = if uses_fqdn { names.first() } else { names.last() };
     let name = name.cloned().unwrap_or_default();
+
     if name.len() > MAX {
         return Err(format!(
             "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too \
@@ -294,12 +302,15 @@ mod tests {
             let node = NodeResolvers { resolv_conf: host, resolved_uplink };
             resolv_conf(&pod(spec.clone()), &cluster(), node)
         };
+
         let default = json!({"containers": [], "dnsPolicy": "Default"});
         assert_eq!(conf(&default, stub, uplink), "search lan\nnameserver 192.0.2.1\n");
         assert_eq!(conf(&default, stub, "# No DNS servers known.\n"), "nameserver 10.43.0.10\n");
         assert_eq!(conf(&default, "nameserver 127.0.0.11\n", uplink), "nameserver 10.43.0.10\n");
+
         let mixed = "nameserver ::1\nnameserver 192.0.2.9\n";
         assert_eq!(conf(&default, mixed, uplink), "nameserver 192.0.2.9\n");
+
         let on_host = json!({"containers": [], "hostNetwork": true});
         assert_eq!(conf(&on_host, stub, uplink), "nameserver 127.0.0.53\noptions edns0 trust-ad\n");
         let first = conf(&json!({"containers": []}), stub, uplink);
@@ -321,16 +332,17 @@ mod tests {
 
     #[test]
     fn pod_dns_config_is_merged_into_resolv_conf() {
-        let wishes = json!({"nameservers": ["192.0.2.9"],
+        let dns_config = json!({"nameservers": ["192.0.2.9"],
             "searches": ["x.example", "svc.cluster.local"],
             "options": [{"name": "ndots", "value": "2"}, {"name": "edns0"}]});
-        let alone = json!({"containers": [], "dnsPolicy": "None", "dnsConfig": wishes});
+        let alone = json!({"containers": [], "dnsPolicy": "None", "dnsConfig": dns_config});
         assert_eq!(
             conf(alone),
             "search x.example svc.cluster.local\nnameserver 192.0.2.9\noptions ndots:2 edns0\n"
         );
+
         assert_eq!(
-            conf(json!({"containers": [], "dnsConfig": wishes})),
+            conf(json!({"containers": [], "dnsConfig": dns_config})),
             "search a.svc.cluster.local svc.cluster.local cluster.local corp.example x.example\n\
              nameserver 10.43.0.10\nnameserver 192.0.2.9\noptions ndots:2 edns0\n"
         );
@@ -358,11 +370,14 @@ mod tests {
                 "setHostnameAsFQDN": wanted}));
             kernel_hostname(&named, &cluster())
         };
+
         assert_eq!(named(true, "h"), Ok("h.s.a.svc.cluster.local".to_owned()));
         assert_eq!(named(false, "h"), Ok("h".to_owned()));
+
         let other = pod(json!({"containers": [], "hostname": "h", "subdomain": "s",
             "setHostnameAsFQDN": true, "hostnameOverride": "other.example"}));
         assert_eq!(kernel_hostname(&other, &cluster()), Ok("other.example".to_owned()));
+
         assert_eq!(named(false, &"h".repeat(60)), Ok("h".repeat(60)));
         let long = named(true, &"h".repeat(60)).expect_err("too long");
         assert!(

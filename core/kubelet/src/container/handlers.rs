@@ -99,6 +99,7 @@ impl Target<'_> {
                 }
             }
         };
+
         let number = u16::try_from(number).ok().filter(|number| *number > 0);
         number.ok_or_else(|| format!("invalid port number: {}", text(port)))
     }
@@ -114,10 +115,12 @@ impl Target<'_> {
         };
         let path = get.path.clone().unwrap_or_default();
         let path = if path.starts_with('/') { path } else { format!("/{path}") };
+
         let headers = get.http_headers.iter().flatten();
         let mut headers: Vec<(String, String)> =
             headers.map(|header| (header.name.clone(), header.value.clone())).collect();
         self.default_headers(&mut headers);
+
         let host = self.host(&get.host);
         let port = self.port(&get.port)?;
         Ok(Check::Http(HttpGet { scheme, host, port, path, headers }))
@@ -129,39 +132,41 @@ impl Target<'_> {
         let has = |headers: &[(String, String)], wanted: &str| {
             headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted))
         };
+
         if !has(headers, "User-Agent") {
-            let purpose = match self.purpose {
+            let user_agent = match self.purpose {
                 Purpose::Probe => PROBE_USER_AGENT,
                 Purpose::Lifecycle => concat!("kube-lifecycle/", kubernetes_version!(short)),
             };
-            headers.push(("User-Agent".to_owned(), purpose.to_owned()));
+            headers.push(("User-Agent".to_owned(), user_agent.to_owned()));
         }
         if !has(headers, "Accept") {
             headers.push(("Accept".to_owned(), "*/*".to_owned()));
         }
+
         let has_token = |token: &str| {
             let values = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case("Connection"));
             let mut tokens = values.flat_map(|(_, value)| value.split(','));
-            tokens.any(|own| own.trim().eq_ignore_ascii_case(token))
+            tokens.any(|listed| listed.trim().eq_ignore_ascii_case(token))
         };
         // Mimic Go's transport. Probes disable keep-alive and compression; hooks do not.
-        let (name, value, is_settled) = match self.purpose {
+        match self.purpose {
             Purpose::Probe => {
-                let upgrades = has_token("upgrade") && has(headers, "Upgrade");
-                ("Connection", "close", has_token("close") || upgrades)
+                let is_upgrade = has_token("upgrade") && has(headers, "Upgrade");
+                if !has_token("close") && !is_upgrade {
+                    headers.push(("Connection".to_owned(), "close".to_owned()));
+                }
             }
-            Purpose::Lifecycle => (
-                "Accept-Encoding",
-                "gzip",
-                has(headers, "Accept-Encoding") || has(headers, "Range"),
-            ),
-        };
-        if !is_settled {
-            headers.push((name.to_owned(), value.to_owned()));
+            Purpose::Lifecycle => {
+                if !has(headers, "Accept-Encoding") && !has(headers, "Range") {
+                    headers.push(("Accept-Encoding".to_owned(), "gzip".to_owned()));
+                }
+            }
         }
-        let empty =
+
+        let is_empty_accept =
             |name: &str, value: &str| name.eq_ignore_ascii_case("Accept") && value.is_empty();
-        headers.retain(|(name, value)| !empty(name, value));
+        headers.retain(|(name, value)| !is_empty_accept(name, value));
     }
 
     fn tcp(&self, socket: &TCPSocketAction) -> Result<Check, String> {
@@ -188,18 +193,21 @@ pub(crate) fn of_probe(
         let variables = container.env.iter().flatten();
         let variables: BTreeMap<&str, Option<&str>> =
             variables.map(|env| (env.name.as_str(), env.value.as_deref())).collect();
+
         let mut budget = Budget::of(pod);
         let expand = |word: &String| budget.expand(word, |name| *variables.get(name)?);
         let command: Result<_, _> = exec.command.iter().flatten().map(expand).collect();
-        let command = command.map_err(|why| format!("failed to expand command: {why}"))?;
+        let command = command.map_err(|error| format!("failed to expand command: {error}"))?;
         return Ok(Check::Exec(command));
     }
+
     if let Some(get) = &probe.http_get {
         return Ok(target.http(get)?);
     }
     if let Some(socket) = &probe.tcp_socket {
         return Ok(target.tcp(socket)?);
     }
+
     let Some(grpc) = &probe.grpc else {
         let name = |word: &Option<String>| word.clone().unwrap_or_default();
         let namespace = name(&pod.metadata.namespace);
@@ -208,6 +216,7 @@ pub(crate) fn of_probe(
             format!("missing probe handler for {pod}_{namespace}:{}", container.name).into()
         );
     };
+
     let port = target.port(&IntOrString::Int(grpc.port))?;
     let service = grpc.service.clone().unwrap_or_default();
     Ok(Check::Grpc { host: address.to_owned(), port, service })
@@ -244,21 +253,22 @@ pub enum Hook {
 pub fn hook(
     pod: &Pod,
     container: &str,
-    moment: Hook,
+    kind: Hook,
     addresses: &[String],
 ) -> Option<Result<Check, SpecError>> {
     let container = find(pod, container)?;
     let lifecycle = container.lifecycle.as_ref()?;
-    let hook = match moment {
+    let hook = match kind {
         Hook::PostStart => lifecycle.post_start.as_ref()?,
         Hook::PreStop => lifecycle.pre_stop.as_ref()?,
     };
+
     let address = addresses.first().map(String::as_str).unwrap_or_default();
     Some(of_hook(container, hook, address).map_err(SpecError::from))
 }
 
 pub(crate) fn find<'a>(pod: &'a Pod, name: &str) -> Option<&'a Container> {
     let spec = pod.spec.as_ref()?;
-    let mut all = spec.init_containers.iter().flatten().chain(&spec.containers);
-    all.find(|container| container.name == name)
+    let mut containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    containers.find(|container| container.name == name)
 }

@@ -60,10 +60,11 @@ mod tests {
     fn log_rotation_keeps_and_compresses_the_newest_files() {
         let policy = Policy { max_size: 1, max_files: 5 };
         let names = |list: &[&str]| list.iter().map(|name| String::from(*name)).collect::<Vec<_>>();
-        let all = ["0.log.4", "0.log.1.gz", "0.log.3.gz", "0.log.3", "0.log.2.gz", "0.log.4.tmp"];
-        let Rotation { remove, compress } = rotation(policy, names(&all));
+        let files = ["0.log.4", "0.log.1.gz", "0.log.3.gz", "0.log.3", "0.log.2.gz", "0.log.4.tmp"];
+        let Rotation { remove, compress } = rotation(policy, names(&files));
         assert_eq!(remove, names(&["0.log.3", "0.log.4.tmp", "0.log.1.gz"]));
         assert_eq!(compress, names(&["0.log.4"]));
+
         let at = "2026-01-02T03:04:05Z".parse().expect("a time");
         assert_eq!(rotated_name("0.log", at), "0.log.20260102-030405");
     }

@@ -36,7 +36,8 @@ pub enum Run {
 /// If there is no such instance, with upstream's message.
 pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, SpecError> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let what = format!("{container:?} in pod {name:?}");
+    let subject = format!("{container:?} in pod {name:?}");
+
     let status = pod.status.as_ref();
     let lists = status.into_iter().flat_map(|status| {
         [
@@ -45,31 +46,34 @@ pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, SpecError>
             &status.ephemeral_container_statuses,
         ]
     });
-    let found = lists.flatten().flatten().find(|status| status.name == container);
-    let found = found.ok_or_else(|| format!("container {what} is not available"))?;
-    let state = found.state.clone().unwrap_or_default();
-    let before = found.last_state.as_ref().and_then(|last| last.terminated.as_ref());
-    let terminated = || SpecError::from(format!("container {what} is terminated"));
-    match (run, state, before) {
-        (Run::Previous, _, before) => before
+    let container_status = lists.flatten().flatten().find(|status| status.name == container);
+    let container_status =
+        container_status.ok_or_else(|| format!("container {subject} is not available"))?;
+
+    let state = container_status.state.clone().unwrap_or_default();
+    let last_termination =
+        container_status.last_state.as_ref().and_then(|last| last.terminated.as_ref());
+    let terminated = || SpecError::from(format!("container {subject} is terminated"));
+    match (run, state, last_termination) {
+        (Run::Previous, _, last_termination) => last_termination
             .and_then(id_of)
-            .ok_or_else(|| format!("previous terminated container {what} not found").into()),
+            .ok_or_else(|| format!("previous terminated container {subject} not found").into()),
         (_, ContainerState { running: Some(_), .. }, _) => {
-            Ok(found.container_id.clone().unwrap_or_default())
+            Ok(container_status.container_id.clone().unwrap_or_default())
         }
-        (_, ContainerState { terminated: Some(ended), .. }, before) => {
-            id_of(&ended).or_else(|| before.and_then(id_of)).ok_or_else(terminated)
+        (_, ContainerState { terminated: Some(ended), .. }, last_termination) => {
+            id_of(&ended).or_else(|| last_termination.and_then(id_of)).ok_or_else(terminated)
         }
-        (_, _, Some(before)) => id_of(before).ok_or_else(terminated),
+        (_, _, Some(last_termination)) => id_of(last_termination).ok_or_else(terminated),
         (_, ContainerState { waiting: Some(waiting), .. }, None) => {
-            let why = match waiting.reason.as_deref().unwrap_or_default() {
+            let cause = match waiting.reason.as_deref().unwrap_or_default() {
                 "ErrImagePull" => "image can't be pulled",
                 "ImagePullBackOff" => "trying and failing to pull image",
                 reason => reason,
             };
-            Err(format!("container {what} is waiting to start: {why}").into())
+            Err(format!("container {subject} is waiting to start: {cause}").into())
         }
-        _ => Err(format!("container {what} is waiting to start - no logs yet").into()),
+        _ => Err(format!("container {subject} is waiting to start - no logs yet").into()),
     }
 }
 
@@ -111,19 +115,23 @@ mod tests {
         let ended = |id: &str| json!({"terminated": {"exitCode": 1, "containerID": id}});
         let waiting = |reason: &str| json!({"waiting": {"reason": reason}});
         let at = "2026-01-01T00:00:00Z";
+
         let running = json!({"state": {"running": {"startedAt": at}}, "containerID": "k://2",
             "lastState": ended("k://1")});
         assert_eq!(asked(running.clone(), Run::Latest), "k://2");
         assert_eq!(asked(running, Run::Previous), "k://1");
+
         let crashing = json!({"state": waiting("CrashLoopBackOff"), "lastState": ended("k://3")});
         assert_eq!(asked(crashing.clone(), Run::Latest), "k://3");
         assert_eq!(asked(crashing, Run::Previous), "k://3");
         assert_eq!(asked(json!({"state": ended("k://4")}), Run::Latest), "k://4");
+
         let first = json!({"state": waiting("ContainerCreating")});
         let text = "container \"main\" in pod \"p\" is waiting to start: ContainerCreating";
         assert_eq!(asked(first.clone(), Run::Latest), text);
         let text = "previous terminated container \"main\" in pod \"p\" not found";
         assert_eq!(asked(first, Run::Previous), text);
+
         let pulling = json!({"state": waiting("ImagePullBackOff")});
         assert!(asked(pulling, Run::Latest).ends_with("trying and failing to pull image"));
     }

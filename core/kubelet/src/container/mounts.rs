@@ -33,8 +33,9 @@ impl RecursiveReadOnly {
     /// What a runtime reports of the handler with this name.
     #[must_use]
     pub fn of(handlers: &[cri::RuntimeHandler], name: &str) -> Self {
-        let supports =
-            |own: &cri::RuntimeHandler| own.name == name && own.features.recursive_read_only_mounts;
+        let supports = |handler: &cri::RuntimeHandler| {
+            handler.name == name && handler.features.recursive_read_only_mounts
+        };
         if handlers.iter().any(supports) { Self::Supported } else { Self::Unsupported }
     }
 
@@ -44,7 +45,8 @@ impl RecursiveReadOnly {
         let is_requested = |mount: &VolumeMount| {
             mount.recursive_read_only.as_ref().is_some_and(|mode| mode != "Disabled")
         };
-        crate::pod::containers(pod).any(|own| own.volume_mounts.iter().flatten().any(is_requested))
+        crate::pod::containers(pod)
+            .any(|container| container.volume_mounts.iter().flatten().any(is_requested))
     }
 }
 
@@ -70,24 +72,28 @@ pub(crate) fn mounts(
     container: &Container,
     options: &RunContainerOptions,
 ) -> Result<Vec<cri::Mount>, SpecError> {
-    let own = container.volume_mounts.as_deref().unwrap_or_default();
-    let taken = |inside: &str| own.iter().any(|mount| container_path(mount) == inside);
-    let files = options.files.iter().filter(|(inside, _)| !taken(inside));
+    let volume_mounts = container.volume_mounts.as_deref().unwrap_or_default();
+    let is_overridden =
+        |target: &str| volume_mounts.iter().any(|mount| container_path(mount) == target);
+    let files = options.files.iter().filter(|(target, _)| !is_overridden(target));
+
     let context = container.security_context.as_ref();
-    let is_root_read_only = context.and_then(|own| own.read_only_root_filesystem) == Some(true);
-    let files = files.map(|(inside, outside)| cri::Mount {
-        container_path: inside.clone(),
-        host_path: outside.clone(),
-        readonly: is_root_read_only && READ_ONLY_WITH_ROOT.contains(&inside.as_str()),
+    let is_root_read_only =
+        context.and_then(|context| context.read_only_root_filesystem) == Some(true);
+    let files = files.map(|(target, source)| cri::Mount {
+        container_path: target.clone(),
+        host_path: source.clone(),
+        readonly: is_root_read_only && READ_ONLY_WITH_ROOT.contains(&target.as_str()),
         selinux_relabel: true,
         ..cri::Mount::default()
     });
     let mut mounts: Vec<cri::Mount> = files.collect();
+
     let variables = options.variables();
     let mut budget = Budget::of(pod);
-    for mount in own {
-        let whole = volume_mount(pod, container, mount, options)?;
-        mounts.push(cri::Mount { sub_path: sub_path(mount, &variables, &mut budget)?, ..whole });
+    for mount in volume_mounts {
+        let base = volume_mount(pod, container, mount, options)?;
+        mounts.push(cri::Mount { sub_path: sub_path(mount, &variables, &mut budget)?, ..base });
     }
     Ok(mounts)
 }
@@ -98,23 +104,23 @@ pub(crate) fn devices(
     container: &Container,
     options: &RunContainerOptions,
 ) -> Result<Vec<cri::Device>, SpecError> {
-    let device = |own: &VolumeDevice| {
-        let VolumeDevice { device_path, name } = own;
+    let mut devices = Vec::new();
+    for VolumeDevice { device_path, name } in container.volume_devices.iter().flatten() {
         if !device_path.starts_with('/') {
             return Err(format!("error DevicePath `{device_path}` must be an absolute path").into());
         }
         let host_path = options.volumes.get(name).ok_or_else(|| {
-            let container = &container.name;
-            format!("cannot find volume {name:?} to pass into container {container:?}")
+            format!("cannot find volume {name:?} to pass into container {:?}", container.name)
         })?;
+
         let permissions = if is_read_only(pod, name) { "r" } else { "mrw" };
-        Ok(cri::Device {
+        devices.push(cri::Device {
             container_path: device_path.clone(),
             host_path: host_path.clone(),
             permissions: permissions.to_owned(),
-        })
-    };
-    container.volume_devices.iter().flatten().map(device).collect()
+        });
+    }
+    Ok(devices)
 }
 
 fn volume_mount(
@@ -130,12 +136,14 @@ fn volume_mount(
         let container = &container.name;
         return Err(format!("cannot find volume {volume:?} to mount into container {container:?}"));
     }
+
     let propagation = match mount.mount_propagation.as_deref() {
         None | Some("None") => cri::MountPropagation::Private,
         Some("Bidirectional") => cri::MountPropagation::Bidirectional,
         Some("HostToContainer") => cri::MountPropagation::HostToContainer,
         Some(other) => return Err(format!("invalid MountPropagation mode: {other:?}")),
     };
+
     Ok(cri::Mount {
         container_path: container_path(mount),
         host_path: volume.cloned().unwrap_or_default(),
@@ -143,7 +151,7 @@ fn volume_mount(
         sub_path: String::new(),
         readonly: mount.read_only.unwrap_or(false) || is_read_only(pod, &mount.name),
         recursive_read_only: recursive_read_only(mount, options.recursive_read_only)
-            .map_err(|why| format!("failed to resolve recursive read-only mode: {why}"))?,
+            .map_err(|error| format!("failed to resolve recursive read-only mode: {error}"))?,
         selinux_relabel: options.relabelled.contains(&mount.name),
         propagation,
     })
@@ -172,6 +180,7 @@ fn sub_path(
     if let Some(expr) = mount.sub_path_expr.as_ref().filter(|expr| !expr.is_empty()) {
         path = expanded(expr, variables, budget)?;
     }
+
     if path.starts_with('/') {
         return Err(format!("error SubPath `{path}` must not be an absolute path"));
     }
@@ -190,7 +199,8 @@ fn expanded(expr: &str, variables: &Variables<'_>, budget: &mut Budget) -> Resul
         }
         value
     });
-    let path = path.map_err(|why| format!("failed to expand subPathExpr: {why}"))?;
+    let path = path.map_err(|error| format!("failed to expand subPathExpr: {error}"))?;
+
     let missing: Vec<String> = missing.into_iter().collect();
     if missing.is_empty() {
         return Ok(path);
@@ -200,24 +210,26 @@ fn expanded(expr: &str, variables: &Variables<'_>, budget: &mut Budget) -> Resul
 
 fn recursive_read_only(mount: &VolumeMount, support: RecursiveReadOnly) -> Result<bool, String> {
     let name = &mount.name;
-    let asked = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
-    if asked == "Disabled" {
+    let mode = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
+    if mode == "Disabled" {
         return Ok(false);
     }
+
     if !mount.read_only.unwrap_or(false) {
         return Err(format!(
             "volume {name:?} requested recursive read-only mode, but it is not read-only"
         ));
     }
+
     match mount.mount_propagation.as_deref() {
-        None | Some("None") => match (asked, support) {
+        None | Some("None") => match (mode, support) {
             ("Enabled" | "IfPossible", RecursiveReadOnly::Supported) => Ok(true),
             ("IfPossible", RecursiveReadOnly::Unsupported) => Ok(false),
             ("Enabled", RecursiveReadOnly::Unsupported) => Err(format!(
                 "volume {name:?} requested recursive read-only mode, but it is not supported by \
                  the runtime"
             )),
-            _ => Err(format!("unknown recursive read-only mode {asked:?}")),
+            _ => Err(format!("unknown recursive read-only mode {mode:?}")),
         },
         Some(other) => Err(format!(
             "volume {name:?} requested recursive read-only mode, but it is not compatible with \
@@ -228,9 +240,9 @@ fn recursive_read_only(mount: &VolumeMount, support: RecursiveReadOnly) -> Resul
 
 /// The message for a failed subPath mount. It reveals nothing about the node.
 pub fn sub_path_failed(container: &Container, mount: &cri::Mount, step: SubPathStep) -> String {
-    let own = container.volume_mounts.iter().flatten();
-    let own = { own }.find(|own| container_path(own) == mount.container_path);
-    let volume = own.map_or("", |own| own.name.as_str());
+    let mut volume_mounts = container.volume_mounts.iter().flatten();
+    let volume_mount = volume_mounts.find(|it| container_path(it) == mount.container_path);
+    let volume = volume_mount.map_or("", |it| it.name.as_str());
     let what = match step {
         SubPathStep::Make => "failed to create subPath directory for",
         SubPathStep::Open => "failed to prepare subPath for",

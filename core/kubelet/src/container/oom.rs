@@ -20,11 +20,13 @@ pub(crate) fn score_adj(pod: &Pod, container: &Container, node_memory: i64) -> i
     if class != "Burstable" {
         return FIRST;
     }
+
     let mut request = memory_request(container);
     if is_sidecar(container) {
         // A sidecar must outlive the containers that it serves.
         request = request.max(spec.containers.iter().map(memory_request).min().unwrap_or(0));
     }
+
     if node_memory <= 0 {
         return FIRST - 1;
     }
@@ -33,7 +35,7 @@ pub(crate) fn score_adj(pod: &Pod, container: &Container, node_memory: i64) -> i
 }
 
 fn memory_request(container: &Container) -> i64 {
-    let requests = container.resources.as_ref().and_then(|own| own.requests.as_ref());
+    let requests = container.resources.as_ref().and_then(|it| it.requests.as_ref());
     let memory = requests.and_then(|list| list.get("memory")?.0.parse::<Quantity>().ok());
     memory.map_or(0, |memory| memory.value())
 }
@@ -43,14 +45,17 @@ fn unassigned(pod: &Pod, spec: &PodSpec) -> i64 {
     if spec.resources.is_none() {
         return 0;
     }
+
     let tree = &pod.to_tree()["spec"];
-    let whole = pod_level(tree, Requirement::Requests).get("memory").map_or(0, Quantity::value);
-    if whole == 0 {
+    let pod_request =
+        pod_level(tree, Requirement::Requests).get("memory").map_or(0, Quantity::value);
+    if pod_request == 0 {
         return 0;
     }
-    let together = containers_total(tree, Requirement::Requests);
-    let together = together.get("memory").map_or(0, Quantity::value);
+
+    let container_requests = containers_total(tree, Requirement::Requests);
+    let container_requests = container_requests.get("memory").map_or(0, Quantity::value);
     let count =
         spec.containers.len() + spec.init_containers.as_ref().map_or(0, alloc::vec::Vec::len);
-    whole.saturating_sub(together) / i64::try_from(count.max(1)).unwrap_or(i64::MAX)
+    pod_request.saturating_sub(container_requests) / i64::try_from(count.max(1)).unwrap_or(i64::MAX)
 }

@@ -16,14 +16,16 @@ pub fn list(sandboxes: &[PodSandbox], containers: &[Container]) -> Value {
     for sandbox in sandboxes {
         let running: Vec<Value> = containers
             .iter()
-            .filter(|own| own.pod_sandbox_id == sandbox.id && own.state == ContainerState::Running)
+            .filter(|it| it.pod_sandbox_id == sandbox.id && it.state == ContainerState::Running)
             .map(container)
             .collect();
         if sandbox.state == PodSandboxState::Ready || !running.is_empty() {
             let metadata = &sandbox.metadata;
-            pods.entry(&metadata.uid).or_insert((metadata, Vec::new())).1.extend(running);
+            let (_, listed) = pods.entry(&metadata.uid).or_insert((metadata, Vec::new()));
+            listed.extend(running);
         }
     }
+
     let items = pods.into_values().map(|(pod, containers)| {
         json!({"metadata": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
             "spec": {"containers": containers}, "status": {}})
@@ -32,8 +34,8 @@ pub fn list(sandboxes: &[PodSandbox], containers: &[Container]) -> Value {
     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
 }
 
-fn container(own: &Container) -> Value {
-    json!({"name": own.metadata.name, "image": own.image.image, "resources": {}})
+fn container(running: &Container) -> Value {
+    json!({"name": running.metadata.name, "image": running.image.image, "resources": {}})
 }
 
 #[cfg(test)]
@@ -50,19 +52,21 @@ mod tests {
             PodSandbox { id: metadata.uid.clone(), metadata, state, ..PodSandbox::default() }
         };
         let container = |name: &str, state| {
-            let mut own = Container {
+            let mut container = Container {
                 pod_sandbox_id: "a".into(),
                 state,
                 image: "x".into(),
                 ..Container::default()
             };
-            own.metadata.name = name.into();
-            own
+            container.metadata.name = name.into();
+            container
         };
+
         let list = list(
             &[sandbox("a", PodSandboxState::Ready), sandbox("b", PodSandboxState::NotReady)],
             &[container("init", ContainerState::Exited), container("app", ContainerState::Running)],
         );
+
         let expected = json!([{"metadata": {"name": "a", "namespace": "d", "uid": "a"},
             "spec": {"containers": [{"name": "app", "image": "x", "resources": {}}]},
             "status": {}}]);

@@ -114,6 +114,7 @@ mod tests {
         ] {
             assert_eq!(limit(LIMITED, pod(class, request, most)), expected, "{class} {request}");
         }
+
         let mut burstable = pod("Burstable", "1Gi", "2Gi");
         assert_eq!(limit(SwapBehavior::NoSwap, burstable.clone()), 0);
         burstable["spec"]["priority"] = 2_000_000_000.into();
@@ -126,6 +127,7 @@ mod tests {
             let new = typed(pod("Burstable", request, limit));
             behavior.refuse_resize(&typed(old.clone()), &new).is_some()
         };
+
         let mut swaps = pod("Burstable", "1Gi", "2Gi");
         let fixed = pod("Burstable", "1Gi", "1Gi");
         assert!(is_refused(LIMITED, &swaps, "2Gi", "2Gi"));
@@ -133,6 +135,7 @@ mod tests {
         assert!(!is_refused(LIMITED, &fixed, "2Gi", "2Gi"));
         assert!(!is_refused(LIMITED, &swaps, "1Gi", "3Gi"));
         assert!(!is_refused(SwapBehavior::NoSwap, &swaps, "2Gi", "2Gi"));
+
         swaps["spec"]["containers"][0]["resizePolicy"] =
             json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
         assert!(!is_refused(LIMITED, &swaps, "2Gi", "2Gi"));

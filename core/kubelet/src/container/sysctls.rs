@@ -60,23 +60,25 @@ impl Allowlist {
     #[must_use]
     pub fn reject(&self, pod: &Pod) -> Option<Rejection> {
         let spec = pod.spec.as_ref()?;
-        let net = spec.host_network.unwrap_or(false);
-        let ipc = spec.host_ipc.unwrap_or(false);
-        let sysctls = spec.security_context.as_ref()?.sysctls.iter().flatten();
-        let shared = |namespace| if namespace == Namespace::Net { net } else { ipc };
-        let fault = |name: &str| {
-            let name = sysctl::normalized(name);
-            match self.0.iter().find(|allowed| allowed.covers(&name)) {
-                None => Some(format!("{name:?} not allowlisted")),
-                Some(Allowed { namespace, .. }) if shared(*namespace) => {
-                    Some(format!("{name:?} not allowed with host {namespace} enabled"))
-                }
-                Some(_) => None,
-            }
+        let is_host_namespace = |namespace| {
+            let flag = if namespace == Namespace::Net { spec.host_network } else { spec.host_ipc };
+            flag.unwrap_or(false)
         };
-        let why = { sysctls }.find_map(|sysctl| fault(&sysctl.name))?;
-        let message = format!("forbidden sysctl: {why}");
-        Some(Rejection { reason: "SysctlForbidden".into(), message })
+
+        for requested in spec.security_context.as_ref()?.sysctls.iter().flatten() {
+            let name = sysctl::normalized(&requested.name);
+            let cause = match self.0.iter().find(|allowed| allowed.covers(&name)) {
+                None => format!("{name:?} not allowlisted"),
+                Some(Allowed { namespace, .. }) if is_host_namespace(*namespace) => {
+                    format!("{name:?} not allowed with host {namespace} enabled")
+                }
+                Some(_) => continue,
+            };
+
+            let message = format!("forbidden sysctl: {cause}");
+            return Some(Rejection { reason: "SysctlForbidden".into(), message });
+        }
+        None
     }
 }
 

@@ -65,29 +65,32 @@ pub fn falls_back(run: &ContainerStatus) -> bool {
 /// The end of a log (lines of `TIME STREAM TAG TEXT`), as a message.
 pub fn message_from_log(log: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
-    let mut open = false;
+    let mut is_partial = false;
     for line in log.lines() {
         let mut parts = line.splitn(4, ' ').skip(2);
-        let (Some(tag), text) = (parts.next(), parts.next().unwrap_or_default()) else { continue };
-        match lines.last_mut().filter(|_| open) {
+        let Some(tag) = parts.next() else { continue };
+        let text = parts.next().unwrap_or_default();
+
+        match lines.last_mut().filter(|_| is_partial) {
             Some(last) => last.push_str(text),
             None => lines.push(text.to_owned()),
         }
-        open = tag.starts_with('P');
-        if let Some(last) = lines.last_mut().filter(|_| !open) {
+        is_partial = tag.starts_with('P');
+        if let Some(last) = lines.last_mut().filter(|_| !is_partial) {
             last.push('\n');
         }
     }
+
     let message = lines.split_off(lines.len().saturating_sub(MAX_LOG_LINES)).concat();
     message[message.ceil_char_boundary(message.len().saturating_sub(MAX_LOG_MESSAGE))..].to_owned()
 }
 
 /// Appends the termination message to the runtime's own message.
-pub fn combined(runtime: &str, own: &str) -> String {
-    match (runtime, own) {
-        ("", own) => own.to_owned(),
+pub fn combined(runtime: &str, message: &str) -> String {
+    match (runtime, message) {
+        ("", message) => message.to_owned(),
         (runtime, "") => runtime.to_owned(),
-        (runtime, own) => format!("{runtime}: {own}"),
+        (runtime, message) => format!("{runtime}: {message}"),
     }
 }
 

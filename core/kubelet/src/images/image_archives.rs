@@ -49,11 +49,15 @@ impl ImageArchives {
     ) -> Vec<String> {
         self.imported.retain(|name, _| files.contains_key(name));
         self.refused.retain(|name, version| files.get(name) == Some(version));
+
         let is_done = |name: &String, version: &FileVersion| {
-            let own = self.imported.get(name);
+            let import = self.imported.get(name);
             self.refused.contains_key(name)
-                || own.is_some_and(|own| own.version == *version && own.images.is_subset(here))
+                || import.is_some_and(|import| {
+                    import.version == *version && import.images.is_subset(here)
+                })
         };
+
         let wanted = files.iter().filter(|(name, version)| !is_done(name, version));
         wanted.map(|(name, _)| name.clone()).collect()
     }
@@ -73,7 +77,7 @@ impl ImageArchives {
     /// Whether an image is exempt from garbage collection. It could not be pulled again offline.
     #[must_use]
     pub fn pins(&self, id: &str) -> bool {
-        self.imported.values().any(|own| own.images.contains(id))
+        self.imported.values().any(|import| import.images.contains(id))
     }
 }
 
@@ -92,19 +96,22 @@ mod tests {
 
     #[test]
     fn archive_is_reimported_only_if_changed_or_its_images_are_gone() {
-        let mut known = ImageArchives::default();
+        let mut archives = ImageArchives::default();
         let first = files(&[("a.tar", 1), ("b.tar", 1)]);
-        assert_eq!(known.wanted(&first, &ids(&[])), ["a.tar", "b.tar"]);
-        known.note("a.tar", first["a.tar"], Some(ids(&["x", "y"])));
-        known.note("b.tar", first["b.tar"], None);
+        assert_eq!(archives.wanted(&first, &ids(&[])), ["a.tar", "b.tar"]);
+
+        archives.note("a.tar", first["a.tar"], Some(ids(&["x", "y"])));
+        archives.note("b.tar", first["b.tar"], None);
         let here = ids(&["x", "y", "z"]);
-        assert!(known.wanted(&first, &here).is_empty());
-        assert_eq!(known.wanted(&first, &ids(&["x"])), ["a.tar"], "an image is gone");
+        assert!(archives.wanted(&first, &here).is_empty());
+        assert_eq!(archives.wanted(&first, &ids(&["x"])), ["a.tar"], "an image is gone");
+
         let grown = files(&[("a.tar", 2), ("b.tar", 2)]);
-        assert_eq!(known.wanted(&grown, &here), ["a.tar", "b.tar"]);
-        assert!(known.pins("x") && !known.pins("z"));
-        let kept = serde_json::to_vec(&known).expect("plain data");
-        let mut later: ImageArchives = serde_json::from_slice(&kept).expect("plain data");
+        assert_eq!(archives.wanted(&grown, &here), ["a.tar", "b.tar"]);
+        assert!(archives.pins("x") && !archives.pins("z"));
+
+        let saved = serde_json::to_vec(&archives).expect("plain data");
+        let mut later: ImageArchives = serde_json::from_slice(&saved).expect("plain data");
         assert_eq!(later.wanted(&first, &here), ["b.tar"], "a start tries again what was refused");
         assert!(later.wanted(&files(&[]), &here).is_empty() && !later.pins("x"));
     }

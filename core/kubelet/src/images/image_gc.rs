@@ -90,11 +90,11 @@ const MAX_NAMES: usize = 5;
 #[must_use]
 pub fn reported(mut images: Vec<cri::Image>) -> Value {
     images.sort_by(|one, other| (other.size, &one.id).cmp(&(one.size, &other.id)));
-    let row = |image: cri::Image| {
+    let to_entry = |image: cri::Image| {
         let names = image.repo_digests.into_iter().chain(image.repo_tags).take(MAX_NAMES);
         json!({"names": names.collect::<Vec<_>>(), "sizeBytes": image.size})
     };
-    images.into_iter().take(MAX_REPORTED).map(row).collect()
+    images.into_iter().take(MAX_REPORTED).map(to_entry).collect()
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -145,13 +145,15 @@ impl History {
             let shortage = Some("invalid capacity 0 on image filesystem".into());
             return Removal { images: Vec::new(), shortage };
         };
+
         let used_percent = 100 - free_percent;
         if used_percent < policy.high_percent {
             return Removal::default();
         }
-        let wanted = (capacity / 100 * (100 - policy.low_percent)).saturating_sub(available);
-        let (images, freed) = self.oldest(images, wanted, policy.min_age, now);
-        let shortage = (freed < wanted).then(|| shortage(used_percent, capacity, freed));
+
+        let to_free = (capacity / 100 * (100 - policy.low_percent)).saturating_sub(available);
+        let (images, freed) = self.oldest(images, to_free, policy.min_age, now);
+        let shortage = (freed < to_free).then(|| shortage(used_percent, capacity, freed));
         Removal { images, shortage }
     }
 
@@ -186,6 +188,7 @@ impl History {
         let mut order: Vec<(Record, &Present)> =
             images.iter().filter_map(|image| Some((*self.0.get(&image.id)?, image))).collect();
         order.sort_by_key(|(record, image)| (record.last_used, record.detected, &image.id));
+
         let mut chosen = Vec::new();
         let mut freed = 0_u64;
         for (record, image) in order {
@@ -241,10 +244,11 @@ mod tests {
     fn fixture() -> (History, Vec<Present>) {
         let mut history = History::default();
         for (second, used) in [(0, ""), (10, "a"), (20, "b")] {
-            let all = ["a", "b", "c", "d", "pause"];
-            let all: Vec<_> = all.map(|id| image(id, 40, id == used)).into();
-            history.note(&all, at(second));
+            let images = ["a", "b", "c", "d", "pause"];
+            let images: Vec<_> = images.map(|id| image(id, 40, id == used)).into();
+            history.note(&images, at(second));
         }
+
         let now: Vec<_> =
             ["a", "b", "c", "d", "pause", "young"].map(|id| image(id, 40, id == "d")).into();
         history.note(&now, at(990));
@@ -301,11 +305,12 @@ mod tests {
             size,
             ..cri::Image::default()
         };
-        let told = reported((0..60).map(image).collect());
-        let told = told.as_array().map(Vec::as_slice).unwrap_or_default();
-        assert_eq!(told.len(), 50);
-        assert_eq!(told[0]["names"], json!(["d0", "d1", "t0", "t1", "t2"]));
-        assert_eq!((&told[0]["sizeBytes"], &told[49]["sizeBytes"]), (&json!(59), &json!(10)));
+
+        let list = reported((0..60).map(image).collect());
+        let list = list.as_array().map(Vec::as_slice).unwrap_or_default();
+        assert_eq!(list.len(), 50);
+        assert_eq!(list[0]["names"], json!(["d0", "d1", "t0", "t1", "t2"]));
+        assert_eq!((&list[0]["sizeBytes"], &list[49]["sizeBytes"]), (&json!(59), &json!(10)));
     }
 
     #[test]

@@ -40,12 +40,13 @@ fn name(node: &Value) -> &str {
 
 /// A Node as a peer, if it is usable.
 fn peer(node: &Value) -> Option<ImagePeer> {
-    let list = |at: &str| node["status"][at].as_array().into_iter().flatten();
-    let is_ready = |own: &Value| own["type"] == "Ready" && own["status"] == "True";
-    let address = list("addresses").find(|own| own["type"] == "InternalIP")?;
+    let list = |field: &str| node["status"][field].as_array().into_iter().flatten();
+    let is_ready = |entry: &Value| entry["type"] == "Ready" && entry["status"] == "True";
+    let address = list("addresses").find(|entry| entry["type"] == "InternalIP")?;
     let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port")?.as_u64()?;
     let names = list("images").flat_map(|image| image["names"].as_array().into_iter().flatten());
     let images = names.filter_map(Value::as_str).filter(|name| name.contains('@'));
+
     list("conditions").any(is_ready).then_some(ImagePeer {
         name: name(node).into(),
         address: address["address"].as_str()?.into(),
@@ -108,16 +109,22 @@ mod tests {
         }
         peers.put(&node("f", "True", &["r/i@sha256:2", "r/i:1"]));
         peers.put(&node("g", "Unknown", &["r/i@sha256:1"]));
+
         let asked = |peers: &ImagePeers, asker: &str| -> Vec<String> {
             peers.having("r/i@sha256:1", asker).iter().map(|peer| peer.name.clone()).collect()
         };
-        let mut all = BTreeSet::new();
+        let mut ever_chosen = BTreeSet::new();
         for asker in ["a", "b", "c", "d", "e", "f", "g"] {
             let chosen = asked(&peers, asker);
             assert!(chosen.len() == MAX_ASKED && !chosen.contains(&asker.into()), "{chosen:?}");
-            all.extend(chosen);
+            ever_chosen.extend(chosen);
         }
-        assert_eq!(all, ["a", "b", "c", "d", "e"].map(String::from).into(), "not all are asked");
+        assert_eq!(
+            ever_chosen,
+            ["a", "b", "c", "d", "e"].map(String::from).into(),
+            "not all are asked"
+        );
+
         peers.remove(&node("a", "True", &[]));
         assert!(!asked(&peers, "b").contains(&"a".into()));
         assert!(peers.having("r/i@sha256:3", "a").is_empty());

@@ -58,6 +58,7 @@ impl CloudConfig {
         if self.is_external && !live["status"]["addresses"][0].is_null() {
             return None;
         }
+
         let ips = ips.filter(|_| !self.is_external || !self.node_ips.is_empty());
         let internal = ips.map(|ip| json!({"type": "InternalIP", "address": ip}));
         let external = self.external_ips.iter();
@@ -78,14 +79,18 @@ mod tests {
     #[test]
     fn external_cloud_provider_owns_the_node_addresses() {
         let count = |cloud: &CloudConfig, live: &Value| {
-            cloud.addresses(live, "a", ["10.0.0.1".into()].into_iter()).map(|all| all.len())
+            cloud
+                .addresses(live, "a", ["10.0.0.1".into()].into_iter())
+                .map(|addresses| addresses.len())
         };
         let initialized = json!({"status": {"addresses": [{"type": "ExternalIP"}]}});
         let mut cloud = CloudConfig::default();
         assert_eq!((count(&cloud, &initialized), cloud.node_spec(&[])), (Some(2), json!({})));
+
         cloud.is_external = true;
         assert_eq!((count(&cloud, &initialized), count(&cloud, &json!({}))), (None, Some(1)));
         assert_eq!(cloud.provided_node_ip(), None);
+
         cloud.node_ips.push("10.0.0.1".into());
         assert_eq!(count(&cloud, &json!({})), Some(2));
         assert_eq!(cloud.provided_node_ip().as_deref(), Some("10.0.0.1"));

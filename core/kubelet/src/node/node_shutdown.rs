@@ -30,7 +30,7 @@ pub fn grace_periods(whole: u64, critical: u64) -> Vec<GracePeriod> {
 /// The index of a Pod's period in `periods`, which are sorted by priority.
 pub fn period_of(pod: &Pod, periods: &[GracePeriod]) -> usize {
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-    periods.partition_point(|own| own.priority <= priority).saturating_sub(1)
+    periods.partition_point(|period| period.priority <= priority).saturating_sub(1)
 }
 
 /// The eviction that terminates a Pod at shutdown.

@@ -15,6 +15,7 @@ pub fn reject(pod: &Pod, runtime: &RuntimeFeatures) -> Option<Rejection> {
     let label = pod.metadata.labels.as_ref().and_then(|labels| labels.get(OS_LABEL));
     let context = spec.security_context.as_ref();
     let groups_policy = context.and_then(|context| context.supplemental_groups_policy.as_deref());
+
     let (reason, message) = if label.is_some_and(|os| os != OS) {
         (
             "PodOSSelectorNodeLabelDoesNotMatch",
@@ -31,6 +32,7 @@ pub fn reject(pod: &Pod, runtime: &RuntimeFeatures) -> Option<Rejection> {
     } else {
         return None;
     };
+
     Some(Rejection { reason: reason.into(), message: message.into() })
 }
 

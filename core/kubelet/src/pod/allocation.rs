@@ -59,14 +59,14 @@ impl Allocation {
     /// The resources that a Pod's spec requests.
     #[must_use]
     pub fn of(pod: &Pod) -> Self {
-        let all = pod.spec.iter().flat_map(|spec| {
+        let containers = pod.spec.iter().flat_map(|spec| {
             let inits = spec.init_containers.iter().flatten();
             inits.chain(&spec.containers)
         });
-        let own = |own: &Container| (own.name.clone(), own.resources.clone().unwrap_or_default());
+        let entry = |it: &Container| (it.name.clone(), it.resources.clone().unwrap_or_default());
         Allocation {
             generation: pod.metadata.generation,
-            containers: all.map(own).collect(),
+            containers: containers.map(entry).collect(),
             pod: pod.spec.as_ref().and_then(|spec| spec.resources.clone()),
         }
     }
@@ -80,11 +80,16 @@ impl Allocation {
 
     /// Whether any container's request for this resource differs from its allocation.
     pub(crate) fn differs_in(&self, resource: &str, pod: &Pod) -> bool {
-        let amount = |own: &ResourceRequirements| {
-            own.requests.as_ref().and_then(|list| list.get(resource)?.0.parse::<Quantity>().ok())
+        let amount = |resources: &ResourceRequirements| {
+            resources
+                .requests
+                .as_ref()
+                .and_then(|list| list.get(resource)?.0.parse::<Quantity>().ok())
         };
         let wanted = Self::of(pod).containers;
-        wanted.iter().any(|(name, own)| self.containers.get(name).and_then(amount) != amount(own))
+        wanted.iter().any(|(name, resources)| {
+            self.containers.get(name).and_then(amount) != amount(resources)
+        })
     }
 
     /// The Pod with this allocation in its spec (upstream's `UpdatePodFromAllocation`).
@@ -93,8 +98,8 @@ impl Allocation {
         let mut pod = pod.clone();
         pod.spec.iter_mut().for_each(|spec| spec.resources = self.pod.clone());
         for container in resizable(&mut pod) {
-            if let Some(own) = self.containers.get(&container.name) {
-                container.resources = Some(own.clone());
+            if let Some(resources) = self.containers.get(&container.name) {
+                container.resources = Some(resources.clone());
             }
         }
         pod

@@ -56,15 +56,18 @@ impl Budget {
         // Find the tail without `)` once. Rescanning it for each `$(` would take quadratic time.
         let unclosed = text.rsplit(')').next().map_or(0, str::len);
         let mut rest = text;
-        while let Some(at) = rest.find('$') {
-            out.push_str(&rest[..at]);
-            rest = &rest[at + 1..];
+
+        while let Some(dollar) = rest.find('$') {
+            out.push_str(&rest[..dollar]);
+            rest = &rest[dollar + 1..];
+
             let inner = rest.strip_prefix('(').filter(|inner| inner.len() > unclosed);
             let Some((name, after)) = inner.and_then(|inner| inner.split_once(')')) else {
                 out.push('$');
                 rest = rest.strip_prefix('$').unwrap_or(rest);
                 continue;
             };
+
             match lookup(name) {
                 Some(value) if out.len() + value.len() > MAX_STRING => {
                     return Err(format!("$({name}) makes it longer than {MAX_STRING} bytes"));
@@ -74,6 +77,7 @@ impl Budget {
             }
             rest = after;
         }
+
         out.push_str(rest);
         Ok(out)
     }

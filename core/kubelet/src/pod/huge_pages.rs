@@ -29,13 +29,13 @@ fn kernel_name(bytes: i64) -> String {
 /// A container's hugetlb limit for each page size of the node; 0 if neither it nor its Pod sets one
 /// (upstream's `GetHugepageLimitsFromResources`).
 pub(crate) fn limits(pod: &Pod, container: &Container, resources: &[String]) -> Vec<HugepageLimit> {
-    let whole = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    let own = container.resources.as_ref();
+    let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let container_level = container.resources.as_ref();
     let limit = |name: &String| {
-        let of = |from: &ResourceRequirements| {
+        let limit_in = |from: &ResourceRequirements| {
             from.limits.as_ref()?.get(name)?.0.parse::<Quantity>().ok()
         };
-        let found = own.and_then(of).or_else(|| whole.and_then(of));
+        let found = container_level.and_then(limit_in).or_else(|| pod_level.and_then(limit_in));
         let limit = found.map_or(0, |limit| limit.value().unsigned_abs());
         Some(HugepageLimit { page_size: kernel_name(bytes(name)?), limit })
     };
@@ -56,14 +56,16 @@ pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
     let containers = spec
         .into_iter()
         .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    let whole = spec.and_then(|spec| spec.resources.as_ref());
-    let all = containers.filter_map(|own| own.resources.as_ref()).chain(whole);
-    let names = all.filter_map(|own| own.requests.as_ref()).flat_map(|list| list.keys());
+    let pod_level = spec.and_then(|spec| spec.resources.as_ref());
+    let requirements = containers.filter_map(|it| it.resources.as_ref()).chain(pod_level);
+    let names = requirements.filter_map(|it| it.requests.as_ref()).flat_map(|list| list.keys());
     let mut sizes: Vec<i64> = names.filter_map(|name| bytes(name)).collect();
+
     if let Some(size) = medium.strip_prefix(MEDIUM).and_then(|rest| rest.strip_prefix('-')) {
-        let size = size.parse::<Quantity>().map_err(|why| format!("medium {medium}: {why}"))?;
-        sizes.retain(|own| *own == size.value());
+        let size = size.parse::<Quantity>().map_err(|error| format!("medium {medium}: {error}"))?;
+        sizes.retain(|it| *it == size.value());
     }
+
     sizes.sort_unstable();
     sizes.dedup();
     match sizes[..] {
@@ -99,7 +101,7 @@ mod tests {
         let limits = |container: usize| {
             let containers = &pod.spec.as_ref().expect("a spec").containers;
             let limits = super::limits(&pod, &containers[container], &sizes).into_iter();
-            limits.map(|own| (own.page_size, own.limit)).collect::<Vec<_>>()
+            limits.map(|it| (it.page_size, it.limit)).collect::<Vec<_>>()
         };
         assert_eq!(limits(0), [("1GB".to_owned(), 0), ("2MB".to_owned(), 6 << 20)]);
         assert_eq!(limits(1), [("1GB".to_owned(), 0), ("2MB".to_owned(), 0)]);

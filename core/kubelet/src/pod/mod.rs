@@ -16,38 +16,39 @@ use knarr_typed_core::{Container, Pod, PodSpec};
 
 /// A Pod's ephemeral containers as `Container`s, with the fields that they may set.
 pub(crate) fn ephemeral_containers(spec: &PodSpec) -> Vec<Container> {
-    let container = |own: &EphemeralContainer| Container {
-        name: own.name.clone(),
-        image: own.image.clone(),
-        image_pull_policy: own.image_pull_policy.clone(),
-        command: own.command.clone(),
-        args: own.args.clone(),
-        working_dir: own.working_dir.clone(),
-        env_from: own.env_from.clone(),
-        env: own.env.clone(),
-        volume_mounts: own.volume_mounts.clone(),
-        volume_devices: own.volume_devices.clone(),
-        termination_message_path: own.termination_message_path.clone(),
-        termination_message_policy: own.termination_message_policy.clone(),
-        security_context: own.security_context.clone(),
-        stdin: own.stdin,
-        stdin_once: own.stdin_once,
-        tty: own.tty,
+    let container = |ephemeral: &EphemeralContainer| Container {
+        name: ephemeral.name.clone(),
+        image: ephemeral.image.clone(),
+        image_pull_policy: ephemeral.image_pull_policy.clone(),
+        command: ephemeral.command.clone(),
+        args: ephemeral.args.clone(),
+        working_dir: ephemeral.working_dir.clone(),
+        env_from: ephemeral.env_from.clone(),
+        env: ephemeral.env.clone(),
+        volume_mounts: ephemeral.volume_mounts.clone(),
+        volume_devices: ephemeral.volume_devices.clone(),
+        termination_message_path: ephemeral.termination_message_path.clone(),
+        termination_message_policy: ephemeral.termination_message_policy.clone(),
+        security_context: ephemeral.security_context.clone(),
+        stdin: ephemeral.stdin,
+        stdin_once: ephemeral.stdin_once,
+        tty: ephemeral.tty,
         restart_policy: Some("Never".to_owned()),
         ..Container::default()
     };
+
     spec.ephemeral_containers.iter().flatten().map(container).collect()
 }
 
 /// A container's `fieldPath` in an Event, such as `spec.initContainers{NAME}`.
 pub fn field_path(pod: &Pod, name: &str) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    let list = if spec.containers.iter().any(|own| own.name == name) {
+    let list = if spec.containers.iter().any(|it| it.name == name) {
         "containers"
-    } else if spec.init_containers.iter().flatten().any(|own| own.name == name) {
+    } else if spec.init_containers.iter().flatten().any(|it| it.name == name) {
         "initContainers"
     } else {
-        spec.ephemeral_containers.iter().flatten().find(|own| own.name == name)?;
+        spec.ephemeral_containers.iter().flatten().find(|it| it.name == name)?;
         "ephemeralContainers"
     };
     Some(alloc::format!("spec.{list}{{{name}}}"))

@@ -26,8 +26,8 @@ type ApiAmounts = BTreeMap<String, ApiQuantity>;
 
 /// The annotations that record a container's resources.
 pub(crate) fn annotations(container: &Container) -> BTreeMap<String, String> {
-    let own = container.resources.clone().unwrap_or_default();
-    let text = serde_json::to_string(&own).ok();
+    let resources = container.resources.clone().unwrap_or_default();
+    let text = serde_json::to_string(&resources).ok();
     text.into_iter().map(|text| (ALLOCATED.to_owned(), text)).collect()
 }
 
@@ -38,8 +38,11 @@ pub(crate) fn made_with(run: &ContainerStatus) -> Option<ResourceRequirements> {
 
 /// Whether a Pod has Pod-level resources (upstream's `IsPodLevelResourcesSet`).
 pub(crate) fn has_pod_level(spec: &PodSpec) -> bool {
-    let own = spec.resources.as_ref();
-    let lists = own.into_iter().flat_map(|own| [&own.requests, &own.limits]).flatten();
+    let resources = spec.resources.as_ref();
+    let lists = resources
+        .into_iter()
+        .flat_map(|resources| [&resources.requests, &resources.limits])
+        .flatten();
     lists.flat_map(BTreeMap::keys).any(|name| is_pod_level(name))
 }
 
@@ -48,11 +51,14 @@ pub(crate) fn of_group(pod: &Pod) -> LinuxContainerResources {
     let Some(spec) = &pod.spec else { return LinuxContainerResources::default() };
     let totals = PodTotals::new(spec);
     let class = qos_class(pod);
+
     let request = totals.requests.get("cpu").filter(|_| class != "BestEffort");
     let limit = |name: &str| {
-        let holds = class == "Guaranteed" || class == "Burstable" && totals.limited.contains(name);
-        totals.limits.get(name).filter(|_| holds)
+        let is_enforced =
+            class == "Guaranteed" || class == "Burstable" && totals.limited.contains(name);
+        totals.limits.get(name).filter(|_| is_enforced)
     };
+
     let memory = limit("memory").map_or(0, Quantity::value);
     cgroup_limits(
         request.map_or(0, Quantity::milli_value),
@@ -71,7 +77,7 @@ pub(crate) fn share_of(pod: &Pod) -> LinuxContainerResources {
 /// A Pod's request, plus its overhead if the request is not zero.
 pub(crate) fn request(pod: &Pod, name: &str) -> Quantity {
     let Some(spec) = pod.spec.as_ref() else { return Quantity::default() };
-    let sum = Totals::new(spec, |own| own.requests.as_ref()).sum.remove(name);
+    let sum = Totals::new(spec, |it| it.requests.as_ref()).sum.remove(name);
     let Some(sum) = sum.filter(|sum| !sum.is_zero()) else { return Quantity::default() };
     match parsed(spec.overhead.as_ref()).get(name) {
         Some(overhead) => &sum + overhead,
@@ -89,8 +95,9 @@ pub(crate) struct PodTotals {
 
 impl PodTotals {
     pub(crate) fn new(spec: &PodSpec) -> Self {
-        let Totals { sum: mut requests, .. } = Totals::new(spec, |own| own.requests.as_ref());
-        let Totals { sum: mut limits, in_all } = Totals::new(spec, |own| own.limits.as_ref());
+        let Totals { sum: mut requests, .. } = Totals::new(spec, |it| it.requests.as_ref());
+        let Totals { sum: mut limits, in_all } = Totals::new(spec, |it| it.limits.as_ref());
+
         let mut overhead = parsed(spec.overhead.as_ref());
         add(&mut requests, &overhead);
         overhead.retain(|name, _| limits.get(name).is_some_and(|limit| !limit.is_zero()));
@@ -110,27 +117,33 @@ impl Totals {
     /// Sums the containers. An init container runs alone, except for the sidecars started before
     /// it.
     fn new(spec: &PodSpec, list: impl Fn(&ResourceRequirements) -> Option<&ApiAmounts>) -> Totals {
-        let of = |container: &Container| parsed(container.resources.as_ref().and_then(&list));
-        let mut each: Vec<Amounts> = spec.containers.iter().map(of).collect();
+        let amounts_of =
+            |container: &Container| parsed(container.resources.as_ref().and_then(&list));
+        let mut per_container: Vec<Amounts> = spec.containers.iter().map(amounts_of).collect();
+
         let mut sidecars = Amounts::new();
         let mut peak = Amounts::new();
         for container in spec.init_containers.iter().flatten() {
-            let mut now = sidecars.clone();
-            add(&mut now, &of(container));
+            let mut running = sidecars.clone();
+            add(&mut running, &amounts_of(container));
             if is_sidecar(container) {
-                sidecars.clone_from(&now);
+                sidecars.clone_from(&running);
             }
-            at_least(&mut peak, &now);
-            each.push(now);
+            at_least(&mut peak, &running);
+            per_container.push(running);
         }
+
         let mut sum = sidecars;
-        each.iter().take(spec.containers.len()).for_each(|own| add(&mut sum, own));
+        per_container.iter().take(spec.containers.len()).for_each(|amounts| add(&mut sum, amounts));
         at_least(&mut sum, &peak);
-        let everywhere = |name: &&String| each.iter().all(|own| own.contains_key(*name));
-        let mut in_all: BTreeSet<String> = sum.keys().filter(everywhere).cloned().collect();
-        let whole = parsed(spec.resources.as_ref().and_then(list));
-        in_all.extend(whole.keys().cloned());
-        sum.extend(whole);
+
+        let is_set_everywhere =
+            |name: &&String| per_container.iter().all(|amounts| amounts.contains_key(*name));
+        let mut in_all: BTreeSet<String> = sum.keys().filter(is_set_everywhere).cloned().collect();
+
+        let pod_level = parsed(spec.resources.as_ref().and_then(list));
+        in_all.extend(pod_level.keys().cloned());
+        sum.extend(pod_level);
         Totals { sum, in_all }
     }
 }
@@ -149,7 +162,7 @@ fn add(to: &mut Amounts, more: &Amounts) {
 
 fn at_least(this: &mut Amounts, other: &Amounts) {
     for (name, amount) in other {
-        if this.get(name).is_none_or(|own| own < amount) {
+        if this.get(name).is_none_or(|current| current < amount) {
             this.insert(name.clone(), amount.clone());
         }
     }
@@ -173,6 +186,7 @@ pub(crate) fn cgroup_limits(
 ) -> LinuxContainerResources {
     let is_limited = cpu_limit > 0;
     let quota = (cpu_limit.saturating_mul(CPU_PERIOD_MICROS) / 1000).max(MIN_QUOTA_MICROS);
+
     LinuxContainerResources {
         cpu_period: if is_limited { CPU_PERIOD_MICROS } else { 0 },
         cpu_quota: if is_limited { quota } else { 0 },

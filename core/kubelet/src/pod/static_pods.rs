@@ -64,19 +64,23 @@ pub fn mirror_pod(
     if !is_pod || name.is_empty() {
         return Err("not a v1 Pod with a name and a spec".into());
     }
+
     let is_container = |it: &Value| it["name"].is_string() && it["image"].is_string();
     let containers = pod["spec"]["containers"].as_array();
-    if !containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_container)) {
+    if !containers.is_some_and(|list| !list.is_empty() && list.iter().all(is_container)) {
         return Err("spec.containers must list containers with a name and an image".into());
     }
+
     let name = format!("{name}-{}", owner.name.to_ascii_lowercase());
     let given = pod["metadata"]["uid"].as_str().map(str::to_owned);
     let uid = given.filter(|uid| !uid.is_empty()).unwrap_or_else(|| uid(&pod, path, owner.name));
+
     let metadata = &mut pod["metadata"];
     metadata["name"] = name.into();
     if metadata["namespace"].as_str().unwrap_or_default().is_empty() {
         metadata["namespace"] = "default".into();
     }
+
     if !metadata["annotations"].is_object() {
         metadata["annotations"] = json!({});
     }
@@ -84,11 +88,13 @@ pub fn mirror_pod(
         metadata["annotations"][key] = text.as_str().into();
     }
     metadata["annotations"][SEEN] = format!("{now}").into();
+
     metadata["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Node",
         "name": owner.name, "uid": owner.uid, "controller": true}]);
     if let Some(fields) = metadata.as_object_mut() {
         fields.remove("uid");
     }
+
     pod["spec"]["nodeName"] = owner.name.into();
     // Tolerate all NoExecute taints, so that node problems do not evict a static Pod.
     let toleration = json!({"operator": "Exists", "effect": "NoExecute"});
@@ -121,6 +127,7 @@ pub fn adoptable_sandbox<'a>(
             && mirror["metadata"]["name"] == *sandbox.metadata.name
             && annotation(SOURCE) == Some("file")
     };
+
     let latest = sandboxes.iter().filter(is_same_pod).max_by_key(|sandbox| sandbox.created_at)?;
     let uid = latest.metadata.uid.as_str();
     // The uid becomes part of file paths, so accept only a hash.
@@ -137,7 +144,7 @@ pub fn mirrored_uid(pod: &Pod) -> Option<&str> {
 /// Sanitizes an API Pod that is not a mirror Pod. Its claims about its source are untrusted.
 #[must_use]
 pub fn from_api(mut pod: Pod) -> Pod {
-    if let Some(source) = pod.metadata.annotations.as_mut().and_then(|all| all.get_mut(SOURCE)) {
+    if let Some(source) = pod.metadata.annotations.as_mut().and_then(|it| it.get_mut(SOURCE)) {
         "api".clone_into(source);
     }
     pod
@@ -147,7 +154,7 @@ pub fn from_api(mut pod: Pod) -> Pod {
 #[must_use]
 pub fn is_static(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
-    annotations.is_some_and(|all| all.get(SOURCE).is_some_and(|source| source == "file"))
+    annotations.is_some_and(|it| it.get(SOURCE).is_some_and(|source| source == "file"))
 }
 
 /// The static Pod for a mirror Pod.
@@ -166,21 +173,36 @@ pub fn static_pod(mut mirror: Pod) -> Pod {
 /// The QoS class of a defaulted Pod spec, for a static Pod that has no mirror Pod yet.
 #[must_use]
 pub fn qos_class(spec: &Value) -> &'static str {
-    let amounts = |owner: &Value, list: &str| {
-        let amount = |name| owner["resources"][list][name].as_str()?.parse::<Quantity>().ok();
-        ["cpu", "memory"].map(|name| amount(name).map(|it| it.milli_value()).filter(|it| *it > 0))
+    let unset = ([None; 2], [None; 2]);
+    let requests_and_limits =
+        |owner: &Value| (cpu_and_memory(owner, "requests"), cpu_and_memory(owner, "limits"));
+
+    // Pod-level resources take precedence over those of the containers.
+    let pod_level = requests_and_limits(spec);
+    let resources: Vec<_> = if pod_level == unset {
+        let lists = ["initContainers", "containers"].into_iter();
+        let containers = lists.filter_map(|list| spec[list].as_array()).flatten();
+        containers.map(requests_and_limits).collect()
+    } else {
+        [pod_level].into()
     };
-    let both = |owner: &Value| (amounts(owner, "requests"), amounts(owner, "limits"));
-    let none = ([None; 2], [None; 2]);
-    let lists = ["initContainers", "containers"].into_iter();
-    let containers = lists.filter_map(|list| spec[list].as_array()).flatten();
-    let all: Vec<_> =
-        if both(spec) == none { containers.map(both).collect() } else { [both(spec)].into() };
-    if all.iter().all(|own| *own == none) {
+
+    if resources.iter().all(|it| *it == unset) {
         "BestEffort"
-    } else if all.iter().all(|(requests, limits)| requests == limits && !limits.contains(&None)) {
+    } else if resources
+        .iter()
+        .all(|(requests, limits)| requests == limits && !limits.contains(&None))
+    {
         "Guaranteed"
     } else {
         "Burstable"
     }
+}
+
+/// The positive CPU and memory amounts in `requests` or `limits`, in thousandths.
+fn cpu_and_memory(owner: &Value, list: &str) -> [Option<i64>; 2] {
+    ["cpu", "memory"].map(|name| {
+        let quantity: Quantity = owner["resources"][list][name].as_str()?.parse().ok()?;
+        Some(quantity.milli_value()).filter(|amount| *amount > 0)
+    })
 }

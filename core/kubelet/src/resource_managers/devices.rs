@@ -158,19 +158,19 @@ impl DeviceManager {
         let before =
             self.resources.insert(resource.to_owned(), Resource { devices, stopped: None });
         let before = before.unwrap_or_default();
-        let is_other = |id: &String| {
-            before.devices.get(id).is_none_or(|own| own.is_healthy) != self.is_healthy(resource, id)
+
+        let has_changed = |id: &String| {
+            before.devices.get(id).is_none_or(|it| it.is_healthy) != self.is_healthy(resource, id)
         };
-        let has_other = |own: &ByResource| {
-            own.get(resource).is_some_and(|own| own.devices.iter().any(is_other))
-        };
-        let affected = self.pods.iter().filter(|(_, pod)| pod.values().any(has_other));
+        let is_affected =
+            |it: &ByResource| it.get(resource).is_some_and(|it| it.devices.iter().any(has_changed));
+        let affected = self.pods.iter().filter(|(_, pod)| pod.values().any(is_affected));
         affected.map(|(uid, _)| uid.clone()).collect()
     }
 
     /// Whether a device is healthy; an unknown one counts as healthy.
     fn is_healthy(&self, resource: &str, id: &str) -> bool {
-        let device = self.resources.get(resource).and_then(|own| own.devices.get(id));
+        let device = self.resources.get(resource).and_then(|it| it.devices.get(id));
         device.is_none_or(|device| device.is_healthy)
     }
 
@@ -180,44 +180,53 @@ impl DeviceManager {
             let health = if self.is_healthy(resource, id) { "Healthy" } else { "Unhealthy" };
             json!({"resourceID": id, "health": health})
         };
-        let of_resource = |(name, own): (&String, &Allocation)| {
-            let resources: Vec<Value> = own.devices.iter().map(|id| device(name, id)).collect();
+        let of_resource = |(name, allocation): (&String, &Allocation)| {
+            let resources: Vec<Value> =
+                allocation.devices.iter().map(|id| device(name, id)).collect();
             json!({"name": name, "resources": resources})
         };
-        let own = self.pods.get(uid).into_iter().flatten();
-        own.map(|(name, own)| (name.clone(), own.iter().map(of_resource).collect())).collect()
+
+        let containers = self.pods.get(uid).into_iter().flatten();
+        containers
+            .map(|(name, resources)| (name.clone(), resources.iter().map(of_resource).collect()))
+            .collect()
     }
 
     /// Records that a plugin is gone. Its devices are no longer allocated.
     pub fn stop(&mut self, resource: &str, now: Timestamp) {
-        if let Some(own) = self.resources.get_mut(resource) {
-            own.stopped.get_or_insert(now);
+        if let Some(state) = self.resources.get_mut(resource) {
+            state.stopped.get_or_insert(now);
         }
     }
 
     /// The device counts. Resources that have long been without a plugin are dropped.
     pub fn counts(&mut self, now: Timestamp) -> DeviceCounts {
-        let is_over =
-            |own: &&mut Resource| own.stopped.is_some_and(|at| now.duration_since(at) >= GRACE);
-        self.resources.values_mut().filter(is_over).for_each(|own| own.devices.clear());
+        let is_expired = |resource: &&mut Resource| {
+            resource.stopped.is_some_and(|at| now.duration_since(at) >= GRACE)
+        };
+        self.resources
+            .values_mut()
+            .filter(is_expired)
+            .for_each(|resource| resource.devices.clear());
+
         let count = |wanted: fn(&Resource) -> usize| {
-            self.resources.iter().map(|(name, own)| (name.clone(), wanted(own))).collect()
+            self.resources.iter().map(|(name, resource)| (name.clone(), wanted(resource))).collect()
         };
         DeviceCounts {
-            capacity: count(|own| own.devices.len()),
-            allocatable: count(|own| own.healthy().count()),
+            capacity: count(|resource| resource.devices.len()),
+            allocatable: count(|resource| resource.healthy().count()),
         }
     }
 
     fn is_known(&self, resource: &str) -> bool {
-        let given = self.pods.values().flat_map(BTreeMap::values);
-        self.resources.contains_key(resource) || { given }.any(|own| own.contains_key(resource))
+        let mut allocations = self.pods.values().flat_map(BTreeMap::values);
+        self.resources.contains_key(resource) || allocations.any(|it| it.contains_key(resource))
     }
 
     /// The allocated devices of a resource.
     fn taken(&self, resource: &str) -> BTreeSet<&String> {
-        let all = self.pods.values().flat_map(BTreeMap::values);
-        all.filter_map(|own| own.get(resource)).flat_map(|own| &own.devices).collect()
+        let containers = self.pods.values().flat_map(BTreeMap::values);
+        containers.filter_map(|it| it.get(resource)).flat_map(|it| &it.devices).collect()
     }
 
     /// The number of plugin devices that a container requests, by resource.
@@ -226,7 +235,7 @@ impl DeviceManager {
         pod: &'a Pod,
         container: &'a Container,
     ) -> impl Iterator<Item = (&'a str, usize)> {
-        let limits = container.resources.iter().flat_map(|own| own.limits.iter().flatten());
+        let limits = container.resources.iter().flat_map(|it| it.limits.iter().flatten());
         let known =
             limits.filter(|(name, _)| self.is_known(name) && !is_claimed(pod, container, name));
         known.filter_map(|(name, amount)| {
@@ -249,10 +258,13 @@ impl DeviceManager {
         container: &Container,
     ) -> Result<Vec<DeviceRequest>, DeviceError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let own = self.pods.get(uid).and_then(|pod| pod.get(&container.name));
-        let pending = own.into_iter().flatten().filter(|(_, own)| own.options.is_none());
-        let request = |(resource, own): (&String, &Allocation)| {
-            self.request(pod, container, resource, (own.devices.len(), own.affinity))
+        let allocations = self.pods.get(uid).and_then(|pod| pod.get(&container.name));
+        let pending = allocations
+            .into_iter()
+            .flatten()
+            .filter(|(_, allocation)| allocation.options.is_none());
+        let request = |(resource, allocation): (&String, &Allocation)| {
+            self.request(pod, container, resource, (allocation.devices.len(), allocation.affinity))
         };
         pending.map(request).collect()
     }
@@ -269,8 +281,9 @@ impl DeviceManager {
         preferred: &BTreeSet<String>,
     ) -> Result<BTreeSet<String>, DeviceError> {
         let pending = self.pending(pod, container)?;
-        let request = pending.iter().find(|own| own.resource == resource);
+        let request = pending.iter().find(|it| it.resource == resource);
         let request = request.ok_or_else(|| format!("{resource} is no longer requested"))?;
+
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         Ok(self.reserve(uid, &container.name, request, preferred))
     }
@@ -283,26 +296,30 @@ impl DeviceManager {
         resource: &str,
         (count, affinity): (usize, Option<NumaNodes>),
     ) -> Result<DeviceRequest, DeviceError> {
-        let known = self.resources.get(resource);
-        let known =
-            known.ok_or_else(|| format!("cannot allocate unregistered device {resource}"))?;
-        let healthy: BTreeSet<&String> = known.healthy().collect();
+        let registered = self.resources.get(resource);
+        let registered =
+            registered.ok_or_else(|| format!("cannot allocate unregistered device {resource}"))?;
+        let healthy: BTreeSet<&String> = registered.healthy().collect();
         if healthy.is_empty() {
             return Err(format!(
                 "no healthy devices present; cannot allocate unhealthy devices {resource}"
             )
             .into());
         }
+
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let own = self.allocation(uid, &container.name, resource).map(|own| &own.devices);
+        let allocation = self.allocation(uid, &container.name, resource);
         let taken = self.taken(resource);
-        let is_free =
-            |id: &&&String| !taken.contains(**id) || own.is_some_and(|own| own.contains(**id));
+        let is_free = |id: &String| {
+            !taken.contains(id) || allocation.is_some_and(|it| it.devices.contains(id))
+        };
         let free: BTreeSet<String> =
-            healthy.iter().filter(is_free).map(|id| (*id).clone()).collect();
+            healthy.iter().copied().filter(|id| is_free(id)).cloned().collect();
+
         let reusable = self.reusable(pod, container, resource).into_iter();
         let reusable = reusable.filter(|id| healthy.contains(id)).take(count);
         let reusable: BTreeSet<String> = reusable.collect();
+
         let needed = count - reusable.len();
         let free = &free - &reusable;
         if free.len() < needed {
@@ -313,13 +330,15 @@ impl DeviceManager {
             )
             .into());
         }
-        let [near, far, anywhere] = by_affinity(&known.devices, free, affinity);
+
+        let [near, far, anywhere] = by_affinity(&registered.devices, free, affinity);
         let mut must_include = reusable;
         let mut order = near;
         if needed >= order.len() {
             must_include.append(&mut order.into_iter().collect());
             order = [far, anywhere].concat();
         }
+
         let available = order.iter().chain(&must_include).cloned().collect();
         let resource = resource.to_owned();
         Ok(DeviceRequest { resource, count, must_include, available, order, affinity })
@@ -328,20 +347,23 @@ impl DeviceManager {
     /// Devices of init containers that no long-running container has reused yet.
     fn reusable(&self, pod: &Pod, container: &Container, resource: &str) -> BTreeSet<String> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let Some(given) = self.pods.get(uid) else { return BTreeSet::new() };
+        let Some(allocations) = self.pods.get(uid) else { return BTreeSet::new() };
         let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-        let ends = |own: &&Container| own.restart_policy.as_deref() != Some("Always");
-        let inits: BTreeSet<&str> = inits.filter(ends).map(|own| own.name.as_str()).collect();
-        let inits = &inits;
-        let of = |is_init: bool| {
-            let own = given.iter().filter(move |(name, _)| inits.contains(&***name) == is_init);
-            own.filter(|(name, _)| **name != container.name)
-                .filter_map(|(_, own)| own.get(resource))
-                .flat_map(|own| own.devices.iter().cloned())
-                .collect::<BTreeSet<String>>()
-        };
-        let stay = of(false);
-        of(true).into_iter().filter(|id| !stay.contains(id)).collect()
+        let inits = inits.filter(|it| it.restart_policy.as_deref() != Some("Always"));
+        let init_names: BTreeSet<&str> = inits.map(|it| it.name.as_str()).collect();
+
+        let mut of_inits = BTreeSet::<&String>::new();
+        let mut in_use = BTreeSet::<&String>::new();
+        for (name, resources) in allocations.iter().filter(|(name, _)| **name != container.name) {
+            let Some(allocation) = resources.get(resource) else { continue };
+            if init_names.contains(name.as_str()) {
+                of_inits.extend(&allocation.devices);
+            } else {
+                in_use.extend(&allocation.devices);
+            }
+        }
+
+        of_inits.difference(&in_use).copied().cloned().collect()
     }
 }
 
@@ -366,11 +388,12 @@ impl DeviceManager {
                 devices.insert(id.clone());
             }
         }
-        let own = self.pods.entry(uid.to_owned()).or_default();
-        let own = own.entry(container.to_owned()).or_default();
+
+        let containers = self.pods.entry(uid.to_owned()).or_default();
+        let resources = containers.entry(container.to_owned()).or_default();
         let affinity = request.affinity;
         let allocation = Allocation { devices: devices.clone(), options: None, affinity };
-        own.insert(request.resource.clone(), allocation);
+        resources.insert(request.resource.clone(), allocation);
         devices
     }
 
@@ -383,42 +406,46 @@ impl DeviceManager {
         resource: &str,
         options: DeviceOptions,
     ) -> bool {
-        let own = self.pods.get_mut(uid).and_then(|pod| pod.get_mut(container)?.get_mut(resource));
-        own.map(|own| own.options = Some(options)).is_some()
+        let allocation =
+            self.pods.get_mut(uid).and_then(|pod| pod.get_mut(container)?.get_mut(resource));
+        allocation.map(|allocation| allocation.options = Some(options)).is_some()
     }
 
     /// The combined settings from all of a container's devices.
     pub fn options(&self, uid: &str, container: &str) -> DeviceOptions {
-        let own = self.pods.get(uid).and_then(|pod| pod.get(container));
-        let mut all = DeviceOptions::default();
-        for options in own.into_iter().flatten().filter_map(|(_, own)| own.options.clone()) {
-            all.envs.extend(options.envs);
-            all.mounts.extend(options.mounts);
-            all.devices.extend(options.devices);
-            all.annotations.extend(options.annotations);
-            all.cdi_devices.extend(options.cdi_devices);
+        let allocations = self.pods.get(uid).and_then(|pod| pod.get(container));
+        let mut combined = DeviceOptions::default();
+        for options in allocations.into_iter().flatten().filter_map(|(_, it)| it.options.clone()) {
+            combined.envs.extend(options.envs);
+            combined.mounts.extend(options.mounts);
+            combined.devices.extend(options.devices);
+            combined.annotations.extend(options.annotations);
+            combined.cdi_devices.extend(options.cdi_devices);
         }
-        all
+        combined
     }
 
     /// The devices that a container has, by resource.
     pub fn of_container(&self, uid: &str, container: &str) -> BTreeMap<String, BTreeSet<String>> {
-        let own = self.pods.get(uid).and_then(|pod| pod.get(container));
-        let given = own.into_iter().flatten();
-        given.map(|(resource, own)| (resource.clone(), own.devices.clone())).collect()
+        let allocations = self.pods.get(uid).and_then(|pod| pod.get(container));
+        let given = allocations.into_iter().flatten();
+        given.map(|(resource, it)| (resource.clone(), it.devices.clone())).collect()
     }
 
     /// The healthy devices, by resource.
     pub fn healthy(&self) -> BTreeMap<String, BTreeMap<String, PluginDevice>> {
-        let of = |own: &Resource| {
-            own.healthy().map(|id| (id.clone(), own.devices[id].clone())).collect()
+        let healthy_devices = |resource: &Resource| {
+            resource.healthy().map(|id| (id.clone(), resource.devices[id].clone())).collect()
         };
-        self.resources.iter().map(|(name, own)| (name.clone(), of(own))).collect()
+        self.resources
+            .iter()
+            .map(|(name, resource)| (name.clone(), healthy_devices(resource)))
+            .collect()
     }
 
     /// The device's NUMA nodes.
     pub fn numa_nodes(&self, resource: &str, id: &str) -> Vec<i64> {
-        let device = self.resources.get(resource).and_then(|own| own.devices.get(id));
+        let device = self.resources.get(resource).and_then(|it| it.devices.get(id));
         device.map(|device| device.numa_nodes.clone()).unwrap_or_default()
     }
 
@@ -432,8 +459,8 @@ impl DeviceManager {
 
 /// Whether a device is attached to one of these NUMA nodes.
 fn is_near(device: &PluginDevice, nodes: NumaNodes) -> bool {
-    let mut own = device.numa_nodes.iter().filter_map(|id| u32::try_from(*id).ok());
-    own.any(|id| nodes.contains(id))
+    let mut ids = device.numa_nodes.iter().filter_map(|id| u32::try_from(*id).ok());
+    ids.any(|id| nodes.contains(id))
 }
 
 /// Splits devices into those on the given NUMA nodes, those on others, and those without topology.
@@ -442,50 +469,53 @@ fn by_affinity(
     devices: BTreeSet<String>,
     nodes: Option<NumaNodes>,
 ) -> [Vec<String>; 3] {
-    let mut all = [Vec::new(), Vec::new(), Vec::new()];
+    let mut near = Vec::new();
+    let mut far = Vec::new();
+    let mut anywhere = Vec::new();
     for id in devices {
-        let group = match (known.get(&id), nodes) {
-            (Some(device), Some(nodes)) if is_near(device, nodes) => 0,
-            (Some(device), Some(_)) if !device.numa_nodes.is_empty() => 1,
-            _ => 2,
-        };
-        all[group].push(id);
+        match (known.get(&id), nodes) {
+            (Some(device), Some(nodes)) if is_near(device, nodes) => near.push(id),
+            (Some(device), Some(_)) if !device.numa_nodes.is_empty() => far.push(id),
+            _ => anywhere.push(id),
+        }
     }
-    all
+    [near, far, anywhere]
 }
 
 /// Whether DRA satisfies a container's request for this resource.
 fn is_claimed(pod: &Pod, container: &Container, resource: &str) -> bool {
-    let status = pod.status.as_ref().and_then(|own| own.extended_resource_claim_status.as_ref());
-    let mut mappings = status.iter().flat_map(|own| &own.request_mappings);
-    mappings.any(|own| own.container_name == container.name && own.resource_name == resource)
+    let status = pod.status.as_ref().and_then(|it| it.extended_resource_claim_status.as_ref());
+    let mut mappings = status.iter().flat_map(|it| &it.request_mappings);
+    mappings.any(|it| it.container_name == container.name && it.resource_name == resource)
 }
 
 impl HintProvider for DeviceManager {
     fn topology_hints(&self, pod: &Pod, container: &Container) -> Hints {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let hints = self.wanted(pod, container).map(|(resource, count)| {
-            let own = self.allocation(uid, &container.name, resource).map(|own| &own.devices);
+            let allocated = self.allocation(uid, &container.name, resource).map(|it| &it.devices);
             let reusable = self.reusable(pod, container, resource);
-            (resource.to_owned(), self.hints(resource, count, own, &reusable))
+            (resource.to_owned(), self.hints(resource, count, allocated, &reusable))
         });
         hints.collect()
     }
 
     fn pod_topology_hints(&self, pod: &Pod) -> Hints {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let resources = containers(pod).flat_map(|own| self.wanted(pod, own).map(|(name, _)| name));
+        let resources = containers(pod).flat_map(|it| self.wanted(pod, it).map(|(name, _)| name));
+
         let hints = resources.collect::<BTreeSet<&str>>().into_iter().map(|resource| {
-            let of = |container: &Container| {
-                let mut all = self.wanted(pod, container);
-                all.find(|(name, _)| *name == resource).map_or(0, |(_, count)| count as u64)
+            let requested_by = |container: &Container| {
+                let mut requests = self.wanted(pod, container);
+                requests.find(|(name, _)| *name == resource).map_or(0, |(_, count)| count as u64)
             };
-            let count = usize::try_from(pod_request(pod, of)).unwrap_or(usize::MAX);
-            let given = self.pods.get(uid).into_iter().flat_map(BTreeMap::values);
-            let given = given.filter_map(|own| own.get(resource)).flat_map(|own| &own.devices);
-            let own: BTreeSet<String> = given.cloned().collect();
-            let own = Some(&own).filter(|own| !own.is_empty());
-            (resource.to_owned(), self.hints(resource, count, own, &BTreeSet::new()))
+            let count = usize::try_from(pod_request(pod, requested_by)).unwrap_or(usize::MAX);
+
+            let devices = self.pods.get(uid).into_iter().flat_map(BTreeMap::values);
+            let devices = devices.filter_map(|it| it.get(resource)).flat_map(|it| &it.devices);
+            let allocated: BTreeSet<String> = devices.cloned().collect();
+            let allocated = Some(&allocated).filter(|allocated| !allocated.is_empty());
+            (resource.to_owned(), self.hints(resource, count, allocated, &BTreeSet::new()))
         });
         hints.collect()
     }
@@ -499,26 +529,30 @@ impl HintProvider for DeviceManager {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let wanted = self.wanted(pod, container).map(|(name, count)| (name.to_owned(), count));
         for (resource, count) in wanted.collect::<Vec<_>>() {
-            match self.allocation(uid, &container.name, &resource).map(|own| own.devices.len()) {
-                Some(own) if own == count => continue,
-                Some(own) => {
+            match self
+                .allocation(uid, &container.name, &resource)
+                .map(|allocated| allocated.devices.len())
+            {
+                Some(allocated) if allocated == count => continue,
+                Some(allocated) => {
                     return Err(unexpected(&format!(
                         "pod {uid:?} container {:?} changed request for resource {resource:?} from \
-                         {own} to {count}",
+                         {allocated} to {count}",
                         container.name
                     )));
                 }
                 None => {}
             }
+
             let request = self.request(pod, container, &resource, (count, hint.affinity));
-            let request = request.map_err(|why| unexpected(&why))?;
+            let request = request.map_err(|error| unexpected(&error))?;
             self.reserve(uid, &container.name, &request, &BTreeSet::new());
         }
         Ok(())
     }
 
     fn release(&mut self, uid: &str) {
-        self.retain(|own| own != uid);
+        self.retain(|other| other != uid);
     }
 }
 
@@ -533,40 +567,45 @@ impl DeviceManager {
         &self,
         resource: &str,
         count: usize,
-        own: Option<&BTreeSet<String>>,
+        allocated: Option<&BTreeSet<String>>,
         reusable: &BTreeSet<String>,
     ) -> Option<Vec<TopologyHint>> {
-        let own_resource = self.resources.get(resource)?;
-        let known = &own_resource.devices;
-        if known.values().all(|device| device.numa_nodes.is_empty()) {
+        let registered = self.resources.get(resource)?;
+        let devices = &registered.devices;
+        if devices.values().all(|device| device.numa_nodes.is_empty()) {
             return None;
         }
+
         let none = BTreeSet::new();
         let taken = self.taken(resource);
-        let (free, reusable): (BTreeSet<&String>, _) = match own {
-            Some(own) if own.len() != count => return Some(Vec::new()),
-            Some(own) => (own.iter().collect(), &none),
-            None => (own_resource.healthy().filter(|id| !taken.contains(id)).collect(), reusable),
+        let (free, reusable): (BTreeSet<&String>, _) = match allocated {
+            Some(allocated) if allocated.len() != count => return Some(Vec::new()),
+            Some(allocated) => (allocated.iter().collect(), &none),
+            None => (registered.healthy().filter(|id| !taken.contains(id)).collect(), reusable),
         };
-        let near = |id: &&String, nodes| known.get(*id).is_some_and(|own| is_near(own, nodes));
-        let located = |id: &&String| known.get(*id).is_some_and(|own| !own.numa_nodes.is_empty());
-        let reusable: Vec<&String> = reusable.iter().filter(located).collect();
-        let mut least = self.nodes_of(known).len();
-        let mut found = Vec::new();
-        for nodes in self.nodes_of(known).subsets() {
-            if known.values().filter(|device| is_near(device, nodes)).count() >= count {
-                least = least.min(nodes.len());
+
+        let near = |id: &&String, nodes| devices.get(*id).is_some_and(|it| is_near(it, nodes));
+        let has_topology =
+            |id: &&String| devices.get(*id).is_some_and(|it| !it.numa_nodes.is_empty());
+        let reusable: Vec<&String> = reusable.iter().filter(has_topology).collect();
+
+        let mut min_nodes = self.nodes_of(devices).len();
+        let mut candidates = Vec::new();
+        for nodes in self.nodes_of(devices).subsets() {
+            if devices.values().filter(|device| is_near(device, nodes)).count() >= count {
+                min_nodes = min_nodes.min(nodes.len());
             }
             let matching = reusable.len() + free.iter().filter(|id| near(id, nodes)).count();
             if reusable.iter().all(|id| near(id, nodes)) && matching >= count {
-                found.push(nodes);
+                candidates.push(nodes);
             }
         }
+
         let hint = |nodes: NumaNodes| TopologyHint {
             affinity: Some(nodes),
-            preferred: nodes.len() == least,
+            preferred: nodes.len() == min_nodes,
         };
-        Some(found.into_iter().map(hint).collect())
+        Some(candidates.into_iter().map(hint).collect())
     }
 
     /// The NUMA nodes that have devices. Nodes that the machine lacks are ignored.
@@ -605,9 +644,11 @@ mod tests {
                 "resources": {"limits": {GPU: format!("{count}"), "cpu": "1"}}})
         };
         let list = |is_init: bool| {
-            let own = containers.iter().filter(|(name, _)| name.starts_with(['i', 's']) == is_init);
-            own.map(container).collect::<Vec<_>>()
+            let selected =
+                containers.iter().filter(|(name, _)| name.starts_with(['i', 's']) == is_init);
+            selected.map(container).collect::<Vec<_>>()
         };
+
         let spec = json!({"initContainers": list(true), "containers": list(false)});
         knarr_json_core::from_value(json!({"metadata": {"uid": uid}, "spec": spec})).expect("a Pod")
     }
@@ -616,22 +657,26 @@ mod tests {
     fn allocate(manager: &mut DeviceManager, pod: &Pod, preferred: &str) -> Vec<String> {
         let uid = pod.metadata.uid.clone().expect("a uid");
         let spec = pod.spec.clone().expect("a spec");
-        let all = spec.init_containers.into_iter().flatten().chain(spec.containers);
+        let containers = spec.init_containers.into_iter().flatten().chain(spec.containers);
+
         let give = |container: Container| {
             let hint = TopologyHint::default();
             if let Err(refused) = HintProvider::allocate(manager, pod, &container, hint) {
                 return refused.message;
             }
+
             for request in &manager.pending(pod, &container).expect("it was admitted") {
                 let preferred = preferred.chars().map(String::from).collect();
                 manager.choose(pod, &container, &request.resource, &preferred).expect("free");
                 let options = DeviceOptions::default();
                 assert!(manager.answered(&uid, &container.name, &request.resource, options));
             }
-            let own = manager.of_container(&uid, &container.name);
-            own.into_values().flatten().collect()
+
+            let assigned = manager.of_container(&uid, &container.name);
+            assigned.into_values().flatten().collect()
         };
-        all.map(give).collect()
+
+        containers.map(give).collect()
     }
 
     #[test]
@@ -654,8 +699,8 @@ mod tests {
     fn init_container_devices_are_reused() {
         let mut manager = DeviceManager::default();
         manager.update(GPU, devices("abc"));
-        let own = pod("own", &[("i1", 2), ("s1", 1), ("i2", 1), ("main", 2)]);
-        assert_eq!(allocate(&mut manager, &own, ""), ["ab", "a", "b", "bc"]);
+        let subject = pod("own", &[("i1", 2), ("s1", 1), ("i2", 1), ("main", 2)]);
+        assert_eq!(allocate(&mut manager, &subject, ""), ["ab", "a", "b", "bc"]);
     }
 
     #[test]
@@ -669,15 +714,19 @@ mod tests {
             (counts.capacity.get(GPU).copied(), counts.allocatable.get(GPU).copied())
         };
         assert_eq!(counts(&mut manager, 0), (Some(2), Some(1)));
+
         manager.stop(GPU, at(0));
         assert_eq!(counts(&mut manager, 4), (Some(2), Some(0)));
+
         let checkpoint = serde_json::to_vec(&manager.checkpoint()).expect("written");
         let checkpoint = serde_json::from_slice(&checkpoint).expect("read");
         let mut next = DeviceManager::restore(checkpoint, NumaNodes::default(), at(4));
         assert_eq!(counts(&mut next, 5), (Some(0), Some(0)));
         assert_eq!(allocate(&mut next, &one, ""), ["a"], "it is its own");
+
         next.update(GPU, devices("ab"));
         assert_eq!(allocate(&mut next, &pod("two", &[("a", 1)]), ""), ["b"]);
+
         next.stop(GPU, at(5));
         assert_eq!(counts(&mut next, 9), (Some(2), Some(0)));
         assert_eq!(counts(&mut next, 10), (Some(0), Some(0)), "it does not come back");

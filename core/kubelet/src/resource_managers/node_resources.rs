@@ -92,7 +92,7 @@ impl Reservations {
     ) -> Result<Enforcement, ConfigError> {
         let mut enforcement = Enforcement { pods: false, ..Enforcement::default() };
         for key in keys {
-            let (group, reserved, needed) = match key.trim_end_matches("-compressible") {
+            let (cgroup, reserved, flag) = match key.trim_end_matches("-compressible") {
                 "pods" if key == "pods" && !enforcement.pods => {
                     enforcement.pods = true;
                     continue;
@@ -108,16 +108,17 @@ impl Reservations {
                     .into());
                 }
             };
-            if group.is_empty() {
-                return Err(format!("{key:?} needs --{needed}").into());
+            if cgroup.is_empty() {
+                return Err(format!("{key:?} needs --{flag}").into());
             }
+
             let mut reserved = reserved.clone();
             if key.ends_with("-compressible") {
                 reserved.retain(|name, _| name == "cpu");
             }
             let limits = limits(&reserved);
-            if enforcement.groups.insert(group.to_owned(), limits).is_some() {
-                return Err(format!("{key:?}: the cgroup {group} already has limits").into());
+            if enforcement.groups.insert(cgroup.to_owned(), limits).is_some() {
+                return Err(format!("{key:?}: the cgroup {cgroup} already has limits").into());
             }
         }
         Ok(enforcement)
@@ -125,8 +126,9 @@ impl Reservations {
 
     /// The total reservation of a resource.
     pub(crate) fn amount(&self, name: &str) -> Quantity {
-        let own = [&self.system, &self.kube].into_iter().filter_map(|own| own.get(name));
-        own.fold(Quantity::default(), |sum, amount| &sum + amount)
+        let amounts =
+            [&self.system, &self.kube].into_iter().filter_map(|amounts| amounts.get(name));
+        amounts.fold(Quantity::default(), |sum, amount| &sum + amount)
     }
 
     /// The non-allocatable part of a resource: the reservations plus the eviction threshold.
@@ -134,7 +136,7 @@ impl Reservations {
     pub fn non_allocatable(
         &self,
         name: &str,
-        all: &Quantity,
+        capacity: &Quantity,
         thresholds: &[Threshold],
     ) -> Quantity {
         let signal = match name {
@@ -142,8 +144,9 @@ impl Reservations {
             "ephemeral-storage" => Signal::NodeFsAvailable,
             _ => return self.amount(name),
         };
-        let hard = thresholds.iter().find(|one| one.signal == signal && one.is_hard());
-        let hard = hard.map_or(Quantity::default(), |one| one.value.of(all.value()));
+
+        let hard = thresholds.iter().find(|it| it.signal == signal && it.is_hard());
+        let hard = hard.map_or(Quantity::default(), |it| it.value.of(capacity.value()));
         &self.amount(name) + &hard
     }
 
@@ -157,21 +160,25 @@ impl Reservations {
         capacity: &ResourceList,
         thresholds: &[Threshold],
     ) -> Result<ResourceList, ConfigError> {
-        let rest = |(name, all): (&String, &Quantity)| match self
-            .non_allocatable(name, all, thresholds)
-        {
-            kept if kept > *all => Err(format!(
-                "{name}: reservations and eviction thresholds total {kept}, but the node has {all}"
-            )),
-            kept => Ok((name.clone(), all - &kept)),
-        };
-        let mut rest: ResourceList = capacity.iter().map(rest).collect::<Result<_, _>>()?;
+        let mut allocatable = ResourceList::new();
+        for (name, total) in capacity {
+            let reserved = self.non_allocatable(name, total, thresholds);
+            if reserved > *total {
+                let message = format!(
+                    "{name}: reservations and eviction thresholds total {reserved}, but the node \
+                             has {total}"
+                );
+                return Err(message.into());
+            }
+            allocatable.insert(name.clone(), total - &reserved);
+        }
+
         let huge_pages = capacity.iter().filter(|(name, _)| name.starts_with("hugepages-"));
         let huge_pages = huge_pages.fold(Quantity::default(), |sum, (_, amount)| &sum + amount);
-        if let Some(memory) = rest.get_mut("memory") {
+        if let Some(memory) = allocatable.get_mut("memory") {
             *memory = (&*memory - &huge_pages).max(Quantity::default());
         }
-        Ok(rest)
+        Ok(allocatable)
     }
 }
 
@@ -200,29 +207,31 @@ pub fn groups<'a>(
     capacity: &ResourceList,
     pods: impl Iterator<Item = &'a Pod>,
 ) -> [(String, LinuxContainerResources); 4] {
-    let rest = |name: &str| {
-        let all = capacity.get(name).cloned().unwrap_or_default();
+    let for_pods = |name: &str| {
+        let total = capacity.get(name).cloned().unwrap_or_default();
         match reservations.enforcement.pods {
-            true => &all - &reservations.amount(name),
-            false => all,
+            true => &total - &reservations.amount(name),
+            false => total,
         }
     };
-    let whole = LinuxContainerResources {
-        cpu_shares: cpu_shares(&rest("cpu")),
-        memory_limit_in_bytes: rest("memory").value().max(0),
-        pids_limit: rest(PIDS).value().max(0),
+    let all_pods = LinuxContainerResources {
+        cpu_shares: cpu_shares(&for_pods("cpu")),
+        memory_limit_in_bytes: for_pods("memory").value().max(0),
+        pids_limit: for_pods(PIDS).value().max(0),
         ..LinuxContainerResources::default()
     };
+
     let class = |pod: &Pod| pod.status.as_ref().and_then(|status| status.qos_class.clone());
     let burstable = pods.filter(|pod| class(pod).as_deref() == Some("Burstable"));
     let requests = burstable.map(|pod| resources::request(pod, "cpu"));
     let requests = requests.fold(Quantity::default(), |sum, request| &sum + &request);
+
     let tier = |cpu_shares| LinuxContainerResources { cpu_shares, ..Default::default() };
-    let (above, _) = root.rsplit_once('/').unwrap_or_default();
-    let shares = whole.cpu_shares;
+    let (parent, _) = root.rsplit_once('/').unwrap_or_default();
+    let shares = all_pods.cpu_shares;
     [
-        (root.to_owned(), whole),
-        (above.to_owned(), tier(shares)),
+        (root.to_owned(), all_pods),
+        (parent.to_owned(), tier(shares)),
         (format!("{root}/burstable"), tier(cpu_shares(&requests))),
         (format!("{root}/besteffort"), tier(*SHARES.start())),
     ]
@@ -267,17 +276,20 @@ mod tests {
         let text = |name: &str| allocatable[name].to_string();
         assert_eq!((text("cpu"), text("memory")), ("14500m".into(), "29196Mi".into()));
         assert_eq!(allocatable["ephemeral-storage"].value() >> 30, 87, "a little below 88Gi");
+
         let huge = [("hugepages-2Mi", Quantity::from_bytes(1 << 30))];
         capacity.extend(huge.map(|(name, amount)| (name.to_owned(), amount)));
         let allocatable = reservations.allocatable(&capacity, &thresholds).expect("enough");
         assert_eq!(allocatable["memory"].to_string(), "28172Mi");
         assert_eq!(allocatable["hugepages-2Mi"].to_string(), "1Gi");
+
         capacity.extend(list(&[("memory", "3Gi")]));
-        let why = reservations.allocatable(&capacity, &thresholds).expect_err("too little");
+        let error = reservations.allocatable(&capacity, &thresholds).expect_err("too little");
         assert!(
-            why.message.starts_with("memory: reservations and eviction thresholds total 3572Mi"),
-            "{why}"
+            error.message.starts_with("memory: reservations and eviction thresholds total 3572Mi"),
+            "{error}"
         );
+
         for wrong in [("gpu", "1"), ("memory", "-1Gi"), ("memory", "much")] {
             assert!(reserved(&texts(&[wrong])).is_err(), "{wrong:?}");
         }
@@ -291,13 +303,16 @@ mod tests {
             let keys: Vec<String> = keys.split(' ').map(ToString::to_string).collect();
             reservations.enforced(&keys, ReservedCgroups { system: "/system.slice", kube: "" })
         };
+
         assert_eq!(enforced(&reservations, "pods"), Ok(Enforcement::default()));
-        let own = enforced(&reservations, "pods system-reserved").expect("valid");
-        let limits = &own.groups["/system.slice"];
+        let enforcement = enforced(&reservations, "pods system-reserved").expect("valid");
+        let limits = &enforcement.groups["/system.slice"];
         assert_eq!((limits.cpu_shares, limits.memory_limit_in_bytes), (512, 1 << 30));
-        let own = enforced(&reservations, "system-reserved-compressible").expect("valid");
-        let limits = &own.groups["/system.slice"];
+
+        let enforcement = enforced(&reservations, "system-reserved-compressible").expect("valid");
+        let limits = &enforcement.groups["/system.slice"];
         assert_eq!((limits.cpu_shares, limits.memory_limit_in_bytes), (512, 0));
+
         for wrong in [
             "all",
             "pods pods",
@@ -308,6 +323,7 @@ mod tests {
         ] {
             assert!(enforced(&reservations, wrong).is_err(), "{wrong}");
         }
+
         reservations.enforcement = enforced(&reservations, "none").expect("valid");
         let capacity = list(&[("memory", "32Gi")]);
         let [(_, whole), ..] = groups("/own/kubepods", &reservations, &capacity, [].iter());
@@ -324,9 +340,11 @@ mod tests {
             let pod = json!({"spec": spec, "status": {"qosClass": class}});
             knarr_json_core::from_value::<Pod>(pod).expect("a Pod")
         };
+
         let pods = [pod("Burstable", "500m"), pod("Burstable", "1500m"), pod("Guaranteed", "4")];
         let [whole, above, burstable, best_effort] =
             groups("/own/kubepods", &reservations, &capacity, pods.iter());
+
         let limits = &whole.1;
         assert_eq!(limits.memory_limit_in_bytes, 29 << 30, "what triggers evictions is theirs");
         assert_eq!((limits.cpu_shares, limits.pids_limit), (14_848, 32_768));

@@ -54,14 +54,16 @@ impl GpuRequest<'_> {
         if self.runtime != EMBEDDED_RUNTIME || has_cdi_gpus(devices) {
             return None;
         }
+
         let allocated = allocated(devices);
         if !self.sandbox.contains_key(HANDLER) {
-            let why = "the device plugin's answer needs NVIDIA's runtime handler. Set \
+            let message = "the device plugin's answer needs NVIDIA's runtime handler. Set \
                        runtimeClassName: nvidia, or run the plugin with \
                        DEVICE_LIST_STRATEGY=cdi-cri";
             let is_lost = !allocated.is_empty();
-            return is_lost.then(|| self.warning("UnsupportedDeviceListStrategy", why));
+            return is_lost.then(|| self.warning("UnsupportedDeviceListStrategy", message));
         }
+
         if !allocated.is_empty() || self.has_claims {
             devices.cdi_devices.extend(allocated);
             return None;
@@ -70,25 +72,34 @@ impl GpuRequest<'_> {
             devices.annotations.insert(ACCEPT_VARIABLE.into(), "true".into());
             return None;
         }
-        let own = self.container.env.iter().flatten().rfind(|own| own.name == VISIBLE_DEVICES)?;
-        let asks = own.value.as_deref().is_none_or(|list| cdi_devices(list).next().is_some());
-        let why = "NVIDIA_VISIBLE_DEVICES is ignored in an unprivileged container. Request the \
+
+        let variable = self
+            .container
+            .env
+            .iter()
+            .flatten()
+            .rfind(|variable| variable.name == VISIBLE_DEVICES)?;
+        let wants_gpu =
+            variable.value.as_deref().is_none_or(|list| cdi_devices(list).next().is_some());
+        let message = "NVIDIA_VISIBLE_DEVICES is ignored in an unprivileged container. Request the \
                    resource nvidia.com/gpu";
-        asks.then(|| self.warning("GPUNotAllocated", why))
+        wants_gpu.then(|| self.warning("GPUNotAllocated", message))
     }
 
     /// Whether the container is privileged, has `CAP_SYS_ADMIN`, or can register a device plugin.
     fn controls_node(&self) -> bool {
         let Some(spec) = &self.pod.spec else { return false };
         let is_privileged = self.container.security_context.as_ref().is_some_and(|context| {
-            let mut added = context.capabilities.iter().flat_map(|all| all.add.iter().flatten());
+            let mut added = context.capabilities.iter().flat_map(|it| it.add.iter().flatten());
             context.privileged == Some(true) || added.any(|name| name == "SYS_ADMIN")
         });
+
         let is_plugins_dir = |name: &str| {
             let volume = spec.volumes.iter().flatten().find(|volume| volume.name == name);
             let path = volume.and_then(|volume| volume.host_path.as_ref());
-            path.is_some_and(|own| own.path.trim_end_matches('/') == self.plugins_dir)
+            path.is_some_and(|it| it.path.trim_end_matches('/') == self.plugins_dir)
         };
+
         let mut mounts = self.container.volume_mounts.iter().flatten();
         spec.host_users != Some(false)
             && (is_privileged || mounts.any(|it| is_plugins_dir(&it.name)))
@@ -137,6 +148,7 @@ mod tests {
         let mut sandbox = PodSandboxConfig::default();
         sandbox.annotations.insert(HANDLER.into(), "forged".into());
         mark_sandbox(&mut sandbox, handler);
+
         let container = &pod.spec.as_ref().unwrap().containers[0];
         let known = devices.cdi_devices.len();
         let request = GpuRequest {
@@ -147,6 +159,7 @@ mod tests {
             plugins_dir: "/plugins",
             has_claims: false,
         };
+
         assert!(GpuRequest { runtime: "containerd", ..request }.apply(&mut devices).is_none());
         let warning = request.apply(&mut devices).map(|event| event.reason.to_string());
         let accepted = devices.annotations.get(ACCEPT_VARIABLE).map(|_| "variable".to_string());
@@ -164,6 +177,7 @@ mod tests {
             |id| Mount { container_path: format!("{DEVICE_MOUNTS}/{id}"), ..<_>::default() };
         let mounts = ["GPU-1", "imex/0"].map(mount).into();
         let mounted = DeviceOptions { mounts, ..answer(json!({"envs": visible(DEVICE_MOUNTS)})) };
+
         for (devices, expected) in [
             (answer(json!({})), ""),
             (answer(json!({"envs": visible("0,GPU-1")})), "nvidia.com/gpu=0 nvidia.com/gpu=GPU-1"),
@@ -186,6 +200,7 @@ mod tests {
             {"name": "media", "hostPath": {"path": "/media"}}]);
         let mounts = |name| json!([{"name": name, "mountPath": "/plugins"}]);
         let added = |name| json!({"capabilities": {"add": [name]}});
+
         for (field, value, host_users, expected) in [
             ("securityContext", json!({}), true, "GPUNotAllocated"),
             ("securityContext", json!({"privileged": true}), true, "variable"),

@@ -24,7 +24,7 @@ fn seconds(at: Timestamp) -> f64 {
 }
 
 fn containers(node: &NodeStats) -> impl Iterator<Item = (&PodStats, &ContainerStats)> {
-    node.pods.iter().flat_map(|pod| pod.containers.iter().map(move |own| (pod, own)))
+    node.pods.iter().flat_map(|pod| pod.containers.iter().map(move |container| (pod, container)))
 }
 
 const CONTAINER_RESOURCES: [Row<ContainerStats>; 3] = [
@@ -43,28 +43,33 @@ const POD_RESOURCES: [Row<CgroupStats>; 3] = [
 #[must_use]
 pub fn resource(node: &NodeStats) -> String {
     let mut page = Page::default();
-    let at = node.at.as_millisecond();
+    let timestamp = node.at.as_millisecond();
     // As upstream, usage has a timestamp, from which scrapers compute rates.
     let mut sample = |metric: &Metric, labels: &[&str], value: f64| {
-        page.sample(metric, labels, format_args!("{value} {at}"));
+        page.sample(metric, labels, format_args!("{value} {timestamp}"));
     };
+
     for (metric, value) in CONTAINER_RESOURCES {
-        for (pod, own) in containers(node) {
-            sample(metric, &[&own.name, &pod.namespace, &pod.name], value(own));
+        for (pod, container) in containers(node) {
+            sample(metric, &[&container.name, &pod.namespace, &pod.name], value(container));
         }
     }
+
     let used = node.memory.saturating_sub(node.memory_available);
     sample(resource::node_cpu_usage_seconds_total, &[], node.cpu as f64 / NANOS);
     sample(resource::node_memory_working_set_bytes, &[], used as f64);
-    sample(resource::node_swap_usage_bytes, &[], node.swap.1 as f64);
+    let (_, swap_used) = node.swap;
+    sample(resource::node_swap_usage_bytes, &[], swap_used as f64);
+
     for (metric, value) in POD_RESOURCES {
         for pod in &node.pods {
             sample(metric, &[&pod.namespace, &pod.name], value(&pod.group.usage));
         }
     }
-    for (pod, own) in containers(node) {
-        let labels = [&*own.name, &pod.namespace, &pod.name];
-        page.sample(resource::container_start_time_seconds, &labels, seconds(own.started_at));
+
+    for (pod, container) in containers(node) {
+        let labels = [&*container.name, &pod.namespace, &pod.name];
+        page.sample(resource::container_start_time_seconds, &labels, seconds(container.started_at));
     }
     page.sample(resource::resource_scrape_error, &[], 0);
     page.into_text()
@@ -86,14 +91,21 @@ pub fn kubelet(node: &NodeStats) -> String {
     page.sample(kubelet::kubelet_node_name, &[&node.name], 1);
     page.sample(kubelet::kubelet_running_containers, &["running"], containers(node).count());
     page.sample(kubelet::kubelet_running_pods, &[], node.pods.len());
-    for (pod, own) in containers(node) {
-        let labels = [&*own.name, &pod.namespace, &pod.name, &pod.uid];
-        page.sample(kubelet::kubelet_container_log_filesystem_used_bytes, &labels, own.logs.bytes);
+
+    for (pod, container) in containers(node) {
+        let labels = [&*container.name, &pod.namespace, &pod.name, &pod.uid];
+        page.sample(
+            kubelet::kubelet_container_log_filesystem_used_bytes,
+            &labels,
+            container.logs.bytes,
+        );
     }
-    let volumes = node.pods.iter().flat_map(|pod| pod.volumes.iter().map(move |own| (pod, own)));
+
+    let volumes =
+        node.pods.iter().flat_map(|pod| pod.volumes.iter().map(move |volume| (pod, volume)));
     // Several Pods may use the same claim.
     let claims: BTreeMap<[&str; 2], &VolumeStats> = volumes
-        .filter_map(|(pod, own)| Some(([&*pod.namespace, own.claim.as_deref()?], own)))
+        .filter_map(|(pod, volume)| Some(([&*pod.namespace, volume.claim.as_deref()?], volume)))
         .collect();
     for (metric, value) in VOLUMES {
         for (labels, volume) in &claims {
@@ -138,8 +150,15 @@ pub fn rejection_reason(reason: &str) -> &str {
 /// A cgroup's counters, with cAdvisor's labels: container, id, image, name, namespace and pod.
 type Labelled<'a> = ([&'a str; 6], &'a CgroupStats);
 
-fn container_labels<'a>(pod: &'a PodStats, own: &'a ContainerStats) -> [&'a str; 6] {
-    [&own.name, &own.group.path, &own.image, &own.id, &pod.namespace, &pod.name]
+fn container_labels<'a>(pod: &'a PodStats, container: &'a ContainerStats) -> [&'a str; 6] {
+    [
+        &container.name,
+        &container.group.path,
+        &container.image,
+        &container.id,
+        &pod.namespace,
+        &pod.name,
+    ]
 }
 
 const ROOT: [&str; 6] = ["", "/", "", "", "", ""];
@@ -159,13 +178,14 @@ fn root(node: &NodeStats) -> CgroupStats {
 }
 
 fn groups<'a>(node: &'a NodeStats, root: &'a CgroupStats) -> Vec<Labelled<'a>> {
-    let qos = node.qos_groups.iter().map(|own| (["", &own.path, "", "", "", ""], &own.usage));
+    let qos = node.qos_groups.iter().map(|it| (["", &it.path, "", "", "", ""], &it.usage));
     let pods = node.pods.iter().map(|pod| {
         let GroupStats { path, usage, .. } = &pod.group;
         (["", path, "", "", &pod.namespace, &pod.name], usage)
     });
-    let each = containers(node).map(|(pod, own)| (container_labels(pod, own), &own.group.usage));
-    [(ROOT, root)].into_iter().chain(qos).chain(pods).chain(each).collect()
+    let per_container =
+        containers(node).map(|(pod, it)| (container_labels(pod, it), &it.group.usage));
+    [(ROOT, root)].into_iter().chain(qos).chain(pods).chain(per_container).collect()
 }
 
 const CGROUPS: [Row<CgroupStats>; 16] = [
@@ -193,6 +213,7 @@ pub fn cadvisor(node: &NodeStats) -> String {
     let root = root(node);
     let mut page = Page::default();
     let groups = groups(node, &root);
+
     for (metric, value) in CGROUPS {
         for (labels, usage) in &groups {
             page.sample(metric, labels, value(usage));
@@ -202,6 +223,7 @@ pub fn cadvisor(node: &NodeStats) -> String {
         let labels = [&labels[..], &["total"]].concat();
         page.sample(cadvisor::container_cpu_usage_seconds_total, &labels, usage.cpu as f64 / NANOS);
     }
+
     for (labels, usage) in &groups {
         let faults = [("pgfault", usage.page_faults), ("pgmajfault", usage.major_page_faults)];
         for (kind, count) in faults {
@@ -209,12 +231,14 @@ pub fn cadvisor(node: &NodeStats) -> String {
             page.sample(cadvisor::container_memory_failures_total, &labels, count);
         }
     }
+
     disks(&mut page, &groups);
     pressure(&mut page, &groups);
     network(&mut page, node);
     container_times(&mut page, node);
     container_details(&mut page, node);
     file_systems(&mut page, node);
+
     page.sample(cadvisor::cadvisor_version_info, &[&node.kernel_version, &node.os_image], 1);
     page.sample(cadvisor::machine_cpu_cores, &[], node.cpus);
     page.sample(cadvisor::machine_memory_bytes, &[], node.memory);
@@ -274,6 +298,7 @@ fn network(page: &mut Page, node: &NodeStats) {
         for link in &node.interfaces {
             page.sample(metric, &["", "/", "", &link.name, "", "", ""], value(link));
         }
+
         for pod in &node.pods {
             for link in &pod.interfaces {
                 // As upstream, use the pause container's labels: queries select `image!=""`.
@@ -306,9 +331,9 @@ const DETAILS: [Row<ContainerStats, Option<u64>>; 6] = [
 
 fn container_details(page: &mut Page, node: &NodeStats) {
     for (metric, value) in DETAILS {
-        for (pod, own) in containers(node) {
-            if let Some(value) = value(own) {
-                page.sample(metric, &container_labels(pod, own), value);
+        for (pod, container) in containers(node) {
+            if let Some(value) = value(container) {
+                page.sample(metric, &container_labels(pod, container), value);
             }
         }
     }
@@ -321,20 +346,20 @@ const FILE_SYSTEMS: [Row<FsStats, u64>; 2] = [
 
 fn file_systems(page: &mut Page, node: &NodeStats) {
     for (metric, value) in FILE_SYSTEMS {
-        for (device, own) in &node.devices {
-            page.sample(metric, &[&ROOT[..], &[device]].concat(), value(own));
+        for (device, file_system) in &node.devices {
+            page.sample(metric, &[&ROOT[..], &[device]].concat(), value(file_system));
         }
     }
 }
 
 fn container_times(page: &mut Page, node: &NodeStats) {
-    for (pod, own) in containers(node) {
-        let labels = container_labels(pod, own);
+    for (pod, container) in containers(node) {
+        let labels = container_labels(pod, container);
         page.sample(cadvisor::container_last_seen, &labels, node.at.as_second());
     }
-    for (pod, own) in containers(node) {
-        let labels = container_labels(pod, own);
-        page.sample(cadvisor::container_start_time_seconds, &labels, seconds(own.started_at));
+    for (pod, container) in containers(node) {
+        let labels = container_labels(pod, container);
+        page.sample(cadvisor::container_start_time_seconds, &labels, seconds(container.started_at));
     }
 }
 

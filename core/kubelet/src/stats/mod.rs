@@ -202,7 +202,8 @@ pub fn measure(pod: &Pod, volume: &Volume) -> Option<Measure> {
     if volume.host_path.is_some() || volume.image.is_some() {
         return None;
     }
-    let medium = volume.empty_dir.as_ref().and_then(|own| own.medium.as_deref());
+
+    let medium = volume.empty_dir.as_ref().and_then(|it| it.medium.as_deref());
     let has_medium = medium.is_some_and(|medium| !medium.is_empty());
     let is_remote = volume.nfs.is_some() || volume.csi.is_some();
     match claim_name(pod, volume).is_some() || has_medium || is_remote {
@@ -271,6 +272,7 @@ mod tests {
             let volume = knarr_json_core::from_value(volume).expect("a volume");
             super::measure(&Pod::default(), &volume)
         };
+
         assert_eq!(measure(json!({"emptyDir": {"medium": ""}})), Some(Measure::Files));
         assert_eq!(measure(json!({"configMap": {"name": "c"}})), Some(Measure::Files));
         for source in [

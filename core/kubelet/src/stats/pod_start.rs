@@ -61,10 +61,12 @@ mod tests {
             let status = json!({"phase": "Running", "initContainerStatuses": [{"state": init}],
                 "containerStatuses": [{"state": {state: {}}}]});
             let pod = knarr_json_core::from_value(pod).unwrap();
+
             let pulling = SignedDuration::from_secs(4);
             let found = StartLatency::of(&pod, &status, pulling, at(10).parse().unwrap())?;
             Some((found.total.as_secs(), found.sli.map(|sli| sli.as_secs())))
         };
+
         assert_eq!(latency("emptyDir", "running"), Some((10, Some(3))));
         assert_eq!(latency("hostPath", "running"), Some((10, None)));
         assert_eq!(latency("emptyDir", "waiting"), None);

@@ -54,16 +54,18 @@ impl ProbeCounts {
             Outcome::Failure(_) => "failed",
             Outcome::Error(_) => "unknown",
         };
-        let [uid, namespace, name] =
-            [&pod.metadata.uid, &pod.metadata.namespace, &pod.metadata.name]
-                .map(|text| text.as_deref().unwrap_or_default());
-        let own = self.0.entry(uid.into()).or_default();
+
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let name = pod.metadata.name.as_deref().unwrap_or_default();
+        let counts = self.0.entry(uid.into()).or_default();
         let kind = kind.to_string();
         let labels = [container, namespace, name, uid, &kind, result].map(String::from);
-        *own.results.entry(labels).or_default() += 1;
+        *counts.results.entry(labels).or_default() += 1;
+
         if !matches!(outcome, Outcome::Failure(_)) {
             let labels = [container, namespace, name, &kind].map(String::from);
-            own.durations.entry(labels).or_default().observe(took.as_secs_f64());
+            counts.durations.entry(labels).or_default().observe(took.as_secs_f64());
         }
     }
 
@@ -76,6 +78,7 @@ impl ProbeCounts {
     #[must_use]
     pub fn page(&self) -> String {
         let mut page = Page::default();
+
         // The labels have no uid, so a Pod and its successor of the same name can collide.
         let durations: BTreeMap<_, _> = self.0.values().flat_map(|pod| &pod.durations).collect();
         for (labels, histogram) in durations {
@@ -84,6 +87,7 @@ impl ProbeCounts {
             let totals = || (histogram.sum, histogram.count);
             page.histogram(metric, &labels.each_ref().map(String::as_str), buckets, totals);
         }
+
         for (labels, count) in self.0.values().flat_map(|pod| &pod.results) {
             page.sample(probes::prober_probe_total, &labels.each_ref().map(String::as_str), count);
         }

@@ -12,7 +12,8 @@ use super::{ContainerStats, FsStats, FsUsage, GroupStats, NodeStats, PodStats, V
 #[must_use]
 pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
     let at = time(node.at);
-    let pods = node.pods.iter().map(|own| pod(node, own, only_cpu_and_memory));
+    let pods = node.pods.iter().map(|it| pod(node, it, only_cpu_and_memory));
+
     let mut stats = json!({
         "nodeName": node.name,
         "startTime": time(node.started_at),
@@ -32,6 +33,7 @@ pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
     if let Some(rate) = node.cpu_rate {
         stats["cpu"]["usageNanoCores"] = rate.into();
     }
+
     if !only_cpu_and_memory {
         stats["network"] = network(&node.interfaces, &at);
         stats["fs"] = file_system(&node.fs, node.fs.used(), &at);
@@ -39,9 +41,10 @@ pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
             "imageFs": file_system(&node.image_fs, node.image_fs.used(), &at),
             "containerFs": file_system(&node.image_fs, node.image_fs.used(), &at),
         });
-        let (most, now) = node.processes;
-        stats["rlimit"] = json!({"time": at, "maxpid": most, "curproc": now});
+        let (max_pids, running) = node.processes;
+        stats["rlimit"] = json!({"time": at, "maxpid": max_pids, "curproc": running});
     }
+
     json!({"node": stats, "pods": pods.collect::<Value>()})
 }
 
@@ -51,7 +54,8 @@ fn time(at: Timestamp) -> String {
 
 fn pod(node: &NodeStats, pod: &PodStats, only_cpu_and_memory: bool) -> Value {
     let at = time(node.at);
-    let containers = pod.containers.iter().map(|own| container(node, own, only_cpu_and_memory));
+    let containers = pod.containers.iter().map(|it| container(node, it, only_cpu_and_memory));
+
     let mut stats = json!({
         "podRef": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
         "startTime": time(pod.started_at),
@@ -61,39 +65,43 @@ fn pod(node: &NodeStats, pod: &PodStats, only_cpu_and_memory: bool) -> Value {
     if only_cpu_and_memory {
         return stats;
     }
+
     stats["process_stats"] = json!({"process_count": pod.group.usage.tasks});
     if !pod.interfaces.is_empty() {
         stats["network"] = network(&pod.interfaces, &at);
     }
-    stats["volume"] = pod.volumes.iter().map(|own| volume(pod, own, &at)).collect();
-    let of_volumes = pod.volumes.iter().filter(|own| own.is_ephemeral).map(|own| own.usage);
-    let of_containers = pod.containers.iter().flat_map(|own| [own.rootfs, own.logs]);
-    let all = of_volumes.chain(of_containers).fold(FsUsage::default(), |sum, own| FsUsage {
-        bytes: sum.bytes + own.bytes,
-        inodes: sum.inodes + own.inodes,
+    stats["volume"] = pod.volumes.iter().map(|it| volume(pod, it, &at)).collect();
+
+    let of_volumes = pod.volumes.iter().filter(|it| it.is_ephemeral).map(|it| it.usage);
+    let of_containers = pod.containers.iter().flat_map(|it| [it.rootfs, it.logs]);
+    let total = of_volumes.chain(of_containers).fold(FsUsage::default(), |sum, it| FsUsage {
+        bytes: sum.bytes + it.bytes,
+        inodes: sum.inodes + it.inodes,
     });
-    stats["ephemeral-storage"] = file_system(&node.fs, all, &at);
+    stats["ephemeral-storage"] = file_system(&node.fs, total, &at);
     stats
 }
 
-fn container(node: &NodeStats, own: &ContainerStats, only_cpu_and_memory: bool) -> Value {
+fn container(node: &NodeStats, container: &ContainerStats, only_cpu_and_memory: bool) -> Value {
     let at = time(node.at);
-    let mut stats = json!({"name": own.name, "startTime": time(own.started_at)});
-    group(&own.group, node, &mut stats);
+    let mut stats = json!({"name": container.name, "startTime": time(container.started_at)});
+    group(&container.group, node, &mut stats);
     if !only_cpu_and_memory {
-        stats["rootfs"] = file_system(&node.image_fs, own.rootfs, &at);
-        stats["logs"] = file_system(&node.fs, own.logs, &at);
+        stats["rootfs"] = file_system(&node.image_fs, container.rootfs, &at);
+        stats["logs"] = file_system(&node.fs, container.logs, &at);
     }
     stats
 }
 
-fn group(own: &GroupStats, node: &NodeStats, stats: &mut Value) {
-    let usage = &own.usage;
+fn group(cgroup: &GroupStats, node: &NodeStats, stats: &mut Value) {
+    let usage = &cgroup.usage;
     let at = time(node.at);
+
     stats["cpu"] = json!({"time": at, "usageCoreNanoSeconds": usage.cpu});
-    if let Some(rate) = own.cpu_rate {
+    if let Some(rate) = cgroup.cpu_rate {
         stats["cpu"]["usageNanoCores"] = rate.into();
     }
+
     stats["memory"] = json!({
         "time": at,
         "usageBytes": usage.memory_usage,
@@ -105,6 +113,7 @@ fn group(own: &GroupStats, node: &NodeStats, stats: &mut Value) {
     if let Some(limit) = usage.memory_limit {
         stats["memory"]["availableBytes"] = limit.saturating_sub(usage.memory_working_set).into();
     }
+
     stats["swap"] = json!({"time": at, "swapUsageBytes": usage.swap});
     if let Some(pressure) = &usage.pressure {
         stats["cpu"]["psi"] = stall(&pressure.cpu);
@@ -113,18 +122,18 @@ fn group(own: &GroupStats, node: &NodeStats, stats: &mut Value) {
     }
 }
 
-fn stall(own: &Stall) -> Value {
-    let time = |own: StallTime| {
-        let [ten, sixty, three_hundred] = own.averages;
-        json!({"total": own.total, "avg10": ten, "avg60": sixty, "avg300": three_hundred})
+fn stall(pressure: &Stall) -> Value {
+    let time = |stalled: StallTime| {
+        let [ten, sixty, three_hundred] = stalled.averages;
+        json!({"total": stalled.total, "avg10": ten, "avg60": sixty, "avg300": three_hundred})
     };
-    json!({"some": time(own.some), "full": time(own.full)})
+    json!({"some": time(pressure.some), "full": time(pressure.full)})
 }
 
 fn network(interfaces: &[InterfaceStats], at: &str) -> Value {
-    let link = |own: &InterfaceStats| {
-        json!({"name": own.name, "rxBytes": own.received.bytes, "rxErrors": own.received.errors,
-            "txBytes": own.sent.bytes, "txErrors": own.sent.errors})
+    let link = |it: &InterfaceStats| {
+        json!({"name": it.name, "rxBytes": it.received.bytes, "rxErrors": it.received.errors,
+            "txBytes": it.sent.bytes, "txErrors": it.sent.errors})
     };
     // The first interface is the default one.
     let mut stats = interfaces.first().map_or(json!({"name": ""}), link);
@@ -133,22 +142,22 @@ fn network(interfaces: &[InterfaceStats], at: &str) -> Value {
     stats
 }
 
-fn file_system(own: &FsStats, used: FsUsage, at: &str) -> Value {
+fn file_system(fs: &FsStats, used: FsUsage, at: &str) -> Value {
     json!({
         "time": at,
-        "availableBytes": own.available,
-        "capacityBytes": own.capacity,
+        "availableBytes": fs.available,
+        "capacityBytes": fs.capacity,
         "usedBytes": used.bytes,
-        "inodesFree": own.inodes.1,
-        "inodes": own.inodes.0,
+        "inodesFree": fs.inodes.1,
+        "inodes": fs.inodes.0,
         "inodesUsed": used.inodes,
     })
 }
 
-fn volume(pod: &PodStats, own: &VolumeStats, at: &str) -> Value {
-    let mut stats = file_system(&own.fs, own.usage, at);
-    stats["name"] = own.name.as_str().into();
-    if let Some(claim) = &own.claim {
+fn volume(pod: &PodStats, volume: &VolumeStats, at: &str) -> Value {
+    let mut stats = file_system(&volume.fs, volume.usage, at);
+    stats["name"] = volume.name.as_str().into();
+    if let Some(claim) = &volume.claim {
         stats["pvcRef"] = json!({"name": claim, "namespace": pod.namespace});
     }
     stats

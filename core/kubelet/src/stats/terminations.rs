@@ -51,10 +51,12 @@ mod tests {
                 [{"state": state, "lastState": last}]})
         };
         let running = || json!({"running": {}});
+
         let first = status(running(), json!({}));
         let crashed = status(ended("a", 139), json!({}));
         let restarted = status(running(), ended("a", 139));
         let restarted_again = status(running(), ended("b", 1));
+
         assert!(new_terminations(&Value::Null, &first).is_empty());
         assert_eq!(new_terminations(&first, &crashed), [["container", "139", "Error"]]);
         assert!(new_terminations(&crashed, &crashed).is_empty());

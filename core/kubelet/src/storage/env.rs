@@ -50,14 +50,15 @@ pub fn environment(
     let mut budget = Budget::of(pod);
     let mut envs = imported(container, sources, &mut budget)?;
     let mut positions: BTreeMap<String, usize> =
-        envs.iter().enumerate().map(|(at, (name, _))| (name.clone(), at)).collect();
+        envs.iter().enumerate().map(|(index, (name, _))| (name.clone(), index)).collect();
+
     for env in container.env.iter().flatten() {
-        let failed = |why| format!("failed to expand environment variable {}: {why}", env.name);
+        let failed = |error| format!("failed to expand environment variable {}: {error}", env.name);
         let value = match (&env.value, &env.value_from) {
             // `valueFrom` applies only if `value` is empty.
             (Some(text), source) if !text.is_empty() || source.is_none() => {
                 let lookup = |name: &str| {
-                    let found = positions.get(name).map(|at| &envs[*at].1);
+                    let found = positions.get(name).map(|index| &envs[*index].1);
                     found.or_else(|| downward.services.get(name)).map(String::as_str)
                 };
                 Some(budget.expand(text, lookup).map_err(failed)?)
@@ -69,15 +70,17 @@ pub fn environment(
             }
             (_, None) => Some(String::new()),
         };
+
         if let Some(value) = value {
             positions.insert(env.name.clone(), envs.len());
             envs.push((env.name.clone(), value));
         }
     }
+
     let services = downward.services.iter().filter(|(name, _)| !positions.contains_key(*name));
     let size = services.clone().map(|(name, value)| name.len() + value.len() + VARIABLE_OVERHEAD);
-    Budget::of(pod).charge(size.sum()).map_err(|why| {
-        format!("failed to add the variables of Services: {why}; set enableServiceLinks to false")
+    Budget::of(pod).charge(size.sum()).map_err(|error| {
+        format!("failed to add the variables of Services: {error}; set enableServiceLinks to false")
     })?;
     Ok(services.map(|(name, value)| (name.clone(), value.clone())).chain(envs).collect())
 }
@@ -91,7 +94,7 @@ fn imported(
     let mut envs: Vec<(String, String)> = Vec::new();
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.clone().unwrap_or_default();
-        let (found, name, optional, what) = match (&from.config_map_ref, &from.secret_ref) {
+        let (found, name, optional, kind) = match (&from.config_map_ref, &from.secret_ref) {
             (Some(map), _) => {
                 (sources.config_maps.get(&map.name), &map.name, map.optional, "configmap")
             }
@@ -104,17 +107,19 @@ fn imported(
             if optional.unwrap_or(false) {
                 continue;
             }
-            return Err(format!("{what} {name:?} not found"));
+            return Err(format!("{kind} {name:?} not found"));
         };
+
         for key in object["data"].as_object().into_iter().flatten().map(|(key, _)| key) {
-            let value = match what {
+            let value = match kind {
                 "secret" => sources.secret(name, key),
                 _ => sources.config_map(name, key),
             };
             let value = value.unwrap_or_default();
             let charged = budget.charge(prefix.len() + key.len() + value.len() + VARIABLE_OVERHEAD);
-            charged
-                .map_err(|why| format!("failed to import {what} {name:?} with envFrom: {why}"))?;
+            charged.map_err(|error| {
+                format!("failed to import {kind} {name:?} with envFrom: {error}")
+            })?;
             envs.push((format!("{prefix}{key}"), String::from_utf8_lossy(&value).into_owned()));
         }
     }
@@ -142,24 +147,35 @@ fn referred(
     if let Some(field) = &source.resource_field_ref {
         return resource_field(pod, container, field, downward).map(Some);
     }
-    let (found, exists, name, key, optional, what) = if let Some(r) = &source.config_map_key_ref {
-        let exists = sources.config_maps.contains_key(&r.name);
+
+    let (value, exists, name, key, optional, kind) = if let Some(selector) =
+        &source.config_map_key_ref
+    {
+        let exists = sources.config_maps.contains_key(&selector.name);
         // `binaryData` is not used for variables.
-        let map = sources.config_maps.get(&r.name);
-        let found = map.and_then(|map| map["data"][&r.key].as_str()).map(|text| text.into());
-        (found, exists, &r.name, &r.key, r.optional, "configmap")
-    } else if let Some(r) = &source.secret_key_ref {
-        let exists = sources.secrets.contains_key(&r.name);
-        (sources.secret(&r.name, &r.key), exists, &r.name, &r.key, r.optional, "secret")
+        let map = sources.config_maps.get(&selector.name);
+        let value = map.and_then(|map| map["data"][&selector.key].as_str()).map(|text| text.into());
+        (value, exists, &selector.name, &selector.key, selector.optional, "configmap")
+    } else if let Some(selector) = &source.secret_key_ref {
+        let exists = sources.secrets.contains_key(&selector.name);
+        (
+            sources.secret(&selector.name, &selector.key),
+            exists,
+            &selector.name,
+            &selector.key,
+            selector.optional,
+            "secret",
+        )
     } else {
         return Ok(None);
     };
+
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    match found {
+    match value {
         Some(bytes) => Ok(Some(text(bytes))),
         None if optional.unwrap_or(false) => Ok(None),
-        None if !exists => Err(format!("{what} {name:?} not found").into()),
-        None if what == "secret" => {
+        None if !exists => Err(format!("{kind} {name:?} not found").into()),
+        None if kind == "secret" => {
             Err(format!("couldn't find key {key} in Secret {namespace}/{name}").into())
         }
         None => Err(format!("couldn't find key {key} in ConfigMap {namespace}/{name}").into()),
@@ -173,20 +189,22 @@ fn referred(
 pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<String, SpecError> {
     let metadata = &pod.metadata;
     let spec = pod.spec.as_ref();
-    let map = |map: &Option<BTreeMap<String, String>>| {
+
+    let format_map = |map: &Option<BTreeMap<String, String>>| {
         let pairs = map.iter().flatten().map(|(key, value)| format!("{key}={value:?}"));
         pairs.collect::<Vec<_>>().join("\n")
     };
-    let keyed = |map: &Option<BTreeMap<String, String>>, rest: &str| {
+    let subscript = |map: &Option<BTreeMap<String, String>>, rest: &str| {
         let key = rest.strip_suffix("']")?;
         Some(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default())
     };
-    let found = match path {
+
+    let value = match path {
         "metadata.name" => metadata.name.clone(),
         "metadata.namespace" => metadata.namespace.clone(),
         "metadata.uid" => metadata.uid.clone(),
-        "metadata.labels" => Some(map(&metadata.labels)),
-        "metadata.annotations" => Some(map(&metadata.annotations)),
+        "metadata.labels" => Some(format_map(&metadata.labels)),
+        "metadata.annotations" => Some(format_map(&metadata.annotations)),
         "spec.nodeName" => spec.and_then(|spec| spec.node_name.clone()),
         "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()),
         "status.podIP" => downward.addresses.first().cloned(),
@@ -196,13 +214,13 @@ pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<St
         path => {
             let label = path.strip_prefix("metadata.labels['");
             let annotation = path.strip_prefix("metadata.annotations['");
-            let found = label
-                .and_then(|rest| keyed(&metadata.labels, rest))
-                .or(annotation.and_then(|rest| keyed(&metadata.annotations, rest)));
-            return found.ok_or_else(|| format!("unsupported fieldPath: {path}").into());
+            let value = label
+                .and_then(|rest| subscript(&metadata.labels, rest))
+                .or(annotation.and_then(|rest| subscript(&metadata.annotations, rest)));
+            return value.ok_or_else(|| format!("unsupported fieldPath: {path}").into());
         }
     };
-    Ok(found.unwrap_or_default())
+    Ok(value.unwrap_or_default())
 }
 
 /// A `resourceFieldRef` in units of the divisor, rounded up. A missing limit defaults to the
@@ -215,23 +233,25 @@ pub(crate) fn resource_field(
 ) -> Result<String, SpecError> {
     let resource = field.resource.as_str();
     let (list, name) = resource.split_once('.').unwrap_or(("", resource));
-    let asked = container.resources.as_ref();
+    let resources = container.resources.as_ref();
     let list = match list {
-        "limits" => asked.and_then(|r| r.limits.as_ref()),
-        "requests" => asked.and_then(|r| r.requests.as_ref()),
+        "limits" => resources.and_then(|r| r.limits.as_ref()),
+        "requests" => resources.and_then(|r| r.requests.as_ref()),
         _ => return Err(format!("unsupported container resource : {resource}").into()),
     };
-    let milli = name == "cpu";
+
+    let is_cpu = name == "cpu";
     let read = |text: &str| {
         let quantity = text.parse::<Quantity>().ok()?;
-        Some(if milli { quantity.milli_value() } else { quantity.value() })
+        Some(if is_cpu { quantity.milli_value() } else { quantity.value() })
     };
     let amount = |list: &BTreeMap<String, ApiQuantity>| read(&list.get(name)?.0);
-    let whole = || {
+
+    let pod_limit = || {
         let limits = pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref()?;
         amount(limits).filter(|limit| *limit > 0 && is_pod_level(name))
     };
-    let node = match name {
+    let node_allocatable = match name {
         "cpu" => downward.allocatable.0,
         "memory" => downward.allocatable.1,
         "ephemeral-storage" => downward.allocatable_storage,
@@ -239,10 +259,11 @@ pub(crate) fn resource_field(
         _ => 0,
     };
     let value = list.and_then(amount).filter(|value| *value != 0).unwrap_or_else(|| {
-        if resource.starts_with("limits") { whole().unwrap_or(node) } else { 0 }
+        if resource.starts_with("limits") { pod_limit().unwrap_or(node_allocatable) } else { 0 }
     });
+
     let divisor =
         field.divisor.as_ref().and_then(|divisor| read(&divisor.0)).filter(|divisor| *divisor > 0);
-    let divisor = divisor.unwrap_or(if milli { 1000 } else { 1 });
+    let divisor = divisor.unwrap_or(if is_cpu { 1000 } else { 1 });
     Ok(((value + divisor - 1) / divisor).to_string())
 }

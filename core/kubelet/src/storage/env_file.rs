@@ -42,13 +42,15 @@ fn parse(text: &str, key: &str) -> Result<String, &'static str> {
     let blank = [' ', '\t'];
     let text = text.replace("\r\n", "\n");
     let mut rest = text.as_str();
+
     while !rest.is_empty() {
-        let (line, behind) = rest.split_once('\n').unwrap_or((rest, ""));
+        let (line, next_lines) = rest.split_once('\n').unwrap_or((rest, ""));
         let line = line.trim_start_matches(blank);
         if line.is_empty() || line.starts_with('#') {
-            rest = behind;
+            rest = next_lines;
             continue;
         }
+
         let (name, value) = line.split_once('=').ok_or("missing '='")?;
         if name.is_empty() || name.ends_with(blank) {
             return Err("no name before '='");
@@ -58,21 +60,23 @@ fn parse(text: &str, key: &str) -> Result<String, &'static str> {
             if name == key {
                 return Ok(String::new());
             }
-            rest = behind;
+            rest = next_lines;
             continue;
         }
+
         let opened = rest.split_once('=').map_or("", |(_, value)| value);
         let quoted = opened.strip_prefix('\'').ok_or("no quoted value")?;
         let (value, after) = quoted.split_once('\'').ok_or("unterminated quote")?;
-        let (comment, behind) = after.split_once('\n').unwrap_or((after, ""));
+        let (comment, next_lines) = after.split_once('\n').unwrap_or((after, ""));
         let comment = comment.trim_start_matches(blank);
         if !comment.is_empty() && !comment.starts_with('#') {
             return Err("unexpected text after the value");
         }
+
         if name == key {
             return Ok(value.to_owned());
         }
-        rest = behind;
+        rest = next_lines;
     }
     Ok(String::new())
 }

@@ -49,7 +49,8 @@ fn bound(text: &str) -> Option<Quantity> {
 pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
     for volume in volumes(pod) {
         let limit = volume.empty_dir.as_ref().and_then(|dir| dir.size_limit.as_ref());
-        let (Some(limit), name) = (limit.and_then(|l| bound(&l.0)), &volume.name) else { continue };
+        let Some(limit) = limit.and_then(|quantity| bound(&quantity.0)) else { continue };
+        let name = &volume.name;
         if usage.volumes.get(name).is_some_and(|used| *used > limit.value()) {
             let limit = limit.to_string();
             return Some(format!(
@@ -57,6 +58,7 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
             ));
         }
     }
+
     // Usage that cannot be measured counts as the maximum.
     let parts = usage.volumes.values().chain(usage.containers.values());
     let used = parts.fold(usage.files, |sum, part| sum.saturating_add(*part));
@@ -65,6 +67,7 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
         let what = "Pod ephemeral local storage usage exceeds the total limit of containers";
         return Some(format!("{what} {total}. "));
     }
+
     apps(pod).find_map(|container| {
         let name = &container.name;
         let limit = limit(container)?;
@@ -89,8 +92,9 @@ mod tests {
             "containers": [{"name": "a", "resources": limit("10Mi")},
                 {"name": "b", "resources": limit("20Mi")}]}});
         let pod: Pod = knarr_json_core::from_value(pod).expect("a Pod");
+
         let mi = |count: i64| count << 20;
-        let said_of = |v: i64, free: i64, a: i64, b: i64, files: i64| {
+        let message_with_files = |v: i64, free: i64, a: i64, b: i64, files: i64| {
             let named = |list: [(&str, i64); 2]| list.map(|(name, n)| (name.into(), mi(n))).into();
             let usage = Usage {
                 volumes: named([("v", v), ("free", free)]),
@@ -99,17 +103,27 @@ mod tests {
             };
             exceeded(&pod, &usage).unwrap_or_default()
         };
-        let said = |v: i64, free: i64, a: i64, b: i64| said_of(v, free, a, b, 0);
+        let message = |v: i64, free: i64, a: i64, b: i64| message_with_files(v, free, a, b, 0);
+
         assert!(is_bounded(&pod));
-        assert_eq!(said(5, 5, 10, 10), "");
-        assert_eq!(said(6, 0, 0, 0), "Usage of EmptyDir volume \"v\" exceeds the limit \"5Mi\". ");
-        let whole =
+        assert_eq!(message(5, 5, 10, 10), "");
+        assert_eq!(
+            message(6, 0, 0, 0),
+            "Usage of EmptyDir volume \"v\" exceeds the limit \"5Mi\". "
+        );
+
+        let pod_message =
             "Pod ephemeral local storage usage exceeds the total limit of containers 30Mi. ";
-        assert_eq!(said(0, 31, 0, 0), whole);
-        assert_eq!(said_of(0, 0, 0, 0, mi(30)), "");
-        assert_eq!(said_of(0, 1, 0, 0, mi(30)), whole);
-        assert_eq!(said_of(0, 1, 1, 1, i64::MAX), whole, "more than can be counted");
-        let one = "Container a exceeded its local ephemeral storage limit \"10Mi\". ";
-        assert_eq!(said(0, 0, 11, 0), one);
+        assert_eq!(message(0, 31, 0, 0), pod_message);
+        assert_eq!(message_with_files(0, 0, 0, 0, mi(30)), "");
+        assert_eq!(message_with_files(0, 1, 0, 0, mi(30)), pod_message);
+        assert_eq!(
+            message_with_files(0, 1, 1, 1, i64::MAX),
+            pod_message,
+            "more than can be counted"
+        );
+
+        let container_message = "Container a exceeded its local ephemeral storage limit \"10Mi\". ";
+        assert_eq!(message(0, 0, 11, 0), container_message);
     }
 }

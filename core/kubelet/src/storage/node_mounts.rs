@@ -56,13 +56,18 @@ pub fn translate(content: &mut Content, mounts: &[NodeMount]) -> bool {
     let (Content::Host(path, _) | Content::Local { path, limit: None, .. }) = content else {
         return false;
     };
-    let whole = normalized(path);
-    let found = mounts.iter().filter_map(|mount| {
-        let rest = whole.strip_prefix(&mount.node)?;
+
+    let full_path = normalized(path);
+    let matching = mounts.iter().filter_map(|mount| {
+        let rest = full_path.strip_prefix(&mount.node)?;
         (rest.is_empty() || rest.starts_with('/')).then_some((mount, rest))
     });
-    let Some((mount, rest)) = found.max_by_key(|(mount, _)| mount.node.len()) else { return false };
+    let Some((mount, rest)) = matching.max_by_key(|(mount, _)| mount.node.len()) else {
+        return false;
+    };
+
     *path = Some(format!("{}{rest}", mount.host)).filter(|it| !it.is_empty()).unwrap_or("/".into());
+
     // `fsGroup` would change the owner of a local volume's files.
     if let Content::Local { path, .. } = content
         && mount.is_read_only
@@ -83,6 +88,7 @@ mod tests {
         let mounts = ["/home/a/:/src", "/etc:/src/etc:ro", "/:/host:ro"];
         let mounts = mounts.map(|text| text.parse::<NodeMount>().unwrap());
         assert!(mounts.iter().all(|mount| mount.to_string().parse() == Ok(mount.clone())));
+
         for (path, expected, is_read_only) in [
             ("/src", "/home/a", false),
             ("/src/b/", "/home/a/b", false),
@@ -94,6 +100,7 @@ mod tests {
             assert_eq!(translate(&mut content, &mounts), is_read_only, "{path}");
             assert!(matches!(content, Content::Host(path, _) if path == expected), "{path}");
         }
+
         for bad in ["", "/a", "a:/b", "/a:b", "/a:/b:rw", "/a:ro"] {
             assert!(bad.parse::<NodeMount>().is_err(), "{bad}");
         }

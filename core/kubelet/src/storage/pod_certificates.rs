@@ -68,13 +68,13 @@ impl Credential {
         &self,
         source: &'a PodCertificateProjection,
     ) -> impl Iterator<Item = (&'a str, String)> + use<'a> {
-        let all = [
+        let files = [
             (&source.credential_bundle_path, self.key.0.clone() + &self.chain),
             (&source.key_path, self.key.0.clone()),
             (&source.certificate_chain_path, self.chain.clone()),
         ];
         let wanted = |(path, text): (&'a Option<String>, _)| Some((path.as_deref()?, text));
-        all.into_iter().filter_map(wanted).filter(|(path, _)| !path.is_empty())
+        files.into_iter().filter_map(wanted).filter(|(path, _)| !path.is_empty())
     }
 }
 
@@ -93,9 +93,13 @@ pub enum Outcome {
 }
 
 /// The source at an index of a projected volume.
-pub fn source<'a>(pod: &'a Pod, volume: &str, at: usize) -> Option<&'a PodCertificateProjection> {
-    let projected = volumes(pod).find(|own| own.name == volume)?.projected.as_ref()?;
-    projected.sources.as_ref()?.get(at)?.pod_certificate.as_ref()
+pub fn source<'a>(
+    pod: &'a Pod,
+    volume: &str,
+    index: usize,
+) -> Option<&'a PodCertificateProjection> {
+    let projected = volumes(pod).find(|it| it.name == volume)?.projected.as_ref()?;
+    projected.sources.as_ref()?.get(index)?.pod_certificate.as_ref()
 }
 
 /// The PodCertificateRequest for a source. `stub` is a PKCS#10 request in DER.
@@ -109,6 +113,7 @@ pub fn request(
     let uid = &pod.metadata.uid;
     let node = &node["metadata"];
     let account = &account["metadata"];
+
     json!({"apiVersion": Feature::API_VERSION, "kind": "PodCertificateRequest",
         "metadata": {"generateName": "req-",
             "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid}]},

@@ -107,17 +107,18 @@ pub fn merge(
 ) -> Result<Vec<CredentialProvider>, ConfigError> {
     let mut providers = Vec::new();
     let mut names = BTreeSet::new();
-    for (file, own) in files {
-        for (at, provider) in own.into_iter().enumerate() {
+    for (file, file_providers) in files {
+        for (index, provider) in file_providers.into_iter().enumerate() {
             if !names.insert(provider.name.clone()) {
                 let name = &provider.name;
                 return Err(
-                    format!("{file}: providers[{at}].name: Duplicate value: {name:?}").into()
+                    format!("{file}: providers[{index}].name: Duplicate value: {name:?}").into()
                 );
             }
             providers.push(provider);
         }
     }
+
     match providers.is_empty() {
         true => Err("providers: Required value: at least 1 item in plugins is required".into()),
         false => Ok(providers),
@@ -137,21 +138,22 @@ pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Vec<CredentialProvider>
         )
         .into());
     }
-    for (at, provider) in file.providers.iter().enumerate() {
+
+    for (index, provider) in file.providers.iter().enumerate() {
         if file.api_version != V1 && provider.token_attributes.is_some() {
             return Err(
-                format!("providers[{at}]: unknown field `tokenAttributes` before {V1}").into()
+                format!("providers[{index}]: unknown field `tokenAttributes` before {V1}").into()
             );
         }
-        provider.check().map_err(|why| format!("providers[{at}].{why}"))?;
+        provider.check().map_err(|error| format!("providers[{index}].{error}"))?;
     }
     Ok(file.providers)
 }
 
 impl CredentialProvider {
     fn check(&self) -> Result<(), String> {
-        let invalid = |why: &str| {
-            Err(format!("name: Invalid value: {:?}: provider name cannot {why}", self.name))
+        let invalid = |detail: &str| {
+            Err(format!("name: Invalid value: {:?}: provider name cannot {detail}", self.name))
         };
         match &*self.name {
             name if name.contains('/') => return invalid("contain '/'"),
@@ -159,35 +161,39 @@ impl CredentialProvider {
             name @ ("." | "..") => return invalid(&format!("be '{name}'")),
             _ => {}
         }
+
         if !PROTOCOLS.contains(&&*self.api_version) {
-            let (own, known) = (&self.api_version, PROTOCOLS.map(|own| format!("{own:?}")));
-            let known = known.join(", ");
+            let version = &self.api_version;
+            let supported = PROTOCOLS.map(|protocol| format!("{protocol:?}")).join(", ");
             return Err(format!(
-                "apiVersion: Unsupported value: {own:?}: supported values: {known}"
+                "apiVersion: Unsupported value: {version:?}: supported values: {supported}"
             ));
         }
+
         if self.match_images.is_empty() {
             return Err(
                 "matchImages: Required value: at least 1 item in matchImages is required".into()
             );
         }
-        for (at, image) in self.match_images.iter().enumerate() {
-            check_pattern(image).map_err(|why| {
+        for (index, image) in self.match_images.iter().enumerate() {
+            check_pattern(image).map_err(|detail| {
                 format!(
-                    "matchImages[{at}]: Invalid value: {image:?}: match image is invalid: {why}"
+                    "matchImages[{index}]: Invalid value: {image:?}: match image is invalid: {detail}"
                 )
             })?;
         }
+
         if self.default_cache_duration.is_negative() {
-            let why = "must be greater than or equal to 0";
-            return Err(format!("defaultCacheDuration: Invalid value: {why}"));
+            let detail = "must be greater than or equal to 0";
+            return Err(format!("defaultCacheDuration: Invalid value: {detail}"));
         }
+
         let Some(attributes) = &self.token_attributes else { return Ok(()) };
         if self.api_version != PROTOCOL_V1 {
-            let why = format!("tokenAttributes is only supported for {PROTOCOL_V1} API version");
-            return Err(format!("tokenAttributes: Forbidden: {why}"));
+            let detail = format!("tokenAttributes is only supported for {PROTOCOL_V1} API version");
+            return Err(format!("tokenAttributes: Forbidden: {detail}"));
         }
-        attributes.check().map_err(|why| format!("tokenAttributes{why}"))
+        attributes.check().map_err(|detail| format!("tokenAttributes{detail}"))
     }
 }
 
@@ -198,14 +204,17 @@ fn check_pattern(pattern: &str) -> Result<(), &'static str> {
     let port = host.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
     let port = port.map_or("", |(_, port)| port);
     let is_escape = |rest: &str| percent::leading_byte(rest).is_some();
-    match () {
-        () if pattern.contains(char::is_control) => Err("invalid control character in URL"),
-        () if host.contains([' ', '%', '\\', '^', '`', '{', '|', '}']) => {
-            Err("invalid character in host name")
-        }
-        () if !port.bytes().all(|digit| digit.is_ascii_digit()) => Err("invalid port after host"),
-        () if !path.split('%').skip(1).all(is_escape) => Err("invalid URL escape"),
-        () => Ok(()),
+
+    if pattern.contains(char::is_control) {
+        Err("invalid control character in URL")
+    } else if host.contains([' ', '%', '\\', '^', '`', '{', '|', '}']) {
+        Err("invalid character in host name")
+    } else if !port.bytes().all(|digit| digit.is_ascii_digit()) {
+        Err("invalid port after host")
+    } else if !path.split('%').skip(1).all(is_escape) {
+        Err("invalid URL escape")
+    } else {
+        Ok(())
     }
 }
 
@@ -221,17 +230,19 @@ impl TokenAttributes {
                         cannot be false when requiredServiceAccountAnnotationKeys is set"
                 .into());
         }
+
         for (field, keys) in [("required", required), ("optional", optional)] {
             let field = format!(".{field}ServiceAccountAnnotationKeys");
             let mut seen = BTreeSet::new();
             for key in keys {
                 qualified_name(&key.to_lowercase())
-                    .map_err(|why| format!("{field}: Invalid value: {key:?}: {why}"))?;
+                    .map_err(|error| format!("{field}: Invalid value: {key:?}: {error}"))?;
                 if !seen.insert(key) {
                     return Err(format!("{field}: Duplicate value: {key:?}"));
                 }
             }
         }
+
         match required.iter().find(|key| optional.contains(key)) {
             Some(key) => Err(format!(
                 ": Invalid value: [{key:?}]: annotation keys cannot be both required and optional"
@@ -272,8 +283,12 @@ mod tests {
         let first = PROVIDER.replace("MORE", "args: [--v=5], env: [{name: FOO, value: BAR}]");
         let second = PROVIDER.replace("own", "other").replace("MORE", "");
         let files = [file("v1", &format!("[{first}]")), file("v1beta1", &format!("[{second}]"))];
+
         let read = read(&files).expect("they are right");
-        assert_eq!(read.iter().map(|own| &*own.name).collect::<Vec<_>>(), ["own", "other"]);
+        assert_eq!(
+            read.iter().map(|provider| &*provider.name).collect::<Vec<_>>(),
+            ["own", "other"]
+        );
         assert_eq!(read[0].default_cache_duration, SignedDuration::from_mins(10));
         assert!(!format!("{read:?}").contains("BAR"), "a value is printed");
     }
@@ -282,22 +297,29 @@ mod tests {
     #[test]
     fn invalid_provider_config_is_rejected_with_the_field_path() {
         let with = |more: &str| format!("[{}]", PROVIDER.replace("MORE", more));
-        let other = |from: &str, to: &str| with("").replace(from, to);
+        let replaced = |from: &str, to: &str| with("").replace(from, to);
         let token = |keys: &str| with(&ATTRIBUTES.replace("KEYS", keys));
         let name = "name: Invalid value:";
-        for (providers, why) in [
+
+        for (providers, expected) in [
             ("[]".to_owned(), "providers: Required value: at least 1 item in plugins is required"),
             (with("unknownField: 1"), "unknown field `unknownField`"),
-            (other("'*.example.com'", ""), "matchImages: Required value"),
-            (other("*.example.com", "%invalid%"), "[0].matchImages[0]: Invalid value: \"%invalid%"),
-            (other("*.example.com", "a/%in"), "invalid URL escape"),
-            (other("*.example.com", "a:b"), "invalid port"),
-            (other("defaultCacheDuration: 10m,", ""), "missing field `defaultCacheDuration`"),
-            (other("10m", "-1m0s"), "defaultCacheDuration: Invalid value"),
-            (other("own", "foo/../bar"), &format!("{name} \"foo/../bar\": provider name cannot")),
-            (other("own", "'..'"), &format!("{name} \"..\": provider name cannot be '..'")),
-            (other("own", "foo bar"), "provider name cannot contain spaces"),
-            (other("k8s.io/v1", "k8s.io/v1alpha0"), "apiVersion: Unsupported value"),
+            (replaced("'*.example.com'", ""), "matchImages: Required value"),
+            (
+                replaced("*.example.com", "%invalid%"),
+                "[0].matchImages[0]: Invalid value: \"%invalid%",
+            ),
+            (replaced("*.example.com", "a/%in"), "invalid URL escape"),
+            (replaced("*.example.com", "a:b"), "invalid port"),
+            (replaced("defaultCacheDuration: 10m,", ""), "missing field `defaultCacheDuration`"),
+            (replaced("10m", "-1m0s"), "defaultCacheDuration: Invalid value"),
+            (
+                replaced("own", "foo/../bar"),
+                &format!("{name} \"foo/../bar\": provider name cannot"),
+            ),
+            (replaced("own", "'..'"), &format!("{name} \"..\": provider name cannot be '..'")),
+            (replaced("own", "foo bar"), "provider name cannot contain spaces"),
+            (replaced("k8s.io/v1", "k8s.io/v1alpha0"), "apiVersion: Unsupported value"),
             (
                 format!("[{0}, {0}]", PROVIDER.replace("MORE", "")),
                 "a.yaml: providers[1].name: Duplicate value: \"own\"",
@@ -330,8 +352,9 @@ mod tests {
             ),
         ] {
             let refused = read(&[file("v1", &providers)]).expect_err(&providers);
-            assert!(refused.message.contains(why), "{providers}: {refused}");
+            assert!(refused.message.contains(expected), "{providers}: {refused}");
         }
+
         assert!(read(&[file("v1", &token("optionalServiceAccountAnnotationKeys: [A/B]"))]).is_ok());
         let old = read(&[file("v1beta1", &token(""))]).expect_err("v1beta1 has no such field");
         assert!(old.message.contains("unknown field `tokenAttributes`"), "{old}");

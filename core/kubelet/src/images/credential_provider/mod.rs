@@ -130,40 +130,43 @@ impl CredentialProvider {
     /// If the response is malformed or must not be used.
     pub fn answer(
         &self,
-        written: &[u8],
+        stdout: &[u8],
         image: &str,
         identity: Option<&Identity>,
     ) -> Result<Answer, &'static str> {
-        let response: Response = serde_json::from_slice(written)
+        let response: Response = serde_json::from_slice(stdout)
             .map_err(|_| "its response is not a CredentialProviderResponse")?;
         if response.kind != "CredentialProviderResponse" || response.api_version != self.api_version
         {
             return Err("its response's kind or apiVersion does not match the configuration");
         }
-        let [own, registry, all] = scopes(image);
+
+        let [image_scope, registry, global] = scopes(image);
         let scope = match &*response.cache_key_type {
-            "Image" => own,
+            "Image" => image_scope,
             "Registry" => registry,
-            "Global" => all,
+            "Global" => global,
             _ => return Err("its cacheKeyType is not Image, Registry or Global"),
         };
+
         let auth = response.auth.unwrap_or_default().into_iter();
         let credentials: BTreeMap<_, _> = auth
             .map(|(key, Entry { username, password })| (key, AuthConfig { username, password }))
             .collect();
-        let echoes = |Identity { token, .. }: &Identity| {
-            credentials.values().any(|own| own.password == *token)
+        let returns_token = |Identity { token, .. }: &Identity| {
+            credentials.values().any(|it| it.password == *token)
         };
         // Caching this response would give this Pod's token to the account's other Pods.
-        if !self.is_by_token() && identity.is_some_and(echoes) {
+        if !self.is_by_token() && identity.is_some_and(returns_token) {
             return Err("it returns the service account's token, which needs cacheType Token");
         }
-        let holds = response.cache_duration.unwrap_or(self.default_cache_duration);
-        Ok(Answer { credentials, scope: scope.to_owned(), holds })
+
+        let ttl = response.cache_duration.unwrap_or(self.default_cache_duration);
+        Ok(Answer { credentials, scope: scope.to_owned(), holds: ttl })
     }
 
     fn is_by_token(&self) -> bool {
-        self.token_attributes.as_ref().is_some_and(|own| own.cache_type == CacheType::Token)
+        self.token_attributes.as_ref().is_some_and(|it| it.cache_type == CacheType::Token)
     }
 
     /// The cache key for the Pods that may share a response.
@@ -250,40 +253,44 @@ mod tests {
 
     #[test]
     fn provider_matches_images_and_gets_the_service_account_token() {
-        let own = provider("ServiceAccount");
-        for (image, knows) in [
+        let plugin = provider("ServiceAccount");
+        for (image, is_match) in [
             ("a.example.com/b", true),
             ("a.b.example.com/c", false),
             ("other.org:5000/team/web", true),
             ("other.org/team/web", false),
         ] {
-            assert_eq!(own.knows(image), knows, "{image}");
+            assert_eq!(plugin.knows(image), is_match, "{image}");
         }
-        let told = own.request("a.example.com/b", Some(&identity(&own, "x", "t")));
+
+        let request = plugin.request("a.example.com/b", Some(&identity(&plugin, "x", "t")));
         let expected = json!({"kind": "CredentialProviderRequest",
             "apiVersion": "credentialprovider.kubelet.k8s.io/v1", "image": "a.example.com/b",
             "serviceAccountToken": "t", "serviceAccountAnnotations": {"role": "reader"}});
-        assert_eq!(told, expected);
-        let attributes = own.token_attributes.as_ref().expect("they are there");
+        assert_eq!(request, expected);
+
+        let attributes = plugin.token_attributes.as_ref().expect("they are there");
         assert_eq!(attributes.account(&json!({"metadata": {"name": "x"}})), None);
     }
 
     #[test]
     fn invalid_provider_response_is_rejected_without_leaking_secrets() {
-        let own = provider("ServiceAccount");
+        let plugin = provider("ServiceAccount");
         let image = "a.example.com/b";
-        let pod = identity(&own, "x", "secret");
-        for (bytes, identity, why) in [
+        let pod = identity(&plugin, "x", "secret");
+
+        for (bytes, identity, expected) in [
             (written(r#""cacheKeyType": "Pod""#), None, "not Image, Registry or Global"),
             (written(r#""cacheKeyType": "Image", "x": "secret""#), None, "not a Credential"),
             (written(r#""cacheKeyType": "Image", "cacheDuration": 5"#), None, "not a Credential"),
             (b"secret".to_vec(), None, "not a Credential"),
             (written(r#""cacheKeyType": "Image""#), Some(&pod), "needs cacheType Token"),
         ] {
-            let refused = own.answer(&bytes, image, identity).err().expect(why);
-            assert!(refused.contains(why) && !refused.contains("secret"), "{refused}");
+            let refused = plugin.answer(&bytes, image, identity).err().expect(expected);
+            assert!(refused.contains(expected) && !refused.contains("secret"), "{refused}");
         }
-        let other = CredentialProvider { api_version: "v0".into(), ..own };
+
+        let other = CredentialProvider { api_version: "v0".into(), ..plugin };
         assert!(other.answer(&written(r#""cacheKeyType": "Image""#), image, None).is_err());
         let by_token = provider("Token");
         assert!(by_token.answer(&written(r#""cacheKeyType": "Image""#), image, Some(&pod)).is_ok());
@@ -295,7 +302,8 @@ mod tests {
     fn credentials_are_cached_by_key_type_account_and_duration() {
         let asked = "a.example.com/b";
         let now = Timestamp::UNIX_EPOCH;
-        for (cache_type, more, image, (name, token), after, holds) in [
+
+        for (cache_type, more, image, (name, token), after, is_hit) in [
             ("ServiceAccount", r#""Image""#, asked, ("x", "t"), 600, true),
             ("ServiceAccount", r#""Image""#, asked, ("x", "t"), 601, false),
             ("ServiceAccount", r#""Image""#, asked, ("x", "other"), 0, true),
@@ -316,17 +324,21 @@ mod tests {
             ("Token", r#""Image""#, asked, ("x", "t"), 0, true),
             ("Token", r#""Image""#, asked, ("x", "other"), 0, false),
         ] {
-            let own = provider(cache_type);
-            let first = identity(&own, "x", "t");
+            let plugin = provider(cache_type);
+            let first = identity(&plugin, "x", "t");
             let bytes = written(&format!(r#""cacheKeyType": {more}"#));
-            let answer = own.answer(&bytes, asked, Some(&first)).expect("it is right");
+            let answer = plugin.answer(&bytes, asked, Some(&first)).expect("it is right");
             let mut cache = Cache::default();
-            cache.insert(&own, Some(&first), answer, now);
-            let again = identity(&own, name, token);
+            cache.insert(&plugin, Some(&first), answer, now);
+
+            let again = identity(&plugin, name, token);
             let at = now + SignedDuration::from_secs(after);
-            let found = cache.lookup(&own, image, Some(&again), at).is_some();
-            assert_eq!(found, holds, "{cache_type} {more} {image} {name} {token} {after}");
-            assert!(cache.lookup(&own, image, None, now).is_none(), "for a Pod without an account");
+            let found = cache.lookup(&plugin, image, Some(&again), at).is_some();
+            assert_eq!(found, is_hit, "{cache_type} {more} {image} {name} {token} {after}");
+            assert!(
+                cache.lookup(&plugin, image, None, now).is_none(),
+                "for a Pod without an account"
+            );
         }
     }
 }

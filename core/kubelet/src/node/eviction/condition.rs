@@ -79,19 +79,20 @@ pub fn node_conditions(held: &BTreeSet<NodeConditionType>) -> [NodeCondition; 3]
 ///
 /// # Errors
 /// The reason for rejecting the Pod.
-pub fn admit(pod: &Pod, held: &BTreeSet<NodeConditionType>) -> Result<(), Rejection> {
+pub fn admit(pod: &Pod, conditions: &BTreeSet<NodeConditionType>) -> Result<(), Rejection> {
     let is_best_effort = || {
         let class = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
         class == Some("BestEffort")
     };
-    let is_of_memory = held.iter().eq([&NodeConditionType::MemoryPressure]);
-    if held.is_empty()
-        || is_critical(pod)
-        || is_of_memory && (!is_best_effort() || tolerates_memory_pressure(pod))
-    {
+
+    let is_memory_only = conditions.iter().eq([&NodeConditionType::MemoryPressure]);
+    let is_tolerated = is_memory_only && (!is_best_effort() || tolerates_memory_pressure(pod));
+    if conditions.is_empty() || is_critical(pod) || is_tolerated {
         return Ok(());
     }
-    let names = ROWS.iter().filter(|(kind, ..)| held.contains(kind)).map(|(_, name, _)| *name);
+
+    let names =
+        ROWS.iter().filter(|(kind, ..)| conditions.contains(kind)).map(|(_, name, _)| *name);
     let names = names.collect::<Vec<_>>().join(" ");
     Err(Rejection {
         reason: REASON.into(),

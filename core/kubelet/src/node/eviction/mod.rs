@@ -154,25 +154,30 @@ impl Manager {
 
     /// Processes a sample. Returns the shortage to act on, if any.
     pub fn synchronize(&mut self, observed: &Observations, now: Timestamp) -> Option<Shortage> {
-        let is_crossed = |(at, threshold): &(usize, &Threshold)| {
-            let is_open = self.unresolved.contains(at);
-            threshold.is_crossed(observed, Measure::Threshold)
-                || is_open && threshold.is_crossed(observed, Measure::Reclaim)
-        };
-        let thresholds = self.config.thresholds.iter().enumerate();
-        let crossed: Vec<(usize, &Threshold)> = thresholds.filter(is_crossed).collect();
-        self.seen.extend(crossed.iter().map(|(_, one)| (one.signal.condition(), now)));
-        let since = |at: &usize| self.crossed.get(at).copied().unwrap_or(now);
-        self.crossed = crossed.iter().map(|(at, _)| (*at, since(at))).collect();
-        let is_due = |(at, one): &&(usize, &Threshold)| {
-            now.duration_since(self.crossed[at]) >= one.grace_period
-        };
-        let due: Vec<&(usize, &Threshold)> = crossed.iter().filter(is_due).collect();
-        self.unresolved = due.iter().map(|(at, _)| *at).collect();
+        let mut crossed_since = BTreeMap::new();
+        let mut due = Vec::new();
+        for (index, threshold) in self.config.thresholds.iter().enumerate() {
+            // An unresolved threshold stays crossed until its minimum reclaim is met.
+            let is_reclaiming = self.unresolved.contains(&index)
+                && threshold.is_crossed(observed, Measure::Reclaim);
+            if !is_reclaiming && !threshold.is_crossed(observed, Measure::Threshold) {
+                continue;
+            }
+
+            self.seen.insert(threshold.signal.condition(), now);
+            let since = self.crossed.get(&index).copied().unwrap_or(now);
+            crossed_since.insert(index, since);
+            if now.duration_since(since) >= threshold.grace_period {
+                due.push((index, threshold));
+            }
+        }
+        self.crossed = crossed_since;
+        self.unresolved = due.iter().map(|(index, _)| *index).collect();
+
         // Memory pressure is handled first.
-        let is_of_memory = |one: &Threshold| one.signal.resource() == "memory";
-        let first = due.iter().min_by_key(|(_, threshold)| !is_of_memory(threshold))?;
-        Some(self.shortage(first.1, observed))
+        let (_, first) =
+            due.into_iter().min_by_key(|(_, threshold)| threshold.signal.resource() != "memory")?;
+        Some(self.shortage(first, observed))
     }
 
     fn shortage(&self, threshold: &Threshold, observed: &Observations) -> Shortage {
@@ -228,9 +233,12 @@ impl Shortage {
         self.rank(&mut candidates);
         let victim = candidates.into_iter().find(|candidate| !is_critical(&candidate.pod))?;
         let (message, annotations) = self.message(&victim);
-        let own = victim.pod.spec.as_ref()?.termination_grace_period_seconds;
-        let grace_seconds = self.grace_seconds.map_or(IMMEDIATE_GRACE_SECONDS, |most| {
-            own.map_or(most, |own| most.min(own.max(0).unsigned_abs())).max(1)
+
+        let pod_grace = victim.pod.spec.as_ref()?.termination_grace_period_seconds;
+        let grace_seconds = self.grace_seconds.map_or(IMMEDIATE_GRACE_SECONDS, |max_grace| {
+            pod_grace
+                .map_or(max_grace, |pod_grace| max_grace.min(pod_grace.max(0).unsigned_abs()))
+                .max(1)
         });
         let eviction = Eviction { message, grace_seconds, cause: Cause::NodePressure };
         Some(Victim { candidate: victim, eviction, annotations })

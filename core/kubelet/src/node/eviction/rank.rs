@@ -92,6 +92,7 @@ impl Shortage {
                 return Usage { exceeds_request: !inodes.is_zero(), excess };
             }
         };
+
         Usage { exceeds_request: used > request, excess: &used - &request }
     }
 
@@ -138,9 +139,11 @@ impl Shortage {
             "The node was low on resource: {resource}. \
              Threshold quantity: {threshold}, available: {available}. "
         );
+
         let mut annotations = BTreeMap::new();
         let Some(stats) = &candidate.stats else { return (message, annotations) };
         let mut annotate = |key: &str, text: String| annotations.insert(key.to_owned(), text);
+
         if let Some(request) = pod_request(pod).filter(|_| resource == "memory") {
             let name = pod.metadata.name.clone().unwrap_or_default();
             let used = Quantity::from_bytes(stats.memory).to_string();
@@ -148,6 +151,7 @@ impl Shortage {
             annotate("offending_pod", name);
             annotate("offending_pod_usage", used);
         }
+
         let mut names = Vec::new();
         let mut usages = Vec::new();
         for (container, used, request) in exceeding(pod, stats, resource) {
@@ -155,6 +159,7 @@ impl Shortage {
             names.push(container.name.as_str());
             usages.push(used);
         }
+
         annotate("offending_containers", names.join(","));
         annotate("offending_containers_usage", usages.join(","));
         annotate("starved_resource", resource.to_owned());
@@ -186,6 +191,7 @@ fn exceeding<'a>(
     let containers = spec
         .into_iter()
         .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+
     containers.filter_map(move |container| {
         let usage = stats.containers.get(&container.name)?;
         let used = Quantity::from_bytes(match resource {
@@ -193,8 +199,9 @@ fn exceeding<'a>(
             "ephemeral-storage" => usage.writable_layer.plus(usage.logs).bytes,
             _ => return None,
         });
-        let requests = container.resources.as_ref().and_then(|own| own.requests.as_ref());
-        let request = requests.and_then(|all| all.get(resource)?.0.parse().ok());
+
+        let requests = container.resources.as_ref().and_then(|it| it.requests.as_ref());
+        let request = requests.and_then(|list| list.get(resource)?.0.parse().ok());
         let request: Quantity = request.unwrap_or_default();
         (used > request).then(|| (container, used.to_string(), request.to_string()))
     })

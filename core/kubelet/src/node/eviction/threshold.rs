@@ -180,41 +180,46 @@ impl ThresholdConfig {
     /// # Errors
     /// If the input is invalid; the message is user-facing.
     pub fn thresholds(&self) -> Result<Vec<Threshold>, ConfigError> {
-        let mut all = thresholds(&self.hard)?;
+        let mut parsed = thresholds(&self.hard)?;
         for signal in self.soft_grace_period.keys().chain(self.minimum_reclaim.keys()) {
             Signal::parse(signal)?;
         }
+
         for mut threshold in thresholds(&self.soft)? {
-            let name = threshold.signal.row().1;
+            let (_, name, ..) = *threshold.signal.row();
             let period = self.soft_grace_period.get(name).ok_or_else(|| {
                 format!("grace period must be specified for the soft eviction threshold {name}")
             })?;
             threshold.grace_period = *period;
-            all.push(threshold);
+            parsed.push(threshold);
         }
-        for threshold in &mut all {
-            let reclaim = self.minimum_reclaim.get(threshold.signal.row().1);
+
+        for threshold in &mut parsed {
+            let (_, name, ..) = *threshold.signal.row();
+            let reclaim = self.minimum_reclaim.get(name);
             threshold.min_reclaim = reclaim.map(|text| min_reclaim(text)).transpose()?;
         }
-        let of_memory = all.iter().filter(|one| one.signal == Signal::MemoryAvailable);
+
+        let of_memory = parsed.iter().filter(|it| it.signal == Signal::MemoryAvailable);
         let of_pods = of_memory
-            .filter(|one| one.is_hard())
-            .map(|one| Threshold { signal: Signal::AllocatableMemoryAvailable, ..one.clone() });
+            .filter(|it| it.is_hard())
+            .map(|it| Threshold { signal: Signal::AllocatableMemoryAvailable, ..it.clone() });
         let of_pods: Vec<Threshold> = of_pods.collect();
-        all.extend(of_pods);
-        Ok(all)
+        parsed.extend(of_pods);
+        Ok(parsed)
     }
 }
 
 fn thresholds(statements: &BTreeMap<String, String>) -> Result<Vec<Threshold>, String> {
-    let mut found = Vec::new();
+    let mut parsed = Vec::new();
     for (name, text) in statements {
         let signal = Signal::parse(name)?;
         // `0%` and `100%` disable a threshold.
         if ["0%", "100%"].contains(&text.as_str()) {
             continue;
         }
-        let value = ThresholdValue::parse(text).map_err(|why| format!("{name}: {why}"))?;
+
+        let value = ThresholdValue::parse(text).map_err(|error| format!("{name}: {error}"))?;
         let is_valid = match &value {
             ThresholdValue::Quantity(quantity) => quantity.signum() > 0,
             ThresholdValue::Percentage(part) => (0.0..=1.0).contains(part),
@@ -223,14 +228,15 @@ fn thresholds(statements: &BTreeMap<String, String>) -> Result<Vec<Threshold>, S
             let range = "a threshold must be a positive quantity, or from 0% to 100%";
             return Err(format!("{name}: {text:?}: {range}"));
         }
-        found.extend(signal.map(|signal| Threshold {
+
+        parsed.extend(signal.map(|signal| Threshold {
             signal,
             value,
             grace_period: SignedDuration::ZERO,
             min_reclaim: None,
         }));
     }
-    Ok(found)
+    Ok(parsed)
 }
 
 fn min_reclaim(text: &str) -> Result<ThresholdValue, String> {

@@ -27,17 +27,20 @@ pub struct CpuCheckpoint {
 
 impl CpuCheckpoint {
     pub(super) fn new(policy: &str, shared: &CpuSet, exclusive: &Assignments) -> Self {
-        let texts = |own: &BTreeMap<String, CpuSet>| {
-            own.iter().map(|(name, cpus)| (name.clone(), cpu_list(cpus))).collect()
+        let texts = |containers: &BTreeMap<String, CpuSet>| {
+            containers.iter().map(|(name, cpus)| (name.clone(), cpu_list(cpus))).collect()
         };
-        let mut this = Self {
+        let mut checkpoint = Self {
             policy_name: policy.to_owned(),
             default_cpu_set: cpu_list(shared),
-            entries: exclusive.iter().map(|(uid, own)| (uid.clone(), texts(own))).collect(),
+            entries: exclusive
+                .iter()
+                .map(|(uid, containers)| (uid.clone(), texts(containers)))
+                .collect(),
             checksum: 0,
         };
-        this.checksum = this.sum();
-        this
+        checkpoint.checksum = checkpoint.sum();
+        checkpoint
     }
 
     /// Returns the shared pool and the containers' exclusive CPUs.
@@ -56,16 +59,18 @@ impl CpuCheckpoint {
             )
             .into());
         }
+
         let text = &self.default_cpu_set;
         let shared = parse_cpus(text)
-            .map_err(|why| format!("could not parse default cpu set {text:?}: {why}"))?;
+            .map_err(|error| format!("could not parse default cpu set {text:?}: {error}"))?;
+
         let mut exclusive = Assignments::new();
-        for (pod, own) in &self.entries {
-            for (name, text) in own {
-                let cpus = parse_cpus(text).map_err(|why| {
+        for (pod, containers) in &self.entries {
+            for (name, text) in containers {
+                let cpus = parse_cpus(text).map_err(|error| {
                     format!(
                         "could not parse cpuset {text:?} for container {name:?} in pod {pod:?}: \
-                         {why}"
+                         {error}"
                     )
                 })?;
                 exclusive.entry(pod.clone()).or_default().insert(name.clone(), cpus);
@@ -76,11 +81,16 @@ impl CpuCheckpoint {
 
     /// The checksum: FNV-1a of the checkpoint as upstream's Go code prints it.
     fn sum(&self) -> u64 {
-        let containers = |own: &BTreeMap<String, String>| {
-            own.iter().map(|(name, cpus)| format!("{name}:{cpus}")).collect::<Vec<_>>().join(" ")
+        let containers = |by_name: &BTreeMap<String, String>| {
+            by_name
+                .iter()
+                .map(|(name, cpus)| format!("{name}:{cpus}"))
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         let entries =
-            self.entries.iter().map(|(pod, own)| format!("{pod}:map[{}]", containers(own)));
+            self.entries.iter().map(|(pod, by_name)| format!("{pod}:map[{}]", containers(by_name)));
+
         let text = format!(
             "(*state.CPUManagerCheckpoint){{PolicyName:(string){} DefaultCPUSet:(string){} \
              Entries:(map[string]map[string]string)map[{}] Checksum:(checksum.Checksum)0}}",
@@ -103,6 +113,7 @@ mod tests {
     fn upstream_cpu_checkpoints_are_restored_or_rejected() {
         let valid = r#""entries":{"pod":{"container1":"4-6","container2":"1-3"}}"#;
         let unparsable = r#""entries":{"pod":{"container1":"4-6","container2":"asd"}}"#;
+
         for (policy, shared, entries, checksum, expected) in [
             ("none", "4-6", r#""entries":{}"#, 354_655_845_u64, Ok("4-6")),
             ("none", "1-3", valid, 3_610_638_499, Ok("1-3")),
@@ -117,9 +128,12 @@ mod tests {
                     "checksum":{checksum}}}"#
             );
             let read = serde_json::from_str::<CpuCheckpoint>(&text).expect("JSON").read("none");
+
             match (read, expected) {
                 (Ok((shared, _)), Ok(expected)) => assert_eq!(cpu_list(&shared), expected),
-                (Err(why), Err(expected)) => assert!(why.message.starts_with(expected), "{why}"),
+                (Err(error), Err(expected)) => {
+                    assert!(error.message.starts_with(expected), "{error}")
+                }
                 (read, _) => panic!("{text}: {read:?}"),
             }
         }
@@ -128,9 +142,9 @@ mod tests {
     /// The checkpoint of the `none` policy.
     #[test]
     fn written_cpu_checkpoint_matches_the_upstream_format() {
-        let own = CpuCheckpoint::new("none", &CpuSet::new(), &Assignments::new());
+        let checkpoint = CpuCheckpoint::new("none", &CpuSet::new(), &Assignments::new());
         assert_eq!(
-            knarr_json_core::to_value(own).map(|own| own.to_string()).expect("JSON"),
+            knarr_json_core::to_value(checkpoint).map(|json| json.to_string()).expect("JSON"),
             r#"{"checksum":1353318690,"defaultCpuSet":"","policyName":"none"}"#
         );
     }

@@ -43,20 +43,23 @@ impl Request {
         if groups * self.group < self.count || nodes.iter().any(|node| free[node] < share) {
             return None;
         }
-        let mut left = free.clone();
+
+        let mut remaining = free.clone();
         for node in &nodes {
-            left.entry(*node).and_modify(|own| *own -= share);
+            remaining.entry(*node).and_modify(|count| *count -= share);
         }
         if missing == 0 {
-            return Some(Split { imbalance: imbalance(&left), nodes, rest: Vec::new() });
+            return Some(Split { imbalance: imbalance(&remaining), nodes, rest: Vec::new() });
         }
-        let able: Vec<u32> =
-            nodes.iter().copied().filter(|node| left[node] >= self.group).collect();
-        let subsets = (1..=able.len()).rev().flat_map(|size| combinations(&able, size));
+
+        let donors: Vec<u32> =
+            nodes.iter().copied().filter(|node| remaining[node] >= self.group).collect();
+        let subsets = (1..=donors.len()).rev().flat_map(|size| combinations(&donors, size));
         let splits = subsets.filter_map(|rest| {
-            let left = self.without_rest(left.clone(), &rest, missing)?;
-            Some((imbalance(&left), rest))
+            let remaining = self.without_rest(remaining.clone(), &rest, missing)?;
+            Some((imbalance(&remaining), rest))
         });
+
         // Pick the most balanced split; the first wins a tie.
         let (imbalance, rest) = splits.min_by_key(|(imbalance, _)| *imbalance)?;
         Some(Split { imbalance, nodes, rest })
@@ -67,12 +70,13 @@ impl Request {
         while missing > 0 {
             let before = missing;
             for node in rest {
-                let own = left.get_mut(node)?;
-                if missing > 0 && *own >= self.group {
-                    *own -= self.group;
+                let available = left.get_mut(node)?;
+                if missing > 0 && *available >= self.group {
+                    *available -= self.group;
                     missing -= self.group;
                 }
             }
+
             if missing == before {
                 return None;
             }
@@ -84,7 +88,7 @@ impl Request {
 /// Ranks like the standard deviation of free CPUs, since all candidates have the same sum.
 fn imbalance(left: &Free) -> usize {
     let sum: usize = left.values().sum();
-    left.len() * left.values().map(|own| own * own).sum::<usize>() - sum * sum
+    left.len() * left.values().map(|count| count * count).sum::<usize>() - sum * sum
 }
 
 impl CpuTopology {
@@ -95,17 +99,20 @@ impl CpuTopology {
         count: usize,
         options: &PolicyOptions,
     ) -> Option<CpuSet> {
-        let is_whole = options.has(PolicyOption::FullPcpusOnly);
-        let group = if is_whole { self.cpus_per_core().max(1) } else { 1 };
+        let needs_whole_cores = options.has(PolicyOption::FullPcpusOnly);
+        let group = if needs_whole_cores { self.cpus_per_core().max(1) } else { 1 };
         let request = Request { count, group };
         if count == 0 || !count.is_multiple_of(group) {
             return None;
         }
+
         let nodes = self.free_nodes(available);
         let free: Free = nodes.iter().copied().collect();
         let nodes: Vec<u32> = nodes.into_iter().map(|(node, _)| node).collect();
+
         let split = self.sizes(request, nodes.len()).find_map(|size| {
-            let splits = combinations(&nodes, size).filter_map(|own| request.split(&free, own));
+            let splits =
+                combinations(&nodes, size).filter_map(|subset| request.split(&free, subset));
             splits.min_by_key(|split| split.imbalance)
         })?;
         self.apply_split(request, &split, available, options)
@@ -128,23 +135,25 @@ impl CpuTopology {
     ) -> Option<CpuSet> {
         let mut taken = CpuSet::new();
         let mut take = |node: u32, count: usize| {
-            let near = self.cpus_where(|info| info.numa_node == node);
-            let free = &(available & &near) - &taken;
+            let node_cpus = self.cpus_where(|info| info.numa_node == node);
+            let free = &(available & &node_cpus) - &taken;
             if free.len() >= count {
                 taken.extend(self.take_packed(&free, count, options));
             }
             taken.len()
         };
+
         let (share, missing) = request.shares(split.nodes.len());
-        let mut count = 0;
+        let mut taken_count = 0;
         for node in &split.nodes {
-            count = take(*node, share);
+            taken_count = take(*node, share);
         }
+
         // Each round takes at least one group, so `missing` rounds suffice.
         for _ in 0..missing {
             for node in &split.rest {
-                if count < request.count {
-                    count = take(*node, request.group);
+                if taken_count < request.count {
+                    taken_count = take(*node, request.group);
                 }
             }
         }
@@ -165,6 +174,7 @@ mod tests {
         let unlike = "0-8,10-18,20-39,40-48,50-58,60-79";
         let large = "0,128,30,31,158,159,43-47,171-175,62,63,190,191,75-79,203-207,94,96,222,223,\
                      101-111,229-239,126,127,254,255";
+
         for (name, available, count, group, expected) in [
             ("DualSocketHT", "0-11", 8, 1, "0-3,6-9"),
             (MULTI, "0-79", 64, 1, "0-7,10-17,20-27,30-37,40-47,50-57,60-67,70-77"),

@@ -23,8 +23,8 @@ impl HintProvider for CpuManager {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         match self.of_container(uid, &container.name) {
             _ if count == 0 => Hints::new(),
-            Some(own) if own.len() != count => hints(Vec::new()),
-            Some(own) => hints(self.numa_hints(own, &CpuSet::new(), count)),
+            Some(assigned) if assigned.len() != count => hints(Vec::new()),
+            Some(assigned) => hints(self.numa_hints(assigned, &CpuSet::new(), count)),
             None => hints(self.numa_hints(&self.free(), &self.reusable(pod), count)),
         }
     }
@@ -35,18 +35,20 @@ impl HintProvider for CpuManager {
         if count == 0 {
             return Hints::new();
         }
+
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let mut own = CpuSet::new();
+        let mut assigned = CpuSet::new();
         for container in containers(pod) {
             let Some(cpus) = self.of_container(uid, &container.name) else { continue };
             if cpus.len() != self.wanted(pod, container) {
                 return hints(Vec::new());
             }
-            own.extend(cpus);
+            assigned.extend(cpus);
         }
-        match own.len() == count {
-            true => hints(self.numa_hints(&own, &CpuSet::new(), count)),
-            false => hints(self.numa_hints(&self.free(), &own, count)),
+
+        match assigned.len() == count {
+            true => hints(self.numa_hints(&assigned, &CpuSet::new(), count)),
+            false => hints(self.numa_hints(&self.free(), &assigned, count)),
         }
     }
 
@@ -60,7 +62,7 @@ impl HintProvider for CpuManager {
     }
 
     fn release(&mut self, uid: &str) {
-        self.retain(|own| own != uid);
+        self.retain(|other| other != uid);
     }
 }
 
@@ -72,26 +74,27 @@ impl CpuManager {
         }
     }
 
-    /// The sets of NUMA nodes that can supply `count` CPUs, including the Pod's `own`.
-    fn numa_hints(&self, free: &CpuSet, own: &CpuSet, count: usize) -> Vec<TopologyHint> {
-        let all: NumaNodes = self.topology.all(|info| info.numa_node).into_iter().collect();
-        let mut least = all.len();
-        let mut found = Vec::new();
-        for nodes in all.subsets() {
-            let near = self.topology.cpus_where(|info| nodes.contains(info.numa_node));
-            if near.len() >= count {
-                least = least.min(nodes.len());
+    /// The sets of NUMA nodes that can supply `count` CPUs, including the Pod's `reusable`.
+    fn numa_hints(&self, free: &CpuSet, reusable: &CpuSet, count: usize) -> Vec<TopologyHint> {
+        let all_nodes: NumaNodes = self.topology.all(|info| info.numa_node).into_iter().collect();
+        let mut min_nodes = all_nodes.len();
+        let mut candidates = Vec::new();
+        for nodes in all_nodes.subsets() {
+            let node_cpus = self.topology.cpus_where(|info| nodes.contains(info.numa_node));
+            if node_cpus.len() >= count {
+                min_nodes = min_nodes.min(nodes.len());
             }
-            let matching = own.len() + free.intersection(&near).count();
-            if own.is_subset(&near) && matching >= count {
-                found.push(nodes);
+            let matching = reusable.len() + free.intersection(&node_cpus).count();
+            if reusable.is_subset(&node_cpus) && matching >= count {
+                candidates.push(nodes);
             }
         }
+
         let hint = |nodes: NumaNodes| {
-            let preferred = nodes.len() == least || self.is_aligned_by_socket(nodes, least);
+            let preferred = nodes.len() == min_nodes || self.is_aligned_by_socket(nodes, min_nodes);
             TopologyHint { affinity: Some(nodes), preferred }
         };
-        found.into_iter().map(hint).collect()
+        candidates.into_iter().map(hint).collect()
     }
 
     /// Whether the NUMA nodes span no more sockets than `least` NUMA nodes need.
@@ -117,17 +120,19 @@ mod tests {
     use super::*;
 
     /// Upstream's `returnMachineInfo` of `topology_hints_test.go`.
-    fn manager(free: &str, own: &str) -> CpuManager {
+    fn manager(free: &str, assigned: &str) -> CpuManager {
         let info = |cpu: u32| {
             let node = cpu % 6 / 3;
             (cpu, CpuInfo { numa_node: node, socket: node, core: cpu % 6, uncore_cache: 1 })
         };
         let topology = CpuTopology::new((0..12).map(info).collect());
-        let own = parse_cpus(own).expect("CPUs");
+
+        let assigned = parse_cpus(assigned).expect("CPUs");
         let mut exclusive = BTreeMap::new();
-        if !own.is_empty() {
-            exclusive.insert("own".into(), BTreeMap::from([("main".into(), own)]));
+        if !assigned.is_empty() {
+            exclusive.insert("own".into(), BTreeMap::from([("main".into(), assigned)]));
         }
+
         let shared = parse_cpus(free).expect("CPUs");
         let options = PolicyOptions::default();
         CpuManager {
@@ -151,7 +156,7 @@ mod tests {
 
     #[test]
     fn topology_hints_list_numa_nodes_with_enough_cpus() {
-        for (count, free, own, expected) in [
+        for (count, free, assigned, expected) in [
             (2, "2-11", "", "0+ 1+ 01-"),
             (5, "2-11", "", "1+ 01-"),
             (7, "2-11", "", "01+"),
@@ -171,10 +176,11 @@ mod tests {
                 "status": {"qosClass": "Guaranteed"},
             }))
             .expect("a Pod");
-            let manager = manager(free, own);
+
+            let manager = manager(free, assigned);
             let container = &pod.spec.as_ref().expect("a spec").containers[0];
-            let told = shown(&manager.topology_hints(&pod, container));
-            assert_eq!(told, expected, "{count} of {free:?}, {own:?}");
+            let hints = shown(&manager.topology_hints(&pod, container));
+            assert_eq!(hints, expected, "{count} of {free:?}, {assigned:?}");
             assert_eq!(shown(&manager.pod_topology_hints(&pod)), expected, "{count} of {free:?}");
         }
     }

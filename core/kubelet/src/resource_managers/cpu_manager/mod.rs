@@ -120,19 +120,22 @@ impl CpuManager {
         topology: CpuTopology,
         reservations: &Reservations,
     ) -> Result<Self, ConfigError> {
-        let all = topology.cpus();
-        if !config.reserved.is_subset(&all) {
+        let online = topology.cpus();
+        if !config.reserved.is_subset(&online) {
             let reserved = cpu_list(&config.reserved);
-            let all = cpu_list(&all);
-            return Err(
-                format!("reserved-cpus: {reserved} is not a subset of online-cpus: {all}").into()
-            );
+            let online = cpu_list(&online);
+            return Err(format!(
+                "reserved-cpus: {reserved} is not a subset of online-cpus: {online}"
+            )
+            .into());
         }
+
         let options = PolicyOptions::read(&config.options)?;
         if config.policy == CpuManagerPolicy::None {
             return Ok(Self::default());
         }
         check_sockets(&options, &topology, config.topology_policy)?;
+
         let count = usize::try_from(reservations.amount("cpu").value()).unwrap_or(0);
         let reserved = match (config.reserved.is_empty(), count) {
             (false, _) => config.reserved.clone(),
@@ -143,13 +146,14 @@ impl CpuManager {
                         .into(),
                 );
             }
-            _ => topology.take_by_topology(&all, count, &options)?,
+            _ => topology.take_by_topology(&online, count, &options)?,
         };
+
         let exclusive = Assignments::new();
-        let mut this =
-            Self { policy: config.policy, options, topology, reserved, shared: all, exclusive };
-        this.shared = this.assignable();
-        Ok(this)
+        let mut manager =
+            Self { policy: config.policy, options, topology, reserved, shared: online, exclusive };
+        manager.shared = manager.assignable();
+        Ok(manager)
     }
 
     /// The CPUs that containers may run on.
@@ -169,16 +173,17 @@ impl CpuManager {
         if self.policy == CpuManagerPolicy::None || shared.is_empty() && exclusive.is_empty() {
             return Ok(());
         }
+
         let text = cpu_list(&shared);
         if shared.is_empty() {
             return Err("default cpuset cannot be empty".into());
         }
         if self.options.has(PolicyOption::StrictReservation) {
-            let kept = &self.reserved & &shared;
-            if !kept.is_empty() {
+            let overlap = &self.reserved & &shared;
+            if !overlap.is_empty() {
                 return Err(format!(
                     "some of strictly reserved cpus: {:?} are present in defaultCpuSet: {text:?}",
-                    cpu_list(&kept)
+                    cpu_list(&overlap)
                 )
                 .into());
             }
@@ -189,9 +194,10 @@ impl CpuManager {
             )
             .into());
         }
-        let mut known = shared.clone();
-        for (pod, own) in &exclusive {
-            for (name, cpus) in own {
+
+        let mut recorded = shared.clone();
+        for (pod, containers) in &exclusive {
+            for (name, cpus) in containers {
                 if !cpus.is_disjoint(&shared) {
                     return Err(format!(
                         "pod: {pod}, container: {name} cpuset: {:?} overlaps with default cpuset \
@@ -200,18 +206,20 @@ impl CpuManager {
                     )
                     .into());
                 }
-                known.extend(cpus);
+                recorded.extend(cpus);
             }
         }
-        let all = self.assignable();
-        if known != all {
-            let all = cpu_list(&all);
-            let known = cpu_list(&known);
+
+        let assignable = self.assignable();
+        if recorded != assignable {
+            let assignable = cpu_list(&assignable);
+            let recorded = cpu_list(&recorded);
             return Err(format!(
-                "current set of available CPUs {all:?} doesn't match with CPUs in state {known:?}"
+                "current set of available CPUs {assignable:?} doesn't match with CPUs in state {recorded:?}"
             )
             .into());
         }
+
         (self.shared, self.exclusive) = (shared, exclusive);
         Ok(())
     }
@@ -232,13 +240,15 @@ impl CpuManager {
     ) -> Result<(), Rejection> {
         let count = whole_cpus(pod, container);
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let has_own = self.of_container(uid, &container.name).is_some();
-        if self.policy == CpuManagerPolicy::None || count == 0 || has_own {
+        let is_allocated = self.of_container(uid, &container.name).is_some();
+        if self.policy == CpuManagerPolicy::None || count == 0 || is_allocated {
             return Ok(());
         }
+
         self.check_cores(count)?;
         let free = &self.free() | &self.reusable(pod);
-        let cpus = self.choose(&free, count, nodes).map_err(|why| unexpected(&why))?;
+        let cpus = self.choose(&free, count, nodes).map_err(|error| unexpected(&error))?;
+
         self.shared = &self.shared - &cpus;
         self.exclusive.entry(uid.to_owned()).or_default().insert(container.name.clone(), cpus);
         Ok(())
@@ -254,15 +264,20 @@ impl CpuManager {
         let mut cpus = CpuSet::new();
         if let Some(nodes) = nodes {
             let sockets = self.topology.sockets(nodes);
-            let near = self.topology.cpus_where(|info| {
+            let aligned = self.topology.cpus_where(|info| {
                 match self.options.has(PolicyOption::AlignBySocket) {
                     true => sockets.contains(&info.socket),
                     false => nodes.contains(info.numa_node),
                 }
             });
-            let near = free & &near;
-            cpus = self.topology.take_by_topology(&near, count.min(near.len()), &self.options)?;
+            let aligned = free & &aligned;
+            cpus = self.topology.take_by_topology(
+                &aligned,
+                count.min(aligned.len()),
+                &self.options,
+            )?;
         }
+
         let rest =
             self.topology.take_by_topology(&(free - &cpus), count - cpus.len(), &self.options)?;
         cpus.extend(rest);
@@ -271,19 +286,24 @@ impl CpuManager {
 
     /// With `full-pcpus-only`, refuses a count that whole cores cannot satisfy.
     fn check_cores(&self, count: usize) -> Result<(), Rejection> {
+        if !self.options.has(PolicyOption::FullPcpusOnly) {
+            return Ok(());
+        }
+
         let per_core = self.topology.cpus_per_core().max(1);
         let free = (&self.shared - &self.topology.whole_cores(&self.reserved)).len();
-        let why = match self.options.has(PolicyOption::FullPcpusOnly) {
-            true if !count.is_multiple_of(per_core) => {
-                format!("requested {count} cpus not multiple cpus per core = {per_core}")
-            }
-            true if count > free => format!(
+        let cause = if !count.is_multiple_of(per_core) {
+            format!("requested {count} cpus not multiple cpus per core = {per_core}")
+        } else if count > free {
+            format!(
                 "not enough free physical CPUs: available physical CPUs = {free}, requested CPUs = \
-                 {count}, CPUs per core = {per_core}"
-            ),
-            _ => return Ok(()),
+                         {count}, CPUs per core = {per_core}"
+            )
+        } else {
+            return Ok(());
         };
-        let message = format!("SMT Alignment Error: {why}");
+
+        let message = format!("SMT Alignment Error: {cause}");
         Err(Rejection { reason: "SMTAlignmentError".into(), message })
     }
 
@@ -302,12 +322,13 @@ impl CpuManager {
     fn reusable(&self, pod: &Pod) -> CpuSet {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-        let ends = |name: &str| inits.clone().any(|own| own.name == name && !is_sidecar(own));
-        let given = self.exclusive.get(uid).into_iter().flatten();
-        let (ended, stay): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            given.partition(|(name, _)| ends(name));
-        let stay: CpuSet = stay.into_values().flatten().copied().collect();
-        ended.into_values().flatten().copied().filter(|cpu| !stay.contains(cpu)).collect()
+        let is_init = |name: &str| inits.clone().any(|it| it.name == name && !is_sidecar(it));
+
+        let assigned = self.exclusive.get(uid).into_iter().flatten();
+        let (init, long_running): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            assigned.partition(|(name, _)| is_init(name));
+        let long_running: CpuSet = long_running.into_values().flatten().copied().collect();
+        init.into_values().flatten().copied().filter(|cpu| !long_running.contains(cpu)).collect()
     }
 
     /// A container's exclusive CPUs.
@@ -319,8 +340,11 @@ impl CpuManager {
     /// A container's current CPU affinity.
     #[must_use]
     pub fn affinity(&self, uid: &str, container: &str) -> CpuAffinity {
-        let own = self.of_container(uid, container);
-        CpuAffinity { cpus: cpu_list(own.unwrap_or(&self.shared)), is_exclusive: own.is_some() }
+        let exclusive = self.of_container(uid, container);
+        CpuAffinity {
+            cpus: cpu_list(exclusive.unwrap_or(&self.shared)),
+            is_exclusive: exclusive.is_some(),
+        }
     }
 
     /// The CPUs that can be assigned exclusively.
@@ -333,10 +357,10 @@ impl CpuManager {
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let before = self.exclusive.len();
         let shared = &mut self.shared;
-        self.exclusive.retain(|uid, own| {
+        self.exclusive.retain(|uid, containers| {
             let stays = is_here(uid);
             if !stays {
-                shared.extend(own.values().flatten());
+                shared.extend(containers.values().flatten());
             }
             stays
         });
@@ -364,7 +388,8 @@ fn check_sockets(
 ) -> Result<(), String> {
     let sockets = topology.all(|info| info.socket).len();
     let nodes = topology.all(|info| info.numa_node).len();
-    let why = match options.has(PolicyOption::AlignBySocket) {
+
+    let message = match options.has(PolicyOption::AlignBySocket) {
         true if policy == TopologyManagerPolicy::SingleNumaNode => {
             "Topology manager single-numa-node policy is incompatible with CPUManager \
              align-by-socket policy option"
@@ -375,7 +400,8 @@ fn check_sockets(
         }
         _ => return Ok(()),
     };
-    Err(why.to_owned())
+
+    Err(message.to_owned())
 }
 
 /// The number of exclusive CPUs that a container gets.
@@ -384,7 +410,8 @@ fn whole_cpus(pod: &Pod, container: &Container) -> usize {
     if qos_class(pod) != "Guaranteed" || is_pod_level {
         return 0;
     }
-    let requests = container.resources.as_ref().and_then(|own| own.requests.as_ref());
+
+    let requests = container.resources.as_ref().and_then(|it| it.requests.as_ref());
     let request = requests.and_then(|list| list.get("cpu")?.0.parse::<Quantity>().ok());
     let whole = request.filter(|cpu| cpu.milli_value() % 1000 == 0);
     whole.map_or(0, |cpu| usize::try_from(cpu.value()).unwrap_or(0))
@@ -430,9 +457,11 @@ mod tests {
             json!({"name": name, "restartPolicy": policy, "resources": resources})
         };
         let list = |is_init: bool| -> Vec<Value> {
-            let own = containers.iter().filter(|(name, _)| name.starts_with(['i', 's']) == is_init);
-            own.map(container).collect()
+            let selected =
+                containers.iter().filter(|(name, _)| name.starts_with(['i', 's']) == is_init);
+            selected.map(container).collect()
         };
+
         let spec = json!({"initContainers": list(true), "containers": list(false)});
         let status = json!({"qosClass": class});
         let pod = json!({"metadata": {"uid": uid}, "spec": spec, "status": status});
@@ -459,12 +488,15 @@ mod tests {
             let gone = if name == "DualSocketNoHT" { cpus("2") } else { CpuSet::new() };
             node.shared = &(&node.shared - &cpus(taken)) - &gone;
             let before = node.shared.clone();
+
             let allocated = allocate(&mut node, &pod("own", class, &[("main", cpu)]));
-            let own = node.of_container("own", "main").cloned().unwrap_or_default();
-            assert_eq!(node.shared, &before - &own, "nobody else is there");
+            let assigned = node.of_container("own", "main").cloned().unwrap_or_default();
+            assert_eq!(node.shared, &before - &assigned, "nobody else is there");
             match (allocated, expected) {
-                (Ok(_), Ok(expected)) => assert_eq!(cpu_list(&own), expected, "{cpu} of {name}"),
-                (Err(why), Err(expected)) => assert!(why.contains(expected), "{why}"),
+                (Ok(_), Ok(expected)) => {
+                    assert_eq!(cpu_list(&assigned), expected, "{cpu} of {name}")
+                }
+                (Err(error), Err(expected)) => assert!(error.contains(expected), "{error}"),
                 (allocated, _) => panic!("{cpu} of {name}: {allocated:?}"),
             }
         }
@@ -473,15 +505,17 @@ mod tests {
     /// The cases of `TestStaticPolicyReuseCPUs` and `TestStaticPolicyDoNotReuseCPUs`.
     #[test]
     fn init_container_cpus_are_reused_but_sidecar_cpus_are_not() {
-        for (init, own, shared) in [("i", "0,4", "2-3,6-7"), ("s", "2,6", "3,7")] {
+        for (init, exclusive, shared) in [("i", "0,4", "2-3,6-7"), ("s", "2,6", "3,7")] {
             let mut node = node("SingleSocketHT", 1);
             node.reserved.clear();
             let both = pod("own", "Guaranteed", &[(init, "4"), ("main", "2")]);
+
             assert_eq!(allocate(&mut node, &both), Ok(()));
             assert_eq!(node.affinity("own", init).cpus, "0-1,4-5");
-            let affinity = CpuAffinity { cpus: own.to_owned(), is_exclusive: true };
+            let affinity = CpuAffinity { cpus: exclusive.to_owned(), is_exclusive: true };
             assert_eq!(node.affinity("own", "main"), affinity);
             assert_eq!(node.affinity("other", "main").cpus, shared);
+
             assert_eq!(allocate(&mut node, &both), Ok(()), "it has them");
             assert!(node.retain(|uid| uid != "own"));
             assert_eq!(node.affinity("other", "main").cpus, "0-7");
@@ -493,6 +527,7 @@ mod tests {
         let mut node = node("SingleSocketHT", 1);
         let pod = pod("own", "Guaranteed", &[("main", "2")]);
         allocate(&mut node, &pod).expect("enough");
+
         let container = &pod.spec.as_ref().expect("a spec").containers[0];
         let limits = |name| {
             let limits = config::linux_resources(&pod, container, 0);
@@ -500,6 +535,7 @@ mod tests {
         };
         assert_eq!(limits("other").cpu_quota, 200_000);
         assert_eq!(limits("main").cpu_quota, UNLIMITED);
+
         let resources = limits("main");
         let run = ContainerStatus {
             state: ContainerState::Running,
@@ -555,6 +591,7 @@ mod tests {
             if reserved == 0 {
                 node.reserved.clear();
             }
+
             let file = json!({"policyName": "static", "defaultCpuSet": shared, "entries": entries,
                 "checksum": 0});
             let restored = node.restore(&knarr_json_core::from_value(file).expect("a checkpoint"));
@@ -588,15 +625,18 @@ mod tests {
         };
         assert!(new(CpuManagerPolicy::Static, "").is_err());
         assert!(new(CpuManagerPolicy::None, "7-8").is_err(), "there is no 8");
+
         let mut node = new(CpuManagerPolicy::Static, "3").expect("reserved");
-        let all = pod("own", "Guaranteed", &[("main", "7")]);
-        allocate(&mut node, &all).expect("all others");
+        let largest = pod("own", "Guaranteed", &[("main", "7")]);
+        allocate(&mut node, &largest).expect("all others");
         assert_eq!(node.affinity("other", "main").cpus, "3");
+
         let resized = pod("own", "Guaranteed", &[("main", "6")]);
-        assert!(node.refuse_resize(&Allocation::of(&all), &resized).is_some());
-        assert_eq!(node.refuse_resize(&Allocation::of(&all), &all), None);
+        assert!(node.refuse_resize(&Allocation::of(&largest), &resized).is_some());
+        assert_eq!(node.refuse_resize(&Allocation::of(&largest), &largest), None);
+
         let none = new(CpuManagerPolicy::None, "").expect("no policy");
-        assert_eq!(none.refuse_resize(&Allocation::of(&all), &resized), None);
+        assert_eq!(none.refuse_resize(&Allocation::of(&largest), &resized), None);
         assert_eq!(none.affinity("own", "main"), CpuAffinity::default());
     }
 }

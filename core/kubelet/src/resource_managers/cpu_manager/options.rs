@@ -65,18 +65,21 @@ impl PolicyOptions {
     /// # Errors
     /// An option is unknown or conflicts with another, with upstream's message.
     pub(super) fn read(options: &BTreeMap<String, String>) -> Result<Self, String> {
-        let mut on = BTreeSet::new();
+        let mut enabled = BTreeSet::new();
         for (name, value) in options {
-            let known = NAMES.iter().find(|(own, _)| own == name).map(|(_, option)| *option);
+            let known =
+                NAMES.iter().find(|(candidate, _)| candidate == name).map(|(_, option)| *option);
             let option =
                 known.ok_or_else(|| format!("unknown CPU Manager Policy option: {name:?}"))?;
             if switch(name, value)? {
-                on.insert(option);
+                enabled.insert(option);
             }
         }
-        let both = CONTRADICTIONS.iter().find(|two| two.iter().all(|option| on.contains(option)));
-        match both {
-            None => Ok(Self(on)),
+
+        let conflict =
+            CONTRADICTIONS.iter().find(|pair| pair.iter().all(|option| enabled.contains(option)));
+        match conflict {
+            None => Ok(Self(enabled)),
             Some([one, other]) => Err(format!(
                 "static policy options {} and {} can not be used at the same time",
                 one.name(),
@@ -106,9 +109,11 @@ mod tests {
             let pairs = pairs.map(|(name, value)| (name.to_string(), value.to_string()));
             PolicyOptions::read(&pairs.collect())
         };
+
         let on = read("full-pcpus-only=true strict-cpu-reservation=1 align-by-socket=false");
         assert_eq!(on, Ok([FullPcpusOnly, StrictReservation].into()));
-        for (wrong, why) in [
+
+        for (wrong, message) in [
             ("full-cores=true", "unknown CPU Manager Policy option"),
             ("full-pcpus-only=yes", "bad value for option"),
             (
@@ -116,7 +121,7 @@ mod tests {
                 "static policy options full-pcpus-only and distribute-cpus-across-cores can not",
             ),
         ] {
-            assert!(read(wrong).is_err_and(|error| error.starts_with(why)), "{wrong}");
+            assert!(read(wrong).is_err_and(|error| error.starts_with(message)), "{wrong}");
         }
     }
 }

@@ -47,6 +47,7 @@ impl CpuTopology {
     pub fn new(cpus: BTreeMap<u32, CpuInfo>) -> Self {
         let count = |part: fn(&CpuInfo) -> u32| cpus.values().map(part).collect::<CpuSet>().len();
         let sockets_are_larger = count(|cpu| cpu.socket) < count(|cpu| cpu.numa_node);
+
         let parts = |(cpu, info): (&u32, &CpuInfo)| {
             let mut parts = [
                 (Level::NumaNode, info.numa_node),
@@ -59,6 +60,7 @@ impl CpuTopology {
             }
             (*cpu, parts)
         };
+
         Self { parts: cpus.iter().map(parts).collect(), cpus }
     }
 
@@ -126,6 +128,7 @@ impl CpuTopology {
                 available.len()
             ));
         }
+
         let is_distributed = options.has(PolicyOption::DistributeAcrossNuma);
         let even = is_distributed.then(|| self.take_evenly(available, count, options));
         Ok(even.flatten().unwrap_or_else(|| self.take_packed(available, count, options)))
@@ -146,11 +149,13 @@ impl CpuTopology {
         if options.has(PolicyOption::AlignByUncoreCache) {
             self.take_caches(available, count, &mut taken);
         }
+
         if options.has(PolicyOption::DistributeAcrossCores) {
             let free = self.by_socket(&(available - &taken));
             taken.extend(free.into_iter().take(count - taken.len()));
             return taken;
         }
+
         for level in 2..4 {
             self.take_parts(level, available, count, &mut taken);
         }
@@ -197,12 +202,13 @@ impl CpuTopology {
             .iter()
             .filter_map(|cpu| Some(self.cpus.get(cpu)?.socket))
             .collect();
-        let place = |cpu: &u32| {
+        let socket_rank = |cpu: &u32| {
             let socket = self.cpus.get(cpu).map(|info| info.socket);
-            sockets.iter().position(|own| Some(*own) == socket)
+            sockets.iter().position(|other| Some(*other) == socket)
         };
+
         let mut free: Vec<u32> = free.iter().copied().collect();
-        free.sort_by_cached_key(|cpu| (place(cpu), *cpu));
+        free.sort_by_cached_key(|cpu| (socket_rank(cpu), *cpu));
         free
     }
 }
@@ -229,15 +235,16 @@ impl CpuTopology {
         let mut caches = Vec::new();
         for (node, _) in self.free_nodes(free) {
             let of_node = self.infos(free).filter(|info| info.numa_node == node);
-            let mut own: Vec<u32> = of_node
+            let mut node_caches: Vec<u32> = of_node
                 .map(|info| info.uncore_cache)
                 .collect::<BTreeSet<_>>()
                 .into_iter()
                 .collect();
-            own.sort_by_cached_key(|cache| {
+
+            node_caches.sort_by_cached_key(|cache| {
                 self.infos(free).filter(|info| info.uncore_cache == *cache).count()
             });
-            caches.extend(own);
+            caches.extend(node_caches);
         }
         caches
     }
@@ -255,10 +262,11 @@ impl CpuTopology {
 
     /// Takes `count` CPUs of a cache, on as few cores as possible; `None` if it has too few.
     fn part_of_cache(&self, cache: u32, free: &CpuSet, count: usize) -> Option<CpuSet> {
-        let own = self.infos(free).filter(|info| info.uncore_cache == cache);
-        let cores: BTreeSet<u32> = own.map(|info| info.core).collect();
+        let in_cache = self.infos(free).filter(|info| info.uncore_cache == cache);
+        let cores: BTreeSet<u32> = in_cache.map(|info| info.core).collect();
         let cores: BTreeSet<u32> =
             cores.into_iter().take(count.div_ceil(self.cpus_per_core().max(1))).collect();
+
         let mut cpus = &self.cpus_where(|info| cores.contains(&info.core)) & free;
         if cpus.len() == count + 1 && count % 2 == 1 {
             cpus.pop_last();
@@ -350,10 +358,11 @@ pub(super) mod tests {
             let taken = taken.map(|cpus| cpu_list(&cpus));
             assert_eq!(taken, Ok(expected.into()), "{count} of {available} of {name}");
         }
+
         let few = parse_cpus("0,2,4,6").expect("CPUs");
         let few = machine("SingleSocketHT").take_by_topology(&few, 5, &PolicyOptions::default());
-        let why = "not enough cpus available to satisfy request: requested=5, available=4";
-        assert_eq!(few, Err(why.into()));
+        let message = "not enough cpus available to satisfy request: requested=5, available=4";
+        assert_eq!(few, Err(message.into()));
     }
 
     /// The cases of `TestCPUAccumulatorFreeCPUs`.

@@ -56,12 +56,16 @@ impl MemoryCheckpoint {
     /// The checksum: FNV-1a of the checkpoint as upstream's Go code prints it.
     fn sum(&self) -> u64 {
         let nodes = self.machine_state.iter().map(|(id, node)| format!("{id}:<*>{}", shown(node)));
-        let of_pod = |own: &alloc::collections::BTreeMap<String, Vec<Block>>| {
-            joined(own.iter().map(|(name, blocks)| {
+        let of_pod = |containers: &alloc::collections::BTreeMap<String, Vec<Block>>| {
+            joined(containers.iter().map(|(name, blocks)| {
                 format!("{name}:[{}]", joined(blocks.iter().map(shown_block)))
             }))
         };
-        let entries = self.entries.iter().map(|(pod, own)| format!("{pod}:map[{}]", of_pod(own)));
+        let entries = self
+            .entries
+            .iter()
+            .map(|(pod, containers)| format!("{pod}:map[{}]", of_pod(containers)));
+
         let text = format!(
             "(*state.MemoryManagerCheckpoint){{PolicyName:(string){} \
              MachineState:(state.NUMANodeMap)map[{}] \
@@ -83,13 +87,14 @@ fn ids(ids: &[u32]) -> String {
 }
 
 fn shown(node: &NumaNodeState) -> String {
-    let table = |(kind, own): (&String, &MemoryTable)| {
+    let table = |(kind, it): (&String, &MemoryTable)| {
         format!(
             "{kind}:<*>{{TotalMemSize:(uint64){} SystemReserved:(uint64){} Allocatable:(uint64){} \
              Reserved:(uint64){} Free:(uint64){}}}",
-            own.total, own.system_reserved, own.allocatable, own.reserved, own.free
+            it.total, it.system_reserved, it.allocatable, it.reserved, it.free
         )
     };
+
     format!(
         "{{NumberOfAssignments:(int){} MemoryMap:(map[v1.ResourceName]*state.MemoryTable)map[{}] \
          Cells:([]int)[{}]}}",
@@ -124,6 +129,7 @@ mod tests {
             );
             serde_json::from_str::<MemoryCheckpoint>(&text).expect("JSON")
         };
+
         let valid = file(4_215_593_881);
         let (machine, entries) = valid.read("static").expect("valid");
         assert_eq!((machine[&0].memory_map["memory"].free, entries["pod"].len()), (1024, 1));

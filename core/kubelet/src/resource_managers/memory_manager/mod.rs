@@ -85,31 +85,34 @@ pub struct MemoryManagerConfig {
 /// # Errors
 /// If the input is invalid; the message is user-facing.
 pub fn reserved_memory(text: &str) -> Result<ReservedMemory, ConfigError> {
-    let mut all = ReservedMemory::new();
+    let mut reserved = ReservedMemory::new();
     for node in text.split(';').filter(|_| !text.is_empty()) {
-        let wrong = || {
+        let malformed = || {
             format!(
                 "the reserved memory has incorrect format, expected \
                  numaNodeID:type=quantity[,type=quantity...], got {node:?}"
             )
         };
-        let (id, amounts) = node.split_once(':').ok_or_else(wrong)?;
-        let own = all.entry(id.parse().map_err(|_| wrong())?).or_default();
+
+        let (id, amounts) = node.split_once(':').ok_or_else(malformed)?;
+        let of_node = reserved.entry(id.parse().map_err(|_| malformed())?).or_default();
+
         for amount in amounts.split(',') {
-            let (kind, amount) = amount.split_once('=').ok_or_else(wrong)?;
+            let (kind, amount) = amount.split_once('=').ok_or_else(malformed)?;
             if kind != MEMORY && !kind.starts_with(HUGE_PAGES) {
                 return Err(format!("memory type conversion error, unknown type: {kind:?}").into());
             }
-            let amount: Quantity = amount.parse().map_err(|_| wrong())?;
+
+            let amount: Quantity = amount.parse().map_err(|_| malformed())?;
             if amount.signum() <= 0 {
                 return Err(format!("reserved memory may not be zero for {kind:?} of {id}").into());
             }
-            if own.insert(kind.to_owned(), amount).is_some() {
+            if of_node.insert(kind.to_owned(), amount).is_some() {
                 return Err(format!("{kind:?} of NUMA node {id} has a duplicate value").into());
             }
         }
     }
-    Ok(all)
+    Ok(reserved)
 }
 
 /// Tracks the node's memory and its allocations.
@@ -139,6 +142,7 @@ impl MemoryManager {
                 format!("unsupported on machines with more than {MAX_NODES} NUMA Nodes").into()
             );
         }
+
         check_reserved(&config.reserved, nodes, kept)?;
         let machine = unused(nodes, &config.reserved)?;
         Ok(Self { policy: config.policy, machine, assignments: Assignments::new() })
@@ -154,25 +158,33 @@ impl MemoryManager {
         {
             return Ok(());
         }
+
         let mut expected = self.machine.clone();
-        for (pod, own) in assignments {
-            for (name, block) in
-                own.iter().flat_map(|(name, blocks)| blocks.iter().map(move |own| (name, own)))
-            {
-                let taken =
-                    reserve_memory(&mut expected, &block.numa_affinity, &block.kind, block.size);
-                taken.map_err(|what| {
-                    format!(
-                        "[memorymanager] (pod: {pod}, container: {name}) the memory assignment \
-                         uses {what}"
-                    )
-                })?;
+        for (pod, containers) in assignments {
+            for (name, blocks) in containers {
+                for block in blocks {
+                    let reserved = reserve_memory(
+                        &mut expected,
+                        &block.numa_affinity,
+                        &block.kind,
+                        block.size,
+                    );
+                    reserved.map_err(|what| {
+                        format!(
+                            "[memorymanager] (pod: {pod}, container: {name}) the memory assignment \
+                                     uses {what}"
+                        )
+                    })?;
+                }
             }
         }
+
         if !is_same(machine, &expected) {
-            let why = "[memorymanager] the expected machine state is different from the real one";
-            return Err(why.into());
+            let message =
+                "[memorymanager] the expected machine state is different from the real one";
+            return Err(message.into());
         }
+
         (self.machine, self.assignments) = (machine.clone(), assignments.clone());
         Ok(())
     }
@@ -192,7 +204,7 @@ impl MemoryManager {
     /// The memory of a container.
     #[must_use]
     pub fn of_container(&self, uid: &str, container: &str) -> &[Block] {
-        self.assignments.get(uid).and_then(|own| own.get(container)).map_or(&[], Vec::as_slice)
+        self.assignments.get(uid).and_then(|pod| pod.get(container)).map_or(&[], Vec::as_slice)
     }
 
     /// The NUMA nodes whose memory a container may use; empty allows all.
@@ -200,7 +212,7 @@ impl MemoryManager {
     pub fn numa_nodes(&self, uid: &str, container: &str) -> BTreeSet<u32> {
         self.of_container(uid, container)
             .iter()
-            .flat_map(|own| &own.numa_affinity)
+            .flat_map(|block| &block.numa_affinity)
             .copied()
             .collect()
     }
@@ -209,11 +221,11 @@ impl MemoryManager {
     #[must_use]
     pub fn allocatable(&self) -> Vec<Block> {
         let of_node = |(id, node): (&u32, &state::NumaNodeState)| {
-            let tables = node.memory_map.iter().filter(|(_, own)| own.allocatable > 0);
-            let block = |(kind, own): (&String, &state::MemoryTable)| Block {
+            let tables = node.memory_map.iter().filter(|(_, table)| table.allocatable > 0);
+            let block = |(kind, table): (&String, &state::MemoryTable)| Block {
                 numa_affinity: [*id].into(),
                 kind: kind.clone(),
-                size: own.allocatable,
+                size: table.allocatable,
             };
             tables.map(block).collect::<Vec<_>>()
         };
@@ -223,7 +235,7 @@ impl MemoryManager {
     /// Releases the allocations of Pods that are gone. Returns whether there were any.
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let gone = self.assignments.extract_if(.., |uid, _| !is_here(uid));
-        let gone: Vec<Block> = gone.flat_map(|(_, own)| own.into_values().flatten()).collect();
+        let gone: Vec<Block> = gone.flat_map(|(_, pod)| pod.into_values().flatten()).collect();
         gone.iter().for_each(|block| release_block(&mut self.machine, block));
         !gone.is_empty()
     }
@@ -245,7 +257,7 @@ impl MemoryManager {
 fn check_reserved(
     reserved: &ReservedMemory,
     nodes: &[NumaNode],
-    kept: &Quantity,
+    non_allocatable: &Quantity,
 ) -> Result<(), String> {
     if let Some(id) = reserved.keys().find(|id| nodes.iter().all(|node| node.id != **id)) {
         return Err(format!(
@@ -253,19 +265,21 @@ fn check_reserved(
              this machine"
         ));
     }
+
     let kinds = reserved.values().flat_map(BTreeMap::keys).map(String::as_str);
     for kind in kinds.chain([MEMORY]).collect::<BTreeSet<&str>>() {
-        let own = reserved.values().filter_map(|own| own.get(kind));
-        let own = own.fold(Quantity::default(), |sum, amount| &sum + amount);
-        let expected = if kind == MEMORY { kept.clone() } else { Quantity::default() };
-        if own != expected {
+        let amounts = reserved.values().filter_map(|node| node.get(kind));
+        let total = amounts.fold(Quantity::default(), |sum, amount| &sum + amount);
+        let expected = if kind == MEMORY { non_allocatable.clone() } else { Quantity::default() };
+        if total != expected {
             return Err(format!(
-                "the total amount \"{own}\" of type {kind:?} is not equal to the value \
+                "the total amount \"{total}\" of type {kind:?} is not equal to the value \
                  \"{expected}\" determined by Node Allocatable feature"
             ));
         }
     }
-    match kept.signum() {
+
+    match non_allocatable.signum() {
         0 => Err("[memorymanager] you should specify the system reserved memory".to_owned()),
         _ => Ok(()),
     }
@@ -277,25 +291,27 @@ impl HintProvider for MemoryManager {
         let wanted = self.wanted(pod, container);
         match self.of_container(uid, &container.name) {
             [] => self.hints_for(pod, &wanted),
-            own => known_hints(own, &wanted),
+            blocks => known_hints(blocks, &wanted),
         }
     }
 
     fn pod_topology_hints(&self, pod: &Pod) -> Hints {
-        let of = |container: &Container, kind: &str| self.wanted(pod, container).get(kind).copied();
+        let request =
+            |container: &Container, kind: &str| self.wanted(pod, container).get(kind).copied();
         let apps = pod.spec.iter().flat_map(|spec| &spec.containers);
         let kinds: BTreeSet<String> =
             apps.flat_map(|container| self.wanted(pod, container).into_keys()).collect();
         let size = |kind: String| {
-            let size = pod_request(pod, |container| of(container, &kind).unwrap_or(0));
+            let size = pod_request(pod, |container| request(container, &kind).unwrap_or(0));
             (kind, size)
         };
         let wanted: Sizes = kinds.into_iter().map(size).collect();
+
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let mut given = containers(pod).map(|own| self.of_container(uid, &own.name));
-        match given.find(|own| !own.is_empty()) {
+        let mut assigned = containers(pod).map(|it| self.of_container(uid, &it.name));
+        match assigned.find(|blocks| !blocks.is_empty()) {
             None => self.hints_for(pod, &wanted),
-            Some(own) => known_hints(own, &wanted),
+            Some(blocks) => known_hints(blocks, &wanted),
         }
     }
 
@@ -310,36 +326,40 @@ impl HintProvider for MemoryManager {
         if wanted.is_empty() || !self.of_container(uid, &container.name).is_empty() {
             return Ok(());
         }
+
         let nodes = self.choose(pod, &wanted, hint);
-        let nodes = nodes.map_err(|why| unexpected(&format!("[memorymanager] {why}")))?;
+        let nodes = nodes.map_err(|error| unexpected(&format!("[memorymanager] {error}")))?;
         let numa_affinity: Vec<u32> = nodes.iter().collect();
-        let mut own = Vec::new();
+
+        let mut blocks = Vec::new();
         for (kind, size) in wanted {
             let missing = size.saturating_sub(self.reuse(pod, container, nodes, &kind, size));
             let taken = reserve_memory(&mut self.machine, &numa_affinity, &kind, missing);
             taken.map_err(|what| unexpected(&format!("[memorymanager] the Pod needs {what}")))?;
-            own.push(Block { numa_affinity: numa_affinity.clone(), kind, size });
+            blocks.push(Block { numa_affinity: numa_affinity.clone(), kind, size });
         }
-        self.assignments.entry(uid.to_owned()).or_default().insert(container.name.clone(), own);
+
+        self.assignments.entry(uid.to_owned()).or_default().insert(container.name.clone(), blocks);
         Ok(())
     }
 
     fn release(&mut self, uid: &str) {
-        self.retain(|own| own != uid);
+        self.retain(|other| other != uid);
     }
 }
 
 /// The hints that match an existing allocation.
-fn known_hints(own: &[Block], wanted: &Sizes) -> Hints {
+fn known_hints(blocks: &[Block], wanted: &Sizes) -> Hints {
     let is_wanted = |block: &Block| wanted.get(&block.kind) == Some(&block.size);
-    if own.len() != wanted.len() || !own.iter().all(is_wanted) {
+    if blocks.len() != wanted.len() || !blocks.iter().all(is_wanted) {
         return Hints::new();
     }
+
     let hint = |block: &Block| {
         let hint = TopologyHint { affinity: Some(block.nodes()), preferred: true };
         (block.kind.clone(), Some([hint].into()))
     };
-    own.iter().map(hint).collect()
+    blocks.iter().map(hint).collect()
 }
 
 impl MemoryManager {
@@ -350,13 +370,15 @@ impl MemoryManager {
         if self.policy == MemoryManagerPolicy::None || is_pod_level || !is_guaranteed {
             return Sizes::new();
         }
-        let requests = container.resources.iter().flat_map(|own| own.requests.iter().flatten());
-        let own = requests.filter(|(kind, _)| *kind == MEMORY || kind.starts_with(HUGE_PAGES));
+
+        let requests = container.resources.iter().flat_map(|it| it.requests.iter().flatten());
+        let memory_requests =
+            requests.filter(|(kind, _)| *kind == MEMORY || kind.starts_with(HUGE_PAGES));
         let size = |(kind, amount): (&String, &ApiQuantity)| {
             let size = amount.0.parse::<Quantity>().map_or(0, |amount| amount.value());
             (kind.clone(), u64::try_from(size).unwrap_or(0))
         };
-        own.map(size).filter(|(_, size)| *size > 0).collect()
+        memory_requests.map(size).filter(|(_, size)| *size > 0).collect()
     }
 
     fn hints_for(&self, pod: &Pod, wanted: &Sizes) -> Hints {
@@ -371,36 +393,38 @@ impl MemoryManager {
 
     /// The sets of NUMA nodes that have enough memory.
     fn hints(&self, pod: &Pod, wanted: &Sizes) -> Vec<TopologyHint> {
-        let all: NumaNodes = self.machine.keys().copied().collect();
-        let mut least = all.len();
-        let mut found = Vec::new();
-        for nodes in all.subsets() {
-            let sum = |kind: &str, of: fn(&state::MemoryTable) -> u64| -> u64 {
+        let all_nodes: NumaNodes = self.machine.keys().copied().collect();
+        let mut min_nodes = all_nodes.len();
+        let mut candidates = Vec::new();
+        for nodes in all_nodes.subsets() {
+            let sum = |kind: &str, field: fn(&state::MemoryTable) -> u64| -> u64 {
                 let tables = nodes.iter().filter_map(|id| self.machine[&id].memory_map.get(kind));
-                tables.map(of).fold(0, u64::saturating_add)
+                tables.map(field).fold(0, u64::saturating_add)
             };
-            if wanted.iter().any(|(kind, size)| sum(kind, |own| own.allocatable) < *size) {
+            if wanted.iter().any(|(kind, size)| sum(kind, |it| it.allocatable) < *size) {
                 continue;
             }
-            least = least.min(nodes.len());
-            let has = |(kind, size): (&String, &u64)| {
-                sum(kind, |own| own.free).saturating_add(self.reusable(pod, nodes, kind)) >= *size
+
+            min_nodes = min_nodes.min(nodes.len());
+            let fits = |(kind, size): (&String, &u64)| {
+                sum(kind, |it| it.free).saturating_add(self.reusable(pod, nodes, kind)) >= *size
             };
-            if !self.is_in_other_group(nodes) && wanted.iter().all(has) {
-                found.push(nodes);
+            if !self.is_in_other_group(nodes) && wanted.iter().all(fits) {
+                candidates.push(nodes);
             }
         }
+
         let hint = |nodes: NumaNodes| TopologyHint {
             affinity: Some(nodes),
-            preferred: nodes.len() == least,
+            preferred: nodes.len() == min_nodes,
         };
-        found.into_iter().map(hint).collect()
+        candidates.into_iter().map(hint).collect()
     }
 
     /// Whether any of these NUMA nodes already serves allocations as part of a different group.
     fn is_in_other_group(&self, nodes: NumaNodes) -> bool {
-        let mut own = nodes.iter().filter_map(|id| self.machine.get(&id));
-        own.any(|node| {
+        let mut states = nodes.iter().filter_map(|id| self.machine.get(&id));
+        states.any(|node| {
             let group: NumaNodes = node.cells.iter().copied().collect();
             match nodes.len() {
                 1 => group.len() > 1,
@@ -413,9 +437,10 @@ impl MemoryManager {
     fn choose(&self, pod: &Pod, wanted: &Sizes, hint: TopologyHint) -> Result<NumaNodes, String> {
         let hints = self.hints(pod, wanted);
         let best = |hints: &mut dyn Iterator<Item = &TopologyHint>| {
-            let width = |own: &TopologyHint| own.affinity.map(NumaNodes::width);
-            hints.min_by_key(|own| (!own.preferred, width(own))).copied()
+            let width = |it: &TopologyHint| it.affinity.map(NumaNodes::width);
+            hints.min_by_key(|it| (!it.preferred, width(it))).copied()
         };
+
         let mut best_hint = hint;
         let mut kind = "";
         if hint.affinity.is_none() {
@@ -425,14 +450,16 @@ impl MemoryManager {
             )?;
             kind = "default";
         }
+
         let nodes = best_hint.affinity.unwrap_or_default();
         if !self.has_free(nodes, wanted) {
-            let wider =
-                |own: &&TopologyHint| own.affinity.is_some_and(|own| own.and(nodes) == nodes);
-            best_hint = best(&mut hints.iter().filter(wider))
+            let is_superset =
+                |it: &&TopologyHint| it.affinity.is_some_and(|it| it.and(nodes) == nodes);
+            best_hint = best(&mut hints.iter().filter(is_superset))
                 .ok_or("failed to find NUMA nodes to extend the current topology hint")?;
             kind = "extended";
         }
+
         if hint.preferred && !best_hint.preferred {
             return Err(format!("failed to find the {kind} preferred hint"));
         }
@@ -445,8 +472,8 @@ impl MemoryManager {
 
     fn has_free(&self, nodes: NumaNodes, wanted: &Sizes) -> bool {
         wanted.iter().all(|(kind, size)| {
-            let own = nodes.iter().filter_map(|id| self.machine.get(&id)?.memory_map.get(kind));
-            own.map(|own| own.free).fold(0, u64::saturating_add) >= *size
+            let tables = nodes.iter().filter_map(|id| self.machine.get(&id)?.memory_map.get(kind));
+            tables.map(|table| table.free).fold(0, u64::saturating_add) >= *size
         })
     }
 
@@ -454,10 +481,10 @@ impl MemoryManager {
     fn reusable(&self, pod: &Pod, nodes: NumaNodes, kind: &str) -> u64 {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-        let blocks = inits.filter(|own| !is_sidecar(own));
-        let blocks = blocks.flat_map(|own| self.of_container(uid, &own.name));
-        let own = blocks.filter(|own| own.kind == kind && own.nodes() == nodes);
-        own.map(|own| own.size).fold(0, u64::saturating_add)
+        let blocks = inits.filter(|it| !is_sidecar(it));
+        let blocks = blocks.flat_map(|it| self.of_container(uid, &it.name));
+        let matching = blocks.filter(|block| block.kind == kind && block.nodes() == nodes);
+        matching.map(|block| block.size).fold(0, u64::saturating_add)
     }
 
     /// Moves memory from earlier init containers to this one, and returns the amount. The Pod's
@@ -473,13 +500,14 @@ impl MemoryManager {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let Some(assigned) = self.assignments.get_mut(uid) else { return 0 };
         let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-        let before = inits.take_while(|own| own.name != container.name);
+        let earlier = inits.take_while(|it| it.name != container.name);
+
         let mut missing = size;
-        for init in before.filter(|own| !is_sidecar(own)) {
+        for init in earlier.filter(|it| !is_sidecar(it)) {
             let blocks = assigned.get_mut(&init.name).into_iter().flatten();
-            for own in blocks.filter(|own| own.kind == kind && own.nodes() == nodes) {
-                let reused = own.size.min(missing);
-                own.size -= reused;
+            for block in blocks.filter(|block| block.kind == kind && block.nodes() == nodes) {
+                let reused = block.size.min(missing);
+                block.size -= reused;
                 missing -= reused;
             }
         }

@@ -63,24 +63,27 @@ pub(super) fn unused(
     nodes: &[NumaNode],
     reserved: &ReservedMemory,
 ) -> Result<MachineState, String> {
-    let state = |node: &NumaNode| {
-        let table = |kind: &str, total: u64, usable: u64| -> Result<MemoryTable, String> {
-            let own = reserved.get(&node.id).and_then(|own| own.get(kind));
-            let system_reserved = own.map_or(0, |own| own.value().unsigned_abs());
-            let allocatable = usable.checked_sub(system_reserved).ok_or_else(|| {
-                format!("NUMA node {} has less {kind} than the reservation", node.id)
-            })?;
-            Ok(MemoryTable { total, system_reserved, allocatable, reserved: 0, free: allocatable })
-        };
-        let pages = node.huge_pages.iter();
-        let pages = pages.map(|(kind, bytes)| Ok((kind.clone(), table(kind, *bytes, *bytes)?)));
-        let mut memory_map = pages.collect::<Result<BTreeMap<_, _>, String>>()?;
-        let usable = node.memory.saturating_sub(node.huge_pages.values().sum());
-        memory_map.insert(MEMORY.into(), table(MEMORY, node.memory, usable)?);
-        let cells = [node.id].into();
-        Ok((node.id, NumaNodeState { number_of_assignments: 0, memory_map, cells }))
+    nodes.iter().map(|node| Ok((node.id, initial_node_state(node, reserved)?))).collect()
+}
+
+fn initial_node_state(node: &NumaNode, reserved: &ReservedMemory) -> Result<NumaNodeState, String> {
+    let table = |kind: &str, total: u64, usable: u64| -> Result<MemoryTable, String> {
+        let reservation = reserved.get(&node.id).and_then(|amounts| amounts.get(kind));
+        let system_reserved = reservation.map_or(0, |amount| amount.value().unsigned_abs());
+        let allocatable = usable
+            .checked_sub(system_reserved)
+            .ok_or_else(|| format!("NUMA node {} has less {kind} than the reservation", node.id))?;
+        Ok(MemoryTable { total, system_reserved, allocatable, reserved: 0, free: allocatable })
     };
-    nodes.iter().map(state).collect()
+
+    let mut memory_map = BTreeMap::new();
+    for (kind, bytes) in &node.huge_pages {
+        memory_map.insert(kind.clone(), table(kind, *bytes, *bytes)?);
+    }
+    let usable = node.memory.saturating_sub(node.huge_pages.values().sum());
+    memory_map.insert(MEMORY.into(), table(MEMORY, node.memory, usable)?);
+
+    Ok(NumaNodeState { number_of_assignments: 0, memory_map, cells: [node.id].into() })
 }
 
 /// Allocates memory from NUMA nodes, filling them in order.
@@ -97,12 +100,13 @@ pub(super) fn reserve_memory(
         let node = machine.get_mut(id).ok_or("the NUMA that does not exist")?;
         node.number_of_assignments += 1;
         node.cells = nodes.to_vec();
+
         let table = node.memory_map.get_mut(kind);
         let table = table.ok_or("memory resource that does not exist")?;
-        let own = size.min(table.free);
-        table.free -= own;
-        table.reserved = table.reserved.saturating_add(own);
-        size -= own;
+        let taken = size.min(table.free);
+        table.free -= taken;
+        table.reserved = table.reserved.saturating_add(taken);
+        size -= taken;
     }
     Ok(())
 }
@@ -115,36 +119,42 @@ pub(super) fn release_block(machine: &mut MachineState, block: &Block) {
         if node.number_of_assignments == 0 {
             node.cells = [*id].into();
         }
+
         let Some(table) = node.memory_map.get_mut(&block.kind) else { continue };
-        let own = size.min(table.reserved);
-        table.reserved -= own;
-        table.free = table.free.saturating_add(own);
-        size -= own;
+        let released = size.min(table.reserved);
+        table.reserved -= released;
+        table.free = table.free.saturating_add(released);
+        size -= released;
     }
 }
 
 /// Compares machine states by the totals of each NUMA node group, ignoring the split within it.
 pub(super) fn is_same(machine: &MachineState, expected: &MachineState) -> bool {
     let cells = |node: &NumaNodeState| node.cells.iter().copied().collect::<BTreeSet<u32>>();
-    let of_group = |machine: &MachineState, node: &NumaNodeState, kind: &str| {
-        let tables = node.cells.iter().filter_map(|id| machine.get(id)?.memory_map.get(kind));
-        tables.fold((0_u64, 0_u64), |(free, reserved), own| {
-            (free.saturating_add(own.free), reserved.saturating_add(own.reserved))
-        })
+    let is_same_table = |kind: &str, node: &NumaNodeState, other: &NumaNodeState| {
+        fixed_sizes(node, kind) == fixed_sizes(other, kind)
+            && group_usage(machine, node, kind) == group_usage(expected, node, kind)
     };
-    let table_is_same = |kind: &str, one: &NumaNodeState, other: &NumaNodeState| {
-        let fixed = |node: &NumaNodeState| {
-            let table = node.memory_map.get(kind);
-            table.map(|own| (own.total, own.system_reserved, own.allocatable))
-        };
-        fixed(one) == fixed(other) && of_group(machine, one, kind) == of_group(expected, one, kind)
-    };
-    let node_is_same = |one: &NumaNodeState, other: &NumaNodeState| {
-        one.number_of_assignments == other.number_of_assignments
-            && cells(one) == cells(other)
-            && one.memory_map.keys().eq(other.memory_map.keys())
-            && one.memory_map.keys().all(|kind| table_is_same(kind, one, other))
-    };
+
     machine.keys().eq(expected.keys())
-        && machine.values().zip(expected.values()).all(|(one, other)| node_is_same(one, other))
+        && machine.values().zip(expected.values()).all(|(node, other)| {
+            node.number_of_assignments == other.number_of_assignments
+                && cells(node) == cells(other)
+                && node.memory_map.keys().eq(other.memory_map.keys())
+                && node.memory_map.keys().all(|kind| is_same_table(kind, node, other))
+        })
+}
+
+/// The total, system-reserved and allocatable bytes, which no allocation changes.
+fn fixed_sizes(node: &NumaNodeState, kind: &str) -> Option<(u64, u64, u64)> {
+    let table = node.memory_map.get(kind)?;
+    Some((table.total, table.system_reserved, table.allocatable))
+}
+
+/// The free and reserved bytes of a NUMA node's group.
+fn group_usage(machine: &MachineState, node: &NumaNodeState, kind: &str) -> (u64, u64) {
+    let tables = node.cells.iter().filter_map(|id| machine.get(id)?.memory_map.get(kind));
+    tables.fold((0_u64, 0_u64), |(free, reserved), table| {
+        (free.saturating_add(table.free), reserved.saturating_add(table.reserved))
+    })
 }

@@ -24,11 +24,11 @@ struct Merged {
 
 impl Merged {
     fn with(self, hint: TopologyHint) -> Self {
-        let is_same = self.same.is_none_or(|same| hint.affinity.is_none_or(|own| own == same));
+        let is_same = self.same.is_none_or(|same| hint.affinity.is_none_or(|nodes| nodes == same));
         let preferred = self.preferred && hint.preferred && is_same;
         // A non-preferred merge never becomes preferred again, so it need not track `same`.
         let same = hint.affinity.or(self.same).filter(|_| preferred);
-        let affinity = hint.affinity.map_or(self.affinity, |own| self.affinity.and(own));
+        let affinity = hint.affinity.map_or(self.affinity, |nodes| self.affinity.and(nodes));
         Self { affinity, preferred, same }
     }
 }
@@ -57,8 +57,9 @@ impl TopologyManager {
             let fits = |hint: &TopologyHint| {
                 hint.preferred && hint.affinity.is_none_or(|nodes| nodes.len() == 1)
             };
-            hints.iter_mut().for_each(|own| own.retain(fits));
+            hints.iter_mut().for_each(|resource_hints| resource_hints.retain(fits));
         }
+
         let mut best = self.best(&hints);
         if is_single && best.affinity == Some(self.nodes()) {
             best.affinity = None;
@@ -67,16 +68,19 @@ impl TopologyManager {
     }
 
     fn best(&self, hints: &[ResourceHints]) -> TopologyHint {
-        let all = Merged { affinity: self.nodes(), preferred: true, same: None };
-        let mut merged = BTreeSet::from([all]);
-        for own in hints {
-            let with = |one: &Merged| own.iter().map(|hint| one.with(*hint)).collect::<Vec<_>>();
+        let unconstrained = Merged { affinity: self.nodes(), preferred: true, same: None };
+        let mut merged = BTreeSet::from([unconstrained]);
+        for resource_hints in hints {
+            let with = |candidate: &Merged| {
+                resource_hints.iter().map(|hint| candidate.with(*hint)).collect::<Vec<_>>()
+            };
             merged = merged.iter().flat_map(with).collect();
         }
+
         let widest = widest_needed(hints);
-        let candidates = merged.into_iter().filter(|one| !one.affinity.is_empty());
-        let best = candidates.min_by_key(|one| self.rank(one, widest));
-        let best = best.map(|one| (one.affinity, one.preferred));
+        let candidates = merged.into_iter().filter(|candidate| !candidate.affinity.is_empty());
+        let best = candidates.min_by_key(|candidate| self.rank(candidate, widest));
+        let best = best.map(|candidate| (candidate.affinity, candidate.preferred));
         let (affinity, preferred) = best.unwrap_or((self.nodes(), false));
         TopologyHint { affinity: Some(affinity), preferred }
     }
@@ -101,7 +105,9 @@ impl TopologyManager {
         }
         let between = |from: u32| {
             let distances = self.distances.get(&from);
-            nodes.iter().map(move |to| distances.and_then(|all| all.get(&to)).copied().unwrap_or(0))
+            nodes
+                .iter()
+                .map(move |to| distances.and_then(|by_node| by_node.get(&to)).copied().unwrap_or(0))
         };
         nodes.iter().flat_map(between).sum()
     }
@@ -109,8 +115,9 @@ impl TopologyManager {
 
 /// The largest number of NUMA nodes that any one resource needs.
 fn widest_needed(hints: &[ResourceHints]) -> usize {
-    let narrowest =
-        |own: &ResourceHints| own.iter().filter_map(|hint| hint.affinity).map(NumaNodes::len).min();
+    let narrowest = |resource: &ResourceHints| {
+        resource.iter().filter_map(|hint| hint.affinity).map(NumaNodes::len).min()
+    };
     hints.iter().filter_map(narrowest).max().unwrap_or(0)
 }
 
@@ -146,6 +153,7 @@ mod tests {
             NumaNode { id: id as u32, distances, ..NumaNode::default() }
         };
         let nodes: Vec<NumaNode> = (0..count).map(node).collect();
+
         let option = ("prefer-closest-numa-nodes".into(), format!("{is_closest}"));
         let config = TopologyManagerConfig {
             policy: policy.parse().expect("a policy"),
@@ -165,14 +173,15 @@ mod tests {
 
     /// Providers are separated by `|`, and their resources by `/`.
     fn hints(text: &str) -> Vec<Hints> {
-        let resource = |(at, text): (usize, &str)| {
-            let own = match text.trim() {
+        let resource = |(index, text): (usize, &str)| {
+            let hints = match text.trim() {
                 "no preference" => None,
                 "impossible" => Some(Vec::new()),
                 text => Some(text.split_whitespace().map(hint).collect()),
             };
-            (format!("resource{at}"), own)
+            (format!("resource{index}"), hints)
         };
+
         let provider = |text: &str| match text.trim() {
             "" => Hints::new(),
             text => text.split('/').enumerate().map(resource).collect(),
@@ -190,8 +199,9 @@ mod tests {
 
     fn check(manager: &TopologyManager, cases: &[(&str, &str)]) {
         for (text, expected) in cases {
-            let all = shown(TopologyHint { affinity: Some(manager.nodes()), preferred: true });
-            let expected = expected.replace("all", all.trim_end_matches('+'));
+            let all_nodes =
+                shown(TopologyHint { affinity: Some(manager.nodes()), preferred: true });
+            let expected = expected.replace("all", all_nodes.trim_end_matches('+'));
             let (merged, is_allowed) = manager.merge(&hints(text));
             assert_eq!(shown(merged), expected, "{text:?} by {manager:?}");
             let is_best_effort = manager.policy == TopologyManagerPolicy::BestEffort;
@@ -240,6 +250,7 @@ mod tests {
                 &four,
                 &[("0123- 01- | 12- 23-", "12-"), ("0123- 01- | 123- 12- 13- 23-", "12-")],
             );
+
             let eight = manager(policy, true);
             check(&eight, &COMMON);
             check(&eight, &BEST_EFFORT);
@@ -253,6 +264,7 @@ mod tests {
                 ],
             );
         }
+
         let single = manager("single-numa-node", false);
         check(&single, &COMMON);
         check(
@@ -278,10 +290,10 @@ mod tests {
     #[test]
     fn merging_many_hints_avoids_combinatorial_explosion() {
         let eight = manager("restricted", true);
-        let all: Vec<_> = eight.nodes().subsets().collect();
+        let subsets: Vec<_> = eight.nodes().subsets().collect();
         let hint = |nodes: &NumaNodes| TopologyHint { affinity: Some(*nodes), preferred: false };
-        let own = Some(all.iter().map(hint).collect::<Vec<_>>());
-        let provider: Hints = (0..10).map(|at| (format!("{at}"), own.clone())).collect();
+        let hints = Some(subsets.iter().map(hint).collect::<Vec<_>>());
+        let provider: Hints = (0..10).map(|at| (format!("{at}"), hints.clone())).collect();
         assert_eq!(shown(eight.merge(&[provider]).0), "0-");
     }
 }

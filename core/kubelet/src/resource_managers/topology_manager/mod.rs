@@ -173,6 +173,7 @@ impl TopologyManager {
                 _ => return Err(format!("unknown Topology Manager Policy option: {name:?}").into()),
             }
         }
+
         if *policy == TopologyManagerPolicy::None {
             return Ok(Self::default());
         }
@@ -184,6 +185,7 @@ impl TopologyManager {
         if prefer_closest && nodes.iter().any(|node| node.distances.is_empty()) {
             return Err("cannot discover NUMA topology: error getting NUMA distances".into());
         }
+
         let distances = nodes.iter().map(|node| (node.id, node.distances.clone())).collect();
         Ok(Self { policy: *policy, scope: *scope, prefer_closest, distances })
     }
@@ -215,7 +217,7 @@ impl TopologyManager {
         providers: &mut [&mut dyn HintProvider],
     ) -> Result<(), Rejection> {
         let is_none = self.policy == TopologyManagerPolicy::None;
-        let whole = match self.scope {
+        let pod_hint = match self.scope {
             _ if is_none => Some(TopologyHint::default()),
             TopologyManagerScope::Pod => {
                 let hints = providers.iter().map(|provider| provider.pod_topology_hints(pod));
@@ -223,8 +225,9 @@ impl TopologyManager {
             }
             TopologyManagerScope::Container => None,
         };
+
         for container in containers(pod) {
-            let hint = match whole {
+            let hint = match pod_hint {
                 Some(hint) => hint,
                 None => {
                     let hints = providers.iter();
@@ -232,6 +235,7 @@ impl TopologyManager {
                     self.aligned(&hints.collect::<Vec<_>>())?
                 }
             };
+
             for provider in &mut *providers {
                 provider.allocate(pod, container, hint)?;
             }

@@ -19,7 +19,7 @@ pub(crate) const MAX_ID: u32 = u64::BITS - 1;
 impl FromIterator<u32> for NumaNodes {
     fn from_iter<I: IntoIterator<Item = u32>>(ids: I) -> Self {
         let bit = |id: u32| 1_u64.checked_shl(id).unwrap_or(0);
-        Self(ids.into_iter().fold(0, |all, id| all | bit(id)))
+        Self(ids.into_iter().fold(0, |mask, id| mask | bit(id)))
     }
 }
 
@@ -79,12 +79,12 @@ pub(crate) fn combinations<T: Copy>(items: &[T], size: usize) -> impl Iterator<I
 }
 
 /// The indexes of the next combination out of `count` items.
-fn successor(mut places: Vec<usize>, count: usize) -> Option<Vec<usize>> {
-    let size = places.len();
-    let at = (0..size).rev().find(|at| places[*at] < count - size + at)?;
-    let first = places[at] + 1;
-    places[at..].iter_mut().zip(first..).for_each(|(own, place)| *own = place);
-    Some(places)
+fn successor(mut indexes: Vec<usize>, count: usize) -> Option<Vec<usize>> {
+    let size = indexes.len();
+    let position = (0..size).rev().find(|position| indexes[*position] < count - size + position)?;
+    let first = indexes[position] + 1;
+    indexes[position..].iter_mut().zip(first..).for_each(|(slot, index)| *slot = index);
+    Some(indexes)
 }
 
 /// The resources of one NUMA node.
