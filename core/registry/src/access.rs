@@ -12,11 +12,13 @@ pub fn check_site(host: &str, origin: Option<&str>) -> Result<(), Error> {
         Some((name, port)) if port.parse::<u16>().is_ok() => name,
         _ => host,
     };
-    if !["localhost", "127.0.0.1", "[::1]"].iter().any(|own| name.eq_ignore_ascii_case(own)) {
+    if !["localhost", "127.0.0.1", "[::1]"].iter().any(|allowed| name.eq_ignore_ascii_case(allowed))
+    {
         return Err(
             Code::Denied.with("the registry answers only to localhost, 127.0.0.1 and [::1]")
         );
     }
+
     match origin.is_none_or(|origin| origin.strip_prefix("http://") == Some(host)) {
         true => Ok(()),
         false => Err(Code::Denied.with("the registry refuses requests from other origins")),
@@ -82,11 +84,13 @@ impl Writers {
 
 /// Whether a process is in a Pod, given its `/proc/PID/cgroup` and the registry's own. A Pod that
 /// contains both, such as a CI job, does not count.
-pub fn is_in_pod(cgroups: &str, own: &str) -> bool {
+pub fn is_in_pod(cgroups: &str, registry_cgroups: &str) -> bool {
     cgroups.lines().filter(|line| line.contains("kubepods")).any(|line| {
         let hierarchy = line.split('/').next();
-        let own = own.lines().find(|own| own.split('/').next() == hierarchy).unwrap_or_default();
-        let shared = line.split('/').zip(own.split('/')).take_while(|(a, b)| a == b).count();
+        let mut registry_lines = registry_cgroups.lines();
+        let registry =
+            registry_lines.find(|it| it.split('/').next() == hierarchy).unwrap_or_default();
+        let shared = line.split('/').zip(registry.split('/')).take_while(|(a, b)| a == b).count();
         line.split('/')
             .skip(shared)
             .any(|name| name.contains("kubepods") || name.starts_with("pod"))
@@ -136,7 +140,8 @@ mod tests {
     fn pod_is_recognized_in_any_hierarchy_and_with_either_cgroup_driver() {
         let service = "0::/system.slice/knarr.service";
         let job = "0::/kubepods/pod1/abc";
-        for (cgroups, own, expected) in [
+
+        for (cgroups, registry, expected) in [
             ("0::/knarr-abcd/kubepods/besteffort/pod2/def", service, true),
             ("4:memory:/knarr-abcd/kubepods/pod2/def\n0::/", "4:memory:/\n0::/", true),
             ("0::/kubepods.slice/kubepods-pod2.slice/cri-containerd-def.scope", service, true),
@@ -146,7 +151,7 @@ mod tests {
             ("0::/kubepods/pod2/def", job, true),
             ("0::/kubepods/pod1/abc/knarr-abcd/kubepods/pod2/def", job, true),
         ] {
-            assert_eq!(is_in_pod(cgroups, own), expected, "{cgroups}");
+            assert_eq!(is_in_pod(cgroups, registry), expected, "{cgroups}");
         }
     }
 

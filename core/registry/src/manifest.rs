@@ -59,6 +59,7 @@ impl Manifest {
         if !head.media_type.is_empty() && head.media_type != media_type {
             return Err(invalid(format!("its mediaType is {}, not {sent}", head.media_type)));
         }
+
         let descriptors = match (head.schema_version, document_kind(bytes, media_type)) {
             (2, Ok(DocumentKind::Index)) => {
                 go_json::from_slice::<Index>(bytes).map_err(invalid)?.manifests
@@ -72,6 +73,7 @@ impl Manifest {
             }
             _ => return Err(invalid(format!("{media_type:?} is no OCI or Docker schema 2 type"))),
         };
+
         // BuildKit's cache is an index of blobs.
         let part = |it: &Descriptor| match MANIFEST_TYPES.contains(&&*it.media_type) {
             true => Part::new(it, Content::Manifest),
@@ -113,7 +115,8 @@ pub fn deleted_with(
     for part in manifests.values().flat_map(|manifest| &manifest.parts) {
         *counts.entry(part.content.clone()).or_default() += 1;
     }
-    let mut all = Vec::new();
+
+    let mut removed = Vec::new();
     let mut pending = Vec::from([Content::Manifest(deleted.clone())]);
     while let Some(content) = pending.pop() {
         if let Content::Manifest(digest) = &content {
@@ -126,9 +129,9 @@ pub fn deleted_with(
                 pending.extend((*count == 0).then_some(part.content));
             }
         }
-        all.push(content);
+        removed.push(content);
     }
-    all
+    removed
 }
 
 #[cfg(test)]
@@ -183,10 +186,12 @@ mod tests {
     #[test]
     fn deletion_spares_shared_blobs_and_tagged_manifests() {
         let index = json!({"schemaVersion": 2, "manifests": [descriptor('b'), descriptor('c')]});
-        let all =
+        let manifests =
             [('a', index, INDEX), ('b', image('1', '3'), IMAGE), ('c', image('2', '3'), IMAGE)];
-        let all = all.map(|(name, document, kind)| (digest(name), parse(&document, kind).unwrap()));
-        let deleted = deleted_with(&digest('a'), all.into(), &['a', 'c'].map(digest).into());
+        let manifests =
+            manifests.map(|(name, document, kind)| (digest(name), parse(&document, kind).unwrap()));
+
+        let deleted = deleted_with(&digest('a'), manifests.into(), &['a', 'c'].map(digest).into());
         let manifest = |it| Content::Manifest(digest(it));
         let blob = Content::Blob(digest('1'));
         assert_eq!(deleted, [manifest('a'), manifest('b'), blob]);

@@ -76,6 +76,7 @@ impl Operation {
         let path = percent::decode(path);
         let query = Query(query);
         let parts: Vec<&str> = path.split('/').collect();
+
         let (name, action) = match &parts[..] {
             ["", "v2"] | ["", "v2", ""] if method == "GET" => return Ok(Self::Ping),
             ["", "v2", name @ .., "blobs", "uploads", id] => (name, upload(method, id, query)),
@@ -85,6 +86,7 @@ impl Operation {
             ["", "v2", name @ .., "tags", "list"] => (name, tags(method, query)),
             _ => return Err(Code::NoEndpoint.with("the registry has no such endpoint")),
         };
+
         let repository = Repository::parse(&name.join("/"))?;
         let unsupported = || Code::NoMethod.with(format!("this endpoint does not take {method}"));
         Ok(Self::On(repository, action?.ok_or_else(unsupported)?))
@@ -243,6 +245,7 @@ mod tests {
         let pieces = ["a", "b/", "0", ".", "..", "/", "%2F", "%2e", "%00", "+", ":", "@", "_", "é"];
         let mut random = Random(1);
         let mut accepted = 0;
+
         for _ in 0..20_000 {
             let mut word =
                 || -> String { (0..=random.below(4)).map(|_| random.pick(&pieces)).collect() };
@@ -255,6 +258,7 @@ mod tests {
                 assert_eq!(name.file_name().replace('+', "/"), name.to_string());
             }
         }
+
         assert!(accepted > 10, "{accepted}");
     }
 }

@@ -7,13 +7,14 @@ use alloc::vec::Vec;
 /// The most ranges that are mapped. A map must fit one page.
 const MAX_RANGES: usize = 32;
 
-/// The map in which `own` is root, and the subordinate IDs of the user `name` or `uid` in `file`
+/// The map in which `id` is root, and the subordinate IDs of the user `name` or `uid` in `file`
 /// follow from 1. It has the format of `/proc/PID/uid_map`.
-pub fn map(own: u32, file: &str, (name, uid): (&str, u32)) -> String {
+pub fn map(id: u32, file: &str, (name, uid): (&str, u32)) -> String {
     let uid = uid.to_string();
-    let mut taken = Vec::from([(own, own)]);
-    let mut text = format!("0 {own} 1\n");
+    let mut taken = Vec::from([(id, id)]);
+    let mut text = format!("0 {id} 1\n");
     let mut next = 1;
+
     for (first, last) in file.lines().filter_map(|line| range(line, [name, &uid])) {
         // The kernel refuses overlaps, as of one range that is listed by name and by number.
         if taken.len() <= MAX_RANGES && taken.iter().all(|it| last < it.0 || it.1 < first) {

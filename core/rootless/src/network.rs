@@ -35,9 +35,10 @@ pub trait Host {
 pub fn destinations(wanted: SocketAddrV4, host: &impl Host) -> Vec<SocketAddr> {
     let ip = *wanted.ip();
     let port = wanted.port();
+
     let addresses: Vec<IpAddr> = match NAME_SERVERS.iter().position(|server| *server == ip) {
-        Some(at) if port == DNS_PORT => {
-            name_servers(&host.resolv_conf()).into_iter().cycle().nth(at).into_iter().collect()
+        Some(index) if port == DNS_PORT => {
+            name_servers(&host.resolv_conf()).into_iter().cycle().nth(index).into_iter().collect()
         }
         Some(_) => Vec::new(),
         None if ip == HOST => {
@@ -100,8 +101,8 @@ mod tests {
     }
 
     fn relayed(wanted: &str, host: &Laptop) -> String {
-        let all = destinations(wanted.parse().unwrap(), host);
-        all.iter().map(|it| it.to_string()).collect::<Vec<_>>().join(" ")
+        let addresses = destinations(wanted.parse().unwrap(), host);
+        addresses.iter().map(|it| it.to_string()).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
@@ -124,6 +125,7 @@ mod tests {
         ] {
             assert_eq!(relayed(wanted, &Laptop(Some("198.51.100.7"))), expected, "{wanted}");
         }
+
         for offline in [None, Some("127.0.0.1")] {
             assert_eq!(relayed("10.44.255.4:80", &Laptop(offline)), "");
         }

@@ -27,15 +27,19 @@ impl Syn {
         let start = usize::from(header[0] & 0xf) * 4;
         let packet = packet.get(..usize::from(u16::from_be_bytes([header[2], header[3]])))?;
         let tcp: &[u8; MIN_HEADER] = packet.get(start..)?.first_chunk()?;
+
         let is_fragment = header[6] & 0x3f != 0 || header[7] != 0;
         let is_tcp = header[0] >> 4 == 4 && start >= MIN_HEADER && header[9] == TCP;
         if !is_tcp || is_fragment || tcp[13] & SYN_RST_ACK != SYN {
             return None;
         }
+
+        // The offsets of the source and destination in the IP and TCP headers.
         let ends = [(12, 0), (16, 2)].map(|(ip, port)| {
             let ip = Ipv4Addr::new(header[ip], header[ip + 1], header[ip + 2], header[ip + 3]);
             SocketAddrV4::new(ip, u16::from_be_bytes([tcp[port], tcp[port + 1]]))
         });
+
         let mut packet = packet.to_vec();
         let field = start + CHECKSUM..start + CHECKSUM + 2;
         packet[field.clone()].fill(0);

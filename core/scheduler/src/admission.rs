@@ -99,16 +99,18 @@ impl NodeAdmission {
 
     /// Admits a Pod, and removes the Pods that must be preempted for it.
     fn make_room(&mut self, pod: &Pod, name: &str) -> Result<Vec<String>, AdmissionFailure> {
-        let at = self.cache.find(name).ok_or_else(|| AdmissionFailure {
+        let node = self.cache.find(name).ok_or_else(|| AdmissionFailure {
             reason: "InvalidNodeInfo".into(),
             message: "Kubelet cannot get node info.".into(),
         })?;
-        let lacking = self.lacking(&pod.info, self.cache.node(at));
+
+        let lacking = self.lacking(&pod.info, self.cache.node(node));
         if let Some(first) = lacking.first().filter(|_| !is_critical(&pod.info)) {
             return Err(self.out_of(first));
         }
-        self.check(&pod.key, &pod.info, self.cache.node(at))?;
-        let victims = self.victims(&pod.info, at, &lacking)?;
+        self.check(&pod.key, &pod.info, self.cache.node(node))?;
+
+        let victims = self.victims(&pod.info, node, &lacking)?;
         for (key, uid) in &victims {
             self.remove_pod(key, uid);
         }
@@ -133,14 +135,16 @@ impl NodeAdmission {
         let others = others.filter(|other| pod.meta.priority > other.info.meta.priority);
         let class = |pod: &CachedPod| self.classes.get(&pod.uid).copied().unwrap_or_default();
         let others = others.map(|pod| Candidate { pod, class: class(pod) }).collect();
+
         let victims = pods_to_preempt(others, lacking, &self.cache.resources);
-        let victims = victims.map_err(|why| AdmissionFailure {
+        let victims = victims.map_err(|error| AdmissionFailure {
             reason: "UnexpectedAdmissionError".into(),
             message: format!(
                 "Unexpected error while attempting to recover from admission failure: preemption: \
-                 error finding a set of pods to preempt: {why}"
+                 error finding a set of pods to preempt: {error}"
             ),
         })?;
+
         let is_victim =
             |pod: &CachedPod| victims.iter().any(|victim| core::ptr::eq(victim.pod, pod));
         let on_node = self.cache.pods_on(node).filter(|(_, pod)| is_victim(pod));
@@ -164,17 +168,18 @@ impl NodeAdmission {
         pod: &PodInfo,
         node: &NodeInfo,
     ) -> Result<(), AdmissionFailure> {
-        let failed = |plugin: &str, why: &str| AdmissionFailure {
+        let failed = |plugin: &str, message: &str| AdmissionFailure {
             reason: plugin.into(),
-            message: format!("Predicate {plugin} failed: {why}"),
+            message: format!("Predicate {plugin} failed: {message}"),
         };
+
         let state = CycleState::new(key, pod, &self.cache);
-        let asked = |name| matches!(name, "NodeAffinity" | "NodePorts");
-        run_filters(&state, node, |row| row.filter.filter(|_| asked(row.name))).map_err(
-            |rejection| {
+        let is_checked = |name| matches!(name, "NodeAffinity" | "NodePorts");
+        run_filters(&state, node, |plugin| plugin.filter.filter(|_| is_checked(plugin.name)))
+            .map_err(|rejection| {
                 failed(PLUGINS[rejection.plugin].name, &rejection.status.reasons.join(", "))
-            },
-        )?;
+            })?;
+
         let evicts = |taint: &&_| pod.is_evicted_by(taint);
         match node.node.taints.iter().find(evicts) {
             Some(_) => Err(failed("TaintToleration", "node(s) had untolerated taint(s)")),

@@ -97,11 +97,12 @@ impl SharedResults {
     }
 }
 
-fn run_plugins(state: &CycleState<'_>, at: NodeIndex) -> Result<[i64; SCORES], Rejection> {
-    let node = state.cache.node(at);
-    run_filters(state, node, |row| row.filter)?;
+fn run_plugins(state: &CycleState<'_>, index: NodeIndex) -> Result<[i64; SCORES], Rejection> {
+    let node = state.cache.node(index);
+    run_filters(state, node, |plugin| plugin.filter)?;
+
     let mut scores = [0; SCORES];
-    let scorers = PLUGINS.iter().filter_map(|row| row.score);
+    let scorers = PLUGINS.iter().filter_map(|plugin| plugin.score);
     scores.iter_mut().zip(scorers).for_each(|(to, score)| *to = score(state, node));
     Ok(scores)
 }
@@ -134,16 +135,16 @@ impl SchedulingAlgorithm {
         key: &ObjectKey,
         pod: &PodInfo,
         cache: &Cache,
-        conversation: &ExtenderResponses,
+        extender_responses: &ExtenderResponses,
     ) -> Result<NodeIndex, Unplaced> {
         let start = self.next_start;
-        let found = self.find(key, pod, cache, conversation);
-        if let Some(interruption) = conversation.interruption() {
+        let result = self.find(key, pod, cache, extender_responses);
+        if let Some(interruption) = extender_responses.interruption() {
             // The next attempt must consider the same nodes.
             self.next_start = start;
             return Err(Unplaced::Interrupted(interruption));
         }
-        found.map_err(Unplaced::Unfit)
+        result.map_err(Unplaced::Unfit)
     }
 
     fn find(
@@ -151,26 +152,29 @@ impl SchedulingAlgorithm {
         key: &ObjectKey,
         pod: &PodInfo,
         cache: &Cache,
-        conversation: &ExtenderResponses,
+        extender_responses: &ExtenderResponses,
     ) -> Result<NodeIndex, Arc<FitError>> {
         if cache.len() == 0 {
             return Err(Arc::new(FitError::no_nodes()));
         }
+
         let mut shared = self.take_shared(pod, cache);
         let generation = cache.generation();
-        let known = shared.failure.as_ref().filter(|failure| {
+        let cached_failure = shared.failure.as_ref().filter(|failure| {
             let same = failure.info == pod.id && failure.generation == generation;
             same && cache.nominated_node(key).is_none()
         });
-        let found = match known {
+        let result = match cached_failure {
             Some(failure) => Err(failure.error.clone()),
             None => {
                 let mut state = CycleState::new(key, pod, cache);
-                state.conversation = Some(conversation).filter(|_| !cache.extenders.is_empty());
+                state.conversation =
+                    Some(extender_responses).filter(|_| !cache.extenders.is_empty());
                 self.search(&state, &mut shared)
             }
         };
-        if let Err(error) = &found {
+
+        if let Err(error) = &result {
             let failure = Failure { info: pod.id, generation, error: error.clone() };
             // A result with a nomination or victims is specific to this Pod.
             let shareable =
@@ -178,7 +182,7 @@ impl SchedulingAlgorithm {
             shared.failure = shareable.then_some(failure);
         }
         self.shared.insert(pod.meta.signature, shared);
-        found
+        result
     }
 
     fn take_shared(&mut self, pod: &PodInfo, cache: &Cache) -> SharedResults {
@@ -187,8 +191,11 @@ impl SchedulingAlgorithm {
         if self.shared.len() >= MAX_SIGNATURES {
             let oldest = self.shared.iter().min_by_key(|(_, shared)| shared.last_used);
             let oldest = oldest.map(|(signature, _)| *signature);
-            oldest.and_then(|signature| self.shared.remove(&signature));
+            if let Some(signature) = oldest {
+                self.shared.remove(&signature);
+            }
         }
+
         shared.last_used = self.cycles;
         if core::mem::replace(&mut shared.epoch, cache.epoch()) != cache.epoch() {
             shared.nodes.clear();
@@ -205,7 +212,7 @@ impl SchedulingAlgorithm {
         let named = match pre_filter(state) {
             Ok(named) => named,
             Err(Rejection { plugin, status }) => {
-                let why = alloc::format!("{}.", status.reasons.join(", "));
+                let message = alloc::format!("{}.", status.reasons.join(", "));
                 // Preemption cannot help. Only DynamicResources has a PostFilter to run.
                 let post_filter = match PLUGINS[plugin].name {
                     "DynamicResources" => self.post_filter(state, &[]),
@@ -215,9 +222,15 @@ impl SchedulingAlgorithm {
                     },
                 };
                 let plugins = PluginSet::of(plugin);
-                return Err(Arc::new(FitError::new(state.cache.len(), &why, plugins, post_filter)));
+                return Err(Arc::new(FitError::new(
+                    state.cache.len(),
+                    &message,
+                    plugins,
+                    post_filter,
+                )));
             }
         };
+
         let candidates: Vec<NodeIndex>;
         let nodes = match &named {
             Some(named) => {
@@ -227,14 +240,16 @@ impl SchedulingAlgorithm {
             }
             None => state.cache.order(),
         };
+
         let mut search = Search::new(state, shared);
         // Try the nominated node first: it is most likely the only one that fits.
         let nominated = state.cache.nominated_node(state.key);
-        if let Some(at) = nominated.filter(|at| nodes.contains(at) && search.feasible(*at))
-            && !search.pass_extenders(Vec::from([at]), true).is_empty()
+        if let Some(node) = nominated.filter(|node| nodes.contains(node) && search.feasible(*node))
+            && !search.pass_extenders(Vec::from([node]), true).is_empty()
         {
-            return Ok(at);
+            return Ok(node);
         }
+
         let feasible = self.find_feasible(&mut search, nodes);
         let feasible = search.pass_extenders(feasible, false);
         if feasible.is_empty() {
@@ -247,16 +262,18 @@ impl SchedulingAlgorithm {
         let percentage = search.state.profile().percentage_of_nodes;
         let enough = num_feasible_nodes_to_find(nodes.len(), percentage);
         let mut feasible = Vec::with_capacity(enough);
+
         let (before, after) = nodes.split_at(self.next_start % nodes.len().max(1));
-        for at in after.iter().chain(before) {
+        for node in after.iter().chain(before) {
             self.next_start += 1;
-            if search.feasible(*at) {
-                feasible.push(*at);
+            if search.feasible(*node) {
+                feasible.push(*node);
                 if feasible.len() == enough {
                     break;
                 }
             }
         }
+
         self.next_start %= search.state.cache.len();
         feasible
     }
@@ -271,20 +288,25 @@ impl SchedulingAlgorithm {
         if let [only] = feasible {
             return *only;
         }
+
         let mut totals = alloc::vec![0; feasible.len()];
         run_scores(state, shared, feasible, |plugin, scores| {
             let weight = state.profile().weights[plugin];
             totals.iter_mut().zip(scores).for_each(|(total, score)| *total += weight * score);
         });
-        if let Some(conversation) = state.conversation {
-            let more = conversation.prioritize(state, feasible);
-            totals.iter_mut().zip(more).for_each(|(total, more)| *total += more);
+        if let Some(responses) = state.conversation {
+            let extender_score = responses.prioritize(state, feasible);
+            totals
+                .iter_mut()
+                .zip(extender_score)
+                .for_each(|(total, extender_score)| *total += extender_score);
         }
+
         let best = totals.iter().copied().max().unwrap_or(0);
         let ties = totals.iter().filter(|total| **total == best).count() as u64;
         let chosen = (self.random.draw() % ties.max(1)) as usize;
-        let mut best = feasible.iter().zip(&totals).filter(|(_, total)| **total == best);
-        best.nth(chosen).map_or(feasible[0], |(at, _)| *at)
+        let mut winners = feasible.iter().zip(&totals).filter(|(_, total)| **total == best);
+        winners.nth(chosen).map_or(feasible[0], |(node, _)| *node)
     }
 
     fn diagnose(
@@ -293,9 +315,10 @@ impl SchedulingAlgorithm {
         nodes: &[NodeIndex],
         named: Option<&NamedNodes>,
     ) -> FitError {
-        let all = search.state.cache.len();
-        let rejections = nodes.iter().filter_map(|at| Some((*at, search.rejection(*at)?)));
+        let node_count = search.state.cache.len();
+        let rejections = nodes.iter().filter_map(|node| Some((*node, search.rejection(*node)?)));
         let rejections: Vec<(NodeIndex, &Rejection)> = rejections.collect();
+
         let mut plugins = PluginSet::default();
         for (_, rejection) in &rejections {
             match rejection.plugin {
@@ -304,20 +327,27 @@ impl SchedulingAlgorithm {
                 plugin => plugins.insert(plugin),
             }
         }
-        let mut statuses: Vec<&Status> = rejections.iter().map(|(_, r)| &r.status).collect();
+
+        let mut statuses: Vec<&Status> =
+            rejections.iter().map(|(_, rejection)| &rejection.status).collect();
         let others;
         if let Some(NamedNodes { plugin, .. }) = named {
             plugins.insert(*plugin);
             let name = PLUGINS[*plugin].name;
             others =
                 Status::unresolvable(alloc::format!("node(s) didn't satisfy plugin(s) [{name}]"));
-            statuses.resize(all, &others);
+            statuses.resize(node_count, &others);
         }
-        let codes: Vec<_> = rejections.iter().map(|(at, r)| (*at, r.status.code)).collect();
+
+        let codes: Vec<_> =
+            rejections.iter().map(|(node, rejection)| (*node, rejection.status.code)).collect();
         let post_filter = self.post_filter(search.state, &codes);
         let reasons = statuses.iter().flat_map(|status| &status.reasons).map(|reason| &**reason);
         let deallocation = dynamic_resources::deallocation(search.state);
-        FitError { deallocation, ..FitError::new(all, &histogram(reasons), plugins, post_filter) }
+        FitError {
+            deallocation,
+            ..FitError::new(node_count, &histogram(reasons), plugins, post_filter)
+        }
     }
 
     fn post_filter(
@@ -329,7 +359,8 @@ impl SchedulingAlgorithm {
         if !state.profile().preempts {
             return PostFilterResult { nomination: Nomination::None, message: String::new() };
         }
-        let mut post_filters = PLUGINS.iter().filter_map(|row| row.post_filter);
+
+        let mut post_filters = PLUGINS.iter().filter_map(|plugin| plugin.post_filter);
         let post_filter = post_filters.next().expect("DefaultPreemption is one");
         let mut result = post_filter(state, nodes, random);
         if !result.message.is_empty() {
@@ -349,28 +380,29 @@ impl SchedulingAlgorithm {
     }
 }
 
-/// Calls `tell` with each plugin's scores for the feasible nodes, in 0..=100.
+/// Calls `report` with each plugin's scores for the feasible nodes, in 0..=100.
 fn run_scores(
     state: &CycleState<'_>,
     shared: &SharedResults,
     feasible: &[NodeIndex],
-    mut tell: impl FnMut(usize, &[i64]),
+    mut report: impl FnMut(usize, &[i64]),
 ) {
     let mut scores = Vec::with_capacity(feasible.len());
-    let scorers = PLUGINS.iter().enumerate().filter(|(_, row)| row.score.is_some());
-    for (at, (plugin, row)) in scorers.enumerate() {
+    let scorers = PLUGINS.iter().enumerate().filter(|(_, hooks)| hooks.score.is_some());
+    for (column, (plugin, hooks)) in scorers.enumerate() {
         scores.clear();
-        scores.extend(feasible.iter().map(|node| shared.score(*node, at)));
-        if let Some(normalize) = row.normalize_score {
+        scores.extend(feasible.iter().map(|node| shared.score(*node, column)));
+        if let Some(normalize) = hooks.normalize_score {
             normalize(&mut scores);
         }
-        tell(plugin, &scores);
+        report(plugin, &scores);
     }
-    for (plugin, row) in PLUGINS.iter().enumerate() {
+
+    for (plugin, hooks) in PLUGINS.iter().enumerate() {
         if state.profile().weights[plugin] > 0
-            && let Some(scores) = row.cluster_score.and_then(|score| score(state, feasible))
+            && let Some(scores) = hooks.cluster_score.and_then(|score| score(state, feasible))
         {
-            tell(plugin, &scores);
+            report(plugin, &scores);
         }
     }
 }
@@ -387,19 +419,19 @@ struct Search<'a> {
 impl<'a> Search<'a> {
     fn new(state: &'a CycleState<'a>, shared: &'a mut SharedResults) -> Self {
         let has_cluster_filters =
-            PLUGINS.iter().any(|row| row.cluster_filter.is_some() && !(row.skips)(state));
+            PLUGINS.iter().any(|plugin| plugin.cluster_filter.is_some() && !(plugin.skips)(state));
         Self { state, shared, has_cluster_filters, rejected: BTreeMap::new() }
     }
 
-    fn feasible(&mut self, at: NodeIndex) -> bool {
+    fn feasible(&mut self, node: NodeIndex) -> bool {
         let cache = self.state.cache;
-        let feasible = self.shared.feasible(self.state, at);
-        let verdict = match cache.nominator.on_node(at).next() {
-            Some(_) => DryRun::new(self.state, at).filter(),
+        let feasible = self.shared.feasible(self.state, node);
+        let verdict = match cache.nominator.on_node(node).next() {
+            Some(_) => DryRun::new(self.state, node).filter(),
             None if !feasible || !self.has_cluster_filters => return feasible,
-            None => run_filters(self.state, cache.node(at), |row| row.cluster_filter),
+            None => run_filters(self.state, cache.node(node), |plugin| plugin.cluster_filter),
         };
-        verdict.map_err(|rejection| self.rejected.insert(at, rejection)).is_ok()
+        verdict.map_err(|rejection| self.rejected.insert(node, rejection)).is_ok()
     }
 
     /// Filters the nodes through the extenders.
@@ -426,18 +458,21 @@ pub(crate) struct NamedNodes {
 }
 
 pub(crate) fn pre_filter(state: &CycleState<'_>) -> Result<Option<NamedNodes>, Rejection> {
-    let mut all: Option<NamedNodes> = None;
-    for (plugin, row) in PLUGINS.iter().enumerate() {
-        let Some(pre_filter) = row.pre_filter else { continue };
+    let mut allowed: Option<NamedNodes> = None;
+    for (plugin, hooks) in PLUGINS.iter().enumerate() {
+        let Some(pre_filter) = hooks.pre_filter else { continue };
         if !state.profile().filters.contains(plugin) {
             continue;
         }
+
         let names = pre_filter(state).map_err(|status| Rejection { plugin, status })?;
-        all = match (all, names) {
-            (Some(all), Some(names)) => Some(NamedNodes { names: &all.names & &names, plugin }),
+        allowed = match (allowed, names) {
+            (Some(allowed), Some(names)) => {
+                Some(NamedNodes { names: &allowed.names & &names, plugin })
+            }
             (None, Some(names)) => Some(NamedNodes { names, plugin }),
-            (all, None) => all,
+            (allowed, None) => allowed,
         };
     }
-    Ok(all)
+    Ok(allowed)
 }

@@ -144,16 +144,18 @@ impl Cache {
     }
 
     fn slot(&mut self, name: &str) -> NodeIndex {
-        if let Some(at) = self.by_name.get(name) {
-            return *at;
+        if let Some(index) = self.by_name.get(name) {
+            return *index;
         }
+
         let name = self.strings.intern(name);
         let node = NodeInfo::new(Node::unknown(name.clone()));
         let slot = Slot { info: node, pods: BTreeSet::new(), present: false };
-        let at = match self.free.pop() {
-            Some(at) => {
-                self.slots[at] = slot;
-                at
+
+        let index = match self.free.pop() {
+            Some(index) => {
+                self.slots[index] = slot;
+                index
             }
             None => {
                 self.slots.push(slot);
@@ -161,8 +163,8 @@ impl Cache {
                 self.slots.len() - 1
             }
         };
-        self.by_name.insert(name, at);
-        at
+        self.by_name.insert(name, index);
+        index
     }
 
     fn release(&mut self, at: NodeIndex) {
@@ -177,20 +179,22 @@ impl Cache {
     /// Adds or updates a Node.
     pub(crate) fn update_node(&mut self, bytes: &[u8]) -> Option<(NodeIndex, NodeChange)> {
         let node = Node::read(bytes, &mut self.strings, &mut self.resources)?;
-        let at = self.slot(&node.name);
-        let slot = &mut self.slots[at];
+        let index = self.slot(&node.name);
+        let slot = &mut self.slots[index];
         let was_present = core::mem::replace(&mut slot.present, true);
         if was_present && *slot.info.node == node {
-            return Some((at, NodeChange::Unchanged));
+            return Some((index, NodeChange::Unchanged));
         }
+
         let old = core::mem::replace(&mut slot.info.node, Arc::new(node));
-        self.touch(at);
-        self.order_is_stale |= !was_present || old.zone() != self.slots[at].info.node.zone();
-        if !was_present || old.images != self.slots[at].info.node.images {
-            self.count_images(&old, Some(at));
+        self.touch(index);
+        self.order_is_stale |= !was_present || old.zone() != self.slots[index].info.node.zone();
+        if !was_present || old.images != self.slots[index].info.node.images {
+            self.count_images(&old, Some(index));
         }
+
         let change = if was_present { NodeChange::Updated(old) } else { NodeChange::Added };
-        Some((at, change))
+        Some((index, change))
     }
 
     pub(crate) fn remove_node(&mut self, name: &str) -> Option<Arc<Node>> {
@@ -226,16 +230,19 @@ impl Cache {
         if !core::mem::take(&mut self.order_is_stale) {
             return;
         }
+
+        // Interleave the zones: round n has the n-th node of each zone.
         let mut zones: BTreeMap<(&str, &str), usize> = BTreeMap::new();
-        let present = self.by_name.values().filter(|at| self.slots[**at].present);
-        let numbered = present.map(|at| {
-            let round = zones.entry(self.slots[*at].info.node.zone()).or_default();
+        let present = self.by_name.values().filter(|index| self.slots[**index].present);
+        let numbered = present.map(|index| {
+            let round = zones.entry(self.slots[*index].info.node.zone()).or_default();
             *round += 1;
-            (*round, *at)
+            (*round, *index)
         });
         let mut numbered: Vec<(usize, NodeIndex)> = numbered.collect();
+
         numbered.sort_by_key(|(round, _)| *round);
-        self.order = numbered.into_iter().map(|(_, at)| at).collect();
+        self.order = numbered.into_iter().map(|(_, index)| index).collect();
     }
 
     /// The uid of a bound or assumed Pod.
@@ -296,16 +303,18 @@ impl Cache {
             node: 0,
             assumed: false,
         };
-        if let Some(known) = self.pods.get_mut(&key)
-            && *self.slots[known.node].info.node.name == *node
-            && known.info.id == pod.info.id
+
+        if let Some(cached) = self.pods.get_mut(&key)
+            && *self.slots[cached.node].info.node.name == *node
+            && cached.info.id == pod.info.id
         {
             // The watch may lag behind an eviction.
-            pod.termination = known.termination;
-            pod.node = known.node;
-            *known = pod;
+            pod.termination = cached.termination;
+            pod.node = cached.node;
+            *cached = pod;
             return self.terminate(&key, termination);
         }
+
         let old = self.remove_pod(&key);
         pod.node = self.slot(node);
         self.insert(Arc::new(key), pod);

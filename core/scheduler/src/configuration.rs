@@ -52,22 +52,25 @@ impl Configuration {
         if tree["kind"] != "KubeSchedulerConfiguration" {
             return Err("not a KubeSchedulerConfiguration".to_string());
         }
+
         let File { extenders } = File::deserialize(file).map_err(|error| error.to_string())?;
         known_fields::check(tree)?;
         let extenders = Extender::check_all(extenders.unwrap_or_default())?;
+
         let mut profiles: Vec<Profile> = Vec::new();
         let none = Vec::new();
-        for (at, profile) in tree["profiles"].as_array().unwrap_or(&none).iter().enumerate() {
-            let at = format!("profiles[{at}]");
-            let profile = Profile::read(profile, &at)?;
+        for (index, profile) in tree["profiles"].as_array().unwrap_or(&none).iter().enumerate() {
+            let path = format!("profiles[{index}]");
+            let profile = Profile::read(profile, &path)?;
             if profiles.iter().any(|other| other.name == profile.name) {
-                return Err(format!("{at}.schedulerName: {:?} stands twice", profile.name));
+                return Err(format!("{path}.schedulerName: {:?} stands twice", profile.name));
             }
             profiles.push(profile);
         }
         if profiles.is_empty() {
             profiles.push(Profile::new(DEFAULT_SCHEDULER));
         }
+
         let percentage = tree["percentageOfNodesToScore"].as_u64();
         let ignored = extenders.iter().flat_map(Extender::ignored_resources);
         let ignored: Vec<String> = ignored.map(ToString::to_string).collect();
@@ -77,6 +80,7 @@ impl Configuration {
                 profile.ignored_resources.clone_from(&ignored);
             }
         }
+
         Ok(Self { profiles, extenders, backoff: backoff(tree)? })
     }
 }

@@ -85,17 +85,22 @@ pub(crate) fn pods_to_preempt<'a>(
         .iter()
         .map(|lacking| (lacking.id, lacking.requested - (lacking.capacity - lacking.used)));
     let wanted: Vec<Requirement> = wanted.collect();
+
     let missing = without(&wanted, &pods);
     if !missing.is_empty() {
         let list = missing.iter().map(|(id, q)| format!("(res: {}, q: {q}), ", names.name(*id)));
         let list: String = list.collect();
         return Err(format!("no set of running pods found to reclaim resources: [{list}]"));
     }
-    let of = |class| pods.iter().copied().filter(|pod| pod.class == class).collect::<Vec<_>>();
-    let best_effort = of(QosClass::BestEffort);
-    let burstable = of(QosClass::Burstable);
+
+    let of_class =
+        |class| pods.iter().copied().filter(|pod| pod.class == class).collect::<Vec<_>>();
+    let best_effort = of_class(QosClass::BestEffort);
+    let burstable = of_class(QosClass::Burstable);
+
+    // Each class gives up only what preempting all lower classes could not free.
     let lower = [best_effort.clone(), burstable.clone()].concat();
-    let guaranteed = choose(of(QosClass::Guaranteed), without(&wanted, &lower));
+    let guaranteed = choose(of_class(QosClass::Guaranteed), without(&wanted, &lower));
     let others = [best_effort.clone(), guaranteed.clone()].concat();
     let burstable = choose(burstable, without(&wanted, &others));
     let others = [burstable, guaranteed].concat();

@@ -132,7 +132,7 @@ struct VolumeNodeResources {
 impl From<NodeObject> for CsiNode {
     fn from(object: NodeObject) -> Self {
         let drivers = object.spec.drivers.into_iter().flatten();
-        let limits = drivers.filter_map(|own| Some((own.name, own.allocatable?.count?)));
+        let limits = drivers.filter_map(|driver| Some((driver.name, driver.allocatable?.count?)));
         Self { volume_limits: limits.collect() }
     }
 }

@@ -232,9 +232,9 @@ impl DraManager {
 
     /// The ResourceClaim that was created for a Pod's extended resources.
     pub(crate) fn extended_claim(&self, pod: &ObjectKey) -> Option<(&ObjectKey, &ResourceClaim)> {
-        let all = self.claims.range(ObjectKey::new(&*pod.namespace, "")..);
-        let mut all = all.take_while(|(key, _)| key.namespace == pod.namespace);
-        all.find(|(_, claim)| claim.extended_for.as_deref() == Some(&*pod.name))
+        let claims = self.claims.range(ObjectKey::new(&*pod.namespace, "")..);
+        let mut claims = claims.take_while(|(key, _)| key.namespace == pod.namespace);
+        claims.find(|(_, claim)| claim.extended_for.as_deref() == Some(&*pod.name))
     }
 
     /// Whether a DeviceClass provides an extended resource.

@@ -52,6 +52,6 @@ impl<'a> DryRun<'a> {
     }
 
     fn run(&self) -> Result<(), Rejection> {
-        run_filters(&self.state, &self.node, |row| row.filter.or(row.cluster_filter))
+        run_filters(&self.state, &self.node, |plugin| plugin.filter.or(plugin.cluster_filter))
     }
 }

@@ -59,10 +59,12 @@ impl Scheduler {
         let cache = &mut self.cache;
         let pod = Pod::read(pod, 0, &cache.profiles, &mut self.infos, &mut cache.resources);
         let pod = pod.ok_or_else(|| String::from("not a Pod"))?;
+
         let state = CycleState::new(&pod.key, &pod.info, &self.cache);
         let named = pre_filter(&state).map_err(|Rejection { status, .. }| {
             status.reasons.iter().map(|reason| &**reason).collect::<Vec<_>>().join(", ")
         })?;
+
         let mut names: Vec<&str> = self.cache.node_names().map(|name| &**name).collect();
         names.sort_unstable();
         let nodes = names.into_iter().filter_map(|name| {
@@ -84,12 +86,12 @@ fn objections(
         plugin: PLUGINS[named.plugin].name,
         reason: "node(s) didn't match Pod's node affinity/selector".into(),
     });
-    unnamed.into_iter().chain(PLUGINS.iter().flat_map(|row| plugin(state, node, row))).collect()
+    unnamed.into_iter().chain(PLUGINS.iter().flat_map(|hooks| plugin(state, node, hooks))).collect()
 }
 
 /// One plugin's objections to a node.
-fn plugin(state: &CycleState<'_>, node: &NodeInfo, row: &Plugin) -> Vec<Objection> {
-    match row.name {
+fn plugin(state: &CycleState<'_>, node: &NodeInfo, hooks: &Plugin) -> Vec<Objection> {
+    match hooks.name {
         "NodeResourcesFit" => {
             let lacking = lacking(state, node).into_iter();
             let objections = lacking.map(|lacking| {
@@ -110,7 +112,7 @@ fn plugin(state: &CycleState<'_>, node: &NodeInfo, row: &Plugin) -> Vec<Objectio
             taints.map(|taint| Objection::UntoleratedTaint(taint.to_string())).collect()
         }
         plugin => {
-            let filters = [row.filter, row.cluster_filter].into_iter().flatten();
+            let filters = [hooks.filter, hooks.cluster_filter].into_iter().flatten();
             let reasons = filters.filter_map(|filter| filter(state, node).err());
             let reasons = reasons.flat_map(|status| status.reasons);
             reasons.map(|reason| Objection::Rejection { plugin, reason: reason.into() }).collect()

@@ -78,20 +78,21 @@ fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
 
 impl Extender {
     /// Validates the extenders of a configuration, and moves the ignorable ones to the end.
-    pub(crate) fn check_all(mut all: Vec<Self>) -> Result<Vec<Self>, String> {
-        for (at, extender) in all.iter().enumerate() {
+    pub(crate) fn check_all(mut extenders: Vec<Self>) -> Result<Vec<Self>, String> {
+        for (index, extender) in extenders.iter().enumerate() {
             if extender.url_prefix.is_empty() {
-                return Err(format!("extenders[{at}].urlPrefix: is required"));
+                return Err(format!("extenders[{index}].urlPrefix: is required"));
             }
             if !extender.prioritize_verb.is_empty() && extender.weight <= 0 {
-                return Err(format!("extenders[{at}].weight: must be positive"));
+                return Err(format!("extenders[{index}].weight: must be positive"));
             }
         }
-        if all.iter().filter(|one| !one.bind_verb.is_empty()).count() > 1 {
+
+        if extenders.iter().filter(|it| !it.bind_verb.is_empty()).count() > 1 {
             return Err("extenders: only one can bind".into());
         }
-        all.sort_by_key(|extender| extender.ignorable);
-        Ok(all)
+        extenders.sort_by_key(|extender| extender.ignorable);
+        Ok(extenders)
     }
 
     /// The extended resources that the scheduler ignores, because the extender manages them.
@@ -207,6 +208,7 @@ impl ExtenderCall {
                     let pods: Value = pods.collect();
                     (node.clone(), json!({"Pods": pods, "NumPDBViolations": violations}))
                 });
+
                 let field =
                     if self.is_terse { "NodeNameToMetaVictims" } else { "NodeNameToVictims" };
                 json!({"Pod": pod(), field: victims.collect::<Value>()})
@@ -265,19 +267,21 @@ impl ExtenderResponses {
         mut subject: Subject,
         mut take: impl FnMut(&Extender, &Value, Subject) -> Result<Subject, String>,
     ) {
-        for (extender, own) in state.cache.extenders.iter().enumerate() {
+        for (extender, config) in state.cache.extenders.iter().enumerate() {
             if self.interruption.borrow().is_some() {
                 return;
             }
-            let verb = own.verb(topic);
-            let is_over = match &subject {
+
+            let verb = config.verb(topic);
+            let has_no_nodes = match &subject {
                 Subject::Nodes(nodes) => nodes.is_empty(),
                 Subject::Victims(nodes) => nodes.is_empty(),
                 Subject::Node(_) => false,
             };
-            if is_over || verb.is_empty() || !own.is_interested(state.pod, state.cache) {
+            if has_no_nodes || verb.is_empty() || !config.is_interested(state.pod, state.cache) {
                 continue;
             }
+
             let Some(answer) = self.answers.get(&(extender, topic)) else {
                 let call = ExtenderCall {
                     extender,
@@ -286,19 +290,20 @@ impl ExtenderResponses {
                     uid: self.uid.clone(),
                     topic,
                     subject,
-                    is_terse: own.node_cache_capable,
+                    is_terse: config.node_cache_capable,
                 };
                 *self.interruption.borrow_mut() = Some(Interruption::Question(Box::new(call)));
                 return;
             };
-            let taken = answer.as_ref().map_err(Clone::clone);
-            let taken = taken.and_then(|answer| take(own, answer, subject.clone()));
-            match taken {
+
+            let result = answer.as_ref().map_err(Clone::clone);
+            let result = result.and_then(|answer| take(config, answer, subject.clone()));
+            match result {
                 Ok(next) => subject = next,
                 // A failure of Prioritize is always ignorable.
-                Err(_) if own.ignorable || topic == Topic::Prioritize => {}
-                Err(why) => {
-                    *self.interruption.borrow_mut() = Some(Interruption::Failure(why));
+                Err(_) if config.ignorable || topic == Topic::Prioritize => {}
+                Err(error) => {
+                    *self.interruption.borrow_mut() = Some(Interruption::Failure(error));
                     return;
                 }
             }
@@ -312,46 +317,51 @@ impl ExtenderResponses {
         nodes: &[NodeIndex],
         is_nominated: bool,
     ) -> Vec<Option<Status>> {
-        let name = |at: &NodeIndex| state.cache.node(*at).node.name.to_string();
+        let name = |index: &NodeIndex| state.cache.node(*index).node.name.to_string();
         let mut refused: BTreeMap<String, Status> = BTreeMap::new();
         let topic = if is_nominated { Topic::Nominated } else { Topic::Filter };
         let subject = Subject::Nodes(nodes.iter().map(name).collect());
+
         self.ask(state, topic, subject, |_, answer, subject| {
             let error = field(answer, "Error").as_str().unwrap_or_default();
-            let Subject::Nodes(asked) = subject else { return Ok(subject) };
+            let Subject::Nodes(offered) = subject else { return Ok(subject) };
             if !error.is_empty() {
                 return Err(error.into());
             }
+
             let passed = passed(answer);
-            let (left, gone): (Vec<_>, Vec<_>) =
-                asked.into_iter().partition(|name| passed.contains(&**name));
-            for name in gone {
-                let why = |list| field(field(answer, list), &name).as_str().map(String::from);
-                let status = match (why("FailedAndUnresolvableNodes"), why("FailedNodes")) {
-                    (Some(why), _) => Status::unresolvable(why),
-                    (None, Some(why)) => Status::unschedulable(why),
-                    (None, None) => Status { reasons: Vec::new(), ..Status::unresolvable("") },
-                };
+            let (remaining, failed): (Vec<_>, Vec<_>) =
+                offered.into_iter().partition(|name| passed.contains(&**name));
+            for name in failed {
+                let reason_in = |list| field(field(answer, list), &name).as_str().map(String::from);
+                let status =
+                    match (reason_in("FailedAndUnresolvableNodes"), reason_in("FailedNodes")) {
+                        (Some(reason), _) => Status::unresolvable(reason),
+                        (None, Some(reason)) => Status::unschedulable(reason),
+                        (None, None) => Status { reasons: Vec::new(), ..Status::unresolvable("") },
+                    };
                 refused.insert(name, status);
             }
-            Ok(Subject::Nodes(left))
+            Ok(Subject::Nodes(remaining))
         });
-        nodes.iter().map(|at| refused.remove(&*state.cache.node(*at).node.name)).collect()
+
+        nodes.iter().map(|index| refused.remove(&*state.cache.node(*index).node.name)).collect()
     }
 
     /// The extenders' weighted scores of the nodes.
     pub(crate) fn prioritize(&self, state: &CycleState<'_>, nodes: &[NodeIndex]) -> Vec<i64> {
-        let name = |at: &NodeIndex| state.cache.node(*at).node.name.to_string();
+        let name = |index: &NodeIndex| state.cache.node(*index).node.name.to_string();
         let names: Vec<String> = nodes.iter().map(name).collect();
         let mut totals = alloc::vec![0; nodes.len()];
         let subject = Subject::Nodes(names.clone());
+
         self.ask(state, Topic::Prioritize, subject, |extender, answer, subject| {
             for entry in answer.as_array().into_iter().flatten() {
                 let host = field(entry, "Host").as_str();
-                let at = names.iter().position(|name| Some(&**name) == host);
+                let index = names.iter().position(|name| Some(&**name) == host);
                 let score = field(entry, "Score").as_i64().unwrap_or(0);
-                if let Some(at) = at {
-                    totals[at] +=
+                if let Some(index) = index {
+                    totals[index] +=
                         score * extender.weight * (MAX_NODE_SCORE / MAX_EXTENDER_PRIORITY);
                 }
             }
@@ -366,7 +376,7 @@ impl ExtenderResponses {
         state: &CycleState<'_>,
         candidates: BTreeMap<String, NodeVictims>,
     ) -> BTreeMap<String, NodeVictims> {
-        let mut left = candidates.clone();
+        let mut remaining = candidates.clone();
         self.ask(state, Topic::Preempt, Subject::Victims(candidates), |extender, answer, _| {
             let nodes = field(answer, "NodeNameToMetaVictims").as_object();
             let mut next = BTreeMap::new();
@@ -375,6 +385,7 @@ impl ExtenderResponses {
                 let pods = pods.map(|pod| field(pod, "UID").as_str().unwrap_or_default());
                 let pods =
                     pods.map(|uid| on_node(state, node, uid)).collect::<Result<Vec<_>, _>>()?;
+
                 if pods.is_empty() && extender.ignorable {
                     continue;
                 }
@@ -384,10 +395,11 @@ impl ExtenderResponses {
                 let violations = field(victims, "NumPDBViolations").as_i64().unwrap_or(0);
                 next.insert(node.to_string(), NodeVictims { pods, violations });
             }
-            left = next.clone();
+
+            remaining = next.clone();
             Ok(Subject::Victims(next))
         });
-        left
+        remaining
     }
 }
 
@@ -417,12 +429,13 @@ pub(crate) fn binding(
     (pod, uid, info): (&ObjectKey, &str, &PodInfo),
     node: &str,
 ) -> Option<ExtenderCall> {
-    let mut all = cache.extenders.iter().enumerate();
-    let (extender, own) =
-        all.find(|(_, own)| !own.bind_verb.is_empty() && own.is_interested(info, cache))?;
+    let mut extenders = cache.extenders.iter().enumerate();
+    let (extender, config) = extenders
+        .find(|(_, config)| !config.bind_verb.is_empty() && config.is_interested(info, cache))?;
+
     Some(ExtenderCall {
         extender,
-        verb: own.bind_verb.clone(),
+        verb: config.bind_verb.clone(),
         pod: pod.clone(),
         uid: uid.into(),
         topic: Topic::Bind,

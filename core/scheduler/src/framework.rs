@@ -79,6 +79,7 @@ impl<'a> CycleState<'a> {
         let volumes = volume_restrictions::PreFilterState::new(pod, cache);
         let device_steps = Cell::new(cache.profiles.get(pod.meta.profile).device_steps);
         let has_misplaced_claim = Cell::new(false);
+
         Self {
             key,
             pod,
@@ -243,11 +244,11 @@ pub(crate) fn run_filters(
     node: &NodeInfo,
     of: impl Fn(&Plugin) -> Option<Filter>,
 ) -> Result<(), Rejection> {
-    for (plugin, row) in PLUGINS.iter().enumerate() {
+    for (plugin, hooks) in PLUGINS.iter().enumerate() {
         if !state.profile().filters.contains(plugin) {
             continue;
         }
-        if let Some(filter) = of(row) {
+        if let Some(filter) = of(hooks) {
             filter(state, node).map_err(|status| Rejection { plugin, status })?;
         }
     }

@@ -29,29 +29,36 @@ const MAX_ERRORS: usize = 100;
 /// Fails with a line for each unknown field. Extenders are checked when they are decoded.
 pub(crate) fn check(tree: &Value) -> Result<(), String> {
     let mut errors = Vec::new();
-    let mut check = |tree: &Value, at: &str, known: &str| {
+    let mut check_fields = |tree: &Value, path: &str, known: &str| {
         let names = tree.as_object().into_iter().flatten().map(|(name, _)| name);
         let unknown = names.filter(|name| !known.split(' ').any(|known| known == *name));
         let unknown = unknown.take(MAX_ERRORS - errors.len());
-        errors.extend(unknown.map(|name| message(at, name, known)));
+        errors.extend(unknown.map(|name| message(path, name, known)));
     };
-    check(tree, "", TOP);
+
+    check_fields(tree, "", TOP);
     for (index, profile) in items(&tree["profiles"]) {
-        let at = format!("profiles[{index}].");
-        check(profile, &at, PROFILE);
+        let path = format!("profiles[{index}].");
+        check_fields(profile, &path, PROFILE);
         for (point, set) in profile["plugins"].as_object().into_iter().flatten() {
-            check(set, &format!("{at}plugins.{point}."), "enabled disabled");
+            check_fields(set, &format!("{path}plugins.{point}."), "enabled disabled");
         }
+
         for (index, config) in items(&profile["pluginConfig"]) {
-            let Some((_, known)) = ARGS.iter().find(|row| config["name"] == row.0) else {
+            let Some((_, known)) = ARGS.iter().find(|(name, _)| config["name"] == *name) else {
                 continue;
             };
             let args = &config["args"];
-            let at = format!("{at}pluginConfig[{index}].args.");
-            check(args, &at, &format!("apiVersion kind {known}"));
-            check(&args["scoringStrategy"], &format!("{at}scoringStrategy."), SCORING_STRATEGY);
+            let path = format!("{path}pluginConfig[{index}].args.");
+            check_fields(args, &path, &format!("apiVersion kind {known}"));
+            check_fields(
+                &args["scoringStrategy"],
+                &format!("{path}scoringStrategy."),
+                SCORING_STRATEGY,
+            );
         }
     }
+
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
 

@@ -243,8 +243,10 @@ impl Listers {
         let workload = pod.controller.as_ref().and_then(|(kind, name)| {
             self.selectors.get(&(*kind, ObjectKey::new(&*pod.namespace, &**name)))
         });
-        let all = services.filter(|selector| selector.matches_map(&pod.labels)).chain(workload);
-        all.filter(|selector| !selector.is_empty()).collect()
+
+        let selectors =
+            services.filter(|selector| selector.matches_map(&pod.labels)).chain(workload);
+        selectors.filter(|selector| !selector.is_empty()).collect()
     }
 
     /// The budgets that an eviction of this Pod is charged to.
@@ -254,8 +256,8 @@ impl Listers {
         labels: &'a BTreeMap<String, String>,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a PodDisruptionBudget)> {
         let first = ObjectKey::new(&*pod.namespace, "");
-        let all = self.budgets.range(first..);
-        all.take_while(|(key, _)| key.namespace == pod.namespace).filter(|(_, budget)| {
+        let budgets = self.budgets.range(first..);
+        budgets.take_while(|(key, _)| key.namespace == pod.namespace).filter(|(_, budget)| {
             budget.selector.as_ref().is_some_and(|selector| selector.matches_map(labels))
                 && !budget.disrupted.contains(&pod.name)
         })

@@ -111,10 +111,12 @@ impl Node {
         let labels = metadata.labels.iter().map(|(key, value)| (intern(key), intern(value)));
         let labels = labels.collect();
         let topology = [HOSTNAME, ZONE].map(|key| metadata.labels.get(key).map(&mut intern));
+
         let taints = spec.taints.unwrap_or_default();
         let images = status.images.iter().flatten();
         let images = images.flat_map(|image| image.names.iter().map(move |name| (name, image)));
         let available = metadata.annotations.get(LOCAL_VOLUMES_AVAILABLE);
+
         Some(Self {
             local_volumes_available: available.and_then(|bytes| bytes.parse().ok()),
             images: images.map(|(name, image)| (intern(name), image.size_bytes)).collect(),

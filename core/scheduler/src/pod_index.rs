@@ -64,7 +64,7 @@ fn remove(index: &mut BTreeMap<String, BTreeSet<u64>>, name: &str, id: u64) {
 impl PodIndex {
     /// Adds Pods to a node's count, or subtracts them.
     pub(crate) fn count(&mut self, info: &Arc<PodInfo>, node: NodeIndex, change: PodCount) {
-        let alike = self.alike.entry(info.id).or_insert_with(|| {
+        let group = self.alike.entry(info.id).or_insert_with(|| {
             insert(&mut self.by_namespace, &info.meta.namespace, info.id);
             for namespace in info.affinity.namespaces() {
                 insert(&mut self.by_affinity, namespace, info.id);
@@ -74,12 +74,14 @@ impl PodIndex {
             }
             PodsAlike { info: info.clone(), nodes: BTreeMap::new() }
         });
-        let count = alike.nodes.entry(node).or_default();
+
+        let count = group.nodes.entry(node).or_default();
         *count = PodCount { all: count.all + change.all, staying: count.staying + change.staying };
         if count.all == 0 {
-            alike.nodes.remove(&node);
+            group.nodes.remove(&node);
         }
-        if alike.nodes.is_empty() {
+
+        if group.nodes.is_empty() {
             self.alike.remove(&info.id);
             remove(&mut self.by_namespace, &info.meta.namespace, info.id);
             for namespace in info.affinity.namespaces() {

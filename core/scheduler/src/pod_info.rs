@@ -247,23 +247,12 @@ impl PodInfo {
     fn new(id: u64, meta: Arc<PodMeta>, spec: &PodSpec, names: &mut ResourceNames) -> Self {
         let requests = spec.total(Container::requests);
         // Containers get no default for a resource that has a Pod-level request.
-        let whole = spec.resources.as_ref().is_some_and(|own| own.requests.is_some());
+        let has_pod_level = spec.resources.as_ref().is_some_and(|it| it.requests.is_some());
         let missing = NON_ZERO_REQUESTS.into_iter();
-        let missing = missing.filter(|(name, _)| !whole || !requests.contains_key(*name));
-        let non_zero = |container: &Container| {
-            let mut amounts = container.requests();
-            for (name, amount) in missing.clone() {
-                amounts.entry(name.to_owned()).or_insert(amount);
-            }
-            amounts
-        };
-        let all_non_zero = |container: &Container| {
-            let mut amounts = container.requests();
-            for (name, amount) in NON_ZERO_REQUESTS {
-                amounts.entry(name.to_owned()).or_insert(amount);
-            }
-            amounts
-        };
+        let missing = missing.filter(|(name, _)| !has_pod_level || !requests.contains_key(*name));
+        let non_zero = |container: &Container| requests_or(container, missing.clone());
+        let all_non_zero = |container: &Container| requests_or(container, NON_ZERO_REQUESTS);
+
         let spread = spec.topology_spread_constraints.iter().flatten();
         Self {
             id,
@@ -311,6 +300,18 @@ impl PodInfo {
     }
 }
 
+/// A container's requests, with `defaults` for the resources that it does not request.
+fn requests_or(
+    container: &Container,
+    defaults: impl IntoIterator<Item = (&'static str, i64)>,
+) -> Amounts {
+    let mut amounts = container.requests();
+    for (name, amount) in defaults {
+        amounts.entry(name.to_owned()).or_insert(amount);
+    }
+    amounts
+}
+
 impl Container {
     fn requests(&self) -> Amounts {
         amounts(self.resources.requests.iter().flatten())
@@ -326,8 +327,8 @@ impl Container {
 fn raise(this: &mut RequestList, other: &RequestList) {
     let amount = |text: &str| text.parse::<Quantity>().unwrap_or_default();
     for (name, text) in other {
-        let own = this.get(name);
-        if own.is_none_or(|own| own != text && amount(own) < amount(text)) {
+        let current = this.get(name);
+        if current.is_none_or(|current| current != text && amount(current) < amount(text)) {
             this.insert(name.clone(), text.clone());
         }
     }
@@ -352,32 +353,33 @@ impl PodSpec {
     /// container and for the Pod. Infeasible desired requests do not count (upstream's
     /// `determineEffectiveRequests`).
     fn count_status(&mut self, status: &PodStatus) {
-        let infeasible = |condition: &PodCondition| {
+        let is_infeasible = |condition: &PodCondition| {
             condition.kind == "PodResizePending" && condition.reason == "Infeasible"
         };
-        let infeasible = status.conditions.iter().flatten().any(infeasible);
-        let whole = self.resources.as_mut().and_then(|own| own.requests.as_mut());
-        if let Some((requests, has)) = whole.zip(status.resources.as_ref()) {
-            let mut most = if infeasible { RequestList::new() } else { requests.clone() };
-            let counted = [&has.requests, &status.allocated_resources];
-            counted.into_iter().flatten().for_each(|list| raise(&mut most, list));
+        let is_infeasible = status.conditions.iter().flatten().any(is_infeasible);
+
+        let pod_level = self.resources.as_mut().and_then(|it| it.requests.as_mut());
+        if let Some((requests, actual)) = pod_level.zip(status.resources.as_ref()) {
+            let mut effective = if is_infeasible { RequestList::new() } else { requests.clone() };
+            let counted = [&actual.requests, &status.allocated_resources];
+            counted.into_iter().flatten().for_each(|list| raise(&mut effective, list));
             for (name, amount) in requests {
-                *amount = most.remove(name).unwrap_or_else(|| "0".to_owned());
+                *amount = effective.remove(name).unwrap_or_else(|| "0".to_owned());
             }
         }
+
         let sidecars = self.init_containers.iter_mut().filter(|container| container.is_sidecar());
         for container in self.containers.iter_mut().chain(sidecars) {
             let lists = [&status.container_statuses, &status.init_container_statuses];
             let mut statuses = lists.into_iter().flatten().flatten();
-            let own = statuses.find(|own| own.name == container.name);
-            let Some((own, has)) = own.and_then(|own| Some((own, own.resources.as_ref()?))) else {
-                continue;
-            };
+            let Some(reported) = statuses.find(|it| it.name == container.name) else { continue };
+            let Some(actual) = &reported.resources else { continue };
+
             let requests = container.resources.requests.get_or_insert_default();
-            if infeasible {
+            if is_infeasible {
                 requests.clear();
             }
-            let counted = [&has.requests, &own.allocated_resources];
+            let counted = [&actual.requests, &reported.allocated_resources];
             counted.into_iter().flatten().for_each(|list| raise(requests, list));
             if requests.is_empty() {
                 container.resources.requests = None;
@@ -387,19 +389,21 @@ impl PodSpec {
 
     /// The effective total of the containers: the greater of all long-running ones together, and of
     /// each init container plus the sidecars started before it.
-    fn total_of_containers(&self, of: impl Fn(&Container) -> Amounts) -> Amounts {
+    fn total_of_containers(&self, amounts_of: impl Fn(&Container) -> Amounts) -> Amounts {
         let mut sum = Amounts::new();
-        self.containers.iter().for_each(|container| add(&mut sum, &of(container)));
+        self.containers.iter().for_each(|container| add(&mut sum, &amounts_of(container)));
+
         let mut sidecars = Amounts::new();
         let mut peak = Amounts::new();
         for container in &self.init_containers {
-            let mut now = sidecars.clone();
-            add(&mut now, &of(container));
-            at_least(&mut peak, &now);
+            let mut running = sidecars.clone();
+            add(&mut running, &amounts_of(container));
+            at_least(&mut peak, &running);
             if container.is_sidecar() {
-                sidecars = now;
+                sidecars = running;
             }
         }
+
         add(&mut sum, &sidecars);
         at_least(&mut sum, &peak);
         add(&mut sum, &amounts(self.overhead.iter().flatten()));
@@ -421,14 +425,16 @@ impl PodSpec {
     fn host_ports(&self) -> Vec<HostPort> {
         let sidecars = self.init_containers.iter().filter(|container| container.is_sidecar());
         let ports = self.containers.iter().chain(sidecars).flat_map(|container| &container.ports);
+
         let taken = ports.filter_map(|port| {
             let number = match port.host_port {
                 0 if self.host_network => port.container_port,
                 number => number,
             };
-            let or = |word: &str, other: &str| if word.is_empty() { other } else { word }.into();
-            let ip = or(&port.host_ip, "0.0.0.0");
-            let protocol = or(&port.protocol, "TCP");
+            let non_empty_or =
+                |word: &str, other: &str| if word.is_empty() { other } else { word }.into();
+            let ip = non_empty_or(&port.host_ip, "0.0.0.0");
+            let protocol = non_empty_or(&port.protocol, "TCP");
             (number > 0).then_some(HostPort { ip, protocol, port: number })
         });
         taken.collect()
@@ -448,9 +454,10 @@ impl PodSpec {
             claim.pod_uid = uid.to_owned();
             if claim.is_own() {
                 let mut statuses = status.resource_claim_statuses.iter();
-                let own = statuses.find(|own| own.name == claim.name);
-                claim.is_pending = own.is_none();
-                claim.resource_claim_name = own.and_then(|own| own.resource_claim_name.clone());
+                let reported = statuses.find(|reported| reported.name == claim.name);
+                claim.is_pending = reported.is_none();
+                claim.resource_claim_name =
+                    reported.and_then(|reported| reported.resource_claim_name.clone());
             }
         }
     }
@@ -714,10 +721,12 @@ impl Pod {
             None if profile.is_some() && !terminating => SchedulingState::Unscheduled,
             None => SchedulingState::Ignored,
         };
+
         spec.count_status(&status);
         spec.name_ephemeral_claims(&metadata.name, &metadata.uid);
         spec.name_resource_claims(&status, &metadata.uid);
         spec.name_device_containers();
+
         let started = status.start_time.as_ref().and_then(|time| time.parse().ok());
         let meta = PodMeta {
             signature: infos.signature(&spec, profile.unwrap_or(0))?,
@@ -728,6 +737,7 @@ impl Pod {
             priority: spec.priority.unwrap_or(0),
             preempts: spec.preemption_policy.as_deref() != Some("Never"),
         };
+
         Some(Self {
             info: infos.get(meta, &spec, names),
             key: ObjectKey { namespace: metadata.namespace, name: metadata.name },

@@ -219,6 +219,7 @@ impl Scheduler {
             _ if self.cache.profiles.has_hard_defaults() => return self.cache.note_change(),
             _ => return,
         };
+
         match kind {
             Kind::DeviceClass => self.cache.forget_results(),
             _ => self.cache.note_change(),

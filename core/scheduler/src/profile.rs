@@ -155,21 +155,22 @@ impl Profile {
 
     /// Enables and disables plugins at an extension point: `disabled` first, then `enabled`, as
     /// upstream.
-    fn switch(&mut self, point: Point, set: &Value, at: &str) -> Result<(), String> {
+    fn switch(&mut self, point: Point, set: &Value, path: &str) -> Result<(), String> {
         for (list, is_enabled) in [("disabled", false), ("enabled", true)] {
             for entry in set[list].as_array().into_iter().flatten() {
                 let name = entry["name"].as_str().unwrap_or_default();
-                let mut found = name == "*" || WITHOUT_EFFECT.contains(&name);
-                for (plugin, row) in PLUGINS.iter().enumerate() {
-                    if row.name == name || name == "*" {
-                        found = true;
+                let mut is_known = name == "*" || WITHOUT_EFFECT.contains(&name);
+                for (plugin, hooks) in PLUGINS.iter().enumerate() {
+                    if hooks.name == name || name == "*" {
+                        is_known = true;
                         let weight = entry["weight"].as_i64().filter(|weight| *weight > 0);
                         let weight = if is_enabled { weight.unwrap_or(1) } else { 0 };
                         self.set(point, plugin, weight);
                     }
                 }
-                if !found && is_enabled {
-                    return Err(format!("{at}: there is no plugin {name:?}"));
+
+                if !is_known && is_enabled {
+                    return Err(format!("{path}: there is no plugin {name:?}"));
                 }
             }
         }
@@ -189,34 +190,36 @@ impl Profile {
         }
     }
 
-    fn configure(&mut self, name: &str, args: &Value, at: &str) -> Result<(), String> {
+    fn configure(&mut self, name: &str, args: &Value, path: &str) -> Result<(), String> {
         match name {
             "NodeResourcesFit" => {
                 self.ignored_resources = strings(&args["ignoredResources"]);
                 self.ignored_groups = strings(&args["ignoredResourceGroups"]);
-                self.score_by(&args["scoringStrategy"], &format!("{at}.scoringStrategy"))
+                self.score_by(&args["scoringStrategy"], &format!("{path}.scoringStrategy"))
             }
             "PodTopologySpread" => {
                 let list = TopologySpreadConstraint::read_defaults(&args["defaultConstraints"]);
-                let list = list.map_err(|why| format!("{at}.defaultConstraints{why}"))?;
+                let list = list.map_err(|error| format!("{path}.defaultConstraints{error}"))?;
                 match args["defaultingType"].as_str() {
                     Some("List") => self.spread = Some(list.into()),
                     None | Some("System") if list.is_empty() => {}
-                    _ => return Err(format!("{at}: defaultConstraints need defaultingType List")),
+                    _ => {
+                        return Err(format!("{path}: defaultConstraints need defaultingType List"));
+                    }
                 }
                 Ok(())
             }
             "NodeResourcesBalancedAllocation" => {
                 let resources = weighted(&args["resources"]);
                 if resources.iter().any(|(_, weight)| *weight != 1) {
-                    return Err(format!("{at}.resources: each weight must be 1"));
+                    return Err(format!("{path}.resources: each weight must be 1"));
                 }
                 if !resources.is_empty() {
                     self.balanced = resources.into_iter().map(|(name, _)| name).collect();
                 }
                 Ok(())
             }
-            "DynamicResources" => self.allocate_by(args, at),
+            "DynamicResources" => self.allocate_by(args, path),
             "NodeAffinity" => {
                 let added = &args["addedAffinity"];
                 let added = added.is_object().then(|| NodeConstraints::read(&Value::Null, added));
@@ -224,15 +227,15 @@ impl Profile {
                 Ok(())
             }
             "InterPodAffinity" => {
-                let kept = ["hardPodAffinityWeight", "ignorePreferredTermsOfExistingPods"];
-                self.hard_pod_affinity_weight = args[kept[0]].as_i64().unwrap_or(1);
-                self.ignores_preferences_of_others = args[kept[1]] == true;
+                self.hard_pod_affinity_weight = args["hardPodAffinityWeight"].as_i64().unwrap_or(1);
+                self.ignores_preferences_of_others =
+                    args["ignorePreferredTermsOfExistingPods"] == true;
                 Ok(())
             }
             "DefaultPreemption" => {
-                let kept = ["minCandidateNodesPercentage", "minCandidateNodesAbsolute"];
-                for (own, name) in self.candidates.iter_mut().zip(kept) {
-                    *own = args[name].as_u64().map_or(*own, |number| number as usize);
+                let names = ["minCandidateNodesPercentage", "minCandidateNodesAbsolute"];
+                for (limit, name) in self.candidates.iter_mut().zip(names) {
+                    *limit = args[name].as_u64().map_or(*limit, |number| number as usize);
                 }
                 Ok(())
             }
@@ -240,11 +243,11 @@ impl Profile {
                 self.bind_timeout = args["bindTimeoutSeconds"].as_i64().unwrap_or(600);
                 Ok(())
             }
-            _ => Err(format!("{at}: the plugin {name:?} takes no arguments")),
+            _ => Err(format!("{path}: the plugin {name:?} takes no arguments")),
         }
     }
 
-    fn score_by(&mut self, strategy: &Value, at: &str) -> Result<(), String> {
+    fn score_by(&mut self, strategy: &Value, path: &str) -> Result<(), String> {
         self.strategy = match strategy["type"].as_str() {
             None | Some("LeastAllocated") => ScoringStrategy::LeastAllocated,
             Some("MostAllocated") => ScoringStrategy::MostAllocated,
@@ -257,13 +260,14 @@ impl Profile {
                 let shape: Vec<(i64, i64)> = shape.into_iter().flatten().map(point).collect();
                 if shape.is_empty() || !shape.is_sorted_by(|one, other| one.0 < other.0) {
                     return Err(format!(
-                        "{at}: the shape needs points with increasing utilization"
+                        "{path}: the shape needs points with increasing utilization"
                     ));
                 }
                 ScoringStrategy::RequestedToCapacityRatio(shape)
             }
-            Some(other) => return Err(format!("{at}: there is no type {other:?}")),
+            Some(other) => return Err(format!("{path}: there is no type {other:?}")),
         };
+
         let resources = weighted(&strategy["resources"]);
         if !resources.is_empty() {
             self.resources = resources;
@@ -273,15 +277,16 @@ impl Profile {
 
     /// Converts `filterTimeout` to a number of steps, so that allocation gives the same result on
     /// every machine.
-    fn allocate_by(&mut self, args: &Value, at: &str) -> Result<(), String> {
+    fn allocate_by(&mut self, args: &Value, path: &str) -> Result<(), String> {
         let duration = |name: &str, shortest: i64| {
             let Some(text) = args[name].as_str() else { return Ok(None) };
-            let duration = parse_lenient(text).ok().map(|all| all.as_secs_f64());
+            let duration = parse_lenient(text).ok().map(|parsed| parsed.as_secs_f64());
             match duration.filter(|seconds| *seconds >= shortest as f64) {
-                None => Err(format!("{at}.{name}: must be a duration of at least {shortest}s")),
+                None => Err(format!("{path}.{name}: must be a duration of at least {shortest}s")),
                 duration => Ok(duration),
             }
         };
+
         if let Some(seconds) = duration("bindingTimeout", 1)? {
             self.device_timeout = seconds as i64;
         }

@@ -148,9 +148,11 @@ impl SchedulingQueue {
 
     /// Adds or updates an unscheduled Pod.
     pub(crate) fn update(&mut self, pod: Pod) {
-        let gated = PLUGINS.iter().filter_map(|row| row.pre_enqueue).any(|allows| !allows(&pod));
+        let is_gated =
+            PLUGINS.iter().filter_map(|plugin| plugin.pre_enqueue).any(|allows| !allows(&pod));
         let Pod { key, uid, revision, generation, condition, nominated_node, info, .. } = pod;
         let priority = info.meta.priority;
+
         let Some(mut queued) = self.take(&key) else {
             let key = Arc::new(key);
             let order = self.order(priority);
@@ -164,7 +166,7 @@ impl SchedulingQueue {
                 nominated_node,
                 reported_at: None,
                 order,
-                place: if gated { Place::Gated } else { Place::Active },
+                place: if is_gated { Place::Gated } else { Place::Active },
                 rejected_by: PluginSet::default(),
                 unschedulable_count: 0,
                 consecutive_errors: 0,
@@ -173,12 +175,16 @@ impl SchedulingQueue {
                 began: (Timestamp::MIN, Timestamp::MIN),
             });
         };
+
         let old = core::mem::replace(&mut queued.info, info);
-        (queued.revision, queued.generation) = (revision, generation);
-        (queued.condition, queued.order.priority) = (condition, Reverse(priority));
+        queued.revision = revision;
+        queued.generation = generation;
+        queued.condition = condition;
+        queued.order.priority = Reverse(priority);
         queued.nominated_node = nominated_node;
+
         queued.place = match queued.place {
-            _ if gated => Place::Gated,
+            _ if is_gated => Place::Gated,
             Place::Gated => Place::Active,
             Place::Unschedulable(_) if old.id != queued.info.id => {
                 let event = ClusterEvent::UnscheduledPodUpdate { old: &old };

@@ -187,10 +187,12 @@ impl Scheduler {
         let Configuration { profiles, extenders, backoff } = configuration;
         let mut cache = Cache::default();
         let mut queue = SchedulingQueue::default();
-        (cache.extenders, queue.backoffs) = (extenders, backoff);
+        cache.extenders = extenders;
+        queue.backoffs = backoff;
         if !profiles.is_empty() {
             cache.profiles = Profiles::new(profiles, &mut cache.resources);
         }
+
         Self {
             infos: PodInfos::default(),
             cache,
@@ -251,6 +253,7 @@ impl Scheduler {
                 key
             }
         };
+
         let stale = &mut self.watches[kind as usize].stale;
         if !stale.is_empty()
             && let Some(key) = key
@@ -283,8 +286,9 @@ impl Scheduler {
     }
 
     fn put_node(&mut self, bytes: &[u8]) -> Option<ObjectKey> {
-        let (at, change) = self.cache.update_node(bytes)?;
-        let new = &*self.cache.node(at).node;
+        let (index, change) = self.cache.update_node(bytes)?;
+        let new = &*self.cache.node(index).node;
+
         match &change {
             NodeChange::Added => {
                 self.queue.move_all_to_active_or_backoff(&ClusterEvent::NodeAdd(new));
@@ -303,10 +307,12 @@ impl Scheduler {
         let names = &mut cache.resources;
         let mut pod = Pod::read(bytes, revision, &cache.profiles, &mut self.infos, names)?;
         let key = pod.key.clone();
-        let known = self.cache.uid_of(&key).or_else(|| self.queue.uid_of(&key));
-        if known.is_some_and(|uid| uid != pod.uid) {
+
+        let known_uid = self.cache.uid_of(&key).or_else(|| self.queue.uid_of(&key));
+        if known_uid.is_some_and(|uid| uid != pod.uid) {
             self.forget(&key);
         }
+
         match core::mem::replace(&mut pod.state, SchedulingState::Ignored) {
             // The watch lags behind this scheduler's own binding.
             SchedulingState::Unscheduled if self.cache.uid_of(&key).is_some() => {}
@@ -324,12 +330,14 @@ impl Scheduler {
     fn put_unscheduled(&mut self, pod: Pod) {
         // The Pod has changed or was relisted, so drop its interrupted attempt.
         self.interrupted.take_if(|attempt| *attempt.pod.key == pod.key);
+
         let key = pod.key.clone();
         let info = pod.info.clone();
         let node = pod.nominated_node.clone();
         let old = self.queue.get(&key).map_or("", |old| &old.nominated_node);
         // The watch may lag behind a nomination, so its value counts only when it changes.
         let changed = old != node;
+
         self.queue.update(pod);
         match &*node {
             _ if !changed => {}
@@ -394,11 +402,11 @@ impl Scheduler {
         let Some(mut binding) = self.take_binding(pod) else { return };
         match outcome {
             BindingOutcome::Bound => self.bound(binding),
-            BindingOutcome::Refused(why) if !binding.uncertain => {
-                self.refused(binding, (BIND, why), now)
+            BindingOutcome::Refused(message) if !binding.uncertain => {
+                self.refused(binding, (BIND, message), now)
             }
-            BindingOutcome::Refused(why) => {
-                binding.refusal = Some(why);
+            BindingOutcome::Refused(message) => {
+                binding.refusal = Some(message);
                 self.read(binding);
             }
             BindingOutcome::Unknown => {
@@ -426,12 +434,14 @@ impl Scheduler {
         let Some(mut binding) = self.take_binding(pod) else { return };
         let names = &mut self.cache.resources;
         let profiles = &self.cache.profiles;
-        let mut read = |(bytes, at)| Pod::read(bytes, at, profiles, &mut self.infos, names);
-        let found = answer.and_then(&mut read).filter(|found| found.uid == pod.uid);
-        match (found.map(|found| found.state), binding.refusal.take()) {
+        let mut read =
+            |(bytes, revision)| Pod::read(bytes, revision, profiles, &mut self.infos, names);
+        let live = answer.and_then(&mut read).filter(|live| live.uid == pod.uid);
+
+        match (live.map(|live| live.state), binding.refusal.take()) {
             (None | Some(SchedulingState::Ignored), _) => self.forget(&pod.key),
-            (Some(SchedulingState::Unscheduled), Some(why)) => {
-                self.refused(binding, (BIND, why), now)
+            (Some(SchedulingState::Unscheduled), Some(message)) => {
+                self.refused(binding, (BIND, message), now)
             }
             (Some(SchedulingState::Unscheduled), None) => self.bind(binding),
             (Some(SchedulingState::Assigned(node)), _) if node == binding.node => {
@@ -456,19 +466,21 @@ impl Scheduler {
     pub(crate) fn refused(
         &mut self,
         binding: BindingCycle,
-        (plugin, why): (&str, String),
+        (plugin, message): (&str, String),
         now: Timestamp,
     ) {
         self.attempts.error += 1;
         self.end_attempt(&binding.pod, "error");
+
         let BindingCycle { mut pod, .. } = binding;
         // The watch has already shown the Pod as bound.
         if !self.cache.is_assumed(&pod.key) {
             return;
         }
+
         self.free(&pod.key);
-        let why = format!("running {plugin}: {why}");
-        self.explain(&mut pod, "SchedulerError", &why, Some(String::new()), now);
+        let message = format!("running {plugin}: {message}");
+        self.explain(&mut pod, "SchedulerError", &message, Some(String::new()), now);
         self.queue.add_after_error(pod, now);
     }
 
@@ -481,23 +493,26 @@ impl Scheduler {
             if !self.watches.iter().all(|watch| watch.synced) {
                 return None;
             }
+
             self.check_pre_bind(now);
             if !self.actions.is_empty() {
                 continue;
             }
+
             self.cache.refresh_order();
             if self.interrupted.as_ref().is_some_and(|attempt| !attempt.is_answered) {
                 return None;
             }
-            let (pod, conversation) = match self.interrupted.take() {
+
+            let (pod, responses) = match self.interrupted.take() {
                 Some(attempt) => (attempt.pod, attempt.conversation),
                 None => {
                     let pod = self.queue.pop(now)?;
-                    let conversation = ExtenderResponses::new(&pod.uid);
-                    (pod, conversation)
+                    let responses = ExtenderResponses::new(&pod.uid);
+                    (pod, responses)
                 }
             };
-            self.schedule_one(pod, conversation, now);
+            self.schedule_one(pod, responses, now);
         }
     }
 
@@ -519,6 +534,7 @@ impl Scheduler {
         if call.is_binding() {
             return self.handle_extender_binding(call, answer, now);
         }
+
         if let Some(attempt) = self.interrupted.as_mut().filter(|attempt| *attempt.call == *call) {
             attempt.conversation.answered(call, answer);
             attempt.is_answered = true;
@@ -535,6 +551,7 @@ impl Scheduler {
         let found =
             bindings.map(QueuedPodInfo::reference).find(|pod| call.is_about(&pod.key, &pod.uid));
         let Some(pod) = found else { return };
+
         let error =
             answer.as_ref().map(|answer| field(answer, "Error").as_str().unwrap_or_default());
         let is_ignorable = self.cache.extenders[call.extender].is_ignorable();
@@ -544,7 +561,7 @@ impl Scheduler {
                 let binding = self.take_binding(&pod);
                 return binding.into_iter().for_each(|binding| self.bind_directly(binding));
             }
-            Ok(why) => BindingOutcome::Refused(why.into()),
+            Ok(message) => BindingOutcome::Refused(message.into()),
             Err(_) => BindingOutcome::Unknown,
         };
         self.handle_binding(&pod, outcome, now);
@@ -553,27 +570,30 @@ impl Scheduler {
     fn schedule_one(
         &mut self,
         mut pod: QueuedPodInfo,
-        mut conversation: ExtenderResponses,
+        mut responses: ExtenderResponses,
         now: Timestamp,
     ) {
         let key = pod.key.clone();
-        let found = self.algorithm.schedule(&key, &pod.info, &self.cache, &conversation);
-        let is_late = conversation.since.is_some_and(|since| since != self.cache.generation());
-        if !matches!(found, Err(Unplaced::Interrupted(Interruption::Question(_)))) {
+        let result = self.algorithm.schedule(&key, &pod.info, &self.cache, &responses);
+        let has_cache_changed =
+            responses.since.is_some_and(|since| since != self.cache.generation());
+        if !matches!(result, Err(Unplaced::Interrupted(Interruption::Question(_)))) {
             self.intervals.push((Interval::Algorithm, pod.began.1));
         }
-        match found {
+
+        match result {
             Ok(node) => self.assume(pod, node, now),
             Err(Unplaced::Interrupted(Interruption::Question(call))) => {
-                conversation.since.get_or_insert(self.cache.generation());
+                responses.since.get_or_insert(self.cache.generation());
                 self.actions.push_back(Action::Extend((*call).clone()));
-                let attempt = Interrupted { pod, conversation, call, is_answered: false };
+                let attempt =
+                    Interrupted { pod, conversation: responses, call, is_answered: false };
                 self.interrupted = Some(attempt);
             }
-            Err(Unplaced::Interrupted(Interruption::Failure(why))) => {
+            Err(Unplaced::Interrupted(Interruption::Failure(message))) => {
                 self.attempts.error += 1;
                 self.end_attempt(&pod, "error");
-                self.explain(&mut pod, "SchedulerError", &why, None, now);
+                self.explain(&mut pod, "SchedulerError", &message, None, now);
                 self.queue.add_after_error(pod, now);
             }
             Err(Unplaced::Unfit(error)) => {
@@ -583,6 +603,7 @@ impl Scheduler {
                     let requests = error.deallocation.clone();
                     self.actions.push_back(Action::PreBind(pod.reference(), requests));
                 }
+
                 let nominated = match &error.nomination {
                     Nomination::Unchanged => None,
                     Nomination::None => {
@@ -591,9 +612,10 @@ impl Scheduler {
                     }
                     Nomination::Candidate(candidate) => Some(self.preempt(&pod, candidate, now)),
                 };
+
                 self.explain(&mut pod, "Unschedulable", &error.message, nominated, now);
                 self.queue.add_unschedulable(pod, error.plugins, now);
-                if is_late {
+                if has_cache_changed {
                     // Events during the extender calls may have made it schedulable.
                     self.queue.move_to_backoff(&key);
                 }
@@ -620,10 +642,12 @@ impl Scheduler {
             let profile = pod.info.meta.profile;
             self.evict(key, Eviction { preemptor: pod.key.clone(), profile, message }, now);
         }
-        let others = self.cache.nominator.on_node(candidate.node);
-        let others = others.filter(|(_, info)| info.meta.priority < pod.info.meta.priority);
-        let others: Vec<_> = others.map(|(key, _)| key.clone()).collect();
-        for key in others {
+
+        let lower_priority = self.cache.nominator.on_node(candidate.node);
+        let lower_priority =
+            lower_priority.filter(|(_, info)| info.meta.priority < pod.info.meta.priority);
+        let lower_priority: Vec<_> = lower_priority.map(|(key, _)| key.clone()).collect();
+        for key in lower_priority {
             self.withdraw(&key);
             if let Some(other) = self.queue.get(&key) {
                 let status = json!({"nominatedNodeName": null});
@@ -631,6 +655,7 @@ impl Scheduler {
                 self.actions.push_back(Action::PatchStatus(other.reference(), body));
             }
         }
+
         self.nominate(pod.key.clone(), pod.info.clone(), &node);
         node
     }

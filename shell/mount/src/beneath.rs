@@ -41,17 +41,19 @@ pub fn check(volume: &Path, path: &str) -> std::io::Result<()> {
 /// # Errors
 /// It is missing, not a regular file, not text, or larger than `max` bytes.
 pub fn read(volume: &Path, path: &str, max: u64) -> std::io::Result<String> {
-    let limit = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    let found = resolve(&root(volume)?, path, OFlags::PATH | OFlags::CLOEXEC, limit)?;
-    let stat = rustix::fs::fstat(&found)?;
+    let confinement = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let handle = resolve(&root(volume)?, path, OFlags::PATH | OFlags::CLOEXEC, confinement)?;
+
+    let stat = rustix::fs::fstat(&handle)?;
     let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
     if !is_file || u64::try_from(stat.st_size).map_or(true, |size| size > max) {
-        let why = format!("not a regular file of at most {max} bytes");
-        return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, why));
+        let message = format!("not a regular file of at most {max} bytes");
+        return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, message));
     }
+
     // Opened for reading only after the type check, because a container may have put a device
     // there.
-    let file = std::fs::File::open(format!("/proc/self/fd/{}", found.as_raw_fd()))?;
+    let file = std::fs::File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))?;
     let mut text = String::new();
     std::io::Read::read_to_string(&mut std::io::Read::take(file, max), &mut text)?;
     Ok(text)
@@ -94,13 +96,14 @@ fn make(root: &OwnedFd, path: &str, mode: Mode) -> Result<OwnedFd, Errno> {
         Err(Errno::NOENT) => {}
         other => return other,
     }
+
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
     let parent = make(root, parent.trim_end_matches('/'), mode)?;
     match rustix::fs::mkdirat(&parent, name, mode) {
         Ok(()) => {
             let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let made = rustix::fs::openat(&parent, name, flags, Mode::empty())?;
-            rustix::fs::fchmod(&made, mode)?;
+            let created = rustix::fs::openat(&parent, name, flags, Mode::empty())?;
+            rustix::fs::fchmod(&created, mode)?;
         }
         Err(Errno::EXIST) => {}
         Err(error) => return Err(error),
@@ -144,9 +147,11 @@ mod tests {
         ] {
             symlink(target, volume.join(name)).expect("linked");
         }
+
         for good in ["", "a", "a/b", "a//b/", "./a", "near", "chain", "back/b", "a/file"] {
             check(&volume, good).unwrap_or_else(|error| panic!("{good}: {error}"));
         }
+
         let bad =
             ["root", "host", "own", "up", "far", "hop", "proc", "loop", "..", "a/../..", "/etc"];
         for bad in bad {
@@ -154,6 +159,7 @@ mod tests {
             make_dir(&volume, bad).expect_err(bad);
             make_dir(&volume, &format!("{bad}/new")).expect_err(bad);
         }
+
         let touched = fs::read_dir(dir.path().join("outside")).expect("listed").count();
         assert_eq!(touched, 0);
     }
@@ -181,6 +187,7 @@ mod tests {
         let at = |name: &str| dir.path().join(name);
         std::fs::create_dir_all(at("volume/x")).expect("a folder");
         std::fs::write(at("one"), "").expect("a file");
+
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {

@@ -53,10 +53,12 @@ pub fn copy_tree(source: &Path, target: &Path, limit: u64, cancel: &AtomicBool) 
         budget: Budget { left: limit, cancel },
         buffer: vec![0; 2 * MAX_XATTR],
     };
+
     while let Some(entry) = copier.walk.next()? {
         copier.leave_dirs(copier.walk.depth() + 1)?;
         copier.entry(entry.file_name())?;
     }
+
     copier.leave_dirs(0)?;
     Ok(fs::syncfs(File::open(target)?)?)
 }
@@ -128,6 +130,7 @@ impl Copier<'_> {
         let target = self.target.join(path);
         let inode = (stat.st_dev, stat.st_ino, stat.st_ctime, stat.st_ctime_nsec as i64);
         let kind = FileType::from_raw_mode(stat.st_mode);
+
         let before = self.budget.left;
         match (kind, self.links.get(&inode)) {
             (FileType::Directory, _) => return self.enter(handle, path, stat),
@@ -140,6 +143,7 @@ impl Copier<'_> {
             _ => fs::mknodat(CWD, &target, kind, Mode::empty(), stat.st_rdev)?,
         }
         self.budget.spend(ENTRY_SIZE.saturating_sub(before - self.budget.left))?;
+
         if stat.st_nlink > 1 {
             self.link_bytes += path.as_os_str().len() + 128;
             if self.link_bytes > MAX_LINK_BYTES {
@@ -167,14 +171,16 @@ impl Copier<'_> {
         if fs::ioctl_ficlone(&to, &from).is_ok() {
             return self.budget.spend(size.min(stat.st_blocks.unsigned_abs() * 512));
         }
-        let mut at = 0;
-        while let Some((start, end)) = next_data(&from, at)?.filter(|(start, _)| *start < size) {
+
+        let mut offset = 0;
+        while let Some((start, end)) = next_data(&from, offset)?.filter(|(start, _)| *start < size)
+        {
             let length = (end.min(size) - start).clamp(1, CHUNK);
             self.budget.spend(length)?;
             (&from).seek(At::Start(start))?;
             to.seek(At::Start(start))?;
             io::copy(&mut (&from).take(length), &mut to)?;
-            at = start + length;
+            offset = start + length;
         }
         to.set_len(size)
     }
@@ -188,6 +194,7 @@ impl Copier<'_> {
             from.map_or(Ok(()), |from| copy_xattrs(from, to, &mut self.buffer))?;
             fs::chmod(to, Mode::from_raw_mode(stat.st_mode))?;
         }
+
         let times = Timestamps {
             last_access: Timespec { tv_sec: stat.st_atime, tv_nsec: stat.st_atime_nsec as i64 },
             last_modification: Timespec {
@@ -219,6 +226,7 @@ fn copy_xattrs(from: &OwnedFd, to: &Path, buffer: &mut [u8]) -> Result<(), Errno
         Err(Errno::OPNOTSUPP) => 0,
         listed => listed?,
     };
+
     let names = names[..length].split(|byte| *byte == 0);
     for name in names.filter(|name| !name.is_empty() && *name != b"security.selinux") {
         match fs::getxattr(&from, name, &mut *value) {

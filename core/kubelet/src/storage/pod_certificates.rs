@@ -127,7 +127,7 @@ pub fn request(
 
 /// The answer to the request that was made for `key`; `None` while it is pending.
 pub fn outcome(request: &Value, key: &PrivateKey) -> Option<Outcome> {
-    let text = |at| request.pointer(at).and_then(Value::as_str).unwrap_or_default();
+    let text = |pointer| request.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let (reason, verb) = match text("/status/conditions/0/type") {
         "Denied" => ("Denied", "was denied"),
         "Failed" => ("Failed", "failed"),
@@ -142,6 +142,7 @@ pub fn outcome(request: &Value, key: &PrivateKey) -> Option<Outcome> {
         }
         _ => return None,
     };
+
     let message = format!(
         "PodCertificateRequest {}/{} {verb}, reason={:?}, message={:?}",
         text("/metadata/namespace"),

@@ -94,17 +94,19 @@ impl Services {
 
     /// The variables that a Pod's containers are given.
     pub fn variables(&self, pod: &Pod) -> BTreeMap<String, String> {
-        let own = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let pod_namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
+
         let mut chosen: BTreeMap<&str, &Service> = BTreeMap::new();
         for ((namespace, name), service) in &self.services {
-            let master = (namespace.as_str(), name.as_str()) == MASTER;
-            let linked = namespace == own && links;
+            let is_master = (namespace.as_str(), name.as_str()) == MASTER;
+            let is_linked = namespace == pod_namespace && links;
             // A Service in the Pod's namespace wins over `default/kubernetes` of the same name.
-            if linked && !master || master && !chosen.contains_key(name.as_str()) {
+            if is_linked && !is_master || is_master && !chosen.contains_key(name.as_str()) {
                 chosen.insert(name, service);
             }
         }
+
         chosen.into_iter().flat_map(|(name, service)| service.variables(name)).collect()
     }
 }
@@ -117,17 +119,19 @@ fn variable(name: &str) -> String {
 impl Service {
     fn variables(&self, name: &str) -> Vec<(String, String)> {
         let name = variable(name);
-        let mut all = alloc::vec![(format!("{name}_SERVICE_HOST"), self.address.clone())];
-        let Some(first) = self.ports.first() else { return all };
-        all.push((format!("{name}_SERVICE_PORT"), first.number.to_string()));
+        let mut variables = alloc::vec![(format!("{name}_SERVICE_HOST"), self.address.clone())];
+        let Some(first) = self.ports.first() else { return variables };
+
+        variables.push((format!("{name}_SERVICE_PORT"), first.number.to_string()));
         for port in self.ports.iter().filter(|port| !port.name.is_empty()) {
             let variable = format!("{name}_SERVICE_PORT_{}", variable(&port.name));
-            all.push((variable, port.number.to_string()));
+            variables.push((variable, port.number.to_string()));
         }
+
         // Docker's legacy link variables.
-        all.push((format!("{name}_PORT"), self.url(first)));
-        all.extend(self.ports.iter().flat_map(|port| self.link(&name, port)));
-        all
+        variables.push((format!("{name}_PORT"), self.url(first)));
+        variables.extend(self.ports.iter().flat_map(|port| self.link(&name, port)));
+        variables
     }
 
     fn link(&self, name: &str, port: &Port) -> [(String, String); 4] {
@@ -175,8 +179,8 @@ mod tests {
         let pod = json!({"metadata": {"namespace": namespace, "name": "p"},
             "spec": {"enableServiceLinks": links, "containers": []}});
         let pod = knarr_json_core::from_value(pod).expect("a Pod");
-        let all = services.variables(&pod);
-        all.into_iter().map(|(key, value)| format!("{key}={value}\n")).collect()
+        let variables = services.variables(&pod);
+        variables.into_iter().map(|(key, value)| format!("{key}={value}\n")).collect()
     }
 
     const MASTERS: &str = "KUBERNETES_PORT=tcp://10.96.0.1:443
@@ -191,7 +195,7 @@ KUBERNETES_SERVICE_PORT_HTTPS=443
 
     #[test]
     fn service_env_covers_the_namespace_and_always_the_api_service() {
-        let own = "REDIS_MASTER_PORT=tcp://10.96.0.9:6379
+        let linked = "REDIS_MASTER_PORT=tcp://10.96.0.9:6379
 REDIS_MASTER_PORT_26379_UDP=udp://10.96.0.9:26379
 REDIS_MASTER_PORT_26379_UDP_ADDR=10.96.0.9
 REDIS_MASTER_PORT_26379_UDP_PORT=26379
@@ -204,7 +208,8 @@ REDIS_MASTER_SERVICE_HOST=10.96.0.9
 REDIS_MASTER_SERVICE_PORT=6379
 REDIS_MASTER_SERVICE_PORT_SEN_TINEL=26379
 ";
-        assert_eq!(environment_text(&cluster(), "d", true), [MASTERS, own].concat());
+
+        assert_eq!(environment_text(&cluster(), "d", true), [MASTERS, linked].concat());
         assert_eq!(environment_text(&cluster(), "d", false), MASTERS);
     }
 

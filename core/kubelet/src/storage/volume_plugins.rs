@@ -33,8 +33,9 @@ pub type Directories = BTreeMap<String, String>;
 #[must_use]
 pub fn directories(pod: &Pod, sources: &Sources) -> Directories {
     let inline = volumes(pod).filter_map(|volume| Some((volume.name.clone(), inline(volume)?)));
-    let mut all: Directories = inline.collect();
-    let mut taken: BTreeSet<String> = all.values().cloned().collect();
+    let mut by_volume: Directories = inline.collect();
+
+    let mut taken: BTreeSet<String> = by_volume.values().cloned().collect();
     for volume in volumes(pod) {
         let claimed = claim_name(pod, volume).and_then(|claim| sources.volumes.get(&claim));
         let Some(mut directory) = claimed.and_then(persistent) else { continue };
@@ -42,9 +43,9 @@ pub fn directories(pod: &Pod, sources: &Sources) -> Directories {
         if !taken.insert(directory.clone()) {
             directory = format!("{directory}~{}", volume.name);
         }
-        all.insert(volume.name.clone(), directory);
+        by_volume.insert(volume.name.clone(), directory);
     }
-    all
+    by_volume
 }
 
 /// The devices of a Pod's local block volumes, by their links' names in [`LOCAL_DEVICES`].
@@ -90,7 +91,9 @@ pub fn with_existing(mut directories: Directories, entries: &[String]) -> Direct
         directories.retain(|_, directory| !directory.starts_with(LOCAL_VOLUMES));
     }
     for name in flat {
-        directories.entry(name.to_owned()).and_modify(|own| *own = format!("volumes/{name}"));
+        directories
+            .entry(name.to_owned())
+            .and_modify(|directory| *directory = format!("volumes/{name}"));
     }
     directories
 }
@@ -112,9 +115,10 @@ mod tests {
             let volume = json!({"metadata": {"name": format!("pv-{claim}")}, "spec": {kind: {}}});
             sources.volumes.insert(claim.into(), volume);
         }
-        let all = directories(&knarr_json_core::from_value(pod).unwrap(), &sources);
+
+        let by_volume = directories(&knarr_json_core::from_value(pod).unwrap(), &sources);
         let entries: Vec<String> = entries.iter().map(|&name| name.into()).collect();
-        assert_eq!(with_existing(all, &entries).into_values().collect::<Vec<_>>(), expected);
+        assert_eq!(with_existing(by_volume, &entries).into_values().collect::<Vec<_>>(), expected);
     }
 
     fn claim(name: &str, claim: &str) -> Value {
@@ -138,6 +142,7 @@ mod tests {
             "volumes/kubernetes.io~nfs/pv-share",
             "volumes/kubernetes.io~local-volume/pv-disk",
         ];
+
         check(&volumes, &[], &expected);
         check(&volumes, &["kubernetes.io~empty-dir", "kubernetes.io~csi"], &expected);
     }

@@ -102,9 +102,9 @@ pub struct File {
 
 /// The claim behind a volume.
 pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
-    let own = volume.persistent_volume_claim.as_ref().map(|claim| claim.claim_name.clone());
+    let explicit = volume.persistent_volume_claim.as_ref().map(|claim| claim.claim_name.clone());
     let pod = pod.metadata.name.as_deref().unwrap_or_default();
-    own.or_else(|| volume.ephemeral.as_ref().map(|_| ephemeral_claim(pod, &volume.name)))
+    explicit.or_else(|| volume.ephemeral.as_ref().map(|_| ephemeral_claim(pod, &volume.name)))
 }
 
 /// The claims of a Pod's ephemeral volumes, which the Pod must own.
@@ -124,14 +124,19 @@ pub fn needs(pod: &Pod) -> BTreeSet<Need> {
             needs.insert(Need::Secret(secret.secret_name.clone().unwrap_or_default()));
         }
         needs.extend(claim_name(pod, volume).map(Need::Volume));
+
         let sources = volume.projected.iter().flat_map(|p| p.sources.iter().flatten());
-        needs.extend(sources.enumerate().filter_map(|(at, it)| projection_need(volume, at, it)));
+        needs.extend(
+            sources.enumerate().filter_map(|(index, it)| projection_need(volume, index, it)),
+        );
     }
+
     for container in containers(pod) {
         for from in container.env_from.iter().flatten() {
             needs.extend(from.config_map_ref.iter().map(|r| Need::ConfigMap(r.name.clone())));
             needs.extend(from.secret_ref.iter().map(|r| Need::Secret(r.name.clone())));
         }
+
         for source in container.env.iter().flatten().filter_map(|env| env.value_from.as_ref()) {
             let map = &source.config_map_key_ref;
             let secret = &source.secret_key_ref;
@@ -142,12 +147,12 @@ pub fn needs(pod: &Pod) -> BTreeSet<Need> {
     needs
 }
 
-fn projection_need(volume: &Volume, at: usize, source: &VolumeProjection) -> Option<Need> {
+fn projection_need(volume: &Volume, index: usize, source: &VolumeProjection) -> Option<Need> {
     if source.cluster_trust_bundle.is_some() {
         return Some(Need::TrustBundles);
     }
     if source.pod_certificate.is_some() {
-        return Some(Need::Certificate(volume.name.clone(), at));
+        return Some(Need::Certificate(volume.name.clone(), index));
     }
     if let Some(map) = &source.config_map {
         return Some(Need::ConfigMap(map.name.clone()));
@@ -155,6 +160,7 @@ fn projection_need(volume: &Volume, at: usize, source: &VolumeProjection) -> Opt
     if let Some(secret) = &source.secret {
         return Some(Need::Secret(secret.name.clone()));
     }
+
     source.service_account_token.as_ref().map(|token| {
         let seconds = token.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
         Need::Token(token.audience.clone().unwrap_or_default(), seconds)
@@ -170,7 +176,7 @@ pub fn fs_group(pod: &Pod) -> Option<u32> {
 /// When a volume's ownership is changed to the Pod's group (`fsGroupChangePolicy`).
 pub fn group_change(pod: &Pod) -> GroupChange {
     let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    match context.and_then(|own| own.fs_group_change_policy.as_deref()) {
+    match context.and_then(|it| it.fs_group_change_policy.as_deref()) {
         Some("OnRootMismatch") => GroupChange::OnRootMismatch,
         _ => GroupChange::Always,
     }
@@ -178,11 +184,12 @@ pub fn group_change(pod: &Pod) -> GroupChange {
 
 /// The `runAsUser` of all containers, if it is set and the same.
 fn only_user(pod: &Pod) -> Option<u32> {
-    let whole = pod.spec.as_ref()?.security_context.as_ref().and_then(|own| own.run_as_user);
+    let pod_user = pod.spec.as_ref()?.security_context.as_ref().and_then(|it| it.run_as_user);
     let user = |container: &Container| {
-        container.security_context.as_ref().and_then(|own| own.run_as_user).or(whole)
+        container.security_context.as_ref().and_then(|it| it.run_as_user).or(pod_user)
     };
-    let users: Option<BTreeSet<i64>> = containers(pod).map(|own| user(&own)).collect();
+
+    let users: Option<BTreeSet<i64>> = containers(pod).map(|it| user(&it)).collect();
     let mut users = users?.into_iter();
     let first = users.next().filter(|_| users.next().is_none())?;
     u32::try_from(first).ok()
@@ -216,12 +223,13 @@ fn csi_volume(pod: &Pod, volume: &Volume, sources: &Sources) -> Option<csi::Volu
 
 /// The Pod's non-CSI PersistentVolumes that no other Pod may use at the same time.
 pub fn single_pod_volumes(pod: &Pod, sources: &Sources) -> BTreeSet<String> {
-    let all = used_volumes(pod).filter_map(|volume| sources.volumes.get(&claim_name(pod, volume)?));
+    let claimed =
+        used_volumes(pod).filter_map(|volume| sources.volumes.get(&claim_name(pod, volume)?));
     let is_single = |volume: &&Value| {
         let spec = &volume["spec"];
         spec["csi"].is_null() && spec["accessModes"] == json!(["ReadWriteOncePod"])
     };
-    let names = all.filter(is_single).filter_map(|volume| volume["metadata"]["name"].as_str());
+    let names = claimed.filter(is_single).filter_map(|volume| volume["metadata"]["name"].as_str());
     names.map(str::to_owned).collect()
 }
 
@@ -237,13 +245,14 @@ fn is_claimed_read_only(volume: &Volume) -> bool {
 pub fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), SpecError> {
     for volume in volumes(pod) {
         let claimed = claim_name(pod, volume).and_then(|claim| sources.volumes.get(&claim));
-        let Some(mode) = claimed.map(|own| own["spec"]["volumeMode"].as_str()) else { continue };
+        let Some(mode) = claimed.map(|it| it["spec"]["volumeMode"].as_str()) else { continue };
         let mode = mode.unwrap_or("Filesystem");
-        let is_used = |container: &Container| match mode {
-            "Block" => container.volume_mounts.iter().flatten().any(|own| own.name == volume.name),
-            _ => container.volume_devices.iter().flatten().any(|own| own.name == volume.name),
+
+        let is_misused = |container: &Container| match mode {
+            "Block" => container.volume_mounts.iter().flatten().any(|it| it.name == volume.name),
+            _ => container.volume_devices.iter().flatten().any(|it| it.name == volume.name),
         };
-        if containers(pod).any(|container| is_used(&container)) {
+        if containers(pod).any(|container| is_misused(&container)) {
             let list = if mode == "Block" { "volumeMounts" } else { "volumeDevices" };
             let name = &volume.name;
             return Err(
@@ -256,8 +265,8 @@ pub fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), SpecError> {
 
 /// Whether a volume is read-only regardless of its mounts.
 pub(crate) fn is_read_only(pod: &Pod, name: &str) -> bool {
-    let own = volumes(pod).find(|volume| volume.name == name);
-    own.is_some_and(|volume| {
+    let volume = volumes(pod).find(|volume| volume.name == name);
+    volume.is_some_and(|volume| {
         is_claimed_read_only(volume)
             || volume.csi.as_ref().is_some_and(|csi| csi.read_only == Some(true))
             || volume.config_map.is_some()
@@ -291,20 +300,21 @@ pub fn each_content(
 ) -> Vec<Result<(String, Content), SpecError>> {
     let context = VolumeContext { pod, sources, downward };
     let mut used = 0;
-    let content = |volume: &Volume| {
-        if let Some(kind) = unserved(volume) {
-            let name = &volume.name;
-            return Err(format!(
+    let mut contents = Vec::new();
+    for volume in in_tree_volumes(pod, sources) {
+        let name = &volume.name;
+        let content = match unserved(volume) {
+            Some(kind) => Err(format!(
                 "Unable to attach or mount volumes: unmounted volumes=[{name}], unattached \
-                 volumes=[], failed to process volumes=[{name}]: {kind} volumes are not supported"
-            )
-            .into());
-        }
-        let made = context.content(volume, &mut used);
-        let failed = |why| format!("MountVolume.SetUp failed for volume {:?} : {why}", volume.name);
-        Ok((volume.name.clone(), made.map_err(failed)?))
-    };
-    in_tree_volumes(pod, sources).map(content).collect()
+                     volumes=[], failed to process volumes=[{name}]: {kind} volumes are not supported"
+            )),
+            None => context
+                .content(volume, &mut used)
+                .map_err(|error| format!("MountVolume.SetUp failed for volume {name:?} : {error}")),
+        };
+        contents.push(content.map(|content| (name.clone(), content)).map_err(SpecError::from));
+    }
+    contents
 }
 
 /// The volumes that neither the runtime nor a CSI driver provides.
@@ -329,11 +339,12 @@ pub fn unsupported_type(pod: &Pod, sources: &Sources) -> Option<SpecError> {
 pub fn relabelled(pod: &Pod, sources: &Sources) -> BTreeSet<String> {
     let is_foreign = |volume: &&Volume| {
         let claimed = claim_name(pod, volume).and_then(|claim| sources.volumes.get(&claim));
-        let is_claimed = |kind: &str| claimed.is_some_and(|own| own["spec"][kind].is_object());
-        let is_own = volume.host_path.is_some() || volume.nfs.is_some() || volume.image.is_some();
-        is_own || is_claimed("hostPath") || is_claimed("nfs")
+        let is_claimed = |kind: &str| claimed.is_some_and(|it| it["spec"][kind].is_object());
+        let is_inline =
+            volume.host_path.is_some() || volume.nfs.is_some() || volume.image.is_some();
+        is_inline || is_claimed("hostPath") || is_claimed("nfs")
     };
-    volumes(pod).filter(|own| !is_foreign(own)).map(|own| own.name.clone()).collect()
+    volumes(pod).filter(|it| !is_foreign(it)).map(|it| it.name.clone()).collect()
 }
 
 /// The images that are volumes of a Pod: the volume's name, and the image's.
@@ -360,6 +371,7 @@ fn unserved(volume: &Volume) -> Option<String> {
         "downwardAPI",
         "projected",
     ];
+
     let tree = knarr_json_core::to_value(volume).unwrap_or_default();
     let mut kinds = tree.as_object()?.keys().filter(|key| *key != "name");
     kinds.find(|kind| !SERVED.contains(&kind.as_str())).map(ToString::to_string)
@@ -405,6 +417,7 @@ impl VolumeContext<'_> {
         if let Some(claim) = claim_name(self.pod, volume) {
             return self.persistent(&claim, is_claimed_read_only(volume));
         }
+
         let mut files = Files { mode: 0, list: Vec::new(), used };
         if let Some(map) = &volume.config_map {
             files.mode = mode(map.default_mode);
@@ -421,10 +434,11 @@ impl VolumeContext<'_> {
             self.downward(&mut files, downward.items.as_deref())?;
         } else if let Some(projected) = &volume.projected {
             files.mode = mode(projected.default_mode);
-            for (at, source) in projected.sources.iter().flatten().enumerate() {
-                self.projection(&mut files, source, projection_need(volume, at, source))?;
+            for (index, source) in projected.sources.iter().flatten().enumerate() {
+                self.projection(&mut files, source, projection_need(volume, index, source))?;
             }
         }
+
         let memory = Medium::Memory(self.tmpfs_size(None));
         let medium = if volume.config_map.is_some() { Medium::Disk } else { memory };
         let mount_points = mount_points(self.pod, &volume.name, files.used)?;
@@ -438,12 +452,14 @@ impl VolumeContext<'_> {
         let volume = found.ok_or_else(missing)?;
         let spec = &volume["spec"];
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+
         if spec["volumeMode"] == "Block" {
             let path = spec["local"]["path"].as_str().or(spec["hostPath"]["path"].as_str());
             if let Some(path) = path {
                 return Ok(Content::Host(path.to_owned(), "BlockDevice".to_owned()));
             }
         }
+
         if spec["nfs"].is_object() {
             let nfs = &spec["nfs"];
             let options = spec["mountOptions"].as_array().into_iter().flatten().map(text);
@@ -451,12 +467,14 @@ impl VolumeContext<'_> {
             let read_only = read_only || nfs["readOnly"] == true;
             return Ok(nfs_folder(&text(&nfs["server"]), &text(&nfs["path"]), read_only, &options));
         }
+
         if spec["hostPath"].is_object() {
             return Ok(Content::Host(
                 text(&spec["hostPath"]["path"]),
                 text(&spec["hostPath"]["type"]),
             ));
         }
+
         if spec["local"].is_object() {
             let annotations = &volume["metadata"]["annotations"];
             let is_provisioned = annotations[PROVISIONED_BY] == LOCAL_PATH_PROVISIONER;
@@ -467,6 +485,7 @@ impl VolumeContext<'_> {
                 change: group_change(self.pod),
             });
         }
+
         let name = text(&volume["metadata"]["name"]);
         Err(format!("the type of persistentvolume {name:?} is not supported"))
     }
@@ -474,8 +493,8 @@ impl VolumeContext<'_> {
     /// The smallest of the node's allocatable memory, the Pod's limit and `limit`; 0 if none is
     /// set.
     fn tmpfs_size(self, limit: Option<i64>) -> i64 {
-        let own = resources::of_group(self.pod).memory_limit_in_bytes;
-        let bounds = [self.downward.allocatable.1, own].into_iter().chain(limit);
+        let pod_limit = resources::of_group(self.pod).memory_limit_in_bytes;
+        let bounds = [self.downward.allocatable.1, pod_limit].into_iter().chain(limit);
         bounds.filter(|bound| *bound > 0).min().unwrap_or(0)
     }
 
@@ -510,16 +529,18 @@ impl VolumeContext<'_> {
         if let Some(downward) = &source.downward_api {
             return self.downward(files, downward.items.as_deref());
         }
+
         // When the API server drops a feature-gated source, it leaves an empty entry.
         let Some(need) = need else { return Ok(()) };
         let owner = only_user(self.pod);
-        let known = owner.is_some() || fs_group(self.pod).is_some();
-        let mode = if known { PRIVATE_MODE } else { files.mode };
+        let has_owner = owner.is_some() || fs_group(self.pod).is_some();
+        let mode = if has_owner { PRIVATE_MODE } else { files.mode };
         let mut put = |path: &str, text: String| files.put(path, text.into_bytes(), mode, owner);
         let missing = || self.sources.unknown.get(&need).cloned().unwrap_or_else(not_fetched);
+
         if let Some(bundle) = &source.cluster_trust_bundle {
-            let all = self.sources.trust_bundles.as_ref().ok_or_else(missing)?;
-            return put(&bundle.path, all.project(bundle)?);
+            let bundles = self.sources.trust_bundles.as_ref().ok_or_else(missing)?;
+            return put(&bundle.path, bundles.project(bundle)?);
         }
         if let Some(certificate) = &source.pod_certificate {
             let credential = self.sources.certificates.get(&need).ok_or_else(missing)?;
@@ -539,18 +560,20 @@ impl VolumeContext<'_> {
             };
             return if optional { Ok(()) } else { Err(missing) };
         };
-        let default = files.mode;
+
+        let default_mode = files.mode;
         let Some(items) = keyed.items.filter(|items| !items.is_empty()) else {
             for data in ["data", "binaryData"] {
                 for key in object[data].as_object().into_iter().flatten().map(|(key, _)| key) {
                     let bytes = self.sources.value(&keyed.need, key).unwrap_or_default();
-                    files.put(key, bytes, default, None)?;
+                    files.put(key, bytes, default_mode, None)?;
                 }
             }
             return Ok(());
         };
+
         for item in items {
-            let mode = item.mode.map_or(default, |own| mode(Some(own)));
+            let mode = item.mode.map_or(default_mode, |bits| mode(Some(bits)));
             match self.sources.value(&keyed.need, &item.key) {
                 Some(bytes) => files.put(&item.path, bytes, mode, None)?,
                 None if optional => {}
@@ -579,7 +602,8 @@ impl VolumeContext<'_> {
                 }
                 (None, None) => String::new(),
             };
-            let mode = item.mode.map_or(files.mode, |own| mode(Some(own)));
+
+            let mode = item.mode.map_or(files.mode, |bits| mode(Some(bits)));
             files.put(&item.path, text.into_bytes(), mode, None)?;
         }
         Ok(())
@@ -604,26 +628,27 @@ fn bytes_of(quantity: &str) -> Option<i64> {
 /// The mount points of other volumes inside this one. They are created in advance, since it is
 /// mounted read-only.
 fn mount_points(pod: &Pod, name: &str, used: &mut usize) -> Result<Vec<String>, String> {
-    let mut found = BTreeSet::new();
+    let mut paths = BTreeSet::new();
     for container in containers(pod) {
         let mounts = container.volume_mounts.as_deref().unwrap_or_default();
-        for own in mounts.iter().filter(|mount| mount.name == name) {
-            let place = format!("{}/", own.mount_path.trim_end_matches('/'));
+        for outer in mounts.iter().filter(|mount| mount.name == name) {
+            let prefix = format!("{}/", outer.mount_path.trim_end_matches('/'));
             let inside = mounts.iter().filter(|other| other.name != name);
-            let inside = inside.filter_map(|other| other.mount_path.strip_prefix(&place));
-            let base = own.sub_path.as_deref().unwrap_or_default();
+            let inside = inside.filter_map(|other| other.mount_path.strip_prefix(&prefix));
+            let base = outer.sub_path.as_deref().unwrap_or_default();
             for rest in inside {
                 charge(used, base.len() + rest.len())?;
-                found.insert(format!("{base}/{rest}").replace("//", "/"));
+                paths.insert(format!("{base}/{rest}").replace("//", "/"));
             }
         }
     }
-    let plain = |path: String| {
+
+    let normalize = |path: String| {
         let path = path.trim_matches('/').to_owned();
-        let odd = path.is_empty() || path.split('/').any(|part| part == ".." || part == ".");
-        (!odd).then_some(path)
+        let is_invalid = path.is_empty() || path.split('/').any(|part| part == ".." || part == ".");
+        (!is_invalid).then_some(path)
     };
-    Ok(found.into_iter().filter_map(plain).collect())
+    Ok(paths.into_iter().filter_map(normalize).collect())
 }
 
 /// Adds a file or a mount point to the size of the Pod's volumes.
@@ -657,10 +682,11 @@ impl Files<'_> {
         mode: u32,
         owner: Option<u32>,
     ) -> Result<(), String> {
-        let odd = |part: &str| part.is_empty() || part == ".." || part == ".";
-        if path.split('/').any(odd) || path.starts_with("..") {
+        let is_invalid = |part: &str| part.is_empty() || part == ".." || part == ".";
+        if path.split('/').any(is_invalid) || path.starts_with("..") {
             return Err(format!("the path {path:?} leaves the volume"));
         }
+
         charge(self.used, path.len() + bytes.len())?;
         self.list.retain(|file| file.path != path);
         self.list.push(File { path: path.to_owned(), bytes, mode, owner });

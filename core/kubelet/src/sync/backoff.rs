@@ -92,8 +92,10 @@ impl Backoffs {
             None => decided(guessed(ended), ended, ending),
         };
         self.records.insert(name.to_owned(), record);
-        let at = Timestamp::from_nanosecond(i128::from(ended.finished_at)).unwrap_or_default();
-        (delay_end(at, SignedDuration::from_secs(record.wait), now), record.wait)
+
+        let finished_at =
+            Timestamp::from_nanosecond(i128::from(ended.finished_at)).unwrap_or_default();
+        (delay_end(finished_at, SignedDuration::from_secs(record.wait), now), record.wait)
     }
 }
 
@@ -112,15 +114,17 @@ fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) 
         // The container has no earlier exit, so it restarts at once and the window is unchanged.
         Ending::Killed(None) => return Record { attempt, wait: 0, next: window },
     };
-    let held = window.and_then(|window| window.at(last_end));
-    let in_backoff = held.is_some_and(|window| end - last_end < window.seconds * NANOS);
+
+    let active = window.and_then(|window| window.at(last_end));
+    let in_backoff = active.is_some_and(|window| end - last_end < window.seconds * NANOS);
     if !in_backoff {
-        return Record { attempt, wait: 0, next: Window::longer(held, end) };
+        return Record { attempt, wait: 0, next: Window::longer(active, end) };
     }
+
     // Once the container has exited, for any reason, the delay counts from that exit.
-    let held = window.and_then(|window| window.at(end));
-    let wait = held.map_or(0, |window| window.seconds);
-    Record { attempt, wait, next: Window::longer(held, end + wait * NANOS) }
+    let active = window.and_then(|window| window.at(end));
+    let wait = active.map_or(0, |window| window.seconds);
+    Record { attempt, wait, next: Window::longer(active, end + wait * NANOS) }
 }
 
 /// Estimates a container's window from its restart count.
@@ -193,7 +197,7 @@ mod tests {
         assert_eq!([15; 6].map(|ran| runs.wait(ran, true)), [0, 0, 0, 20, 40, 80]);
         let mut runs = Runs::new();
         assert_eq!(
-            [(3, false), (3, true), (3, false)].map(|(ran, how)| runs.wait(ran, how)),
+            [(3, false), (3, true), (3, false)].map(|(ran, is_killed)| runs.wait(ran, is_killed)),
             [0, 10, 20]
         );
     }

@@ -121,6 +121,7 @@ impl PodEndpoints {
             *self.slices_of.entry(uid.clone()).or_default() += 1;
             self.drained.remove(uid);
         }
+
         let old = match uids.is_empty() {
             true => self.by_slice.remove(&key),
             false => self.by_slice.insert(key, uids),
@@ -133,6 +134,7 @@ impl PodEndpoints {
                 self.drained.insert(uid, now);
             }
         }
+
         // Forget Pods that were drained long ago; they no longer wait.
         self.drained.retain(|_, at| now.duration_since(*at) < MAX_WAIT * 4);
     }
@@ -155,19 +157,21 @@ pub(crate) fn delay_until(
     since: Timestamp,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    let hooked = |container: &knarr_typed_core::Container| {
+    let has_pre_stop = |container: &knarr_typed_core::Container| {
         container.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.pre_stop.is_some())
     };
     let spec = pod.spec.as_ref()?;
-    if grace == 0 || spec.containers.iter().any(hooked) {
+    if grace == 0 || spec.containers.iter().any(has_pre_stop) {
         return None;
     }
-    let half = SignedDuration::from_millis(i64::try_from(grace).unwrap_or(i64::MAX / 1000) * 500);
-    let last = since.saturating_add(MAX_WAIT.min(half)).ok()?;
+
+    let half_grace =
+        SignedDuration::from_millis(i64::try_from(grace).unwrap_or(i64::MAX / 1000) * 500);
+    let deadline = since.saturating_add(MAX_WAIT.min(half_grace)).ok()?;
     let until = match endpoint {
         EndpointState::NeverServed => return None,
-        EndpointState::Served => last,
-        EndpointState::Drained(at) => at.saturating_add(SETTLE).ok()?.min(last),
+        EndpointState::Served => deadline,
+        EndpointState::Drained(at) => at.saturating_add(SETTLE).ok()?.min(deadline),
     };
     (now < until).then_some(until)
 }
@@ -199,13 +203,16 @@ mod tests {
             served.put(&slice(name, json!([endpoint("1", true, false)])), at(0)).expect("a slice");
         }
         assert_eq!(served.state("1"), EndpointState::Served);
+
         served.put(&slice("x", json!([endpoint("1", false, true)])), at(5)).expect("a slice");
         assert_eq!(served.state("1"), EndpointState::Served);
+
         // With `publishNotReadyAddresses`, an endpoint stays ready while it terminates.
         served.put(&slice("y", json!([endpoint("1", true, true)])), at(7)).expect("a slice");
         assert_eq!(served.state("1"), EndpointState::Drained(at(7)));
         served.put(&slice("y", json!([endpoint("1", true, false)])), at(9)).expect("a slice");
         assert_eq!(served.state("1"), EndpointState::Served);
+
         served.restarted();
         served.synced(at(11));
         assert_eq!(served.state("1"), EndpointState::Drained(at(11)));
@@ -218,18 +225,21 @@ mod tests {
                 .expect("a Pod")
         };
         let plain = pod(json!([{"name": "c"}]));
-        let holds =
+        let delay =
             |pod: &Pod, endpoint, grace, now| delay_until(pod, endpoint, grace, at(0), at(now));
-        assert_eq!(holds(&plain, EndpointState::NeverServed, 30, 0), None);
-        assert_eq!(holds(&plain, EndpointState::Served, 30, 0), Some(at(5000)));
-        assert_eq!(holds(&plain, EndpointState::Served, 1, 0), Some(at(500)), "half of its time");
-        assert_eq!(holds(&plain, EndpointState::Served, 0, 0), None);
-        assert_eq!(holds(&plain, EndpointState::Served, 30, 5000), None);
-        assert_eq!(holds(&plain, EndpointState::Drained(at(10)), 30, 20), Some(at(2010)));
-        assert_eq!(holds(&plain, EndpointState::Drained(at(10)), 30, 2010), None);
-        assert_eq!(holds(&plain, EndpointState::Drained(at(4900)), 30, 4900), Some(at(5000)));
+
+        assert_eq!(delay(&plain, EndpointState::NeverServed, 30, 0), None);
+        assert_eq!(delay(&plain, EndpointState::Served, 30, 0), Some(at(5000)));
+        assert_eq!(delay(&plain, EndpointState::Served, 1, 0), Some(at(500)), "half of its time");
+        assert_eq!(delay(&plain, EndpointState::Served, 0, 0), None);
+        assert_eq!(delay(&plain, EndpointState::Served, 30, 5000), None);
+
+        assert_eq!(delay(&plain, EndpointState::Drained(at(10)), 30, 20), Some(at(2010)));
+        assert_eq!(delay(&plain, EndpointState::Drained(at(10)), 30, 2010), None);
+        assert_eq!(delay(&plain, EndpointState::Drained(at(4900)), 30, 4900), Some(at(5000)));
+
         let hooked =
             pod(json!([{"name": "c", "lifecycle": {"preStop": {"sleep": {"seconds": 5}}}}]));
-        assert_eq!(holds(&hooked, EndpointState::Served, 30, 0), None);
+        assert_eq!(delay(&hooked, EndpointState::Served, 30, 0), None);
     }
 }

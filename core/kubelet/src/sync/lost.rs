@@ -46,9 +46,11 @@ impl PodView<'_> {
     pub(crate) fn inferred_state(&self, container: &Container) -> Option<Value> {
         let mut inits = self.inits().iter().filter(|init| !is_sidecar(init));
         inits.find(|init| init.name == container.name)?;
+
         let sandbox = self.sandbox()?;
-        let mut runs = self.spec.containers.iter().filter_map(|own| self.newest(&own.name));
+        let mut runs = self.spec.containers.iter().filter_map(|it| self.newest(&it.name));
         runs.find(|run| self.lives_in(run, &sandbox.id))?;
+
         let message = "Unable to get init container status from container runtime and pod has been \
                        initialized, treat it as exited normally";
         Some(json!({"terminated": {"exitCode": 0, "reason": "Completed", "message": message}}))

@@ -35,11 +35,13 @@ pub fn decide(
 ) -> Option<Decision> {
     let spec = pod.spec.as_ref()?;
     let due = memory.probes.due(pod, observed, now);
+
     let Memory { backoffs, probes, leaving, replaced, reset, resize_progress } = memory;
     replaced.retain(|id, _| observed.containers.iter().any(|run| run.id == *id));
     reset.retain(|name, run| {
         reported(pod, name).is_none_or(|it| it.restart_count.unsigned_abs() <= run.metadata.attempt)
     });
+
     let ephemeral = &ephemeral_containers(spec);
     let view = PodView { pod, spec, ephemeral, observed, now, probes, replaced, reset };
     let mut builder = DecisionBuilder {
@@ -50,6 +52,7 @@ pub fn decide(
     };
     builder.decision.actions = due.actions;
     builder.decision.wake = due.wake;
+
     if view.deleting() {
         let since = *leaving.get_or_insert(now);
         builder.terminate(&view, since);
@@ -59,13 +62,15 @@ pub fn decide(
         builder.run(&view);
         builder.decision.events.extend(resize::events(&view, resize_progress));
     }
-    let DecisionBuilder { mut decision, waiting, replaced: ended, .. } = builder;
+
+    let DecisionBuilder { mut decision, waiting, replaced: newly_replaced, .. } = builder;
     decision.status = status::status(&view, &waiting);
     if let Some(until) = view.replacing_until() {
         decision.holds_status = true;
         decision.wake = decision.wake.into_iter().chain([until]).min();
     }
-    replaced.extend(ended);
+
+    replaced.extend(newly_replaced);
     let is_reset = |run: &&ContainerStatus| {
         let mut actions = decision.actions.iter();
         actions.any(|it| matches!(it, Action::ResetContainer { id } if *id == run.id))
@@ -110,16 +115,18 @@ impl DecisionBuilder<'_> {
     /// Terminates the Pod: containers first, then sidecars, then its other resources.
     fn terminate(&mut self, view: &PodView<'_>, since: Timestamp) {
         let state = view.observed.endpoint_state;
-        let held = draining::delay_until(view.pod, state, view.grace(), since, view.now);
-        if let Some(until) = held.filter(|_| view.runs_something()) {
+        let drain_deadline = draining::delay_until(view.pod, state, view.grace(), since, view.now);
+        if let Some(until) = drain_deadline.filter(|_| view.runs_something()) {
             return self.wake_at(until);
         }
+
         if self.kill_running(view)
             || !view.observed.starting.is_empty()
             || self.termination_in_backoff(view)
         {
             return;
         }
+
         for sandbox in view.observed.sandboxes.iter().filter(|s| s.state == PodSandboxState::Ready)
         {
             self.act(Action::StopSandbox { id: sandbox.id.clone() });
@@ -128,6 +135,7 @@ impl DecisionBuilder<'_> {
             // Release DRA devices first: the terminal phase still needs the exit codes.
             return self.act(Action::Unmount);
         }
+
         for container in &view.observed.containers {
             self.act(Action::RemoveContainer { id: container.id.clone() });
         }
@@ -141,15 +149,18 @@ impl DecisionBuilder<'_> {
     /// Kills the running containers, and returns whether there were any. All `preStop` hooks start
     /// at once; sidecars are signalled last, in reverse order.
     fn kill_running(&mut self, view: &PodView<'_>) -> bool {
-        let place = |c: &ContainerStatus| {
-            let is_it = |init: &Container| is_sidecar(init) && init.name == c.metadata.name;
-            view.inits().iter().position(is_it).unwrap_or(usize::MAX)
+        let sidecar_index = |c: &ContainerStatus| {
+            let is_this_sidecar =
+                |init: &Container| is_sidecar(init) && init.name == c.metadata.name;
+            view.inits().iter().position(is_this_sidecar).unwrap_or(usize::MAX)
         };
+
         let running = view.observed.containers.iter();
         let running: Vec<_> = running.filter(|c| c.state == ContainerState::Running).collect();
         for container in &running {
-            let before = running.iter().filter(|other| place(other) > place(container));
-            let after = before.map(|other| other.id.clone()).collect();
+            let stopped_first =
+                running.iter().filter(|other| sidecar_index(other) > sidecar_index(container));
+            let after = stopped_first.map(|other| other.id.clone()).collect();
             let text = format!("Stopping container {}", container.metadata.name);
             self.kill(view, container, (view.grace(), after), text);
         }
@@ -165,16 +176,18 @@ impl DecisionBuilder<'_> {
         text: String,
     ) {
         let seconds = SignedDuration::from_secs(i64::try_from(grace).unwrap_or(i64::MAX));
-        let by = view.now.saturating_add(seconds).unwrap_or(Timestamp::MAX);
-        let under_way = view.observed.stopping.get(&run.id);
-        if under_way.is_some_and(|end| *end <= by)
-            || under_way.is_none() && self.in_backoff(view, &run.id)
-        {
-            return;
+        let deadline = view.now.saturating_add(seconds).unwrap_or(Timestamp::MAX);
+        match view.observed.stopping.get(&run.id) {
+            Some(current_deadline) if *current_deadline <= deadline => return,
+            Some(_) => {}
+            None => {
+                if self.in_backoff(view, &run.id) {
+                    return;
+                }
+                self.event(PodEvent::normal("Killing", text).about(&run.metadata.name));
+            }
         }
-        if under_way.is_none() {
-            self.event(PodEvent::normal("Killing", text).about(&run.metadata.name));
-        }
+
         let name = run.metadata.name.clone();
         let after = if grace == 0 { Vec::new() } else { after };
         self.act(Action::Kill { id: run.id.clone(), name, grace, after });
@@ -190,14 +203,16 @@ impl DecisionBuilder<'_> {
         let Some(failed) = view.probes.failed(container, run).filter(|_| view.lives(run)) else {
             return;
         };
-        let what = match failed {
+
+        let probe = match failed {
             ProbeKind::Startup => "startup",
             ProbeKind::Liveness | ProbeKind::Readiness => "liveness",
         };
-        let mut text = format!("Container {} failed {what} probe", container.name);
+        let mut text = format!("Container {} failed {probe} probe", container.name);
         if view.restarts(container, run) {
             text.push_str(", will be restarted");
         }
+
         self.kill(view, run, (view.grace_after(container, failed), Vec::new()), text);
     }
 
@@ -206,20 +221,21 @@ impl DecisionBuilder<'_> {
         &mut self,
         view: &PodView<'_>,
         run: &ContainerStatus,
-        why: Replacement,
+        reason: Replacement,
         text: String,
     ) {
         self.kill(view, run, (view.grace(), Vec::new()), text);
-        self.replaced.push((run.id.clone(), why));
+        self.replaced.push((run.id.clone(), reason));
     }
 
     /// Kills a running container if it failed a probe or its spec changed, and applies a resize.
     fn sync_running(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
         if container_hash::has_changed(container, run) && !is_init(view.spec, container) {
-            let word = if is_sidecar(container) { "Init container" } else { "Container" };
-            let text = format!("{word} {} definition changed, will be restarted", container.name);
+            let kind = if is_sidecar(container) { "Init container" } else { "Container" };
+            let text = format!("{kind} {} definition changed, will be restarted", container.name);
             return self.replace(view, run, Replacement::Definition, text);
         }
+
         self.kill_if_probe_failed(view, container, run);
         self.resize(view, container, run);
     }
@@ -252,16 +268,19 @@ impl DecisionBuilder<'_> {
                 ..PodEvent::normal(reason.to_owned(), message)
             });
         }
+
         if self.kill_running(view)
             || !view.observed.starting.is_empty()
             || self.termination_in_backoff(view)
         {
             return;
         }
+
         for sandbox in view.observed.sandboxes.iter().filter(|s| s.state == PodSandboxState::Ready)
         {
             self.act(Action::StopSandbox { id: sandbox.id.clone() });
         }
+
         if view.was_evicted() && !view.observed.sandboxes.is_empty() {
             self.remove_content(view);
         } else if view.observed.driver_mounts != DriverMounts::None {
@@ -298,6 +317,7 @@ impl DecisionBuilder<'_> {
     fn run(&mut self, view: &PodView<'_>) {
         view.deadline().into_iter().for_each(|deadline| self.wake_at(deadline));
         let Some(sandbox) = view.sandbox() else { return self.create_sandbox(view) };
+
         if !view.observed.prepared {
             // After an agent restart, volumes are checked, not recreated.
             if view.observed.driver_mounts == DriverMounts::Pending || self.in_backoff(view, "") {
@@ -308,17 +328,20 @@ impl DecisionBuilder<'_> {
         if view.restarting_all() {
             return self.reset(view);
         }
+
         if let Some(resources) = resize::needed_by_pod(view, sandbox)
             && !self.in_backoff(view, &resize::failure_name(&sandbox.id))
         {
             self.act(Action::UpdatePodSandboxResources { id: sandbox.id.clone(), resources });
         }
+
         for container in view.ephemeral {
             let run = view.newest(&container.name);
             if run.is_none_or(|run| view.lives_in(run, &sandbox.id)) {
                 self.sync_container(view, &sandbox.id, container);
             }
         }
+
         if !self.run_inits(view, &sandbox.id) {
             return;
         }
@@ -330,42 +353,47 @@ impl DecisionBuilder<'_> {
     /// Implements `RestartAllContainers`: removes all but ephemeral containers. The containers that
     /// triggered it are removed last.
     fn reset(&mut self, view: &PodView<'_>) {
-        let lasts = |run: &&ContainerStatus| {
+        let must_stop = |run: &&ContainerStatus| {
             run.state == ContainerState::Running
-                && !view.ephemeral.iter().any(|own| own.name == run.metadata.name)
+                && !view.ephemeral.iter().any(|it| it.name == run.metadata.name)
         };
-        let running: Vec<_> = view.observed.containers.iter().filter(lasts).collect();
+        let running: Vec<_> = view.observed.containers.iter().filter(must_stop).collect();
         for run in &running {
             self.kill(view, run, (0, Vec::new()), "killing".to_owned());
         }
         if !running.is_empty() || !view.observed.starting.is_empty() {
             return;
         }
-        let all = view.inits().iter().chain(&view.spec.containers);
-        let mut runs: Vec<_> = all
-            .flat_map(|container| {
-                let runs = view.runs(&container.name).into_iter();
-                runs.map(move |run| (triggers(container, run), run.id.clone()))
-            })
-            .collect();
-        runs.sort_by_key(|(is_reason, _)| *is_reason);
-        runs.into_iter().for_each(|(_, id)| self.act(Action::ResetContainer { id }));
+
+        let mut runs = Vec::new();
+        for container in view.inits().iter().chain(&view.spec.containers) {
+            for run in view.runs(&container.name) {
+                runs.push((triggers(container, run), run.id.clone()));
+            }
+        }
+
+        runs.sort_by_key(|(is_trigger, _)| *is_trigger);
+        for (_, id) in runs {
+            self.act(Action::ResetContainer { id });
+        }
     }
 
     fn create_sandbox(&mut self, view: &PodView<'_>) {
         // A lost sandbox's containers are lost with it.
         let attempt = view.observed.sandboxes.iter().map(|s| s.metadata.attempt + 1).max();
-        let waits =
+        let must_wait =
             view.observed.driver_mounts == DriverMounts::Pending || self.in_backoff(view, "");
+
         // Stopping a sandbox again while waiting would keep the worker busy and end the back-off.
-        if !waits || view.runs_something() && !self.termination_in_backoff(view) {
+        if !must_wait || view.runs_something() && !self.termination_in_backoff(view) {
             for sandbox in &view.observed.sandboxes {
                 self.act(Action::StopSandbox { id: sandbox.id.clone() });
             }
         }
-        if waits {
+        if must_wait {
             return;
         }
+
         self.act(Action::Prepare);
         self.act(Action::RunSandbox { attempt: attempt.unwrap_or(0) });
     }
@@ -377,6 +405,7 @@ impl DecisionBuilder<'_> {
             FailureReason::FailedCreatePodSandBox => failure.times.min(MAX_SANDBOX_DOUBLINGS + 1),
             _ => failure.times,
         };
+
         let at = retry_at(failure.at, times, view.now);
         if at <= view.now {
             return false;
@@ -388,24 +417,26 @@ impl DecisionBuilder<'_> {
     /// Runs init containers in order. Returns whether all are done.
     fn run_inits(&mut self, view: &PodView<'_>, sandbox: &str) -> bool {
         // If a regular container has run, the init containers completed, even if they were removed.
-        let begun = view
+        let is_initialized = view
             .spec
             .containers
             .iter()
             .any(|c| view.newest(&c.name).is_some_and(|run| view.lives_in(run, sandbox)));
+
         for container in view.inits() {
             if is_sidecar(container) {
                 self.sync_container(view, sandbox, container);
                 let run = view.newest(&container.name);
-                if !begun && !run.is_some_and(|run| view.started(container, run)) {
+                if !is_initialized && !run.is_some_and(|run| view.started(container, run)) {
                     return false;
                 }
                 continue;
             }
+
             let run = view.newest(&container.name).filter(|run| view.lives_in(run, sandbox));
-            let through =
+            let has_succeeded =
                 run.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0);
-            if !begun && !through {
+            if !is_initialized && !has_succeeded {
                 self.sync_container(view, sandbox, container);
                 return false;
             }
@@ -417,9 +448,10 @@ impl DecisionBuilder<'_> {
     fn sync_container(&mut self, view: &PodView<'_>, sandbox: &str, container: &Container) {
         let name = container.name.as_str();
         let runs = view.runs(name);
-        let own = runs.first().filter(|run| view.lives_in(run, sandbox));
+        let current = runs.first().filter(|run| view.lives_in(run, sandbox));
         let mut attempt = view.next_attempt(name);
-        match own {
+
+        match current {
             Some(run) if run.state == ContainerState::Running => {
                 return self.sync_running(view, container, run);
             }
@@ -435,19 +467,7 @@ impl DecisionBuilder<'_> {
                 if !view.restarts(container, run) {
                     return;
                 }
-                let ending = match view.probes.failed(container, run) {
-                    Some(_) => Ending::Killed(runs.get(1).copied()),
-                    None => Ending::Exited,
-                };
-                let (at, wait) = self.backoffs.next_start(name, run, ending, view.now);
-                if at > view.now {
-                    if self.backoffs.first_wait(name, run) {
-                        let whose = pod_of(view, name, "in pod ");
-                        let text = format!("Back-off restarting failed container {whose}");
-                        self.event(PodEvent::warning("BackOff", text).about(name));
-                    }
-                    self.waiting.crash_loop(name, self.crash_text(view, name, wait));
-                    self.wake_at(at);
+                if self.in_crash_backoff(view, container, run, runs.get(1).copied()) {
                     return;
                 }
             }
@@ -457,9 +477,11 @@ impl DecisionBuilder<'_> {
             }
             None => {}
         }
+
         if !self.may_start(view, container, attempt) {
             return;
         }
+
         // Keep the container's last instance for its logs, and remove older ones.
         for old in runs.iter().skip(1) {
             self.act(Action::RemoveContainer { id: old.id.clone() });
@@ -469,6 +491,34 @@ impl DecisionBuilder<'_> {
             sandbox: sandbox.to_owned(),
             attempt,
         });
+    }
+
+    /// Whether an exited container must wait before it restarts. If so, reports CrashLoopBackOff.
+    fn in_crash_backoff(
+        &mut self,
+        view: &PodView<'_>,
+        container: &Container,
+        run: &ContainerStatus,
+        previous: Option<&ContainerStatus>,
+    ) -> bool {
+        let name = container.name.as_str();
+        let ending = match view.probes.failed(container, run) {
+            Some(_) => Ending::Killed(previous),
+            None => Ending::Exited,
+        };
+        let (restart_at, wait) = self.backoffs.next_start(name, run, ending, view.now);
+        if restart_at <= view.now {
+            return false;
+        }
+
+        if self.backoffs.first_wait(name, run) {
+            let subject = pod_of(view, name, "in pod ");
+            let text = format!("Back-off restarting failed container {subject}");
+            self.event(PodEvent::warning("BackOff", text).about(name));
+        }
+        self.waiting.crash_loop(name, self.crash_text(view, name, wait));
+        self.wake_at(restart_at);
+        true
     }
 
     fn crash_text(&self, view: &PodView<'_>, name: &str, wait: i64) -> String {
@@ -486,7 +536,8 @@ impl DecisionBuilder<'_> {
             self.waiting.set(&container.name, failure.reason.as_str(), failure.message.clone());
             return false;
         }
-        let mut ready = true;
+
+        let mut has_images = true;
         for image in pulls::images(view.spec, container, attempt) {
             let wait = match pulls::next_step(view, &image) {
                 Verdict::Ready => continue,
@@ -498,9 +549,9 @@ impl DecisionBuilder<'_> {
                 Verdict::Wait(wait) => Some(wait),
             };
             wait.into_iter().for_each(|wait| self.wait(container, wait));
-            ready = false;
+            has_images = false;
         }
-        ready
+        has_images
     }
 
     /// Pulls an image, once for all of the Pod's containers that need it.

@@ -61,7 +61,7 @@ impl<'a> PodView<'a> {
     }
 
     pub(crate) fn lives_in(&self, run: &ContainerStatus, sandbox: &str) -> bool {
-        self.observed.sandbox_of.get(&run.id).is_some_and(|own| own == sandbox)
+        self.observed.sandbox_of.get(&run.id).is_some_and(|id| id == sandbox)
     }
 
     pub(crate) fn deleting(&self) -> bool {
@@ -78,8 +78,8 @@ impl<'a> PodView<'a> {
 
     /// The instances of the named container, newest first.
     pub(crate) fn runs(&self, name: &str) -> Vec<&'a ContainerStatus> {
-        let all = self.observed.containers.iter();
-        let mut runs: Vec<_> = all.filter(|c| c.metadata.name == name).collect();
+        let containers = self.observed.containers.iter();
+        let mut runs: Vec<_> = containers.filter(|c| c.metadata.name == name).collect();
         runs.sort_by_key(|run| core::cmp::Reverse(run.metadata.attempt));
         runs
     }
@@ -104,8 +104,8 @@ impl<'a> PodView<'a> {
     /// The grace period after a failed probe. The probe's own setting overrides the Pod's.
     pub(crate) fn grace_after(&self, container: &Container, failed: ProbeKind) -> u64 {
         let probe = probes::of(container, failed);
-        let own = probe.and_then(|probe| probe.termination_grace_period_seconds);
-        own.map_or_else(|| self.grace(), |own| own.max(0).unsigned_abs())
+        let seconds = probe.and_then(|probe| probe.termination_grace_period_seconds);
+        seconds.map_or_else(|| self.grace(), |seconds| seconds.max(0).unsigned_abs())
     }
 
     /// Whether the Pod has finished or failed.
@@ -129,10 +129,11 @@ impl<'a> PodView<'a> {
     pub(crate) fn is_stopped_for_reboot(&self) -> bool {
         let has_begun = !self.observed.containers.is_empty();
         let always_restarts =
-            |own: &Container| own.restart_policy.as_deref().is_none_or(|policy| policy == "Always");
+            |it: &Container| it.restart_policy.as_deref().is_none_or(|policy| policy == "Always");
         let all_restart =
             self.restart_policy() == "Always" && self.spec.containers.iter().all(always_restarts);
-        self.observed.eviction.as_ref().is_some_and(|own| own.cause == Cause::Reboot)
+
+        self.observed.eviction.as_ref().is_some_and(|it| it.cause == Cause::Reboot)
             && (all_restart || !has_begun)
     }
 
@@ -164,15 +165,17 @@ impl<'a> PodView<'a> {
             is_warning: false,
             message: status::EXPIRED,
         });
+
         let reported = self.pod.status.as_ref().and_then(|status| status.reason.as_deref());
-        let holds = |f: &PodFailure<'_>| self.final_phase().is_none() || reported == Some(f.reason);
-        rejected.or(evicted).or(preempted).or(expired).filter(holds)
+        let applies =
+            |f: &PodFailure<'_>| self.final_phase().is_none() || reported == Some(f.reason);
+        rejected.or(evicted).or(preempted).or(expired).filter(applies)
     }
 
     /// Whether a container's exit triggers `RestartAllContainers`.
     pub(crate) fn restarting_all(&self) -> bool {
-        let mut all = self.inits().iter().chain(&self.spec.containers);
-        all.any(|container| {
+        let mut containers = self.inits().iter().chain(&self.spec.containers);
+        containers.any(|container| {
             self.newest(&container.name).is_some_and(|run| triggers(container, run))
         })
     }
@@ -181,9 +184,9 @@ impl<'a> PodView<'a> {
     /// exit does not end the Pod. A sidecar stopped at Pod completion exits last, and restarts
     /// nothing.
     pub(crate) fn ended_for_restart_of_all(&self, run: &ContainerStatus) -> bool {
-        let mut all = self.inits().iter().chain(&self.spec.containers);
-        all.any(|container| {
-            let trigger = self.newest(&container.name).filter(|own| triggers(container, own));
+        let mut containers = self.inits().iter().chain(&self.spec.containers);
+        containers.any(|container| {
+            let trigger = self.newest(&container.name).filter(|it| triggers(container, it));
             trigger.is_some_and(|trigger| trigger.finished_at < run.finished_at)
         })
     }
@@ -224,13 +227,13 @@ impl<'a> PodView<'a> {
 
     /// The reported phase, if it is terminal.
     pub(crate) fn final_phase(&self) -> Option<&'static str> {
-        let told = self.pod.status.as_ref()?.phase.as_deref()?;
-        ["Succeeded", "Failed"].into_iter().find(|phase| *phase == told)
+        let reported = self.pod.status.as_ref()?.phase.as_deref()?;
+        ["Succeeded", "Failed"].into_iter().find(|phase| *phase == reported)
     }
 
     /// Whether the evicting component records the Event itself.
     pub(crate) fn evictor_records_event(&self) -> bool {
-        self.observed.eviction.as_ref().is_some_and(|own| own.cause != Cause::StorageLimit)
+        self.observed.eviction.as_ref().is_some_and(|it| it.cause != Cause::StorageLimit)
     }
 
     /// Whether the reported status says that the Pod was evicted.
@@ -317,9 +320,9 @@ pub(crate) fn is_init(spec: &PodSpec, container: &Container) -> bool {
 
 /// A Pod's termination grace period, in seconds.
 pub fn grace(pod: &Pod) -> u64 {
-    let asked = pod.metadata.deletion_grace_period_seconds;
-    let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-    asked.or(own).unwrap_or(DEFAULT_GRACE_SECONDS).max(0).unsigned_abs()
+    let from_deletion = pod.metadata.deletion_grace_period_seconds;
+    let from_spec = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+    from_deletion.or(from_spec).unwrap_or(DEFAULT_GRACE_SECONDS).max(0).unsigned_abs()
 }
 
 /// The id of the container whose PID namespace an ephemeral container joins; empty if it has no
@@ -329,11 +332,14 @@ pub fn grace(pod: &Pod) -> u64 {
 /// If the target has never run, with upstream's message.
 pub fn target_id(pod: &Pod, name: &str, observed: &Observed) -> Result<String, SpecError> {
     let mut ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
-    let own = ephemeral.find(|own| own.name == name);
-    let target = own.and_then(|own| own.target_container_name.as_deref()).unwrap_or_default();
+    let container = ephemeral.find(|container| container.name == name);
+    let target = container
+        .and_then(|container| container.target_container_name.as_deref())
+        .unwrap_or_default();
     if target.is_empty() {
         return Ok(String::new());
     }
+
     let runs = observed.containers.iter().filter(|run| run.metadata.name == target);
     let newest = runs.max_by_key(|run| run.metadata.attempt);
     newest

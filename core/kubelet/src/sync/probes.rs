@@ -156,20 +156,22 @@ impl Probes {
     pub(crate) fn due(&mut self, pod: &Pod, observed: &Observed, now: Timestamp) -> Due {
         let mut due = Due::default();
         let Some(spec) = &pod.spec else { return due };
+
         // A restarted agent may not know the Pod's address yet.
-        let reachable = !observed.addresses.is_empty();
+        let has_address = !observed.addresses.is_empty();
         let sidecars = spec.init_containers.iter().flatten().filter(|init| is_sidecar(init));
         for container in sidecars.chain(&spec.containers) {
-            let newest = observed.containers.iter().filter(|c| c.metadata.name == container.name);
-            let Some(run) = newest.max_by_key(|run| run.metadata.attempt) else { continue };
-            let lives = run.state == ContainerState::Running
+            let runs = observed.containers.iter().filter(|c| c.metadata.name == container.name);
+            let Some(run) = runs.max_by_key(|run| run.metadata.attempt) else { continue };
+            let is_running = run.state == ContainerState::Running
                 && !observed.starting.contains(&container.name);
-            let probed = KINDS.iter().any(|kind| of(container, *kind).is_some());
-            if !lives || !probed {
+            let has_probes = KINDS.iter().any(|kind| of(container, *kind).is_some());
+            if !is_running || !has_probes {
                 continue;
             }
+
             self.init_records(pod, container, run);
-            match reachable {
+            match has_address {
                 true => self.collect_due(pod, container, run, now, &mut due),
                 false => due.wake = Some(after(now, ADDRESS_AGAIN)),
             }
@@ -186,6 +188,7 @@ impl Probes {
             if self.records.get(&key).is_some_and(|record| record.id == run.id) {
                 continue;
             }
+
             let healthy = match (kind, reported) {
                 (ProbeKind::Startup, Some(reported)) if reported.started == Some(true) => {
                     Some(true)
@@ -195,9 +198,10 @@ impl Probes {
                 }
                 _ => None,
             };
-            let began = Timestamp::from_nanosecond(run.started_at.into()).unwrap_or_default();
-            let next = after(began, seconds(probe.initial_delay_seconds, 0));
+            let started_at = Timestamp::from_nanosecond(run.started_at.into()).unwrap_or_default();
+            let next = after(started_at, seconds(probe.initial_delay_seconds, 0));
             let done = kind == ProbeKind::Startup && healthy == Some(true);
+
             self.records.insert(
                 key,
                 Record {
@@ -222,21 +226,23 @@ impl Probes {
         now: Timestamp,
         due: &mut Due,
     ) {
-        let deleting = pod.metadata.deletion_timestamp.is_some();
+        let is_deleting = pod.metadata.deletion_timestamp.is_some();
         for kind in KINDS {
-            let started = self.started(container, run);
+            let has_started = self.started(container, run);
             let Some(probe) = of(container, kind) else { continue };
             let Some(record) = self.records.get_mut(&(container.name.clone(), kind)) else {
                 continue;
             };
-            if deleting && kind != ProbeKind::Readiness {
+
+            if is_deleting && kind != ProbeKind::Readiness {
                 // A terminating Pod is not killed for a probe.
                 (record.healthy, record.done) = (Some(true), true);
             }
-            let waits = kind != ProbeKind::Startup && !started;
-            if record.done || record.in_flight || waits {
+            let awaits_startup = kind != ProbeKind::Startup && !has_started;
+            if record.done || record.in_flight || awaits_startup {
                 continue;
             }
+
             // After the clock was set back, the next probe may be further off than any delay.
             let longest =
                 seconds(probe.period_seconds, 10).max(seconds(probe.initial_delay_seconds, 0));
@@ -245,6 +251,7 @@ impl Probes {
                 due.wake = Some(due.wake.map_or(record.next, |wake| wake.min(record.next)));
                 continue;
             }
+
             record.in_flight = true;
             // Count from now: missed probes are not made up.
             record.next = after(now, seconds(probe.period_seconds, 10));
@@ -269,6 +276,7 @@ impl Probes {
         if record.id != id {
             return None;
         }
+
         record.in_flight = false;
         let healthy = match outcome {
             Outcome::Success | Outcome::Warning(_) => Some(true),
@@ -278,6 +286,7 @@ impl Probes {
         if let Some(healthy) = healthy.filter(|_| !record.done) {
             record.apply_result(kind, healthy, probe);
         }
+
         event(kind, outcome).map(|event| event.about(name))
     }
 }
@@ -314,9 +323,9 @@ fn event(kind: ProbeKind, outcome: &Outcome) -> Option<PodEvent> {
 fn reported<'a>(pod: &'a Pod, run: &ContainerStatus) -> Option<&'a ReportedStatus> {
     let status = pod.status.as_ref()?;
     let lists = [&status.init_container_statuses, &status.container_statuses];
-    let mut all = lists.into_iter().flatten().flatten();
-    let its = |reported: &&ReportedStatus| {
+    let mut statuses = lists.into_iter().flatten().flatten();
+    let is_this_run = |reported: &&ReportedStatus| {
         reported.container_id.as_ref().is_some_and(|id| id.ends_with(&run.id))
     };
-    all.find(its)
+    statuses.find(is_this_run)
 }

@@ -99,36 +99,40 @@ pub(crate) fn images<'a>(
     container: &'a Container,
     attempt: u32,
 ) -> impl Iterator<Item = NeededImage<'a>> {
-    let own = NeededImage {
+    let container_image = NeededImage {
         reference: container.image.as_deref().unwrap_or_default(),
         policy: container.image_pull_policy.as_deref().unwrap_or("IfNotPresent"),
         run: Some((&container.name, attempt)),
     };
-    let mounted = |name: &str| container.volume_mounts.iter().flatten().any(|m| m.name == name);
-    let volumes = spec.volumes.iter().flatten().filter(move |volume| mounted(&volume.name));
+
+    let is_mounted = |name: &str| container.volume_mounts.iter().flatten().any(|m| m.name == name);
+    let volumes = spec.volumes.iter().flatten().filter(move |volume| is_mounted(&volume.name));
     let images = volumes.filter_map(|volume| volume.image.as_ref()).map(|image| NeededImage {
         reference: image.reference.as_deref().unwrap_or_default(),
         policy: image.pull_policy.as_deref().unwrap_or("IfNotPresent"),
         run: None,
     });
-    core::iter::once(own).chain(images)
+
+    core::iter::once(container_image).chain(images)
 }
 
 /// Decides the next step for an image that a container needs.
 pub(crate) fn next_step(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict {
     let image = needed.reference;
     let Some(state) = view.observed.images.get(image) else { return Verdict::Unknown };
+
     let pull = view.observed.pulls.get(image);
-    let own = pull.is_some_and(|pull| {
+    let was_pulled_for_run = pull.is_some_and(|pull| {
         let run = needed.run.unwrap_or((&pull.name, pull.attempt));
         pull.outcome == PullOutcome::Done && (pull.name.as_str(), pull.attempt) == run
     });
+
     match (state, needed.policy) {
         (ImageState::Unusable(reason, message), _) => {
             let event = PodEvent::warning("InspectFailed", message.clone());
             Verdict::Wait(wait(view, reason, message.clone(), event))
         }
-        (ImageState::Present, policy) if policy != "Always" || own => Verdict::Ready,
+        (ImageState::Present, policy) if policy != "Always" || was_pulled_for_run => Verdict::Ready,
         (ImageState::Absent, "Never") => {
             let text =
                 format!("Container image {image:?} is not present with pull policy of Never");
@@ -151,19 +155,25 @@ fn wait(view: &PodView<'_>, reason: &'static str, message: String, event: PodEve
 }
 
 /// After a failed pull: `ErrImagePull`, then `ImagePullBackOff`, then another pull.
-fn after_failed_pull(view: &PodView<'_>, image: &str, pull: &Pull, at: Timestamp) -> Verdict {
-    let told_until = delay_end(at, ERROR_REPORT_PERIOD, view.now);
-    if view.now < told_until {
+fn after_failed_pull(
+    view: &PodView<'_>,
+    image: &str,
+    pull: &Pull,
+    failed_at: Timestamp,
+) -> Verdict {
+    let report_until = delay_end(failed_at, ERROR_REPORT_PERIOD, view.now);
+    if view.now < report_until {
         return Verdict::Wait(Wait {
             reason: "ErrImagePull",
             message: pull.error.clone(),
-            again: Some(told_until),
+            again: Some(report_until),
             events: Vec::new(),
             event_key: String::new(),
         });
     }
-    match pull_again_at(at, pull.failures, view.now) {
-        again if view.now < again => Verdict::Wait(backed_off(image, pull, Some(again))),
+
+    match pull_again_at(failed_at, pull.failures, view.now) {
+        retry_at if view.now < retry_at => Verdict::Wait(backed_off(image, pull, Some(retry_at))),
         _ => Verdict::Pull(Some(backed_off(image, pull, None))),
     }
 }
@@ -253,6 +263,7 @@ fn duration(millis: u64) -> String {
         let dot = if fraction.is_empty() { "" } else { "." };
         format!("{}{dot}{fraction}s", rest / 1000)
     };
+
     match (minutes, rest) {
         (0, 0) => "0s".to_string(),
         (0, 1..1000) => format!("{rest}ms"),

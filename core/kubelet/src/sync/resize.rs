@@ -39,19 +39,21 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
     if needs_restart(container, run) {
         return Some(Resize::Restart);
     }
-    let all = config::linux_resources(pod, container, 0);
+
+    let from_spec = config::linux_resources(pod, container, 0);
     let mut wanted = LinuxContainerResources {
-        cpu_period: all.cpu_period,
-        cpu_quota: all.cpu_quota,
-        cpu_shares: all.cpu_shares,
-        memory_limit_in_bytes: all.memory_limit_in_bytes,
-        memory_swap_limit_in_bytes: all.memory_swap_limit_in_bytes,
+        cpu_period: from_spec.cpu_period,
+        cpu_quota: from_spec.cpu_quota,
+        cpu_shares: from_spec.cpu_shares,
+        memory_limit_in_bytes: from_spec.memory_limit_in_bytes,
+        memory_swap_limit_in_bytes: from_spec.memory_swap_limit_in_bytes,
         ..LinuxContainerResources::default()
     };
     if run.resources.cpu_quota == UNLIMITED {
         // A container with exclusive CPUs has no CFS quota, so keep it that way.
         wanted.cpu_quota = UNLIMITED;
     }
+
     if inherited_limit_needs_restart(container, &run.resources, &wanted) {
         return Some(Resize::Restart);
     }
@@ -68,9 +70,9 @@ fn sandbox_resources(sandbox: &PodSandboxStatus) -> LinuxContainerResources {
 
 /// Whether a Pod-level resize is not applied yet.
 pub(crate) fn pod_needs_resize(view: &PodView<'_>) -> bool {
-    let held = view.sandbox().map(sandbox_resources);
+    let current = view.sandbox().map(sandbox_resources);
     resources::has_pod_level(view.spec)
-        && held.is_some_and(|held| held != resources::of_group(view.pod))
+        && current.is_some_and(|current| current != resources::of_group(view.pod))
 }
 
 /// The Pod cgroup's new resources. They are not lowered while a container still has more, since a
@@ -79,28 +81,32 @@ pub(crate) fn needed_by_pod(
     view: &PodView<'_>,
     sandbox: &PodSandboxStatus,
 ) -> Option<LinuxContainerResources> {
-    let held = sandbox_resources(sandbox);
+    let current = sandbox_resources(sandbox);
     if !resources::has_pod_level(view.spec) {
         // If an earlier release created the sandbox without CPU shares, do not add them.
         let share = resources::share_of(view.pod);
-        return (held.cpu_shares != 0 && held.cpu_shares != share.cpu_shares).then_some(share);
+        return (current.cpu_shares != 0 && current.cpu_shares != share.cpu_shares)
+            .then_some(share);
     }
+
     let mut wanted = resources::of_group(view.pod);
     if containers_need_resize(view) {
-        let most = |held: i64, wanted: i64| if held == 0 { 0 } else { held.max(wanted) };
-        wanted.cpu_quota = most(held.cpu_quota, wanted.cpu_quota);
+        let not_lower =
+            |current: i64, wanted: i64| if current == 0 { 0 } else { current.max(wanted) };
+        wanted.cpu_quota = not_lower(current.cpu_quota, wanted.cpu_quota);
         wanted.cpu_period = if wanted.cpu_quota == 0 { 0 } else { wanted.cpu_period };
         wanted.memory_limit_in_bytes =
-            most(held.memory_limit_in_bytes, wanted.memory_limit_in_bytes);
+            not_lower(current.memory_limit_in_bytes, wanted.memory_limit_in_bytes);
         wanted.memory_swap_limit_in_bytes = wanted.memory_limit_in_bytes;
     }
-    (wanted != held).then_some(wanted)
+
+    (wanted != current).then_some(wanted)
 }
 
 /// Whether a container's resize is not applied yet.
 fn containers_need_resize(view: &PodView<'_>) -> bool {
-    let mut all = view.inits().iter().chain(&view.spec.containers);
-    all.any(|container| {
+    let mut containers = view.inits().iter().chain(&view.spec.containers);
+    containers.any(|container| {
         view.newest(&container.name).is_some_and(|run| {
             view.replaced.get(&run.id) == Some(&Replacement::Resize)
                 || needed(view.pod, container, run).is_some()
@@ -111,34 +117,35 @@ fn containers_need_resize(view: &PodView<'_>) -> bool {
 /// Whether a resize requires a restart: a resource whose `resizePolicy` is `RestartContainer` has
 /// changed since the container was created.
 fn needs_restart(container: &Container, run: &ContainerStatus) -> bool {
-    let Some(had) = resources::made_with(run) else { return false };
-    let wants = container.resources.clone().unwrap_or_default();
+    let Some(created_with) = resources::made_with(run) else { return false };
+    let desired = container.resources.clone().unwrap_or_default();
     restarting_resources(container).any(|name| {
-        let amounts = |own: &ResourceRequirements| {
-            [&own.requests, &own.limits]
+        let amounts = |resources: &ResourceRequirements| {
+            [&resources.requests, &resources.limits]
                 .map(|list| list.as_ref().and_then(|list| list.get(name).cloned()))
         };
-        amounts(&had) != amounts(&wants)
+        amounts(&created_with) != amounts(&desired)
     })
 }
 
 /// Whether a change of an inherited Pod-level limit requires a restart under `resizePolicy`.
 fn inherited_limit_needs_restart(
     container: &Container,
-    held: &LinuxContainerResources,
+    current: &LinuxContainerResources,
     wanted: &LinuxContainerResources,
 ) -> bool {
-    let limits = container.resources.as_ref().and_then(|own| own.limits.as_ref());
+    let limits = container.resources.as_ref().and_then(|it| it.limits.as_ref());
     let is_inherited = |name: &&str| limits.is_none_or(|limits| !limits.contains_key(*name));
     let changes = |name: &str| {
-        let (held, wanted) = match name {
-            "cpu" => (held.cpu_quota, wanted.cpu_quota),
-            _ => (held.memory_limit_in_bytes, wanted.memory_limit_in_bytes),
+        let (current, wanted) = match name {
+            "cpu" => (current.cpu_quota, wanted.cpu_quota),
+            _ => (current.memory_limit_in_bytes, wanted.memory_limit_in_bytes),
         };
-        wanted > 0 && held != wanted
+        wanted > 0 && current != wanted
     };
+
     // With a runtime that reports no resources, the container would restart forever.
-    held.cpu_shares != 0 && restarting_resources(container).filter(is_inherited).any(changes)
+    current.cpu_shares != 0 && restarting_resources(container).filter(is_inherited).any(changes)
 }
 
 /// The resources whose `resizePolicy` is `RestartContainer`.
@@ -207,13 +214,14 @@ fn resizing(view: &PodView<'_>) -> Resizing {
 pub(crate) fn conditions(view: &PodView<'_>) -> Vec<Value> {
     let mut conditions = Vec::new();
     if let Some(pending) = &view.observed.pending_resize {
-        let why = Some((pending_words(pending).1, pending.message.clone()));
-        conditions.push(status::condition(view, "PodResizePending", true, why));
+        let cause = Some((pending_words(pending).1, pending.message.clone()));
+        conditions.push(status::condition(view, "PodResizePending", true, cause));
     }
+
     let Resizing { is_under_way, error } = resizing(view);
     if is_under_way {
-        let why = error.map(|error| ("Error", error));
-        let mut condition = status::condition(view, "PodResizeInProgress", true, why);
+        let cause = error.map(|error| ("Error", error));
+        let mut condition = status::condition(view, "PodResizeInProgress", true, cause);
         if let Some(generation) = view.observed.allocated_generation {
             condition["observedGeneration"] = generation.into();
         }
@@ -228,24 +236,27 @@ pub(crate) fn events(view: &PodView<'_>, progress: &mut ResizeProgress) -> Vec<P
     let allocated = view.observed.allocated_generation.or(view.pod.metadata.generation);
     let under_way = allocated.filter(|_| is_under_way);
     let pending = view.observed.pending_resize.as_ref();
-    let mut news = Vec::new();
+
+    let mut events = Vec::new();
     if under_way.is_some() && progress.under_way != under_way {
-        news.push(event(view.pod, ("ResizeStarted", "started"), under_way, None));
+        events.push(event(view.pod, ("ResizeStarted", "started"), under_way, None));
     }
     if error.is_some() && progress.error != error {
-        news.push(event(view.pod, ("ResizeError", "error"), under_way, error.as_deref()));
+        events.push(event(view.pod, ("ResizeError", "error"), under_way, error.as_deref()));
     }
-    let waiting = pending.and_then(|pending| pending.wanted.generation);
-    if let Some(pending) = pending.filter(|_| progress.pending != waiting) {
+
+    let pending_generation = pending.and_then(|pending| pending.wanted.generation);
+    if let Some(pending) = pending.filter(|_| progress.pending != pending_generation) {
         let wanted = pending.wanted.applied(view.pod);
         let words = pending_words(pending);
-        news.push(event(&wanted, words, waiting, Some(&pending.message)));
+        events.push(event(&wanted, words, pending_generation, Some(&pending.message)));
     }
     if let Some(generation) = progress.under_way.filter(|_| !is_under_way) {
-        news.push(event(view.pod, ("ResizeCompleted", "completed"), Some(generation), None));
+        events.push(event(view.pod, ("ResizeCompleted", "completed"), Some(generation), None));
     }
-    *progress = ResizeProgress { under_way, pending: waiting, error };
-    news
+
+    *progress = ResizeProgress { under_way, pending: pending_generation, error };
+    events
 }
 
 /// The reasons for a pending resize's Event and condition.
@@ -263,8 +274,9 @@ fn event(
     generation: Option<i64>,
     error: Option<&str>,
 ) -> PodEvent {
-    let row = |own: &Container| json!({"name": own.name, "resources": own.resources});
-    let list = |list: &[Container]| list.iter().map(row).collect::<Value>();
+    let entry = |it: &Container| json!({"name": it.name, "resources": it.resources});
+    let list = |list: &[Container]| list.iter().map(entry).collect::<Value>();
+
     let spec = pod.spec.clone().unwrap_or_default();
     let mut summary = json!({"containers": list(&spec.containers), "generation": generation});
     if let Some(inits) = spec.init_containers.filter(|inits| !inits.is_empty()) {
@@ -273,6 +285,7 @@ fn event(
     if let Some(error) = error {
         summary["error"] = error.into();
     }
+
     let message = format!("Pod resize {what}: {summary}");
     PodEvent { warning: error.is_some(), ..PodEvent::normal(reason, message) }
 }

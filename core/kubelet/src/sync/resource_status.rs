@@ -25,6 +25,7 @@ pub(crate) fn of_container(
     if let Some(requests) = allocated.requests.as_ref().filter(|requests| !requests.is_empty()) {
         status["allocatedResources"] = json!(requests);
     }
+
     if run.state == ContainerState::Running {
         inherit_limits(view.spec, &mut allocated);
     }
@@ -36,12 +37,12 @@ pub(crate) fn of_container(
 
 /// Upstream reads a container's limits from its cgroup if it has any, so inherited Pod-level limits
 /// appear too.
-fn inherit_limits(spec: &PodSpec, own: &mut ResourceRequirements) {
-    let whole = spec.resources.as_ref().and_then(|whole| whole.limits.as_ref());
-    let Some((own, whole)) = own.limits.as_mut().zip(whole) else { return };
+fn inherit_limits(spec: &PodSpec, resources: &mut ResourceRequirements) {
+    let pod_level = spec.resources.as_ref().and_then(|pod_level| pod_level.limits.as_ref());
+    let Some((limits, pod_level)) = resources.limits.as_mut().zip(pod_level) else { return };
     for name in OF_CGROUPS {
-        if let (None, Some(limit)) = (own.get(name), whole.get(name)) {
-            own.insert(name.to_owned(), limit.clone());
+        if let (None, Some(limit)) = (limits.get(name), pod_level.get(name)) {
+            limits.insert(name.to_owned(), limit.clone());
         }
     }
 }
@@ -60,6 +61,7 @@ pub(crate) fn of_pod(view: &PodView<'_>, phase: &str, status: &mut Value) {
     let PodTotals { requests, limits, limited } = PodTotals::new(view.spec);
     // A running Pod reports its cgroup's limits, which exist only if all containers have one.
     let in_group = |name: &String| phase != "Running" || OF_CGROUPS.contains(&name.as_str());
+
     status["resources"] = json!({});
     if !requests.is_empty() {
         status["allocatedResources"] = merge_patch(&requests, |_| true);
@@ -68,6 +70,7 @@ pub(crate) fn of_pod(view: &PodView<'_>, phase: &str, status: &mut Value) {
         // During a Pod-level resize, keep the last reported values.
         return;
     }
+
     if !requests.is_empty() {
         status["resources"]["requests"] = merge_patch(&requests, in_group);
     }

@@ -75,20 +75,23 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
     if view.was_rejected() {
         return json!({"phase": "Failed"});
     }
+
     let mut inits: Vec<Value> = view.inits().iter().map(|c| container(view, waiting, c)).collect();
-    let app = |own: &Container| {
-        let mut status = container(view, waiting, own);
-        if let Some(health) = view.observed.device_health.get(&own.name) {
+    let mut apps = Vec::with_capacity(view.spec.containers.len());
+    for app in &view.spec.containers {
+        let mut status = container(view, waiting, app);
+        if let Some(health) = view.observed.device_health.get(&app.name) {
             status["allocatedResourcesStatus"] = health.clone().into();
         }
-        status
-    };
-    let mut apps: Vec<Value> = view.spec.containers.iter().map(app).collect();
+        apps.push(status);
+    }
+
     let phase = phase(view);
     let conditions = conditions(view, phase, &apps, &inits);
     if matches!(phase, "Succeeded" | "Failed") && is_stopped(view) {
         terminate_remaining(&mut apps, &mut inits);
     }
+
     let mut status = json!({
         "phase": phase,
         "conditions": conditions,
@@ -99,13 +102,15 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
         status["qosClass"] = class.into();
     }
     set_observed_generation(view, &mut status);
+
     if !inits.is_empty() {
         status["initContainerStatuses"] = inits.into();
     }
     if !view.ephemeral.is_empty() {
-        let all = view.ephemeral.iter().map(|c| ephemeral(container(view, waiting, c)));
-        status["ephemeralContainerStatuses"] = sorted_by_name(all.collect());
+        let statuses = view.ephemeral.iter().map(|c| ephemeral(container(view, waiting, c)));
+        status["ephemeralContainerStatuses"] = sorted_by_name(statuses.collect());
     }
+
     if let Some(failure) = view.failure().filter(|_| phase == "Failed") {
         status["reason"] = failure.reason.into();
         status["message"] = failure.message.into();
@@ -135,9 +140,11 @@ fn terminate_remaining(apps: &mut [Value], inits: &mut [Value]) {
     let has_succeeded = |status: &Value| {
         ["state", "lastState"].iter().any(|state| status[state]["terminated"]["exitCode"] == 0)
     };
+
     let is_initialized = inits.last().is_none_or(has_succeeded) || apps.iter().any(has_run);
     let attempted = inits.iter().rposition(has_run).unwrap_or(0) + 1;
     let apps = apps.iter_mut().filter(|_| is_initialized);
+
     for status in inits.iter_mut().take(attempted).chain(apps) {
         if status["state"]["terminated"].is_null() {
             status["state"] = unknown_state(NOT_LOCATED);
@@ -177,43 +184,47 @@ fn phase(view: &PodView<'_>) -> &'static str {
 pub(crate) fn holds_devices(view: &PodView<'_>) -> bool {
     let has_claims = view.spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
     let status = view.pod.status.as_ref();
-    let has_extended = status.is_some_and(|own| own.extended_resource_claim_status.is_some());
+    let has_extended = status.is_some_and(|it| it.extended_resource_claim_status.is_some());
     (has_claims || has_extended) && view.observed.driver_mounts != DriverMounts::None
 }
 
 fn reached(view: &PodView<'_>) -> &'static str {
-    let newest = |c: &Container| view.newest(&c.name);
     if let Some(phase) = view.final_phase() {
         return phase;
     }
     if view.failure().is_some() && !something_runs(view) {
         return "Failed";
     }
+
     // The phase is not terminal while sidecars run. A terminating Pod restarts nothing.
-    let ended = view.over() && (view.init_failed() || !something_runs(view));
-    if ended || view.deleting() && is_stopped(view) {
+    let has_ended = view.over() && (view.init_failed() || !something_runs(view));
+    if has_ended || view.deleting() && is_stopped(view) {
         let failed = |c: &Container| view.exit_code(c) != Some(0);
-        let any = view.init_failed() || view.spec.containers.iter().any(failed);
-        return if any { "Failed" } else { "Succeeded" };
+        let has_failed = view.init_failed() || view.spec.containers.iter().any(failed);
+        return if has_failed { "Failed" } else { "Succeeded" };
     }
-    let started = |c: &Container| {
-        let begun = |run: &ContainerStatus| match run.state {
-            ContainerState::Created => false,
-            ContainerState::Running => view.lives(run),
-            ContainerState::Exited | ContainerState::Unknown => true,
-        };
-        newest(c).is_some_and(|run| begun(run) || run.metadata.attempt > 0)
-    };
+
     // A Pod stays Running while all its containers are restarted.
     let reported = view.pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let was_reset = view.spec.containers.iter().all(|c| view.reset.contains_key(&c.name));
     if reported == Some("Running") || was_reset {
         return "Running";
     }
+
     // A terminating Pod starts no more containers, so one started container is enough.
-    let begun = view.spec.containers.iter().any(started);
-    let all = view.spec.containers.iter().all(started);
-    if begun && (all || view.deleting()) { "Running" } else { "Pending" }
+    let any_started = view.spec.containers.iter().any(|it| has_ever_started(view, it));
+    let all_started = view.spec.containers.iter().all(|it| has_ever_started(view, it));
+    if any_started && (all_started || view.deleting()) { "Running" } else { "Pending" }
+}
+
+fn has_ever_started(view: &PodView<'_>, container: &Container) -> bool {
+    let Some(run) = view.newest(&container.name) else { return false };
+    let has_started = match run.state {
+        ContainerState::Created => false,
+        ContainerState::Running => view.lives(run),
+        ContainerState::Exited | ContainerState::Unknown => true,
+    };
+    has_started || run.metadata.attempt > 0
 }
 
 fn something_runs(view: &PodView<'_>) -> bool {
@@ -237,6 +248,7 @@ fn terminated(view: &PodView<'_>, run: &ContainerStatus) -> Value {
         ("", _) => "Error",
         (reason, _) => reason,
     };
+
     let mut ended = json!({"exitCode": run.exit_code, "reason": reason,
         "startedAt": nanos(run.started_at), "finishedAt": nanos(run.finished_at),
         "containerID": view.container_id(run)});
@@ -276,6 +288,7 @@ fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Va
     if !is_final && view.final_phase().is_none() {
         return None;
     }
+
     if status["state"]["running"].is_object() {
         status["state"] = unknown_state(NOT_LOCATED);
         (status["ready"], status["started"]) = (false.into(), false.into());
@@ -305,8 +318,8 @@ fn last_exit<'a>(
     let precedes = |run: &&ContainerStatus| {
         runs.first().is_none_or(|newest| newest.metadata.attempt == run.metadata.attempt + 1)
     };
-    let all = runs.iter().copied().chain(reset.filter(precedes));
-    all.filter(|run| run.state == ContainerState::Exited).nth(is_terminated.into())
+    let candidates = runs.iter().copied().chain(reset.filter(precedes));
+    candidates.filter(|run| run.state == ContainerState::Exited).nth(is_terminated.into())
 }
 
 /// An ephemeral container has no `started`, and is never ready.
@@ -320,16 +333,17 @@ fn ephemeral(mut status: Value) -> Value {
 
 fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Value {
     let runs = view.runs(&container.name);
-    let held = waiting.0.get(&container.name);
+    let wait_reason = waiting.0.get(&container.name);
     // An init container runs again in a new sandbox, so report its waiting reason, not its exit.
-    let runs_again = held.is_some() && is_init(view.spec, container);
+    let runs_again = wait_reason.is_some() && is_init(view.spec, container);
     if runs.is_empty()
         && !runs_again
         && let Some(reported) = final_reported_status(view, container)
     {
         return reported;
     }
-    let wait = held.map(|(reason, message)| {
+
+    let wait = wait_reason.map(|(reason, message)| {
         let mut state = json!({"waiting": {"reason": reason}});
         if !message.is_empty() {
             state["waiting"]["message"] = message.as_str().into();
@@ -344,6 +358,7 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
             .inferred_state(container)
             .unwrap_or_else(|| json!({"waiting": {"reason": default_wait(view, container)}})),
     };
+
     let reported = view.reported(&container.name);
     let reset = view.reset.get(&container.name);
     let id = newest.map_or(String::new(), |run| view.container_id(run));
@@ -351,24 +366,30 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
         Some(run) => terminated(view, run),
         None => reported.map_or(json!({}), |status| removed(status, &id)),
     };
-    let ran_well =
-        newest.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0);
+
     let is_init = view.inits().iter().any(|c| c.name == container.name) && !is_sidecar(container);
+    let is_ready = if is_init {
+        newest.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0)
+    } else {
+        newest.is_some_and(|run| view.ready(container, run))
+    };
+    let restart_count = match newest.copied().or(reset) {
+        Some(run) => i32::try_from(run.metadata.attempt).unwrap_or(i32::MAX),
+        None => reported.map_or(0, |status| status.restart_count),
+    };
+
     let mut status = json!({
-        "name": container.name, "image": image(container, newest.copied()),
-        "imageID": newest.map_or("", |run| &run.image_ref), "containerID": id,
-        "ready": match is_init {
-            true => ran_well,
-            false => newest.is_some_and(|run| view.ready(container, run)),
-        },
+        "name": container.name,
+        "image": image(container, newest.copied()),
+        "imageID": newest.map_or("", |run| &run.image_ref),
+        "containerID": id,
+        "ready": is_ready,
         "started": newest.is_some_and(|run| view.started(container, run)),
-        "restartCount": newest.copied().or(reset).map_or_else(
-            || reported.map_or(0, |status| status.restart_count),
-            |run| i32::try_from(run.metadata.attempt).unwrap_or(i32::MAX),
-        ),
+        "restartCount": restart_count,
         "state": current,
         "lastState": last,
     });
+
     if let Some(run) = newest {
         resource_status::of_container(view, container, run, &mut status);
     }
@@ -388,64 +409,89 @@ fn image<'a>(container: &'a Container, run: Option<&'a ContainerStatus>) -> &'a 
 }
 
 fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) -> Value {
-    let is_ready = |status: &&Value| status["ready"] == true;
-    let sidecars = view.inits().iter().zip(inits).filter(|(c, _)| is_sidecar(c)).map(|(_, s)| s);
-    let lasting = sidecars.chain(apps);
-    let unready: Vec<&str> =
-        lasting.filter(|s| !is_ready(s)).filter_map(|s| s["name"].as_str()).collect();
-    // A sidecar is done when it runs, another init container when it has succeeded.
-    let uninitialized: Vec<&str> =
-        inits.iter().filter(|s| !is_ready(s)).filter_map(|s| s["name"].as_str()).collect();
-    let begun = apps.iter().any(|s| s["restartCount"] != 0 || !s["state"]["waiting"].is_object());
-    let over = matches!(phase, "Succeeded" | "Failed");
-    // A Pod stays Initialized even if its init containers run again.
-    let before = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let was = { before }.any(|c| c.type_ == "Initialized" && c.status == "True");
-    let initialized = begun || was || uninitialized.is_empty() || phase == "Succeeded";
-    let named =
-        |text: &str, names: &[&str]| format!("containers with {text}: [{}]", names.join(" "));
-    let readiness = if phase == "Succeeded" {
-        Err(("PodCompleted", String::new()))
-    } else if phase == "Failed" {
-        Err(("PodFailed", String::new()))
-    } else if unready.is_empty() {
-        Ok(())
-    } else {
-        Err(("ContainersNotReady", named("unready status", &unready)))
-    };
-    let initialization = match (initialized, phase) {
-        (true, "Succeeded") => Err(("PodCompleted", String::new())),
-        (true, _) => Ok(()),
-        (false, _) => Err(("ContainersNotInitialized", named("incomplete status", &uninitialized))),
-    };
-    let gates = readiness.clone().and_then(|()| gates(view));
-    let mut list = Vec::new();
-    let sandbox = view.sandbox().is_some() && !view.observed.addresses.is_empty();
-    let mut put = |kind: &str, holds: bool, why: Option<(&str, String)>| {
-        list.push(condition(view, kind, holds, why));
-    };
-    put("PodReadyToStartContainers", sandbox && !over, None);
-    put("Initialized", initialized, initialization.err());
-    put("Ready", gates.is_ok(), gates.err());
-    put("ContainersReady", readiness.is_ok(), readiness.err());
-    put("PodScheduled", true, None);
+    let is_terminal = matches!(phase, "Succeeded" | "Failed");
+    let has_sandbox = view.sandbox().is_some() && !view.observed.addresses.is_empty();
+    let containers_ready = check_containers_ready(view, phase, apps, inits);
+    let pod_ready = containers_ready.clone().and_then(|()| gates(view));
+
+    let mut list = alloc::vec![
+        condition(view, "PodReadyToStartContainers", has_sandbox && !is_terminal, None),
+        initialized_condition(view, phase, apps, inits),
+        condition(view, "Ready", pod_ready.is_ok(), pod_ready.err()),
+        condition(view, "ContainersReady", containers_ready.is_ok(), containers_ready.err()),
+        condition(view, "PodScheduled", true, None),
+    ];
+
     if view.inits().iter().chain(&view.spec.containers).any(may_restart_all) {
-        let started = ("RestartAllContainersStarted", "container exited with restart policy rule");
-        let restarting = view.restarting_all() && !over;
-        let why = restarting.then(|| (started.0, started.1.to_owned()));
-        put("AllContainersRestarting", restarting, why);
+        let is_restarting = view.restarting_all() && !is_terminal;
+        let message = "container exited with restart policy rule";
+        let cause = is_restarting.then(|| ("RestartAllContainersStarted", message.to_owned()));
+        list.push(condition(view, "AllContainersRestarting", is_restarting, cause));
     }
-    let target = "DisruptionTarget";
+
     let disruption = disruption(view);
-    if let Some(why) = disruption {
-        put(target, true, Some((TERMINATION, why.to_owned())));
+    if let Some(message) = disruption {
+        let cause = Some((TERMINATION, message.to_owned()));
+        list.push(condition(view, "DisruptionTarget", true, cause));
     }
-    if !over {
+    if !is_terminal {
         list.extend(resize::conditions(view));
     }
-    let told = |condition: &Value| disruption.is_some() && condition["type"] == target;
-    list.extend(foreign(view).filter(|condition| !told(condition)));
+
+    let is_replaced = |it: &Value| disruption.is_some() && it["type"] == "DisruptionTarget";
+    list.extend(foreign(view).filter(|it| !is_replaced(it)));
     list.into()
+}
+
+fn initialized_condition(
+    view: &PodView<'_>,
+    phase: &str,
+    apps: &[Value],
+    inits: &[Value],
+) -> Value {
+    if phase == "Succeeded" {
+        return condition(view, "Initialized", true, Some(("PodCompleted", String::new())));
+    }
+
+    // A sidecar is done when it runs, another init container when it has succeeded.
+    let incomplete = unready_names(inits.iter());
+    let has_started =
+        |app: &Value| app["restartCount"] != 0 || !app["state"]["waiting"].is_object();
+    // A Pod stays Initialized even if its init containers run again.
+    let mut reported = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let was_initialized = reported.any(|it| it.type_ == "Initialized" && it.status == "True");
+    if was_initialized || incomplete.is_empty() || apps.iter().any(has_started) {
+        return condition(view, "Initialized", true, None);
+    }
+
+    let message = format!("containers with incomplete status: [{}]", incomplete.join(" "));
+    condition(view, "Initialized", false, Some(("ContainersNotInitialized", message)))
+}
+
+/// Checks the sidecars and regular containers. The error is the condition's reason and message.
+fn check_containers_ready(
+    view: &PodView<'_>,
+    phase: &str,
+    apps: &[Value],
+    inits: &[Value],
+) -> Result<(), (&'static str, String)> {
+    let sidecars = view.inits().iter().zip(inits).filter(|(init, _)| is_sidecar(init));
+    let unready = unready_names(sidecars.map(|(_, status)| status).chain(apps));
+
+    match phase {
+        "Succeeded" => Err(("PodCompleted", String::new())),
+        "Failed" => Err(("PodFailed", String::new())),
+        _ if unready.is_empty() => Ok(()),
+        _ => {
+            let message = format!("containers with unready status: [{}]", unready.join(" "));
+            Err(("ContainersNotReady", message))
+        }
+    }
+}
+
+fn unready_names<'a>(statuses: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
+    let unready = statuses.filter(|status| status["ready"] != true);
+    unready.filter_map(|status| status["name"].as_str()).collect()
 }
 
 /// The message of the `DisruptionTarget` condition, if the node disrupts the Pod.
@@ -462,8 +508,8 @@ fn disruption<'a>(view: &PodView<'a>) -> Option<&'a str> {
 
 /// Checks the Pod's readiness gates.
 fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
-    let told = view.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-    let unmet = |kind: &str| match told.into_iter().flatten().find(|c| c.type_ == kind) {
+    let reported = view.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
+    let unmet = |kind: &str| match reported.into_iter().flatten().find(|c| c.type_ == kind) {
         None => {
             let what = "corresponding condition of pod readiness gate";
             Some(format!("{what} {kind:?} does not exist."))
@@ -474,6 +520,7 @@ fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
         }
         Some(_) => None,
     };
+
     let gates = view.spec.readiness_gates.iter().flatten();
     let unmet: Vec<String> = gates.filter_map(|gate| unmet(&gate.condition_type)).collect();
     match unmet.is_empty() {
@@ -489,8 +536,8 @@ pub(super) fn is_own_condition(kind: &str, reason: Option<&str>) -> bool {
 
 /// Conditions that other components own, such as `DisruptionTarget`. They are kept unchanged.
 fn foreign(view: &PodView<'_>) -> impl Iterator<Item = Value> {
-    let told = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let foreign = told.filter(|condition| !OWN_CONDITIONS.contains(&condition.type_.as_str()));
+    let reported = view.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let foreign = reported.filter(|condition| !OWN_CONDITIONS.contains(&condition.type_.as_str()));
     foreign.filter_map(|condition| knarr_json_core::to_value(condition).ok())
 }
 
@@ -498,21 +545,22 @@ fn foreign(view: &PodView<'_>) -> impl Iterator<Item = Value> {
 pub(crate) fn condition(
     view: &PodView<'_>,
     kind: &str,
-    holds: bool,
-    why: Option<(&str, String)>,
+    is_true: bool,
+    cause: Option<(&str, String)>,
 ) -> Value {
-    let status = if holds { "True" } else { "False" };
+    let status = if is_true { "True" } else { "False" };
     let old = view.pod.status.as_ref().and_then(|s| s.conditions.as_ref());
     let old = old.into_iter().flatten().find(|c| c.type_ == kind && c.status == status);
     let since = old.and_then(|c| c.last_transition_time.as_ref()).map_or(view.now, |at| at.0);
-    let mut made = json!({"type": kind, "status": status, "lastProbeTime": null,
+
+    let mut condition = json!({"type": kind, "status": status, "lastProbeTime": null,
         "lastTransitionTime": time(since)});
-    if let Some((reason, message)) = why {
-        made["reason"] = reason.into();
+    if let Some((reason, message)) = cause {
+        condition["reason"] = reason.into();
         if !message.is_empty() {
-            made["message"] = message.into();
+            condition["message"] = message.into();
         }
     }
-    set_observed_generation(view, &mut made);
-    made
+    set_observed_generation(view, &mut condition);
+    condition
 }

@@ -18,6 +18,7 @@ pub fn status_patch(status: &Value) -> Value {
         let deletions = OWN_CONDITIONS.iter().map(|kind| json!({"$patch": "delete", "type": kind}));
         patch["conditions"] = deletions.chain(conditions.iter().filter(is_own).cloned()).collect();
     }
+
     for list in ["podIPs", "hostIPs"] {
         if let Some(addresses) = status[list].as_array() {
             patch[list] = addresses.iter().cloned().chain([json!({"$patch": "replace"})]).collect();

@@ -28,6 +28,7 @@ impl WrittenStatus {
     pub fn apply(&mut self, pod: &mut Arc<Pod>) {
         let watched = pod.metadata.resource_version.as_ref().and_then(|it| it.parse::<u64>().ok());
         self.0.take_if(|(version, _)| watched.is_none_or(|watched| watched >= *version));
+
         if let Some((_, written)) = &self.0 {
             let status = Arc::make_mut(pod).status.get_or_insert_default();
             status.start_time.clone_from(&written.start_time);
@@ -37,11 +38,13 @@ impl WrittenStatus {
             status.container_statuses.clone_from(&written.container_statuses);
             status.init_container_statuses.clone_from(&written.init_container_statuses);
             status.ephemeral_container_statuses.clone_from(&written.ephemeral_container_statuses);
+
             let conditions = status.conditions.get_or_insert_default();
             let written = written.conditions.iter().flatten();
-            for own in written.filter(|it| is_own_condition(&it.type_, it.reason.as_deref())) {
-                conditions.retain(|it| it.type_ != own.type_);
-                conditions.push(own.clone());
+            for condition in written.filter(|it| is_own_condition(&it.type_, it.reason.as_deref()))
+            {
+                conditions.retain(|it| it.type_ != condition.type_);
+                conditions.push(condition.clone());
             }
         }
     }

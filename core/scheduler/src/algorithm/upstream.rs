@@ -106,10 +106,12 @@ fn schedule_and_format(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>
     let pod =
         Pod::read(bytes.as_bytes(), 0, &cache.profiles, &mut scheduler.infos, &mut cache.resources);
     let pod = pod.unwrap();
+
     let cache = &scheduler.cache;
     let algorithm = &mut scheduler.algorithm;
     let state = CycleState::new(&pod.key, &pod.info, cache);
     let chosen = algorithm.schedule(&pod.key, &pod.info, cache, &ExtenderResponses::default());
+
     let mut line = Vec::new();
     match pre_filter(&state) {
         Err(_) => line.push("-".to_string()),
@@ -118,15 +120,15 @@ fn schedule_and_format(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>
             let mut search = Search::new(&state, &mut shared);
             let mut reasons = Vec::new();
             let mut feasible = Vec::new();
-            for at in cache.node_names().map(|name| cache.find(name).unwrap()) {
-                let name = &*cache.node(at).node.name;
+            for node in cache.node_names().map(|name| cache.find(name).unwrap()) {
+                let name = &*cache.node(node).node.name;
                 reasons.push(match &named {
                     Some(named) if !named.names.contains(name) => "x".to_string(),
-                    _ if search.feasible(at) => {
-                        feasible.push(at);
+                    _ if search.feasible(node) => {
+                        feasible.push(node);
                         String::new()
                     }
-                    _ => reason(words, search.rejection(at).unwrap()),
+                    _ => reason(words, search.rejection(node).unwrap()),
                 });
             }
             line.push(reasons.join(","));
@@ -135,6 +137,7 @@ fn schedule_and_format(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>
             }
         }
     }
+
     if let Err(Unplaced::Unfit(error)) = &chosen {
         line.push(failure(cache, error, words));
     }
@@ -160,6 +163,7 @@ fn scores(
             rows.insert(at, format!("{}{}", SCORERS[at].1, scores.join(",")));
         }
     });
+
     let of_chosen = feasible.iter().zip(&totals).find(|(at, _)| **at == chosen);
     assert_eq!(of_chosen.map(|(_, total)| total), totals.iter().max());
     rows.into_values().collect()
@@ -180,8 +184,8 @@ fn failure(cache: &Cache, error: &FitError, words: &Words<'_>) -> String {
 /// Whether two results agree, allowing for a random choice among equals.
 fn agree(ours: &str, expected: &str) -> bool {
     match (ours.split_once(" preempt "), expected.split_once(" preempt ")) {
-        (Some((reasons, own)), Some((expected, all))) => {
-            reasons == expected && all.split(' ').any(|one| one == own)
+        (Some((reasons, choice)), Some((expected, choices))) => {
+            reasons == expected && choices.split(' ').any(|it| it == choice)
         }
         _ => ours == expected,
     }
@@ -192,6 +196,7 @@ fn scheduling_decisions_match_upstream() {
     if let Ok(path) = std::env::var("KNARR_CLUSTERS") {
         return write_clusters(&path);
     }
+
     let words = EXPECTED.lines().filter_map(|line| line.strip_prefix("= ")?.split_once(' '));
     // After a PreFilter rejection, upstream appends " not found" from a PostFilter that lacks its
     // state.
@@ -199,14 +204,16 @@ fn scheduling_decisions_match_upstream() {
         text.strip_suffix(" not found").filter(|it| it.ends_with('.')).unwrap_or(text)
     };
     let words = Words(words.map(|(number, word)| (text(word), number)).collect());
+
     let mut lines = EXPECTED.lines().filter(|line| !line.starts_with(['=', '#']));
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let mut count = 0;
     while let Some(line) = lines.next() {
-        let (seed, known) = line.strip_prefix("cluster ").unwrap().split_once(' ').unwrap();
+        let (seed, checksum) = line.strip_prefix("cluster ").unwrap().split_once(' ').unwrap();
         let Cluster { objects, pods } = Cluster::random(seed.parse().unwrap());
         let tree = json!({"objects": objects, "pods": pods});
-        assert_eq!(sum(&tree.to_string()), known, "another cluster: ask upstream anew");
+        assert_eq!(sum(&tree.to_string()), checksum, "another cluster: ask upstream anew");
+
         let mut scheduler = load(&objects);
         for (pod, expected) in pods.iter().zip(&mut lines) {
             let ours = schedule_and_format(&mut scheduler, pod, &words);
@@ -216,9 +223,15 @@ fn scheduling_decisions_match_upstream() {
             count += 1;
             let name = pod["metadata"]["name"].as_str().unwrap();
             if !agree(&ours, expected) && !SLIPS.contains(&(seed, name)) {
-                wrong.push(format!("cluster {seed}, {name}:\n  - {expected}\n  + {ours}"));
+                mismatches.push(format!("cluster {seed}, {name}:\n  - {expected}\n  + {ours}"));
             }
         }
     }
-    assert!(count > 3000 && wrong.is_empty(), "{} of {count}:\n{}", wrong.len(), wrong.join("\n"));
+
+    assert!(
+        count > 3000 && mismatches.is_empty(),
+        "{} of {count}:\n{}",
+        mismatches.len(),
+        mismatches.join("\n")
+    );
 }

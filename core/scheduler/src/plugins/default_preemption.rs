@@ -27,9 +27,9 @@ fn post_filter(
     nodes: &[(NodeIndex, Code)],
     random: u64,
 ) -> PostFilterResult {
-    let refused = |why: &str| PostFilterResult {
+    let refused = |cause: &str| PostFilterResult {
         nomination: Nomination::Unchanged,
-        message: alloc::format!("preemption: not eligible due to {why}"),
+        message: alloc::format!("preemption: not eligible due to {cause}"),
     };
     if !state.pod.meta.preempts {
         return refused("preemptionPolicy=Never.");
@@ -37,9 +37,10 @@ fn post_filter(
     if waits_for_victims(state, nodes) {
         return refused("a terminating pod on the nominated node.");
     }
-    let helpful = nodes.iter().filter(|(_, code)| *code == Code::Unschedulable);
-    let helpful: Vec<NodeIndex> = helpful.map(|(at, _)| *at).collect();
-    match find_candidate(state, &helpful, random) {
+
+    let resolvable = nodes.iter().filter(|(_, code)| *code == Code::Unschedulable);
+    let resolvable: Vec<NodeIndex> = resolvable.map(|(node, _)| *node).collect();
+    match find_candidate(state, &resolvable, random) {
         Ok(Victims { node, pods, .. }) => {
             let victims = pods.into_iter().map(|(key, _)| key.clone()).collect();
             let nomination = Nomination::Candidate(Candidate { node, victims });
@@ -50,9 +51,10 @@ fn post_filter(
             let others = core::iter::repeat_n("Preemption is not helpful for scheduling", others);
             let reasons = statuses.iter().flat_map(|status| &status.reasons);
             let reasons = reasons.map(|reason| &**reason).chain(others);
-            let all = state.cache.len();
-            let why = histogram(reasons);
-            let message = alloc::format!("preemption: 0/{all} nodes are available: {why}");
+
+            let node_count = state.cache.len();
+            let cause = histogram(reasons);
+            let message = alloc::format!("preemption: 0/{node_count} nodes are available: {cause}");
             PostFilterResult { nomination: Nomination::None, message }
         }
     }
@@ -108,31 +110,34 @@ fn find_candidate<'a>(
     let [percentage, number] = state.profile().candidates;
     let enough = (nodes.len() * percentage / 100).max(number);
     let (before, after) = nodes.split_at(random as usize % nodes.len().max(1));
-    let mut found = Vec::new();
+
+    let mut candidates = Vec::new();
     let mut statuses = Vec::new();
     for node in after.iter().chain(before) {
         match select_victims_on_node(state, *node) {
-            Ok(victims) => found.push(victims),
+            Ok(victims) => candidates.push(victims),
             Err(status) => statuses.push(status),
         }
-        if found.len() >= enough && found.iter().any(|victims| victims.violations == 0) {
+        if candidates.len() >= enough && candidates.iter().any(|victims| victims.violations == 0) {
             break;
         }
     }
-    let found = filter_by_extenders(state, found);
-    found.into_iter().min_by_key(Victims::loss).ok_or(statuses)
+
+    let candidates = filter_by_extenders(state, candidates);
+    candidates.into_iter().min_by_key(Victims::loss).ok_or(statuses)
 }
 
 /// Lets the extenders narrow the candidates and their victims.
 fn filter_by_extenders<'a>(state: &CycleState<'a>, found: Vec<Victims<'a>>) -> Vec<Victims<'a>> {
-    let Some(conversation) = state.conversation else { return found };
+    let Some(responses) = state.conversation else { return found };
     let candidates = found.iter().map(|Victims { node, pods, violations }| {
         let pods = pods.iter().map(|(key, pod)| ((***key).clone(), pod.uid.clone())).collect();
         let victims = NodeVictims { pods, violations: *violations as i64 };
         (state.cache.node(*node).node.name.to_string(), victims)
     });
-    let left = conversation.preempt(state, candidates.collect());
-    let victims = left.into_iter().filter_map(|(name, NodeVictims { pods, violations })| {
+
+    let remaining = responses.preempt(state, candidates.collect());
+    let victims = remaining.into_iter().filter_map(|(name, NodeVictims { pods, violations })| {
         let node = state.cache.find(&name)?;
         let on_node = state.cache.pods_on(node);
         let mut pods: Vec<PodOnNode<'a>> =
@@ -153,17 +158,21 @@ fn select_victims_on_node<'a>(
     if potential.is_empty() {
         return Err(Status::unresolvable("No preemption victims found for incoming pod"));
     }
-    let mut run = DryRun::new(state, node);
-    potential.iter().for_each(|(_, pod)| run.remove_pod(pod));
-    run.filter().map_err(|rejection| rejection.status)?;
+
+    let mut dry_run = DryRun::new(state, node);
+    potential.iter().for_each(|(_, pod)| dry_run.remove_pod(pod));
+    dry_run.filter().map_err(|rejection| rejection.status)?;
+
     potential.sort_by_key(importance);
     let (violating, others) = by_disruption_budgets(state, potential);
     let mut victims = Victims { node, pods: Vec::new(), violations: 0 };
+
+    // Add the Pods back, most important first. Those that no longer fit are the victims.
     let mut reprieve = |pods: Vec<PodOnNode<'a>>| {
         for (key, pod) in pods {
-            run.add_pod(pod);
-            if run.filter().is_err() {
-                run.remove_pod(pod);
+            dry_run.add_pod(pod);
+            if dry_run.filter().is_err() {
+                dry_run.remove_pod(pod);
                 victims.pods.push((key, pod));
             }
         }
@@ -171,12 +180,14 @@ fn select_victims_on_node<'a>(
     };
     let violations = reprieve(violating);
     reprieve(others);
+
     if victims.pods.is_empty() {
         // An extender rejected the node regardless of its Pods.
         let name = &state.cache.node(node).node.name;
-        let why = alloc::format!("expected at least one victim pod on node {name:?}");
-        return Err(Status::unresolvable(why));
+        let message = alloc::format!("expected at least one victim pod on node {name:?}");
+        return Err(Status::unresolvable(message));
     }
+
     victims.violations = violations;
     victims.pods.sort_by_key(importance);
     Ok(victims)

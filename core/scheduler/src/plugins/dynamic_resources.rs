@@ -50,6 +50,7 @@ fn claims<'a>(
         let Some(claim) = devices.claims.get(&claim_key) else {
             return Err(format!("could not find ResourceClaim \"{claim_key}\""));
         };
+
         if claim.is_deleting {
             return Err(format!("resourceclaim {name:?} is being deleted"));
         }
@@ -57,6 +58,7 @@ fn claims<'a>(
             let pod = (&*key.namespace, &*key.name, &*entry.pod_uid);
             knarr_dra_core::is_for_pod(pod, (name, claim.controller.as_deref()))?;
         }
+
         if claims.iter().all(|(known, _)| *known != claim_key) {
             claims.push((claim_key, claim));
         }
@@ -102,14 +104,16 @@ fn allocate(
     steps: &mut u64,
     share_id: &mut dyn FnMut() -> String,
 ) -> Result<Vec<(ObjectKey, Value)>, AllocationError> {
-    let open = claims.iter().filter(|(_, claim)| claim.allocation.is_none());
-    let (keys, open): (Vec<_>, Vec<_>) = open.map(|(key, claim)| (key.clone(), *claim)).unzip();
-    if open.is_empty() {
+    let unallocated = claims.iter().filter(|(_, claim)| claim.allocation.is_none());
+    let (keys, unallocated): (Vec<_>, Vec<_>) =
+        unallocated.map(|(key, claim)| (key.clone(), *claim)).unzip();
+    if unallocated.is_empty() {
         return Ok(Vec::new());
     }
+
     let label = |key: &str| node.label(key);
     let node = knarr_dra_core::Node { name: &node.name, label: &label };
-    let allocations = devices.allocator().allocate(&node, &open, steps, share_id)?;
+    let allocations = devices.allocator().allocate(&node, &unallocated, steps, share_id)?;
     Ok(keys.into_iter().zip(allocations).collect())
 }
 
@@ -134,49 +138,58 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     if leftover(state).is_some() {
         return Err(Status::unresolvable("cannot schedule extended resource claim"));
     }
+
     let devices = &state.cache.listers.devices;
     let node = &node.node;
     let new = new_claim(devices, &state.cache.resources, (state.key, state.pod), node, "");
     let mut claims = claims(devices, state.key, state.pod).map_err(Status::unresolvable)?;
     claims.extend(new.iter().map(|NewClaim { key, claim, .. }| (key.clone(), claim)));
+
     // Limit the steps per node, so that one node cannot exhaust the budget.
-    let left = state.device_steps.get();
-    let own = left.min(state.profile().device_steps / 8);
-    let mut steps = own;
+    let budget = state.device_steps.get();
+    let node_budget = budget.min(state.profile().device_steps / 8);
+    let mut steps = node_budget;
     let allocations = allocate(devices, &claims, node, &mut steps, &mut String::new);
-    state.device_steps.set(left - (own - steps));
-    let why = match allocations {
+    state.device_steps.set(budget - (node_budget - steps));
+
+    let message = match allocations {
         Ok(_) if claims.iter().all(|(_, claim)| is_available_on(claim, node)) => return Ok(()),
         Ok(_) => {
             state.has_misplaced_claim.set(true);
             "resourceclaim not available on the node".into()
         }
         Err(AllocationError::NotFound) => "cannot allocate all claims".into(),
-        Err(AllocationError::Node(why) | AllocationError::Fatal(why)) => why,
+        Err(AllocationError::Node(message) | AllocationError::Fatal(message)) => message,
         Err(AllocationError::TooManySteps) => "timed out trying to allocate devices".into(),
     };
-    Err(Status::unresolvable(why))
+    Err(Status::unresolvable(message))
 }
 
 /// Prefers nodes that satisfy earlier `firstAvailable` subrequests.
 fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     let devices = &state.cache.listers.devices;
     let claims = claims(devices, state.key, state.pod).ok()?;
-    let is_open = |claim: &ResourceClaim| {
+    let has_alternatives = |claim: &ResourceClaim| {
         let mut requests = claim.devices.requests.iter();
         claim.allocation.is_none() && requests.any(|request| request.is_prioritized)
     };
-    if !claims.iter().any(|(_, claim)| is_open(claim)) {
+    if !claims.iter().any(|(_, claim)| has_alternatives(claim)) {
         return None;
     }
-    let of_node = |at: &NodeIndex| {
+
+    let score_node = |index: &NodeIndex| {
         let mut steps = state.device_steps.get();
-        let node = &state.cache.node(*at).node;
+        let node = &state.cache.node(*index).node;
         let allocations = allocate(devices, &claims, node, &mut steps, &mut String::new);
         state.device_steps.set(steps);
-        allocations.unwrap_or_default().iter().map(|(key, one)| preference(devices, key, one)).sum()
+        allocations
+            .unwrap_or_default()
+            .iter()
+            .map(|(key, allocation)| preference(devices, key, allocation))
+            .sum()
     };
-    let mut scores: Vec<i64> = nodes.iter().map(of_node).collect();
+
+    let mut scores: Vec<i64> = nodes.iter().map(score_node).collect();
     normalize(&mut scores);
     Some(scores)
 }
@@ -342,7 +355,8 @@ pub(crate) fn check_reservations(
             continue;
         }
 
-        let changed = |how| Progress::Failed(format!("claim {key} got {how} in the meantime"));
+        let changed =
+            |change| Progress::Failed(format!("claim {key} got {change} in the meantime"));
         let Some(claim) = devices.claims.get(key) else { return changed("deleted") };
         let is_reserved = claim.is_reserved_for(pod_uid);
         if claim.allocation.is_none() {
@@ -357,7 +371,7 @@ pub(crate) fn check_reservations(
             _ if !is_reserved => is_waiting = true,
             knarr_dra_core::Readiness::Ready => {}
             knarr_dra_core::Readiness::Waiting => awaits_conditions = true,
-            knarr_dra_core::Readiness::Failed(why) => return Progress::Failed(why),
+            knarr_dra_core::Readiness::Failed(message) => return Progress::Failed(message),
         }
     }
 
@@ -378,6 +392,7 @@ pub(crate) fn deallocate_unready(
 ) -> Vec<PreBindRequest> {
     let new = new.and_then(|key| Some((key.clone(), devices.claims.get(key)?)));
     let new = new.into_iter().flat_map(|(key, claim)| removal(deallocate(key, claim)));
+
     let claims = pod.resource_claim_keys().filter_map(|key| {
         let claim = devices.claims.get(&key)?;
         let is_unused = claim.reserved_for.iter().all(&can_release);
@@ -390,9 +405,10 @@ pub(crate) fn deallocate_unready(
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     let uses = |name: &str| {
         let mut names =
-            pod.resource_claims.iter().filter_map(|one| one.resource_claim_name.as_ref());
-        names.any(|own| own == name)
+            pod.resource_claims.iter().filter_map(|entry| entry.resource_claim_name.as_ref());
+        names.any(|claim| claim == name)
     };
+
     QueueingHint::queue_if(match event {
         ClusterEvent::NodeAdd(_) | ClusterEvent::NodeUpdate { .. } => true,
         ClusterEvent::DeviceUpdate => true,

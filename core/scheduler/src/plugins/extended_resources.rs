@@ -45,7 +45,7 @@ pub(super) fn new_claim(
     node: &Node,
     suffix: &str,
 ) -> Option<NewClaim> {
-    let wanted = info.extended_requests.iter().flat_map(|one| one.resources.keys());
+    let wanted = info.extended_requests.iter().flat_map(|it| it.resources.keys());
     let wanted = wanted.filter(|name| names.amount(&node.allocatable, name) == 0);
     let classes = wanted
         .filter_map(|name| Some((&**name, &*class_of_resource(&devices.classes, name)?.name)));
@@ -53,9 +53,11 @@ pub(super) fn new_claim(
     if written.requests.is_empty() {
         return None;
     }
+
     let base = alloc::format!("{}-extended-resources-", pod.name);
     let base: String = base.chars().take(MAX_BASE_NAME).collect();
     let key = ObjectKey::new(&*pod.namespace, alloc::format!("{base}{suffix}"));
+
     let claim = json!({"metadata": {"name": key.name, "namespace": key.namespace},
         "spec": {"devices": {"requests": written.requests}}});
     let claim = knarr_json_core::from_value(claim).ok()?;
@@ -72,9 +74,11 @@ impl NewClaim {
             "metadata": {"name": key.name, "namespace": key.namespace, "ownerReferences": [owner],
                 "annotations": {EXTENDED_CLAIM_ANNOTATION: "true"}, "finalizers": [FINALIZER]},
             "spec": {"devices": {"requests": requests}}});
+
         let status = json!({"resourceClaimName": key.name, "requestMappings": mappings});
         let status = json!({"metadata": {"uid": uid},
             "status": {"extendedResourceClaimStatus": status}});
+
         let request = |verb, kind, key: &ObjectKey, subresource, body| PreBindRequest {
             verb,
             kind,

@@ -43,6 +43,7 @@ impl AffinityTerm {
         if namespaces.is_empty() && namespace_selector.is_none() {
             namespaces.insert(own_namespace.into());
         }
+
         Self {
             topology_key: term["topologyKey"].as_str().unwrap_or_default().into(),
             namespaces,
@@ -85,12 +86,13 @@ pub(crate) struct PodAffinity {
 impl PodAffinity {
     pub(crate) fn new(affinity: Option<&Affinity>, namespace: &str) -> Self {
         let none = Value::Null;
-        let near = affinity.map_or(&none, |affinity| &affinity.pod_affinity);
-        let far = affinity.map_or(&none, |affinity| &affinity.pod_anti_affinity);
+        let pod_affinity = affinity.map_or(&none, |affinity| &affinity.pod_affinity);
+        let anti_affinity = affinity.map_or(&none, |affinity| &affinity.pod_anti_affinity);
         let required = |part: &Value| {
             let terms = part["requiredDuringSchedulingIgnoredDuringExecution"].as_array();
             terms.into_iter().flatten().map(|term| AffinityTerm::read(term, namespace)).collect()
         };
+
         let preferred = |part: &Value, sign: i64| -> Vec<WeightedAffinityTerm> {
             let terms = part["preferredDuringSchedulingIgnoredDuringExecution"].as_array();
             let terms = terms.into_iter().flatten().map(|term| WeightedAffinityTerm {
@@ -99,9 +101,14 @@ impl PodAffinity {
             });
             terms.collect()
         };
-        let mut all = preferred(near, 1);
-        all.extend(preferred(far, -1));
-        Self { required: required(near), required_anti: required(far), preferred: all }
+
+        let mut weighted = preferred(pod_affinity, 1);
+        weighted.extend(preferred(anti_affinity, -1));
+        Self {
+            required: required(pod_affinity),
+            required_anti: required(anti_affinity),
+            preferred: weighted,
+        }
     }
 
     /// The namespaces of all terms. The empty name stands for a namespace selector.
@@ -135,14 +142,17 @@ fn relations<'a>(
     listers: &Listers,
 ) -> Vec<(Relation, &'a str)> {
     let mut relations = Vec::new();
-    let own = &pod.affinity;
-    let others = &other.affinity;
-    if own.is_satisfied_by(&other.meta, listers) {
-        relations.extend(own.required.iter().map(|term| (Relation::Affinity, &*term.topology_key)));
+    let incoming = &pod.affinity;
+    let existing = &other.affinity;
+
+    if incoming.is_satisfied_by(&other.meta, listers) {
+        relations
+            .extend(incoming.required.iter().map(|term| (Relation::Affinity, &*term.topology_key)));
     }
-    let anti = own.required_anti.iter().filter(|term| term.matches(&other.meta, listers));
+    let anti = incoming.required_anti.iter().filter(|term| term.matches(&other.meta, listers));
     relations.extend(anti.map(|term| (Relation::AntiAffinity, &*term.topology_key)));
-    let anti = others.required_anti.iter().filter(|term| term.matches(&pod.meta, listers));
+
+    let anti = existing.required_anti.iter().filter(|term| term.matches(&pod.meta, listers));
     relations.extend(anti.map(|term| (Relation::ExistingAntiAffinity, &*term.topology_key)));
     relations
 }
@@ -209,11 +219,13 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     let counts = &state.affinity;
     let node = &*node.node;
     let near = |relation, term: &AffinityTerm| counts.near(relation, node, &term.topology_key);
-    let labelled = required.iter().all(|term| node.label(&term.topology_key).is_some());
-    let satisfied = required.iter().all(|term| near(Relation::Affinity, term));
-    if !labelled || !(satisfied || is_first(state)) {
+
+    let has_keys = required.iter().all(|term| node.label(&term.topology_key).is_some());
+    let is_satisfied = required.iter().all(|term| near(Relation::Affinity, term));
+    if !has_keys || !(is_satisfied || is_first(state)) {
         return Err(Status::unresolvable("node(s) didn't match pod affinity rules"));
     }
+
     if required_anti.iter().any(|term| near(Relation::AntiAffinity, term)) {
         return Err(Status::unschedulable("node(s) didn't match pod anti-affinity rules"));
     }
@@ -234,10 +246,11 @@ fn weights<'a>(
 ) -> impl Iterator<Item = (i64, &'a str)> {
     let preferred = |of: &'a PodInfo| of.affinity.preferred.iter().map(|t| (t.weight, &t.term));
     let required = other.affinity.required.iter().map(move |term| (hard_weight, term));
-    let own = preferred(pod).filter(|(_, term)| term.matches(&other.meta, listers));
-    let others = required.chain(preferred(other));
-    let others = others.filter(|(_, term)| term.matches(&pod.meta, listers));
-    own.chain(others).map(|(weight, term)| (weight, &*term.topology_key))
+
+    let incoming = preferred(pod).filter(|(_, term)| term.matches(&other.meta, listers));
+    let existing = required.chain(preferred(other));
+    let existing = existing.filter(|(_, term)| term.matches(&pod.meta, listers));
+    incoming.chain(existing).map(|(weight, term)| (weight, &*term.topology_key))
 }
 
 fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
@@ -247,12 +260,13 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     if profile.ignores_preferences_of_others && pod.affinity.preferred.is_empty() {
         return None;
     }
+
     let hard_weight = profile.hard_pod_affinity_weight;
     let mut domains: BTreeMap<(&str, &str), i64> = BTreeMap::new();
-    for alike in cache.pod_index.related(pod) {
-        for (weight, key) in weights(pod, &alike.info, &cache.listers, hard_weight) {
-            for (at, count) in &alike.nodes {
-                if let Some(value) = cache.node(*at).node.label(key) {
+    for group in cache.pod_index.related(pod) {
+        for (weight, key) in weights(pod, &group.info, &cache.listers, hard_weight) {
+            for (index, count) in &group.nodes {
+                if let Some(value) = cache.node(*index).node.label(key) {
                     *domains.entry((key, value)).or_default() += weight * count.all;
                 }
             }
@@ -261,13 +275,16 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     if domains.is_empty() {
         return None;
     }
-    let sum =
-        |at: &NodeIndex| cache.node(*at).node.labels().filter_map(|pair| domains.get(&pair)).sum();
+
+    let sum = |index: &NodeIndex| {
+        cache.node(*index).node.labels().filter_map(|pair| domains.get(&pair)).sum()
+    };
     let sums: Vec<i64> = nodes.iter().map(sum).collect();
-    let least = sums.iter().min()?;
-    let most = sums.iter().max()?;
-    let share = |sum: &i64| MAX_NODE_SCORE as f64 * ((sum - least) as f64 / (most - least) as f64);
-    Some(sums.iter().map(|sum| if most > least { share(sum) as i64 } else { 0 }).collect())
+
+    let min = sums.iter().min()?;
+    let max = sums.iter().max()?;
+    let share = |sum: &i64| MAX_NODE_SCORE as f64 * ((sum - min) as f64 / (max - min) as f64);
+    Some(sums.iter().map(|sum| if max > min { share(sum) as i64 } else { 0 }).collect())
 }
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
@@ -279,8 +296,8 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
         ClusterEvent::NodeDelete(_) => !required.is_empty(),
         ClusterEvent::AssignedPodAdd(new) => required.iter().any(|term| term.may_match(&new.meta)),
         ClusterEvent::AssignedPodDelete(gone) => {
-            let mut own = required.iter().chain(required_anti);
-            own.any(|term| term.may_match(&gone.meta))
+            let mut terms = required.iter().chain(required_anti);
+            terms.any(|term| term.may_match(&gone.meta))
                 || gone.affinity.required_anti.iter().any(|term| term.may_match(&pod.meta))
         }
         ClusterEvent::UnscheduledPodUpdate { old } => old.meta.labels != pod.meta.labels,

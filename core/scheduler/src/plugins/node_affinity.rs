@@ -58,11 +58,12 @@ impl NodeConstraints {
         };
         let names: Option<Vec<_>> = terms.iter().map(NodeSelectorTerm::names).collect();
         let Some(names) = names else { return Ok(None) };
-        let all: BTreeSet<String> = names.into_iter().flatten().cloned().collect();
-        if all.is_empty() {
+
+        let union: BTreeSet<String> = names.into_iter().flatten().cloned().collect();
+        if union.is_empty() {
             return Err(Status::unresolvable("pod affinity terms conflict"));
         }
-        Ok(Some(all))
+        Ok(Some(union))
     }
 
     pub(crate) fn matches(&self, node: &Node) -> bool {

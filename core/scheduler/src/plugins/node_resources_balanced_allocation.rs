@@ -84,6 +84,7 @@ mod tests {
         let configuration = json!({"kind": "KubeSchedulerConfiguration",
             "profiles": [{"pluginConfig": config}]});
         let mut scheduler = Scheduler::new(Configuration::read(&configuration).unwrap(), 1);
+
         let mut put =
             |kind, tree: Value| scheduler.handle_put(kind, tree.to_string().as_bytes(), 1);
         for (name, running) in ["n1", "n2"].into_iter().zip(running) {
@@ -95,11 +96,13 @@ mod tests {
                 put(Kind::Pod, pod(&["on-", name].concat(), Some(name), &requests));
             }
         }
+
         let cache = &mut scheduler.cache;
         let infos = &mut scheduler.infos;
         let bytes = pod("new", None, requests).to_string();
         let pod = Pod::read(bytes.as_bytes(), 0, &cache.profiles, infos, &mut cache.resources);
         let pod = pod.unwrap();
+
         let key = ObjectKey::new("x", "new");
         let state = CycleState::new(&key, &pod.info, cache);
         ["n1", "n2"].map(|name| score(&state, cache.node(cache.find(name).unwrap())))

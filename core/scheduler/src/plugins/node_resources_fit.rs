@@ -28,21 +28,19 @@ pub(crate) struct InsufficientResource {
 }
 
 pub(crate) fn insufficient_resources(pod: &PodInfo, node: &NodeInfo) -> Vec<InsufficientResource> {
-    let place = (PODS, 1, node.pods, node.allowed_pods());
-    let others = pod
+    let pod_count = (PODS, 1, node.pods, node.allowed_pods());
+    let requests = pod
         .requests
         .iter()
         .map(|(id, requested)| (id, requested, node.requested.get(id), node.allocatable(id)));
-    let all = [place].into_iter().chain(others);
-    let lacking =
-        all.filter(|(_, requested, used, capacity)| *requested > 0 && *requested > capacity - used);
-    let lacking = lacking.map(|(id, requested, used, capacity)| InsufficientResource {
-        id,
-        requested,
-        used,
-        capacity,
-    });
-    lacking.collect()
+
+    let mut insufficient = Vec::new();
+    for (id, requested, used, capacity) in [pod_count].into_iter().chain(requests) {
+        if requested > 0 && requested > capacity - used {
+            insufficient.push(InsufficientResource { id, requested, used, capacity });
+        }
+    }
+    insufficient
 }
 
 /// The insufficient resources. Skips a resource if the profile ignores it, or if a DeviceClass
@@ -63,18 +61,20 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     if lacking.is_empty() {
         return Ok(());
     }
+
     let reason = |resource: &InsufficientResource| match resource.id {
         PODS => "Too many pods".into(),
         id => format!("Insufficient {}", state.cache.resources.name(id)).into(),
     };
     // Preemption cannot help if the request exceeds the node's capacity.
-    let hopeless = |resource: &InsufficientResource| {
+    let exceeds_capacity = |resource: &InsufficientResource| {
         resource.id != PODS && resource.requested > resource.capacity
     };
-    let code = match lacking.iter().any(hopeless) {
+    let code = match lacking.iter().any(exceeds_capacity) {
         true => Code::UnschedulableAndUnresolvable,
         false => Code::Unschedulable,
     };
+
     Err(Status { code, reasons: lacking.iter().map(reason).collect() })
 }
 
@@ -82,22 +82,24 @@ fn score(state: &CycleState<'_>, node: &NodeInfo) -> i64 {
     let profile = state.profile();
     let is_basic = |id| matches!(id, CPU | MEMORY);
     // Other resources count only for Pods that request them.
-    let known = profile.scored_resources().iter().filter(|(id, _)| {
+    let scored = profile.scored_resources().iter().filter(|(id, _)| {
         node.allocatable(*id) > 0 && (is_used_by_all(*id) || state.pod.scored_requests.get(*id) > 0)
     });
+
     let mut sum = 0;
     let mut weights = 0;
-    for (id, weight) in known {
-        let all = if is_basic(*id) { &node.non_zero_requested } else { &node.requested };
+    for (id, weight) in scored {
+        let used = if is_basic(*id) { &node.non_zero_requested } else { &node.requested };
         let score = profile
             .strategy
-            .score(all.get(*id) + state.pod.scored_requests.get(*id), node.allocatable(*id));
+            .score(used.get(*id) + state.pod.scored_requests.get(*id), node.allocatable(*id));
         // With RequestedToCapacityRatio, upstream skips resources that score 0.
         if score > 0 || !matches!(profile.strategy, ScoringStrategy::RequestedToCapacityRatio(_)) {
             sum += score * weight;
             weights += weight;
         }
     }
+
     match profile.strategy {
         _ if weights == 0 => 0,
         // Rounded, not truncated.

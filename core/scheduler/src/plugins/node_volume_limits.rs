@@ -64,7 +64,7 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
         ClusterEvent::AssignedPodDelete(other) => !other.claims.is_empty(),
         ClusterEvent::VolumeAttachmentDelete => true,
         ClusterEvent::VolumeUpdate(claim) => {
-            claim.is_none_or(|claim| pod.claims.iter().any(|own| own == claim))
+            claim.is_none_or(|claim| pod.claims.iter().any(|name| name == claim))
         }
         _ => false,
     })

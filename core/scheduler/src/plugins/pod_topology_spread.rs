@@ -83,6 +83,7 @@ impl TopologySpreadConstraint {
     pub(crate) fn read(tree: &Value) -> Self {
         let affinity = &tree["nodeAffinityPolicy"];
         let taints = &tree["nodeTaintsPolicy"];
+
         Self {
             max_skew: tree["maxSkew"].as_i64().unwrap_or(1),
             topology_key: String::from(tree["topologyKey"].as_str().unwrap_or_default()).into(),
@@ -99,26 +100,30 @@ impl TopologySpreadConstraint {
 
     /// Parses a profile's default constraints, whose selectors come from Services and controllers.
     pub(crate) fn read_defaults(list: &Value) -> Result<Vec<Self>, String> {
-        let list = list.as_array().into_iter().flatten().enumerate();
-        let read = |(at, tree): (usize, &Value)| {
+        let mut constraints = Vec::new();
+        for (index, tree) in list.as_array().into_iter().flatten().enumerate() {
+            let invalid = |detail: &str| Err(format!("[{index}].{detail}"));
             let action = &tree["whenUnsatisfiable"];
-            let why = match Self::read(tree) {
-                _ if action != "DoNotSchedule" && action != "ScheduleAnyway" => {
-                    "whenUnsatisfiable: must be DoNotSchedule or ScheduleAnyway"
-                }
-                Self { max_skew: ..=0, .. } => "maxSkew: must be greater than 0",
-                Self { topology_key, .. } if topology_key.is_empty() => {
-                    "topologyKey: can not be empty"
-                }
-                Self { selector: Some(_), .. } => {
+            if action != "DoNotSchedule" && action != "ScheduleAnyway" {
+                return invalid("whenUnsatisfiable: must be DoNotSchedule or ScheduleAnyway");
+            }
+
+            let constraint = Self::read(tree);
+            if constraint.max_skew <= 0 {
+                return invalid("maxSkew: must be greater than 0");
+            }
+            if constraint.topology_key.is_empty() {
+                return invalid("topologyKey: can not be empty");
+            }
+            if constraint.selector.is_some() {
+                return invalid(
                     "labelSelector: constraint must not define a selector, as they deduced for \
-                     each pod"
-                }
-                constraint => return Ok(constraint),
-            };
-            Err(format!("[{at}].{why}"))
-        };
-        list.map(read).collect()
+                             each pod",
+                );
+            }
+            constraints.push(constraint);
+        }
+        Ok(constraints)
     }
 
     /// Whether it is `DoNotSchedule`.
@@ -152,22 +157,23 @@ struct Constraints<'a> {
 
 impl<'a> Constraints<'a> {
     fn new(pod: &'a PodInfo, cache: &'a Cache, action: UnsatisfiableConstraintAction) -> Self {
-        let of = |all: &'a [TopologySpreadConstraint]| {
-            all.iter().filter(|constraint| constraint.when_unsatisfiable == action).collect()
+        let with_action = |list: &'a [TopologySpreadConstraint]| {
+            list.iter().filter(|constraint| constraint.when_unsatisfiable == action).collect()
         };
         if !pod.spread.is_empty() {
-            return Self { all: of(&pod.spread), selectors: None };
+            return Self { all: with_action(&pod.spread), selectors: None };
         }
+
         let defaults = cache.profiles.get(pod.meta.profile).spread.as_deref();
-        let mut all: Vec<_> = of(defaults.unwrap_or(&DEFAULT_CONSTRAINTS));
-        let selectors = match all.is_empty() {
+        let mut list: Vec<_> = with_action(defaults.unwrap_or(&DEFAULT_CONSTRAINTS));
+        let selectors = match list.is_empty() {
             true => Vec::new(),
             false => cache.listers.default_selector(&pod.meta),
         };
         if selectors.is_empty() {
-            all.clear();
+            list.clear();
         }
-        Self { all, selectors: Some(selectors) }
+        Self { all: list, selectors: Some(selectors) }
     }
 }
 
@@ -219,17 +225,19 @@ impl<'a> PreFilterState<'a> {
         if hard.all.is_empty() {
             return state;
         }
+
         for constraint in hard.all.iter().copied() {
-            let nodes = cache.order().iter().map(|at| &*cache.node(*at).node);
+            let nodes = cache.order().iter().map(|index| &*cache.node(*index).node);
             let nodes = nodes.filter(|node| has_all_keys(node, hard.all.iter().copied()));
             let nodes = nodes.filter(|node| constraint.includes(pod, node));
             let values = nodes.filter_map(|node| node.label(&constraint.topology_key));
             let pods = values.map(|value| (value, 0)).collect();
             state.domains.push(Domains { constraint, pods, global_minimum: 0 });
         }
-        for alike in cache.pod_index.in_namespace(&pod.meta.namespace) {
-            for (at, count) in &alike.nodes {
-                state.count(pod, &alike.info, &cache.node(*at).node, *count);
+
+        for group in cache.pod_index.in_namespace(&pod.meta.namespace) {
+            for (index, count) in &group.nodes {
+                state.count(pod, &group.info, &cache.node(*index).node, *count);
             }
         }
         state.domains.iter_mut().for_each(Domains::refresh);
@@ -242,6 +250,7 @@ impl<'a> PreFilterState<'a> {
         {
             return;
         }
+
         for domains in &mut self.domains {
             let constraint = domains.constraint;
             let is_counted = match &self.selectors {
@@ -278,6 +287,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
                 "node(s) didn't match pod topology spread constraints (missing required label)",
             ));
         };
+
         let present = pods.get(value).copied().unwrap_or(0);
         let is_counted = match selectors {
             Some(selectors) => matches_all(selectors, &state.pod.meta),
@@ -303,6 +313,7 @@ fn soft<'a>(state: &CycleState<'a>) -> Vec<SoftConstraint<'a>> {
     let cache = state.cache;
     let others = || cache.pod_index.in_namespace(&pod.meta.namespace);
     let soft = Constraints::new(pod, cache, UnsatisfiableConstraintAction::ScheduleAnyway);
+
     let Some(selectors) = soft.selectors else {
         let soft = soft.all.into_iter().map(|constraint| {
             let counted = others().filter(|other| constraint.counts(&pod.meta, &other.info.meta));
@@ -310,6 +321,7 @@ fn soft<'a>(state: &CycleState<'a>) -> Vec<SoftConstraint<'a>> {
         });
         return soft.collect();
     };
+
     if soft.all.is_empty() {
         return Vec::new();
     }
@@ -326,24 +338,27 @@ impl SoftConstraint<'_> {
         &self,
         state: &CycleState<'_>,
         nodes: &[NodeIndex],
-        counted: &impl Fn(NodeIndex) -> bool,
+        is_counted: &impl Fn(NodeIndex) -> bool,
     ) -> (Vec<Option<i64>>, usize) {
-        let node = |at: NodeIndex| &*state.cache.node(at).node;
-        let value = |at| node(at).label(&self.constraint.topology_key);
+        let node = |index: NodeIndex| &*state.cache.node(index).node;
+        let value = |index| node(index).label(&self.constraint.topology_key);
+
         if self.constraint.topology_key == HOSTNAME {
-            let on = |at: &NodeIndex| {
-                let counts = self.pods.iter().filter_map(|alike| alike.nodes.get(at));
-                value(*at).map(|_| counts.map(|count| count.staying).sum())
+            let pods_on = |index: &NodeIndex| {
+                let counts = self.pods.iter().filter_map(|alike| alike.nodes.get(index));
+                value(*index).map(|_| counts.map(|count| count.staying).sum())
             };
-            return (nodes.iter().map(on).collect(), nodes.len());
+            return (nodes.iter().map(pods_on).collect(), nodes.len());
         }
-        let values: Vec<Option<&str>> = nodes.iter().map(|at| value(*at)).collect();
+
+        let values: Vec<Option<&str>> = nodes.iter().map(|index| value(*index)).collect();
         let mut domains: BTreeMap<&str, i64> = BTreeMap::new();
         domains.extend(values.iter().map(|value| (value.unwrap_or_default(), 0)));
-        for (at, count) in self.pods.iter().flat_map(|alike| &alike.nodes) {
-            if counted(*at)
-                && self.constraint.includes(state.pod, node(*at))
-                && let Some(sum) = domains.get_mut(value(*at).unwrap_or_default())
+
+        for (index, count) in self.pods.iter().flat_map(|alike| &alike.nodes) {
+            if is_counted(*index)
+                && self.constraint.includes(state.pod, node(*index))
+                && let Some(sum) = domains.get_mut(value(*index).unwrap_or_default())
             {
                 *sum += count.staying;
             }
@@ -357,23 +372,28 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     if soft.is_empty() {
         return None;
     }
-    let node = |at: NodeIndex| &*state.cache.node(at).node;
+
+    let node = |index: NodeIndex| &*state.cache.node(index).node;
     // The system defaults also score nodes without the topology key; a profile's defaults do not.
     let needs_no_key = state.pod.spread.is_empty() && state.profile().spread.is_none();
-    let judged =
-        |at: NodeIndex| needs_no_key || has_all_keys(node(at), soft.iter().map(|s| s.constraint));
-    let candidates: Vec<NodeIndex> = nodes.iter().copied().filter(|at| judged(*at)).collect();
+    let is_scored = |index: NodeIndex| {
+        needs_no_key || has_all_keys(node(index), soft.iter().map(|s| s.constraint))
+    };
+    let candidates: Vec<NodeIndex> =
+        nodes.iter().copied().filter(|index| is_scored(*index)).collect();
+
     let mut sums = alloc::vec![0.0; candidates.len()];
     for constraint in &soft {
-        let (counts, domains) = constraint.count(state, &candidates, &judged);
+        let (counts, domains) = constraint.count(state, &candidates, &is_scored);
         let weight = ln(domains as f64 + 2.0);
         let max_skew = constraint.constraint.max_skew;
         for (sum, count) in sums.iter_mut().zip(counts) {
             *sum += count.map_or(0.0, |count| count as f64 * weight + (max_skew - 1) as f64);
         }
     }
+
     let mut scores = normalize(sums.iter().map(|sum| (sum + 0.5) as i64).collect()).into_iter();
-    let score = |at: &NodeIndex| if judged(*at) { scores.next().unwrap_or(0) } else { 0 };
+    let score = |index: &NodeIndex| if is_scored(*index) { scores.next().unwrap_or(0) } else { 0 };
     Some(nodes.iter().map(score).collect())
 }
 
@@ -406,21 +426,22 @@ fn ln(mut x: f64) -> f64 {
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
     // The profile's default constraints and their selectors are not available here.
-    let by_default = pod.spread.is_empty();
-    let keyed = |node: &Node| has_all_keys(node, hard(pod));
+    let uses_defaults = pod.spread.is_empty();
+    let has_keys = |node: &Node| has_all_keys(node, hard(pod));
     let moved = |old: &Node, new: &Node| {
         hard(pod).any(|c| old.label(&c.topology_key) != new.label(&c.topology_key))
     };
+
     QueueingHint::queue_if(match event {
-        ClusterEvent::NodeAdd(node) | ClusterEvent::NodeDelete(node) => keyed(node),
+        ClusterEvent::NodeAdd(node) | ClusterEvent::NodeDelete(node) => has_keys(node),
         ClusterEvent::NodeUpdate { old, new } => {
-            by_default && old.labels().ne(new.labels())
-                || (keyed(old) || keyed(new)) && (moved(old, new) || old.taints != new.taints)
+            uses_defaults && old.labels().ne(new.labels())
+                || (has_keys(old) || has_keys(new)) && (moved(old, new) || old.taints != new.taints)
         }
         ClusterEvent::AssignedPodAdd(other)
         | ClusterEvent::AssignedPodTerminating(other)
         | ClusterEvent::AssignedPodDelete(other) => {
-            by_default && pod.meta.namespace == other.meta.namespace
+            uses_defaults && pod.meta.namespace == other.meta.namespace
                 || hard(pod).any(|constraint| constraint.counts(&pod.meta, &other.meta))
         }
         ClusterEvent::UnscheduledPodUpdate { old } => {

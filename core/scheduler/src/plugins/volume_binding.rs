@@ -123,15 +123,17 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     if state.pod.claims.is_empty() {
         return Ok(());
     }
+
     let listers = &state.cache.listers;
     let node = &*node.node;
-    let mut bound = claims(state).filter_map(|(_, claim)| match Binding::of(claim?, listers) {
+    let mut conflicts = claims(state).filter_map(|(_, claim)| match Binding::of(claim?, listers) {
         Binding::Dangling => Some(NO_VOLUME),
         Binding::Bound(volume) if !reaches(volume, node) => Some(NODE_CONFLICT),
         _ => None,
     });
+
     let choices = choose_volumes(listers, state.pod, node);
-    let reasons = bound.next().into_iter().chain(objection(listers, &choices, node));
+    let reasons = conflicts.next().into_iter().chain(objection(listers, &choices, node));
     let reasons: Vec<_> = reasons.map(Cow::Borrowed).collect();
     match reasons.is_empty() {
         true => Ok(()),
@@ -159,6 +161,7 @@ fn choose_volumes<'a>(listers: &'a Listers, pod: &PodInfo, node: &Node) -> Vec<C
     });
     let mut choices: Vec<Choice<'a>> = waiting.collect();
     choices.sort_by_key(|choice| choice.claim.terms.size);
+
     let mut taken = Vec::new();
     // A claim with a selected node is already being provisioned.
     for choice in choices.iter_mut().filter(|choice| choice.claim.selected_node.is_empty()) {
@@ -174,15 +177,19 @@ fn objection(listers: &Listers, choices: &[Choice<'_>], node: &Node) -> Option<&
     if selected.into_iter().any(|selected| !selected.is_empty() && *selected != *node.name) {
         return Some(BIND_CONFLICT);
     }
-    let mut new = choices.iter().filter(|choice| choice.volume.is_none());
-    new.find_map(|choice @ Choice { claim, class, .. }| match can_provision(class, node) {
-        false => Some(BIND_CONFLICT),
-        true if local_source(listers, choice).is_some_and(|it| !reaches(it, node)) => {
-            Some(SOURCE_CONFLICT)
+    for choice in choices.iter().filter(|choice| choice.volume.is_none()) {
+        let Choice { claim, class, .. } = choice;
+        if !can_provision(class, node) {
+            return Some(BIND_CONFLICT);
         }
-        true if !has_capacity(listers, (claim, class), node) => Some(NOT_ENOUGH_SPACE),
-        true => None,
-    })
+        if local_source(listers, choice).is_some_and(|source| !reaches(source, node)) {
+            return Some(SOURCE_CONFLICT);
+        }
+        if !has_capacity(listers, (claim, class), node) {
+            return Some(NOT_ENOUGH_SPACE);
+        }
+    }
+    None
 }
 
 /// The volume that a local-path claim clones. The clone must be on the same node.
@@ -201,9 +208,11 @@ fn can_provision(class: &StorageClass, node: &Node) -> bool {
         values.any(|value| value.as_str() == label)
     };
     let mut topologies = class.allowed_topologies.iter().map(|term| {
-        let all = term["matchLabelExpressions"].as_array();
-        all.is_some_and(|all| !all.is_empty() && all.iter().all(holds))
+        let expressions = term["matchLabelExpressions"].as_array();
+        expressions
+            .is_some_and(|expressions| !expressions.is_empty() && expressions.iter().all(holds))
     });
+
     &*class.provisioner != NO_PROVISIONER
         && (class.allowed_topologies.is_empty() || topologies.any(|holds| holds))
 }
@@ -221,13 +230,14 @@ fn has_capacity(
         let available = node.local_volumes_available.filter(|_| is_default);
         return available.is_none_or(|bytes| claim.terms.size <= bytes);
     }
+
     let driver = listers.csi_drivers.get(&*class.provisioner);
-    let is_known = driver.is_some_and(|driver| driver.storage_capacity) && claim.terms.size > 0;
+    let is_published = driver.is_some_and(|driver| driver.storage_capacity) && claim.terms.size > 0;
     let class = claim.class.as_deref().unwrap_or_default();
     let has_room = |capacity: &CsiStorageCapacity| {
         capacity.has_room(class, claim.terms.size, |key| node.label(key))
     };
-    !is_known || listers.capacities.values().any(has_room)
+    !is_published || listers.capacities.values().any(has_room)
 }
 
 /// The volume for a claim on a node: one that is pre-bound to it, or the smallest available one.
@@ -240,13 +250,13 @@ fn volume_on<'a>(
     let volumes = listers.volumes.iter().map(|(name, volume)| (&**name, volume));
     let volumes = volumes.filter(|(name, _)| !taken.contains(name));
 
-    let is_own = |volume: &PersistentVolume| {
-        volume.claim.as_ref().is_some_and(|own| own.means(key, &claim.uid))
+    let is_prebound = |volume: &PersistentVolume| {
+        volume.claim.as_ref().is_some_and(|reference| reference.means(key, &claim.uid))
             && claim.takes_own(volume)
     };
     // A claim with a pre-bound volume gets no other, even if the node cannot reach that volume.
-    if let Some(own) = volumes.clone().find(|(_, volume)| is_own(volume)) {
-        return Some(own).filter(|(_, volume)| reaches(volume, node));
+    if let Some(prebound) = volumes.clone().find(|(_, volume)| is_prebound(volume)) {
+        return Some(prebound).filter(|(_, volume)| reaches(volume, node));
     }
 
     volumes
@@ -361,7 +371,7 @@ pub(crate) fn check_bindings(
         match is_bound(listers, awaited, node) {
             Ok(true) => {}
             Ok(false) => progress = Progress::Waiting,
-            Err(why) => return Progress::Failed(format!("binding volumes: {why}")),
+            Err(error) => return Progress::Failed(format!("binding volumes: {error}")),
         }
     }
     progress
@@ -407,7 +417,7 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
         ClusterEvent::NodeAdd(_) | ClusterEvent::NodeUpdate { .. } => true,
         ClusterEvent::VolumeUpdate(claim) => {
             !pod.claims.is_empty()
-                && claim.is_none_or(|claim| pod.claims.iter().any(|own| own == claim))
+                && claim.is_none_or(|claim| pod.claims.iter().any(|name| name == claim))
         }
         _ => false,
     })

@@ -71,7 +71,7 @@ fn filter(state: &CycleState<'_>, _: &NodeInfo) -> Result<(), Status> {
 }
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
-    let has = |name: &str| pod.claims.iter().any(|own| own == name);
+    let has = |name: &str| pod.claims.iter().any(|claim| claim == name);
     QueueingHint::queue_if(match event {
         ClusterEvent::NodeAdd(_) => true,
         ClusterEvent::AssignedPodDelete(gone) => {

@@ -69,7 +69,7 @@ fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {
         ClusterEvent::NodeAdd(_) => true,
         ClusterEvent::NodeUpdate { old, new } => !old.labels().eq(new.labels()),
         ClusterEvent::VolumeUpdate(claim) => {
-            claim.is_none_or(|claim| pod.claims.iter().any(|own| own == claim))
+            claim.is_none_or(|claim| pod.claims.iter().any(|name| name == claim))
         }
         _ => false,
     })

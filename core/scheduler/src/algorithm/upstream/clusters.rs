@@ -52,6 +52,7 @@ impl Generator {
         if !self.0.one_in(8) {
             node["metadata"]["labels"][ZONE] = self.0.pick(&["a", "b", "c"]).into();
         }
+
         let taints = (0..self.0.below(6).saturating_sub(3)).map(|_| {
             json!({"key": self.0.pick(&["k1", "k2"]), "value": self.0.pick(&["", "v"]),
                 "effect": self.0.pick(&["NoSchedule", "PreferNoSchedule", "NoExecute"])})
@@ -64,6 +65,7 @@ impl Generator {
         if !taints.is_empty() {
             node["spec"]["taints"] = taints.into();
         }
+
         let images =
             [("i:latest", 300_000_000_u64), ("big:1", 2_000_000_000), ("r.io/s:2", 40 << 20)];
         let images = images.into_iter().filter(|_| self.0.one_in(2));
@@ -87,9 +89,11 @@ impl Generator {
         ]);
         objects[1]["allowedTopologies"] = json!([{"matchLabelExpressions":
             [{"key": ZONE, "values": ["a", "b"]}]}]);
+
         objects.extend((0..6).map(|number| self.volume(number, nodes)));
         let classes = ["now", "now", "now", "late", "near", "local", "local", "now", "now"];
         objects.extend((0..).zip(classes).map(|(number, class)| self.claim(number, class)));
+
         objects.extend((0..nodes).map(|number| {
             let count = self.0.pick(&[1, 2, 9]);
             json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSINode",
@@ -109,6 +113,7 @@ impl Generator {
                     "volumeMode": "Filesystem",
                     "persistentVolumeReclaimPolicy": "Retain", "storageClassName": "local"},
                 "status": {"phase": "Available"}});
+
         let spec = &mut volume["spec"];
         if number < 3 {
             let name = format!("c{number}");
@@ -121,6 +126,7 @@ impl Generator {
         } else {
             spec["local"] = json!({"path": "/v"});
         }
+
         if number > 3 || self.0.one_in(3) {
             let node = format!("n{}", self.0.below(nodes));
             let expression = json!({"key": HOSTNAME, "operator": "In", "values": [node]});
@@ -143,6 +149,7 @@ impl Generator {
                     "volumeMode": "Filesystem",
                     "resources": {"requests": {"storage": self.0.pick(&["1Gi", "2Gi"])}}},
                 "status": {"phase": "Pending"}});
+
         if number < 3 || number == 8 {
             claim["metadata"]["annotations"] = json!({"pv.kubernetes.io/bind-completed": "yes"});
             claim["spec"]["volumeName"] = format!("v{number}").into();
@@ -158,10 +165,12 @@ impl Generator {
             objects.push(json!({"apiVersion": "v1", "kind": "Namespace",
                 "metadata": {"name": name, "labels": {"team": name}}}));
         }
+
         for app in APPS.into_iter().filter(|_| self.0.one_in(2)) {
             objects.push(json!({"apiVersion": "v1", "kind": "Service",
                 "metadata": {"name": app, "namespace": "x"}, "spec": {"selector": {"app": app}}}));
         }
+
         for app in APPS {
             if !self.0.one_in(3) {
                 continue;
@@ -202,6 +211,7 @@ impl Generator {
                 "hostIP": self.0.pick(&["", "10.0.0.1", "10.0.0.2"]),
                 "protocol": self.0.pick(&["TCP", "TCP", "UDP"])}]);
         }
+
         let mut spec = json!({"containers": [container], "schedulerName": "default-scheduler",
             "priority": self.0.pick(&[0, 0, 5, 10])});
         if self.0.one_in(6) {
@@ -212,6 +222,7 @@ impl Generator {
             }
             spec["initContainers"] = json!([first]);
         }
+
         if self.0.one_in(12) {
             spec["overhead"] = json!({"cpu": "50m", "memory": "30Mi"});
         }
@@ -224,6 +235,7 @@ impl Generator {
         if self.0.one_in(3) {
             spec["tolerations"] = (0..1 + self.0.below(2)).map(|_| self.toleration()).collect();
         }
+
         if self.0.one_in(6) && namespace == "x" {
             let claims =
                 [self.0.below(10), self.0.below(20)].into_iter().filter(|claim| *claim < 10);
@@ -233,6 +245,7 @@ impl Generator {
             });
             spec["volumes"] = volumes.collect();
         }
+
         self.choose_nodes(&mut spec);
         self.choose_neighbours(&mut spec);
         if self.0.one_in(4) {
@@ -242,6 +255,7 @@ impl Generator {
                 .dedup_by_key(|one| (one["topologyKey"].clone(), one["whenUnsatisfiable"].clone()));
             spec["topologySpreadConstraints"] = constraints.into();
         }
+
         let labels = json!({"app": self.0.pick(&APPS), "tier": self.0.pick(&["1", "2"])});
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name,
             "namespace": namespace, "uid": format!("uid-{name}"), "labels": labels}, "spec": spec})
@@ -352,6 +366,7 @@ impl Generator {
             "topologyKey": self.0.pick(&[HOSTNAME, ZONE]),
             "whenUnsatisfiable": self.0.pick(&["DoNotSchedule", "ScheduleAnyway"]),
             "labelSelector": self.selector()});
+
         if constraint["whenUnsatisfiable"] == "DoNotSchedule" && self.0.one_in(3) {
             constraint["minDomains"] = (1 + self.0.below(4)).into();
         }
