@@ -140,12 +140,14 @@ impl RemoteRuntime {
         let images = connect(images)?;
         let runtime = RuntimeServiceClient::new(runtime).max_decoding_message_size(MAX_MESSAGE);
         let images = ImageServiceClient::new(images).max_decoding_message_size(MAX_MESSAGE);
+
         let RemoteConfig { mut cgroups, cgroup_root, pods_dir, assumes_systemd, .. } = config;
         if uses_systemd(runtime.clone()).await?.unwrap_or(assumes_systemd) {
             let unavailable =
                 |error| unknown(format!("its cgroup driver needs the D-Bus system bus: {error}"));
             cgroups = Arc::new(Slices::connect(cgroups).await.map_err(unavailable)?);
         }
+
         let (limits, users) = Default::default();
         let host = Arc::new(Host { cgroups, cgroup_root, pods_dir, limits, users });
         Ok(Self { runtime, images, host })
@@ -163,12 +165,13 @@ impl RemoteRuntime {
     /// One of them cannot be removed.
     pub async fn remove_pods(&self, group: &str) -> Result<(), CriError> {
         for sandbox in self.list_pod_sandbox(&PodSandboxFilter::default()).await? {
-            let own = sandbox.annotations.get(CGROUP_PARENT);
-            if own.is_some_and(|own| Path::new(own).starts_with(group)) {
+            let parent = sandbox.annotations.get(CGROUP_PARENT);
+            if parent.is_some_and(|parent| Path::new(parent).starts_with(group)) {
                 self.stop_pod_sandbox(&sandbox.id).await?;
                 self.remove_pod_sandbox(&sandbox.id).await?;
             }
         }
+
         let group = group.to_owned();
         self.on_host(move |host| host.cgroups.remove_if_empty(&group)).await;
         Ok(())
@@ -198,14 +201,18 @@ impl RemoteRuntime {
         if !has_own_users(&config.linux.security_context.namespace_options) {
             return Ok(None);
         }
+
         // A runtime without support would run the Pod in the node's user namespace.
         let handlers = self.status().await?.runtime_handlers;
-        let can_do =
-            |own: &RuntimeHandler| own.name == runtime_handler && own.features.user_namespaces;
-        if !handlers.iter().any(can_do) {
-            let why = "can't set `spec.hostUsers: false`, runtime does not support user namespaces";
-            return Err(unknown(why));
+        let is_supported = |handler: &RuntimeHandler| {
+            handler.name == runtime_handler && handler.features.user_namespaces
+        };
+        if !handlers.iter().any(is_supported) {
+            let message =
+                "can't set `spec.hostUsers: false`, runtime does not support user namespaces";
+            return Err(unknown(message));
         }
+
         let _turn = self.host.users.turn.lock().await;
         let reserved = self.host.users.reserved();
         let sandboxes = self.list_pod_sandbox(&PodSandboxFilter::default()).await?;
@@ -257,32 +264,40 @@ impl RuntimeService for RemoteRuntime {
     ) -> Result<String, CriError> {
         let users = self.reserve_users(config, runtime_handler).await?;
         let mut config = config.clone();
-        users.iter().for_each(|own| users::annotate_range(own.range, &mut config.annotations));
+        users
+            .iter()
+            .for_each(|reserved| users::annotate_range(reserved.range, &mut config.annotations));
         let group = config.linux.cgroup_parent.clone();
         config.annotations.insert(CGROUP_PARENT.to_owned(), group.clone());
-        let own = config.clone();
-        self.on_host(move |host| host.prepare_sandbox(&own)).await.map_err(unknown)?;
+
+        let for_host = config.clone();
+        self.on_host(move |host| host.prepare_sandbox(&for_host)).await.map_err(unknown)?;
+
         let limits = config.linux.resources.clone();
         let mut config = self.encode_sandbox(config);
         // The sandbox's process gets the seccomp profile that upstream gives it.
         let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
-        if let Some(own) = context {
-            own.seccomp = Some(wire::SecurityProfile::default());
+        if let Some(context) = context {
+            context.seccomp = Some(wire::SecurityProfile::default());
         }
-        users.iter().for_each(|own| users::map_sandbox(own.range, &mut config));
-        let asked = wire::RunPodSandboxRequest {
+        users.iter().for_each(|reserved| users::map_sandbox(reserved.range, &mut config));
+
+        let request = wire::RunPodSandboxRequest {
             config: Some(config),
             runtime_handler: runtime_handler.to_owned(),
         };
-        let made = call!(self.runtime, run_pod_sandbox, asked, WITHIN * 2);
-        let id = match made {
-            Ok(made) => made.pod_sandbox_id,
+        let response = call!(self.runtime, run_pod_sandbox, request, WITHIN * 2);
+        let id = match response {
+            Ok(response) => response.pod_sandbox_id,
             Err(error) => {
                 self.on_host(move |host| host.cgroups.remove_if_empty(&group)).await;
                 return Err(error);
             }
         };
-        limits.into_iter().for_each(|limits| drop(self.host.limits().insert(id.clone(), limits)));
+
+        if let Some(limits) = limits {
+            self.host.limits().insert(id.clone(), limits);
+        }
         Ok(id)
     }
 
@@ -327,13 +342,14 @@ impl RuntimeService for RemoteRuntime {
         config: &ContainerConfig,
         sandbox_config: &PodSandboxConfig,
     ) -> Result<String, CriError> {
-        let mut own = config.clone();
+        let mut container = config.clone();
         let sandbox = sandbox_config.clone();
         let prepared = self.on_host(move |host| {
-            host.prepare_container(&mut own, &sandbox)?;
-            Ok::<_, std::io::Error>(own)
+            host.prepare_container(&mut container, &sandbox)?;
+            Ok::<_, std::io::Error>(container)
         });
         let mut config: wire::ContainerConfig = prepared.await.map_err(unknown)?.encode();
+
         let mut sandbox = self.encode_sandbox(sandbox_config.clone());
         if has_own_users(&sandbox_config.linux.security_context.namespace_options) {
             let status = self.pod_sandbox_status(pod_sandbox_id).await?;
@@ -341,12 +357,13 @@ impl RuntimeService for RemoteRuntime {
             users::map_sandbox(range, &mut sandbox);
             users::map_container(range, &mut config);
         }
-        let asked = wire::CreateContainerRequest {
+
+        let request = wire::CreateContainerRequest {
             pod_sandbox_id: pod_sandbox_id.to_owned(),
             config: Some(config),
             sandbox_config: Some(sandbox),
         };
-        Ok(call!(self.runtime, create_container, asked)?.container_id)
+        Ok(call!(self.runtime, create_container, request)?.container_id)
     }
 
     async fn start_container(&self, id: &str) -> Result<(), CriError> {
@@ -439,12 +456,12 @@ impl RuntimeService for RemoteRuntime {
     ) -> Result<ExecSyncResponse, CriError> {
         // A zero timeout means no limit.
         let within = if timeout.is_zero() { FOREVER } else { WITHIN.saturating_add(timeout) };
-        let asked = wire::ExecSyncRequest {
+        let request = wire::ExecSyncRequest {
             container_id: id.to_owned(),
             cmd: cmd.to_vec(),
             timeout: seconds(timeout),
         };
-        call!(self.runtime, exec_sync, asked, within).map(Field::decode)
+        call!(self.runtime, exec_sync, request, within).map(Field::decode)
     }
 
     async fn exec(&self, wanted: &ExecRequest) -> Result<String, CriError> {

@@ -96,6 +96,7 @@ impl Host {
         if group.is_empty() {
             return Err(io::Error::other("the Pod's cgroup was not found"));
         }
+
         let limit = limits.memory_limit_in_bytes;
         let usage = self.cgroups.memory_usage(group)?.usage_bytes;
         if limit > 0 && usage >= limit.unsigned_abs() {
@@ -104,6 +105,7 @@ impl Host {
                  current usage ({usage})"
             )));
         }
+
         self.cgroups.apply(group, limits)
     }
 
@@ -115,15 +117,17 @@ impl Host {
     ) -> io::Result<()> {
         let log = Path::new(&sandbox.log_directory).join(&config.log_path);
         fs::create_dir_all(log.parent().unwrap_or(&log))?;
-        let own = self.pods_dir.join(&sandbox.metadata.uid).join("volume-subpaths");
-        let own = own.join(&config.metadata.name);
+
+        let sub_paths = self.pods_dir.join(&sandbox.metadata.uid).join("volume-subpaths");
+        let sub_paths = sub_paths.join(&config.metadata.name);
         // Unmount the subPaths of the container's previous attempt.
-        unmount_below(&own)?;
+        unmount_below(&sub_paths)?;
+
         let of_volumes = config.mounts.iter_mut().filter(|mount| mount.image.is_none());
         let parts = of_volumes.filter(|mount| !mount.sub_path.is_empty());
         parts
             .enumerate()
-            .try_for_each(|(at, mount)| bind_sub_path(mount, &own.join(at.to_string())))
+            .try_for_each(|(index, mount)| bind_sub_path(mount, &sub_paths.join(index.to_string())))
     }
 }
 

@@ -320,8 +320,8 @@ impl Field<wire::PodSandboxStats> for cri::PodSandboxStats {
     }
 }
 
-pub(crate) fn credentials(own: &AuthConfig) -> wire::AuthConfig {
-    let AuthConfig { username, password } = own.clone();
+pub(crate) fn credentials(auth: &AuthConfig) -> wire::AuthConfig {
+    let AuthConfig { username, password } = auth.clone();
     wire::AuthConfig { username, password, ..Default::default() }
 }
 

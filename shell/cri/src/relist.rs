@@ -29,6 +29,7 @@ pub(crate) async fn events(
 ) -> Result<mpsc::Receiver<ContainerEventResponse>, CriError> {
     let (send, receive) = mpsc::channel(MAX_EVENTS);
     let (mut seen, _) = compare(&Seen::new(), list(&*runtime).await?);
+
     tokio::spawn(async move {
         let mut began = Instant::now();
         loop {
@@ -36,16 +37,18 @@ pub(crate) async fn events(
                 () = send.closed() => return,
                 () = tokio::time::sleep(PERIOD) => {}
             }
+
             let interval = std::mem::replace(&mut began, Instant::now()).elapsed().as_secs_f64();
             observe(kubelet::kubelet_pleg_relist_interval_seconds, &[], interval);
-            let found = match list(&*runtime).await {
-                Ok(found) => found,
+            let listed = match list(&*runtime).await {
+                Ok(listed) => listed,
                 Err(error) => return warn!(%error, "failed to reach the container runtime"),
             };
             let seconds = began.elapsed().as_secs_f64();
             observe(kubelet::kubelet_pleg_relist_duration_seconds, &[], seconds);
-            let (now, events) = compare(&seen, found);
-            seen = now;
+
+            let (current, events) = compare(&seen, listed);
+            seen = current;
             for event in events {
                 if send.send(event).await.is_err() {
                     return;
@@ -68,20 +71,21 @@ fn compare(
 ) -> (Seen, Vec<ContainerEventResponse>) {
     let ended = containers
         .iter()
-        .map(|own| (&own.id, &own.pod_sandbox_id, own.state == ContainerState::Exited));
-    let gone =
-        sandboxes.iter().map(|own| (&own.id, &own.id, own.state == PodSandboxState::NotReady));
-    let all: Vec<_> = ended.chain(gone).collect();
-    let is_news = |id: &String| seen.get(id) != Some(&true);
-    let events = all.iter().filter(|(id, _, has_ended)| *has_ended && is_news(id));
+        .map(|it| (&it.id, &it.pod_sandbox_id, it.state == ContainerState::Exited));
+    let gone = sandboxes.iter().map(|it| (&it.id, &it.id, it.state == PodSandboxState::NotReady));
+    let states: Vec<_> = ended.chain(gone).collect();
+
+    let is_unreported = |id: &String| seen.get(id) != Some(&true);
+    let events = states.iter().filter(|(id, _, has_ended)| *has_ended && is_unreported(id));
     let events = events.map(|(id, sandbox, _)| ContainerEventResponse {
         container_id: (*id).clone(),
         container_event_type: ContainerEventType::Stopped,
         created_at: 0,
-        pod_sandbox_status: sandboxes.iter().find(|own| own.id == **sandbox).map(status),
+        pod_sandbox_status: sandboxes.iter().find(|it| it.id == **sandbox).map(status),
     });
     let events = events.collect();
-    (all.into_iter().map(|(id, _, has_ended)| (id.clone(), has_ended)).collect(), events)
+
+    (states.into_iter().map(|(id, _, has_ended)| (id.clone(), has_ended)).collect(), events)
 }
 
 fn status(sandbox: &PodSandbox) -> PodSandboxStatus {
@@ -117,19 +121,22 @@ mod tests {
     #[test]
     fn each_exit_is_reported_once_even_if_never_seen_running() {
         use ContainerState::{Created, Exited, Running};
-        let told = |events: Vec<ContainerEventResponse>| {
-            let told = |event: ContainerEventResponse| {
+        let describe = |events: Vec<ContainerEventResponse>| {
+            let describe = |event: ContainerEventResponse| {
                 format!("{} of {}", event.container_id, event.pod_sandbox_status.unwrap().id)
             };
-            events.into_iter().map(told).collect::<Vec<_>>()
+            events.into_iter().map(describe).collect::<Vec<_>>()
         };
+
         let (seen, _) = compare(&Seen::new(), found(&[("old", Exited), ("runs", Running)]));
         let (seen, events) = compare(&seen, found(&[("old", Exited), ("runs", Running)]));
-        assert_eq!(told(events), [""; 0]);
+        assert_eq!(describe(events), [""; 0]);
+
         let next = [("runs", Exited), ("short", Exited), ("new", Created)];
         let (seen, events) = compare(&seen, found(&next));
-        assert_eq!(told(events), ["runs of pod", "short of pod"]);
+        assert_eq!(describe(events), ["runs of pod", "short of pod"]);
+
         let (_, events) = compare(&seen, found(&next));
-        assert_eq!(told(events), [""; 0]);
+        assert_eq!(describe(events), [""; 0]);
     }
 }

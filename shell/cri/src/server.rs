@@ -46,6 +46,7 @@ pub async fn serve(
     }
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
+
     let served = Server::builder()
         .add_service(RuntimeServiceServer::new(GrpcRuntime(runtime)))
         .add_service(ImageServiceServer::new(GrpcImages(images)))
@@ -148,16 +149,16 @@ impl GrpcRuntime {
         self.0.upgrade().ok_or_else(ended)
     }
 
-    async fn sandbox(&self, begin: &str) -> Result<String, Status> {
-        let all =
+    async fn sandbox(&self, prefix: &str) -> Result<String, Status> {
+        let sandboxes =
             self.own()?.list_pod_sandbox(&PodSandboxFilter::default()).await.map_err(refused)?;
-        expand_id(begin, all.into_iter().map(|own| own.id))
+        expand_id(prefix, sandboxes.into_iter().map(|it| it.id))
     }
 
-    async fn container(&self, begin: &str) -> Result<String, Status> {
-        let all =
+    async fn container(&self, prefix: &str) -> Result<String, Status> {
+        let containers =
             self.own()?.list_containers(&ContainerFilter::default()).await.map_err(refused)?;
-        expand_id(begin, all.into_iter().map(|own| own.id))
+        expand_id(prefix, containers.into_iter().map(|it| it.id))
     }
 
     /// The `info` of a verbose status.
@@ -203,18 +204,18 @@ fn pod_measured(mut stats: wire::PodSandboxStats) -> wire::PodSandboxStats {
 #[tonic::async_trait]
 impl runtime_service_server::RuntimeService for GrpcRuntime {
     async fn version(&self, _: Request<wire::VersionRequest>) -> Answer<wire::VersionResponse> {
-        answer(self.own()?.version().await, |own| wire::VersionResponse {
+        answer(self.own()?.version().await, |version| wire::VersionResponse {
             version: "0.1.0".to_owned(),
             runtime_api_version: "v1".to_owned(),
-            ..own.encode()
+            ..version.encode()
         })
     }
 
     async fn status(&self, _: Request<wire::StatusRequest>) -> Answer<wire::StatusResponse> {
-        answer(self.own()?.status().await, |own| wire::StatusResponse {
-            status: Some(wire::RuntimeStatus { conditions: own.conditions.encode() }),
-            runtime_handlers: own.runtime_handlers.encode(),
-            features: own.features.encode(),
+        answer(self.own()?.status().await, |status| wire::StatusResponse {
+            status: Some(wire::RuntimeStatus { conditions: status.conditions.encode() }),
+            runtime_handlers: status.runtime_handlers.encode(),
+            features: status.features.encode(),
             ..Default::default()
         })
     }
@@ -239,12 +240,12 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         &self,
         request: Request<wire::RunPodSandboxRequest>,
     ) -> Answer<wire::RunPodSandboxResponse> {
-        let asked = request.into_inner();
-        check_sandbox(&asked)?;
-        let config = Field::decode(asked.config);
-        let handler = &asked.runtime_handler;
-        let made = self.own()?.run_pod_sandbox(&config, handler).await;
-        answer(made, |pod_sandbox_id| wire::RunPodSandboxResponse { pod_sandbox_id })
+        let request = request.into_inner();
+        check_sandbox(&request)?;
+        let config = Field::decode(request.config);
+        let handler = &request.runtime_handler;
+        let created = self.own()?.run_pod_sandbox(&config, handler).await;
+        answer(created, |pod_sandbox_id| wire::RunPodSandboxResponse { pod_sandbox_id })
     }
 
     async fn stop_pod_sandbox(
@@ -302,11 +303,12 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
             request.into_inner();
         let config = config.unwrap_or_default();
         check_container(&config)?;
+
         let id = self.sandbox(&pod_sandbox_id).await?;
         let config = Field::decode(config);
         let sandbox = Field::decode(sandbox_config);
-        let made = self.own()?.create_container(&id, &config, &sandbox).await;
-        answer(made, |container_id| wire::CreateContainerResponse { container_id })
+        let created = self.own()?.create_container(&id, &config, &sandbox).await;
+        answer(created, |container_id| wire::CreateContainerResponse { container_id })
     }
 
     async fn start_container(
@@ -445,13 +447,14 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         &self,
         request: Request<wire::ListContainerStatsRequest>,
     ) -> Answer<wire::ListContainerStatsResponse> {
-        let asked = request.into_inner().filter.unwrap_or_default();
+        let requested = request.into_inner().filter.unwrap_or_default();
         let filter = ContainerFilter {
-            id: self.wanted(asked.id, Kind::Container).await,
-            pod_sandbox_id: self.wanted(asked.pod_sandbox_id, Kind::Sandbox).await,
-            label_selector: asked.label_selector,
+            id: self.wanted(requested.id, Kind::Container).await,
+            pod_sandbox_id: self.wanted(requested.pod_sandbox_id, Kind::Sandbox).await,
+            label_selector: requested.label_selector,
             state: None,
         };
+
         let runtime = self.own()?;
         let mut listed = runtime.list_container_stats(&filter).await;
         for stats in listed.iter_mut().flatten() {
@@ -460,10 +463,11 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
                 stats.writable_layer = full.writable_layer;
             }
         }
+
         answer(listed, |stats| {
             let mut stats: Vec<wire::ContainerStats> = stats.encode();
             let at = now();
-            stats.iter_mut().for_each(|own| measured(own, at));
+            stats.iter_mut().for_each(|it| measured(it, at));
             wire::ListContainerStatsResponse { stats }
         })
     }
@@ -485,11 +489,11 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         &self,
         request: Request<wire::ListPodSandboxStatsRequest>,
     ) -> Answer<wire::ListPodSandboxStatsResponse> {
-        let asked = request.into_inner().filter.unwrap_or_default();
-        let id = self.wanted(asked.id, Kind::Sandbox).await;
-        let filter = PodSandboxFilter { id, state: None, label_selector: asked.label_selector };
+        let requested = request.into_inner().filter.unwrap_or_default();
+        let id = self.wanted(requested.id, Kind::Sandbox).await;
+        let filter = PodSandboxFilter { id, state: None, label_selector: requested.label_selector };
         answer(self.own()?.list_pod_sandbox_stats(&filter).await, |stats| {
-            let stats = stats.into_iter().map(|own| pod_measured(own.encode())).collect();
+            let stats = stats.into_iter().map(|it| pod_measured(it.encode())).collect();
             wire::ListPodSandboxStatsResponse { stats }
         })
     }
@@ -522,8 +526,9 @@ impl GrpcImages {
         if !is_hex || matches!(self.own()?.image_status(&image).await, Ok(Some(_))) {
             return Ok(image);
         }
-        let all = self.own()?.list_images().await.map_err(refused)?;
-        match expand_id(&format!("sha256:{prefix}"), all.into_iter().map(|image| image.id)) {
+
+        let images = self.own()?.list_images().await.map_err(refused)?;
+        match expand_id(&format!("sha256:{prefix}"), images.into_iter().map(|image| image.id)) {
             Err(status) if status.code() == tonic::Code::NotFound => Ok(image),
             id => Ok(id?.as_str().into()),
         }
@@ -543,16 +548,18 @@ async fn measure(usage: &mut FilesystemUsage) -> Result<(), Status> {
 }
 
 /// Converts pull credentials, and refuses the unsupported kinds.
-fn credentials(asked: wire::AuthConfig) -> Result<Option<AuthConfig>, Status> {
+fn credentials(requested: wire::AuthConfig) -> Result<Option<AuthConfig>, Status> {
     check(&[
-        ("an identity token", !asked.identity_token.is_empty()),
-        ("a registry token", !asked.registry_token.is_empty()),
+        ("an identity token", !requested.identity_token.is_empty()),
+        ("a registry token", !requested.registry_token.is_empty()),
     ])?;
-    if asked.auth.is_empty() {
-        let auth = AuthConfig { username: asked.username, password: asked.password };
+    if requested.auth.is_empty() {
+        let auth = AuthConfig { username: requested.username, password: requested.password };
         return Ok((!auth.username.is_empty()).then_some(auth));
     }
-    let text = BASE64_STANDARD.decode(asked.auth).ok().and_then(|own| String::from_utf8(own).ok());
+
+    let text =
+        BASE64_STANDARD.decode(requested.auth).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let auth = text.and_then(|text| AuthConfig::parse(&text));
     auth.map(Some).ok_or_else(|| Status::invalid_argument("auth is not user:password in base64"))
 }
@@ -569,7 +576,7 @@ impl image_service_server::ImageService for GrpcImages {
                 .own()?
                 .image_status(&self.resolve(Field::decode(image)).await?)
                 .await
-                .map(|own| own.into_iter().collect()),
+                .map(|image| image.into_iter().collect()),
             None => self.own()?.list_images().await,
         };
         answer(images, |images: Vec<_>| wire::ListImagesResponse { images: images.encode() })
@@ -610,14 +617,15 @@ impl image_service_server::ImageService for GrpcImages {
         &self,
         _: Request<wire::ImageFsInfoRequest>,
     ) -> Answer<wire::ImageFsInfoResponse> {
-        let mut all = self.own()?.image_fs_info().await;
-        for usage in all.iter_mut().flatten().filter(|usage| usage.used_bytes.is_none()) {
+        let mut usages = self.own()?.image_fs_info().await;
+        for usage in usages.iter_mut().flatten().filter(|usage| usage.used_bytes.is_none()) {
             measure(usage).await?;
         }
-        answer(all, |usage| {
+
+        answer(usages, |usage| {
             let mut image_filesystems: Vec<wire::FilesystemUsage> = usage.encode();
             let at = now();
-            image_filesystems.iter_mut().for_each(|own| own.timestamp = at);
+            image_filesystems.iter_mut().for_each(|it| it.timestamp = at);
             wire::ImageFsInfoResponse { image_filesystems, ..Default::default() }
         })
     }

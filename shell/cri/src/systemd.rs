@@ -150,6 +150,7 @@ impl Systemd {
         let rule = MatchRule::builder().msg_type(Type::Signal).interface(MANAGER);
         let rule = rule.member("JobRemoved").build()?;
         let mut signals = MessageStream::for_match_rule(rule, &self.0, MAX_SIGNALS).await?;
+
         let job: OwnedObjectPath = self.call(method, body).await?.body().deserialize()?;
         while let Some(signal) = signals.next().await {
             let (_, removed, unit, result): (u32, OwnedObjectPath, String, String) =

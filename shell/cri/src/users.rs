@@ -30,7 +30,7 @@ pub(crate) struct Reserved<'a> {
 
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
-        self.all.making().retain(|own| *own != self.range);
+        self.all.making().retain(|range| *range != self.range);
     }
 }
 
@@ -75,19 +75,22 @@ fn mappings(range: IdRange) -> Vec<wire::IdMapping> {
 
 fn map(range: IdRange, options: Option<&mut wire::NamespaceOption>) {
     let users = options.and_then(|options| options.userns_options.as_mut());
-    users.into_iter().for_each(|own| (own.uids, own.gids) = (mappings(range), mappings(range)));
+    if let Some(users) = users {
+        users.uids = mappings(range);
+        users.gids = mappings(range);
+    }
 }
 
 /// Sets a sandbox's ID mappings.
 pub(crate) fn map_sandbox(range: IdRange, config: &mut wire::PodSandboxConfig) {
     let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
-    map(range, context.and_then(|own| own.namespace_options.as_mut()));
+    map(range, context.and_then(|it| it.namespace_options.as_mut()));
 }
 
 /// Sets the ID mappings of a container and of its mounts, so that files keep their owners.
 pub(crate) fn map_container(range: IdRange, config: &mut wire::ContainerConfig) {
     let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
-    map(range, context.and_then(|own| own.namespace_options.as_mut()));
+    map(range, context.and_then(|it| it.namespace_options.as_mut()));
     for mount in &mut config.mounts {
         (mount.uid_mappings, mount.gid_mappings) = (mappings(range), mappings(range));
     }

@@ -42,17 +42,21 @@ fn broken(error: impl std::fmt::Display) -> Error {
 /// Stores the files of an archive, plain or compressed.
 pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Result<Blobs, Error> {
     let mut blobs = Blobs::new(dir);
-    let mut left = limits.bytes;
-    let mut names = limits.names;
+    let mut bytes_left = limits.bytes;
+    let mut name_bytes_left = limits.names;
     let stream = decompressed(stream).map_err(broken)?;
     let mut is_rootfs = false;
+
     let read = tarball::read_entries(stream, limits.entries, |entry, data| {
         let name = plain_name(&entry.path)?;
         is_rootfs |= ROOTFS_ENTRIES.contains(&name.split('/').next().unwrap_or_default());
-        tarball::charge_name(&mut names, name.len())?;
+        tarball::charge_name(&mut name_bytes_left, name.len())?;
+
         match entry.kind {
             Kind::File => {
-                left = left.checked_sub(entry.size).ok_or_else(|| bad("archive is too large"))?;
+                bytes_left = bytes_left
+                    .checked_sub(entry.size)
+                    .ok_or_else(|| bad("archive is too large"))?;
                 if blobs.add(name, data)? != entry.size {
                     return Err(bad("archive is truncated"));
                 }
@@ -60,11 +64,11 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
             Kind::Symlink(target) => {
                 let parent = Path::new(&name).parent().unwrap_or(Path::new(""));
                 let target = plain_join(parent, Path::new(&target))?;
-                tarball::charge_name(&mut names, target.len())?;
+                tarball::charge_name(&mut name_bytes_left, target.len())?;
                 blobs.link(name, target);
             }
             Kind::HardLink(target) => {
-                tarball::charge_name(&mut names, target.len())?;
+                tarball::charge_name(&mut name_bytes_left, target.len())?;
                 blobs.link(name, plain_name(&target)?);
             }
             Kind::Dir => {}
@@ -72,6 +76,7 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
         }
         Ok(())
     });
+
     if is_rootfs && blobs.get("index.json").or(blobs.get("manifest.json")).is_none() {
         return Err(broken(
             "it is a container's filesystem, as from `docker export`: use `docker save`",
@@ -128,6 +133,7 @@ fn oci_image(
 ) -> Result<ArchivedImage, Error> {
     let blob = blobs.by_digest(&descriptor.digest).map_err(broken)?;
     let names = descriptor.image_name().map(String::from);
+
     if descriptor.is_index() {
         if depth == MAX_NESTING {
             return Err(broken("image indexes are nested too deeply"));
@@ -137,10 +143,12 @@ fn oci_image(
         found.names.extend(names);
         return Ok(found);
     }
+
     let manifest: Manifest = parse(blob)?;
     let config = blobs.by_digest(&manifest.config.digest).map_err(broken)?;
     let layers = manifest.layers.iter().map(|layer| blobs.by_digest(&layer.digest).cloned());
     let layers = layers.collect::<io::Result<Vec<_>>>().map_err(broken)?;
+
     let digest = Some(descriptor.digest.clone());
     found(names.into_iter().collect(), digest, config, layers, platform)
 }

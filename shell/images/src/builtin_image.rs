@@ -28,20 +28,23 @@ impl Store {
         if let Some(image) = self.status(&name)? {
             return Ok(image);
         }
+
         let failed = || io_error("read the knarr executable");
         let program = Program::running().map_err(failed())?;
         let diff_ids = [program.diff_id().map_err(failed())?];
+
         let dir = self.pull_dir()?;
         let layers = chains(&diff_ids);
         let layer = program.layer().map_err(failed())?;
         self.unpack_layer(layer, &diff_ids[0], &dir.path.join(&layers[0]))?;
+
         let config = json!({"architecture": self.platform().architecture, "os": "linux",
             "config": program.config(), "rootfs": {"type": "layers", "diff_ids": diff_ids}});
         let config_bytes = &config.to_string().into_bytes();
         let id = &digest_of(config_bytes);
         let names = &[name];
-        let arrival = StagedImage { id, names, manifest_digest: None, config_bytes, layers };
-        self.adopt(&arrival, &dir.path)?
+        let staged = StagedImage { id, names, manifest_digest: None, config_bytes, layers };
+        self.adopt(&staged, &dir.path)?
             .ok_or_else(|| Error::Archive("the image's layer is missing".into()))
     }
 }
@@ -87,12 +90,18 @@ impl Program {
     }
 
     fn of(maps: &str, executable: &Path, loader_base: u64) -> Self {
-        let all = maps.lines().filter_map(Mapping::parse);
-        let (own, others): (Vec<_>, Vec<_>) = all.partition(|it| Path::new(it.path) == executable);
+        let mappings = maps.lines().filter_map(Mapping::parse);
+        let (of_executable, others): (Vec<_>, Vec<_>) =
+            mappings.partition(|it| Path::new(it.path) == executable);
+
         let loader = others.iter().find(|it| it.address == loader_base).map(Mapping::file);
         let code = others.iter().filter(|it| it.is_code).map(Mapping::file);
         let libraries = code.filter(|file| loader.as_ref().is_some_and(|it| it != file)).collect();
-        Self { length: own.iter().map(|it| it.end).max().unwrap_or(u64::MAX), loader, libraries }
+        Self {
+            length: of_executable.iter().map(|it| it.end).max().unwrap_or(u64::MAX),
+            loader,
+            libraries,
+        }
     }
 
     /// The image config. Libraries are preloaded, since their file names may differ from their
@@ -106,11 +115,12 @@ impl Program {
 
     /// The program's files as a tar archive.
     fn layer(&self) -> io::Result<impl Read + use<>> {
-        let mut all: Box<dyn Read> = Box::new(entry("knarr", EXECUTABLE.as_ref(), self.length)?);
+        let mut archive: Box<dyn Read> =
+            Box::new(entry("knarr", EXECUTABLE.as_ref(), self.length)?);
         for file in self.loader.iter().chain(&self.libraries) {
-            all = Box::new(all.chain(entry(&name(file), file, u64::MAX)?));
+            archive = Box::new(archive.chain(entry(&name(file), file, u64::MAX)?));
         }
-        Ok(BufReader::with_capacity(1 << 16, all.chain(io::repeat(0).take(2 * BLOCK))))
+        Ok(BufReader::with_capacity(1 << 16, archive.chain(io::repeat(0).take(2 * BLOCK))))
     }
 
     fn diff_id(&self) -> io::Result<String> {

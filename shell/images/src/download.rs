@@ -152,6 +152,7 @@ pub(crate) async fn begin(
     if partial.length > 0 {
         return Ok(None);
     }
+
     let Some((peer, body)) = peers.fetch(image, &blob.digest).await else { return Ok(None) };
     let (partial, outcome) = append_body(partial, blob, body, &PEER, progress).await?;
     if outcome.is_err() {
@@ -173,36 +174,53 @@ pub(crate) async fn download(
 ) -> Result<PathBuf, RegistryError> {
     let mut opened = spawn_blocking(move || Partial::open(&path, &private));
     let (mut partial, path) = join_writer(&mut opened).await?;
+
     let is_http = |url: &&String| url.starts_with("https://") || url.starts_with("http://");
     let urls = blob.urls.iter().filter(is_http).take(MAX_FOREIGN_URLS);
     let loopback = repositories.first().map(|it| it.loopback.clone()).unwrap_or_default();
     let foreign =
         urls.map(|url| Repository::foreign(url, &loopback)).collect::<Result<Vec<_>, _>>()?;
+
     let mut failed = Failures::default();
     for repository in repositories.iter().chain(&foreign) {
-        let mut failures = 0;
-        let mut last = RegistryError::NotFound(blob.digest.clone());
-        while partial.length < blob.size && failures < ATTEMPTS {
-            let before = partial.length;
-            let (next, outcome) = download_range(repository, blob, partial, progress).await?;
-            partial = next;
-            let Err(error) = outcome else { continue };
-            let passing = error.is_transient();
-            // A connection that made progress resets the failure count.
-            failures = if partial.length > before { 1 } else { failures + 1 };
-            last = error;
-            if !passing {
-                break;
-            }
-            tokio::time::sleep(pause(failures - 1)).await;
-        }
+        let (downloaded, last_error) =
+            download_with_retries(repository, blob, partial, progress).await?;
+        partial = downloaded;
         if partial.length >= blob.size {
             failed.log();
             return finished(partial, blob, path);
         }
-        failed.add(repository, last);
+        failed.add(repository, last_error);
     }
+
     Err(failed.into_error(&format!("blobs/{}", blob.digest)))
+}
+
+/// Downloads from one repository until the blob is complete or the attempts are used up. Returns
+/// the file, and the error to report if it is incomplete.
+async fn download_with_retries(
+    repository: &Repository,
+    blob: &Descriptor,
+    mut partial: Partial,
+    progress: &(dyn Fn(u64) + Send + Sync),
+) -> Result<(Partial, RegistryError), RegistryError> {
+    let mut failures = 0;
+    let mut last_error = RegistryError::NotFound(blob.digest.clone());
+    while partial.length < blob.size && failures < ATTEMPTS {
+        let before = partial.length;
+        let (next, outcome) = download_range(repository, blob, partial, progress).await?;
+        partial = next;
+        let Err(error) = outcome else { continue };
+
+        // A connection that made progress resets the failure count.
+        failures = if partial.length > before { 1 } else { failures + 1 };
+        last_error = error;
+        if !last_error.is_transient() {
+            break;
+        }
+        tokio::time::sleep(pause(failures - 1)).await;
+    }
+    Ok((partial, last_error))
 }
 
 fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBuf, RegistryError> {
@@ -211,6 +229,7 @@ fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBu
     if length == blob.size && digest == blob.digest {
         return Ok(path);
     }
+
     // No part of the file can be trusted.
     std::fs::remove_file(&path).map_err(|error| disk(&error))?;
     let wanted = &blob.digest;
@@ -228,11 +247,12 @@ async fn download_range(
     mut partial: Partial,
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(Partial, Result<(), RegistryError>), RegistryError> {
-    let (response, continues) = match repository.blob(&blob.digest, partial.length).await {
+    let (response, is_resumed) = match repository.blob(&blob.digest, partial.length).await {
         Ok(answer) => answer,
         Err(error) => return Ok((partial, Err(error))),
     };
-    if !continues {
+
+    if !is_resumed {
         partial.clear().map_err(|error| disk(&error))?;
     }
     append_body(partial, blob, response.into_body(), &REGISTRY, progress).await
@@ -243,16 +263,18 @@ async fn append_body(
     partial: Partial,
     blob: &Descriptor,
     mut body: impl Body<Data = Bytes, Error = hyper::Error> + Unpin,
-    patience: &TransferLimits,
+    limits: &TransferLimits,
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(Partial, Result<(), RegistryError>), RegistryError> {
     let began = Instant::now();
-    let before = partial.length;
+    let initial_length = partial.length;
     let mut length = partial.length;
     let mut writer = Writer::start(partial);
-    let broken = |why: String| RegistryError::Unreachable(format!("blob {}: {why}", blob.digest));
+    let broken =
+        |cause: String| RegistryError::Unreachable(format!("blob {}: {cause}", blob.digest));
+
     let outcome = loop {
-        match tokio::time::timeout(patience.silence, body.frame()).await {
+        match tokio::time::timeout(limits.silence, body.frame()).await {
             Ok(None) if length < blob.size => {
                 break Err(broken("the download was interrupted".to_owned()));
             }
@@ -262,12 +284,13 @@ async fn append_body(
                 length += chunk.len() as u64;
                 progress(length);
                 writer.push(chunk).await?;
+
                 // Stop at the first chunk beyond the expected size.
                 if length > blob.size {
                     break Ok(());
                 }
-                let seconds = began.elapsed().saturating_sub(patience.silence).as_secs();
-                if length - before < seconds * patience.rate {
+                let seconds = began.elapsed().saturating_sub(limits.silence).as_secs();
+                if length - initial_length < seconds * limits.rate {
                     break Err(broken("the download is too slow".to_owned()));
                 }
             }
@@ -275,5 +298,6 @@ async fn append_body(
             Err(_) => break Err(broken("the download stalled".to_owned())),
         }
     };
+
     Ok((writer.end().await?, outcome))
 }

@@ -58,9 +58,11 @@ impl Store {
         let layers =
             unpacked.rootfs.lower.iter().rev().map(|folder| self.layer_tar(folder, progress));
         let layers = layers.collect::<Result<Vec<_>, _>>()?;
+
         let mut config: Value = serde_json::from_slice(&self.config_bytes(&image.id)?)
             .map_err(|error| Error::Io("the image's configuration".into(), error.into()))?;
         config["rootfs"]["diff_ids"] = layers.iter().map(|layer| layer.digest.as_str()).collect();
+
         let name = match parse(reference) {
             Ok(name) if image.repo_tags.contains(&name.to_string()) => Some(name.to_string()),
             _ => image.repo_tags.first().cloned(),
@@ -80,12 +82,14 @@ impl Store {
                 linked: BTreeMap::new(),
             }
             .folder(Path::new(""))?;
+
             let (out, digest) = builder.into_inner()?.into_parts();
             let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?.0;
             let size = file.stream_position()?;
             file.rewind()?;
             Ok(Layer { file, digest, size })
         };
+
         write().map_err(failed("a layer"))
     }
 }
@@ -98,22 +102,25 @@ struct LayerWriter<'a, W: Write> {
 }
 
 impl<W: Write> LayerWriter<'_, W> {
-    fn folder(&mut self, below: &Path) -> io::Result<()> {
-        let mut names: Vec<_> = fs::read_dir(self.root.join(below))?
+    fn folder(&mut self, dir: &Path) -> io::Result<()> {
+        let mut names: Vec<_> = fs::read_dir(self.root.join(dir))?
             .map(|entry| Ok(entry?.file_name()))
             .collect::<io::Result<_>>()?;
         names.sort();
+
         for name in names {
-            let path = below.join(&name);
+            let path = dir.join(&name);
             let full = self.root.join(&path);
             let meta = fs::symlink_metadata(&full)?;
             let kind = meta.file_type();
+
             if kind.is_char_device() && meta.rdev() == 0 {
-                let mut hidden = std::ffi::OsString::from(".wh.");
-                hidden.push(&name);
-                self.empty(&below.join(hidden))?;
+                let mut whiteout = std::ffi::OsString::from(".wh.");
+                whiteout.push(&name);
+                self.empty(&dir.join(whiteout))?;
                 continue;
             }
+
             self.entry(&path, &full, &meta)?;
             if kind.is_dir() {
                 if attribute(&full, knarr_mount::opaque_attribute())?.is_some() {
@@ -141,6 +148,7 @@ impl<W: Write> LayerWriter<'_, W> {
         let mut header = Header::new_gnu();
         header.set_metadata(meta);
         let kind = meta.file_type();
+
         if kind.is_file() && meta.nlink() > 1 {
             if let Some(first) = self.linked.get(&meta.ino()) {
                 header.set_entry_type(EntryType::Link);
@@ -149,6 +157,7 @@ impl<W: Write> LayerWriter<'_, W> {
             }
             self.linked.insert(meta.ino(), path.to_path_buf());
         }
+
         self.attributes(full, meta)?;
         if kind.is_symlink() {
             header.set_size(0);
@@ -166,6 +175,7 @@ impl<W: Write> LayerWriter<'_, W> {
         if meta.file_type().is_symlink() {
             return Ok(());
         }
+
         let mut names = vec![0; 1 << 16];
         let length = rustix::fs::llistxattr(full, &mut names[..])?;
         let mut records = Vec::new();
@@ -176,6 +186,7 @@ impl<W: Write> LayerWriter<'_, W> {
                 records.push((format!("SCHILY.xattr.{name}"), value));
             }
         }
+
         if records.is_empty() {
             return Ok(());
         }
@@ -207,24 +218,28 @@ fn archive(
         let digest = digest.to_owned();
         json!({"mediaType": kind, "digest": digest, "size": size})
     };
-    let rows: Vec<Value> =
+
+    let layer_descriptors: Vec<Value> =
         layers.iter().map(|layer| describe(LAYER, &layer.digest, layer.size)).collect();
     let document =
         |media_type, bytes: &[u8]| describe(media_type, &digest_of(bytes), bytes.len() as u64);
     let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST,
-        "config": document(CONFIG, config), "layers": rows})
+        "config": document(CONFIG, config), "layers": layer_descriptors})
     .to_string();
-    let mut row = document(MANIFEST, manifest.as_bytes());
+
+    let mut descriptor = document(MANIFEST, manifest.as_bytes());
     if let Some(name) = name {
-        row["annotations"] = json!({"io.containerd.image.name": name,
+        descriptor["annotations"] = json!({"io.containerd.image.name": name,
             "org.opencontainers.image.ref.name": name});
     }
-    let index = json!({"schemaVersion": 2, "manifests": [row]}).to_string();
+    let index = json!({"schemaVersion": 2, "manifests": [descriptor]}).to_string();
+
     add(&mut builder, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
     add(&mut builder, "index.json", index.as_bytes())?;
     for bytes in [config, manifest.as_bytes()] {
         add(&mut builder, &blob_name(&digest_of(bytes)), bytes)?;
     }
+
     let mut written = std::collections::BTreeSet::new();
     for layer in layers {
         if written.insert(layer.digest.clone()) {

@@ -90,22 +90,25 @@ pub(crate) fn hosts(
             return Ok(vec![default_host(host, registry, scheme)]);
         }
     };
+
     let path = folder.join("hosts.toml");
     let file = file::parse(&bytes)
         .map_err(|error| RegistryError::Config(format!("{}: {error}", path.display())))?;
     for why in &file.warnings {
         warn!(file = %path.display(), %why, "ignoring a registry setting");
     }
+
     let mut hosts = Vec::new();
     for (url, settings) in file.mirrors {
         if settings.has_capability("pull") {
             let base = base(&url, scheme, settings.override_path);
             let usual = default_url(registry, scheme);
             let is_downgrade = usual.starts_with("https:") && !base.starts_with("https:");
-            let own = authority(&base) == authority(&usual) && !is_downgrade;
-            hosts.push(Host { own, ..host(base, settings, &folder) });
+            let is_registry = authority(&base) == authority(&usual) && !is_downgrade;
+            hosts.push(Host { own: is_registry, ..host(base, settings, &folder) });
         }
     }
+
     let server = match &file.server {
         Some(url) => {
             let base = base(url, scheme, file.own.override_path);
@@ -129,7 +132,7 @@ fn default_host(host: Host, registry: &str, scheme: Scheme) -> Host {
 
 /// Whether the port of an `http://` URL might speak TLS anyway.
 fn may_be_tls(base: &str) -> bool {
-    base.starts_with("http:") && authority(base).is_some_and(|own| !own.ends_with(":80"))
+    base.starts_with("http:") && authority(base).is_some_and(|address| !address.ends_with(":80"))
 }
 
 fn authority(url: &str) -> Option<String> {
@@ -171,6 +174,7 @@ pub(crate) fn has_folder(dir: &Path, registry: &str) -> bool {
 fn find(dir: &Path, registry: &str) -> Result<Option<HostDirectory>, RegistryError> {
     let with_port = registry.rsplit_once(':').map(|(host, port)| format!("{host}_{port}_"));
     let names = [Some(registry.to_owned()), with_port, Some("_default".to_owned())];
+
     for folder in names.into_iter().flatten().map(|name| dir.join(name)) {
         let file = folder.join("hosts.toml");
         match read_limited(&file, MAX_FILE) {
@@ -196,13 +200,15 @@ fn certificate_files(folder: &Path) -> Option<Host> {
     files
         .retain(|file| !file.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b".")));
     files.sort();
-    let with =
+
+    let with_extension =
         |ending| files.iter().filter(move |file| file.extension() == Some(OsStr::new(ending)));
-    let ca: Vec<PathBuf> = with("crt").cloned().collect();
-    let client = with("cert").next().map(|cert| {
+    let ca: Vec<PathBuf> = with_extension("crt").cloned().collect();
+    let client = with_extension("cert").next().map(|cert| {
         let key = Some(cert.with_extension("key")).filter(|key| key.exists());
         (cert.clone(), key.unwrap_or_else(|| cert.clone()))
     });
+
     (!ca.is_empty() || client.is_some()).then(|| Host {
         resolve: true,
         ca,
@@ -279,6 +285,7 @@ mod tests {
             fs::create_dir_all(dir.path().join(name)).unwrap();
             fs::write(dir.path().join(name).join("hosts.toml"), text).unwrap();
         };
+
         write(
             "docker.io",
             r#"server = "https://docker.io"
@@ -298,21 +305,24 @@ mod tests {
         write("broken", "server = ");
         write("only.example", "server = 'https://mirror.example'\n[host.'https://mirror.example']");
         write("plain.example", "[host.'http://plain.example']");
+
         // Neither gets credentials.
         assert_eq!(bases(Some(dir.path()), "only.example"), ["https://mirror.example/v2"]);
         let plain = ["http://plain.example/v2", "https://plain.example/v2!"];
         assert_eq!(bases(Some(dir.path()), "plain.example"), plain);
+
         let found = hosts(Some(dir.path()), "docker.io", Scheme::Usual).unwrap();
         assert_eq!(found[0].ca, [dir.path().join("docker.io/ca.crt")]);
         assert_eq!(found[0].headers, [("x-team".to_owned(), "a".to_owned())]);
         assert!(!found[0].resolve && found[1].resolve && found[1].skip_verify);
+
         assert_eq!(
             bases(Some(dir.path()), "docker.io"),
             ["https://z.example/v2", "http://a.example/v2/cache", "https://docker.io/v2!"]
         );
         assert_eq!(bases(Some(dir.path()), "reg:5000"), ["http://10.0.0.1/v2!"]);
-        let all = ["https://all.example/v2", "https://quay.io/v2!"];
-        assert_eq!(bases(Some(dir.path()), "quay.io"), all);
+        let with_default = ["https://all.example/v2", "https://quay.io/v2!"];
+        assert_eq!(bases(Some(dir.path()), "quay.io"), with_default);
         assert!(hosts(Some(dir.path()), "broken", Scheme::Usual).is_err());
     }
 }

@@ -35,9 +35,11 @@ pub(crate) fn inherit(layer: &Path, below: &[PathBuf]) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    let own = root_of(&layer.join("fs"))?;
+
+    let root = root_of(&layer.join("fs"))?;
     let below = below.iter().rev().map(|layer| root_of(&layer.join("fs")));
     let below: Vec<_> = below.collect::<io::Result<_>>()?;
+
     for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let path = Path::new(OsStr::from_bytes(name));
         let flags = OFlags::PATH | OFlags::NOFOLLOW;
@@ -46,16 +48,19 @@ pub(crate) fn inherit(layer: &Path, below: &[PathBuf]) -> io::Result<()> {
             found => Some(found),
         };
         let Some(found) = below.iter().find_map(open_in_layer) else { continue };
-        let found = rustix::fs::fstat(found?)?;
-        if FileType::from_raw_mode(found.st_mode) != FileType::Directory {
+
+        let stat = rustix::fs::fstat(found?)?;
+        if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
             continue;
         }
-        let folder = open_in(&own, path, OFlags::RDONLY | OFlags::DIRECTORY)?;
-        let uid = Uid::from_raw(found.st_uid);
-        let gid = Gid::from_raw(found.st_gid);
+
+        let folder = open_in(&root, path, OFlags::RDONLY | OFlags::DIRECTORY)?;
+        let uid = Uid::from_raw(stat.st_uid);
+        let gid = Gid::from_raw(stat.st_gid);
         rustix::fs::fchown(&folder, Some(uid), Some(gid))?;
-        rustix::fs::fchmod(&folder, Mode::from_raw_mode(found.st_mode))?;
-        set_times(&folder, OsStr::new("."), rustix::fs::AtFlags::empty(), found.st_mtime)?;
+        rustix::fs::fchmod(&folder, Mode::from_raw_mode(stat.st_mode))?;
+        set_times(&folder, OsStr::new("."), rustix::fs::AtFlags::empty(), stat.st_mtime)?;
     }
+
     fs::remove_file(layer.join(LIST))
 }

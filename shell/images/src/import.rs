@@ -80,8 +80,8 @@ impl Store {
     }
 
     fn import_until(&self, stop: &Stop, archive: impl Read) -> Result<Vec<Image>, Error> {
-        let all = self.import_named(stop, archive, |_| Ok(()), &|_, _| {})?;
-        Ok(all.into_iter().map(|imported| imported.image).collect())
+        let images = self.import_named(stop, archive, |_| Ok(()), &|_, _| {})?;
+        Ok(images.into_iter().map(|imported| imported.image).collect())
     }
 
     /// Imports an archive, after `name` has changed the names of its images.
@@ -96,18 +96,23 @@ impl Store {
         let files = dir.path.join("archive");
         fs::create_dir(&files).map_err(io_error("create a staging directory"))?;
         let blobs = archive::read_files(Stoppable(archive, stop.clone()), &files, self.limits())?;
-        let mut found = archive::images(&blobs, self.platform())?;
-        name(&mut found)?;
-        let names = found.iter().map(names_of).collect::<Result<Vec<_>, _>>()?;
-        let total = self.size_of_new_layers(&found);
+
+        let mut archived = archive::images(&blobs, self.platform())?;
+        name(&mut archived)?;
+        let names = archived.iter().map(names_of).collect::<Result<Vec<_>, _>>()?;
+
+        let total = self.size_of_new_layers(&archived);
         let progress = |bytes| progress(bytes, total);
         // Verify all images before storing the first.
-        found.iter().try_for_each(|image| self.unpack_layers(image, &dir.path, stop, &progress))?;
+        archived
+            .iter()
+            .try_for_each(|image| self.unpack_layers(image, &dir.path, stop, &progress))?;
+
         let mut images: Vec<Imported> = Vec::new();
-        for (found, names) in found.iter().zip(&names) {
-            let image = self.store_image(found, names, &dir.path, stop)?;
+        for (archived, names) in archived.iter().zip(&names) {
+            let image = self.store_image(archived, names, &dir.path, stop)?;
             images.retain(|other| other.image.id != image.id);
-            let bare_name = found.names.iter().find(|name| is_bare(name)).cloned();
+            let bare_name = archived.names.iter().find(|name| is_bare(name)).cloned();
             images.push(Imported { image, bare_name });
         }
         Ok(images)
@@ -137,24 +142,25 @@ impl Store {
     /// Stores an image whose layers were unpacked below `dir`.
     fn store_image(
         &self,
-        found: &ArchivedImage,
+        archived: &ArchivedImage,
         names: &[String],
         dir: &Path,
         stop: &Stop,
     ) -> Result<Image, Error> {
-        let arrival = StagedImage {
-            id: &found.id,
+        let staged = StagedImage {
+            id: &archived.id,
             names,
-            manifest_digest: found.manifest_digest.as_deref(),
-            config_bytes: &found.config_bytes,
-            layers: chains(&found.config.rootfs.diff_ids),
+            manifest_digest: archived.manifest_digest.as_deref(),
+            config_bytes: &archived.config_bytes,
+            layers: chains(&archived.config.rootfs.diff_ids),
         };
+
         for _ in 0..MAX_ROUNDS {
-            if let Some(image) = self.adopt(&arrival, dir)? {
+            if let Some(image) = self.adopt(&staged, dir)? {
                 return Ok(image);
             }
             // An existing layer was removed meanwhile, so unpack it too.
-            self.unpack_layers(found, dir, stop, &|_| {})?;
+            self.unpack_layers(archived, dir, stop, &|_| {})?;
         }
         Err(Error::Archive("the image's layers were removed concurrently".to_owned()))
     }
@@ -169,14 +175,15 @@ impl Store {
     ) -> Result<(), Error> {
         let diff_ids = &image.config.rootfs.diff_ids;
         for ((blob, diff_id), chain) in image.layers.iter().zip(diff_ids).zip(chains(diff_ids)) {
-            let place = dir.join(&chain);
-            if self.has_layer(&chain) || place.exists() {
+            let target = dir.join(&chain);
+            if self.has_layer(&chain) || target.exists() {
                 continue;
             }
+
             let refused = |error: io::Error| Error::Archive(format!("layer {diff_id}: {error}"));
             let file = Metered(blob.open().map_err(refused)?, progress);
             let stream = decompressed(Stoppable(file, stop.clone())).map_err(refused)?;
-            self.unpack_layer(stream, diff_id, &place)?;
+            self.unpack_layer(stream, diff_id, &target)?;
         }
         Ok(())
     }
@@ -197,6 +204,7 @@ fn add_names(images: &mut [ArchivedImage], names: &[String]) -> Result<(), Error
     let has_unnamed = images.iter().any(|image| image.names.is_empty());
     let mut chosen: Vec<_> =
         images.iter_mut().filter(|it| !has_unnamed || it.names.is_empty()).collect();
+
     let count = chosen.iter().map(|image| &image.id).collect::<BTreeSet<_>>().len();
     if count != 1 {
         return Err(Error::Name(format!(
@@ -204,6 +212,7 @@ fn add_names(images: &mut [ArchivedImage], names: &[String]) -> Result<(), Error
              and then use `knarr images tag`"
         )));
     }
+
     for image in &mut chosen {
         image.names.retain(|name| !is_bare(name));
         for name in names {

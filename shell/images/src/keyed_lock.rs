@@ -15,13 +15,14 @@ pub(crate) struct Keyed(Mutex<BTreeMap<String, Weak<Lock>>>);
 
 impl Keyed {
     fn get(&self, name: &str) -> Arc<Lock> {
-        let mut all = lock(&self.0);
-        if let Some(known) = all.get(name).and_then(Weak::upgrade) {
-            return known;
+        let mut locks = lock(&self.0);
+        if let Some(existing) = locks.get(name).and_then(Weak::upgrade) {
+            return existing;
         }
-        all.retain(|_, lock| lock.strong_count() > 0);
+
+        locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = Arc::new(Lock::default());
-        all.insert(name.to_owned(), Arc::downgrade(&lock));
+        locks.insert(name.to_owned(), Arc::downgrade(&lock));
         lock
     }
 

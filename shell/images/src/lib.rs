@@ -100,16 +100,16 @@ impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Error::NotFound(name) => write!(f, "no image {name:?}"),
-            Error::Reference(name, why) => write!(f, "{name:?}: {why}"),
-            Error::Archive(why) => write!(f, "bad image archive: {why}"),
-            Error::Name(why) => f.write_str(why),
-            Error::Pull { image, step: "resolve", why } => write!(
+            Error::Reference(name, cause) => write!(f, "{name:?}: {cause}"),
+            Error::Archive(cause) => write!(f, "bad image archive: {cause}"),
+            Error::Name(cause) => f.write_str(cause),
+            Error::Pull { image, step: "resolve", why: cause } => write!(
                 f,
                 "failed to pull and unpack image {image:?}: failed to resolve reference \
-                 {image:?}: {why}"
+                 {image:?}: {cause}"
             ),
-            Error::Pull { image, step, why } => {
-                write!(f, "failed to pull and unpack image {image:?}: failed to {step}: {why}")
+            Error::Pull { image, step, why: cause } => {
+                write!(f, "failed to pull and unpack image {image:?}: failed to {step}: {cause}")
             }
             Error::Io(what, error) => write!(f, "{what}: {error}"),
         }

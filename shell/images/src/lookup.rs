@@ -33,23 +33,25 @@ enum MergedEntry {
 
 /// Resolves one path across the layers, as overlayfs does.
 fn merge_layers(candidates: impl Iterator<Item = PathBuf>) -> MergedEntry {
-    let mut places = Vec::new();
-    for place in candidates {
-        let Ok(found) = fs::symlink_metadata(&place) else { continue };
-        let is_folder = found.is_dir();
-        if is_whiteout(&found) || !is_folder && !places.is_empty() {
+    let mut paths = Vec::new();
+    for path in candidates {
+        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
+        let is_folder = metadata.is_dir();
+        if is_whiteout(&metadata) || !is_folder && !paths.is_empty() {
             break;
         }
-        if found.is_symlink() {
+        if metadata.is_symlink() {
             return MergedEntry::Link;
         }
-        let hides_others = !is_folder || is_opaque(&place);
-        places.push(place);
+
+        let hides_others = !is_folder || is_opaque(&path);
+        paths.push(path);
         if hides_others {
             break;
         }
     }
-    if places.is_empty() { MergedEntry::Nothing } else { MergedEntry::Places(places) }
+
+    if paths.is_empty() { MergedEntry::Nothing } else { MergedEntry::Places(paths) }
 }
 
 fn is_whiteout(found: &Metadata) -> bool {
@@ -82,6 +84,7 @@ mod tests {
         for file in ["upper/both/new", "lower/both/old", "lower/opaque/old", "lower/file"] {
             fs::write(dir.path().join(file), "").expect("a file");
         }
+
         std::os::unix::fs::symlink("both", lower.join("link")).expect("a link");
         let whiteout = upper.join("gone");
         rustix::fs::mknodat(CWD, whiteout, FileType::CharacterDevice, Mode::empty(), 0)
@@ -89,6 +92,7 @@ mod tests {
         let flags = XattrFlags::empty();
         rustix::fs::setxattr(upper.join("opaque"), "trusted.overlay.opaque", b"y", flags)
             .expect("an attribute");
+
         let lower = [upper, lower].map(|layer| layer.display().to_string()).into();
         let image = Unpacked { config: ImageConfig::default(), rootfs: Rootfs { lower } };
         for path in ["", "/both/new", "both/old", "file", "opaque", "link/old"] {

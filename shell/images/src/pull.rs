@@ -289,13 +289,14 @@ impl Puller {
     ) -> Result<Vec<Repository>, RegistryError> {
         let registry = &reference.registry;
         let certs_d = self.0.certs_d.as_deref();
-        let has_own = certs_d.is_some_and(|dir| has_folder(dir, registry));
-        let file = self.0.registries.as_deref().filter(|_| !has_own);
+        let has_certs_dir = certs_d.is_some_and(|dir| has_folder(dir, registry));
+        let file = self.0.registries.as_deref().filter(|_| !has_certs_dir);
         let listed = file.map(|file| hosts_of_registries(file, reference, options.scheme));
         let hosts = match listed.transpose()?.flatten() {
             Some(hosts) => hosts,
             None => hosts(certs_d, registry, options.scheme)?,
         };
+
         let credentials = options.credentials.as_ref();
         let open = |host| {
             Repository::new(host, registry, &reference.repository, credentials, &options.loopback)
@@ -319,15 +320,16 @@ impl Puller {
         let inner = self.0.clone();
         let names = names.to_vec();
         let digest = digest.to_owned();
+
         blocking(move || {
-            let arrival = StagedImage {
+            let staged = StagedImage {
                 id: &plan.id,
                 names: &names,
                 manifest_digest: Some(&digest),
                 config_bytes: &plan.config_bytes,
                 layers: chains(&plan.diff_ids),
             };
-            let adopted = inner.store.adopt(&arrival, inner.dir())?;
+            let adopted = inner.store.adopt(&staged, inner.dir())?;
             for layer in plan.layers.iter().filter(|_| adopted.is_some()) {
                 inner.forget_blob(&layer.digest);
             }
@@ -403,6 +405,7 @@ impl Pull {
     async fn plan(&self, digest: &str) -> Result<Plan, RegistryError> {
         let store = &self.inner.store;
         let (manifest, selection) = self.image_manifest(digest, store.platform()).await?;
+
         let size = manifest.layers.iter().fold(0_u64, |sum, layer| sum.saturating_add(layer.size));
         if let Some(bad) = manifest.parts().find(|part| !is_digest(&part.digest)) {
             return Err(broken(format!("{:?} is not a sha256 digest", bad.digest)));
@@ -413,6 +416,7 @@ impl Pull {
                 "an image of {count} layers and {size} bytes is too large"
             )));
         }
+
         let config_bytes = self.config(&manifest.config).await?;
         let config: ImageConfig = go_json::from_slice(&config_bytes).map_err(broken)?;
         if let Err(error) = config.check_platform(store.platform()) {
@@ -422,6 +426,7 @@ impl Pull {
             warn!(image = self.image, %error, "pulling an image for another architecture");
         }
         config.check_layers(manifest.layers.len()).map_err(broken)?;
+
         Ok(Plan {
             config_bytes,
             id: manifest.config.digest,
@@ -437,6 +442,7 @@ impl Pull {
     ) -> Result<(Manifest, Selection), RegistryError> {
         let mut digest = digest.to_owned();
         let mut selection = Selection::Explicit;
+
         for _ in 0..MAX_NESTING {
             let document = manifest(&self.repositories, &digest).await?;
             match document_kind(&document.bytes, &document.media_type) {
@@ -501,22 +507,27 @@ impl Pull {
             self.report_progress(&layer, Stage::Present);
             return Ok(());
         }
-        let place = self.parallel.acquire().await.map_err(broken)?;
+
+        let download_slot = self.parallel.acquire().await.map_err(broken)?;
         let blob_lock = inner.locks.lock(&layer.digest).await;
         let blob = self.blob(&layer).await?;
-        drop(place);
+        drop(download_slot);
+
         let unpacker = inner.unpackers.clone().acquire_owned().await.map_err(broken)?;
         self.report_progress(&layer, Stage::Unpacking);
         let stop = Stop::default();
         let stopped = stop.clone();
         let _stop = stop.when_dropped();
-        let kept = self.peers.as_ref().map(|_| layer.digest.clone());
+
+        let retained_digest = self.peers.as_ref().map(|_| layer.digest.clone());
         let unpacked = blocking(move || {
             // The thread holds the locks, since it outlives a dropped pull for a moment.
             let _held = (chain_lock, blob_lock, unpacker);
             inner.unpack(&blob, &diff_id, &chain, stopped)?;
-            kept.map_or(Ok(()), |digest| retain_blob(&inner.dir().join(chain), &digest, &blob))
+            retained_digest
+                .map_or(Ok(()), |digest| retain_blob(&inner.dir().join(chain), &digest, &blob))
         });
+
         unpacked.await.map_err(|error| broken(format!("failed to extract layer {error}")))?;
         self.report_progress(&layer, Stage::Done);
         Ok(())
@@ -528,8 +539,9 @@ impl Pull {
         let paths = || self.inner.blob_paths(&layer.digest);
         let fetch = || download(&self.repositories, layer, paths(), &progress);
         let Some(peers) = &self.peers else { return fetch().await };
-        let begun = begin(&**peers, &self.image, layer, paths(), &progress).await?;
-        match (fetch().await, begun) {
+
+        let source_peer = begin(&**peers, &self.image, layer, paths(), &progress).await?;
+        match (fetch().await, source_peer) {
             // The peer's data was corrupt and is deleted; retry from the registry.
             (Err(RegistryError::Broken(_)), Some(peer)) => {
                 peers.blame(&peer);

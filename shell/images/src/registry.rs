@@ -68,17 +68,17 @@ impl std::fmt::Display for RegistryError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             RegistryError::NotFound(what) => write!(f, "{what}: not found"),
-            RegistryError::Denied(why) => write!(
+            RegistryError::Denied(cause) => write!(
                 f,
-                "pull access denied, repository does not exist or may require authorization: {why}"
+                "pull access denied, repository does not exist or may require authorization: {cause}"
             ),
-            RegistryError::Status(code, why) => {
+            RegistryError::Status(code, cause) => {
                 let text = StatusCode::from_u16(*code).ok().and_then(|c| c.canonical_reason());
-                write!(f, "unexpected status {code} {}: {why}", text.unwrap_or_default())
+                write!(f, "unexpected status {code} {}: {cause}", text.unwrap_or_default())
             }
-            RegistryError::Unreachable(why)
-            | RegistryError::Broken(why)
-            | RegistryError::Config(why) => f.write_str(why),
+            RegistryError::Unreachable(cause)
+            | RegistryError::Broken(cause)
+            | RegistryError::Config(cause) => f.write_str(cause),
             RegistryError::Several(last, earlier) => {
                 write!(f, "{last}")?;
                 earlier.iter().try_for_each(|(host, error)| write!(f, "; {host}: {error}"))
@@ -170,8 +170,9 @@ impl Repository {
         credentials: Option<&AuthConfig>,
         loopback: &HostLoopback,
     ) -> Result<Repository, RegistryError> {
-        let credentials = credentials.filter(|own| !own.is_anonymous());
+        let credentials = credentials.filter(|it| !it.is_anonymous());
         let is_trusted = host.own || host.forward_credentials;
+
         Ok(Repository {
             transport: Transport::new(&host, loopback)?,
             loopback: loopback.clone(),
@@ -280,11 +281,12 @@ impl Repository {
             headers.insert(RANGE, range);
         }
         let answer = self.request(&Method::GET, &format!("blobs/{digest}"), &headers).await?;
+
         let range = answer.response.headers().get(http::header::CONTENT_RANGE);
         let range = range.and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let continues = answer.response.status() == StatusCode::PARTIAL_CONTENT
+        let is_resumed = answer.response.status() == StatusCode::PARTIAL_CONTENT
             && range.starts_with(&format!("bytes {from}-"));
-        Ok((answer.response, continues))
+        Ok((answer.response, is_resumed))
     }
 
     /// Fetches a whole document, and retries if the connection breaks.
@@ -324,6 +326,7 @@ impl Repository {
                 Ok(answer) => Failure::of(method, path, answer).await,
                 Err(failure) => failure,
             };
+
             attempt += 1;
             if !error.is_transient() || attempt == ATTEMPTS {
                 return Err(error);
@@ -339,12 +342,13 @@ impl Repository {
         url: &str,
         headers: &HeaderMap,
     ) -> Result<Answer, Failure> {
-        let known = lock(&self.authorization).clone();
+        let cached = lock(&self.authorization).clone();
         let mut answer =
-            self.transport.send(method, url, &with_authorization(headers, known)).await?;
-        let is_own = |answer: &Answer| origin(&answer.url) == origin(url);
+            self.transport.send(method, url, &with_authorization(headers, cached)).await?;
+
+        let is_same_origin = |answer: &Answer| origin(&answer.url) == origin(url);
         if is_challenge(&answer)
-            && is_own(&answer)
+            && is_same_origin(&answer)
             && let Some(authorization) = self.answer_challenge(&answer, Challenger::Host).await?
         {
             *lock(&self.authorization) = Some(authorization.clone());
@@ -353,7 +357,8 @@ impl Repository {
                 .send(method, url, &with_authorization(headers, Some(authorization)))
                 .await?;
         }
-        match is_challenge(&answer) && !is_own(&answer) {
+
+        match is_challenge(&answer) && !is_same_origin(&answer) {
             true => self.authorized_anonymously(method, answer, headers).await,
             false => Ok(answer),
         }
@@ -368,14 +373,16 @@ impl Repository {
     ) -> Result<Answer, Failure> {
         let url = answer.url.clone();
         let target = origin(&answer.url);
-        let known = lock(&self.redirect_token).clone().filter(|(of, _)| *of == target);
-        if let Some((_, token)) = known {
+
+        let cached = lock(&self.redirect_token).clone().filter(|(issuer, _)| *issuer == target);
+        if let Some((_, token)) = cached {
             let headers = with_authorization(headers, Some(token));
             answer = self.transport.send_without_host_headers(method, &url, &headers).await?;
         }
         if !is_challenge(&answer) || origin(&answer.url) != target {
             return Ok(answer);
         }
+
         let Some(token) = self.answer_challenge(&answer, Challenger::RedirectTarget).await? else {
             return Ok(answer);
         };
@@ -393,10 +400,12 @@ impl Repository {
         challenger: Challenger,
     ) -> Result<Option<HeaderValue>, Failure> {
         let credentials = self.credentials.as_ref().filter(|_| challenger == Challenger::Host);
-        let basic = credentials.map(|own| header(format!("Basic {}", own.basic()))).transpose()?;
+        let basic = credentials.map(|it| header(format!("Basic {}", it.basic()))).transpose()?;
+
         let headers = answer.response.headers().get_all(WWW_AUTHENTICATE);
         let texts = headers.iter().filter_map(|value| value.to_str().ok());
         let challenges: Vec<Challenge> = texts.flat_map(Challenge::parse).collect();
+
         for challenge in challenges {
             match challenge {
                 Challenge::Basic if basic.is_some() => return Ok(basic),
@@ -441,6 +450,7 @@ impl Repository {
                 self.transport.send_without_host_headers(method, url, headers).await?
             }
         };
+
         if !answer.response.status().is_success() {
             let Failure { error, retry_after } = Failure::of(method, "token", answer).await;
             let error = match error {
@@ -452,6 +462,7 @@ impl Repository {
             };
             return Err(Failure { error, retry_after });
         }
+
         let bytes = body(answer.response, MAX_TOKEN, "the token").await?;
         let response: TokenAnswer = go_json::from_slice(&bytes).map_err(|error| {
             RegistryError::Broken(format!("invalid token service response: {error}"))
@@ -495,18 +506,20 @@ fn retry_after(answer: &Answer) -> Option<Duration> {
 async fn response_error(method: &Method, path: &str, answer: Answer) -> RegistryError {
     let Answer { response, url } = answer;
     let status = response.status();
+
     let text = body(response, MAX_COMPLAINT, "an error").await.unwrap_or_default();
     let tree: knarr_json_core::Value = serde_json::from_slice(&text).unwrap_or_default();
     let message = tree.pointer("/errors/0/message").and_then(knarr_json_core::Value::as_str);
     let message =
         message.map(|text| format!(": {}", text.chars().take(MAX_MESSAGE).collect::<String>()));
-    let why = format!("{method} {}{}", without_query(&url), message.unwrap_or_default());
+
+    let detail = format!("{method} {}{}", without_query(&url), message.unwrap_or_default());
     match status {
         StatusCode::NOT_FOUND => RegistryError::NotFound(path.to_owned()),
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
             let code = status.as_u16();
-            RegistryError::Denied(format!("authorization failed: {code} from {why}"))
+            RegistryError::Denied(format!("authorization failed: {code} from {detail}"))
         }
-        status => RegistryError::Status(status.as_u16(), why),
+        status => RegistryError::Status(status.as_u16(), detail),
     }
 }

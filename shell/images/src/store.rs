@@ -126,17 +126,18 @@ impl Store {
     /// Refuses layers whose opaque directories this process's overlays would not recognize.
     fn check_attributes(&self) -> Result<(), Error> {
         let marker = self.root.join(USERXATTR);
-        let wanted = UserNamespace::current().is_some();
+        let needs_marker = UserNamespace::current().is_some();
         let layers = folder_names(&self.root.join("layers"))?;
         let is_marked = marker.try_exists().map_err(io_error("open the image store"))?;
+
         let changed = match (is_marked, layers.first()) {
-            (found, _) if found == wanted => Ok(()),
+            (has_marker, _) if has_marker == needs_marker => Ok(()),
             (false, None) => fs::write(marker, ""),
             (true, None) => fs::remove_file(marker),
-            (found, Some(_)) => Err(io::Error::other(format!(
+            (has_marker, Some(_)) => Err(io::Error::other(format!(
                 "its layers were unpacked {} a user namespace; run this as the user who runs the \
                  node, or remove {} and load the images again",
-                if found { "in" } else { "outside" },
+                if has_marker { "in" } else { "outside" },
                 self.root.display()
             ))),
         };
@@ -189,37 +190,42 @@ impl Store {
     /// meanwhile.
     pub(crate) fn adopt(
         &self,
-        arrival: &StagedImage<'_>,
+        staged: &StagedImage<'_>,
         from: &Path,
     ) -> Result<Option<Image>, Error> {
         let size_of = |chain: &String| {
             layer_size(&self.layer(chain)).or_else(|| layer_size(&from.join(chain)))
         };
-        let sizes = || arrival.layers.iter().map(size_of).collect::<Option<Vec<u64>>>();
+        let sizes = || staged.layers.iter().map(size_of).collect::<Option<Vec<u64>>>();
         if sizes().is_none() {
             return Ok(None);
         }
-        self.inherit(&arrival.layers, from)?;
+
+        self.inherit(&staged.layers, from)?;
         // Sync the data before any rename, and before taking the lock.
         self.sync()?;
         let _lock = self.lock()?;
         let Some(sizes) = sizes() else { return Ok(None) };
+
         let work = self.work()?;
-        let manifest_digest = arrival.manifest_digest.map(str::to_owned);
+        let manifest_digest = staged.manifest_digest.map(str::to_owned);
         let size = sizes.iter().sum();
-        let record = Record { manifest_digest, layers: arrival.layers.clone(), size };
-        let made = self.write_image(&work.0.join("record"), &record, arrival.config_bytes)?;
-        for chain in &arrival.layers {
+        let record = Record { manifest_digest, layers: staged.layers.clone(), size };
+        let image_dir = self.write_image(&work.0.join("record"), &record, staged.config_bytes)?;
+
+        for chain in &staged.layers {
             rename_unless_exists(&from.join(chain), &self.layer(chain))?;
             // Another process stored this layer first.
             let _ = remove_dir_all(from.join(chain));
         }
         self.sync_folder("layers")?;
-        let id = hex(arrival.id);
-        rename_unless_exists(&made, &self.root.join("images").join(id))?;
+
+        let id = hex(staged.id);
+        rename_unless_exists(&image_dir, &self.root.join("images").join(id))?;
         self.sync_folder("images")?;
+
         let mut names = self.names()?;
-        names.extend(arrival.names.iter().map(|name| (name.clone(), id.to_owned())));
+        names.extend(staged.names.iter().map(|name| (name.clone(), id.to_owned())));
         self.write_names(&work, &names)?;
         self.image(id, &names).map(Some)
     }
@@ -247,17 +253,19 @@ impl Store {
     pub(crate) fn pull_dir(&self) -> Result<PullDir, Error> {
         let failed = || io_error("create the download directory");
         let _lock = self.lock_file("pulls.lock")?;
-        let all = self.root.join("pulls");
-        for left in folder_names(&all)? {
-            let path = all.join(left);
+
+        let pulls = self.root.join("pulls");
+        for leftover in folder_names(&pulls)? {
+            let path = pulls.join(leftover);
             if try_lock_path(&path).is_ok() {
                 remove_dir_all(path).map_err(failed())?;
             }
         }
         self.forget_partials(MAX_LEFT_AGE)?;
-        let taken = folder_names(&all)?;
+
+        let taken = folder_names(&pulls)?;
         let name = (0_u32..).map(|n| n.to_string()).find(|name| !taken.contains(name));
-        let path = all.join(name.expect("there is always a free number"));
+        let path = pulls.join(name.expect("there is always a free number"));
         fs::create_dir(&path).map_err(failed())?;
         let _lock = try_lock_path(&path).map_err(failed())?;
         Ok(PullDir { path, _lock })
@@ -362,12 +370,13 @@ impl Store {
         if let Some(id) = self.find(reference, &names)? {
             let by_id = hex(reference) == id;
             let name = if by_id { None } else { Some(parse(reference)?.to_string()) };
-            let known = name.as_ref().is_some_and(|name| names.contains_key(name));
-            names.retain(|text, owner| *owner != id || (known && Some(text) != name.as_ref()));
+            let is_name = name.as_ref().is_some_and(|name| names.contains_key(name));
+            names.retain(|text, owner| *owner != id || (is_name && Some(text) != name.as_ref()));
             // Remove an image's digest names with its last tag.
             if !names.iter().any(|(text, owner)| *owner == id && !text.contains('@')) {
                 names.retain(|_, owner| *owner != id);
             }
+
             self.write_names(&work, &names)?;
             if !names.values().any(|owner| *owner == id) {
                 self.discard(&self.root.join("images").join(&id), &work)?;
@@ -427,10 +436,12 @@ impl Store {
             )));
         }
         fs::create_dir_all(&fs_dir).map_err(io_error("make a layer"))?;
+
         let refused = |error: io::Error| Error::Archive(format!("layer {diff_id}: {error}"));
         let mut stream = Hashing::new(stream);
         let unpacked = unpack::unpack(&mut stream, &fs_dir, self.limits).map_err(refused)?;
         implicit_dirs::record(dir, &unpacked.implied).map_err(refused)?;
+
         // The padding after the last entry belongs to the digest too.
         let padding = self.limits.bytes;
         let rest = io::copy(&mut stream.by_ref().take(padding), &mut io::sink());
@@ -441,6 +452,7 @@ impl Store {
                 "digest mismatch: expected layer {diff_id}, got {digest}"
             )));
         }
+
         let size = unpacked.size.to_string();
         fs::write(dir.join("size"), size).map_err(io_error("write a layer"))?;
         Ok(unpacked.size)
@@ -546,11 +558,13 @@ impl Store {
         if is_digest(&format!("sha256:{id}")) {
             return Ok(self.ids()?.into_iter().find(|known| known == id));
         }
+
         let reference = parse(reference)?;
         let named = names.get(&reference.to_string()).cloned();
         let Some(digest) = reference.digest.as_ref().filter(|_| named.is_none()) else {
             return Ok(named);
         };
+
         let same_name =
             |text: &str| parse(text).is_ok_and(|known| known.name() == reference.name());
         for (_, id) in names.iter().filter(|(text, _)| same_name(text)) {
@@ -564,6 +578,7 @@ impl Store {
     fn image(&self, id: &str, names: &Names) -> Result<Image, Error> {
         let record = self.record(id)?;
         let config = self.config(id)?;
+
         let owned = names.iter().filter(|(_, owner)| *owner == id);
         let repo_tags: Vec<String> = owned.map(|(name, _)| name.clone()).collect();
         let with_digest = |name: &String| {
@@ -571,8 +586,9 @@ impl Store {
         };
         let (by_digest, repo_tags): (Vec<String>, Vec<String>) =
             repo_tags.into_iter().partition(|name| name.contains('@'));
-        let own = repo_tags.iter().filter(|_| by_digest.is_empty()).filter_map(with_digest);
-        let digests: BTreeSet<String> = own.chain(by_digest.iter().cloned()).collect();
+        let derived = repo_tags.iter().filter(|_| by_digest.is_empty()).filter_map(with_digest);
+        let digests: BTreeSet<String> = derived.chain(by_digest.iter().cloned()).collect();
+
         let (uid, username) = config.user();
         Ok(Image {
             id: format!("sha256:{id}"),

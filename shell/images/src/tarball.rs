@@ -83,6 +83,7 @@ pub(crate) fn read_entries(
         if count > limit {
             return Err(bad(format!("more than {limit} entries")));
         }
+
         if is_extension(header.entry_type()) {
             extensions.read(&header, &mut stream)?;
             continue;
@@ -96,6 +97,7 @@ pub(crate) fn read_entries(
 /// The next header; `None` at the end of the archive.
 fn read_header(stream: &mut impl Read) -> io::Result<Option<Header>> {
     const CHECKSUM: std::ops::Range<usize> = 148..156;
+
     let mut block = Vec::with_capacity(BLOCK);
     match stream.take(BLOCK as u64).read_to_end(&mut block)? {
         0 => return Ok(None),
@@ -103,6 +105,7 @@ fn read_header(stream: &mut impl Read) -> io::Result<Option<Header>> {
         BLOCK => {}
         _ => return Err(bad("a header is truncated")),
     }
+
     let header = Header::from_byte_slice(&block).clone();
     block[CHECKSUM].fill(b' ');
     match header.cksum()? == block.iter().copied().map(u32::from).sum::<u32>() {
@@ -123,6 +126,7 @@ fn with_contents(
     if contents.limit() > 0 {
         return Err(bad("an entry is truncated"));
     }
+
     // Some tools leave out the padding of the last entry.
     let padding = size.wrapping_neg() % BLOCK as u64;
     io::copy(&mut stream.take(padding), &mut io::sink()).map(drop)
@@ -143,8 +147,10 @@ impl Extensions {
         if size > MAX_EXTENSION {
             return Err(bad("an extension header is too long"));
         }
+
         let mut bytes = Vec::new();
         with_contents(stream, size, |contents| contents.read_to_end(&mut bytes).map(drop))?;
+
         let text = |bytes: &[u8]| bytes.split(|byte| *byte == 0).next().map(<[u8]>::to_vec);
         if kind.is_gnu_longname() {
             self.path = text(&bytes);
@@ -166,20 +172,24 @@ impl Extensions {
         {
             return Err(bad("sparse files are not supported"));
         }
+
         let path = self.pax.remove("path").or(self.path.take());
         let link = self.pax.remove("linkpath").or(self.link.take());
         let link = link.or_else(|| header.link_name_bytes().map(|name| name.to_vec()));
         let kind = kind_of(header.entry_type(), OsString::from_vec(link.unwrap_or_default()))?;
+
         let size = match self.number("size")? {
             // Only files have contents, whatever size another entry states.
             _ if kind != Kind::File => 0,
             Some(size) => u64::try_from(size).map_err(|_| bad("a size is negative"))?,
             None => header.entry_size()?,
         };
-        let id = |said: Option<i64>, held: u64| {
-            let id = said.map_or(u32::try_from(held).ok(), |said| u32::try_from(said).ok());
+        let id = |from_pax: Option<i64>, from_header: u64| {
+            let id = from_pax
+                .map_or(u32::try_from(from_header).ok(), |from_pax| u32::try_from(from_pax).ok());
             id.ok_or_else(|| bad("a user or group id is out of range"))
         };
+
         Ok(Entry {
             path: OsString::from_vec(path.unwrap_or_else(|| header.path_bytes().to_vec())),
             kind,

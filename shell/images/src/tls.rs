@@ -34,10 +34,12 @@ pub(crate) fn client_config(
         Verification::On if bundles.is_empty() => Trust::System,
         Verification::On => Trust::SystemAnd(&bundle),
     };
+
     let client = match &host.client {
         Some((crt, key)) => Some(Signed { certificate: read(crt)?, key: read(key)? }),
         None => None,
     };
+
     knarr_pki::client_config(trust, client.as_ref()).map_err(|error| {
         let files = host.ca.iter().chain(host.client.iter().flat_map(|(crt, key)| [crt, key]));
         let files: Vec<String> = files.map(|file| file.display().to_string()).collect();

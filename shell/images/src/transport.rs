@@ -71,9 +71,11 @@ impl Transport {
             loopback: loopback.clone(),
             ..Options::default()
         };
+
         let route = |verification| Route::new(host, verification, options.clone());
         let remote = route(if host.skip_verify { Verification::Off } else { Verification::On })?;
         let loopback = host.trusts_loopback.then(|| route(Verification::Off)).transpose()?;
+
         let mut headers = HeaderMap::new();
         for (name, value) in &host.headers {
             let bad = || RegistryError::Config(format!("invalid header {name}"));
@@ -107,9 +109,9 @@ impl Transport {
         url: &str,
         headers: &HeaderMap,
     ) -> Result<Answer, RegistryError> {
-        let mut all = self.headers.clone();
-        all.extend(headers.clone());
-        self.send_without_host_headers(method, url, &all).await
+        let mut merged = self.headers.clone();
+        merged.extend(headers.clone());
+        self.send_without_host_headers(method, url, &merged).await
     }
 
     /// As [`Transport::send`], without the configured headers: they may hold secrets.
@@ -127,6 +129,7 @@ impl Transport {
             let Some(location) = location.filter(|_| response.status().is_redirection()) else {
                 return Ok(Answer { response, url });
             };
+
             let next = join(&url, location)?;
             if origin(&next) != origin(&url) {
                 headers.remove(AUTHORIZATION);
@@ -139,6 +142,7 @@ impl Transport {
             }
             url = next;
         }
+
         let url = without_query(&url);
         Err(RegistryError::Broken(format!("{url}: more than {MAX_REDIRECTS} redirects")))
     }
@@ -149,9 +153,10 @@ impl Transport {
         url: &str,
         headers: &HeaderMap,
     ) -> Result<Response<Incoming>, RegistryError> {
-        let failed = |why: String| {
-            RegistryError::Unreachable(format!("{method} {}: {why}", without_query(url)))
+        let failed = |cause: String| {
+            RegistryError::Unreachable(format!("{method} {}: {cause}", without_query(url)))
         };
+
         let mut request = Request::builder().method(method).uri(url).body(Full::default());
         let request = request.as_mut().map_err(|error| RegistryError::Broken(error.to_string()))?;
         *request.headers_mut() = headers.clone();
@@ -160,6 +165,7 @@ impl Transport {
         if let Some(credentials) = self.proxy.authorization(request.uri()) {
             request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
         }
+
         let answer = self.route(request.uri()).client.request(std::mem::take(request));
         match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
             Ok(answer) => answer.map_err(|error| failed(with_causes(&error))),

@@ -52,6 +52,7 @@ pub(crate) fn unpack(stream: impl Read, into: &Path, limits: Limits) -> io::Resu
     let Limits { bytes: left, names, .. } = limits;
     let mut layer = Layer { root: root_of(into)?, left, names, folders: BTreeMap::new() };
     tarball::read_entries(stream, limits.entries, |entry, data| layer.add(&entry, data))?;
+
     // Set directory mtimes last, because adding entries changes them.
     for (dir, mtime) in &layer.folders {
         let Some(mtime) = mtime else { continue };
@@ -59,6 +60,7 @@ pub(crate) fn unpack(stream: impl Read, into: &Path, limits: Limits) -> io::Resu
             set_times(&fd, OsStr::new(""), AtFlags::EMPTY_PATH, *mtime)?;
         }
     }
+
     let implied = layer.folders.into_iter().filter(|(_, mtime)| mtime.is_none());
     let implied = implied.map(|(dir, _)| dir).collect();
     Ok(Contents { size: limits.bytes - layer.left, implied })
@@ -109,15 +111,16 @@ impl Layer {
 
     /// Opens a directory, creating it, its parents and symlink targets as needed.
     fn make_dir(&mut self, path: &Path) -> io::Result<OwnedFd> {
-        let mut there = path;
+        let mut ancestor = path;
         let mut missing = Vec::new();
         let mut dir = loop {
-            match (self.open(there, OFlags::PATH | OFlags::DIRECTORY), there.file_name()) {
-                (Err(Errno::NOENT), Some(_)) => missing.push(there),
+            match (self.open(ancestor, OFlags::PATH | OFlags::DIRECTORY), ancestor.file_name()) {
+                (Err(Errno::NOENT), Some(_)) => missing.push(ancestor),
                 (opened, _) => break opened?,
             }
-            there = there.parent().unwrap_or(Path::new(""));
+            ancestor = ancestor.parent().unwrap_or(Path::new(""));
         };
+
         for path in missing.into_iter().rev() {
             dir = self.make_missing(&dir, path)?;
         }
@@ -165,6 +168,7 @@ impl Layer {
         let Some(name) = path.file_name().map(OsStr::to_os_string) else {
             return self.add_root(entry);
         };
+
         let parent = self.make_dir(path.parent().unwrap_or(Path::new("")))?;
         let added = match name.as_bytes() {
             OPAQUE => set_opaque(&parent),
@@ -201,7 +205,8 @@ impl Layer {
             Kind::Device => return Ok(()),
             _ => remove_existing(parent, name)?,
         }
-        let keep_link = AtFlags::SYMLINK_NOFOLLOW;
+
+        let no_follow = AtFlags::SYMLINK_NOFOLLOW;
         match &entry.kind {
             Kind::File => self.add_file(parent, name, entry, data)?,
             // A hard link shares its target's owner, mode and times.
@@ -209,7 +214,7 @@ impl Layer {
             Kind::Symlink(target) => {
                 rustix::fs::symlinkat(target.as_os_str(), parent, name)?;
                 let (uid, gid) = owner(entry)?;
-                rustix::fs::chownat(parent, name, Some(uid), Some(gid), keep_link)?;
+                rustix::fs::chownat(parent, name, Some(uid), Some(gid), no_follow)?;
             }
             _ => {
                 let mode = Mode::from_raw_mode(0o600);
@@ -219,7 +224,8 @@ impl Layer {
                 set_metadata(&fifo, entry)?;
             }
         }
-        set_times(parent, name, keep_link, entry.mtime)
+
+        set_times(parent, name, no_follow, entry.mtime)
     }
 
     fn add_file(
@@ -233,10 +239,12 @@ impl Layer {
             .left
             .checked_sub(entry.size)
             .ok_or_else(|| bad(Path::new(name), "the layer is too large"))?;
+
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW;
         let mode = Mode::from_raw_mode(0o600);
         let fd = rustix::fs::openat(parent, name, flags | OFlags::CLOEXEC, mode)?;
         let mut file = std::fs::File::from(fd.try_clone()?);
+
         if io::copy(data, &mut file)? != entry.size {
             return Err(bad(Path::new(name), "the file is truncated"));
         }
@@ -320,6 +328,7 @@ fn add_whiteout(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     if matches!(name.as_bytes(), b"" | b"." | b"..") {
         return Err(bad(Path::new(name), "whiteout has an invalid name"));
     }
+
     match kind_at(parent, name)? {
         None => {
             let mode = Mode::empty();
@@ -367,6 +376,7 @@ mod tests {
             ".wh.a",
             ".wh..wh..opq",
         ]);
+
         let parts = prop::collection::vec(part, 1..5);
         (parts, any::<bool>()).prop_map(|(parts, absolute)| {
             let start = if absolute { "/" } else { "" };
@@ -394,11 +404,13 @@ mod tests {
                 long.set_cksum();
                 out.append(&long, target.as_bytes()).expect("memory");
             }
+
             let mut header = tar::Header::new_gnu();
             header.set_entry_type(*kind);
             let fields = header.as_gnu_mut().expect("it is one");
             fields.name[..name.len()].copy_from_slice(name.as_bytes());
             fields.linkname[..short].copy_from_slice(&target.as_bytes()[..short]);
+
             header.set_size(if kind.is_file() { 4 } else { 0 });
             header.set_mode(0o4777);
             header.set_uid(7);
@@ -412,13 +424,13 @@ mod tests {
 
     /// The metadata of the files outside the layer, without access times.
     fn outside(dir: &Path) -> Vec<(PathBuf, u32, u32, u64, i64, i64)> {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         for path in [dir.to_path_buf(), dir.join("outside"), dir.join("outside/file")] {
             let meta = std::fs::symlink_metadata(&path).expect("it is still there");
             let times = (meta.ctime(), meta.ctime_nsec());
-            all.push((path, meta.mode(), meta.uid(), meta.nlink(), times.0, times.1));
+            entries.push((path, meta.mode(), meta.uid(), meta.nlink(), times.0, times.1));
         }
-        all
+        entries
     }
 
     /// Unpacks a layer and asserts that files outside it are unchanged. Returns whether unpacking
@@ -483,6 +495,7 @@ mod tests {
             row(tar::EntryType::Symlink, "var/lock", "../run/lock"),
             row(tar::EntryType::Directory, "var/lock/y", ""),
         ];
+
         let unpacked = unpack(tar_of(&rows, dir.path()).as_slice(), dir.path(), LIMITS);
         let implied = unpacked.expect("it is a layer").implied;
         assert_eq!(implied, ["run", "run/lock", "var"].map(PathBuf::from));
@@ -498,6 +511,7 @@ mod tests {
         require_root();
         let deep = format!("/{}", "d/".repeat(500));
         let link = Row { kind: tar::EntryType::Symlink, name: "l".into(), target: deep };
+
         let unpacked = |rows: Vec<Row>| {
             let dir = tempfile::tempdir_in("/dev/shm").expect("a folder");
             // Enough for the deep path and a few directories in it.
@@ -508,6 +522,7 @@ mod tests {
             let names = (0..90).map(|number| folder(&name(number)));
             [link.clone()].into_iter().chain(names).collect()
         };
+
         unpacked(many(|_| "l/same".into())).expect("a folder counts once");
         let refused = unpacked(many(|number| format!("l/{number}"))).err().expect("too much");
         assert!(refused.to_string().contains("entry names are too long"), "{refused}");
@@ -524,6 +539,7 @@ mod tests {
             target: format!("/l{}/{}", number + 1, "d/".repeat(1_900)),
         });
         let rows: Vec<Row> = links.chain([folder("l0/x")]).collect();
+
         let bytes = tar_of(&rows, dir.path());
         let layer = dir.path().to_owned();
         let small = std::thread::Builder::new().stack_size(1 << 20);

@@ -61,21 +61,24 @@ fn measure(path: &Path) -> Result<DiskUsage, Errno> {
         }
         top => Walk::new(top?, Passes::One)?,
     };
+
     let mut links = HashSet::new();
     while let Some(entry) = walk.next()? {
         let name = entry.file_name();
-        let found = match rustix::fs::statat(walk.here()?, name, AtFlags::SYMLINK_NOFOLLOW) {
+        let stat = match rustix::fs::statat(walk.here()?, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => continue,
-            found => found?,
+            stat => stat?,
         };
-        let is_folder = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
-        if is_folder || found.st_nlink == 1 || links.insert(found.st_ino) {
-            total.add(&found);
+
+        let is_dir = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+        if is_dir || stat.st_nlink == 1 || links.insert(stat.st_ino) {
+            total.add(&stat);
         }
         if links.len() > MAX_LINKS {
             return Ok(DiskUsage::BOUNDLESS);
         }
-        if is_folder {
+
+        if is_dir {
             match walk.subfolder(name) {
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => {}
                 subfolder => walk.enter(subfolder?)?,
@@ -106,15 +109,18 @@ mod tests {
         fs::write(inside.join("deep/own"), vec![1; 1 << 16]).expect("written");
         fs::hard_link(inside.join("deep/own"), inside.join("again")).expect("linked");
         std::os::unix::fs::symlink(&outside, inside.join("link")).expect("linked");
+
         let DiskUsage { bytes: taken, inodes } = disk_usage(&inside).expect("measured");
         assert!((1 << 16..1 << 17).contains(&taken), "{taken}");
         assert_eq!(inodes, 3, "a folder, a file with two names, and a link");
+
         // Deeper than the path length limit, as a container can make it.
         let deep = make_deep(&inside, 5_000);
         let flags = OFlags::CREATE | OFlags::WRONLY;
         let file = rustix::fs::openat(deep, "file", flags, Mode::RWXU).expect("a file");
         fs::File::from(file).write_all(&[1; 1 << 20]).expect("written");
         assert!(disk_usage(&inside).expect("measured").bytes - taken >= 1 << 20);
+
         drop(make_deep(&outside, 6_001));
         assert_eq!(
             disk_usage(&outside).expect("measured"),

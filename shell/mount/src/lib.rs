@@ -34,15 +34,17 @@ pub fn unmount_below(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found?,
     };
+
     let table = fs::read_to_string("/proc/self/mountinfo")?;
     let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape);
     let mut ours: Vec<PathBuf> = points.filter(|point| point.starts_with(&dir)).collect();
     ours.reverse();
+
     ours.iter().try_for_each(|point| {
         match rustix::mount::unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
             // It was unmounted concurrently.
             Err(Errno::INVAL | Errno::NOENT) => Ok(()),
-            done => Ok(done?),
+            result => Ok(result?),
         }
     })
 }

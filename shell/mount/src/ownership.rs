@@ -42,14 +42,15 @@ pub fn give_all(path: &Path, group: u32, files: u32) -> io::Result<()> {
 /// As [`give_all`].
 pub fn relabel_all(path: &Path, context: &str) -> io::Result<()> {
     let relabel = |file: &OwnedFd| {
-        let own = format!("/proc/self/fd/{}", file.as_raw_fd());
+        let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let flags = XattrFlags::empty();
-        match rustix::fs::setxattr(own, c"security.selinux", context.as_bytes(), flags) {
+        match rustix::fs::setxattr(fd_path, c"security.selinux", context.as_bytes(), flags) {
             Err(Errno::OPNOTSUPP) => {}
-            done => done?,
+            result => result?,
         }
         Ok(FileType::from_raw_mode(rustix::fs::fstat(file)?.st_mode))
     };
+
     match open_top(path) {
         Err(Errno::NOTDIR) => {
             let flags = OFlags::PATH | OFlags::CLOEXEC;
@@ -63,18 +64,21 @@ pub fn relabel_all(path: &Path, context: &str) -> io::Result<()> {
 fn change_all(top: OwnedFd, change: impl Fn(&OwnedFd) -> io::Result<FileType>) -> io::Result<()> {
     let mut walk = Walk::new(top.try_clone()?, Passes::One)?;
     while let Some(entry) = walk.next()? {
-        let limit = ResolveFlags::NO_XDEV;
+        let same_mount = ResolveFlags::NO_XDEV;
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let name = entry.file_name();
-        let found = match rustix::fs::openat2(walk.here()?, name, flags, Mode::empty(), limit) {
+        let handle = match rustix::fs::openat2(walk.here()?, name, flags, Mode::empty(), same_mount)
+        {
             Err(Errno::NOENT | Errno::XDEV) => continue,
-            found => found?,
+            handle => handle?,
         };
-        if change(&found)? == FileType::Directory {
+
+        if change(&handle)? == FileType::Directory {
             let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-            walk.enter(rustix::fs::openat(&found, c".", flags, Mode::empty())?)?;
+            walk.enter(rustix::fs::openat(&handle, c".", flags, Mode::empty())?)?;
         }
     }
+
     change(&top).map(drop)
 }
 
@@ -87,18 +91,20 @@ fn open_top(path: &Path) -> Result<OwnedFd, Errno> {
 fn set_group_and_mode(file: &OwnedFd, group: u32, files: u32) -> io::Result<FileType> {
     let group = Some(Gid::from_raw(crate::file_owner(0, group)?.1));
     rustix::fs::chownat(file, c"", None, group, AtFlags::EMPTY_PATH)?;
-    let found = rustix::fs::fstat(file)?;
-    let kind = FileType::from_raw_mode(found.st_mode);
-    let more = match kind {
+
+    let stat = rustix::fs::fstat(file)?;
+    let kind = FileType::from_raw_mode(stat.st_mode);
+    let extra_bits = match kind {
         // A symlink has no mode.
         FileType::Symlink => return Ok(kind),
         FileType::Directory => files | FOLDER_MODE,
         _ => files,
     };
+
     // fchmod refuses `O_PATH` descriptors. This name refers to the descriptor, so no path is
     // resolved.
-    let own = format!("/proc/self/fd/{}", file.as_raw_fd());
-    std::fs::set_permissions(own, Permissions::from_mode(found.st_mode & 0o7777 | more))?;
+    let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    std::fs::set_permissions(fd_path, Permissions::from_mode(stat.st_mode & 0o7777 | extra_bits))?;
     Ok(kind)
 }
 
@@ -123,8 +129,9 @@ mod tests {
             let mode = Permissions::from_mode(0o600);
             fs::set_permissions(dir.path().join(file), mode).expect("changed");
         }
-        let own = fs::metadata(dir.path()).expect("there").gid();
-        (dir, own)
+
+        let gid = fs::metadata(dir.path()).expect("there").gid();
+        (dir, gid)
     }
 
     fn mode(dir: &tempfile::TempDir, name: &str) -> u32 {
@@ -133,11 +140,12 @@ mod tests {
 
     #[test]
     fn fs_group_change_does_not_follow_symlinks() {
-        let (dir, own) = volume();
+        let (dir, gid) = volume();
         symlink("../outside/file", dir.path().join("volume/link")).expect("linked");
         symlink("../outside", dir.path().join("volume/folder/link")).expect("linked");
         drop(make_deep(&dir.path().join("volume"), 5_000));
-        give_all(&dir.path().join("volume"), own, 0o440).expect("given");
+
+        give_all(&dir.path().join("volume"), gid, 0o440).expect("given");
         assert_eq!((mode(&dir, "volume"), mode(&dir, "volume/folder")), (0o2755, 0o2755));
         assert_eq!((mode(&dir, "volume/file"), mode(&dir, "volume/folder/file")), (0o640, 0o640));
         assert_eq!((mode(&dir, "outside"), mode(&dir, "outside/file")), (0o755, 0o600));
@@ -146,9 +154,10 @@ mod tests {
 
     #[test]
     fn concurrent_symlink_swap_cannot_redirect_an_ownership_change() {
-        let (dir, own) = volume();
+        let (dir, gid) = volume();
         let volume = dir.path().join("volume");
         symlink("../outside", volume.join("link")).expect("linked");
+
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -159,10 +168,11 @@ mod tests {
                         .expect("swapped");
                 }
             });
-            let given = (0..5_000).try_for_each(|_| give_all(&volume, own, 0o060));
+            let given = (0..5_000).try_for_each(|_| give_all(&volume, gid, 0o060));
             done.store(true, Ordering::Relaxed);
             given.expect("all is there all the time");
         });
+
         assert_eq!((mode(&dir, "outside"), mode(&dir, "outside/file")), (0o755, 0o600));
     }
 }

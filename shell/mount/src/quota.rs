@@ -83,20 +83,24 @@ fn set(path: &Path, hard_limit: u64) -> io::Result<()> {
     if crate::UserNamespace::current().is_some() {
         return Ok(());
     }
+
     let folder = File::open(path)?;
-    let done = (|| {
-        let project = match own_project(path, &folder)? {
-            Some(own) => own,
-            None if hard_limit == 0 || fs::read_dir(path)?.next().is_some() => return Ok(()),
-            None => assign_project(&folder)?,
-        };
-        let quota = Quota { hard_limit, valid: SIZES, ..Quota::default() };
-        quotactl(&folder, SET_QUOTA, project, quota).map(drop)
-    })();
-    match done {
+    match set_project_quota(path, &folder, hard_limit) {
         Err(error) if is_unsupported(&error) => Ok(()),
-        done => done,
+        result => result,
     }
+}
+
+/// Limits the directory's project. Only an empty directory gets a new project.
+fn set_project_quota(path: &Path, folder: &File, hard_limit: u64) -> io::Result<()> {
+    let project = match own_project(path, folder)? {
+        Some(project) => project,
+        None if hard_limit == 0 || fs::read_dir(path)?.next().is_some() => return Ok(()),
+        None => assign_project(folder)?,
+    };
+
+    let quota = Quota { hard_limit, valid: SIZES, ..Quota::default() };
+    quotactl(folder, SET_QUOTA, project, quota).map(drop)
 }
 
 /// Whether a file system has no such quotas, or is mounted without them.
@@ -116,7 +120,8 @@ fn own_project(path: &Path, folder: &File) -> io::Result<Option<u32>> {
 /// Assigns an unused project to a directory.
 fn assign_project(folder: &File) -> io::Result<u32> {
     static CHOICE: Mutex<()> = Mutex::new(());
-    let _alone = lock(&CHOICE);
+    let _guard = lock(&CHOICE);
+
     for project in FIRST_PROJECT.. {
         let quota = match quotactl(folder, GET_QUOTA, project, Quota::default()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Quota::default(),
@@ -125,8 +130,9 @@ fn assign_project(folder: &File) -> io::Result<u32> {
         if (quota.hard_limit, quota.soft_limit, quota.used, quota.inodes[2]) != (0, 0, 0, 0) {
             continue;
         }
-        let own = attributes(folder)?;
-        set_attributes(folder, Attributes { flags: own.flags | INHERIT, project, ..own })?;
+
+        let current = attributes(folder)?;
+        set_attributes(folder, Attributes { flags: current.flags | INHERIT, project, ..current })?;
         return Ok(project);
     }
     Err(io::Error::other("no free project ID"))

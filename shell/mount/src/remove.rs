@@ -101,15 +101,18 @@ mod tests {
         for number in 0..2_000 {
             fs::create_dir_all(tree.join(format!("wide/{number}/more"))).expect("made");
         }
+
         // Deeper than one walk. No descriptor stays open, which would slow down the removal of its
         // ancestors.
         rustix::fs::symlinkat(&outside, make_deep(&tree, 15_000), "link").expect("linked");
         rustix::fs::symlinkat(&outside, walk::open(CWD, &tree).expect("open"), "link")
             .expect("linked");
-        let own = tree.clone();
-        on_a_small_stack(move || remove_dir_all(&own).expect("removed"));
+
+        let path = tree.clone();
+        on_a_small_stack(move || remove_dir_all(&path).expect("removed"));
         assert!(!tree.exists() && outside.join("file").exists());
         remove_dir_all(&tree).expect("a missing one is fine");
+
         std::os::unix::fs::symlink(&outside, &tree).expect("linked");
         assert!(remove_dir_all(&tree).is_err() && outside.join("file").exists());
     }

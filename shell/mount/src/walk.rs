@@ -126,17 +126,19 @@ impl Walk {
         if self.closed.len() == MAX_DEPTH {
             return Err(Errno::NAMETOOLONG);
         }
-        let found = self.here.stat()?;
-        let above = std::mem::replace(&mut self.here, Dir::new(subfolder)?);
+
+        let stat = self.here.stat()?;
+        let parent = std::mem::replace(&mut self.here, Dir::new(subfolder)?);
         self.closed.push(Closed {
-            device: found.st_dev,
-            inode: found.st_ino,
+            device: stat.st_dev,
+            inode: stat.st_ino,
             next: self.next,
             pass: self.pass,
         });
         if self.open.len() < MAX_OPEN {
-            self.open.push(above);
+            self.open.push(parent);
         }
+
         (self.entered, self.pass) = (false, Pass::First);
         Ok(())
     }
@@ -188,14 +190,15 @@ pub(crate) mod tests {
     #[test]
     fn each_entry_is_visited_once() {
         let dir = tempfile::tempdir().expect("a folder");
-        let mut at = dir.path().to_owned();
+        let mut deepest = dir.path().to_owned();
         for _ in 0..3 * MAX_OPEN {
             for number in 0..40 {
-                std::fs::write(at.join(format!("file-{number}")), "").expect("written");
+                std::fs::write(deepest.join(format!("file-{number}")), "").expect("written");
             }
-            at = at.join("folder");
-            std::fs::create_dir(&at).expect("made");
+            deepest = deepest.join("folder");
+            std::fs::create_dir(&deepest).expect("made");
         }
+
         let top = open(CWD, dir.path()).expect("opened");
         let mut walk = Walk::new(top, Passes::One).expect("begun");
         let mut count = 0;
@@ -215,6 +218,7 @@ pub(crate) mod tests {
         std::fs::create_dir(at("top")).expect("made");
         std::fs::create_dir(at("beside")).expect("made");
         drop(make_deep(&at("top"), MAX_OPEN + 2));
+
         let mut walk =
             Walk::new(open(CWD, &at("top")).expect("opened"), Passes::One).expect("begun");
         while let Some(entry) = walk.next().expect("read") {
@@ -224,6 +228,7 @@ pub(crate) mod tests {
                 break;
             }
         }
+
         let above = at("top").join("d/".repeat(MAX_OPEN + 1));
         std::fs::rename(above.join("d"), at("beside/moved")).expect("moved");
         assert_eq!(walk.next().err(), Some(Errno::STALE));

@@ -112,8 +112,8 @@ impl AppArmor {
             (Some(SecurityProfile::RuntimeDefault), Self::WithoutDefault) => {
                 Err(Error::Invalid("the default AppArmor profile is not loaded".into()))
             }
-            (None | Some(SecurityProfile::RuntimeDefault), own) => {
-                Ok((own == Self::Enabled).then(|| DEFAULT.to_owned()))
+            (None | Some(SecurityProfile::RuntimeDefault), support) => {
+                Ok((support == Self::Enabled).then(|| DEFAULT.to_owned()))
             }
         }
     }
@@ -141,23 +141,25 @@ pub(crate) fn leave_own_profile() {
 /// Whether the AppArmor profile is loaded. Each line of the kernel's list is `NAME (MODE)`.
 fn is_loaded(name: &str) -> bool {
     let loaded = fs::read_to_string(LOADED).unwrap_or_default();
-    loaded.lines().filter_map(|line| line.rsplit_once(" (")).any(|(own, _)| own == name)
+    loaded.lines().filter_map(|line| line.rsplit_once(" (")).any(|(profile, _)| profile == name)
 }
 
 /// Loads or replaces a profile.
 fn load(profile: &str) -> io::Result<()> {
     let missing = || io::Error::new(io::ErrorKind::NotFound, "apparmor_parser is not installed");
     let parser = PARSER.into_iter().find(|path| Path::new(path).exists()).ok_or_else(missing)?;
+
     let mut command = Command::new(parser);
     command.args(["--replace", "--skip-cache"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     if let Some(mut input) = child.stdin.take() {
         input.write_all(profile.as_bytes())?;
     }
-    let done = child.wait_with_output()?;
-    match done.status.success() {
+
+    let output = child.wait_with_output()?;
+    match output.status.success() {
         true => Ok(()),
-        false => Err(io::Error::other(String::from_utf8_lossy(&done.stderr).trim().to_owned())),
+        false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
     }
 }
 
@@ -169,8 +171,8 @@ impl NextProgram {
     pub(crate) fn open() -> io::Result<Self> {
         let open = |path| fs::OpenOptions::new().write(true).open(path);
         // Before Linux 5.8 there is only the file that all security modules share.
-        let own = open("/proc/self/attr/apparmor/exec");
-        own.or_else(|_| open("/proc/self/attr/exec")).map(Self)
+        let specific = open("/proc/self/attr/apparmor/exec");
+        specific.or_else(|_| open("/proc/self/attr/exec")).map(Self)
     }
 
     /// Sets the profile for the next exec.

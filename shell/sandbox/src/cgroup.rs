@@ -68,26 +68,27 @@ impl Hierarchies {
     }
 
     fn from_mountinfo(table: &str) -> Hierarchies {
-        let mut found = Hierarchies { v1: Vec::new(), unified: None, is_unprivileged: false };
+        let mut hierarchies = Hierarchies { v1: Vec::new(), unified: None, is_unprivileged: false };
         for line in table.lines() {
             let Some((left, right)) = line.split_once(" - ") else { continue };
             let Some(point) = left.split(' ').nth(4).map(PathBuf::from) else { continue };
             let right: Vec<&str> = right.split(' ').collect();
+
             match right[..] {
-                ["cgroup2", ..] => found.unified = found.unified.or(Some(point)),
+                ["cgroup2", ..] => hierarchies.unified = hierarchies.unified.or(Some(point)),
                 ["cgroup", _, options] => {
-                    let used = |name: &&str| CONTROLLERS.contains(name);
+                    let is_used = |name: &&str| CONTROLLERS.contains(name);
                     let names: Vec<String> =
-                        options.split(',').filter(used).map(String::from).collect();
-                    let known = |(seen, _): &(Vec<String>, PathBuf)| *seen == names;
-                    if !names.is_empty() && !found.v1.iter().any(known) {
-                        found.v1.push((names, point));
+                        options.split(',').filter(is_used).map(String::from).collect();
+                    let is_duplicate = |(seen, _): &(Vec<String>, PathBuf)| *seen == names;
+                    if !names.is_empty() && !hierarchies.v1.iter().any(is_duplicate) {
+                        hierarchies.v1.push((names, point));
                     }
                 }
                 _ => {}
             }
         }
-        found
+        hierarchies
     }
 
     /// Whether only cgroup v2 is mounted.
@@ -111,7 +112,7 @@ impl Hierarchies {
             _ if self.is_unprivileged => (&NEEDED_V2, self.v1_controllers()),
             _ => (&NEEDED_V1, self.v1_controllers()),
         };
-        Ok(needed.iter().copied().filter(|name| !available.iter().any(|own| own == name)).collect())
+        Ok(needed.iter().copied().filter(|name| !available.iter().any(|it| it == name)).collect())
     }
 
     fn v1_controllers(&self) -> Vec<String> {
@@ -131,8 +132,9 @@ impl Hierarchies {
 
     /// A cgroup's directory in the hierarchy of a v1 controller.
     fn v1_dir(&self, controller: &str, path: &str) -> Option<PathBuf> {
-        let row = self.v1.iter().find(|(names, _)| names.iter().any(|name| name == controller));
-        row.map(|(_, point)| under(point, path))
+        let hierarchy =
+            self.v1.iter().find(|(names, _)| names.iter().any(|name| name == controller));
+        hierarchy.map(|(_, point)| under(point, path))
     }
 
     /// A cgroup's directory in every hierarchy.
@@ -150,10 +152,10 @@ impl Hierarchies {
             }
             Some(_) if self.is_unified() => CgroupView::Namespace,
             _ => {
-                let own = |(names, point): &(Vec<String>, PathBuf)| {
+                let to_mount = |(names, point): &(Vec<String>, PathBuf)| {
                     (names.join(","), under(point, &spec.cgroup))
                 };
-                CgroupView::V1(self.v1.iter().map(own).collect())
+                CgroupView::V1(self.v1.iter().map(to_mount).collect())
             }
         }
     }
@@ -171,16 +173,18 @@ impl Hierarchies {
         if !self.has_cgroups() {
             return fs::create_dir_all(labels::dir(path));
         }
+
         for (names, point) in &self.v1 {
-            let inherits = names.iter().any(|name| name == "cpuset");
+            let is_cpuset = names.iter().any(|name| name == "cpuset");
             make_dirs(
                 point,
                 path,
                 |parent, child| {
-                    if inherits { inherit_cpuset(parent, child) } else { Ok(()) }
+                    if is_cpuset { inherit_cpuset(parent, child) } else { Ok(()) }
                 },
             )?;
         }
+
         if let Some(point) = &self.unified {
             make_dirs(point, path, |parent, _| match subtree_control::enable(point, parent) {
                 // On a hybrid host only `hugetlb` uses v2, and a limit that needs it reports its
@@ -191,6 +195,7 @@ impl Hierarchies {
                 result => result,
             })?;
         }
+
         self.update(path, resources)?;
         match &self.unified {
             _ if self.is_unprivileged => Ok(()),
@@ -216,18 +221,19 @@ impl Hierarchies {
             .or_else(|_| self.apply(path, &rows.into_iter().rev().collect::<Vec<_>>()))
     }
 
-    fn apply(&self, path: &str, rows: &[Setting]) -> io::Result<()> {
-        for row in rows {
-            let dir = match (row.controller, &self.unified) {
+    fn apply(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
+        for setting in settings {
+            let dir = match (setting.controller, &self.unified) {
                 ("", Some(point)) => under(point, path),
                 (controller, _) => match self.v1_dir(controller, path) {
                     Some(dir) => dir,
                     None => continue,
                 },
             };
-            let file = dir.join(&row.file);
-            match fs::write(&file, &row.value) {
-                Err(error) if (row.optional || self.is_unprivileged) && is_missing(&error) => {}
+
+            let file = dir.join(&setting.file);
+            match fs::write(&file, &setting.value) {
+                Err(error) if (setting.optional || self.is_unprivileged) && is_missing(&error) => {}
                 Err(error) => return Err(named(&file, error)),
                 Ok(()) => {}
             }
@@ -254,7 +260,9 @@ impl Hierarchies {
         if !self.has_cgroups() {
             return labels::add(path, pid);
         }
+
         self.v1.iter().try_for_each(|(_, point)| add_process(&under(point, path), pid))?;
+
         let Some(point) = &self.unified else { return Ok(()) };
         add_process(&under(point, path), pid).or_else(|error| {
             let groups = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
@@ -316,28 +324,37 @@ impl Hierarchies {
             let cpu = CpuUsage { usage_core_nano_seconds: stats.cpu };
             return Ok((cpu, MemoryUsage { usage_bytes, working_set_bytes }));
         }
-        let number = |file: PathBuf, line: &str| {
+
+        let read_number = |file: PathBuf, prefix: &str| {
             let text = fs::read_to_string(&file).map_err(|error| named(&file, error))?;
-            let found = text.lines().find_map(|own| own.strip_prefix(line));
-            Ok::<u64, io::Error>(found.and_then(|own| own.trim().parse().ok()).unwrap_or(0))
+            let found = text.lines().find_map(|it| it.strip_prefix(prefix));
+            Ok::<u64, io::Error>(found.and_then(|it| it.trim().parse().ok()).unwrap_or(0))
         };
         let unified = || self.unified.as_ref().map(|point| under(point, path));
-        let none = || io::Error::from(ErrorKind::NotFound);
+        let not_found = || io::Error::from(ErrorKind::NotFound);
+
         let usage_core_nano_seconds = match self.v1_dir("cpuacct", path) {
-            Some(dir) => number(dir.join("cpuacct.usage"), "")?,
-            None => 1000 * number(unified().ok_or_else(none)?.join("cpu.stat"), "usage_usec ")?,
+            Some(dir) => read_number(dir.join("cpuacct.usage"), "")?,
+            None => {
+                1000 * read_number(
+                    unified().ok_or_else(not_found)?.join("cpu.stat"),
+                    "usage_usec ",
+                )?
+            }
         };
+
         let (used, inactive) = match self.v1_dir("memory", path) {
             Some(dir) => {
-                let inactive = number(dir.join("memory.stat"), "total_inactive_file ")?;
-                (number(dir.join("memory.usage_in_bytes"), "")?, inactive)
+                let inactive = read_number(dir.join("memory.stat"), "total_inactive_file ")?;
+                (read_number(dir.join("memory.usage_in_bytes"), "")?, inactive)
             }
             None => {
-                let dir = unified().ok_or_else(none)?;
-                let inactive = number(dir.join("memory.stat"), "inactive_file ")?;
-                (number(dir.join("memory.current"), "")?, inactive)
+                let dir = unified().ok_or_else(not_found)?;
+                let inactive = read_number(dir.join("memory.stat"), "inactive_file ")?;
+                (read_number(dir.join("memory.current"), "")?, inactive)
             }
         };
+
         let memory =
             MemoryUsage { usage_bytes: used, working_set_bytes: used.saturating_sub(inactive) };
         Ok((CpuUsage { usage_core_nano_seconds }, memory))
@@ -357,6 +374,7 @@ impl Hierarchies {
         if let Some(stats) = self.stats_of_processes(path) {
             return stats;
         }
+
         let read = |dir: PathBuf, file: &str| fs::read_to_string(dir.join(file)).ok();
         match &self.unified {
             Some(point) if self.is_unified() => {
@@ -402,13 +420,14 @@ impl Hierarchies {
     /// They did not end within ten seconds.
     pub fn kill(&self, path: &str) -> io::Result<()> {
         let deadline = Instant::now() + EMPTY_WITHIN;
-        let at_once = self.unified.as_ref().map(|point| under(point, path).join("cgroup.kill"));
+        let kill_file = self.unified.as_ref().map(|point| under(point, path).join("cgroup.kill"));
         loop {
-            if let Some(file) = &at_once {
+            if let Some(file) = &kill_file {
                 // `cgroup.kill` is absent before Linux 5.14 and for a removed group; processes are
                 // then killed one by one.
                 let _ = fs::write(file, "1");
             }
+
             let pids = self.processes(path);
             if pids.is_empty() {
                 return Ok(());
@@ -416,6 +435,7 @@ impl Hierarchies {
             for pid in &pids {
                 let _ = sys::kill(*pid, libc::SIGKILL);
             }
+
             if Instant::now() > deadline {
                 let text = format!("processes {pids:?} of cgroup {path} did not exit");
                 return Err(io::Error::new(ErrorKind::TimedOut, text));
@@ -470,10 +490,11 @@ fn make_dirs(
     path: &str,
     prepare: impl Fn(&Path, &Path) -> io::Result<()>,
 ) -> io::Result<()> {
-    let whole = under(point, path);
-    if whole.is_dir() {
+    let full_path = under(point, path);
+    if full_path.is_dir() {
         return Ok(());
     }
+
     let mut parent = point.to_path_buf();
     for part in path.split('/').filter(|part| !part.is_empty()) {
         let child = parent.join(part);
@@ -481,6 +502,7 @@ fn make_dirs(
             Err(error) if error.kind() == ErrorKind::AlreadyExists => false,
             result => result.map(|()| true).map_err(|error| named(&child, error))?,
         };
+
         if let Err(error) = prepare(&parent, &child) {
             if is_new {
                 // Otherwise the next attempt would treat it as prepared. The first error is
@@ -567,6 +589,7 @@ mod tests {
         let point = found.unified.expect("this test needs a cgroup v2 hierarchy");
         let dir = point.join(format!("knarr-devices-{}", std::process::id()));
         fs::create_dir(&dir).expect("a group");
+
         let rule = |allow, kind, major, minor, access: &str| DeviceRule {
             allow,
             kind,
@@ -581,6 +604,7 @@ mod tests {
             rule(true, DeviceKind::Char, Some(1), Some(9), "r"),
         ];
         let filtered = filter_devices(&dir, &rules);
+
         let script = format!(
             "echo $$ > {}/cgroup.procs; cd /tmp; n=knarr-node-$$; \
              true < /dev/null && echo null; true < /dev/zero || echo no zero; \
@@ -590,6 +614,7 @@ mod tests {
         );
         let ran = Command::new("sh").args(["-c", &script]).output();
         fs::remove_dir(&dir).expect("the shell has ended");
+
         filtered.expect("the kernel takes the program");
         let out = String::from_utf8(ran.expect("a shell").stdout).expect("text");
         assert_eq!(out, "null\nno zero\nread\nno write\nmade\n");

@@ -53,10 +53,12 @@ fn remove_groups(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> 
         }
         Err(error) => return Err(error),
     };
+
     let containers = dir.container_ids()?.into_iter();
     let mut groups: Vec<String> =
         containers.map(|id| format!("{}/{id}", spec.cgroup_parent)).collect();
     groups.push(spec.cgroup.clone());
+
     for group in &groups {
         hierarchies.kill(group)?;
         hierarchies.remove(group)?;
@@ -74,9 +76,9 @@ pub(crate) fn shim_pid(dir: &SandboxDir) -> Option<i32> {
 /// The cgroups of a sandbox according to its running shim.
 pub(crate) fn groups_of_shim(dir: &SandboxDir) -> Option<Groups> {
     let shim = shim_pid(dir)?;
-    let own = format!("/{}", dir.0.file_name()?.to_str()?);
+    let suffix = format!("/{}", dir.0.file_name()?.to_str()?);
     let text = std::fs::read_to_string(format!("/proc/{shim}/cgroup")).ok()?;
     let mut paths = text.lines().filter_map(|line| line.splitn(3, ':').nth(2));
-    let parent = paths.find_map(|path| path.strip_suffix(&own))?;
-    Some(Groups { cgroup_parent: parent.into(), cgroup: format!("{parent}{own}") })
+    let parent = paths.find_map(|path| path.strip_suffix(&suffix))?;
+    Some(Groups { cgroup_parent: parent.into(), cgroup: format!("{parent}{suffix}") })
 }

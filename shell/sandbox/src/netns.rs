@@ -27,8 +27,8 @@ fn of_process(pid: i32) -> PathBuf {
 /// Pins the network namespace of a sandbox's shim. [`unpin`] also cleans up after a failure.
 pub(crate) fn pin(sandbox: &str, shim: i32) -> io::Result<()> {
     let pin = pin_of(sandbox);
-    let made = fs::create_dir_all(DIR).and_then(|()| fs::File::create_new(&pin));
-    let mounted = made.and_then(|_| Ok(mount_bind(of_process(shim), &pin)?));
+    let created = fs::create_dir_all(DIR).and_then(|()| fs::File::create_new(&pin));
+    let mounted = created.and_then(|_| Ok(mount_bind(of_process(shim), &pin)?));
     mounted.map_err(|error| crate::named(&pin, error))
 }
 
@@ -36,9 +36,9 @@ pub(crate) fn pin(sandbox: &str, shim: i32) -> io::Result<()> {
 pub(crate) fn path(sandbox: &str, shim: i32) -> String {
     let identity = |path: &Path| fs::metadata(path).map(|meta| (meta.dev(), meta.ino())).ok();
     let pin = pin_of(sandbox);
-    let own = of_process(shim);
-    let is_pinned = identity(&pin).is_some_and(|pinned| Some(pinned) == identity(&own));
-    if is_pinned { pin } else { own }.display().to_string()
+    let in_proc = of_process(shim);
+    let is_pinned = identity(&pin).is_some_and(|pinned| Some(pinned) == identity(&in_proc));
+    if is_pinned { pin } else { in_proc }.display().to_string()
 }
 
 /// Removes a sandbox's pin, if it has one.
@@ -92,16 +92,19 @@ mod tests {
             sys::unshare(libc::CLONE_NEWNS).unwrap();
             mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
             mount("run", "/var/run", "tmpfs", MountFlags::empty(), None).unwrap();
+
             let process = std::process::id().cast_signed();
             pin("one", process).unwrap();
             pin("other", process).unwrap();
             mount_bind_recursive(DIR, DIR).unwrap();
             mount_change(DIR, MountPropagationFlags::SHARED | MountPropagationFlags::REC).unwrap();
+
             unpin("one").unwrap();
             let mounts = fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
             assert!(!mounts.contains("knarr-one") && !pin_of("one").exists(), "{mounts}");
             assert_eq!(path("other", process), "/var/run/netns/knarr-other");
         };
+
         std::thread::scope(|scope| scope.spawn(in_own_namespace).join().unwrap());
     }
 }

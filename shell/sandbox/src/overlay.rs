@@ -33,6 +33,8 @@ impl Overlay<'_> {
         if options.len() < MAX_OPTIONS {
             return mount(point, options);
         }
+
+        // Shorten the options: name each directory by its descriptor in /proc/self/fd.
         let mut opened = Vec::new();
         let options = self.options(|dir| {
             let fd = open_dir(dir)?;
@@ -44,6 +46,7 @@ impl Overlay<'_> {
             let count = self.lower.len();
             return Err(io::Error::other(format!("{count} layers are too many for one mount")));
         }
+
         let previous = open_dir(Path::new("."))?;
         rustix::process::chdir("/proc/self/fd")?;
         let mounted = mount(point, options);

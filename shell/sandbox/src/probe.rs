@@ -28,6 +28,7 @@ pub fn probe_cgroups(name: &str) -> io::Result<Vec<&'static str>> {
         let text = format!("missing cgroup controllers: {}", missing.join(", "));
         return Err(io::Error::new(ErrorKind::Unsupported, text));
     }
+
     let limits = LinuxContainerResources {
         cpu_shares: 1024,
         cpu_period: 100_000,
@@ -43,6 +44,7 @@ pub fn probe_cgroups(name: &str) -> io::Result<Vec<&'static str>> {
         minor: None,
         access: "rwm".to_owned(),
     };
+
     let existed = hierarchies.exists(name);
     let group = format!("{name}/{}", unique_name());
     let created = hierarchies.create(&group, &limits, &[deny]);

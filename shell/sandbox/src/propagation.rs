@@ -41,9 +41,9 @@ impl HostMount {
 
     /// Whether this mount contains one of `dirs`, or is mounted below one.
     fn belongs_to(&self, dirs: &[PathBuf]) -> bool {
-        let holds = |dir: &Path| Self::of(dir).is_ok_and(|own| own.point == self.point);
+        let contains = |dir: &Path| Self::of(dir).is_ok_and(|mount| mount.point == self.point);
         let is_below = |dir: &Path| dir.canonicalize().is_ok_and(|it| self.point.starts_with(it));
-        dirs.iter().any(|dir| holds(dir) || is_below(dir))
+        dirs.iter().any(|dir| contains(dir) || is_below(dir))
     }
 }
 
@@ -69,12 +69,14 @@ pub fn prepare_propagation(mount: &Mount, volume_dirs: &[PathBuf]) -> Result<(),
         MountPropagation::HostToContainer => ("HostToContainer", "shared or slave"),
         MountPropagation::Bidirectional => ("Bidirectional", "shared"),
     };
+
     let path = &mount.host_path;
     let host = HostMount::of(Path::new(path));
     let host = host.map_err(io_error(format!("failed to find the mount of {path:?}")))?;
     if host.is_shared || host.is_slave && mount.propagation == MountPropagation::HostToContainer {
         return Ok(());
     }
+
     let point = host.point.display().to_string();
     if !host.belongs_to(volume_dirs) {
         return Err(Error::Invalid(format!(
@@ -82,6 +84,7 @@ pub fn prepare_propagation(mount: &Mount, volume_dirs: &[PathBuf]) -> Result<(),
              mountPropagation: {mode} needs; run `mount --make-rshared {point}` on the node"
         )));
     }
+
     let shared = mount_change(&host.point, MountPropagationFlags::SHARED).map_err(io::Error::from);
     shared.map_err(io_error(format!("failed to make {point:?} a shared mount")))?;
     tracing::info!(point, "made a mount shared for a volume with mountPropagation");

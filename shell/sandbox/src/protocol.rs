@@ -188,20 +188,22 @@ fn receive_bytes(socket: impl AsFd, flags: RecvFlags) -> Received<Vec<u8>> {
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut parts = [IoSliceMut::new(&mut bytes)];
     let flags = flags | RecvFlags::CMSG_CLOEXEC;
-    let got = rustix::net::recvmsg(socket, &mut parts, &mut control, flags)?;
+    let received = rustix::net::recvmsg(socket, &mut parts, &mut control, flags)?;
+
     let mut fds = Vec::new();
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(rights) = message {
             fds.extend(rights);
         }
     }
-    if got.bytes == 0 {
+
+    if received.bytes == 0 {
         return Ok(None);
     }
-    if got.flags.contains(ReturnFlags::TRUNC) {
+    if received.flags.contains(ReturnFlags::TRUNC) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the message is too long"));
     }
-    bytes.truncate(got.bytes);
+    bytes.truncate(received.bytes);
     Ok(Some((bytes, fds)))
 }
 
@@ -218,10 +220,12 @@ pub(crate) fn send_request(
     if bytes.len() <= MAX_MESSAGE {
         return send_bytes(socket, &bytes, fds);
     }
+
     let memory = rustix::fs::memfd_create("request", rustix::fs::MemfdFlags::CLOEXEC)?;
     let mut file = fs::File::from(memory);
     file.write_all(&bytes)?;
     file.rewind()?;
+
     let fds: Vec<BorrowedFd<'_>> = fds.iter().copied().chain([file.as_fd()]).collect();
     send_bytes(socket, IN_FILE, &fds)
 }

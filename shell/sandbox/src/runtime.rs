@@ -170,9 +170,9 @@ fn receive_stop_reply(socket: &OwnedFd, grace: Duration) -> Result<Reply, Error>
 
 /// Receives a shim's next reply.
 fn receive_reply(socket: &OwnedFd) -> Result<Reply, Error> {
-    let heard = protocol::receive(socket).map_err(io_error("read from the pod shim"))?;
+    let received = protocol::receive(socket).map_err(io_error("read from the pod shim"))?;
     let gone = || Error::Io("pod shim".into(), io::ErrorKind::UnexpectedEof.into());
-    heard.map(|(reply, _)| reply).ok_or_else(gone)
+    received.map(|(reply, _)| reply).ok_or_else(gone)
 }
 
 /// Converts an unexpected reply to an error.
@@ -201,6 +201,7 @@ impl Runtime {
         };
         let shim = config.shim.split_first().map(sealed).transpose();
         let shim = shim.map_err(io_error("seal the pod shim's executable"))?;
+
         fs::create_dir_all(config.state_dir.join("sandboxes"))
             .map_err(io_error("create the state directory"))?;
         // Unbounded, since nothing receives before this returns. There are never more events than
@@ -215,6 +216,7 @@ impl Runtime {
             apparmor: AppArmor::detect(),
             selinux: config.selinux.then(selinux::container_contexts).transpose()?,
         });
+
         let ids = state::folder_names(&inner.dir.join("sandboxes"))
             .map_err(io_error("list the sandboxes"))?;
         for id in &ids {
@@ -223,6 +225,7 @@ impl Runtime {
                 tracing::error!(sandbox = id, %error, "failed to adopt a sandbox");
             }
         }
+
         let watcher = Watcher::start(inner.clone()).map_err(io_error("watch the pod shims"))?;
         for id in ids {
             if inner.lock().sandboxes.contains_key(&id) {
@@ -244,6 +247,7 @@ impl Runtime {
         let id = new_id()?;
         let config = &generate::with_cgroup_parent(config, &id);
         let users = self.inner.reserve_users(&id, config)?;
+
         let started = generate::sandbox_spec(config, &id, netns, users)
             .map_err(|error| Error::Invalid(error.to_string()))
             .and_then(|mut spec| {
@@ -256,6 +260,7 @@ impl Runtime {
                 };
                 self.start_sandbox(&id, record)
             });
+
         if started.is_err() {
             // The first error is reported; `cleanup` finds what cannot be removed now.
             let _ = cleanup::remove_sandbox(&self.inner.hierarchies, &self.inner.sandbox_dir(&id));
@@ -271,11 +276,13 @@ impl Runtime {
         state::write(&dir.record(), &record).map_err(io_error("write sandbox.json"))?;
         resolv_conf::write(&dir, record.config.dns_config.as_ref())
             .map_err(io_error("write resolv.conf"))?;
+
         let limits = record.spec.resources.clone().unwrap_or_default();
         self.inner
             .hierarchies
             .create(&record.spec.cgroup_parent, &limits, &[])
             .map_err(io_error("create the Pod's cgroup"))?;
+
         let shim = self.spawn_shim(&dir)?;
         let netns = match &record.spec.network {
             NetworkNs::Node => None,
@@ -287,6 +294,7 @@ impl Runtime {
                 Some(netns::path(id, shim.id().cast_signed()))
             }
         };
+
         let state = PodSandboxState::Ready;
         let version = protocol::VERSION;
         let sandbox = Sandbox { record, state, netns, version, shim: Some(shim) };
@@ -310,16 +318,18 @@ impl Runtime {
             .stderr(ChildStdio::null())
             .spawn()
             .map_err(io_error("start the pod shim"))?;
-        let mut word = String::new();
-        let heard = child.stdout.take().map(|mut out| out.read_to_string(&mut word));
-        if let (Some(Ok(_)), "ok") = (heard, word.as_str()) {
+
+        let mut answer = String::new();
+        let read = child.stdout.take().map(|mut out| out.read_to_string(&mut answer));
+        if let (Some(Ok(_)), "ok") = (read, answer.as_str()) {
             return Ok(child);
         }
+
         let _ = child.kill();
         let _ = child.wait();
-        let why =
-            if word.is_empty() { "the pod shim exited without a message".into() } else { word };
-        Err(Error::Start(format!("pod shim: {why}")))
+        let message =
+            if answer.is_empty() { "the pod shim exited without a message".into() } else { answer };
+        Err(Error::Start(format!("pod shim: {message}")))
     }
 
     /// Kills the sandbox's containers and ends its shim. Stopping twice is fine.
@@ -334,10 +344,12 @@ impl Runtime {
         {
             return Ok(());
         }
+
         for container in self.inner.containers_of(id) {
             // A container that its shim fails to stop is killed with the sandbox.
             let _ = self.stop_container(&container, Duration::ZERO);
         }
+
         let dir = self.inner.sandbox_dir(id);
         if let Some(sandbox) = self.inner.lock().sandboxes.get_mut(id) {
             sandbox.state = PodSandboxState::NotReady;
@@ -410,6 +422,7 @@ impl Runtime {
         let CreateContainer { sandbox_id, config, image, rootfs, image_volumes, edits } = request;
         let (sandbox, version) = self.inner.ready_sandbox(sandbox_id)?;
         let dir = self.inner.sandbox_dir(sandbox_id);
+
         let profile = match &config.linux.security_context.seccomp {
             SecurityProfile::Localhost(path) => read_profile(path)?,
             SecurityProfile::RuntimeDefault | SecurityProfile::Unconfined => String::new(),
@@ -420,6 +433,7 @@ impl Runtime {
             NamespaceMode::Node => "/dev/shm".into(),
             _ => dir.shm().to_string_lossy().into_owned(),
         };
+
         let sandbox = &sandbox.config;
         let uname = rustix::system::uname();
         let effective = resolv_conf::mounted(&dir, config);
@@ -438,20 +452,23 @@ impl Runtime {
         let mut spec = generate::container_spec(&request)
             .map_err(|error| Error::Invalid(error.to_string()))?;
         edits.apply(&mut spec);
+
         for name in capability::unknown(&config.linux.security_context.capabilities) {
             let pod = &sandbox.metadata;
             let container = &config.metadata.name;
             let pod = format!("{}/{}", pod.namespace, pod.name);
             tracing::warn!(pod, container, capability = name, "ignoring an unknown capability");
         }
+
         self.inner.label(&mut spec, &effective, sandbox_label.as_deref())?;
         spec.process.apparmor = self.inner.apparmor.profile(&config.linux.security_context)?;
         let is_confined = spec.process.apparmor.is_some();
-        let is_asked = config.linux.security_context.apparmor.is_some() && is_confined;
-        if version < 6 && (is_asked || !spec.hooks.is_empty()) {
-            let why = "the sandbox predates the node's upgrade; this needs a new sandbox";
-            return Err(Error::Invalid(why.into()));
+        let requires_apparmor = config.linux.security_context.apparmor.is_some() && is_confined;
+        if version < 6 && (requires_apparmor || !spec.hooks.is_empty()) {
+            let message = "the sandbox predates the node's upgrade; this needs a new sandbox";
+            return Err(Error::Invalid(message.into()));
         }
+
         let spec = protocol::spec_for_version(version, spec);
         let version = protocol::record_version(version);
         let record =
@@ -459,6 +476,7 @@ impl Runtime {
         let dir = dir.container(&id);
         fs::create_dir_all(&dir.0).map_err(io_error("create the container directory"))?;
         state::write(&dir.record(), &record.to_json()).map_err(io_error("write container.json"))?;
+
         self.inner.inherit_oom_record(sandbox_id, &record.config.metadata.name, &dir);
         let container = Container::new(&id, sandbox_id, record);
         self.inner.lock().containers.insert(id.clone(), container);
@@ -501,14 +519,15 @@ impl Runtime {
         let Some(signal) = signal.filter(|_| status.state != ContainerState::Exited) else {
             return Ok(None);
         };
+
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let request = Request::Stop { id: id.to_string(), signal, timeout_ms };
-        let told = send_to_shim(&self.inner.sandbox_dir(&sandbox), &request);
+        let sent = send_to_shim(&self.inner.sandbox_dir(&sandbox), &request);
         match status.state {
-            ContainerState::Running => told.map(Some),
+            ContainerState::Running => sent.map(Some),
             // An earlier agent's start of the container may still be in progress, unless the shim
             // is gone.
-            _ => Ok(told.ok()),
+            _ => Ok(sent.ok()),
         }
     }
 
@@ -546,7 +565,11 @@ impl Runtime {
     /// The ID is unknown.
     pub fn pid(&self, id: &str) -> Result<i32, Error> {
         let state = self.inner.lock();
-        state.containers.get(id).map(|own| own.pid).ok_or_else(|| not_found("container", id))
+        state
+            .containers
+            .get(id)
+            .map(|container| container.pid)
+            .ok_or_else(|| not_found("container", id))
     }
 
     /// The layers used by containers, for the image store's `remove`.
@@ -574,16 +597,19 @@ impl Runtime {
         let mut state = self.inner.lock();
         let container = state.containers.get_mut(id).ok_or_else(|| not_found("container", id))?;
         let spec = &mut container.record.spec;
+
         if container.status.state == ContainerState::Running {
             self.inner
                 .hierarchies
                 .update(&spec.cgroup, resources)
                 .map_err(io_error("change the limits"))?;
         }
+
         spec.resources = generate::updated(&spec.resources, resources);
         container.status.resources = spec.resources.clone();
         let written = state::write(&dir.record(), &container.record.to_json());
         written.map_err(io_error("write container.json"))?;
+
         let sandbox = container.sandbox.clone();
         drop(state);
         self.inner.bound_memory(&sandbox)
@@ -660,9 +686,11 @@ impl Inner {
             return Ok(None);
         }
         if knarr_mount::UserNamespace::current().is_some() {
-            let why = "hostUsers: false is not supported on a node that runs in a user namespace";
-            return Err(Error::Invalid(why.into()));
+            let message =
+                "hostUsers: false is not supported on a node that runs in a user namespace";
+            return Err(Error::Invalid(message.into()));
         }
+
         let mut state = self.lock();
         let taken: Vec<IdRange> = state.users.values().copied().collect();
         let range = IdRange::unused(self.node, &taken)
@@ -726,11 +754,13 @@ impl Inner {
         if status.state == ContainerState::Exited {
             return;
         }
+
         status.state = ContainerState::Exited;
         *pid = 0;
         (status.started_at, status.finished_at) = (exit.started_at, exit.finished_at);
         status.exit_code = exit.code;
         (status.reason, status.message) = (exit.reason.clone(), exit.message.clone());
+
         let event = Event::ContainerExited(Box::new(status.clone()));
         drop(state);
         self.report(event);
@@ -771,12 +801,13 @@ impl Inner {
     pub(crate) fn shim_died(&self, sandbox: &str) {
         let was_ready = {
             let mut state = self.lock();
-            let Some(found) = state.sandboxes.get_mut(sandbox) else { return };
-            std::mem::replace(&mut found.state, PodSandboxState::NotReady) == PodSandboxState::Ready
+            let Some(entry) = state.sandboxes.get_mut(sandbox) else { return };
+            std::mem::replace(&mut entry.state, PodSandboxState::NotReady) == PodSandboxState::Ready
         };
         if !was_ready {
             return;
         }
+
         if let Err(error) = self.take_down(sandbox) {
             tracing::error!(sandbox, %error, "failed to tear down a sandbox whose shim died");
         }

@@ -129,9 +129,11 @@ impl Runtime {
         let failed = |error: io::Error| Error::Io("exec".into(), error);
         let stdio = if streams.tty { Stdio::Terminal } else { Stdio::Pipes };
         let (dir, process) = self.process_in(id, command, stdio)?;
+
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let timeout_ms = Some(timeout_ms).filter(|_| !timeout.is_zero());
         let request = Request::Exec { id: id.to_string(), process, timeout_ms };
+
         if streams.tty {
             let (link, mut fds) = ask(&dir, &request, &[])?;
             let master =
@@ -139,6 +141,7 @@ impl Runtime {
             let session = Session::of_terminal(master, streams).map_err(failed)?;
             return Ok(Session { links: vec![link], ..session });
         }
+
         let (input, far_input) = stream(streams.stdin, Direction::In).map_err(failed)?;
         let (output, far_output) = stream(streams.stdout, Direction::Out).map_err(failed)?;
         let (error, far_error) = stream(streams.stderr, Direction::Out).map_err(failed)?;
@@ -156,12 +159,14 @@ impl Runtime {
         let (dir, config) = self.folder_and_config(id)?;
         let streams = StreamOptions { tty: streams.tty && config.tty, ..streams };
         let once = streams.stdin && config.stdin_once;
+
         let (output, far_output) = stream_pipe(Direction::Out).map_err(failed)?;
         let (error, far_error) = stream_pipe(Direction::Out).map_err(failed)?;
         let request = Request::AttachOutput { id: id.to_string() };
         let (link, _) = ask(&dir, &request, &[far_output.as_fd(), far_error.as_fd()])?;
         let mut session = Session { links: vec![link], ..Session::default() };
         (session.output, session.error) = (Some(output), Some(error));
+
         if streams.stdin || streams.tty {
             let at_end = if once { AtEnd::CloseInput } else { AtEnd::KeepInput };
             let request = Request::AttachInput { id: id.to_string(), at_end };
@@ -191,26 +196,15 @@ impl Runtime {
     /// Nothing is listening; the message says what was tried.
     pub fn connect(&self, sandbox: &str, port: u16) -> Result<TcpStream, Error> {
         let (_, netns) = self.config_and_netns(sandbox)?;
-        let four = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let six = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
         // A separate thread, because it never leaves the network namespace.
         let dialling = std::thread::Builder::new().name("port-forward".into()).spawn(move || {
             if let Some(path) = netns {
                 let space = fs::File::open(&path)?;
                 move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network))?;
             }
-            TcpStream::connect_timeout(&four, ACCEPTS).or_else(|first| {
-                TcpStream::connect_timeout(&six, ACCEPTS).map_err(|second| {
-                    let text = format!(
-                        "failed to connect to localhost:{port} inside namespace, IPv4: dial tcp4 \
-                         {four}: {} IPv6: dial tcp6 {six}: {}",
-                        go_error_text(&first),
-                        go_error_text(&second)
-                    );
-                    io::Error::new(first.kind(), text)
-                })
-            })
+            dial_loopback(port)
         });
+
         let dialled = dialling.map(std::thread::JoinHandle::join);
         match dialled.map_err(io_error("start a thread"))? {
             Ok(Ok(stream)) => Ok(stream),
@@ -218,6 +212,26 @@ impl Runtime {
             Err(_) => Err(Error::Invalid("the dialling thread panicked".into())),
         }
     }
+}
+
+/// Connects over IPv4, or else over IPv6. The error describes both attempts.
+fn dial_loopback(port: u16) -> io::Result<TcpStream> {
+    let ipv4 = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let ipv4_error = match TcpStream::connect_timeout(&ipv4, ACCEPTS) {
+        Ok(stream) => return Ok(stream),
+        Err(error) => error,
+    };
+
+    let ipv6 = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
+    TcpStream::connect_timeout(&ipv6, ACCEPTS).map_err(|ipv6_error| {
+        let text = format!(
+            "failed to connect to localhost:{port} inside namespace, IPv4: dial tcp4 \
+             {ipv4}: {} IPv6: dial tcp6 {ipv6}: {}",
+            go_error_text(&ipv4_error),
+            go_error_text(&ipv6_error)
+        );
+        io::Error::new(ipv4_error.kind(), text)
+    })
 }
 
 /// Formats an error as Go does.
@@ -237,8 +251,9 @@ fn ask(
     let link = protocol::connect(&dir.0).map_err(io_error("connect to the pod shim"))?;
     protocol::send_request(&link, request, fds)
         .map_err(io_error("send a request to the pod shim"))?;
-    let heard = protocol::receive(&link).map_err(io_error("read from the pod shim"))?;
-    match heard {
+
+    let reply = protocol::receive(&link).map_err(io_error("read from the pod shim"))?;
+    match reply {
         Some((Reply::Started { .. } | Reply::Attached, fds)) => {
             unblock(&link).map_err(io_error("pod shim"))?;
             Ok((link, fds))

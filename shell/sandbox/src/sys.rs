@@ -51,6 +51,7 @@ pub(crate) fn fork(flags: u64) -> io::Result<Option<Forked>> {
         exit_signal: libc::SIGCHLD as u64,
         ..CloneArgs::default()
     };
+
     // SAFETY: no stack is given, so this is fork(2) with flags; the caller has one thread, so no
     // lock is held by a thread that the child lacks. `args` outlives the call.
     let pid =
@@ -58,6 +59,7 @@ pub(crate) fn fork(flags: u64) -> io::Result<Option<Forked>> {
     if pid == 0 {
         return Ok(None);
     }
+
     // SAFETY: the kernel has just put a new descriptor there, which nobody else owns.
     let pidfd = unsafe { OwnedFd::from_raw_fd(pidfd) };
     Ok(Some(Forked { pid: i32::try_from(pid).expect("pids are 32 bits"), pidfd }))
@@ -70,6 +72,7 @@ pub(crate) fn fork_sibling() -> io::Result<Option<Forked>> {
     let mut pidfd: RawFd = -1;
     let flags = libc::CLONE_PARENT | libc::CLONE_PIDFD | libc::SIGCHLD;
     let none = 0usize;
+
     // SAFETY: no stack is given, so this is fork(2) with another parent; see `fork`. The third
     // argument is where the descriptor goes, on every architecture.
     let pid =
@@ -77,6 +80,7 @@ pub(crate) fn fork_sibling() -> io::Result<Option<Forked>> {
     if pid == 0 {
         return Ok(None);
     }
+
     // SAFETY: the kernel has just put a new descriptor there, which nobody else owns.
     let pidfd = unsafe { OwnedFd::from_raw_fd(pidfd) };
     Ok(Some(Forked { pid: i32::try_from(pid).expect("pids are 32 bits"), pidfd }))
@@ -399,6 +403,7 @@ pub(crate) fn dup_to(fd: BorrowedFd<'_>, number: RawFd) -> io::Result<()> {
 pub(crate) fn close_from(first: u32, kept: &[BorrowedFd<'_>]) {
     let mut kept: Vec<u32> = kept.iter().filter_map(|fd| fd.as_raw_fd().try_into().ok()).collect();
     kept.sort_unstable();
+
     let mut first = first;
     let close = |first: u32, last: u32| {
         if first <= last {
@@ -406,6 +411,7 @@ pub(crate) fn close_from(first: u32, kept: &[BorrowedFd<'_>]) {
             unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };
         }
     };
+
     for fd in kept.into_iter().filter(|fd| *fd >= first).collect::<Vec<_>>() {
         if fd > first {
             close(first, fd - 1);
@@ -422,6 +428,7 @@ pub(crate) fn attach_device_filter(group: BorrowedFd<'_>, program: &[u64]) -> io
     const TYPE_CGROUP_DEVICE: u32 = 15;
     const ATTACH_CGROUP_DEVICE: u32 = 6;
     const ALLOW_MULTI: u32 = 2;
+
     #[repr(C)]
     struct Load {
         kind: u32,
@@ -431,6 +438,7 @@ pub(crate) fn attach_device_filter(group: BorrowedFd<'_>, program: &[u64]) -> io
         /// Log level and size, log buffer, kernel version and flags: all unused.
         rest: [u64; 3],
     }
+
     let count = u32::try_from(program.len()).expect("a program has some hundred instructions");
     let load = Load {
         kind: TYPE_CGROUP_DEVICE,
@@ -445,6 +453,7 @@ pub(crate) fn attach_device_filter(group: BorrowedFd<'_>, program: &[u64]) -> io
     let fd = check(unsafe { libc::syscall(libc::SYS_bpf, PROG_LOAD, &raw const load, size) })?;
     // SAFETY: a new descriptor that nobody else owns.
     let loaded = unsafe { OwnedFd::from_raw_fd(RawFd::try_from(fd).expect("32 bits")) };
+
     let number = |fd: RawFd| u32::try_from(fd).expect("descriptors are not negative");
     let attach =
         [number(group.as_raw_fd()), number(loaded.as_raw_fd()), ATTACH_CGROUP_DEVICE, ALLOW_MULTI];

@@ -39,7 +39,7 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn has_capability(&self, capability: &str) -> bool {
-        self.capabilities.is_empty() || self.capabilities.iter().any(|own| own == capability)
+        self.capabilities.is_empty() || self.capabilities.iter().any(|listed| listed == capability)
     }
 }
 
@@ -62,8 +62,10 @@ pub(super) fn parse(bytes: &[u8]) -> Result<File, Error> {
         Error::new(reader.position(error.span().unwrap_or_default()), error.message())
     })?;
     let root = root.get_ref();
+
     let mut file = File { own: reader.settings(root, &TOP_KEYS)?, ..File::default() };
     file.server = root.get("server").map(|value| reader.string(value)).transpose()?;
+
     let mirrors = root.get("host").map(|value| reader.table(value)).transpose()?;
     for (url, value) in mirrors.into_iter().flatten() {
         let settings = reader.settings(reader.table(value)?, &[])?;
@@ -100,12 +102,13 @@ impl Reader<'_> {
     }
 
     fn capabilities(&mut self, value: &Value<'_>) -> Result<Vec<String>, Error> {
-        let all: Vec<_> = self.strings(value)?.iter().map(|it| it.to_lowercase()).collect();
-        if !all.iter().all(|own| CAPABILITIES.contains(&own.as_str())) {
-            let why = "unknown capability; use pull, resolve or push";
-            self.warn(value.span(), |at| Error::new(at, why));
+        let capabilities: Vec<_> =
+            self.strings(value)?.iter().map(|it| it.to_lowercase()).collect();
+        if !capabilities.iter().all(|it| CAPABILITIES.contains(&it.as_str())) {
+            let message = "unknown capability; use pull, resolve or push";
+            self.warn(value.span(), |at| Error::new(at, message));
         }
-        Ok(all)
+        Ok(capabilities)
     }
 
     fn client(&mut self, value: &Value<'_>) -> Option<(String, String)> {

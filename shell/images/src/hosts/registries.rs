@@ -88,16 +88,19 @@ fn parse(bytes: &[u8]) -> Result<Registries, String> {
         return Ok(Registries::default());
     }
     let registries: Registries = document.decode()?;
+
     let mirrors = each(&registries.mirrors).flat_map(|(name, mirror)| {
         mirror.problems().map(move |problem| format!("mirrors.{name}.{problem}"))
     });
     let configs = each(&registries.configs).flat_map(|(name, config)| {
         config.problems(name).map(move |problem| format!("configs.{name}.{problem}"))
     });
+
     let names = each(&registries.mirrors).map(|it| it.0);
     let names = names.chain(each(&registries.configs).map(|it| it.0));
     let names = names.filter(|name| name.contains('/'));
     let names = names.map(|name| format!("{name}: expected HOST[:PORT], without scheme or path"));
+
     let problems: Vec<String> = names.chain(mirrors).chain(configs).collect();
     if problems.is_empty() { Ok(registries) } else { Err(problems.join("; ")) }
 }
@@ -148,7 +151,9 @@ impl Auth {
 impl Config {
     fn problems(&self, name: &str) -> impl Iterator<Item = &'static str> + use<> {
         let auth = |test: fn(&Auth) -> bool| self.auth.as_ref().is_some_and(test);
-        let is_half = |tls: &Tls| path(&tls.cert_file).is_some() != path(&tls.key_file).is_some();
+        let is_incomplete =
+            |tls: &Tls| path(&tls.cert_file).is_some() != path(&tls.key_file).is_some();
+
         let checks = [
             (
                 auth(|it| !it.identity_token.is_empty()),
@@ -167,7 +172,7 @@ impl Config {
                 name == "*" && self.auth.is_some(),
                 "auth would send the password to every registry: name the registry",
             ),
-            (self.tls.as_ref().is_some_and(is_half), "tls: set both cert_file and key_file"),
+            (self.tls.as_ref().is_some_and(is_incomplete), "tls: set both cert_file and key_file"),
         ];
         checks.into_iter().filter_map(|(is_wrong, problem)| is_wrong.then_some(problem))
     }
@@ -206,17 +211,18 @@ impl Registries {
     }
 
     fn hosts(&self, image: &Reference, scheme: Scheme) -> Option<Vec<Host>> {
-        let own = default_url(&image.registry, scheme);
+        let registry_url = default_url(&image.registry, scheme);
         let mirror = first(&self.mirrors, &[image.registry.as_str()]);
-        let mirror = mirror.filter(|it| it.endpoint.as_ref().is_some_and(|all| !all.is_empty()));
+        let mirror = mirror.filter(|it| it.endpoint.as_ref().is_some_and(|urls| !urls.is_empty()));
         // As in k3s, an entry in either section exempts a registry from `*` in both.
-        let (mirror, config) = match (mirror, self.config(&own)) {
+        let (mirror, config) = match (mirror, self.config(&registry_url)) {
             (None, None) => (first(&self.mirrors, &["*"]), first(&self.configs, &["*"])),
             named => named,
         };
         if mirror.is_none() && config.is_none() {
             return None;
         }
+
         let plain = Config::default();
         let urls = mirror.into_iter().flat_map(|it| it.endpoint.iter().flatten());
         let hosts = urls.map(|url| {
@@ -225,9 +231,10 @@ impl Registries {
             let has_tls = !host.ca.is_empty() || host.client.is_some() || host.skip_verify;
             let repository = mirror.and_then(|it| it.rewritten(&image.repository));
             let tls_first = has_tls && may_be_tls(&base);
-            Host { own: base == own, tls_first, repository, base, ..host }
+            Host { own: base == registry_url, tls_first, repository, base, ..host }
         });
         let mut hosts: Vec<Host> = hosts.collect();
+
         if !hosts.iter().any(|host| host.own) {
             hosts.push(default_host(config.unwrap_or(&plain).host(), &image.registry, scheme));
         }
@@ -265,6 +272,7 @@ configs:
 "#;
         let registries = parse(text.as_bytes()).unwrap();
         let hosts = |name| registries.hosts(&Reference::parse(name).unwrap(), Scheme::Usual);
+
         let found = hosts("nginx").unwrap();
         let rows = found.iter().map(|it| {
             let user = it.credentials.as_ref().map(|it| &*it.username);
@@ -290,6 +298,7 @@ configs:
   b.example: {auth: {username: u, password: p}}
 "#;
         let registries = parse(text.as_bytes()).unwrap();
+
         for (image, count, skips) in
             [("a.example/i", 2, false), ("b.example/i", 1, false), ("c.example/i", 2, true)]
         {

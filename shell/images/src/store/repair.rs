@@ -57,6 +57,7 @@ impl Store {
         if self.damage()?.is_empty() {
             return Ok(());
         }
+
         let _lock = self.lock()?;
         let damage = self.damage()?;
         let intact = self.intact_names()?;
@@ -64,15 +65,18 @@ impl Store {
             let store = self.root.display();
             warn!(%store, "all image names were lost; pull or import them again");
         }
+
         let mut names = intact.unwrap_or_default();
         for file in &damage.name_files {
             self.set_aside(&self.root.join(file))?;
         }
         for id in &damage.images {
-            let lost: Vec<_> = names.iter().filter(|(_, own)| *own == id).map(|n| n.0).collect();
+            let lost: Vec<_> =
+                names.iter().filter(|(_, owner)| *owner == id).map(|n| n.0).collect();
             warn!(id, names = ?lost, "an image is damaged; pull or import it again");
             self.set_aside(&self.root.join("images").join(id))?;
         }
+
         damage.layers.iter().try_for_each(|chain| self.set_aside(&self.layer(chain)))?;
         let ids = self.ids()?;
         names.retain(|_, id| ids.contains(id));
@@ -100,6 +104,7 @@ impl Store {
                 damage.name_files.push(file);
             }
         }
+
         let mut intact_layers = Vec::new();
         for chain in folder_names(&self.root.join("layers"))? {
             let size = |bytes: &[u8]| str::from_utf8(bytes).ok()?.trim().parse::<u64>().ok();
@@ -108,6 +113,7 @@ impl Store {
                 StateFile::Missing | StateFile::Damaged => damage.layers.push(chain),
             }
         }
+
         for id in self.ids()? {
             if !self.is_intact_image(&id, &intact_layers)? {
                 damage.images.push(id);
@@ -134,12 +140,14 @@ impl Store {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let mut places = (1_u32..).map(|n| dir.join(format!("{name}.{n}")));
         let place = places.find(|place| !place.exists()).expect("there is always a free number");
+
         let rename = || -> io::Result<()> {
             fs::create_dir_all(&dir)?;
             fs::rename(path, &place)?;
             sync_dir(&dir)
         };
         rename().map_err(io_error(format!("move the damaged {} aside", path.display())))?;
+
         let path = path.display();
         let kept = place.display();
         warn!(%path, %kept, "moved a damaged part of the image store aside; it can be deleted");

@@ -36,18 +36,20 @@ impl Hierarchies {
     /// # Errors
     /// The mount table or the process's cgroups cannot be read.
     pub fn delegated() -> io::Result<Self> {
-        let all = Self::from_mountinfo(&fs::read_to_string("/proc/self/mountinfo")?);
-        Ok(all.below_own(&fs::read_to_string("/proc/self/cgroup")?).writable())
+        let mounted = Self::from_mountinfo(&fs::read_to_string("/proc/self/mountinfo")?);
+        Ok(mounted.below_own(&fs::read_to_string("/proc/self/cgroup")?).writable())
     }
 
-    /// `own` is the text of `/proc/PID/cgroup`.
-    fn below_own(self, own: &str) -> Self {
+    /// `cgroups` is the text of `/proc/PID/cgroup`.
+    fn below_own(self, cgroups: &str) -> Self {
         let dir = |controller: &str, point: &Path| {
-            let mut rows = own.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+            let mut rows =
+                cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
             let row = rows.find(|(names, _)| names.split(',').any(|name| name == controller));
             // An earlier start has moved the caller there, to enable controllers.
             row.map(|(_, path)| under(point, path.strip_suffix("/init").unwrap_or(path)))
         };
+
         let v1 = self
             .v1
             .iter()
@@ -80,9 +82,9 @@ mod tests {
         let table = "1 2 0:1 / /cg/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
                      1 2 0:1 / /cg/pids rw - cgroup cgroup rw,pids\n\
                      1 2 0:1 / /cg/unified rw - cgroup2 cgroup2 rw\n";
-        let own = "3:name=systemd:/x\n2:cpu,cpuacct:/a\n0::/b:c/init\n";
+        let cgroups = "3:name=systemd:/x\n2:cpu,cpuacct:/a\n0::/b:c/init\n";
         let expected = [("cpu,cpuacct", "/cg/cpu,cpuacct/a"), ("unified", "/cg/unified/b:c")];
-        let roots = Hierarchies::from_mountinfo(table).below_own(own).roots();
+        let roots = Hierarchies::from_mountinfo(table).below_own(cgroups).roots();
         assert_eq!(roots, expected.map(|(name, dir)| (name.to_owned(), PathBuf::from(dir))));
     }
 }

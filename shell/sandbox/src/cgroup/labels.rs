@@ -45,8 +45,8 @@ pub(super) fn add(path: &str, pid: i32) -> io::Result<()> {
 /// The running processes of a group and its descendants.
 pub(super) fn processes(path: &str) -> Vec<i32> {
     let labels = labels_below(&dir(path));
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let members =
         pids.filter(|pid| sys::locks_limit(*pid, None).is_ok_and(|it| labels.contains(&it)));
     members.filter(|pid| stat_fields(*pid).first().is_some_and(|state| state != "Z")).collect()
@@ -66,14 +66,17 @@ pub(super) fn stats(pids: &[i32]) -> CgroupStats {
         let fields = stat_fields(*pid);
         let field = |number: usize| fields.get(number - 3).and_then(|it| it.parse().ok());
         let sum = |numbers: [usize; 2]| numbers.into_iter().filter_map(field).sum::<u64>();
+        // The field numbers of proc(5): utime and cutime, stime and cstime, num_threads.
         stats.cpu_user += sum([14, 16]) * NANOSECONDS_PER_TICK;
         stats.cpu_system += sum([15, 17]) * NANOSECONDS_PER_TICK;
         stats.tasks += field(20).unwrap_or(0);
+
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let kibibytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
         let kibibytes = kibibytes.and_then(|it| it.split_whitespace().next()?.parse::<u64>().ok());
         stats.memory_rss += kibibytes.unwrap_or(0) << 10;
     }
+
     stats.cpu = stats.cpu_user + stats.cpu_system;
     (stats.memory_usage, stats.memory_working_set) = (stats.memory_rss, stats.memory_rss);
     stats
@@ -92,10 +95,12 @@ mod tests {
         let mut shell = Command::new("sh");
         shell.args(["-c", "read line; setsid sleep 1000 >/dev/null &"]);
         let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+
         add(&group, shell.id().cast_signed()).unwrap();
         shell.stdin.take().unwrap().write_all(b"\n").unwrap();
         shell.stdout.take().unwrap().read_to_end(&mut Vec::new()).unwrap();
         shell.wait().unwrap();
+
         let members = processes(&group);
         let stats = stats(&members);
         members.iter().for_each(|pid| sys::kill(*pid, libc::SIGKILL).unwrap());

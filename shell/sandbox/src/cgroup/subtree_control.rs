@@ -32,6 +32,7 @@ pub(super) fn enable(root: &Path, group: &Path) -> io::Result<()> {
     if wanted.iter().all(|name| enabled.contains(name)) {
         return Ok(());
     }
+
     // Only the machine's root cgroup lacks `cgroup.type`.
     let type_file = group.join("cgroup.type");
     if group != root || !type_file.exists() {
@@ -42,6 +43,7 @@ pub(super) fn enable(root: &Path, group: &Path) -> io::Result<()> {
         // until they are disabled again.
         write(group, '-', &enabled)?;
     }
+
     for _ in 1..MAX_PASSES {
         evacuate(group)?;
         match write(group, '+', &wanted) {
@@ -75,6 +77,7 @@ fn evacuate(group: &Path) -> io::Result<()> {
     if pids.is_empty() {
         return Ok(());
     }
+
     let init = group.join(INIT);
     fs::create_dir_all(&init).map_err(|error| named(&init, error))?;
     let file = init.join("cgroup.procs");
@@ -84,6 +87,7 @@ fn evacuate(group: &Path) -> io::Result<()> {
             result => result.map_err(|error| named(&file, error))?,
         }
     }
+
     tracing::info!(
         processes = pids.len(),
         to = %init.display(),

@@ -70,12 +70,14 @@ impl Inner {
                 shim.map(|pid| netns::path(id, pid))
             }
         };
+
         let mut state = self.lock();
         for (container, record) in containers {
-            let own = Container::new(&container, id, record);
-            state.containers.insert(container, own);
+            let adopted = Container::new(&container, id, record);
+            state.containers.insert(container, adopted);
         }
         state.users.extend(record.spec.users.map(|range| (id.to_string(), range)));
+
         // Its shim reports its version before any container can be requested.
         let ready = PodSandboxState::Ready;
         let sandbox = Sandbox { record, state: ready, netns, version: 0, shim: None };
@@ -97,20 +99,23 @@ impl Inner {
         if let Some(sandbox) = self.lock().sandboxes.get_mut(sandbox) {
             sandbox.version = version;
         }
+
         for container in running {
             self.note_start(&container.id, container.pid, container.started_at);
         }
         for (id, exit) in unsaved_exits {
             self.note_exit(id, exit);
         }
-        let gone = |id: &String| !running.iter().any(|container| container.id == *id);
-        for id in self.containers_of(sandbox).into_iter().filter(gone) {
+
+        let is_gone = |id: &String| !running.iter().any(|container| container.id == *id);
+        for id in self.containers_of(sandbox).into_iter().filter(is_gone) {
             let folder = self.sandbox_dir(sandbox).container(&id);
             // Without `exit.json`, the container may still be starting.
             if folder.exit().exists() {
                 self.note_recorded_exit(&id, &folder);
             }
         }
+
         self.lock().unreadable.remove(sandbox);
     }
 
@@ -138,6 +143,7 @@ fn read(dir: &SandboxDir) -> io::Result<Option<Records>> {
         let lost = io::Error::new(io::ErrorKind::InvalidData, "sandbox.json is missing");
         return if dir.container_ids()?.is_empty() { Ok(None) } else { Err(lost) };
     };
+
     let mut containers = Vec::new();
     for id in dir.container_ids()? {
         let folder = dir.container(&id);
@@ -190,6 +196,7 @@ mod tests {
             knarr_oci_core::generate::sandbox_spec(&config, "old", NetworkNs::Node, None).unwrap();
         state::write(&dir.record(), &SandboxRecord { version: 1, config, spec, created_at: 0 })
             .unwrap();
+
         let listener = protocol::listen(&dir.0).unwrap();
         let shim = std::thread::spawn(move || {
             poll(&mut [PollFd::new(&listener, PollFlags::IN)], None).unwrap();
@@ -199,6 +206,7 @@ mod tests {
             protocol::send(&agent, &hello, &[]).unwrap();
             (listener, agent)
         });
+
         let config = Config {
             state_dir: state_dir.path().into(),
             shim: Vec::new(),
@@ -206,6 +214,7 @@ mod tests {
             selinux: false,
         };
         let (runtime, _events) = Runtime::open(config).unwrap();
+
         let mut image = ImageConfig::default();
         image.config.volumes = BTreeMap::from([("/data".into(), Default::default())]);
         let command = vec!["x".into()];
@@ -219,6 +228,7 @@ mod tests {
             image_volumes: BTreeMap::new(),
             edits: Default::default(),
         };
+
         let id = runtime.create_container(request).unwrap();
         let record = state::read(&dir.container(&id).record()).unwrap();
         drop((runtime, shim.join().unwrap()));

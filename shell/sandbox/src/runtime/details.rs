@@ -20,6 +20,7 @@ impl Runtime {
         let dir = self.inner.container_dir(id)?;
         let spec = self.inner.lock().containers.get(id).map(|it| it.record.spec.clone());
         let mut spec = spec.ok_or_else(|| not_found("container", id))?;
+
         let existing = |path: PathBuf| path.is_dir().then(|| path.display().to_string());
         for (number, mount) in spec.mounts.iter_mut().enumerate() {
             if let Some(source) = existing(dir.volumes().join(number.to_string())) {
@@ -31,6 +32,7 @@ impl Runtime {
                 };
             }
         }
+
         spec.mounts.retain(|mount| mount.kind != MountKind::Volume);
         Ok((spec, existing(dir.0.join("upper"))))
     }
@@ -52,10 +54,12 @@ impl Inner {
     /// Copies the previous attempt's `oom.json` to a new container, because it will be removed.
     pub(super) fn inherit_oom_record(&self, sandbox: &str, name: &str, new: &ContainerDir) {
         let state = self.lock();
-        let all = state.containers.values().filter(|container| container.sandbox == sandbox);
-        let attempts = all.map(|it| &it.status).filter(|status| status.metadata.name == name);
+        let containers = state.containers.values().filter(|container| container.sandbox == sandbox);
+        let attempts =
+            containers.map(|it| &it.status).filter(|status| status.metadata.name == name);
         let previous = attempts.max_by_key(|it| it.metadata.attempt).map(|it| it.id.clone());
         drop(state);
+
         if let Some(previous) = previous {
             // Most containers have none.
             let _ = fs::copy(self.sandbox_dir(sandbox).container(&previous).oom(), new.oom());

@@ -31,11 +31,12 @@ impl Runtime {
         let spec = &mut sandbox.record.spec;
         let group = &spec.cgroup_parent;
         let hierarchies = &self.inner.hierarchies;
+
         let limit = resources.memory_limit_in_bytes;
-        if limit > 0 && hierarchies.memory_limit(group).is_none_or(|now| limit < now) {
-            let usage =
+        if limit > 0 && hierarchies.memory_limit(group).is_none_or(|current| limit < current) {
+            let (_, memory) =
                 hierarchies.usage(group).map_err(io_error("read the Pod's resource usage"))?;
-            let usage = usage.1.usage_bytes;
+            let usage = memory.usage_bytes;
             if usage >= limit.unsigned_abs() {
                 return Err(Error::Invalid(format!(
                     "cannot decrease memory limits: attempting to set pod memory limit ({limit}) \
@@ -43,6 +44,7 @@ impl Runtime {
                 )));
             }
         }
+
         hierarchies.update(group, resources).map_err(io_error("change the Pod's limits"))?;
         spec.resources = Some(updated(&spec.resources.clone().unwrap_or_default(), resources));
         state::write(&dir.record(), &sandbox.record).map_err(io_error("write sandbox.json"))
@@ -57,25 +59,32 @@ impl Inner {
         let Some(record) = state.sandboxes.get(sandbox).map(|found| &found.record) else {
             return Ok(());
         };
-        let asked = record.spec.resources.as_ref();
-        if asked.is_some_and(|limits| limits.memory_limit_in_bytes != 0) {
+        let explicit = record.spec.resources.as_ref();
+        if explicit.is_some_and(|limits| limits.memory_limit_in_bytes != 0) {
             return Ok(());
         }
-        let may_swap = asked.is_some_and(|limits| limits.memory_swap_limit_in_bytes == UNLIMITED);
+        let may_swap =
+            explicit.is_some_and(|limits| limits.memory_swap_limit_in_bytes == UNLIMITED);
         let group = record.spec.cgroup_parent.clone();
-        let own = || state.containers.values().filter(|container| container.sandbox == sandbox);
-        let is_first = own().all(|container| container.status.state == ContainerState::Created);
-        let lasting = own().filter(|container| container.status.state != ContainerState::Exited);
-        let limits = lasting.map(|one| one.record.spec.resources.memory_limit_in_bytes);
-        let together = limits.map(|limit| (limit > 0).then_some(limit)).sum::<Option<i64>>();
-        let together = together.map(|total| total.saturating_add(SHIM));
+
+        let containers =
+            || state.containers.values().filter(|container| container.sandbox == sandbox);
+        let is_first =
+            containers().all(|container| container.status.state == ContainerState::Created);
+        let live =
+            containers().filter(|container| container.status.state != ContainerState::Exited);
+        let limits = live.map(|it| it.record.spec.resources.memory_limit_in_bytes);
+        let needed = limits.map(|limit| (limit > 0).then_some(limit)).sum::<Option<i64>>();
+        let needed = needed.map(|total| total.saturating_add(SHIM));
         drop(state);
-        let limit = match (together, self.hierarchies.memory_limit(&group)) {
+
+        let limit = match (needed, self.hierarchies.memory_limit(&group)) {
             (Some(total), None) if is_first => total,
-            (Some(total), Some(now)) if total > now => total,
+            (Some(total), Some(current)) if total > current => total,
             (None, Some(_)) => UNLIMITED,
             _ => return Ok(()),
         };
+
         let resources = LinuxContainerResources {
             memory_limit_in_bytes: limit,
             memory_swap_limit_in_bytes: if may_swap { UNLIMITED } else { limit },

@@ -20,6 +20,7 @@ impl Runtime {
         if status.state != ContainerState::Created {
             return Err(Error::Invalid(format!("container {id} was already started")));
         }
+
         let ask = |()| self.inner.ask(&sandbox, &Request::Start { id: id.to_string() });
         let error = match self.inner.bound_memory(&sandbox).and_then(ask) {
             Ok(Reply::Started { pid, at }) => {
@@ -33,6 +34,7 @@ impl Runtime {
                 error
             }
         };
+
         let exit = Exit {
             started_at: 0,
             finished_at: state::now(),
@@ -48,6 +50,7 @@ impl Runtime {
         {
             tracing::warn!(container = id, %error, "failed to record a failed container start");
         }
+
         self.inner.note_exit(id, &exit);
         Err(error)
     }

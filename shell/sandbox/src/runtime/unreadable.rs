@@ -83,6 +83,7 @@ impl Inner {
             .and_then(|()| knarr_mount::unmount_below(&dir.0))
             .and_then(|()| fs::create_dir_all(&damaged))
             .and_then(|()| fs::rename(&dir.0, damaged.join(id)));
+
         let kept = damaged.join(id);
         match moved {
             Ok(()) => tracing::warn!(

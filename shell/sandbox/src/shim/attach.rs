@@ -92,6 +92,7 @@ impl Shim {
             for output in container.outputs.iter_mut().flatten() {
                 output.taps.retain(|tap| tap.client != client);
             }
+
             self.update_polling(&id, 0);
             self.update_polling(&id, 1);
         }
@@ -113,12 +114,15 @@ impl Shim {
         if output.as_ref().is_some_and(|output| output.taps.is_empty() && !output.paused) {
             return;
         }
-        let alive = |number: &u64| {
+
+        // Forget the epoll sources of taps that are gone.
+        let has_tap = |number: &u64| {
             let taps = output.iter().flat_map(|output| &output.taps);
             taps.filter_map(|tap| tap.source).any(|source| source == *number)
         };
         let source = Source::Tap { container: id.to_string(), stream };
-        sources.retain(|number, known| *known != source || alive(number));
+        sources.retain(|number, registered| *registered != source || has_tap(number));
+
         let Some(output) = output else { return };
         for tap in &mut output.taps {
             match (tap.behind.is_empty(), tap.source) {
@@ -138,11 +142,12 @@ impl Shim {
                 _ => {}
             }
         }
-        let behind = output.taps.iter().any(|tap| tap.source.is_some());
-        if behind != output.paused {
-            output.paused = behind;
+
+        let is_any_full = output.taps.iter().any(|tap| tap.source.is_some());
+        if is_any_full != output.paused {
+            output.paused = is_any_full;
             let data = epoll::EventData::new_u64(output.source);
-            let _ = match behind {
+            let _ = match is_any_full {
                 true => epoll::delete(&*epoll, output.fd()),
                 false => epoll::add(&*epoll, output.fd(), data, epoll::EventFlags::IN),
             };

@@ -115,53 +115,63 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     let process = task.process;
     die_with_the_shim(socket)?;
     sys::reset_signals();
+
     // Wait until the shim has put this process into its cgroups.
     match protocol::receive::<()>(socket) {
         Ok(Some(_)) => {}
         _ => sys::exit_now(NOT_STARTED),
     }
+
     set_oom_score(process.oom_score_adj)?;
     // Re-enable transparent huge pages, which the agent may have disabled. The call fails on a
     // kernel without them.
     let _ = sys::prctl(libc::PR_SET_THP_DISABLE, 0, 0);
     // Isolate it from the keyrings of the node and of other Pods.
     sys::join_new_keyring().doing(|| "make a keyring".into())?;
-    let labelled = process.selinux_label.as_ref().map(|label| (label, NextContext::open()));
-    let confined = process.apparmor.as_ref().map(|profile| (profile, NextProgram::open()));
+
+    let selinux = process.selinux_label.as_ref().map(|label| (label, NextContext::open()));
+    let apparmor = process.apparmor.as_ref().map(|profile| (profile, NextProgram::open()));
     let user_file = match &task.init_type {
         InitType::Standard { dir, .. } => Some(fs::File::create(dir.user())),
         InitType::Setns { .. } => None,
     };
     let single_user = knarr_mount::has_one_user().then(OwnProcess::open);
     let single_user = single_user.transpose().doing(|| "open /proc/self".into())?;
+
     enter(task)?;
-    if let Some((profile, next)) = confined {
+    if let Some((profile, next)) = apparmor {
         let applied = next.and_then(|next| next.confine(profile));
         applied.doing(|| format!("apply AppArmor profile {profile:?}"))?;
     }
-    if let Some((label, next)) = labelled {
+    if let Some((label, next)) = selinux {
         let applied = next.and_then(|next| next.set(label));
         applied.doing(|| format!("apply SELinux context {label:?}"))?;
     }
+
     let identity = identity(process, open_own)?;
     if let Some(file) = user_file {
         file.and_then(|file| record_user(file, &identity)).doing(|| "write user.json".into())?;
     }
     take_streams(socket, task, streams, node_user(task, &identity)?)?;
+
     join(task)?;
-    if let Some(own) = single_user {
+    if let Some(this_process) = single_user {
         let container = match task.init_type {
             InitType::Standard { .. } => None,
             InitType::Setns { container } => Some(container),
         };
-        own.become_user(&identity, container).doing(|| format!("become user {}", identity.uid))?;
+        this_process
+            .become_user(&identity, container)
+            .doing(|| format!("become user {}", identity.uid))?;
     }
     drop_privileges(process, &identity)?;
+
     if task.processes.is_some() {
         fork_successor(socket)?;
     }
     lead_session(process.stdio)?;
     die_with_the_shim(socket)?;
+
     if process.no_new_privs {
         load_filter(process)?;
     }
@@ -231,20 +241,21 @@ fn join(task: &Task<'_>) -> Result<(), Failure> {
 /// Forks a sibling into the joined PID namespace. The sibling continues, and this process exits.
 fn fork_successor(socket: &OwnedFd) -> Result<(), Failure> {
     sys::close_from(3, &[socket.as_fd()]);
-    let (gate, key) =
+    let (wait_end, release_end) =
         rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).doing(|| "pipe".into())?;
+
     match sys::fork_sibling().doing(|| "fork into the container".into())? {
         Some(Forked { pid, pidfd }) => {
-            let told = protocol::send(socket, &ChildMessage::Successor(pid), &[pidfd.as_fd()]);
-            if told.is_ok() {
-                let _ = rustix::io::write(&key, b"x");
+            let sent = protocol::send(socket, &ChildMessage::Successor(pid), &[pidfd.as_fd()]);
+            if sent.is_ok() {
+                let _ = rustix::io::write(&release_end, b"x");
             }
             sys::exit_now(0)
         }
         None => {
-            drop(key);
+            drop(release_end);
             // A sibling that the shim was not told about must exit.
-            match rustix::io::read(&gate, &mut [0u8; 1]) {
+            match rustix::io::read(&wait_end, &mut [0u8; 1]) {
                 Ok(1) => Ok(()),
                 _ => sys::exit_now(NOT_STARTED),
             }
@@ -294,9 +305,10 @@ fn take_streams(
     if stdio == Stdio::Terminal && task.init_type.makes_dev() {
         rootfs::mount_console(&streams[0]).doing(|| "mount /dev/console".into())?;
     }
+
     for (stream, number) in streams.iter().zip(0..) {
-        let found = rustix::fs::fstat(stream).doing(|| format!("standard stream {number}"))?;
-        let is_pipe = FileType::from_raw_mode(found.st_mode) == FileType::Fifo;
+        let stat = rustix::fs::fstat(stream).doing(|| format!("standard stream {number}"))?;
+        let is_pipe = FileType::from_raw_mode(stat.st_mode) == FileType::Fifo;
         if is_pipe || stdio == Stdio::Terminal {
             rustix::fs::fchown(stream, Some(Uid::from_raw(owner)), None)
                 .doing(|| format!("owner of standard stream {number}"))?;
@@ -313,19 +325,22 @@ fn open_terminal(socket: &OwnedFd) -> Result<[OwnedFd; 3], Failure> {
     use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, unlockpt};
     let open = || -> std::io::Result<[OwnedFd; 3]> {
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = open_own("/dev/ptmx", flags)?;
-        let found = rustix::fs::fstat(&file)?;
-        if found.st_rdev != rustix::fs::makedev(5, 2) {
+        let master = open_own("/dev/ptmx", flags)?;
+        let stat = rustix::fs::fstat(&master)?;
+        if stat.st_rdev != rustix::fs::makedev(5, 2) {
             return Err(std::io::Error::other("/dev/ptmx is not the pseudoterminal multiplexer"));
         }
-        rustix::io::ioctl_fionbio(&file, false)?;
-        grantpt(&file)?;
-        unlockpt(&file)?;
+
+        rustix::io::ioctl_fionbio(&master, false)?;
+        grantpt(&master)?;
+        unlockpt(&master)?;
+
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-        let slave = ioctl_tiocgptpeer(&file, flags)?;
-        protocol::send(socket, &ChildMessage::Terminal, &[file.as_fd()])?;
+        let slave = ioctl_tiocgptpeer(&master, flags)?;
+        protocol::send(socket, &ChildMessage::Terminal, &[master.as_fd()])?;
         Ok([slave.try_clone()?, slave.try_clone()?, slave])
     };
+
     open().doing(|| "open a terminal".into())
 }
 
@@ -375,6 +390,7 @@ fn drop_privileges(process: &Process, identity: &Identity) -> Result<(), Failure
         // user.
         load_filter(process)?;
     }
+
     // Try as root first, and again as the user for a directory that root cannot enter.
     let entered = enter_cwd(&process.cwd);
     sys::prctl(libc::PR_SET_KEEPCAPS, 1, 0).doing(|| "keep capabilities".into())?;
@@ -384,12 +400,13 @@ fn drop_privileges(process: &Process, identity: &Identity) -> Result<(), Failure
     }
     entered.or_else(|_| enter_cwd(&process.cwd))?;
     sys::prctl(libc::PR_SET_KEEPCAPS, 0, 0).doing(|| "keep capabilities".into())?;
+
     // Every user keeps the permitted set until execve, as with runc: under no_new_privs a file
     // capability applies only if it is already permitted. For a user other than root, execve then
     // clears all but the file's and the ambient capabilities.
     // Root itself may lack some capabilities on this machine.
-    let held = sys::permitted_capabilities().doing(|| "capabilities".into())?;
-    sys::set_capabilities(held & sets.permitted, held & sets.ambient)
+    let available = sys::permitted_capabilities().doing(|| "capabilities".into())?;
+    sys::set_capabilities(available & sets.permitted, available & sets.ambient)
         .doing(|| "set capabilities".into())?;
     for bit in (0..=63).filter(|bit| sets.ambient >> bit & 1 == 1) {
         sys::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_RAISE as u64, bit)
@@ -435,17 +452,19 @@ fn program(process: &Process, identity: &Identity) -> Result<Program, Failure> {
     let name = process.args.first().ok_or("no command specified")?;
     let value = |key: &str| process.env.iter().find_map(|pair| pair.strip_prefix(key));
     let path = find_program(name, value("PATH=").unwrap_or_default())?;
+
     let mut env = process.env.clone();
     if value("HOME=").is_none_or(str::is_empty) {
         env.retain(|pair| !pair.starts_with("HOME="));
         env.push(format!("HOME={}", identity.home));
     }
-    let texts = |texts: &[String]| -> Result<Vec<CString>, Failure> {
-        let made = texts.iter().map(|text| CString::new(text.as_str()));
-        made.collect::<Result<_, _>>().doing(|| "an argument has a zero byte".into())
+
+    let c_strings = |c_strings: &[String]| -> Result<Vec<CString>, Failure> {
+        let converted = c_strings.iter().map(|text| CString::new(text.as_str()));
+        converted.collect::<Result<_, _>>().doing(|| "an argument has a zero byte".into())
     };
     let path = CString::new(path).doing(|| "the path has a zero byte".into())?;
-    Ok(Program { path, args: texts(&process.args)?, env: texts(&env)? })
+    Ok(Program { path, args: c_strings(&process.args)?, env: c_strings(&env)? })
 }
 
 /// Searches `PATH` as a shell does, with runc's error messages.

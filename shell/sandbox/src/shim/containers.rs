@@ -100,6 +100,7 @@ fn pipes(stdio: Stdio) -> std::io::Result<Pipes> {
     if stdio == Stdio::Terminal {
         return Ok(pipes);
     }
+
     let (out, their_out) = pipe_with(PipeFlags::CLOEXEC)?;
     let (err, their_err) = pipe_with(PipeFlags::CLOEXEC)?;
     let their_in = if stdio == Stdio::PipesWithInput {
@@ -109,6 +110,7 @@ fn pipes(stdio: Stdio) -> std::io::Result<Pipes> {
     } else {
         sys::open_null()?
     };
+
     for end in [&out, &err] {
         rustix::io::ioctl_fionbio(end, true)?;
     }
@@ -141,6 +143,7 @@ impl Shim {
         for name in ["rootfs", "upper", "work"] {
             fs::create_dir_all(dir.0.join(name)).doing(|| format!("make {name}"))?;
         }
+
         let mut rules = spec.device_rules.clone();
         for node in spec.devices.iter().filter(|node| !node.access.is_empty()) {
             rules.push(grant(node)?);
@@ -148,12 +151,14 @@ impl Shim {
         self.hierarchies
             .create(&spec.cgroup, &spec.resources, &rules)
             .doing(|| "control group".into())?;
+
         let log = Log::open(&spec.log_path).doing(|| format!("open {}", spec.log_path))?;
         let pipes = pipes(spec.process.stdio).doing(|| "pipes".into())?;
         let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
         let processes = self.processes_of(&spec)?;
-        let own = if spec.pid == NamespaceMode::Container { sys::NEWPID } else { 0 };
-        let Some(process) = sys::fork(own | sys::NEWNS).doing(|| "fork".into())? else {
+
+        let pid_flag = if spec.pid == NamespaceMode::Container { sys::NEWPID } else { 0 };
+        let Some(process) = sys::fork(pid_flag | sys::NEWNS).doing(|| "fork".into())? else {
             let init_type =
                 InitType::Standard { dir: &dir, spec: &spec, hierarchies: &self.hierarchies };
             let users = self.users_of(&spec);
@@ -161,12 +166,14 @@ impl Shim {
             child::run(&theirs, &task, pipes.theirs);
         };
         drop((theirs, pipes.theirs));
+
         let added =
             self.hierarchies.add(&spec.cgroup, process.pid).doing(|| "control group".into());
         let setup = added.and_then(|()| self.release(ours, client, Starting::Container(id.into())));
         let setup = setup.inspect_err(|_| {
             let _ = sys::signal(process.pidfd.as_fd(), libc::SIGKILL);
         })?;
+
         let mut container = Container {
             spec,
             dir,
@@ -182,6 +189,7 @@ impl Shim {
             stopping: Vec::new(),
             kill_at: None,
         };
+
         for (stream, output) in pipes.outputs.into_iter().enumerate() {
             let source = Source::Output { container: id.into(), stream };
             container.outputs[stream] = output;
@@ -253,9 +261,10 @@ impl Shim {
         let Some(Setup { socket, in_sight, .. }) = self.setup_of(starting) else {
             return Progress::Nothing;
         };
+
         match protocol::receive_now::<ChildMessage>(socket) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Progress::Nothing,
-            Ok(Some((ChildMessage::Failed(why), _))) => self.note_failure(starting, why),
+            Ok(Some((ChildMessage::Failed(message), _))) => self.note_failure(starting, message),
             Ok(Some(_)) if *in_sight => {}
             Ok(Some((ChildMessage::Terminal, mut fds))) => self.store_terminal(starting, fds.pop()),
             Ok(Some((ChildMessage::Successor(pid), mut fds))) => {
@@ -280,7 +289,7 @@ impl Shim {
     /// Replaces a child with its successor. A pending kill carries over.
     fn replace_with_successor(&mut self, starting: &Starting, process: Forked) {
         let pid = process.pid;
-        let unwanted = match starting {
+        let must_kill = match starting {
             Starting::Container(id) => {
                 let container = self.containers.get_mut(id).expect("it was just found");
                 container.process = process;
@@ -292,7 +301,8 @@ impl Shim {
                 exec.timed_out || !self.clients.contains_key(&exec.client)
             }
         };
-        if unwanted {
+
+        if must_kill {
             let _ = sys::kill(pid, libc::SIGKILL);
         }
     }
@@ -349,9 +359,11 @@ impl Shim {
         let Some(container) = self.containers.get_mut(id) else {
             return self.send_reply(client, &Reply::NotRunning);
         };
+
         container.stopping.push(client);
         let signal = if timeout.is_zero() { libc::SIGKILL } else { signal };
         let _ = sys::signal(container.process.pidfd.as_fd(), signal);
+
         let deadline = Instant::now() + timeout;
         let sooner = container.kill_at.map_or(deadline, |old| old.min(deadline));
         container.kill_at = (!timeout.is_zero()).then_some(sooner);
@@ -391,6 +403,7 @@ impl Shim {
         let cgroup = container.spec.cgroup.clone();
         let init = container.process.pid;
         let streams: Streams = <[OwnedFd; 3]>::try_from(fds).ok();
+
         let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
         let Some(forked) = sys::fork(0).doing(|| "fork".into())? else {
             let member = container.process.pidfd.as_fd();
@@ -401,6 +414,7 @@ impl Shim {
             child::run(&theirs, &task, streams);
         };
         drop((theirs, streams));
+
         self.next_exec += 1;
         let id = self.next_exec;
         let added =
@@ -409,6 +423,7 @@ impl Shim {
         let setup = setup.inspect_err(|_| {
             let _ = sys::signal(forked.pidfd.as_fd(), libc::SIGKILL);
         })?;
+
         let exec = Exec {
             client,
             process: forked,
@@ -458,6 +473,7 @@ impl Shim {
             if self.read_child_message(source, starting) == Progress::Nothing {
                 self.end_setup(source, starting);
             }
+
             let process = match starting {
                 Starting::Container(id) => self.containers.get(id).map(|found| &found.process),
                 Starting::Exec(id) => self.execs.get(id).map(|found| &found.process),
@@ -485,11 +501,13 @@ impl Shim {
         if self.has_successor(&Starting::Container(id.to_string()), ended) {
             return;
         }
+
         let mut container = self.containers.remove(id).expect("the caller has found it");
         if container.spec.pid != NamespaceMode::Container {
             // Without its own PID namespace, its other processes outlive the first.
             let _ = self.hierarchies.kill(&container.spec.cgroup);
         }
+
         self.sources.retain(|_, source| {
             !matches!(source, Source::Output { container, .. }
                 | Source::Tap { container, .. } if container == id)
@@ -497,12 +515,14 @@ impl Shim {
         for output in container.outputs.iter_mut().filter_map(Option::take) {
             output.drain(&mut container.log);
         }
+
         let exit = self.how_it_ended(&container, ended.code);
         if let Some(oom) = self.hierarchies.oom_record(&container.spec.cgroup, exit.finished_at) {
             let _ = state::write(&container.dir.oom(), &oom);
         }
         let _ = self.hierarchies.remove(&container.spec.cgroup);
         let write_error = self.exits.save(id, &exit).err().map(|error| error.to_string());
+
         if let (Some(client), Some(message)) = (container.told_of_failure, container.failure) {
             self.send_reply(client, &Reply::StartFailed { message });
         }
@@ -522,6 +542,7 @@ impl Shim {
             reason: reason.into(),
             message: message.into(),
         };
+
         match &container.failure {
             Some(message) => exit(child::NOT_STARTED, "StartError", message),
             None if self.hierarchies.oom_kills(&container.spec.cgroup) > 0 => {
@@ -612,9 +633,11 @@ mod tests {
         let record = SandboxRecord { version: 2, config, spec, created_at: 0 };
         let dir = SandboxDir(dir.path().into());
         let mut shim = Shim::new(dir, record, Hierarchies::detect().unwrap()).unwrap();
+
         let (socket, theirs) = protocol::pair().unwrap();
         let source = shim.watch(&socket, Source::Setup(Starting::Exec(1))).unwrap();
         let pid = i32::try_from(std::process::id()).unwrap();
+
         let exec = Exec {
             client: 0,
             process: Forked { pid, pidfd: sys::pidfd_open(pid).unwrap() },
@@ -646,10 +669,12 @@ mod tests {
         let (mut shim, theirs) = with_silent_exec(&dir);
         let (done, late) = patience(theirs);
         let source = shim.execs[&1].setup.as_ref().unwrap().source;
+
         // Simulates a stale epoll event, whose message was already read while reaping another
         // child.
         shim.handle(source);
         assert!(shim.execs[&1].setup.is_some(), "it is still starting");
+
         let ended = Reaped { pid: shim.execs[&1].process.pid, code: 0 };
         shim.exec_ended(1, &ended);
         let _ = done.send(());

@@ -29,9 +29,11 @@ pub(super) fn run(hooks: &[Hook], dir: &ContainerDir, root: &Path) -> Result<(),
     if hooks.is_empty() {
         return Ok(());
     }
+
     let config = knarr_json_core::json!({"ociVersion": VERSION, "root": {"path": root}});
     std::fs::write(dir.0.join("config.json"), config.to_string())
         .doing(|| "write config.json".into())?;
+
     let id = dir.0.file_name().unwrap_or_default().to_string_lossy();
     let state = knarr_json_core::json!({"ociVersion": VERSION, "id": id, "status": "creating",
         "pid": std::process::id(), "bundle": dir.0});
@@ -49,30 +51,33 @@ fn run_one(hook: &Hook, state: &str) -> Result<(), Failure> {
     let mut command = Command::new(&hook.path);
     command.arg0(name).args(args).env_clear();
     command.envs(hook.env.iter().filter_map(|pair| pair.split_once('=')));
+
     // Use files, so that a hook that does not read, or writes a lot, cannot block.
     let mut input = memory_file().doing(|| "make a file".into())?;
     let mut errors = memory_file().doing(|| "make a file".into())?;
     input.write_all(state.as_bytes()).and_then(|()| input.rewind()).doing(|| "write".into())?;
-    let said = errors.try_clone().doing(|| "make a file".into())?;
-    command.stdin(input).stdout(Stdio::null()).stderr(said);
+    let stderr = errors.try_clone().doing(|| "make a file".into())?;
+    command.stdin(input).stdout(Stdio::null()).stderr(stderr);
+
     let mut child = command.spawn().doing(|| "start".into())?;
     if !ends_within(&child, hook.timeout.unwrap_or(TIMEOUT))? {
         let _ = child.kill();
         let _ = child.wait();
         return Err("timed out".into());
     }
+
     let status = child.wait().doing(|| "wait".into())?;
     if status.success() {
         return Ok(());
     }
-    let mut said = Vec::new();
-    let _ = errors.rewind().and_then(|()| errors.take(MAX_OUTPUT).read_to_end(&mut said));
-    Err(format!("{status}: {}", String::from_utf8_lossy(&said).trim()))
+    let mut output = Vec::new();
+    let _ = errors.rewind().and_then(|()| errors.take(MAX_OUTPUT).read_to_end(&mut output));
+    Err(format!("{status}: {}", String::from_utf8_lossy(&output).trim()))
 }
 
 fn memory_file() -> std::io::Result<File> {
-    let made = rustix::fs::memfd_create("hook", rustix::fs::MemfdFlags::CLOEXEC)?;
-    Ok(File::from(made))
+    let fd = rustix::fs::memfd_create("hook", rustix::fs::MemfdFlags::CLOEXEC)?;
+    Ok(File::from(fd))
 }
 
 fn ends_within(child: &Child, seconds: i64) -> Result<bool, Failure> {

@@ -92,6 +92,7 @@ impl Output {
             // A terminal whose other side is closed returns EIO.
             Err(_) => More::Ended,
         };
+
         if more == More::Ended {
             self.finish(log);
         }
@@ -106,6 +107,7 @@ impl Output {
             let _ = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
             fds[0].revents().contains(PollFlags::IN)
         };
+
         // Slow clients are no longer waited for, so the rest has to fit their pipes.
         self.taps.iter_mut().for_each(Tap::widen);
         while readable(&self.fd) {

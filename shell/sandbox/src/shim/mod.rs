@@ -98,13 +98,15 @@ pub fn shim_main(args: &[String]) -> ExitCode {
     // Close descriptors that the agent may have inherited.
     sys::close_from(3, &[]);
     sys::usual_umask();
+
     let started = start(SandboxDir(PathBuf::from(dir)), agent);
-    let word = match &started {
+    let outcome = match &started {
         Ok(_) => "ok",
         Err(failure) => failure.as_str(),
     };
-    let told = io::stdout().write_all(word.as_bytes()).and_then(|()| io::stdout().flush());
-    let (Ok(shim), Ok(())) = (started, told) else { return ExitCode::FAILURE };
+    let reported = io::stdout().write_all(outcome.as_bytes()).and_then(|()| io::stdout().flush());
+
+    let (Ok(shim), Ok(())) = (started, reported) else { return ExitCode::FAILURE };
     match detach_from_agent().and_then(|()| shim.run()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
@@ -127,25 +129,29 @@ fn start(dir: SandboxDir, agent: &str) -> Result<Shim, Failure> {
     if parent.to_string() != agent {
         return Err("the kubelet disconnected".into());
     }
+
     // Not dumpable, so that containers cannot inspect a child before it executes its program.
     sys::prctl(libc::PR_SET_DUMPABLE, 0, 0).doing(|| "prctl".into())?;
     sys::prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).doing(|| "prctl".into())?;
     sys::prctl(libc::PR_SET_NAME, c"knarr-shim".as_ptr() as u64, 0).doing(|| "prctl".into())?;
     rustix::process::setsid().doing(|| "new session".into())?;
     crate::apparmor::leave_own_profile();
+
     let record: SandboxRecord = state::read(&dir.record()).doing(|| "read sandbox.json".into())?;
     let hierarchies = Hierarchies::detect().doing(|| "find the cgroup hierarchy".into())?;
     let spec = &record.spec;
-    let own = i32::try_from(std::process::id()).expect("process ids are 31 bits");
+
+    let pid = i32::try_from(std::process::id()).expect("process ids are 31 bits");
     hierarchies
         .create(&spec.cgroup, &Default::default(), &spec.device_rules)
-        .and_then(|()| hierarchies.add(&spec.cgroup, own))
+        .and_then(|()| hierarchies.add(&spec.cgroup, pid))
         .doing(|| "control group".into())?;
     // Fails without CAP_SYS_RESOURCE on some machines.
     let _ = fs::write("/proc/self/oom_score_adj", "-998");
+
     let users = namespaces::enter(spec, &dir.shm())?;
-    let shared = spec.pid == NamespaceMode::Pod;
-    let init = if shared { Some(namespaces::start_init(&dir.proc())?) } else { None };
+    let shares_pids = spec.pid == NamespaceMode::Pod;
+    let init = if shares_pids { Some(namespaces::start_init(&dir.proc())?) } else { None };
     let shim = Shim::new(dir, record, hierarchies).doing(|| "start the shim".into())?;
     Ok(Shim { init, users, ..shim })
 }
@@ -171,6 +177,7 @@ impl Shim {
             next_exec: 0,
             ending: false,
         };
+
         let listener = shim.listener.try_clone()?;
         let signals = shim.signals.try_clone()?;
         shim.watch(&listener, Source::Listener)?;
@@ -199,6 +206,7 @@ impl Shim {
                 Err(rustix::io::Errno::INTR) => Vec::new(),
                 Err(error) => return Err(error.into()),
             };
+
             for id in ready {
                 self.handle(id);
             }

@@ -26,31 +26,34 @@ const SHM_SIZE: &str = "mode=1777,size=65536k";
 /// Creates or joins the sandbox's namespaces, except a shared PID namespace. Returns the Pod's user
 /// namespace, if it has one.
 pub(super) fn enter(spec: &SandboxSpec, shm: &Path) -> Result<Option<OwnedFd>, Failure> {
-    let mut fresh = 0;
+    let mut new_namespaces = 0;
     if spec.network == NetworkNs::New {
-        fresh |= libc::CLONE_NEWNET;
+        new_namespaces |= libc::CLONE_NEWNET;
     }
     if spec.ipc != NamespaceMode::Node {
-        fresh |= libc::CLONE_NEWIPC;
+        new_namespaces |= libc::CLONE_NEWIPC;
     }
     if spec.hostname.is_some() {
-        fresh |= libc::CLONE_NEWUTS;
+        new_namespaces |= libc::CLONE_NEWUTS;
     }
+
     let users = match spec.users {
-        Some(range) => Some(create_user_namespace(range, fresh)?),
-        None => sys::unshare(fresh).doing(|| "new namespaces".into()).map(|()| None)?,
+        Some(range) => Some(create_user_namespace(range, new_namespaces)?),
+        None => sys::unshare(new_namespaces).doing(|| "new namespaces".into()).map(|()| None)?,
     };
     if let NetworkNs::Path(path) = &spec.network {
         let namespace = fs::File::open(path).doing(|| format!("open {path}"))?;
         sys::setns(namespace.as_fd(), libc::CLONE_NEWNET)
             .doing(|| format!("join the network namespace {path}"))?;
     }
+
     if spec.ipc != NamespaceMode::Node {
         mount_shm(shm, spec)?;
     }
     if let Some(name) = &spec.hostname {
         rustix::system::sethostname(name.as_bytes()).doing(|| format!("host name {name}"))?;
     }
+
     for (path, value) in &spec.sysctls {
         set_sysctl(path, &within_mapped_ids(path, value))
             .doing(|| format!("sysctl {}", path.replace('/', ".")))?;
@@ -72,13 +75,14 @@ fn create_time_namespace(TimeOffsets { monotonic, boottime }: TimeOffsets) -> st
 /// Creates a user namespace for a range of host IDs, and the `others` namespaces owned by it, so
 /// that its root user administers them. This process joins only the `others`.
 fn create_user_namespace(range: IdRange, others: i32) -> Result<OwnedFd, Failure> {
-    let doing = || "new user namespace".to_string();
+    let context = || "new user namespace".to_string();
     let flags = u64::try_from(others | libc::CLONE_NEWUSER).expect("flags are not negative");
-    let Some(holder) = sys::fork(flags).doing(doing)? else {
+    let Some(holder) = sys::fork(flags).doing(context)? else {
         let _ = sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0);
         sys::wait_for_ever()
     };
-    let joined = || -> std::io::Result<OwnedFd> {
+
+    let map_and_join = || -> std::io::Result<OwnedFd> {
         let IdRange { first, length } = range;
         for map in ["uid_map", "gid_map"] {
             fs::write(format!("/proc/{}/{map}", holder.pid), format!("0 {first} {length}"))?;
@@ -87,7 +91,8 @@ fn create_user_namespace(range: IdRange, others: i32) -> Result<OwnedFd, Failure
         sys::setns(holder.pidfd.as_fd(), others)?;
         Ok(users.into())
     };
-    let users = joined().doing(doing);
+    let users = map_and_join().doing(context);
+
     let _ = sys::signal(holder.pidfd.as_fd(), libc::SIGKILL);
     let _ = rustix::process::waitpid(
         rustix::process::Pid::from_raw(holder.pid),
@@ -126,9 +131,9 @@ fn within_mapped_ids(path: &str, value: &str) -> String {
 /// Writes a sysctl. The target must be a procfs file below /proc/sys.
 fn set_sysctl(path: &str, value: &str) -> std::io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let all = rustix::fs::open("/proc/sys", flags, Mode::empty())?;
+    let proc_sys = rustix::fs::open("/proc/sys", flags, Mode::empty())?;
     let limit = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let file = beneath::resolve(&all, path, OFlags::WRONLY | OFlags::CLOEXEC, limit)?;
+    let file = beneath::resolve(&proc_sys, path, OFlags::WRONLY | OFlags::CLOEXEC, limit)?;
     if !rootfs::is_on_proc(&file)? {
         return Err(std::io::Error::other("not a sysctl"));
     }
@@ -142,20 +147,23 @@ fn set_sysctl(path: &str, value: &str) -> std::io::Result<()> {
 pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
     fs::create_dir_all(proc).doing(|| "make proc".into())?;
     let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
+
     if let Some(forked) = sys::fork(sys::NEWPID).doing(|| "new PID namespace".into())? {
         drop(theirs);
         // The child closes its end of the socket when it is ready.
         return match protocol::receive::<Failure>(&ours) {
             Ok(None) => Ok(forked),
-            Ok(Some((why, _))) => Err(why),
+            Ok(Some((failure, _))) => Err(failure),
             Err(error) => Err(format!("first process: {error}")),
         };
     }
+
     let _ = sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0);
     sys::reset_signals();
     sys::close_from(0, &[theirs.as_fd()]);
-    if let Err(why) = rootfs::enter_empty_root(proc).and_then(|()| drop_all_privileges()) {
-        let _ = protocol::send(&theirs, &why, &[]);
+
+    if let Err(failure) = rootfs::enter_empty_root(proc).and_then(|()| drop_all_privileges()) {
+        let _ = protocol::send(&theirs, &failure, &[]);
         sys::exit_now(1);
     }
     drop(theirs);

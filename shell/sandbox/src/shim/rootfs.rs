@@ -68,15 +68,17 @@ pub(super) fn enter(
         MountKind::Fs { fs_type, .. } => fs_type == "proc",
         _ => false,
     };
-    if let Some(at) = spec.mounts.iter().position(|mount| is_proc(&mount.kind)) {
-        sources[at] = proc;
+    if let Some(index) = spec.mounts.iter().position(|mount| is_proc(&mount.kind)) {
+        sources[index] = proc;
     }
+
     let groups = hierarchies.view(spec);
     if matches!(groups, CgroupView::Namespace) {
         sys::unshare(libc::CLONE_NEWCGROUP).doing(|| "cgroup namespace".into())?;
     }
     let host_devices = if spec.all_host_devices { devices::host_devices() } else { Vec::new() };
     let null = null_device()?;
+
     make_private()?;
     let point = dir.0.join("rootfs");
     let label = spec.mount_label.as_deref();
@@ -87,6 +89,7 @@ pub(super) fn enter(
             *source = Some(open_image(&point, rootfs, sub_path, users, label)?);
         }
     }
+
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let container = dir;
     let dir = rustix::fs::open(&point, flags, Mode::empty()).doing(|| "open the root".into())?;
@@ -95,29 +98,36 @@ pub(super) fn enter(
         let volume = container.volumes().join(number.to_string());
         root.mount(mount, source, &groups, &volume).doing(|| format!("mount {}", mount.target))?;
     }
-    let named = spec.devices.iter().map(HostDevice::of).collect::<Result<Vec<_>, _>>()?;
-    let all = host_devices.iter().map(|(node, host)| (node, host));
-    for device in spec.devices.iter().zip(&named).chain(all) {
+
+    let requested = spec.devices.iter().map(HostDevice::of).collect::<Result<Vec<_>, _>>()?;
+    let shared = host_devices.iter().map(|(node, host)| (node, host));
+    for device in spec.devices.iter().zip(&requested).chain(shared) {
         let user = || child::identity(&spec.process, |path, flags| root.open(path, flags));
         root.device(device, user, users.map(|users| users.range))?;
     }
     root.links();
     // If it cannot be created, the chdir reports why.
     let _ = root.make_dir(&spec.process.cwd);
+
     sys::usual_umask();
     hooks::run(&spec.hooks, container, &point)?;
     sys::clear_umask();
+
     spec.masked_paths.iter().try_for_each(|path| root.mask(path, &null))?;
     spec.readonly_paths.iter().try_for_each(|path| root.make_read_only(path))?;
     root.pivot()?;
     if spec.readonly_rootfs {
-        let top = rustix::fs::open("/", flags, Mode::empty()).doing(|| "open /".into())?;
-        let readonly = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
-        sys::mount_setattr(top.as_fd(), readonly, 0, Recursion::Top)
-            .doing(|| "make / read-only".into())?;
+        make_root_read_only()?;
     }
     sys::usual_umask();
     Ok(())
+}
+
+fn make_root_read_only() -> Result<(), Failure> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let top = rustix::fs::open("/", flags, Mode::empty()).doing(|| "open /".into())?;
+    let readonly = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
+    sys::mount_setattr(top.as_fd(), readonly, 0, Recursion::Top).doing(|| "make / read-only".into())
 }
 
 /// From here on, no mount propagates out of this namespace.
@@ -146,9 +156,11 @@ pub(super) fn enter_empty_root(proc: &Path) -> Result<(), Failure> {
         let point = rustix::fs::open(proc, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         attach(fs, &point)
     };
+
     let processes =
         new_fs("proc", "", None, MountAttrFlags::empty()).doing(|| "new proc".into())?;
     mount(&processes).doing(|| "mount proc".into())?;
+
     sys::unshare(libc::CLONE_NEWNS).doing(|| "own mounts".into())?;
     make_private()?;
     let dir = new_fs("tmpfs", "nr_inodes=1", None, MountAttrFlags::MOUNT_ATTR_RDONLY)
@@ -159,24 +171,25 @@ pub(super) fn enter_empty_root(proc: &Path) -> Result<(), Failure> {
 
 /// A detached procfs mount of an existing PID namespace: the Pod's, or else the target container's.
 pub(super) fn proc_of(processes: &Processes<'_>) -> Result<OwnedFd, Failure> {
-    let found = match &processes.proc {
+    let tree = match &processes.proc {
         Some(dir) => clone_tree(CWD, &dir.to_string_lossy()).doing(|| "open proc".into())?,
         None => {
-            let own = fs::File::open("/proc/self/ns/mnt").doing(|| "own mounts".into())?;
+            let original = fs::File::open("/proc/self/ns/mnt").doing(|| "own mounts".into())?;
             let join = |fd: BorrowedFd<'_>| {
                 sys::setns(fd, libc::CLONE_NEWNS).doing(|| "join mounts".into())
             };
             join(processes.member)?;
-            let found = clone_tree(CWD, "/proc");
-            join(own.as_fd())?;
-            found.doing(|| "open proc".into())?
+            let tree = clone_tree(CWD, "/proc");
+            join(original.as_fd())?;
+            tree.doing(|| "open proc".into())?
         }
     };
+
     // A clone joins its source's peer group: this container's masks would appear on the node, and
     // in every later clone.
-    sys::mount_setattr(found.as_fd(), 0, libc::MS_PRIVATE, Recursion::Tree)
+    sys::mount_setattr(tree.as_fd(), 0, libc::MS_PRIVATE, Recursion::Tree)
         .doing(|| "make proc private".into())?;
-    if is_on_proc(&found).doing(|| "open proc".into())? { Ok(found) } else { Err("no proc".into()) }
+    if is_on_proc(&tree).doing(|| "open proc".into())? { Ok(tree) } else { Err("no proc".into()) }
 }
 
 /// Whether a file is on a procfs.
@@ -196,11 +209,12 @@ fn open_source(
     let MountKind::Bind { source, sub_path, propagation, .. } = &mount.kind else {
         return Ok(None);
     };
+
     let tree = if sub_path.is_empty() {
         if fs::metadata(source).is_err() {
             // The umask is 0 here.
-            let made = fs::DirBuilder::new().recursive(true).mode(0o755).create(source);
-            made.doing(|| format!("make {source}"))?;
+            let created = fs::DirBuilder::new().recursive(true).mode(0o755).create(source);
+            created.doing(|| format!("make {source}"))?;
         }
         clone_tree(CWD, source)
     } else {
@@ -209,6 +223,7 @@ fn open_source(
     let tree = tree.doing(|| format!("open {source}"))?;
     map_ids(&tree, users.filter(|_| Path::new(source) != shm))
         .doing(|| format!("map the users of {source}"))?;
+
     let propagation = match propagation {
         MountPropagation::Private => libc::MS_PRIVATE,
         MountPropagation::HostToContainer => libc::MS_SLAVE,
@@ -246,6 +261,7 @@ fn mount_overlay(
         let root = Some(range.first);
         std::os::unix::fs::chown(&upper, root, root).doing(|| "chown the root".into())?;
     }
+
     let layers = own_layers(&dir.0.join("layer"), rootfs, users)?;
     let overlay = Overlay { lower: &layers, writable: Some(&dir.0), label };
     overlay.mount(point).doing(|| "mount the overlay".into())
@@ -266,7 +282,8 @@ fn open_image(
         fs::create_dir_all(&empty).doing(|| "make a layer".into())?;
         layers.push(empty.to_string_lossy().into_owned());
     }
-    let whole = match layers.as_slice() {
+
+    let image_root = match layers.as_slice() {
         // overlayfs refuses a single lower layer without an upper one.
         [only] => Path::new(only),
         layers => {
@@ -276,9 +293,10 @@ fn open_image(
             point
         }
     };
+
     let tree = match sub_path {
-        "" => clone_tree(CWD, &whole.to_string_lossy()),
-        part => beneath::open(whole, part).and_then(|place| clone_tree(place.as_fd(), "")),
+        "" => clone_tree(CWD, &image_root.to_string_lossy()),
+        part => beneath::open(image_root, part).and_then(|place| clone_tree(place.as_fd(), "")),
     };
     tree.doing(|| format!("open {sub_path:?} of an image"))
 }
@@ -291,12 +309,14 @@ fn own_layers(
     users: Option<Users<'_>>,
 ) -> Result<Vec<String>, Failure> {
     let Some(users) = users else { return Ok(rootfs.lower.clone()) };
+
     let mut layers = Vec::new();
     for (number, layer) in rootfs.lower.iter().enumerate() {
         let point = points.with_extension(number.to_string());
         fs::create_dir_all(&point).doing(|| "make a layer".into())?;
         let tree = clone_tree(CWD, layer).doing(|| format!("open {layer}"))?;
         map_ids(&tree, Some(users)).doing(|| format!("map the users of {layer}"))?;
+
         let target = rustix::fs::open(&point, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
         target.and_then(|target| attach(&tree, &target)).doing(|| "mount a layer".into())?;
         layers.push(point.to_string_lossy().into_owned());
@@ -326,6 +346,7 @@ fn new_fs(
     let fs = m::fsopen(fs_type, FsOpenFlags::FSOPEN_CLOEXEC)?;
     let source = if fs_type == "cgroup2" { "cgroup" } else { fs_type };
     m::fsconfig_set_string(fs.as_fd(), "source", source)?;
+
     for option in data.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
             Some((key, value)) => m::fsconfig_set_string(fs.as_fd(), key, value)?,
@@ -335,6 +356,7 @@ fn new_fs(
     if let Some(label) = label {
         m::fsconfig_set_string(fs.as_fd(), "context", label)?;
     }
+
     m::fsconfig_create(fs.as_fd())?;
     m::fsmount(fs, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
 }
@@ -365,6 +387,7 @@ impl Root<'_> {
     ) -> Result<OwnedFd, Errno> {
         let label = self.label.filter(|_| ["tmpfs", "devpts"].contains(&fs_type));
         let fs = new_fs(fs_type, data, label, attributes)?;
+
         if let Some(label) = self.label.filter(|_| fs_type == "mqueue") {
             let flags = XattrFlags::empty();
             // An O_PATH descriptor needs its /proc path for setxattr.
@@ -372,7 +395,7 @@ impl Root<'_> {
             match rustix::fs::setxattr(root, c"security.selinux", label.as_bytes(), flags) {
                 // The policy gives this file system a single context.
                 Err(Errno::OPNOTSUPP) => {}
-                done => done?,
+                result => result?,
             }
         }
         Ok(fs)
@@ -414,6 +437,7 @@ impl Root<'_> {
     ) -> Result<(), Failure> {
         let attributes = attributes(&mount.flags);
         let path = &mount.target;
+
         match (&mount.kind, source) {
             (MountKind::Bind { recursive_read_only, .. }, Some(tree)) => {
                 let depth = if *recursive_read_only { Recursion::Tree } else { Recursion::Top };
@@ -488,10 +512,12 @@ impl Root<'_> {
         let stat = rustix::fs::statx(tree, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE)?;
         let is_dir = FileType::from_raw_mode(stat.stx_mode.into()) == FileType::Directory;
         let target = if is_dir { self.make_dir(path)? } else { self.make_file(path)? };
+
         if self.is_in_own_proc(&target)? && !IN_PROC.contains(&path) {
             let text = format!("{path:?} cannot be mounted because it is inside /proc");
             return Err(std::io::Error::other(text));
         }
+
         if !attributes.is_empty() {
             sys::mount_setattr(tree.as_fd(), u64::from(attributes.bits()), 0, depth)?;
         }
@@ -526,10 +552,12 @@ impl Root<'_> {
             }
             CgroupView::V1(groups) => groups,
         };
+
         let fs = self
             .new_fs("tmpfs", "mode=755", attributes - MountAttrFlags::MOUNT_ATTR_RDONLY)
             .doing(|| "new tmpfs".into())?;
         self.attach(&fs, &target).doing(|| "attach".into())?;
+
         for (name, dir) in groups {
             let tree = clone_tree(CWD, &dir.to_string_lossy()).doing(|| format!("open {name}"))?;
             self.bind(&format!("{path}/{name}"), &tree, attributes, Recursion::Top)
@@ -540,6 +568,7 @@ impl Root<'_> {
                     .doing(|| format!("link {controller}"))?;
             }
         }
+
         sys::mount_setattr(fs.as_fd(), u64::from(attributes.bits()), 0, Recursion::Top)
             .doing(|| "attributes".into())
     }
@@ -581,6 +610,7 @@ impl Root<'_> {
             clone_tree(null.as_fd(), "")
         };
         let cover = cover.doing(|| format!("mask {path}"))?;
+
         // Read-only, or a chmod would change the node's device.
         let readonly = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
         sys::mount_setattr(cover.as_fd(), readonly, 0, Recursion::Tree)
@@ -649,6 +679,7 @@ mod tests {
         let [top, group] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         fs::write(group.path().join("cpu.shares"), "").unwrap();
         let view = CgroupView::V1(vec![("cpu,cpuacct".into(), group.path().into())]);
+
         let in_own_namespace = || {
             sys::unshare(libc::CLONE_NEWNS).unwrap();
             make_private().unwrap();
@@ -659,6 +690,7 @@ mod tests {
                 assert!(top.path().join("cgroup").join(name).join("cpu.shares").exists(), "{name}");
             }
         };
+
         std::thread::scope(|scope| scope.spawn(in_own_namespace).join().unwrap());
     }
 }

@@ -33,6 +33,7 @@ impl OwnProcess {
         if let Some(container) = container {
             return sys::setns(container, libc::CLONE_NEWUSER);
         }
+
         sys::unshare(libc::CLONE_NEWUSER)?;
         for (map, id) in [("uid_map", identity.uid), ("gid_map", identity.gid)] {
             let flags = OFlags::WRONLY | OFlags::CLOEXEC;

@@ -36,6 +36,7 @@ impl HostDevice {
             let mode = Mode::from_raw_mode(node.mode);
             return Ok(Self { kind: FileType::CharacterDevice, number, mode, uid: 0, gid: 0 });
         }
+
         let stat = rustix::fs::stat(node.host_path.as_str()).doing(|| node.host_path.clone())?;
         Ok(Self {
             kind: FileType::from_raw_mode(stat.st_mode),
@@ -57,17 +58,18 @@ pub(super) fn host_devices() -> Vec<(DeviceNode, HostDevice)> {
         .collect()
 }
 
-fn collect(dir: &Path, found: &mut Vec<DeviceNode>) {
+fn collect(dir: &Path, devices: &mut Vec<DeviceNode>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path().to_string_lossy().into_owned();
         let Ok(kind) = entry.file_type() else { continue };
         if NOT_SHARED.contains(&path.as_str()) {
             continue;
         }
+
         if kind.is_dir() {
-            collect(&entry.path(), found);
+            collect(&entry.path(), devices);
         } else if kind.is_char_device() || kind.is_block_device() {
-            found.push(DeviceNode {
+            devices.push(DeviceNode {
                 host_path: path.clone(),
                 path,
                 access: "rwm".into(),
@@ -92,25 +94,30 @@ impl Root<'_> {
         if knarr_mount::UserNamespace::current().is_some() {
             return self.bind_device(node).doing(|| format!("bind {}", node.path));
         }
+
         let (uid, gid) = match node.cdi {
             Some(cdi) => cdi.owner((host.uid, host.gid), user()?.uid),
             None => (host.uid, host.gid),
         };
         let mode = node.cdi.and_then(|cdi| cdi.file_mode);
         let mode = mode.map_or(host.mode, |mode| Mode::from_raw_mode(mode & 0o777));
+
         // An id that the namespace does not map becomes the container's root.
-        let outside = |id| ids.map_or(id, |ids| ids.first + if id < ids.length { id } else { 0 });
-        let uid = Uid::from_raw(outside(uid));
-        let gid = Gid::from_raw(outside(gid));
+        let to_host_id =
+            |id| ids.map_or(id, |ids| ids.first + if id < ids.length { id } else { 0 });
+        let uid = Uid::from_raw(to_host_id(uid));
+        let gid = Gid::from_raw(to_host_id(gid));
+
         let (parent, name) = split(&node.path);
         let parent = self.make_dir(parent).doing(|| node.path.clone())?;
-        let made = match rustix::fs::mknodat(&parent, name, host.kind, mode, host.number) {
+        let created = match rustix::fs::mknodat(&parent, name, host.kind, mode, host.number) {
             // The user may have mounted something over /dev.
             Err(Errno::EXIST) => return Ok(()),
-            made => made,
+            created => created,
         };
         let flags = AtFlags::SYMLINK_NOFOLLOW;
-        made.and_then(|()| rustix::fs::chownat(&parent, name, Some(uid), Some(gid), flags))
+        created
+            .and_then(|()| rustix::fs::chownat(&parent, name, Some(uid), Some(gid), flags))
             .doing(|| format!("make {}", node.path))
     }
 

@@ -57,12 +57,14 @@ impl Root<'_> {
             Err(Errno::NOENT) => return Ok(Some((parent_path.to_owned(), Kind::Directory))),
             opened => opened?,
         };
+
         if let Ok(target) = rustix::fs::readlinkat(&parent, name, Vec::new()) {
             let target = target.into_string().map_err(|_| Errno::ILSEQ)?;
             let is_absolute = target.starts_with('/');
             let target = if is_absolute { target } else { format!("{parent_path}/{target}") };
             return Ok(Some((target, kind)));
         }
+
         let created = match kind {
             Kind::Directory => rustix::fs::mkdirat(&parent, name, Mode::from_raw_mode(0o755)),
             Kind::File => {

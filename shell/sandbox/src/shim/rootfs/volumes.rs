@@ -30,23 +30,26 @@ impl Root<'_> {
     /// (/proc, /dev/shm, another volume) stays as it is.
     pub(super) fn volume(&self, path: &str, host_dir: &Path) -> Result<(), Failure> {
         let target = self.make_dir(path).doing(|| "target".into())?;
-        let found = rustix::fs::fstat(&target).doing(|| "target".into())?;
-        if found.st_dev != rustix::fs::fstat(&self.dir).doing(|| "root".into())?.st_dev {
+        let stat = rustix::fs::fstat(&target).doing(|| "target".into())?;
+        if stat.st_dev != rustix::fs::fstat(&self.dir).doing(|| "root".into())?.st_dev {
             return Ok(());
         }
+
         self.check_target(&target).doing(|| "attach".into())?;
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_EMPTY_PATH;
         let mut tree = rustix::mount::open_tree(&target, "", flags).doing(|| "bind".into())?;
+
         let parent = host_dir.parent().expect("it is in the container's directory");
         let copies = fs::read_dir(parent).map_or(0, Iterator::count);
-        if FileType::from_raw_mode(found.st_mode) == FileType::Directory && copies < MAX_COPIES {
+        if FileType::from_raw_mode(stat.st_mode) == FileType::Directory && copies < MAX_COPIES {
             let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(parent);
             let copied = created.and_then(|()| self.populate(&tree, host_dir));
             copied.doing(|| "copy the image's content".into())?;
             tree = clone_tree(CWD, &host_dir.to_string_lossy()).doing(|| "bind".into())?;
         }
+
         self.attach(&tree, &target).doing(|| "attach".into())
     }
 
@@ -61,12 +64,14 @@ fn copy_tree(source: &Path, destination: &Path) -> io::Result<()> {
     let mut pending = vec![(source.to_owned(), destination.to_owned())];
     let mut directories = Vec::new();
     let mut hard_links: HashMap<(u64, u64), PathBuf> = HashMap::new();
+
     while let Some((from, to)) = pending.pop() {
         let meta = match fs::symlink_metadata(&from) {
             // overlayfs lists the whiteouts of a directory that only one layer has.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             meta => meta?,
         };
+
         if meta.is_dir() {
             fs::create_dir(&to)?;
             for entry in fs::read_dir(&from)? {
@@ -83,6 +88,7 @@ fn copy_tree(source: &Path, destination: &Path) -> io::Result<()> {
             }
         }
     }
+
     // Last, because a new entry changes a directory's times and inherits its default ACL.
     directories.iter().try_for_each(|(from, to, meta)| copy_metadata(from, to, meta))
 }
