@@ -174,14 +174,16 @@ impl Cni {
         verb: Verb,
         input: &Value,
     ) -> Result<(), CniError> {
-        let failed = |why| CniError::Plugin(plugin.description(), verb, why);
+        let failed = |cause| CniError::Plugin(plugin.description(), verb, cause);
         let dirs: Vec<_> = self.bin_dirs().collect();
         let input = input.to_string();
+
         let program = find(&plugin.kind, &dirs).map_err(failed)?;
         let program = (&*program, &*plugin.kind);
         let environment = verb.environment(&self.search_path(&dirs));
-        let said = program::run(program, environment, input.as_bytes(), BRIEF_PATIENCE);
-        said.await.map(drop).map_err(failed)
+
+        let output = program::run(program, environment, input.as_bytes(), BRIEF_PATIENCE);
+        output.await.map(drop).map_err(failed)
     }
 
     /// Attaches a Pod to a network and returns its addresses; the primary network must assign at
@@ -203,40 +205,43 @@ impl Cni {
     pub fn begin(&self, list: List, wanted: Wanted) -> Result<Attachment, CniError> {
         let bin_dirs: Vec<String> = self.bin_dirs().collect();
         for plugin in &list.plugins {
-            let missing = |why| CniError::Plugin(plugin.description(), Verb::Add, why);
+            let missing = |cause| CniError::Plugin(plugin.description(), Verb::Add, cause);
             for program in plugin.programs() {
                 find(program, &bin_dirs).map_err(missing)?;
             }
         }
-        let of = &wanted.network;
-        let is_stuck = |known: &&Attachment| known.wanted.network == *of && is_lost(known);
-        if !of.is_empty() && self.records().all().filter(is_stuck).count() >= MAX_STUCK {
+
+        let network = &wanted.network;
+        let is_stuck = |it: &&Attachment| it.wanted.network == *network && is_lost(it);
+        if !network.is_empty() && self.records().all().filter(is_stuck).count() >= MAX_STUCK {
             return Err(CniError::Stuck(wanted.network));
         }
+
         let netns_inode = inode(&wanted.netns);
-        let begun = Attachment { list, wanted, bin_dirs, netns_inode, result: None };
-        self.records().put(&begun)?;
-        Ok(begun)
+        let attachment = Attachment { list, wanted, bin_dirs, netns_inode, result: None };
+        self.records().put(&attachment)?;
+        Ok(attachment)
     }
 
     /// Creates an attachment that was recorded; returns the same as [`Self::connect`].
     ///
     /// # Errors
     /// The first plugin that failed.
-    pub async fn complete(&self, mut doing: Attachment) -> Result<Vec<IpAddr>, CniError> {
-        for plugin in doing.list.plugins.clone() {
-            let said = self.call(&doing, &plugin, Verb::Add).await?;
-            let result = result(&doing.list.version, &said).map_err(|refused| {
+    pub async fn complete(&self, mut attachment: Attachment) -> Result<Vec<IpAddr>, CniError> {
+        for plugin in attachment.list.plugins.clone() {
+            let output = self.call(&attachment, &plugin, Verb::Add).await?;
+            let result = result(&attachment.list.version, &output).map_err(|refused| {
                 CniError::Plugin(plugin.description(), Verb::Add, refused.to_string())
             })?;
-            doing.result = Some(result);
+            attachment.result = Some(result);
         }
-        let given = given(&doing);
-        if given.is_empty() && doing.wanted.network.is_empty() {
-            return Err(CniError::NoAddress(doing.list.name));
+
+        let ips = given(&attachment);
+        if ips.is_empty() && attachment.wanted.network.is_empty() {
+            return Err(CniError::NoAddress(attachment.list.name));
         }
-        self.records().put(&doing)?;
-        Ok(given)
+        self.records().put(&attachment)?;
+        Ok(ips)
     }
 
     /// Runs the recorded plugins that are chained to the built-in network, once that has connected
@@ -258,32 +263,36 @@ impl Cni {
     /// # Errors
     /// The first plugin that failed; the attachment stays recorded.
     pub async fn disconnect(&self, sandbox: &str) -> Result<(), CniError> {
-        let all: Vec<Attachment> = self.records().of(sandbox).cloned().collect();
-        for done in all.into_iter().rev() {
-            self.undo(done).await?;
+        let attachments: Vec<Attachment> = self.records().of(sandbox).cloned().collect();
+        for attachment in attachments.into_iter().rev() {
+            self.undo(attachment).await?;
         }
         Ok(())
     }
 
-    async fn undo(&self, mut done: Attachment) -> Result<(), CniError> {
-        if is_lost(&done) {
-            done.wanted.netns.clear();
+    async fn undo(&self, mut attachment: Attachment) -> Result<(), CniError> {
+        if is_lost(&attachment) {
+            attachment.wanted.netns.clear();
         }
         for dir in self.bin_dirs() {
-            if !done.bin_dirs.contains(&dir) {
-                done.bin_dirs.push(dir);
+            if !attachment.bin_dirs.contains(&dir) {
+                attachment.bin_dirs.push(dir);
             }
         }
-        for plugin in done.list.plugins.iter().rev() {
+
+        for plugin in attachment.list.plugins.iter().rev() {
             // Uninstalling a service mesh removes its plugin, but its Pods must still be able to
             // terminate.
-            if let (true, Err(why)) = (done.list.is_chained, find(&plugin.kind, &done.bin_dirs)) {
+            if let (true, Err(why)) =
+                (attachment.list.is_chained, find(&plugin.kind, &attachment.bin_dirs))
+            {
                 tracing::warn!(why, "skipping DEL of a chained CNI plugin");
                 continue;
             }
-            self.call(&done, plugin, Verb::Del).await?;
+            self.call(&attachment, plugin, Verb::Del).await?;
         }
-        self.records().remove(&done.wanted)
+
+        self.records().remove(&attachment.wanted)
     }
 
     async fn call(
@@ -323,15 +332,16 @@ impl Cni {
     /// other Pods.
     pub fn status(&self, sandbox: &str) -> Vec<Value> {
         let records = self.records();
-        if records.of(sandbox).all(|known| known.wanted.network.is_empty()) {
+        if records.of(sandbox).all(|attachment| attachment.wanted.network.is_empty()) {
             return Vec::new();
         }
-        let told = records.of(sandbox).filter_map(|known| {
-            let Wanted { network, interface, .. } = &known.wanted;
-            let name = if network.is_empty() { &known.list.name } else { network };
-            Some(status(name, interface, known.result.as_ref()?))
+
+        let statuses = records.of(sandbox).filter_map(|attachment| {
+            let Wanted { network, interface, .. } = &attachment.wanted;
+            let name = if network.is_empty() { &attachment.list.name } else { network };
+            Some(status(name, interface, attachment.result.as_ref()?))
         });
-        told.collect()
+        statuses.collect()
     }
 
     /// The sandboxes with an attachment, complete or not.
@@ -350,9 +360,9 @@ impl Cni {
 /// A plugin's program: an installed one, or else this binary if it is built in.
 fn find(kind: &str, dirs: &[String]) -> Result<PathBuf, String> {
     let mut paths = dirs.iter().map(|dir| Path::new(dir).join(kind));
-    let own = || knarr_cni_plugins::find(kind.as_ref()).map(|_| PathBuf::from(OWN));
+    let built_in = || knarr_cni_plugins::find(kind.as_ref()).map(|_| PathBuf::from(OWN));
     let missing = || format!("failed to find plugin {kind:?} in path [{}]", dirs.join(" "));
-    paths.find(|path| path.is_file()).or_else(own).ok_or_else(missing)
+    paths.find(|path| path.is_file()).or_else(built_in).ok_or_else(missing)
 }
 
 fn given(known: &Attachment) -> Vec<IpAddr> {

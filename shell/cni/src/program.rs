@@ -15,15 +15,16 @@ pub(crate) async fn run(
     (program, name): (&Path, &str),
     environment: Vec<(&'static str, String)>,
     input: &[u8],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Vec<u8>, String> {
     let mut command = Command::new(program);
     command.arg0(name);
     command.env_clear().env("PATH", PATH).envs(environment).current_dir("/");
-    let ended = knarr_os::exec::run(command, input, patience).await;
-    let ended = ended.map_err(|error| error.to_string())?;
-    match ended.status.success() {
-        true => Ok(ended.stdout),
-        false => Err(failure(&ended.stdout, &ended.stderr, &ended.status.to_string())),
+
+    let output = knarr_os::exec::run(command, input, timeout).await;
+    let output = output.map_err(|error| error.to_string())?;
+    match output.status.success() {
+        true => Ok(output.stdout),
+        false => Err(failure(&output.stdout, &output.stderr, &output.status.to_string())),
     }
 }

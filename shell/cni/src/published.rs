@@ -128,6 +128,7 @@ pub fn unpublish(state_dir: &Path) -> Result<(), CniError> {
     let Some((conf_dir, created)) = read_record(state_dir)? else { return Ok(()) };
     let published = Published { conf_dir: &conf_dir, state_dir };
     let file = published.file();
+
     for file in [file.with_added_extension("next"), published.disabled(), file] {
         if is_ours(&file)? {
             fs::remove_file(&file).map_err(at(&file))?;
@@ -137,6 +138,7 @@ pub fn unpublish(state_dir: &Path) -> Result<(), CniError> {
         // Another program may have files there by now.
         let _ = fs::remove_dir(dir);
     }
+
     let path = record_path(state_dir);
     fs::remove_file(&path).map_err(at(&path))
 }

@@ -30,27 +30,29 @@ fn key(wanted: &Wanted) -> String {
 
 impl Records {
     pub(crate) fn open(dir: &Path) -> Result<Self, CniError> {
-        let at = |path: &Path| {
+        let failed_at = |path: &Path| {
             let path = path.to_owned();
             move |error| CniError::Record(path, error)
         };
-        fs::create_dir_all(dir).map_err(at(dir))?;
+
+        fs::create_dir_all(dir).map_err(failed_at(dir))?;
         let mut known = BTreeMap::new();
-        for entry in fs::read_dir(dir).map_err(at(dir))? {
-            let path = entry.map_err(at(dir))?.path();
+        for entry in fs::read_dir(dir).map_err(failed_at(dir))? {
+            let path = entry.map_err(failed_at(dir))?.path();
             // Other files are left from interrupted writes.
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if name.ends_with(".json") && !name.starts_with('.') {
-                let content = fs::read(&path).map_err(at(&path))?;
+                let content = fs::read(&path).map_err(failed_at(&path))?;
                 if content.is_empty() {
                     tracing::warn!(file = %path.display(), "ignoring an empty CNI record");
                     continue;
                 }
-                let read = serde_json::from_slice(&content).map_err(|error| {
+
+                let attachment = serde_json::from_slice(&content).map_err(|error| {
                     io::Error::other(format!("{error}; if its Pod is gone, delete this record"))
                 });
-                let read: Attachment = read.map_err(at(&path))?;
-                known.insert(key(&read.wanted), read);
+                let attachment: Attachment = attachment.map_err(failed_at(&path))?;
+                known.insert(key(&attachment.wanted), attachment);
             }
         }
         Ok(Self { dir: dir.to_owned(), known })

@@ -36,6 +36,7 @@ impl Selection {
         for file in self.empty.iter().filter(|it| !previous.empty.contains(it)) {
             warn!(file = %file.display(), "ignoring an empty CNI configuration");
         }
+
         match &self.chosen {
             chosen if *chosen == previous.chosen => {}
             Some(file) => info!(file = %file.display(), "new Pods use this CNI configuration"),
@@ -59,12 +60,14 @@ pub(crate) fn select(config: &Config) -> Result<(Option<List>, Selection), CniEr
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, selection)),
         entries => entries.map_err(|error| CniError::Config(dir.to_owned(), error.into()))?,
     };
+
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
     for name in candidates(names.collect()) {
         let path = dir.join(&name);
         if path.is_dir() {
             continue;
         }
+
         let content = read(&path).map_err(|error| CniError::Config(path.clone(), error.into()))?;
         if content.trim_ascii().is_empty() {
             selection.empty.push(path);
@@ -74,23 +77,27 @@ pub(crate) fn select(config: &Config) -> Result<(Option<List>, Selection), CniEr
             built_in.get_or_insert((name, content));
             continue;
         }
+
         let multus = || delegates_to_built_in(&content).then_some("Multus");
         let Some(engine) = container_engine(&content).or_else(multus) else {
             let list = List::decode(&name, &content);
-            let list = list.map_err(|refused| CniError::Config(path.clone(), refused.into()))?;
+            let list = list.map_err(|error| CniError::Config(path.clone(), error.into()))?;
             return Ok((Some(list), Selection { chosen: Some(path), ..selection }));
         };
+
         if selection.skipped.len() == MAX_SKIPPED {
-            let why = format!("more than {MAX_SKIPPED} networks of container engines come first");
-            return Err(CniError::Config(path, why.into()));
+            let message =
+                format!("more than {MAX_SKIPPED} networks of container engines come first");
+            return Err(CniError::Config(path, message.into()));
         }
         selection.skipped.push((path, engine));
     }
+
     let Some((name, content)) = built_in.filter(|_| !config.wait_for_config) else {
         return Ok((None, selection));
     };
     let chain = List::decode_chain(&name, &content);
-    let chain = chain.map_err(|refused| CniError::Config(dir.join(&name), refused.into()))?;
+    let chain = chain.map_err(|error| CniError::Config(dir.join(&name), error.into()))?;
     if let Some(chain) = &chain {
         selection.chosen = Some(dir.join(name));
         selection.chained = chain.plugins.iter().map(|plugin| plugin.kind.clone()).collect();

@@ -102,19 +102,21 @@ mod tests {
 
     #[test]
     fn no_user_id_range_is_allocated_twice() {
-        let all = UserNamespaces::default();
-        let first = all.reserve(all.reserved(), &[]).expect("there is room");
-        let second = all.reserve(all.reserved(), &[]).expect("there is room");
+        let ranges = UserNamespaces::default();
+        let first = ranges.reserve(ranges.reserved(), &[]).expect("there is room");
+        let second = ranges.reserve(ranges.reserved(), &[]).expect("there is room");
         assert_ne!(first.range, second.range);
+
         // The first range's sandbox now exists, with its annotation.
         let mut sandbox = PodSandbox::default();
         annotate_range(first.range, &mut sandbox.annotations);
         let one = first.range;
         let two = second.range;
         drop(first);
-        let third = all.reserve(all.reserved(), &[sandbox]).expect("there is room");
+        let third = ranges.reserve(ranges.reserved(), &[sandbox]).expect("there is room");
         assert!(third.range != one && third.range != two);
+
         drop(second);
-        assert_eq!(all.reserve(all.reserved(), &[]).map(|own| own.range), Some(one));
+        assert_eq!(ranges.reserve(ranges.reserved(), &[]).map(|it| it.range), Some(one));
     }
 }

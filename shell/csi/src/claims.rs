@@ -72,11 +72,13 @@ impl Claims {
         // the Pod's termination.
         let drivers = claim.drivers.iter().map(|name| Ok((name, self.drivers.get(name)?)));
         let drivers = drivers.collect::<Result<Vec<(&String, DraDriver)>, PluginError>>()?;
+
         let _lock = self.lock(&claim.uid).await;
         let dir = pod_dir.join(CLAIMS_DIR);
         make_dir(&dir).await?;
         let file = dir.join(&claim.uid);
         write(&file.with_extension(KIND), claim).await?;
+
         let mut devices = Vec::new();
         for (name, mut driver) in drivers {
             devices.extend(driver.prepare(name, claim).await?);

@@ -91,10 +91,12 @@ impl Call<'_> {
             let column = error.column();
             NotCalled::BadMessage(format!("no message of {} at {line}:{column}", self.method))
         })?;
+
         let path = PathAndQuery::try_from(format!("/{}", self.method));
         let path = path.map_err(|_| NotCalled::NoSuchMethod)?;
         let mut request = Request::new(message);
         request.set_timeout(TIMEOUT);
+
         let mut client = Grpc::new(self.channel);
         let answer: Result<_, Status> = async {
             let ready = client.ready().await;
@@ -102,6 +104,7 @@ impl Call<'_> {
             client.unary(request, path, ProstCodec::<Q, A>::default()).await
         }
         .await;
+
         Ok(match answer {
             Ok(answer) => json!({"answer": answer.into_inner()}),
             Err(error) => {

@@ -92,28 +92,30 @@ impl Registration for Registry {
         let RegisterRequest { version, endpoint, resource_name: resource, .. } =
             request.into_inner();
         if version != VERSION {
-            let why = format!(
+            let message = format!(
                 "requested device plugin API version {version:?} is not supported by the kubelet. \
                  Supported versions are [{VERSION}]"
             );
-            return Err(Status::invalid_argument(why));
+            return Err(Status::invalid_argument(message));
         }
         if !is_extended_resource(&resource) || endpoint.contains('/') {
-            let why = format!("the ResourceName {resource:?} is invalid");
-            return Err(Status::invalid_argument(why));
+            let message = format!("the ResourceName {resource:?} is invalid");
+            return Err(Status::invalid_argument(message));
         }
+
         let socket = self.folder.join(endpoint);
         let channel = connect(&socket).map_err(|error| Status::invalid_argument(error.message))?;
         let mut client = DevicePluginClient::new(channel);
         let options = client.get_device_plugin_options(with_timeout(Empty {})).await?.into_inner();
         let number = self.plugins.insert(&resource, client.clone(), options);
         info!(resource, "registered a device plugin");
+
         let plugins = self.plugins.clone();
         let updates = self.updates.clone();
         tokio::spawn(async move {
             if let Err(error) = forward_updates(client, &resource, &updates).await {
-                let why = PluginError::from(error).message;
-                warn!(resource, why, "device plugin disconnected");
+                let message = PluginError::from(error).message;
+                warn!(resource, why = message, "device plugin disconnected");
             }
             if plugins.remove(&resource, number) {
                 updates.send(DeviceUpdate::Gone(resource)).await.ok();
@@ -158,18 +160,21 @@ impl DevicePlugins {
         client: DevicePluginClient<Channel>,
         options: DevicePluginOptions,
     ) -> u64 {
-        let mut all = lock(&self.0);
-        all.0 += 1;
-        let number = all.0;
-        all.1.insert(resource.to_owned(), Plugin { client, options, number });
+        let mut state = lock(&self.0);
+        let (registrations, plugins) = &mut *state;
+        *registrations += 1;
+
+        let number = *registrations;
+        plugins.insert(resource.to_owned(), Plugin { client, options, number });
         number
     }
 
     /// Removes a registration, unless a later one has replaced it. Returns whether it did.
     fn remove(&self, resource: &str, number: u64) -> bool {
-        let mut all = lock(&self.0);
-        let is_it = all.1.get(resource).is_some_and(|plugin| plugin.number == number);
-        is_it && all.1.remove(resource).is_some()
+        let mut state = lock(&self.0);
+        let (_, plugins) = &mut *state;
+        let is_current = plugins.get(resource).is_some_and(|plugin| plugin.number == number);
+        is_current && plugins.remove(resource).is_some()
     }
 
     fn get(&self, resource: &str) -> Result<Plugin, PluginError> {
@@ -194,6 +199,7 @@ impl DevicePlugins {
         if !plugin.options.get_preferred_allocation_available {
             return Ok(BTreeSet::new());
         }
+
         let request = ContainerPreferredAllocationRequest {
             available_device_i_ds: available.iter().cloned().collect(),
             must_include_device_i_ds: must_include.iter().cloned().collect(),
@@ -205,8 +211,9 @@ impl DevicePlugins {
             PluginError::from(error)
                 .prefixed("device plugin GetPreferredAllocation rpc failed with err: ")
         })?;
+
         let responses = answer.into_inner().container_responses;
-        Ok(responses.into_iter().flat_map(|own| own.device_i_ds).collect())
+        Ok(responses.into_iter().flat_map(|response| response.device_i_ds).collect())
     }
 
     /// Calls `Allocate` to prepare devices for a container.
@@ -239,6 +246,7 @@ impl DevicePlugins {
         if !plugin.options.pre_start_required {
             return Ok(());
         }
+
         let request = PreStartContainerRequest { devices_ids: devices.iter().cloned().collect() };
         let answer = plugin.client.pre_start_container(with_timeout(request)).await;
         answer.map(drop).map_err(|error| {

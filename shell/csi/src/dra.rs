@@ -56,18 +56,19 @@ fn single_result<T>(
     mut answers: std::collections::BTreeMap<String, T>,
     error: impl Fn(&T) -> &str,
 ) -> Result<T, PluginError> {
-    let own = answers.remove(&claim.uid);
+    let result = answers.remove(&claim.uid);
     if let Some(uid) = answers.keys().next() {
         return Err(PluginError::response(format!(
             "{call} returned result for unknown claim UID {uid}"
         )));
     }
-    let own =
-        own.ok_or_else(|| PluginError::response(format!("{call} skipped 1 ResourceClaims")))?;
-    match error(&own) {
-        "" => Ok(own),
-        why => Err(PluginError::response(format!(
-            "{call} failed for ResourceClaim {}: {why}",
+
+    let result =
+        result.ok_or_else(|| PluginError::response(format!("{call} skipped 1 ResourceClaims")))?;
+    match error(&result) {
+        "" => Ok(result),
+        message => Err(PluginError::response(format!(
+            "{call} failed for ResourceClaim {}: {message}",
             claim.name
         ))),
     }
@@ -128,9 +129,11 @@ impl DraDriver {
         let answer = self.node_prepare_resources(message).await;
         let answer =
             answer.map_err(|error| PluginError::from(error).prefixed("NodePrepareResources: "))?;
+
         let answers = answer.into_inner().claims;
-        let own = single_result("NodePrepareResources", claim, answers, |answer| &answer.error)?;
-        let devices = own.devices.into_iter().map(|device| PreparedDevice {
+        let prepared =
+            single_result("NodePrepareResources", claim, answers, |answer| &answer.error)?;
+        let devices = prepared.devices.into_iter().map(|device| PreparedDevice {
             requests: device.request_names,
             cdi_devices: device.cdi_device_ids,
             driver: name.to_owned(),

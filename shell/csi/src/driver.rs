@@ -116,9 +116,10 @@ impl Driver {
         let answer =
             identity.get_plugin_capabilities(with_timeout(GetPluginCapabilitiesRequest {})).await;
         let listed = if_implemented(answer)?.unwrap_or_default().capabilities;
-        let listed = listed.into_iter().filter_map(|own| own.service);
-        let names = listed.filter_map(|own| PluginService::try_from(own.r#type).ok());
-        Ok(names.map(|own| own.as_str_name().to_owned()).collect())
+
+        let listed = listed.into_iter().filter_map(|it| it.service);
+        let names = listed.filter_map(|it| PluginService::try_from(it.r#type).ok());
+        Ok(names.map(|it| it.as_str_name().to_owned()).collect())
     }
 
     /// The Controller service's capabilities; `None` if the socket does not serve it.
@@ -129,9 +130,10 @@ impl Driver {
         else {
             return Ok(None);
         };
-        let listed = listed.capabilities.into_iter().filter_map(|own| own.rpc);
-        let names = listed.filter_map(|own| ControllerRpc::try_from(own.r#type).ok());
-        Ok(Some(names.map(|own| own.as_str_name().to_owned()).collect()))
+
+        let listed = listed.capabilities.into_iter().filter_map(|it| it.rpc);
+        let names = listed.filter_map(|it| ControllerRpc::try_from(it.r#type).ok());
+        Ok(Some(names.map(|it| it.as_str_name().to_owned()).collect()))
     }
 
     /// Calls `NodeGetInfo`.
@@ -183,6 +185,7 @@ impl Driver {
         if !self.node_rpcs().await?.contains(&GET_VOLUME_STATS) {
             return Ok(None);
         }
+
         let message = NodeGetVolumeStatsRequest {
             volume_id: handle.to_owned(),
             volume_path: path_text(target),
@@ -204,6 +207,7 @@ impl Driver {
             secrets: request.secrets.clone(),
             volume_context: request.volume_context.clone(),
         };
+
         let answer = self.node.node_stage_volume(with_timeout(message)).await;
         answer.map(drop).map_err(PluginError::from)
     }
@@ -237,6 +241,7 @@ impl Driver {
             secrets: request.secrets.clone(),
             volume_context: request.volume_context.clone(),
         };
+
         let answer = self.node.node_publish_volume(with_timeout(message)).await;
         answer.map(drop).map_err(PluginError::from)
     }
@@ -257,6 +262,7 @@ impl Driver {
             volume_capability: Some(capability(request)),
             secrets: request.secrets.clone(),
         };
+
         let answer = self.node.node_expand_volume(with_timeout(message)).await;
         answer.map(drop).map_err(PluginError::from)
     }
@@ -306,11 +312,11 @@ impl<D: Clone> Drivers<D> {
     }
 
     pub(crate) fn insert(&self, name: &str, driver: D) {
-        self.0.send_modify(|all| drop(all.insert(name.to_owned(), driver)));
+        self.0.send_modify(|drivers| drop(drivers.insert(name.to_owned(), driver)));
     }
 
     pub(crate) fn remove(&self, name: &str) {
-        self.0.send_modify(|all| drop(all.remove(name)));
+        self.0.send_modify(|drivers| drop(drivers.remove(name)));
     }
 }
 

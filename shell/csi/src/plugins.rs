@@ -70,10 +70,11 @@ pub async fn run(
     fs::DirBuilder::new().recursive(true).mode(0o755).create(&folder)?;
     let mut watcher = Watcher::new()?;
     let mut registry = Registry { plugins: BTreeMap::new(), drivers: plugins, cluster };
+
     loop {
-        let mut found = BTreeMap::new();
-        watcher.find(&folder, 0, &mut found);
-        registry.update(found).await;
+        let mut sockets = BTreeMap::new();
+        watcher.find(&folder, 0, &mut sockets);
+        registry.update(sockets).await;
         watcher.changed().await?;
     }
 }
@@ -96,7 +97,7 @@ impl Watcher {
 
     /// Finds the sockets below a directory. Adds the inotify watch before listing, so no socket is
     /// missed.
-    fn find(&self, folder: &Path, depth: usize, found: &mut BTreeMap<PathBuf, SocketId>) {
+    fn find(&self, folder: &Path, depth: usize, sockets: &mut BTreeMap<PathBuf, SocketId>) {
         use inotify::WatchFlags as Events;
         let events = Events::CREATE | Events::DELETE | Events::MOVED_TO | Events::MOVED_FROM;
         if let Err(error) = inotify::add_watch(&self.0, folder, events | Events::ONLYDIR) {
@@ -106,17 +107,17 @@ impl Watcher {
                 "failed to watch the plugin directory"
             );
         }
+
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
         for entry in entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."))
         {
             let Ok(metadata) = entry.metadata() else { continue };
             let kind = metadata.file_type();
             if kind.is_dir() && depth < MAX_DEPTH {
-                self.find(&entry.path(), depth + 1, found);
-            } else if kind.is_socket() && found.len() < MAX_SOCKETS {
-                let changed = (metadata.ctime(), metadata.ctime_nsec());
-                let id = (metadata.dev(), metadata.ino(), changed.0, changed.1);
-                found.insert(entry.path(), id);
+                self.find(&entry.path(), depth + 1, sockets);
+            } else if kind.is_socket() && sockets.len() < MAX_SOCKETS {
+                let id = (metadata.dev(), metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
+                sockets.insert(entry.path(), id);
             }
         }
     }
@@ -146,13 +147,14 @@ struct Registry {
 impl Registry {
     /// Unregisters drivers whose sockets are gone before it registers new ones: a restarted driver
     /// has the same name.
-    async fn update(&mut self, found: BTreeMap<PathBuf, SocketId>) {
-        let is_gone = |path: &PathBuf, plugin: &mut Plugin| found.get(path) != Some(&plugin.id);
+    async fn update(&mut self, sockets: BTreeMap<PathBuf, SocketId>) {
+        let is_gone = |path: &PathBuf, plugin: &mut Plugin| sockets.get(path) != Some(&plugin.id);
         let gone: Vec<_> = self.plugins.extract_if(.., is_gone).collect();
         for (_, plugin) in gone {
             self.deregister(plugin).await;
         }
-        for (path, id) in found {
+
+        for (path, id) in sockets {
             self.plugins.entry(path).or_insert_with_key(|path| {
                 let name = Registered::default();
                 let registration = Registration {
@@ -197,11 +199,12 @@ impl Registration {
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(LAST_RETRY);
         }
+
         wait = FIRST_RETRY;
-        while let Err(why) = self.publish_capabilities().await {
+        while let Err(error) = self.publish_capabilities().await {
             warn!(
                 socket = %self.socket.display(),
-                why = why.message,
+                why = error.message,
                 "failed to get a CSI driver's capabilities"
             );
             tokio::time::sleep(wait).await;
@@ -224,6 +227,7 @@ impl Registration {
         let mut request = Request::new(InfoRequest {});
         request.set_timeout(TIMEOUT);
         let info = plugin.get_info(request).await?.into_inner();
+
         let registered = match validate(&info) {
             Ok(PluginType::Csi) => self.register_csi(&info).await,
             Ok(PluginType::Dra) => self.register_dra(&info),
@@ -233,6 +237,7 @@ impl Registration {
         if registered.is_ok() && response.is_err() {
             self.deregister().await;
         }
+
         registered.and(response)?;
         info!(driver = info.name, kind = info.r#type, "registered a driver");
         Ok(())
@@ -268,9 +273,11 @@ impl Registration {
         if self.drivers.csi.get(name).is_ok() {
             return Err(name_in_use(name));
         }
+
         let mut driver = Driver::at(self.endpoint(plugin))?;
         let info = driver.node_get_info().await?;
         self.set_registered(Some((PluginType::Csi, name.clone())));
+
         let announced = self.announce(name, Some(info)).await;
         if announced.is_err() {
             self.deregister().await;
@@ -310,14 +317,14 @@ async fn notify(
     plugin: &mut RegistrationClient<Channel>,
     registered: &Result<(), PluginError>,
 ) -> Result<(), PluginError> {
-    let error = registered
-        .as_ref()
-        .err()
-        .map(|why| format!("RegisterPlugin error -- plugin registration failed with err: {why}"));
+    let error = registered.as_ref().err().map(|cause| {
+        format!("RegisterPlugin error -- plugin registration failed with err: {cause}")
+    });
     let status = RegistrationStatus {
         plugin_registered: registered.is_ok(),
         error: error.unwrap_or_default(),
     };
+
     let mut request = Request::new(status);
     request.set_timeout(TIMEOUT);
     plugin.notify_registration_status(request).await.map(drop).map_err(PluginError::from)
@@ -328,6 +335,7 @@ fn validate(plugin: &PluginInfo) -> Result<PluginType, String> {
     let PluginInfo { r#type: kind, name, supported_versions: versions, .. } = plugin;
     let is_csi = |version: &String| version.trim_start_matches('v').starts_with("1.");
     let is_dra = |version: &String| SERVICES.contains(&&**version);
+
     match &**kind {
         "CSIPlugin" if name.is_empty() || !versions.iter().any(is_csi) => Err(format!(
             "CSI driver {name:?}: none of the versions specified {versions:?} are supported"

@@ -65,14 +65,17 @@ async fn read_record(dir: &Path) -> io::Result<Option<VolumeRecord>> {
 /// Removes an empty mount point (a directory or a device's file) after the driver has unmounted it,
 /// and unmounts what the driver left. Never removes contents: they may be data.
 async fn remove_mount_point(dir: &Path) -> Result<(), PluginError> {
-    let own = dir.to_owned();
+    let path = dir.to_owned();
     let removed = tokio::task::spawn_blocking(move || {
-        unmount_below(&own)?;
-        match std::fs::symlink_metadata(&own) {
-            Ok(found) if !found.is_dir() && found.len() == 0 => std::fs::remove_file(&own),
-            _ => std::fs::remove_dir(&own).or_else(absent),
+        unmount_below(&path)?;
+        match std::fs::symlink_metadata(&path) {
+            Ok(metadata) if !metadata.is_dir() && metadata.len() == 0 => {
+                std::fs::remove_file(&path)
+            }
+            _ => std::fs::remove_dir(&path).or_else(absent),
         }
     });
+
     let removed = removed.await.unwrap_or_else(|error| Err(io::Error::other(error)));
     removed.map_err(io_failed(dir))
 }
@@ -154,18 +157,21 @@ impl Volumes {
         let mut staged = self.lock(&volume.driver, &volume.handle).await;
         let dir = mount.pod_dir.join(pod_volume_dir(&volume.spec_name));
         let record = self.record_mount(mount, &dir).await.map_err(failed("SetUp", volume))?;
+
         let staging = match &mount.stage {
             Some(request) => {
-                let at = self.stage(&mut driver, (volume, request), &mut staged).await;
-                Some(at.map_err(failed("MountDevice", volume))?)
+                let path = self.stage(&mut driver, (volume, request), &mut staged).await;
+                Some(path.map_err(failed("MountDevice", volume))?)
             }
             None => None,
         };
+
         let target = self.target_path(mount.pod_dir, &dir, &record);
         make_dir(target.parent().unwrap_or(&dir)).await.map_err(failed("SetUp", volume))?;
         let request = (&mount.publish, volume.read_only);
         let published = driver.publish(request, staging.as_deref(), &target).await;
         published.map_err(failed("SetUp", volume))?;
+
         if let Some(name) = &record.device_name {
             let link = mount.pod_dir.join(pod_device_link(name));
             link_device(&target, &link).await.map_err(failed("SetUp", volume))?;
@@ -188,6 +194,7 @@ impl Volumes {
         let dir = pod_dir.join(pod_volume_dir(&volume.spec_name));
         let record = read_record(&dir).await.map_err(io_failed(&dir))?.unwrap_or_default();
         let target = self.target_path(pod_dir, &dir, &record);
+
         let staging = self.staging_path(&volume.driver, &volume.handle).await?;
         let staging = staging.filter(|_| *staged);
         driver.expand(request, size, staging.as_deref(), &target).await
@@ -218,6 +225,7 @@ impl Volumes {
         let dir = self.dir.join(staging_dir(&volume.driver, &volume.handle));
         let record = renew_record(&dir, VolumeRecord::of_staging(volume)).await?;
         let target = self.staging_path_in(&dir, &record);
+
         if !*staged {
             make_dir(&target).await?;
             driver.stage(request, &target).await?;
@@ -255,21 +263,25 @@ impl Volumes {
         let failed = |step: &'static str| move |error: PluginError| error.during(step, name);
         let mut staged = self.lock(driver_name, handle).await;
         let mut driver = self.drivers.get(driver_name).map_err(failed("UnmountVolume.TearDown"))?;
+
         let target = self.target_path(pod_dir, dir, record);
         let unpublished = driver.unpublish(handle, &target).await;
         unpublished.map_err(failed("UnmountVolume.TearDown"))?;
         remove_mount_point(&target).await?;
+
         if let Some(name) = &record.device_name {
             let link = pod_dir.join(pod_device_link(name));
             fs::remove_file(&link).await.or_else(absent).map_err(io_failed(&link))?;
             // This fails harmlessly while the directory has another Pod's target path.
             fs::remove_dir(self.dir.join(device_publish_dir(name))).await.ok();
         }
+
         if record.is_persistent() && !self.is_used_elsewhere(record, dir).await? {
             // Clear this before the call: a call that fails may still have taken effect.
             *staged = false;
             self.unstage(&mut driver, record).await.map_err(failed("UnmountDevice"))?;
         }
+
         // Remove the record last, so that a failure is retried.
         fs::remove_file(dir.join(RECORD)).await.or_else(absent).map_err(io_failed(dir))
     }

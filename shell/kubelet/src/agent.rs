@@ -216,13 +216,13 @@ impl fmt::Display for AgentError {
         match self {
             Self::State(error) => write!(f, "the node's state: {error}"),
             Self::Runtime(error) => write!(f, "container runtime error: {error}"),
-            Self::Allocatable(why) => {
-                write!(f, "no allocatable resources are left for Pods: {why}")
+            Self::Allocatable(cause) => {
+                write!(f, "no allocatable resources are left for Pods: {cause}")
             }
             Self::Reserved(group, error) => {
                 write!(f, "failed to set the limits of cgroup {group}: {error}")
             }
-            Self::Containers(why) => f.write_str(&why.message),
+            Self::Containers(cause) => f.write_str(&cause.message),
             Self::Api(error) => write!(f, "failed to register the node: {error}"),
             Self::Listen(port, error) if error.kind() == std::io::ErrorKind::AddrInUse => write!(
                 f,
@@ -328,15 +328,15 @@ impl Node {
 
     /// The uid that a Pod has in the API.
     pub(crate) fn api_uid(&self, pod: &Pod) -> Option<String> {
-        let own = pod.metadata.uid.as_ref()?;
-        Some(self.mirrors().get(own).map_or(own, |mirror| &mirror.uid).clone())
+        let uid = pod.metadata.uid.as_ref()?;
+        Some(self.mirrors().get(uid).map_or(uid, |mirror| &mirror.uid).clone())
     }
 
     /// The local UID for a Pod's UID in the API.
     pub(crate) fn own_uid(&self, api_uid: &str) -> String {
         let mirrors = self.mirrors();
-        let own = mirrors.iter().find(|(_, mirror)| mirror.uid == api_uid);
-        own.map_or(api_uid, |(own, _)| own).to_owned()
+        let entry = mirrors.iter().find(|(_, mirror)| mirror.uid == api_uid);
+        entry.map_or(api_uid, |(uid, _)| uid).to_owned()
     }
 
     /// The mirror Pods, by their static Pods' UIDs.
@@ -386,6 +386,7 @@ impl Node {
         let namespace = word(&metadata.namespace);
         let name = word(&metadata.name);
         let uid = word(&metadata.uid);
+
         Paths {
             pod: self.config.pods_dir.join("pods").join(&uid).display().to_string(),
             logs: self
@@ -510,7 +511,8 @@ async fn listen(
     let bind = |address: SocketAddr| async move {
         TcpListener::bind(address).await.map_err(|error| AgentError::Listen(address.port(), error))
     };
-    let Some(own) = &config.standalone else {
+
+    let Some(standalone) = &config.standalone else {
         let mut listeners = vec![bind((config.address, config.port).into()).await?];
         if config.address != Ipv4Addr::LOCALHOST {
             listeners.extend(bind_loopback(config.port).await);
@@ -522,13 +524,15 @@ async fn listen(
         }
         return Ok(listeners);
     };
-    if let Some(address) = own.healthz {
+
+    if let Some(address) = standalone.healthz {
         tasks.spawn(health.clone().serve(bind(address).await?));
     }
+
     // As in Go, the unspecified address listens on both IP families.
     let has_ipv6 = config.address.is_ipv6() || config.second_address.is_some();
-    let is_dual = own.bind_address.is_unspecified() && has_ipv6;
-    let address = if is_dual { Ipv6Addr::UNSPECIFIED.into() } else { own.bind_address };
+    let is_dual = standalone.bind_address.is_unspecified() && has_ipv6;
+    let address = if is_dual { Ipv6Addr::UNSPECIFIED.into() } else { standalone.bind_address };
     Ok(vec![bind((address, config.port).into()).await?])
 }
 
@@ -556,6 +560,7 @@ async fn start(node: &Arc<Node>, tasks: &mut JoinSet<()>) -> Result<(), AgentErr
         }
         return Ok(());
     }
+
     if let Some(folder) = &node.config.static_pod_path {
         static_pods::adopt(node, folder).await?;
         static_pods::load(node, folder, String::new()).await;
@@ -592,11 +597,13 @@ fn serve_pods(
 
 /// Starts the tasks that need only the node, and returns their requests to sync Pods.
 fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver<Resync> {
-    let (look, resyncs) = mpsc::channel(MAX_ITEMS);
-    let folder = node.config.static_pod_path.clone();
-    folder.map(|folder| tasks.spawn(static_pods::run(node.clone(), folder)));
+    let (resync, resyncs) = mpsc::channel(MAX_ITEMS);
+    if let Some(folder) = node.config.static_pod_path.clone() {
+        tasks.spawn(static_pods::run(node.clone(), folder));
+    }
+
     tasks.spawn(node.once_registered(node_status::heartbeat(node.clone())));
-    tasks.spawn(crate::resume::follow(look.clone()));
+    tasks.spawn(crate::resume::follow(resync.clone()));
     tasks.spawn(service_links::follow(node.clone()));
     tasks.spawn(image_archives::run(node.clone()));
     tasks.spawn(crate::disk_health::run(node.clone()));
@@ -606,9 +613,9 @@ fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver
     tasks.spawn(cpus::reconcile(node.clone()));
     tasks.spawn(node.once_registered(csi::serve(node.clone())));
     tasks.spawn(node.once_registered(dra::wipe_resource_slices(node.clone())));
-    tasks.spawn(dra_health::follow(node.clone(), look.clone()));
-    tasks.spawn(devices::serve(node.clone(), look.clone()));
-    tasks.spawn(follow_events(node.clone(), look));
+    tasks.spawn(dra_health::follow(node.clone(), resync.clone()));
+    tasks.spawn(devices::serve(node.clone(), resync.clone()));
+    tasks.spawn(follow_events(node.clone(), resync));
     resyncs
 }
 
@@ -633,13 +640,15 @@ async fn pull_records(
         let names = image.repo_tags.into_iter().chain(image.repo_digests);
         names.map(move |name| (image.id.clone(), name))
     };
-    let here = images.list_images().await.map_err(AgentError::Runtime)?;
-    let here: Vec<_> = here.into_iter().flat_map(named).collect();
-    let own = PullRecords::open(config.state_dir.join("node/pulled.json"), &here);
-    let all = match config.standalone {
-        Some(_) => own
-            .and_then(|own| own.inherit(&config.state_dir.with_file_name("image_manager/pulled"))),
-        None => own,
+    let present = images.list_images().await.map_err(AgentError::Runtime)?;
+    let present: Vec<_> = present.into_iter().flat_map(named).collect();
+
+    let records = PullRecords::open(config.state_dir.join("node/pulled.json"), &present);
+    let records = match config.standalone {
+        Some(_) => records.and_then(|records| {
+            records.inherit(&config.state_dir.with_file_name("image_manager/pulled"))
+        }),
+        None => records,
     };
-    all.map_err(AgentError::State)
+    records.map_err(AgentError::State)
 }

@@ -28,6 +28,7 @@ pub(crate) fn replace(
     if old.is_some() && found(&data)? == wanted(files) {
         return Ok(false);
     }
+
     let fresh = now.strftime("..%Y_%m_%d_%H_%M_%S.%9f").to_string();
     let folder = volume.join(&fresh);
     // Remove the leftovers of an interrupted write.
@@ -36,11 +37,13 @@ pub(crate) fn replace(
     if let Some(group) = group {
         give_all(&folder, group, 0o440)?;
     }
+
     let next = volume.join("..data_tmp");
     fs::remove_file(&next).or_else(absent)?;
     symlink(&fresh, &next)?;
     fs::rename(&next, &data)?;
     show(volume, files)?;
+
     match old {
         Some(old) if old != Path::new(&fresh) => {
             remove_dir_all(volume.join(old))?;
@@ -77,12 +80,13 @@ fn show(volume: &Path, files: &[File]) -> io::Result<()> {
             symlink(Path::new("..data").join(name), link)?;
         }
     }
+
     for entry in fs::read_dir(volume)? {
         let entry = entry?;
         let name = entry.file_name();
-        let shown = name.to_str().is_some_and(|name| visible.contains(name));
+        let is_visible = name.to_str().is_some_and(|name| visible.contains(name));
         let target = fs::read_link(entry.path()).unwrap_or_default();
-        if !shown && target.starts_with("..data") && target != Path::new("..data") {
+        if !is_visible && target.starts_with("..data") && target != Path::new("..data") {
             fs::remove_file(entry.path())?;
         }
     }
@@ -96,13 +100,13 @@ fn wanted(files: &[File]) -> BTreeMap<PathBuf, Vec<u8>> {
 /// The files below a directory, by relative path.
 fn found(top: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut files = BTreeMap::new();
-    let mut left = vec![PathBuf::new()];
-    while let Some(folder) = left.pop() {
+    let mut pending = vec![PathBuf::new()];
+    while let Some(folder) = pending.pop() {
         for entry in fs::read_dir(top.join(&folder))? {
             let entry = entry?;
             let path = folder.join(entry.file_name());
             if entry.file_type()?.is_dir() {
-                left.push(path);
+                pending.push(path);
             } else {
                 files.insert(path, fs::read(entry.path())?);
             }

@@ -82,6 +82,7 @@ impl Api {
         let content_range = header(headers, CONTENT_RANGE);
         let start = || uploads.start(storage, name).map(|id| Reply::upload(202, name, &id, 0));
         let created = |digest| Reply::created(name, "blobs", digest);
+
         match &action {
             Action::GetBlob(digest) => self.blob(name, digest, header(headers, RANGE)),
             Action::DeleteBlob(digest) => {
@@ -145,6 +146,7 @@ impl Api {
                 return Ok(Reply::from(error).with(CONTENT_RANGE, format!("bytes */{size}")));
             }
         };
+
         file.seek(SeekFrom::Start(part.start)).map_err(storage_error)?;
         let reply = Reply { payload: Payload::File(file, part.end - part.start), ..reply };
         let reply = reply.with(CONTENT_TYPE, "application/octet-stream");

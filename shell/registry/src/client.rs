@@ -65,11 +65,13 @@ fn holds(process: &Path, socket: &Path) -> Option<bool> {
 fn classify(process: &Path) -> Holder {
     let read = |process: &Path, file| fs::read_to_string(process.join(file));
     match (read(process, "cgroup"), read(Path::new(OWN_PROCESS), "cgroup")) {
-        (Ok(cgroups), Ok(own)) if !is_in_pod(&cgroups, &own) => match read(process, "comm") {
-            // Not the process of another cluster.
-            Ok(name) if name.trim_end() != "knarr" => Holder::Host,
-            _ => Holder::Knarr,
-        },
+        (Ok(cgroups), Ok(registry)) if !is_in_pod(&cgroups, &registry) => {
+            match read(process, "comm") {
+                // Not the process of another cluster.
+                Ok(name) if name.trim_end() != "knarr" => Holder::Host,
+                _ => Holder::Knarr,
+            }
+        }
         _ => Holder::Pod,
     }
 }

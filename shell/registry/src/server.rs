@@ -162,6 +162,7 @@ async fn handle(
         let _thread = thread;
         shared.respond(&head, &client, BodyReader { frames, rest: Bytes::new(), has_ended: false })
     });
+
     forward(body, send).await;
     let reply = reply.await.unwrap_or_else(|error| Err(Code::Storage.with(error)));
     response(reply.unwrap_or_else(Reply::from))

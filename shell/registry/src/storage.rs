@@ -109,10 +109,13 @@ impl Storage {
         digest: &Digest,
         from: Option<&Repository>,
     ) -> Result<bool, Error> {
-        let all = self.root.join("repositories");
-        let sources = from.map_or_else(|| file_names(&all), |from| Ok(vec![from.file_name()]))?;
-        let mut sources = sources.iter().map(|it| all.join(format!("{it}/blobs/{digest}")));
+        let repositories = self.root.join("repositories");
+        let sources =
+            from.map_or_else(|| file_names(&repositories), |from| Ok(vec![from.file_name()]))?;
+        let mut sources =
+            sources.iter().map(|it| repositories.join(format!("{it}/blobs/{digest}")));
         let Some(source) = sources.find(|path| path.exists()) else { return Ok(false) };
+
         let link = |target: &Path| match fs::hard_link(source, target) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
             result => result,
@@ -150,10 +153,11 @@ impl Storage {
         digest: Digest,
     ) -> Result<Option<StoredManifest>, Error> {
         let path = self.manifest_path(name, &digest);
-        let Some(all) = optional(fs::read(&path))? else { return Ok(None) };
-        let end = all.iter().position(|byte| *byte == b'\n').ok_or_else(|| damaged(&path))?;
-        let media_type = String::from_utf8_lossy(&all[..end]).into();
-        let bytes = &all[end + 1..];
+        let Some(stored) = optional(fs::read(&path))? else { return Ok(None) };
+
+        let end = stored.iter().position(|byte| *byte == b'\n').ok_or_else(|| damaged(&path))?;
+        let media_type = String::from_utf8_lossy(&stored[..end]).into();
+        let bytes = &stored[end + 1..];
         digest.verify(&hash(bytes, Some(&digest))?).map_err(|_| damaged(&path))?;
         Ok(Some(StoredManifest { digest, media_type, bytes: bytes.to_vec() }))
     }
@@ -173,8 +177,10 @@ impl Storage {
         let digest = hash(bytes, expected)?;
         expected.map_or(Ok(()), |expected| expected.verify(&digest))?;
         let Manifest { media_type, parts } = Manifest::parse(bytes, content_type)?;
+
         let _references = lock(&self.references);
         parts.iter().try_for_each(|part| part.check(self.size(name, &part.content)?))?;
+
         let stored = [media_type.as_bytes(), b"\n", bytes].concat();
         self.write(&self.manifest_path(name, &digest), &stored)?;
         if let Some(tag) = tag {
@@ -216,6 +222,7 @@ impl Storage {
         if !manifests.contains_key(digest) {
             return Ok(None);
         }
+
         let mut tagged = BTreeSet::new();
         let mut paths = Vec::new();
         for tag in self.tags(name)?.iter().filter_map(|tag| Tag::parse(tag)) {
@@ -223,6 +230,7 @@ impl Storage {
             paths.extend((target.as_ref() == Some(digest)).then(|| self.tag_path(name, &tag)));
             tagged.extend(target);
         }
+
         paths.extend(deleted_with(digest, manifests, &tagged).iter().map(|it| match it {
             Content::Manifest(digest) => self.manifest_path(name, digest),
             Content::Blob(digest) => self.blob_path(name, digest),
@@ -232,14 +240,14 @@ impl Storage {
 
     fn manifests(&self, name: &Repository) -> Result<BTreeMap<Digest, Manifest>, Error> {
         let dir = self.repository(name).join("manifests");
-        let mut all = BTreeMap::new();
+        let mut manifests = BTreeMap::new();
         for digest in file_names(&dir)?.iter().filter_map(|file| Digest::parse(file).ok()) {
             let path = self.manifest_path(name, &digest);
             let Some(stored) = self.read_manifest(name, digest)? else { continue };
             let parsed = Manifest::parse(&stored.bytes, &stored.media_type);
-            all.insert(stored.digest, parsed.map_err(|_| damaged(&path))?);
+            manifests.insert(stored.digest, parsed.map_err(|_| damaged(&path))?);
         }
-        Ok(all)
+        Ok(manifests)
     }
 
     pub(crate) fn tags(&self, name: &Repository) -> Result<Vec<String>, Error> {
@@ -268,6 +276,7 @@ impl Staged {
             if end + count as u64 > limit {
                 return Err(Code::TooLarge.with(format!("a blob is limited to {limit} bytes")));
             }
+
             self.file.write_all_at(&buffer[..count], end).map_err(storage_error)?;
             end += count as u64;
             match count {
@@ -276,6 +285,7 @@ impl Staged {
                 _ => {}
             }
         };
+
         match copy() {
             Ok(end) => self.size = end,
             Err(error) => {

@@ -32,14 +32,15 @@ fn unknown() -> Error {
 impl Uploads {
     /// Opens a session, and returns its ID.
     pub(crate) fn start(&self, storage: &Storage, name: &Repository) -> Result<String, Error> {
-        let mut all = lock(&self.0);
-        if all.len() >= MAX_UPLOADS {
+        let mut uploads = lock(&self.0);
+        if uploads.len() >= MAX_UPLOADS {
             return Err(Code::TooManyRequests.with(format!("{MAX_UPLOADS} uploads are open")));
         }
+
         let file = storage.stage()?;
         let id = file.id.clone();
         let upload = Upload { repository: name.clone(), file: Some(file), used: Instant::now() };
-        all.insert(id.clone(), Arc::new(Mutex::new(upload)));
+        uploads.insert(id.clone(), Arc::new(Mutex::new(upload)));
         Ok(id)
     }
 
@@ -54,6 +55,7 @@ impl Uploads {
         if upload.repository != *name {
             return Err(unknown());
         }
+
         let result = work(&mut upload.file);
         upload.used = Instant::now();
         if upload.file.is_none() {

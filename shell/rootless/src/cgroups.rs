@@ -48,10 +48,11 @@ pub(crate) fn create(name: &str) -> io::Result<Option<Hierarchies>> {
     if has_systemd() && std::env::var_os(SCOPE).is_none() {
         return Ok(None);
     }
-    let own = Hierarchies::delegated()?;
-    own.create(name, &Default::default(), &[])?;
-    own.add(name, std::process::id().cast_signed())?;
-    Ok(Some(own.below(name)))
+
+    let delegated = Hierarchies::delegated()?;
+    delegated.create(name, &Default::default(), &[])?;
+    delegated.add(name, std::process::id().cast_signed())?;
+    Ok(Some(delegated.below(name)))
 }
 
 /// Leaves the subtree's root, which may not have processes if it is to have controllers.
@@ -65,12 +66,14 @@ pub(crate) fn join(roots: &Roots) -> io::Result<()> {
     let pid = std::process::id().to_string();
     for dir in roots.iter().map(|(_, root)| root.join(INIT)) {
         let Err(error) = fs::write(dir.join("cgroup.procs"), &pid) else { continue };
+
         // Only systemd may move a process out of a login session's scope.
         let scope = dir.ancestors().nth(2).unwrap_or(&dir);
         let unit = scope.file_name().filter(|name| name.as_encoded_bytes().ends_with(b".scope"));
         let Some((unit, mut busctl)) = unit.zip(user_program("busctl")) else {
             return Err(failed(format!("join the cgroup {}", dir.display()))(error));
         };
+
         busctl.args(["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1"]);
         busctl.args(["org.freedesktop.systemd1.Manager", "AttachProcessesToUnit", "ssau"]);
         let below = Path::new("/").join(dir.strip_prefix(scope).unwrap_or(&dir));

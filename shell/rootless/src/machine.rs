@@ -80,17 +80,21 @@ impl Machine {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             entries => entries?,
         };
+
         for entry in entries {
             let path = dir.join(entry?.file_name());
             let is_number = |it: &OsStr| it.as_encoded_bytes().iter().all(u8::is_ascii_digit);
             let is_rotated_log = path.extension().is_some_and(is_number)
                 && path.with_extension("") == Path::new(LOG);
-            let is_own = |own: &&str| path == Path::new(own) || is_rotated_log;
-            let found = match EARLY_ENTRIES.iter().any(|own| Path::new(own).starts_with(&path)) {
-                _ if EARLY_ENTRIES.iter().any(is_own) => None,
-                true => self.foreign_file(&path)?,
-                false => Some(self.root.join(path)),
-            };
+            if is_rotated_log || EARLY_ENTRIES.iter().any(|early| path == Path::new(early)) {
+                continue;
+            }
+
+            let is_parent = EARLY_ENTRIES.iter().any(|early| Path::new(early).starts_with(&path));
+            if !is_parent {
+                return Ok(Some(self.root.join(path)));
+            }
+            let found = self.foreign_file(&path)?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -144,9 +148,10 @@ impl Machine {
 
     /// Private, because it will hold set-user-ID programs of this user.
     fn create(&self) -> io::Result<()> {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(self.file(""));
-        let made = made.and_then(|()| Ok(rustix::fs::chmod(&self.root, rustix::fs::Mode::RWXU)?));
-        made.map_err(failed(format!("create {}", self.root.display())))
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(self.file(""));
+        let created =
+            created.and_then(|()| Ok(rustix::fs::chmod(&self.root, rustix::fs::Mode::RWXU)?));
+        created.map_err(failed(format!("create {}", self.root.display())))
     }
 
     /// Enters a new user namespace with the machine's IDs, in which all its files can be read and
@@ -219,15 +224,17 @@ impl Machine {
         if self.supervisor()?.is_some() {
             return Ok(());
         }
+
         self.remove_cgroups()?;
         let log = File::create(self.file("log"))?;
         let mut plain = own_program(LAUNCH)?;
         let scoped = cgroups::in_scope(&plain, &self.name());
+
         // Without a report, systemd-run has failed.
         let report = scoped.and_then(|mut it| self.launch(&mut it, needed, &log).ok().flatten());
         match report.map_or_else(|| self.launch(&mut plain, needed, &log), |it| Ok(Some(it)))? {
             Some(line) if line == READY => Ok(()),
-            Some(why) => Err(io::Error::other(why)),
+            Some(message) => Err(io::Error::other(message)),
             None => {
                 Err(failed("start the supervisor")(format!("see {}", self.file("log").display())))
             }
@@ -245,6 +252,7 @@ impl Machine {
         let needed: String = real.map(|path| format!("{}\n", path.display())).collect();
         command.current_dir(&self.root).env(NEEDED_PATHS, needed).env_remove("NOTIFY_SOCKET");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log.try_clone()?);
+
         let mut launcher = command.spawn()?;
         let report = launcher.stdout.take().and_then(|out| BufReader::new(out).lines().next());
         launcher.wait()?;
@@ -260,15 +268,17 @@ impl Machine {
         let supervisor = self.supervisor()?.ok_or("its supervisor has exited");
         let supervisor = supervisor.map_err(failed("enter the cluster's namespaces"))?;
         cgroups::join(&self.cgroups()?)?;
+
         let dir = std::env::current_dir();
-        let all = CloneFlags::CLONE_NEWUSER
+        let namespaces = CloneFlags::CLONE_NEWUSER
             | CloneFlags::CLONE_NEWCGROUP
             | CloneFlags::CLONE_NEWIPC
             | CloneFlags::CLONE_NEWNS
             | CloneFlags::CLONE_NEWPID
             | CloneFlags::CLONE_NEWUTS;
-        setns(supervisor, all).map_err(failed("enter the cluster's namespaces"))?;
+        setns(supervisor, namespaces).map_err(failed("enter the cluster's namespaces"))?;
         setns(File::open(NETWORK)?, CloneFlags::CLONE_NEWNET)?;
+
         // A directory that is hidden inside matters only to relative paths, which then fail.
         dir.and_then(std::env::set_current_dir).ok();
         child.env(knarr_net::HOST_SOCKETS_VARIABLE, HOST_SOCKETS).env_remove("SUDO_UID");
@@ -335,6 +345,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, "")).unwrap();
             Machine::new(root.path()).foreign_file(Path::new("")).unwrap()
         };
+
         for file in ["etc/knarr/registries.yaml", "var/lib/knarr/images/a", "var/log/knarr.log.1"] {
             assert_eq!(add(file), None, "{file}");
         }

@@ -59,6 +59,7 @@ impl Host for LiveHost {
                 ResolveFlags::IN_ROOT,
             )
         };
+
         // A concurrent mount or rename fails the lookup of a link with `..` (openat2(2)).
         let opened =
             (0..1000).map(|_| open()).find(|it| !matches!(it, Err(rustix::io::Errno::AGAIN)));
@@ -153,6 +154,7 @@ impl Relay {
                 warn_of_limit();
                 continue;
             };
+
             let (send, accepted) = oneshot::channel();
             let relay = self.clone();
             lock(&self.opening).insert(syn.ends, send);
@@ -216,17 +218,19 @@ impl Relay {
             warn_of_limit();
             return None;
         }
+
         let to = *destinations(wanted, &self.host).first()?;
         let socket = socket_for(to, Type::DGRAM).ok()?;
         socket.connect(&to.into()).ok()?;
         let socket = UdpSocket::from_std(socket.into()).ok()?;
         let flow = Arc::new(Flow { socket, sent: Notify::new() });
         flows.insert((peer, wanted), flow.clone());
+
         let relay = self.clone();
-        let own = flow.clone();
+        let task_flow = flow.clone();
         tokio::spawn(async move {
             let idle = if wanted.port() == DNS_PORT { DNS_IDLE } else { UDP_IDLE };
-            while timeout(idle, relay.next_activity(&own, peer)).await.is_ok() {}
+            while timeout(idle, relay.next_activity(&task_flow, peer)).await.is_ok() {}
             lock(&relay.flows).remove(&(peer, wanted));
         });
         Some(flow)

@@ -58,12 +58,14 @@ impl<'a> Root<'a> {
         mount_bind_recursive(dir, dir)?;
         // Otherwise the mount of the directory that contains it would copy it.
         mount_change(dir, Propagation::UNBINDABLE)?;
+
         let root = Self(dir);
         root.mount_new("tmpfs", "/run", c"mode=755")?;
         root.mount_new("proc", "/proc", c"")?;
         for dir in MERGED.iter().chain(&PRIVATE).chain(&["/etc", "/run/knarr"]) {
             fs::create_dir_all(root.path(dir))?;
         }
+
         let below_private = needed.iter().filter_map(|path| {
             path.ancestors().find(|it| it.parent().is_some_and(|it| is_among(&PRIVATE, it)))
         });
@@ -73,6 +75,7 @@ impl<'a> Root<'a> {
                 tracing::warn!(path = %path.display(), %error, "failed to share a host directory");
             }
         }
+
         root.link_etc()?;
         root.link(Path::new("../run"), Path::new("/var/run"))?;
         root.mount_new("tmpfs", "/dev/shm", c"mode=1777")?;
@@ -109,10 +112,11 @@ impl<'a> Root<'a> {
 
     /// Makes a directory or link of the host visible, unless the node has files of its own there.
     fn share(&self, path: &Path) -> io::Result<()> {
-        let is_used = fs::read_dir(self.path(path)).is_ok_and(|mut all| all.next().is_some());
+        let is_used =
+            fs::read_dir(self.path(path)).is_ok_and(|mut entries| entries.next().is_some());
         match path.symlink_metadata() {
-            Ok(found) if found.is_symlink() => self.link(&fs::read_link(path)?, path),
-            Ok(found) if found.is_dir() && !is_used => self.bind(path, path),
+            Ok(metadata) if metadata.is_symlink() => self.link(&fs::read_link(path)?, path),
+            Ok(metadata) if metadata.is_dir() && !is_used => self.bind(path, path),
             _ => Ok(()),
         }
     }
@@ -121,10 +125,11 @@ impl<'a> Root<'a> {
     fn link_etc(&self) -> io::Result<()> {
         self.bind(Path::new("/etc"), Path::new(HOST_ETC))?;
         fs::create_dir_all(self.path("/etc/knarr"))?;
+
         // A user's command line reads the machine's configuration if it may use its data directory.
         let is_config = |path: &PathBuf| path.as_os_str().as_encoded_bytes().starts_with(CONFIG);
-        let all = entries("/etc").chain(entries("/etc/knarr").filter(is_config));
-        all.filter(|path| !is_own(path)).try_for_each(|path| {
+        let paths = entries("/etc").chain(entries("/etc/knarr").filter(is_config));
+        paths.filter(|path| !is_own(path)).try_for_each(|path| {
             let name = path.strip_prefix("/etc").unwrap_or(&path);
             let top = "../".repeat(name.components().count());
             self.link(&Path::new(&format!("{top}.{HOST_ETC}")).join(name), &path)

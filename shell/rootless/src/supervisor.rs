@@ -31,12 +31,14 @@ pub(crate) fn launch() -> io::Result<()> {
     let machine = Machine::new(&std::env::current_dir()?);
     rustix::process::setsid()?;
     let sock_diag = knarr_net::open_sock_diag()?;
+
     let subtree = cgroups::create(&machine.name()).unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to create a cgroup");
         None
     });
     machine.record_cgroups(&subtree.iter().flat_map(|it| it.roots()).collect())?;
     machine.record_ids(&machine.enter_users()?)?;
+
     let others = CloneFlags::CLONE_NEWCGROUP
         | CloneFlags::CLONE_NEWIPC
         | CloneFlags::CLONE_NEWPID
@@ -51,18 +53,22 @@ pub(crate) fn run(ready: impl FnOnce()) -> io::Result<()> {
     let dir = std::env::current_dir()?;
     let machine = Machine::new(&dir);
     let _pid_file = machine.lock_pid_file()?;
+
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+
     let host = LiveHost { root: File::open("/")? };
     let needed = std::env::var(NEEDED_PATHS).unwrap_or_default();
     let needed: Vec<_> = needed.lines().map(PathBuf::from).collect();
     let root = Root::build(&dir, &needed).map_err(failed("build the root file system"))?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let network = Namespace::open_or_make(&root.path(NETWORK))?;
         let uplink = Uplink::create(&network, (NODE, PREFIX), GATEWAY).map_err(io::Error::other)?;
         root.mount_sys(&network, &machine.cgroups()?)?;
         fs::write(root.path("/etc/resolv.conf"), network::resolv_conf(&host.resolv_conf()))?;
+
         root.enter().map_err(failed("change the root"))?;
         serve_host_sockets(io::stdin().as_fd().try_clone_to_owned()?)?;
         tokio::spawn(relay::run(uplink, host));

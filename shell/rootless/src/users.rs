@@ -28,8 +28,9 @@ fn maps_from(read: impl Fn(&str) -> String) -> IdMaps {
     let name = passwd.lines().find(has_uid).and_then(|line| line.split(':').next());
     // A static program cannot look up the users of a directory service.
     let name = name.map_or_else(|| std::env::var("USER").unwrap_or_default(), str::to_owned);
+
     [(uid, "/etc/subuid"), (getegid().as_raw(), "/etc/subgid")]
-        .map(|(own, file)| ids::map(own, &read(file), (&name, uid)))
+        .map(|(id, file)| ids::map(id, &read(file), (&name, uid)))
 }
 
 /// Enters a new user namespace with the `recorded` maps, or else with all IDs that the user can

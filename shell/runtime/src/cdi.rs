@@ -19,10 +19,11 @@ pub(crate) fn edits(
     folders: &[PathBuf],
     config: &ContainerConfig,
 ) -> Result<ContainerEdits, CriError> {
-    let failed = |why| {
-        let message = format!("failed to inject CDI devices: {why}");
+    let failed = |cause| {
+        let message = format!("failed to inject CDI devices: {cause}");
         CriError { code: Code::Unknown, message }
     };
+
     let devices = cdi::requested(config).map_err(failed)?;
     if devices.is_empty() {
         return Ok(ContainerEdits::default());
@@ -37,6 +38,7 @@ fn specs(folder: &Path) -> Vec<Spec> {
         let is_hidden = path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."));
         !is_hidden && path.extension().is_some_and(|kind| kind == "json" || kind == "yaml")
     };
+
     let read = |path: PathBuf| match read(&path) {
         Ok(spec) => Some(spec),
         Err(error) => {
@@ -44,6 +46,7 @@ fn specs(folder: &Path) -> Vec<Spec> {
             None
         }
     };
+
     entries.filter(is_spec).take(MAX_FILES).filter_map(read).collect()
 }
 

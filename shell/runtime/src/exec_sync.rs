@@ -40,6 +40,7 @@ pub(crate) async fn exec_sync(
         let begin = move |inner: &Inner| inner.sandboxes.exec(&id, &command, streams, timeout);
         answer(blocking(inner, begin).await?).await
     };
+
     if timeout.is_zero() {
         return ended.await;
     }
@@ -141,6 +142,7 @@ mod tests {
         let (stdout, mut out) = stream();
         let (stderr, mut err) = stream();
         let (end, ended) = tokio::sync::oneshot::channel();
+
         let writing = std::thread::spawn(move || {
             err.write_all(b"why").expect("written");
             out.write_all(&vec![b'x'; 1 << 20]).expect("read to the end");
@@ -148,6 +150,7 @@ mod tests {
             // A child of the command may keep the pipes open forever.
             (out, err)
         });
+
         let exit = async { ended.await.expect("it ends") };
         let (code, [stdout, stderr]) = read_until(exit, [stdout, stderr]).await.expect("read");
         assert_eq!((code, stdout.len(), stderr.as_slice()), (3, MAX_OUTPUT, b"why".as_slice()));

@@ -104,6 +104,7 @@ impl PortRules {
         if ports.is_empty() {
             return Ok(());
         }
+
         let mut state = self.state();
         let delta = state.add(sandbox, ports.clone(), addresses);
         state.commit(&delta, &self.links)?;

@@ -36,6 +36,7 @@ impl ImageService for Runtime {
             loopback: self.inner.loopback.clone(),
             ..PullOptions::default()
         };
+
         let pulled = self.inner.puller.pull(&image.image, &options).await;
         pulled.map(|image| image.id).map_err(unknown)
     }
@@ -140,19 +141,22 @@ mod tests {
         let pulls = Pulls::default();
         let first = pulls.watcher("a");
         assert_eq!(pulls.progress("a"), None);
-        let tell = |watcher: &Watcher, digest: &str, stage| {
+
+        let report = |watcher: &Watcher, digest: &str, stage| {
             watcher(Progress { digest, size: 100, stage });
         };
         for digest in ["x", "y", "z"] {
-            tell(&first, digest, Stage::Waiting);
+            report(&first, digest, Stage::Waiting);
         }
-        tell(&first, "x", Stage::Present);
-        tell(&first, "y", Stage::Downloading(30));
+        report(&first, "x", Stage::Present);
+        report(&first, "y", Stage::Downloading(30));
+
         let second = pulls.watcher("a");
-        tell(&second, "y", Stage::Waiting);
+        report(&second, "y", Stage::Waiting);
         assert_eq!(pulls.progress("a"), Some(PullProgress { fetched: 30, total: 200 }));
-        tell(&first, "y", Stage::Done);
-        tell(&second, "y", Stage::Present);
+
+        report(&first, "y", Stage::Done);
+        report(&second, "y", Stage::Present);
         drop(first);
         assert_eq!(pulls.progress("a"), Some(PullProgress { fetched: 100, total: 200 }));
         drop(second);

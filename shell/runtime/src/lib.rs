@@ -120,7 +120,8 @@ impl Runtime {
         let certs = config.certs_dir.clone();
         let registries = config.registries_file.clone();
         let puller = Puller::open_with(images.clone(), Some(certs), Some(registries))?;
-        let (sandboxes, happened) = knarr_sandbox::Runtime::open(knarr_sandbox::Config {
+
+        let (sandboxes, sandbox_events) = knarr_sandbox::Runtime::open(knarr_sandbox::Config {
             state_dir: config.state_dir.join("runtime"),
             shim: config.shim.clone(),
             node: config.index,
@@ -128,6 +129,7 @@ impl Runtime {
         })?;
         let network = PodNetwork::open(&config, &sandboxes, reserved).await?;
         let (streaming, listener) = StreamingServer::open().await?;
+
         let events = Events::default();
         let cdi_dirs = config.cdi_dirs;
         let inner = Arc::new(Inner {
@@ -144,12 +146,13 @@ impl Runtime {
             events,
             streaming,
         });
+
         network::recover(&inner).await;
         let mut tasks = JoinSet::new();
         tasks.spawn(network::tidy(inner.clone()));
         tasks.spawn(streaming::serve(inner.clone(), listener));
         tasks.spawn(tidy_pulls(inner.clone()));
-        Ok((Self { inner, _tasks: tasks }, happened))
+        Ok((Self { inner, _tasks: tasks }, sandbox_events))
     }
 
     /// Runs a call on the blocking thread pool.

@@ -93,11 +93,13 @@ impl PodNetwork {
         let pool = Pool::open(&addresses_dir, &[])?;
         let host_ports = PortRules::open(&config.instance, reserved)?;
         host_ports.restore(sandboxes, &pool);
+
         let mut cni = Cni::open(config.cni.clone())?;
         if let Err(error) = cni.collect_garbage().await {
             warn!(%error, "failed to garbage-collect CNI attachments");
         }
-        let this = Self {
+
+        let network = Self {
             links: Network::open()?.with_pod_mtu(config.pod_mtu),
             link_prefix: format!("kn{}", config.instance),
             cni,
@@ -107,15 +109,16 @@ impl PodNetwork {
             addresses_dir,
             pool: Mutex::new(pool),
         };
-        this.ensure_tables();
-        this.publish();
-        let all = sandboxes.list_pod_sandbox();
-        for sandbox in all.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready) {
-            if let Err(error) = this.adopt(sandboxes, &sandbox.id).await {
+        network.ensure_tables();
+        network.publish();
+
+        let existing = sandboxes.list_pod_sandbox();
+        for sandbox in existing.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready) {
+            if let Err(error) = network.adopt(sandboxes, &sandbox.id).await {
                 warn!(sandbox = sandbox.id, %error, "failed to adopt a Pod's interface");
             }
         }
-        Ok(this)
+        Ok(network)
     }
 
     /// Takes over the built-in link of a running sandbox, if it has one.
@@ -183,8 +186,9 @@ impl PodNetwork {
     pub(crate) fn is_outside(&self, sandbox: &str, ranges: &str) -> bool {
         let addresses = self.pool().of(sandbox);
         ranges.split(',').filter_map(|range| range.parse::<Cidr>().ok()).any(|range| {
-            let mut own = addresses.iter().filter(|ip| ip.is_ipv4() == range.network().is_ipv4());
-            own.any(|ip| !range.contains(*ip))
+            let mut same_family =
+                addresses.iter().filter(|ip| ip.is_ipv4() == range.network().is_ipv4());
+            same_family.any(|ip| !range.contains(*ip))
         })
     }
 
@@ -208,19 +212,21 @@ impl PodNetwork {
         config: &PodSandboxConfig,
     ) -> Result<(), BoxError> {
         let netns = inner.sandboxes.config_and_netns(sandbox)?.1.unwrap_or_default();
-        let own = self.cni.network()?;
-        let mut further = Vec::new();
-        if !own.as_ref().is_some_and(List::is_multus) {
+        let primary = self.cni.network()?;
+
+        let mut secondary = Vec::new();
+        if !primary.as_ref().is_some_and(List::is_multus) {
             for network in &config.networks {
                 let wanted = Wanted::of(config, sandbox, &netns)?.further(network);
                 // Record all attachments before creating the first, so that a crash loses none.
-                further.push(self.cni.begin(List::further(network)?, wanted)?);
+                secondary.push(self.cni.begin(List::further(network)?, wanted)?);
             }
         }
-        match own {
+
+        match primary {
             Some(chain) if chain.is_chained => {
                 // Recorded first: after a crash, no Pod may run with a link but without its mesh.
-                let begun = self.cni.begin(chain, Wanted::of(config, sandbox, &netns)?)?;
+                let attachment = self.cni.begin(chain, Wanted::of(config, sandbox, &netns)?)?;
                 let macs = self.built_in(inner, sandbox, config, Path::new(&netns)).await?;
                 let addresses = self.pool().of(sandbox).into_iter();
                 let link = BuiltInLink {
@@ -229,7 +235,7 @@ impl PodNetwork {
                     pod_mac: macs.pod,
                     addresses: addresses.map(|ip| (ip, knarr_net::gateway(ip))).collect(),
                 };
-                self.cni.complete_chain(begun, &link).await?;
+                self.cni.complete_chain(attachment, &link).await?;
             }
             Some(list) => {
                 let wanted = Wanted::of(config, sandbox, &netns)?;
@@ -238,8 +244,9 @@ impl PodNetwork {
             }
             None => _ = self.built_in(inner, sandbox, config, Path::new(&netns)).await?,
         }
-        for begun in further {
-            self.cni.complete(begun).await?;
+
+        for attachment in secondary {
+            self.cni.complete(attachment).await?;
         }
         Ok(())
     }
@@ -255,14 +262,16 @@ impl PodNetwork {
         if addresses.is_empty() {
             return Err("the node has no Pod address range (podCIDR) yet".into());
         }
+
         // No Pod gets a link before the anti-spoofing rules are loaded.
         self.sources.ensure().map_err(|error| format!("load the source address rules: {error}"))?;
-        let want = Attachment { link: self.link(sandbox), addresses };
-        let macs = self.links.attach(netns, &want).await?;
+        let attachment = Attachment { link: self.link(sandbox), addresses };
+        let macs = self.links.attach(netns, &attachment).await?;
+
         let sandbox = sandbox.to_owned();
         let config = config.clone();
         blocking(inner, move |inner| {
-            inner.network.host_ports.add(&sandbox, &config, &want.addresses)?;
+            inner.network.host_ports.add(&sandbox, &config, &attachment.addresses)?;
             inner.network.route_loopback(&sandbox).map(|()| macs)
         })
         .await
@@ -305,25 +314,26 @@ impl PodNetwork {
 
     /// The network status annotation of a Pod with secondary networks.
     fn annotation(&self, sandbox: &str, built_in: &[IpAddr]) -> String {
-        let mut all = self.cni.status(sandbox);
-        if all.is_empty() {
+        let mut statuses = self.cni.status(sandbox);
+        if statuses.is_empty() {
             return String::new();
         }
+
         // With chained plugins, their result is already listed.
-        if !built_in.is_empty() && all[0]["interface"] != LINK {
+        if !built_in.is_empty() && statuses[0]["interface"] != LINK {
             let ips: Vec<Value> = built_in.iter().map(|ip| json!({"address": ip})).collect();
-            all.insert(0, knarr_cni::status(BUILT_IN, LINK, &json!({"ips": ips})));
+            statuses.insert(0, knarr_cni::status(BUILT_IN, LINK, &json!({"ips": ips})));
         }
-        Value::from(all).to_string()
+        Value::from(statuses).to_string()
     }
 
     pub(crate) fn status(&self, sandbox: &str) -> PodSandboxNetworkStatus {
-        let own = self.pool().of(sandbox);
-        let annotation = self.annotation(sandbox, &own);
-        let own = if own.is_empty() { self.cni.addresses(sandbox) } else { own };
-        let mut own = own.iter().map(IpAddr::to_string);
-        let ip = own.next().unwrap_or_default();
-        PodSandboxNetworkStatus { ip, additional_ips: own.collect(), annotation }
+        let built_in = self.pool().of(sandbox);
+        let annotation = self.annotation(sandbox, &built_in);
+        let addresses = if built_in.is_empty() { self.cni.addresses(sandbox) } else { built_in };
+        let mut addresses = addresses.iter().map(IpAddr::to_string);
+        let ip = addresses.next().unwrap_or_default();
+        PodSandboxNetworkStatus { ip, additional_ips: addresses.collect(), annotation }
     }
 }
 
@@ -393,6 +403,7 @@ async fn sweep(inner: &Inner) {
     if connected.is_empty() {
         return;
     }
+
     let sandboxes = inner.sandboxes.list_pod_sandbox();
     let is_gone = |id: &&String| sandboxes.iter().all(|sandbox| sandbox.id != **id);
     for id in connected.iter().filter(is_gone) {

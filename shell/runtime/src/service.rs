@@ -34,7 +34,7 @@ const KILLED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Whether the runtime runs Pods whose RuntimeClass has this handler.
 pub fn has_handler(name: &str) -> bool {
-    handlers().any(|own| own == name)
+    handlers().any(|handler| handler == name)
 }
 
 /// All handlers. They create the same sandboxes: the kubelet selects the GPUs for NVIDIA's.
@@ -77,6 +77,7 @@ impl RuntimeService for Runtime {
         let user_namespaces = knarr_mount::UserNamespace::current().is_none();
         let features = RuntimeHandlerFeatures { recursive_read_only_mounts: true, user_namespaces };
         let handler = |name: &str| RuntimeHandler { name: name.to_owned(), features };
+
         Ok(StatusResponse {
             conditions: vec![ready, self.inner.network.condition().await],
             runtime_handlers: handlers().map(handler).collect(),
@@ -135,17 +136,21 @@ impl RuntimeService for Runtime {
         if !has_handler(runtime_handler) {
             return Err(unknown(format!("no runtime for {runtime_handler:?} is configured")));
         }
+
         let options = &config.linux.security_context.namespace_options;
         let netns = match options.network {
             NamespaceMode::Node => NetworkNs::Node,
             _ => NetworkNs::New,
         };
-        let own = netns != NetworkNs::Node;
+        let has_pod_network = netns != NetworkNs::Node;
         let wanted = config.clone();
-        let made =
+        let created =
             self.blocking(move |inner| inner.sandboxes.run_pod_sandbox(&wanted, netns)).await;
-        let id = made.map_err(refused)?;
-        if own && let Err(error) = unique_addresses::connect(&self.inner, &id, config).await {
+        let id = created.map_err(refused)?;
+
+        if has_pod_network
+            && let Err(error) = unique_addresses::connect(&self.inner, &id, config).await
+        {
             // The periodic sweep detaches whatever stays attached.
             self.stop_pod_sandbox(&id).await.ok();
             let gone = id.clone();
@@ -154,6 +159,7 @@ impl RuntimeService for Runtime {
             let what = "failed to setup network for sandbox";
             return Err(unknown(format!("{what} {id:?}: {error}")));
         }
+
         events::report(&self.inner, &id, ContainerEventType::Created);
         events::report(&self.inner, &id, ContainerEventType::Started);
         Ok(id)
@@ -161,8 +167,8 @@ impl RuntimeService for Runtime {
 
     async fn stop_pod_sandbox(&self, id: &str) -> Result<(), CriError> {
         self.inner.network.disconnect(id).await.map_err(unknown)?;
-        let own = id.to_owned();
-        let stopped = self.blocking(move |inner| inner.sandboxes.stop_pod_sandbox(&own)).await;
+        let owned_id = id.to_owned();
+        let stopped = self.blocking(move |inner| inner.sandboxes.stop_pod_sandbox(&owned_id)).await;
         stopped.map_err(refused)?;
         self.inner.network.release(id).map_err(unknown)
     }
@@ -170,9 +176,11 @@ impl RuntimeService for Runtime {
     async fn remove_pod_sandbox(&self, id: &str) -> Result<(), CriError> {
         // A sandbox that ended by itself still has its network.
         self.inner.network.disconnect(id).await.map_err(unknown)?;
-        let own = id.to_owned();
-        let removed = self.blocking(move |inner| inner.sandboxes.remove_pod_sandbox(&own)).await;
+        let owned_id = id.to_owned();
+        let removed =
+            self.blocking(move |inner| inner.sandboxes.remove_pod_sandbox(&owned_id)).await;
         removed.map_err(refused)?;
+
         events::report(&self.inner, id, ContainerEventType::Deleted);
         self.inner.network.release(id).map_err(unknown)
     }
@@ -198,14 +206,14 @@ impl RuntimeService for Runtime {
     ) -> Result<String, CriError> {
         let sandbox = pod_sandbox_id.to_owned();
         let config = config.clone();
-        let made = self.blocking(move |inner| create(inner, &sandbox, config)).await?;
-        events::report(&self.inner, &made, ContainerEventType::Created);
-        Ok(made)
+        let id = self.blocking(move |inner| create(inner, &sandbox, config)).await?;
+        events::report(&self.inner, &id, ContainerEventType::Created);
+        Ok(id)
     }
 
     async fn start_container(&self, id: &str) -> Result<(), CriError> {
-        let own = id.to_owned();
-        let started = self.blocking(move |inner| inner.sandboxes.start_container(&own)).await;
+        let owned_id = id.to_owned();
+        let started = self.blocking(move |inner| inner.sandboxes.start_container(&owned_id)).await;
         started.map_err(refused)?;
         events::report(&self.inner, id, ContainerEventType::Started);
         Ok(())
@@ -213,22 +221,25 @@ impl RuntimeService for Runtime {
 
     async fn stop_container(&self, id: &str, timeout: Duration) -> Result<(), CriError> {
         // Wait without a thread: hundreds of slow stops would exhaust the blocking pool.
-        let own = id.to_owned();
-        let begun = self.blocking(move |inner| inner.sandboxes.begin_stop(&own, timeout)).await;
+        let owned_id = id.to_owned();
+        let begun =
+            self.blocking(move |inner| inner.sandboxes.begin_stop(&owned_id, timeout)).await;
         begun.map_err(refused)?;
+
         let within = timeout.saturating_add(KILLED_WITHIN);
         if tokio::time::timeout(within, events::exited(&self.inner, id)).await.is_ok() {
             return Ok(());
         }
+
         // The container's shim is unresponsive; this kills both.
-        let own = id.to_owned();
-        let stop = move |inner: &Inner| inner.sandboxes.stop_container(&own, Duration::ZERO);
+        let owned_id = id.to_owned();
+        let stop = move |inner: &Inner| inner.sandboxes.stop_container(&owned_id, Duration::ZERO);
         self.blocking(stop).await.map_err(refused)
     }
 
     async fn remove_container(&self, id: &str) -> Result<(), CriError> {
-        let own = id.to_owned();
-        let removed = self.blocking(move |inner| inner.sandboxes.remove_container(&own)).await;
+        let owned_id = id.to_owned();
+        let removed = self.blocking(move |inner| inner.sandboxes.remove_container(&owned_id)).await;
         removed.map_err(refused)?;
         events::report(&self.inner, id, ContainerEventType::Deleted);
         Ok(())
@@ -267,9 +278,10 @@ impl RuntimeService for Runtime {
 
     async fn container_stats(&self, id: &str) -> Result<ContainerStats, CriError> {
         let status = self.inner.sandboxes.container_status(id).map_err(refused)?;
-        let own = id.to_owned();
-        let measured = self.blocking(move |inner| inner.sandboxes.writable_layer_usage(&own));
+        let owned_id = id.to_owned();
+        let measured = self.blocking(move |inner| inner.sandboxes.writable_layer_usage(&owned_id));
         let writable_layer = measured.await.map_err(refused)?;
+
         // An exited container has no usage.
         let (cpu, memory) = self.inner.sandboxes.container_usage(id).unwrap_or_default();
         let ContainerStatus { id, metadata, labels, annotations, .. } = status;
@@ -283,7 +295,7 @@ impl RuntimeService for Runtime {
     ) -> Result<Vec<ContainerStats>, CriError> {
         let running = self.list_containers(filter).await?;
         self.blocking(move |inner| {
-            Ok(running.iter().filter_map(|own| container_stats(inner, own)).collect())
+            Ok(running.iter().filter_map(|container| container_stats(inner, container)).collect())
         })
         .await
     }
@@ -394,6 +406,7 @@ fn unpacked(inner: &Inner, name: &str) -> Result<(Image, Unpacked), CriError> {
 /// Creates a container from stored images.
 fn create(inner: &Inner, sandbox: &str, mut config: ContainerConfig) -> Result<String, CriError> {
     let (image, unpacked) = unpacked(inner, &config.image.image)?;
+
     let mounted = config.mounts.iter().filter_map(|mount| Some((mount, mount.image.as_ref()?)));
     let image_volumes = mounted.map(|(mount, image)| {
         let (_, volume) = self::unpacked(inner, &image.image)?;
@@ -406,12 +419,14 @@ fn create(inner: &Inner, sandbox: &str, mut config: ContainerConfig) -> Result<S
         Ok((image.image.clone(), volume.rootfs))
     });
     let image_volumes = image_volumes.collect::<Result<_, _>>()?;
+
     for mount in &config.mounts {
         knarr_sandbox::prepare_propagation(mount, &inner.volume_dirs).map_err(refused)?;
     }
     let gpus = nvidia::selected(&config, &unpacked.config.config.env);
     config.cdi_devices.extend(gpus);
     let edits = cdi::edits(&inner.cdi_dirs, &config)?;
+
     config.image.image_ref = image_ref(&config.image.user_specified_image, &image);
     config.image.image = image.id;
     let request = CreateContainer {
@@ -429,7 +444,8 @@ fn create(inner: &Inner, sandbox: &str, mut config: ContainerConfig) -> Result<S
 /// ID.
 fn image_ref(name: &str, image: &Image) -> String {
     let name = Reference::parse(name).map(|reference| format!("{}@", reference.name()));
-    let own = |digest: &&String| name.as_ref().is_ok_and(|name| digest.starts_with(name));
+    let is_same_repository =
+        |digest: &&String| name.as_ref().is_ok_and(|name| digest.starts_with(name));
     let digests = &image.repo_digests;
-    digests.iter().find(own).or(digests.first()).unwrap_or(&image.id).clone()
+    digests.iter().find(is_same_repository).or(digests.first()).unwrap_or(&image.id).clone()
 }

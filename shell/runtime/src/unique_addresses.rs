@@ -26,6 +26,7 @@ pub(crate) async fn connect(
     loop {
         inner.network.connect(inner, id, config).await?;
         let Some((address, other)) = conflict(inner, id) else { return Ok(()) };
+
         if !refused.insert(address.clone()) || refused.len() == MAX_ATTEMPTS {
             return Err(format!("the network assigned {address}, which sandbox {other} has").into());
         }
@@ -41,11 +42,12 @@ fn conflict(inner: &Inner, id: &str) -> Option<(String, String)> {
         let status = inner.network.status(id);
         [status.ip].into_iter().chain(status.additional_ips).filter(|ip| !ip.is_empty())
     };
-    let own: Vec<String> = addresses(id).collect();
+
+    let assigned: Vec<String> = addresses(id).collect();
     let others = inner.sandboxes.list_pod_sandbox().into_iter();
     let mut others = others.filter(|other| other.id != id && other.state == PodSandboxState::Ready);
     others.find_map(|other| {
-        let shared = addresses(&other.id).find(|ip| own.contains(ip))?;
+        let shared = addresses(&other.id).find(|ip| assigned.contains(ip))?;
         Some((shared, other.id))
     })
 }

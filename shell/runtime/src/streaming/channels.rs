@@ -154,13 +154,16 @@ mod tests {
         assert_eq!(five(b"\xff\0"), Input::End);
         assert_eq!(five(b"\xff\x01"), Input::Nothing, "only the input is ours to close");
         assert_eq!(read(Version::V4, b"\xff\0"), Input::Nothing, "version 4 cannot");
+
         assert_eq!(five(b"\x04{\"Width\":80,\"Height\":24}\n"), Input::Size(80, 24));
         assert_eq!(five(b"\x04{\"Width\":0,\"Height\":24}"), Input::Nothing);
         assert_eq!(five(b"\x04{\"Width\":99999,\"Height\":24}"), Input::Nothing);
         assert_eq!(five(b"\x01out"), Input::Nothing, "a client does not write outputs");
+
         let out = |encoding| message(encoding, STDERR, b"oh");
         assert_eq!(out(Encoding::Binary), Message::Binary(Bytes::from_static(b"\x02oh")));
         assert_eq!(out(Encoding::Base64), Message::Text("2b2g=".into()));
+
         let text = Protocol { version: Version::V4, encoding: Encoding::Base64 };
         let read = |bytes| input(text, &Bytes::from_static(bytes));
         assert_eq!(read(b"0aGk="), Input::Bytes(Bytes::from_static(b"hi")));

@@ -63,12 +63,14 @@ impl StreamingServer {
         rustix::rand::getrandom(&mut token, rustix::rand::GetRandomFlags::empty())
             .map_err(unknown)?;
         let token = BASE64_URL_SAFE_NO_PAD.encode(token);
+
         let path = match request {
             Request::Exec(_) => "exec",
             Request::Attach(_) => "attach",
             Request::PortForward(_) => "portforward",
         };
         let url = format!("http://{}/{path}/{token}", self.address);
+
         let mut requests = lock(&self.requests);
         requests.retain(|_, (since, _)| since.elapsed() < TOKEN_LIFE);
         if requests.len() >= MAX_IN_FLIGHT {
@@ -140,9 +142,11 @@ mod tests {
             let container_id = id.to_owned();
             server.url(Request::Exec(ExecRequest { container_id, ..ExecRequest::default() }))
         };
+
         let one = exec("one").expect("a URL");
         let other = exec("other").expect("a URL");
         assert!(one.starts_with(&format!("http://{}/exec/", server.address)), "{one}");
+
         let Some(Request::Exec(found)) = server.take(&one) else { panic!("{one}") };
         assert_eq!(found.container_id, "one");
         assert!(server.take(&one).is_none(), "it was used");

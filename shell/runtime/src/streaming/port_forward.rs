@@ -99,18 +99,19 @@ async fn forward_connection(
     lane: Lane,
     from_client: mpsc::Receiver<Bytes>,
 ) {
-    let own = sandbox.clone();
-    let connected = blocking(&inner, move |inner| inner.sandboxes.connect(&own, port)).await;
+    let sandbox_id = sandbox.clone();
+    let connected = blocking(&inner, move |inner| inner.sandboxes.connect(&sandbox_id, port)).await;
     let connected = connected.map_err(|error| error.to_string()).and_then(|stream| {
         stream.set_nonblocking(true).map_err(|error| error.to_string())?;
         TcpStream::from_std(stream).map_err(|error| error.to_string())
     });
+
     let failure = match connected {
         Ok(stream) => copy(stream, &lane, from_client).await.err(),
-        Err(why) => Some(why),
+        Err(cause) => Some(cause),
     };
-    let failure =
-        failure.map(|why| format!("error forwarding port {port} to pod {sandbox}, uid : {why}"));
+    let failure = failure
+        .map(|cause| format!("error forwarding port {port} to pod {sandbox}, uid : {cause}"));
     lane.end(failure).await;
 }
 
@@ -130,6 +131,7 @@ async fn copy(
         writing.shutdown().await.ok();
         std::future::pending::<()>().await;
     };
+
     let to_client = async {
         let mut buffer = vec![0; CHUNK];
         loop {
@@ -141,6 +143,7 @@ async fn copy(
             }
         }
     };
+
     tokio::select! {
         () = to_pod => Ok(()),
         copied = to_client => copied,
@@ -156,14 +159,16 @@ pub(super) fn forward(
     let PortForwardRequest { pod_sandbox_id: sandbox, port } = forward;
     let ports = port.into_iter().flat_map(u16::try_from).collect();
     let inner = inner.clone();
+
     if spdy_clients::are_wanted(request.headers()) {
         let serve = |(), client| async move {
-            let (server, own) = pair().await;
+            let (server, bridge) = pair().await;
             let served = serve(inner, sandbox, ports, Sharing::Spdy, server);
-            tokio::join!(served, spdy_clients::tunnel(client, own));
+            tokio::join!(served, spdy_clients::tunnel(client, bridge));
         };
         return spdy_clients::upgrade(request, &[("portforward.k8s.io", ()), ("", ())], serve);
     }
+
     upgrade(request, &PROTOCOLS, move |sharing, socket| {
         debug!(sandbox, "started port forwarding");
         serve(inner, sandbox, ports, sharing, socket)
@@ -182,6 +187,7 @@ async fn serve(
     let sink = Arc::new(Mutex::new(sink));
     let mut forwards =
         Forwards { inner, sandbox, sink, lanes: BTreeMap::new(), tasks: JoinSet::new() };
+
     let ended = match sharing {
         Sharing::Spdy => Tunnel::default().serve(&mut forwards, source).await,
         Sharing::Channels(encoding) => by_channels(&mut forwards, &ports, encoding, source).await,
@@ -313,20 +319,22 @@ impl Tunnel {
         stream: u32,
         headers: &BTreeMap<String, String>,
     ) -> Option<()> {
-        let word = |name: &str| headers.get(name).map_or("", String::as_str);
-        let port = word("port").parse::<u16>().ok().filter(|port| *port != 0);
-        let known = matches!(word("streamtype"), "data" | "error");
-        let full = forwards.lanes.len().max(self.pairs.len()) >= MAX_CONNECTIONS;
-        let Some(port) = port.filter(|_| known && !full) else {
+        let header = |name: &str| headers.get(name).map_or("", String::as_str);
+        let port = header("port").parse::<u16>().ok().filter(|port| *port != 0);
+        let is_known_type = matches!(header("streamtype"), "data" | "error");
+        let is_full = forwards.lanes.len().max(self.pairs.len()) >= MAX_CONNECTIONS;
+        let Some(port) = port.filter(|_| is_known_type && !is_full) else {
             return forwards.send_message(spdy::reset(stream)).await;
         };
+
         forwards.send_message(self.writer.reply(stream)).await?;
-        let id = word("requestid").to_owned();
+        let id = header("requestid").to_owned();
         let pair = self.pairs.entry(id.clone()).or_default();
-        match word("streamtype") {
+        match header("streamtype") {
             "data" => pair.data = Some(stream),
             _ => pair.error = Some(stream),
         }
+
         if let Pair { data: Some(data), error: Some(error) } = *pair {
             self.pairs.remove(&id);
             forwards.open(data, port, Kind::Spdy { data, error });
@@ -349,6 +357,7 @@ async fn by_channels(
         }
         forwards.open(channel.into(), *port, Kind::Channel(encoding, channel));
     }
+
     while let Some(Ok(message)) = source.next().await {
         if !(message.is_binary() || message.is_text()) {
             continue;

@@ -87,13 +87,14 @@ fn begin(
     let inner = inner.clone();
     if spdy_clients::are_wanted(request.headers()) {
         let serve = |negotiated, client| async move {
-            let (server, own) = pair().await;
+            let (server, bridge) = pair().await;
             let protocol = Protocol { version: Version::V5, encoding: Encoding::Binary };
-            let told = spdy_clients::command(client, negotiated, plan.streams, own);
-            tokio::join!(serve(inner, plan, protocol, server), told);
+            let relay = spdy_clients::command(client, negotiated, plan.streams, bridge);
+            tokio::join!(serve(inner, plan, protocol, server), relay);
         };
         return spdy_clients::upgrade(request, &spdy_clients::COMMANDS, serve);
     }
+
     upgrade(request, &channels::PROTOCOLS, move |protocol, socket| {
         debug!("a session begins");
         serve(inner, plan, protocol, socket)
@@ -105,8 +106,9 @@ async fn serve(inner: Arc<Inner>, plan: Plan, protocol: Protocol, socket: Socket
     let (sink, mut source) = socket.split();
     let client = Client { sink: Mutex::new(sink), encoding: protocol.encoding };
     let Plan { streams, work, .. } = plan.clone();
+
     let status = match blocking(&inner, move |inner| open(inner, &plan)).await {
-        Err(why) => channels::failed(&why),
+        Err(message) => channels::failed(&message),
         Ok(session) => {
             // Clients wait for a first message.
             let first = if streams.stdout { STDOUT } else { ERROR };
@@ -119,6 +121,7 @@ async fn serve(inner: Arc<Inner>, plan: Plan, protocol: Protocol, socket: Socket
             }
         }
     };
+
     if let Some(last) = channels::last_message(protocol.version, &status)
         && client.send(ERROR, &last).await.is_none()
     {
@@ -140,11 +143,12 @@ fn open(inner: &Inner, plan: &Plan) -> Result<Session, String> {
             ("error attaching to container", inner.sandboxes.attach(container, *streams))
         }
     };
-    let told = |error: Error| match error {
-        Error::Start(why) => format!("{what}: failed to exec in container: {why}"),
+
+    let describe = |error: Error| match error {
+        Error::Start(cause) => format!("{what}: failed to exec in container: {cause}"),
         other => format!("{what}: {other}"),
     };
-    opened.map_err(told)
+    opened.map_err(describe)
 }
 
 /// Relays a session's streams, and returns its `Status`; `None` if the client is gone.
@@ -159,6 +163,7 @@ async fn relay_session(
     let output = pump(session.output.take(), streams.stdout.then_some(STDOUT), client);
     let error = pump(session.error.take(), streams.stderr.then_some(STDERR), client);
     let control = session.control().try_clone_to_owned().ok()?;
+
     let ended = async {
         let (output, error) = tokio::join!(output, error);
         output.and(error)?;
@@ -166,8 +171,9 @@ async fn relay_session(
             Work::Exec(_) => exit_code(control).await,
             Work::Attach => Ok(0),
         };
-        Some(code.map_or_else(|why| channels::failed(&why.to_string()), channels::exited))
+        Some(code.map_or_else(|error| channels::failed(&error.to_string()), channels::exited))
     };
+
     tokio::select! {
         status = ended => status,
         status = listen(session, protocol, client, source) => status,
@@ -197,6 +203,7 @@ async fn listen(
 ) -> Option<knarr_json_core::Value> {
     let input = session.input.take();
     let mut input = input.and_then(|fd| pipe::Sender::from_owned_fd_unchecked(fd).ok());
+
     while let Some(Ok(message)) = source.next().await {
         let data = match message {
             Message::Binary(data) => data,
@@ -204,14 +211,15 @@ async fn listen(
             Message::Close(_) => return None,
             _ => continue,
         };
+
         match channels::input(protocol, &data) {
             Input::Bytes(bytes) => {
-                let Some(open) = &mut input else { continue };
-                let taken = tokio::select! {
-                    written = open.write_all(&bytes) => written.is_ok(),
+                let Some(stdin) = &mut input else { continue };
+                let is_written = tokio::select! {
+                    written = stdin.write_all(&bytes) => written.is_ok(),
                     () = stalled(&client.sink) => return None,
                 };
-                if !taken {
+                if !is_written {
                     input = None;
                 }
             }
@@ -258,6 +266,6 @@ pub(crate) async fn exit_code(control: OwnedFd) -> Result<i32, Error> {
 }
 
 /// Converts "no reply yet" to `WouldBlock`, for tokio.
-fn would_block(heard: Result<Option<i32>, Error>) -> std::io::Result<Result<i32, Error>> {
-    heard.transpose().ok_or_else(|| std::io::ErrorKind::WouldBlock.into())
+fn would_block(reply: Result<Option<i32>, Error>) -> std::io::Result<Result<i32, Error>> {
+    reply.transpose().ok_or_else(|| std::io::ErrorKind::WouldBlock.into())
 }

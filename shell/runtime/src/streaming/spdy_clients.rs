@@ -58,24 +58,26 @@ pub(super) fn are_wanted(headers: &HeaderMap) -> bool {
 /// Negotiates the client's first supported version, and passes its parameter to `serve`.
 pub(super) fn upgrade<P: Copy + Send + 'static, F: Future<Output = ()> + Send>(
     request: &mut http::Request<Incoming>,
-    known: &[(&'static str, P)],
+    supported: &[(&'static str, P)],
     serve: impl FnOnce(P, Client) -> F + Send + 'static,
 ) -> Response<Bytes> {
-    let mut answer = Response::new(Bytes::new());
-    let headers = answer.headers_mut();
-    let Some((name, version)) = agreed(request.headers(), known) else {
-        for (name, _) in known.iter().filter(|(name, _)| !name.is_empty()) {
+    let mut response = Response::new(Bytes::new());
+    let headers = response.headers_mut();
+    let Some((name, version)) = agreed(request.headers(), supported) else {
+        for (name, _) in supported.iter().filter(|(name, _)| !name.is_empty()) {
             headers.append(ACCEPTED, HeaderValue::from_static(name));
         }
-        *answer.status_mut() = StatusCode::FORBIDDEN;
-        return answer;
+        *response.status_mut() = StatusCode::FORBIDDEN;
+        return response;
     };
+
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static(SPDY));
     if !name.is_empty() {
         headers.insert(VERSIONS, HeaderValue::from_static(name));
     }
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+
     let upgrading = hyper::upgrade::on(request);
     tokio::spawn(async move {
         match upgrading.await {
@@ -83,7 +85,7 @@ pub(super) fn upgrade<P: Copy + Send + 'static, F: Future<Output = ()> + Send>(
             Err(error) => debug!(%error, "failed to upgrade a connection"),
         }
     });
-    answer
+    response
 }
 
 fn agreed<P: Copy>(headers: &HeaderMap, known: &[(&'static str, P)]) -> Option<(&'static str, P)> {
@@ -100,6 +102,7 @@ pub(super) type Client = Box<dyn knarr_wsstream::Connection>;
 pub(super) async fn tunnel(client: Client, server: Socket) {
     let (mut from_client, mut to_client) = split(client);
     let (mut to_server, mut from_server) = server.split();
+
     let upwards = async {
         let mut buffer = vec![0; CHUNK];
         while let Ok(count @ 1..) = from_client.read(&mut buffer).await {
@@ -109,6 +112,7 @@ pub(super) async fn tunnel(client: Client, server: Socket) {
             }
         }
     };
+
     let downwards = async {
         while let Some(Ok(message)) = from_server.next().await {
             let Message::Binary(bytes) = message else { continue };
@@ -118,6 +122,7 @@ pub(super) async fn tunnel(client: Client, server: Socket) {
         }
         to_client.shutdown().await.ok();
     };
+
     tokio::select! {
         () = upwards => {}
         () = downwards => {}
@@ -142,22 +147,26 @@ pub(super) async fn command(
         writer: Writer::default(),
         streams: BTreeMap::new(),
     };
+
     // Nothing can be sent on a stream before the client has opened it.
     let wanted = wanted(options, can_resize);
-    let opened = listener.listen(|streams| wanted.iter().all(|one| streams.contains_key(one)));
+    let opened =
+        listener.listen(|streams| wanted.iter().all(|channel| streams.contains_key(channel)));
     let Ok(Some(())) = tokio::time::timeout(PATIENCE, opened).await else { return };
     let streams = listener.streams.clone();
+
     let downwards = async {
         while let Some(Ok(message)) = from_server.next().await {
             let Message::Binary(message) = message else { continue };
             let Some((channel, bytes)) = message.split_first() else { continue };
             let Some(stream) = streams.get(channel).filter(|_| !bytes.is_empty()) else { continue };
-            let told = match *channel {
+            let payload = match *channel {
                 ERROR => Bytes::from(status(version, bytes)),
                 _ => message.slice(1..),
             };
-            send_frame(&to_client, spdy::data(*stream, &told, false)).await?;
+            send_frame(&to_client, spdy::data(*stream, &payload, false)).await?;
         }
+
         for channel in [STDOUT, STDERR, ERROR] {
             if let Some(stream) = streams.get(&channel) {
                 send_frame(&to_client, spdy::data(*stream, &[], true)).await?;
@@ -168,6 +177,7 @@ pub(super) async fn command(
         tokio::time::sleep(PATIENCE).await;
         Some(())
     };
+
     tokio::select! {
         _ = listener.listen(|_| false) => {}
         _ = downwards => {}
@@ -179,8 +189,9 @@ pub(super) async fn command(
 fn wanted(options: StreamOptions, can_resize: bool) -> BTreeSet<u8> {
     let StreamOptions { stdin, stdout, stderr, tty } = options;
     let resize = tty && can_resize;
-    let all = [(STDIN, stdin), (STDOUT, stdout), (STDERR, stderr), (ERROR, true), (RESIZE, resize)];
-    all.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(channel, _)| channel).collect()
+    let channels =
+        [(STDIN, stdin), (STDOUT, stdout), (STDERR, stderr), (ERROR, true), (RESIZE, resize)];
+    channels.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(channel, _)| channel).collect()
 }
 
 /// A command's final status, in the client's protocol version.
@@ -217,6 +228,7 @@ impl Listener<'_> {
             if are_wanted(&self.streams) {
                 return Some(());
             }
+
             match self.from_client.read(&mut buffer).await {
                 Ok(count @ 1..) => self.reader.push(&buffer[..count]),
                 _ => return None,
@@ -227,7 +239,7 @@ impl Listener<'_> {
     async fn handle(&mut self, frame: Frame) -> Option<()> {
         match frame {
             Frame::Open { stream, headers, .. } => {
-                let known = [
+                let channels = [
                     ("stdin", STDIN),
                     ("stdout", STDOUT),
                     ("stderr", STDERR),
@@ -235,17 +247,19 @@ impl Listener<'_> {
                     ("resize", RESIZE),
                 ];
                 let kind = headers.get("streamtype").map_or("", String::as_str);
-                let Some((_, channel)) = known.iter().find(|(name, _)| *name == kind) else {
+                let Some((_, channel)) = channels.iter().find(|(name, _)| *name == kind) else {
                     return send_frame(self.to_client, spdy::reset(stream)).await;
                 };
+
                 self.streams.insert(*channel, stream);
                 let reply = self.writer.reply(stream);
                 send_frame(self.to_client, reply).await
             }
             Frame::Data { stream, bytes, last } => {
                 let mut streams = self.streams.iter();
-                let channel = streams.find(|(_, known)| **known == stream).map(|(one, _)| *one);
+                let channel = streams.find(|(_, id)| **id == stream).map(|(channel, _)| *channel);
                 let Some(channel @ (STDIN | RESIZE)) = channel else { return Some(()) };
+
                 if !bytes.is_empty() {
                     self.pass_on(channel, &bytes).await?;
                 }
