@@ -142,18 +142,21 @@ mod tests {
         let volume = dir.path();
         let read = |name: &str| fs::read_to_string(volume.join(name)).ok();
         let put = |files: &[File], second| replace(volume, files, None, at(second)).expect("put");
+
         assert!(put(&[file("a", "1"), file("d/b", "2"), file("d/c", "3")], 0));
         assert_eq!((read("a"), read("d/b"), read("d/c")), (some("1"), some("2"), some("3")));
         let mode = fs::metadata(volume.join("a")).expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o640);
         let first = "..1970_01_01_00_00_00.000000000";
         assert_eq!(names(volume), [first, "..data", "a", "d"]);
+
         let open = fs::File::open(volume.join("..data")).expect("open");
         assert!(put(&[file("a", "3")], 1));
         assert_eq!((read("a"), read("d/b")), (some("3"), None));
         let second = "..1970_01_01_00_00_01.000000000";
         assert_eq!(names(volume), [second, "..data", "a"], "nothing old is left");
         assert_eq!(open.metadata().expect("known").nlink(), 0, "the old set was not written to");
+
         assert!(put(&[], 2), "an optional source that is gone");
         assert_eq!(names(volume), ["..1970_01_01_00_00_02.000000000", "..data"]);
     }

@@ -31,11 +31,13 @@ impl NodeAttributes {
             ("statusz", "statusz"),
             ("flagz", "configz"),
         ];
+
         let first = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-        let found = |rows: &[(&str, &'static str)]| {
+        let subresource_in = |rows: &[(&str, &'static str)]| {
             rows.iter().find(|(name, _)| *name == first).map(|(_, subresource)| *subresource)
         };
-        let last = found(&OWN).unwrap_or("proxy");
+        let last = subresource_in(&OWN).unwrap_or("proxy");
+
         let verb = match *method {
             Method::POST => "create",
             Method::GET => "get",
@@ -44,7 +46,7 @@ impl NodeAttributes {
             Method::DELETE => "delete",
             _ => "",
         };
-        Self { verb, subresources: found(&WITH_PROXY).into_iter().chain([last]).collect() }
+        Self { verb, subresources: subresource_in(&WITH_PROXY).into_iter().chain([last]).collect() }
     }
 
     /// Authorizes a user's request to this node.
@@ -62,6 +64,7 @@ impl NodeAttributes {
                 return Ok(());
             }
         }
+
         let name = user["username"].as_str().unwrap_or_default();
         let subresources = subresources.join(" ");
         Err(Refusal::Forbidden(format!(
@@ -92,6 +95,7 @@ mod tests {
         ] {
             assert_eq!(of(path), subresources, "{path}");
         }
+
         assert_eq!(NodeAttributes::of(&Method::POST, "/run/a/b/c").verb, "create");
     }
 }

@@ -33,6 +33,7 @@ pub(crate) async fn enforce(node: Arc<Node>, requests: mpsc::Sender<PodsRequest>
         if !pods.is_empty() {
             update(&node, &pods, &mut applied).await;
         }
+
         tokio::select! {
             () = node.pods_changed.notified() => {}
             () = tokio::time::sleep(PERIOD) => {}
@@ -59,17 +60,20 @@ async fn update(
     applied: &mut BTreeMap<String, LinuxContainerResources>,
 ) {
     // The parent of a standalone kubelet's `kubepods` belongs to the administrator.
-    let foreign = node.config.standalone.as_ref().map(|own| &own.cgroup_root);
+    let foreign = node.config.standalone.as_ref().map(|standalone| &standalone.cgroup_root);
     for (group, limits) in wanted(node, pods.iter().map(|pod| &**pod)) {
         if applied.get(&group) == Some(&limits) || foreign == Some(&group) {
             continue;
         }
+
         let cgroups = node.cgroups.clone();
-        let own = (group.clone(), limits.clone());
+        let path = group.clone();
+        let resources = limits.clone();
         let began = std::time::Instant::now();
-        let result = blocking(move || cgroups.apply(&own.0, &own.1)).await;
+        let result = blocking(move || cgroups.apply(&path, &resources)).await;
         let seconds = began.elapsed().as_secs_f64();
         observe(kubelet::kubelet_cgroup_manager_duration_seconds, &["update"], seconds);
+
         match result {
             Ok(()) => drop(applied.insert(group, limits)),
             Err(error) => {
@@ -96,8 +100,8 @@ pub(crate) fn unified_settings(
 ) -> BTreeMap<String, String> {
     let swap = swap_behavior(node).limit(pod, container, node.capacity["memory"].value());
     let root = node.cgroup_root();
-    let all = unified(swap).into_iter();
-    let supported = all.filter(|(file, _)| node.cgroups.has_v2_file(&root, file));
+    let settings = unified(swap).into_iter();
+    let supported = settings.filter(|(file, _)| node.cgroups.has_v2_file(&root, file));
     supported.map(|(file, value)| (file.to_owned(), value)).collect()
 }
 

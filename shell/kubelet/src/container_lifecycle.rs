@@ -70,10 +70,12 @@ impl ContainerLifecycle {
         if *halt.borrow() {
             return Ok(());
         }
+
         let name = start.name.clone();
         let id = self.create_and_start(start).await?;
         // Wake the worker, so that it can stop the container during the hook.
         self.wakeup.notify_one();
+
         tokio::select! {
             done = self.post_start(&name, &id) => done,
             _ = halt.wait_for(|halt| *halt) => Ok(()),
@@ -89,21 +91,25 @@ impl ContainerLifecycle {
         let Self { node, pod, .. } = self;
         let Start { name, sandbox, sandbox_config, config, message } = start;
         let attempt = config.metadata.attempt;
-        let made = blocking(move || message.as_deref().map_or(Ok(()), message_file)).await;
-        made.or_fail(CreateContainerError)?;
+
+        let prepared = blocking(move || message.as_deref().map_or(Ok(()), message_file)).await;
+        prepared.or_fail(CreateContainerError)?;
         let created = node.runtime.create_container(&sandbox, &config, &sandbox_config).await;
         let id = created.or_fail(CreateContainerError)?;
         self.event(&name, PodEvent::normal("Created", "Container created"));
+
         // A container that fails to start is kept, so that the restart policy applies to it.
         let started = node.runtime.start_container(&id).await;
         started.or_fail(RunContainerError)?;
         // Its CPUs may have been allocated to another container meanwhile.
         node.containers.cpus_changed.notify_one();
+
         info!(pod = %key(pod), container = name, attempt, "container started");
         self.event(&name, PodEvent::normal("Started", "Container started"));
         if let Some(event) = crate::limitations::of_start(node, &config.linux.resources) {
             self.event(&name, event);
         }
+
         let log = Path::new(&sandbox_config.log_directory).join(&config.log_path);
         log_links::create(node, &config.labels, &id, log).await;
         Ok(id)
@@ -114,9 +120,11 @@ impl ContainerLifecycle {
         let Some(hook) = handlers::hook(&self.pod, name, Hook::PostStart, &self.addresses) else {
             return Ok(());
         };
-        let Err(why) = self.run_hook(hook, id).await else { return Ok(()) };
+        let Err(error) = self.run_hook(hook, id).await else { return Ok(()) };
+
         self.event(name, PodEvent::warning("FailedPostStartHook", "PostStartHook failed"));
         self.event(name, PodEvent::normal("Killing", "FailedPostStartHook"));
+
         let grace = Duration::from_secs(knarr_kubelet_core::grace(&self.pod));
         let hook = Some(Hook::PreStop);
         self.stop(Stop {
@@ -127,7 +135,7 @@ impl ContainerLifecycle {
             hook,
         })
         .await?;
-        Err(PostStartHookError.because(why))
+        Err(PostStartHookError.because(error))
     }
 
     async fn run_hook(&self, hook: Result<Check, SpecError>, id: &str) -> Result<(), String> {
@@ -139,6 +147,7 @@ impl ContainerLifecycle {
     pub(crate) async fn stop(&self, stop: Stop) -> Result<(), StepError> {
         let Stop { id, name, grace, after, hook } = stop;
         let began = Instant::now();
+
         let hook = hook.filter(|_| !grace.is_zero());
         if let Some(hook) = hook.and_then(|h| handlers::hook(&self.pod, &name, h, &self.addresses))
         {
@@ -149,6 +158,7 @@ impl ContainerLifecycle {
                 self.event(&name, PodEvent::warning("FailedPreStopHook", "PreStopHook failed"));
             }
         }
+
         let left = grace.saturating_sub(began.elapsed());
         tokio::time::timeout(left, self.wait_for_exits(&after)).await.ok();
         let left = grace.saturating_sub(began.elapsed()).max(MIN_GRACE.min(grace));
@@ -184,6 +194,7 @@ pub(crate) fn termination_message(run: &ContainerStatus) -> String {
     if !message.is_empty() || !termination::falls_back(run) {
         return message;
     }
+
     match tail(&run.log_path, LOG_TAIL) {
         Ok(log) => termination::message_from_log(&log),
         Err(error) => format!("Error on reading termination message from logs: {error}"),
@@ -200,6 +211,7 @@ pub(crate) enum Logs {
 pub(crate) async fn remove(node: &Node, id: &str, logs: Logs) -> Result<(), CriError> {
     let status = node.runtime.container_status(id).await;
     node.runtime.remove_container(id).await?;
+
     if let Ok(ContainerStatus { log_path, labels, .. }) = status
         && logs == Logs::Remove
     {

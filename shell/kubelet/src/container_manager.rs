@@ -69,22 +69,24 @@ fn write(file: &Path, checkpoint: &impl Serialize) -> io::Result<()> {
 fn restore<C: DeserializeOwned>(
     name: &str,
     file: &Path,
-    take: impl FnOnce(&C) -> Result<(), ConfigError>,
+    apply: impl FnOnce(&C) -> Result<(), ConfigError>,
 ) -> Result<(), ConfigError> {
-    let failed = |why: &dyn std::fmt::Display| {
+    let failed = |cause: &dyn std::fmt::Display| {
         ConfigError::from(format!(
-            "could not restore state from checkpoint: {why}, please drain this node and delete the \
+            "could not restore state from checkpoint: {cause}, please drain this node and delete the \
              {name} checkpoint file {file:?} before restarting"
         ))
     };
+
     let bytes = match fs::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         bytes => bytes.map_err(|error| failed(&error))?,
     };
+
     // Blocks that were never written read as zeros.
     let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     match serde_json::from_slice(&bytes[..written]) {
-        Ok(read) => take(&read).map_err(|why| failed(&why)),
+        Ok(checkpoint) => apply(&checkpoint).map_err(|cause| failed(&cause)),
         Err(error) if error.is_eof() => {
             warn!(file = %file.display(), "the checkpoint is empty or truncated; rebuilding it");
             Ok(())
@@ -141,10 +143,12 @@ fn open_cpus(config: &NodeConfig) -> Result<Checkpointed<CpuManager>, ConfigErro
     let topology = machine::cpu_topology(Path::new("/sys/devices/system/cpu"));
     let topology = topology.map_err(|error| format!("the machine's CPUs: {error}"))?;
     let mut manager = CpuManager::new(&config.cpu_manager, topology, &config.reservations)?;
+
     let file = config.pods_dir.join("cpu_manager_state");
     restore("CPU manager", &file, |read: &CpuCheckpoint| manager.restore(read))?;
-    let here = files::pod_uids(config).map_err(|error| error.to_string())?;
-    manager.retain(|uid| here.iter().any(|own| own == uid));
+
+    let pod_uids = files::pod_uids(config).map_err(|error| error.to_string())?;
+    manager.retain(|uid| pod_uids.iter().any(|it| it == uid));
     Ok(checkpointed(manager, file, CpuManager::checkpoint))
 }
 
@@ -154,12 +158,15 @@ fn open_memory(
     capacity: &ResourceList,
     thresholds: &[Threshold],
 ) -> Result<Checkpointed<MemoryManager>, ConfigError> {
-    let kept = config.reservations.non_allocatable("memory", &capacity["memory"], thresholds);
-    let mut manager = MemoryManager::new(&config.memory_manager, nodes, &kept)?;
+    let non_allocatable =
+        config.reservations.non_allocatable("memory", &capacity["memory"], thresholds);
+    let mut manager = MemoryManager::new(&config.memory_manager, nodes, &non_allocatable)?;
+
     let file = config.pods_dir.join("memory_manager_state");
     restore("memory manager", &file, |read: &MemoryCheckpoint| manager.restore(read))?;
-    let here = files::pod_uids(config).map_err(|error| error.to_string())?;
-    manager.retain(|uid| here.iter().any(|own| own == uid));
+
+    let pod_uids = files::pod_uids(config).map_err(|error| error.to_string())?;
+    manager.retain(|uid| pod_uids.iter().any(|it| it == uid));
     Ok(checkpointed(manager, file, MemoryManager::checkpoint))
 }
 
@@ -169,18 +176,19 @@ impl Node {
     /// # Errors
     /// The Pod does not fit; the reason and message are upstream's.
     pub(crate) async fn allocate(&self, pod: &Pod, admission: Admission) -> Result<(), Rejection> {
-        let own = &self.containers;
+        let managers = &self.containers;
         {
             let mut devices = self.devices.manager();
-            let mut cpus = own.cpus.manager();
-            let mut memory = own.memory.manager();
+            let mut cpus = managers.cpus.manager();
+            let mut memory = managers.memory.manager();
             let providers: &mut [&mut dyn HintProvider] =
                 &mut [&mut *devices, &mut *cpus, &mut *memory];
             match admission {
-                Admission::New => own.topology.admit(pod, providers)?,
+                Admission::New => managers.topology.admit(pod, providers)?,
                 Admission::Begun => resume(pod, providers)?,
             }
         }
+
         let changed = self.owned(pod.metadata.uid.as_deref().unwrap_or_default());
         match (self.write_checkpoint(changed).await, admission) {
             (Ok(()), _) => Ok(()),
@@ -210,12 +218,13 @@ impl Node {
     /// Releases a terminated Pod's exclusive resources.
     pub(crate) async fn free(&self, uid: &str) {
         self.dra.forget(uid);
-        let is_gone = |own: &str| own != uid;
+        let is_other_pod = |pod: &str| pod != uid;
         let freed = Changed {
-            devices: self.devices.manager().retain(is_gone),
-            cpus: self.containers.cpus.manager().retain(is_gone),
-            memory: self.containers.memory.manager().retain(is_gone),
+            devices: self.devices.manager().retain(is_other_pod),
+            cpus: self.containers.cpus.manager().retain(is_other_pod),
+            memory: self.containers.memory.manager().retain(is_other_pod),
         };
+
         self.containers.freed.notify_one();
         if let Err(error) = self.write_checkpoint(freed).await {
             warn!(%error, "failed to checkpoint freed resources");
@@ -223,16 +232,16 @@ impl Node {
     }
 
     async fn write_checkpoint(&self, changed: Changed) -> io::Result<()> {
-        let own = &self.containers;
+        let managers = &self.containers;
         if changed.devices {
             self.devices.write_checkpoint().await?;
         }
         if changed.cpus {
-            own.cpus_changed.notify_one();
-            own.cpus.write_checkpoint(CpuManager::checkpoint).await?;
+            managers.cpus_changed.notify_one();
+            managers.cpus.write_checkpoint(CpuManager::checkpoint).await?;
         }
         if changed.memory {
-            own.memory.write_checkpoint(MemoryManager::checkpoint).await?;
+            managers.memory.write_checkpoint(MemoryManager::checkpoint).await?;
         }
         Ok(())
     }

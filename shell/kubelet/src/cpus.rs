@@ -40,6 +40,7 @@ async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
             return warn!(%error, "failed to list containers; their cpusets are unchanged");
         }
     };
+
     applied.retain(|id, _| running.iter().any(|run| run.id == *id));
     for run in running {
         let Some(uid) = run.labels.get(POD_UID_LABEL) else { continue };
@@ -47,6 +48,7 @@ async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
         if applied.get(&run.id) == Some(&cpuset_cpus) {
             continue;
         }
+
         let limits =
             LinuxContainerResources { cpuset_cpus: cpuset_cpus.clone(), ..Default::default() };
         match node.runtime.update_container_resources(&run.id, &limits).await {

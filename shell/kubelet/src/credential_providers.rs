@@ -90,7 +90,9 @@ impl CredentialProviders {
         let mut keyring = Keyring::default();
         for plugin in self.of(image) {
             match plugin.credentials(node, pod, image).await {
-                Ok(found) => found.into_iter().for_each(|(at, own)| keyring.insert(&at, own)),
+                Ok(found) => {
+                    found.into_iter().for_each(|(pattern, auth)| keyring.insert(&pattern, auth))
+                }
                 Err(error) => {
                     let pod = crate::key(pod);
                     let provider = &plugin.provider.name;
@@ -104,7 +106,8 @@ impl CredentialProviders {
     /// A Pod's service account, if a plugin for the image uses tokens.
     pub(crate) async fn holder(&self, node: &Node, pod: &Pod, image: &str) -> Option<Holder> {
         let name = account_name(pod)?;
-        let attributes = self.of(image).find_map(|own| own.provider.token_attributes.as_ref())?;
+        let attributes =
+            self.of(image).find_map(|plugin| plugin.provider.token_attributes.as_ref())?;
         let account = account(node, pod, name, attributes).await.ok()??;
         Some(Holder::of_account(&account))
     }
@@ -144,9 +147,10 @@ impl Plugin {
                 }
             }
         }
+
         let answer = self.answer(image, identity.as_ref()).await?;
         let holder = identity.map(|identity| Holder::of_account(&identity.account));
-        let tracked = |(at, auth)| (at, PullCredentials { auth, holder: holder.clone() });
+        let tracked = |(pattern, auth)| (pattern, PullCredentials { auth, holder: holder.clone() });
         Ok(answer.credentials.into_iter().map(tracked).collect())
     }
 
@@ -159,14 +163,16 @@ impl Plugin {
         audience: &str,
     ) -> Result<String, String> {
         let key = (pod.metadata.uid.clone().unwrap_or_default(), account.uid.clone());
-        let known = lock(&self.tokens).get(&key).cloned();
-        if let Some(known) = known.filter(|token| now() < token.renew_at(0)) {
-            return Ok(known.text);
+        let cached = lock(&self.tokens).get(&key).cloned();
+        if let Some(cached) = cached.filter(|token| now() < token.renew_at(0)) {
+            return Ok(cached.text);
         }
+
         let need = Need::Token(audience.to_owned(), TOKEN_SECONDS);
         let token = request_token(node, pod, &need).await;
         let token =
             token.map_err(|error| format!("failed to get service account token: {error}"))?;
+
         let mut tokens = lock(&self.tokens);
         tokens.retain(|_, token| token.is_good(now()));
         tokens.insert(key, token.clone());
@@ -179,12 +185,13 @@ impl Plugin {
         identity: Option<&Identity>,
     ) -> Result<Answer, String> {
         let provider = &self.provider;
-        if let Some(known) = lock(&self.cache).lookup(provider, image, identity, now()) {
-            return Ok(known.clone());
+        if let Some(cached) = lock(&self.cache).lookup(provider, image, identity, now()) {
+            return Ok(cached.clone());
         }
+
         let request = provider.request(image, identity).to_string();
-        let written = self.run(request, identity.map(|own| own.token.clone())).await?;
-        let answer = provider.answer(&written, image, identity)?;
+        let stdout = self.run(request, identity.map(|it| it.token.clone())).await?;
+        let answer = provider.answer(&stdout, image, identity)?;
         lock(&self.cache).insert(provider, identity, answer.clone(), now());
         Ok(answer)
     }
@@ -196,9 +203,10 @@ impl Plugin {
         token: Option<String>,
     ) -> Shared<BoxFuture<'static, Written>> {
         let mut running = lock(&self.running);
-        if let Some(known) = running.get(&request).and_then(WeakShared::upgrade) {
-            return known;
+        if let Some(in_flight) = running.get(&request).and_then(WeakShared::upgrade) {
+            return in_flight;
         }
+
         running.retain(|_, other| other.upgrade().is_some());
         let this = self.clone();
         let input = request.clone();
@@ -211,21 +219,24 @@ impl Plugin {
         let mut command = Command::new(&self.program);
         command.args(&self.provider.args);
         // The plugin inherits the node's environment, without knarr's own variables.
-        let own = std::env::vars_os().map(|(name, _)| name);
-        own.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_")).for_each(|name| {
-            command.env_remove(name);
-        });
-        command.envs(self.provider.env.iter().map(|own| (&own.name, &own.value)));
-        let ended = knarr_os::exec::run(command, request.as_bytes(), PATIENCE).await;
-        let ended = ended.map_err(|error| error.to_string())?;
-        if ended.status.success() {
-            return Ok(ended.stdout.into());
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"KNARR_") {
+                command.env_remove(name);
+            }
         }
-        let mut complaint = String::from_utf8_lossy(&ended.stderr).into_owned();
+        command.envs(self.provider.env.iter().map(|variable| (&variable.name, &variable.value)));
+
+        let output = knarr_os::exec::run(command, request.as_bytes(), PATIENCE).await;
+        let output = output.map_err(|error| error.to_string())?;
+        if output.status.success() {
+            return Ok(output.stdout.into());
+        }
+
+        let mut stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         if let Some(token) = token {
-            complaint = complaint.replace(&token, "…");
+            stderr = stderr.replace(&token, "…");
         }
-        let complaint: String = complaint.trim().chars().take(MAX_COMPLAINT).collect();
-        Err(format!("{}: {complaint}", ended.status))
+        let stderr: String = stderr.trim().chars().take(MAX_COMPLAINT).collect();
+        Err(format!("{}: {stderr}", output.status))
     }
 }

@@ -42,8 +42,8 @@ impl DeviceAllocation {
         if !self.are_freed {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
             self.health = node.devices.manager().health(uid);
-            for (container, own) in node.dra.health_of(pod) {
-                self.health.entry(container).or_default().extend(own);
+            for (container, health) in node.dra.health_of(pod) {
+                self.health.entry(container).or_default().extend(health);
             }
         }
         self.health.clone()

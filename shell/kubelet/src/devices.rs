@@ -40,30 +40,31 @@ pub(crate) struct Devices {
     pub(crate) counts: watch::Sender<DeviceCounts>,
 }
 
-fn device(own: Device) -> (String, PluginDevice) {
-    let nodes = own.topology.unwrap_or_default().nodes;
+fn device(listed: Device) -> (String, PluginDevice) {
+    let nodes = listed.topology.unwrap_or_default().nodes;
     let numa_nodes = nodes.into_iter().map(|node| node.id).collect();
-    (own.id, PluginDevice { is_healthy: own.health == "Healthy", numa_nodes })
+    (listed.id, PluginDevice { is_healthy: listed.health == "Healthy", numa_nodes })
 }
 
 fn options(answer: ContainerAllocateResponse) -> DeviceOptions {
-    let mounts = answer.mounts.into_iter().map(|own| cri::Mount {
-        container_path: own.container_path,
-        host_path: own.host_path,
-        readonly: own.read_only,
+    let mounts = answer.mounts.into_iter().map(|it| cri::Mount {
+        container_path: it.container_path,
+        host_path: it.host_path,
+        readonly: it.read_only,
         ..cri::Mount::default()
     });
-    let devices = answer.devices.into_iter().map(|own| cri::Device {
-        container_path: own.container_path,
-        host_path: own.host_path,
-        permissions: own.permissions,
+    let devices = answer.devices.into_iter().map(|it| cri::Device {
+        container_path: it.container_path,
+        host_path: it.host_path,
+        permissions: it.permissions,
     });
+
     DeviceOptions {
         envs: answer.envs,
         mounts: mounts.collect(),
         devices: devices.collect(),
         annotations: answer.annotations,
-        cdi_devices: answer.cdi_devices.into_iter().map(|own| own.name).collect(),
+        cdi_devices: answer.cdi_devices.into_iter().map(|it| it.name).collect(),
     }
 }
 
@@ -73,11 +74,13 @@ impl Devices {
         let file = config.state_dir.join("node/devices.json");
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"))?;
         let nodes = nodes.iter().map(|node| node.id).collect();
+
         // As upstream, ignore a damaged checkpoint: a node without its devices is better than none.
         let checkpoint: DeviceCheckpoint = files::read_rebuildable(&file)?.unwrap_or_default();
         let mut manager = DeviceManager::restore(checkpoint, nodes, now());
-        let here = files::pod_uids(config)?;
-        manager.retain(|uid| here.iter().any(|own| own == uid));
+        let pod_uids = files::pod_uids(config)?;
+        manager.retain(|uid| pod_uids.iter().any(|it| it == uid));
+
         let counts = watch::Sender::new(manager.counts(now()));
         let manager = Mutex::new(manager);
         Ok(Self {
@@ -124,11 +127,13 @@ impl Devices {
     ) -> Result<(), PluginError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let DeviceRequest { resource, available, must_include, count, .. } = request;
+
         let mut preferred = BTreeSet::new();
         if request.is_open() {
             let asked = self.plugins.preferred(resource, available, must_include, *count);
             preferred = asked.await?;
         }
+
         let devices = self.manager().choose(pod, container, resource, &preferred);
         let devices = devices.map_err(PluginError::node)?;
         let answer = self.plugins.allocate(resource, &devices).await?;
@@ -144,8 +149,8 @@ impl Devices {
         uid: &str,
         container: &str,
     ) -> Result<DeviceOptions, PluginError> {
-        let own = self.manager().of_container(uid, container);
-        for (resource, devices) in &own {
+        let allocated = self.manager().of_container(uid, container);
+        for (resource, devices) in &allocated {
             self.plugins.pre_start(resource, devices).await?;
         }
         Ok(self.manager().options(uid, container))
@@ -153,9 +158,9 @@ impl Devices {
 
     fn recount(&self) {
         let counts = self.manager().counts(now());
-        self.counts.send_if_modified(|told| {
-            let is_new = *told != counts;
-            *told = counts;
+        self.counts.send_if_modified(|published| {
+            let is_new = *published != counts;
+            *published = counts;
             is_new
         });
     }
@@ -165,12 +170,14 @@ impl Devices {
 pub(crate) async fn serve(node: Arc<Node>, resyncs: mpsc::Sender<Resync>) {
     let (send, mut updates) = mpsc::channel(MAX_UPDATES);
     let folder = node.config.pods_dir.join("device-plugins");
+
     let registration = async {
         let plugins = node.devices.plugins.clone();
         if let Err(error) = serve_registration(folder, plugins, send).await {
             warn!(%error, "failed to serve device plugin registration");
         }
     };
+
     let following = async {
         loop {
             let next = tokio::time::timeout(PERIOD, updates.recv()).await;
@@ -192,5 +199,6 @@ pub(crate) async fn serve(node: Arc<Node>, resyncs: mpsc::Sender<Resync>) {
             node.devices.recount();
         }
     };
+
     tokio::join!(registration, following);
 }

@@ -48,14 +48,16 @@ impl DiskUsage {
         if !due || self.eviction.is_some() || !is_bounded(pod) || is_critical(pod) {
             return;
         }
+
         let paths = node.paths(pod);
         let spec = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         // The kernel limits memory-backed volumes.
         let on_disk = spec.filter(|v| {
             v.empty_dir.as_ref().is_some_and(|dir| dir.medium.as_deref() != Some("Memory"))
         });
-        let mut all = directories(pod, &Sources::default());
-        let volumes = on_disk.filter_map(|volume| all.remove_entry(&volume.name)).collect();
+        let mut by_volume = directories(pod, &Sources::default());
+        let volumes = on_disk.filter_map(|volume| by_volume.remove_entry(&volume.name)).collect();
+
         match usage(node, &paths, volumes, runs).await {
             Ok(usage) => {
                 self.eviction = exceeded(pod, &usage).map(|message| Eviction {
@@ -91,18 +93,21 @@ async fn usage(
             Err(error) if has_no_stats(run, &error) => continue,
             stats => stats?,
         };
+
         let layer = stats.writable_layer.used_bytes.unwrap_or(0);
         let layer = i64::try_from(layer).unwrap_or(i64::MAX);
         let folder = Path::new(&run.log_path).parent().map(Path::to_owned);
         let logs = blocking(move || folder.map_or(Ok(0), |folder| bytes(&folder))).await?;
-        let taken: &mut i64 = containers.entry(run.metadata.name.clone()).or_default();
+        let used: &mut i64 = containers.entry(run.metadata.name.clone()).or_default();
         // All instances of a container share one log directory.
-        *taken = (*taken).max(layer.saturating_add(logs));
+        *used = (*used).max(layer.saturating_add(logs));
     }
-    let own = paths.clone();
-    let volumes = blocking(move || volume_dirs::resolve(&own, volumes)).await?;
+
+    let pod_paths = paths.clone();
+    let volumes = blocking(move || volume_dirs::resolve(&pod_paths, volumes)).await?;
     let measured = |(name, path): (String, PathBuf)| Ok((name, bytes(&path)?));
     let volumes = blocking(move || volumes.into_iter().map(measured).collect::<io::Result<_>>());
+
     let writable = files::writable(paths);
     let sizes = move || writable.iter().map(|path| bytes(path)).collect::<io::Result<_>>();
     let sizes: Vec<i64> = blocking(sizes).await?;

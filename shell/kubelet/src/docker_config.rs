@@ -68,12 +68,14 @@ mod tests {
         let home = dir.path().join("home");
         fs::create_dir(&kubelet).unwrap();
         fs::create_dir_all(home.join(".docker")).unwrap();
+
         let users = |image: &str| {
             let found = node_credentials(&kubelet, Some(&home), image);
             found.into_iter().map(|auth| auth.username).collect::<Vec<_>>()
         };
         let entries = |user: &str| format!(r#"{{"a.example": {{"username": "{user}"}}}}"#);
         let config = |user: &str| format!(r#"{{"auths": {}}}"#, entries(user));
+
         assert!(users("a.example/app").is_empty());
         for (path, text, user) in [
             (home.join(".dockercfg"), entries("4"), "4"),

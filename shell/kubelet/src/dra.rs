@@ -93,34 +93,36 @@ impl Dra {
 
     /// The UIDs of the Pods that use any of these devices, given as (pool, name).
     pub(crate) fn users(&self, driver: &str, devices: &BTreeSet<(String, String)>) -> Vec<String> {
-        let is_one = |own: &PreparedDevice| {
-            own.driver == driver && devices.contains(&(own.pool.clone(), own.device.clone()))
+        let is_affected = |it: &PreparedDevice| {
+            it.driver == driver && devices.contains(&(it.pool.clone(), it.device.clone()))
         };
         let prepared = self.prepared();
-        let users = prepared.iter().filter(|(_, own)| own.devices.values().flatten().any(is_one));
+        let users =
+            prepared.iter().filter(|(_, it)| it.devices.values().flatten().any(is_affected));
         users.map(|(uid, _)| uid.clone()).collect()
     }
 
     /// The health of a Pod's claimed devices, by container name.
     pub(crate) fn health_of(&self, pod: &Pod) -> BTreeMap<String, Vec<Value>> {
-        let own = self.of_pod(pod.metadata.uid.as_deref().unwrap_or_default());
-        if own.devices.is_empty() {
+        let prepared = self.of_pod(pod.metadata.uid.as_deref().unwrap_or_default());
+        if prepared.devices.is_empty() {
             return BTreeMap::new();
         }
+
         let health = self.health();
         let now = self.now();
         let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-        let of = |container: &Container| {
-            (container.name.clone(), health.of_container(&own.devices, uses(container), now))
+        let health_entry = |container: &Container| {
+            (container.name.clone(), health.of_container(&prepared.devices, uses(container), now))
         };
-        containers.map(of).filter(|(_, own)| !own.is_empty()).collect()
+        containers.map(health_entry).filter(|(_, statuses)| !statuses.is_empty()).collect()
     }
 }
 
 /// The claims that a container uses, each with a request name, which may be empty.
 pub(crate) fn uses(container: &Container) -> impl Iterator<Item = (&str, &str)> + Clone {
-    let claims = container.resources.iter().flat_map(|own| own.claims.iter().flatten());
-    claims.map(|own| (&*own.name, own.request.as_deref().unwrap_or_default()))
+    let claims = container.resources.iter().flat_map(|claim| claim.claims.iter().flatten());
+    claims.map(|claim| (&*claim.name, claim.request.as_deref().unwrap_or_default()))
 }
 
 /// As [`uses`], plus the claim for extended resources.
@@ -128,8 +130,8 @@ pub(crate) fn all_uses<'a>(
     extended: &'a [ContainerExtendedResourceRequest],
     container: &'a Container,
 ) -> impl Iterator<Item = (&'a str, &'a str)> + Clone {
-    let extended = extended.iter().filter(|own| own.container_name == container.name);
-    let extended = extended.map(|own| (EXTENDED_CLAIM, &*own.request_name));
+    let extended = extended.iter().filter(|mapping| mapping.container_name == container.name);
+    let extended = extended.map(|mapping| (EXTENDED_CLAIM, &*mapping.request_name));
     uses(container).chain(extended)
 }
 
@@ -147,11 +149,12 @@ impl PodClaims {
     pub(crate) fn start(node: &Arc<Node>, pod: &Pod) -> Option<Self> {
         let claims = pod.spec.as_ref()?.resource_claims.iter().flatten();
         let extended =
-            pod.status.as_ref().and_then(|own| own.extended_resource_claim_status.as_ref());
-        let extended = extended.map(|own| own.request_mappings.clone());
+            pod.status.as_ref().and_then(|it| it.extended_resource_claim_status.as_ref());
+        let extended = extended.map(|it| it.request_mappings.clone());
         if claims.count() == 0 && extended.is_none() {
             return None;
         }
+
         let extended = extended.unwrap_or_default();
         let (sender, prepared) = watch::channel(None);
         let stop = watch::Sender::new(false);
@@ -168,7 +171,10 @@ impl PodClaims {
     pub(crate) fn cdi_devices(&self, container: &Container) -> Vec<String> {
         let uses = all_uses(&self.extended, container);
         let prepared = self.prepared.borrow();
-        prepared.iter().flat_map(|all| knarr_dra_core::cdi_devices(all, uses.clone())).collect()
+        prepared
+            .iter()
+            .flat_map(|devices| knarr_dra_core::cdi_devices(devices, uses.clone()))
+            .collect()
     }
 
     /// Waits until all claims are prepared. Cancel safe.
@@ -201,13 +207,14 @@ async fn run(
                 node.dra.prepared().insert(uid, prepared.clone());
                 return drop(sender.send_replace(Some(prepared.devices)));
             }
-            Err(why) => {
-                let why = format!(
-                    "Failed to prepare dynamic resources: prepare dynamic resources: {why}"
+            Err(error) => {
+                let message = format!(
+                    "Failed to prepare dynamic resources: prepare dynamic resources: {error}"
                 );
-                node_status::event(&node, &pod, true, "FailedPrepareDynamicResources", &why);
+                node_status::event(&node, &pod, true, "FailedPrepareDynamicResources", &message);
             }
         }
+
         tokio::select! {
             () = sleep(wait) => wait = (wait * 2).min(LAST_RETRY),
             Ok(()) = drivers.changed() => {}
@@ -224,6 +231,7 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, PluginError> {
     if object["metadata"]["uid"].as_str() != pod.metadata.uid.as_deref() {
         return Err(PluginError::spec(format!("pod {key} has been replaced")));
     }
+
     let ObjectKey { namespace, name: pod_name } = key;
     let mut records = Vec::new();
     for (entry, name) in claim_names(&object).chain(extended_claim_name(&object)) {
@@ -232,10 +240,12 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, PluginError> {
             ClaimName::Generated(name) => (name, true),
             ClaimName::Nothing => continue,
             ClaimName::Pending => {
-                let why = format!("pod \"{namespace}/{pod_name}\": ResourceClaim not created yet");
-                return Err(PluginError::spec(why));
+                let message =
+                    format!("pod \"{namespace}/{pod_name}\": ResourceClaim not created yet");
+                return Err(PluginError::spec(message));
             }
         };
+
         let claim = node.client.get(RESOURCE_CLAIMS, &ObjectKey::new(&*namespace, name)).await;
         let claim = claim
             .map_err(|error| PluginError::api(format!("fetch ResourceClaim {name}: {error}")))?;
@@ -249,6 +259,7 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, PluginError> {
         };
         records.push((entry.to_owned(), record));
     }
+
     let pod_dir = node.paths(pod).pod;
     let mut prepared = PodDevices::default();
     for (entry, record) in records {
@@ -263,16 +274,18 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, PluginError> {
 /// devices. At startup it deletes all; drivers that still run publish theirs again.
 pub(crate) async fn wipe_resource_slices(node: Arc<Node>) {
     let mut drivers = node.dra.drivers.subscribe();
-    let mut known = BTreeSet::new();
+    let mut previous = BTreeSet::new();
     // An empty name means all drivers.
     let mut due = BTreeMap::from([(String::new(), Instant::now())]);
+
     loop {
-        let here: BTreeSet<String> = drivers.borrow_and_update().keys().cloned().collect();
-        for gone in known.difference(&here) {
+        let registered: BTreeSet<String> = drivers.borrow_and_update().keys().cloned().collect();
+        for gone in previous.difference(&registered) {
             due.insert(String::clone(gone), Instant::now() + WIPING_DELAY);
         }
-        due.retain(|name, _| !here.contains(name));
-        known = here;
+        due.retain(|name, _| !registered.contains(name));
+        previous = registered;
+
         let next = due.iter().min_by_key(|(_, at)| **at);
         let next = next.map(|(name, at)| (name.clone(), *at));
         let wait = async {
@@ -291,6 +304,7 @@ pub(crate) async fn wipe_resource_slices(node: Arc<Node>) {
                 Err(_) => return,
             },
         };
+
         match wipe(&node, &driver).await {
             Ok(()) => drop(due.remove(&driver)),
             Err(error) => {

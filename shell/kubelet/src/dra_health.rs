@@ -24,9 +24,9 @@ pub(crate) async fn follow(node: Arc<Node>, resyncs: mpsc::Sender<Resync>) {
     let mut drivers = node.dra.drivers.subscribe();
     let mut followed: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
     loop {
-        let here = drivers.borrow_and_update().clone();
-        followed.retain(|name, _| here.contains_key(name));
-        for (name, driver) in here {
+        let registered = drivers.borrow_and_update().clone();
+        followed.retain(|name, _| registered.contains_key(name));
+        for (name, driver) in registered {
             let task = || {
                 let mut task = JoinSet::new();
                 task.spawn(follow_one(node.clone(), resyncs.clone(), name.clone(), driver));
@@ -34,22 +34,28 @@ pub(crate) async fn follow(node: Arc<Node>, resyncs: mpsc::Sender<Resync>) {
             };
             followed.entry(name.clone()).or_insert_with(task);
         }
+
         if drivers.changed().await.is_err() {
             return;
         }
     }
 }
 
-fn health(own: WireHealth) -> ((String, String), DeviceHealth) {
-    let health = match own.health() {
+fn health(wire: WireHealth) -> ((String, String), DeviceHealth) {
+    let health = match wire.health() {
         WireStatus::Unknown => HealthStatus::Unknown,
         WireStatus::Healthy => HealthStatus::Healthy,
         WireStatus::Unhealthy => HealthStatus::Unhealthy,
     };
-    let timeout = u64::try_from(own.health_check_timeout_seconds).ok().filter(|own| *own > 0);
-    let device = own.device.unwrap_or_default();
+
+    let timeout =
+        u64::try_from(wire.health_check_timeout_seconds).ok().filter(|seconds| *seconds > 0);
+    let device = wire.device.unwrap_or_default();
     let timeout = timeout.map(Duration::from_secs);
-    ((device.pool_name, device.device_name), DeviceHealth { health, timeout, message: own.message })
+    (
+        (device.pool_name, device.device_name),
+        DeviceHealth { health, timeout, message: wire.message },
+    )
 }
 
 async fn follow_one(
@@ -61,8 +67,8 @@ async fn follow_one(
     loop {
         match driver.watch_health().await {
             Ok(mut stream) => {
-                while let Ok(Some(told)) = stream.message().await {
-                    let devices = told.devices.into_iter().map(health);
+                while let Ok(Some(response)) = stream.message().await {
+                    let devices = response.devices.into_iter().map(health);
                     let changed = node.dra.health().update(&name, devices, node.dra.now());
                     wake_users(&node, &resyncs, &name, &changed).await;
                 }
@@ -71,6 +77,7 @@ async fn follow_one(
             Err(error) if error.code() == Code::Unimplemented => return,
             Err(error) => debug!(driver = name, %error, "failed to watch device health"),
         }
+
         let changed = node.dra.health().clear(&name);
         wake_users(&node, &resyncs, &name, &changed).await;
         tokio::time::sleep(RETRY).await;

@@ -70,18 +70,20 @@ async fn synchronize(
 ) -> Result<Option<LocalPod>, Error> {
     let shortage = manager.synchronize(&observe(node).await?, now());
     let conditions = manager.conditions(now());
-    node.pressure.send_if_modified(|held| {
-        let is_news = *held != conditions;
-        *held = conditions;
-        is_news
+    node.pressure.send_if_modified(|current| {
+        let has_changed = *current != conditions;
+        *current = conditions;
+        has_changed
     });
+
     let Some(shortage) = shortage else { return Ok(None) };
     let resource = shortage.signal.resource();
     let text = format!("Attempting to reclaim {resource}");
     node_status::node_event(node, true, "EvictionThresholdMet", &text);
+
     let pods = local_pods(pods).await.unwrap_or_default();
     let (ended, active): (Vec<LocalPod>, Vec<LocalPod>) =
-        pods.into_iter().partition(|own| has_ended(&own.pod()));
+        pods.into_iter().partition(|local| has_ended(&local.pod()));
     if shortage.is_of_images() {
         delete_unused(node, &ended).await;
         if manager.is_resolved(&observe(node).await?) {
@@ -89,6 +91,7 @@ async fn synchronize(
             return Ok(None);
         }
     }
+
     evict(node, &shortage, active, unmeasured_rounds).await
 }
 
@@ -98,16 +101,18 @@ async fn observe(node: &Node) -> Result<Observations, Error> {
     let images = images.first().ok_or("the runtime reports no image filesystem")?;
     let image_fs = machine::file_system(Path::new(&images.fs_id.mountpoint))?;
     let has_image_fs = node_fs.device != image_fs.device;
+
     let mut signals = BTreeMap::from([(Signal::MemoryAvailable, machine::memory()?)]);
     let of_pods = cgroups::allocatable_memory(node);
     signals.extend(of_pods.map(|seen| (Signal::AllocatableMemoryAvailable, seen)));
     signals.extend(machine::pids().map(|pids| (Signal::PidAvailable, pids)));
-    let mut see = |fs: FileSystem, bytes, inodes| {
+
+    let mut add_file_system = |fs: FileSystem, bytes, inodes| {
         signals.insert(bytes, fs.bytes);
         signals.extend(fs.inodes.map(|seen| (inodes, seen)));
     };
-    see(node_fs, Signal::NodeFsAvailable, Signal::NodeFsInodesFree);
-    see(image_fs, Signal::ImageFsAvailable, Signal::ImageFsInodesFree);
+    add_file_system(node_fs, Signal::NodeFsAvailable, Signal::NodeFsInodesFree);
+    add_file_system(image_fs, Signal::ImageFsAvailable, Signal::ImageFsInodesFree);
     Ok(Observations { signals, has_image_fs })
 }
 
@@ -129,6 +134,7 @@ async fn delete_unused(node: &Node, ended: &[LocalPod]) {
             }
         }
     }
+
     if let Err(error) = image_gc::delete_unused(node).await {
         warn!(error = error.to_string(), "failed to remove unused images");
     }
@@ -189,18 +195,20 @@ async fn evict(
     warn!(pod = %key(&pod), resource, message, "evicting a Pod");
     count(kubelet::kubelet_evictions, &[shortage.signal.name()]);
     node_status::annotated_event(node, &pod, "Evicted", message, victim.annotations);
-    let evicted = active.into_iter().find(|own| own.pod().metadata.uid == pod.metadata.uid);
-    evicted.iter().for_each(|own| own.evict(victim.eviction.clone()));
+
+    let evicted = active.into_iter().find(|local| local.pod().metadata.uid == pod.metadata.uid);
+    evicted.iter().for_each(|local| local.evict(victim.eviction.clone()));
     Ok(evicted)
 }
 
 fn used(stats: &PodSandboxStats) -> PodStats {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    let containers = stats.containers.iter().filter_map(|own| {
-        let memory = Some(number(own.memory.working_set_bytes));
+    let containers = stats.containers.iter().filter_map(|container| {
+        let memory = Some(number(container.memory.working_set_bytes));
         let usage = ContainerUsage { memory, ..ContainerUsage::default() };
-        Some((own.attributes.labels.get(CONTAINER_NAME_LABEL)?.clone(), usage))
+        Some((container.attributes.labels.get(CONTAINER_NAME_LABEL)?.clone(), usage))
     });
+
     PodStats {
         memory: number(stats.memory.working_set_bytes),
         processes: number(stats.process_count),
@@ -212,24 +220,26 @@ fn used(stats: &PodSandboxStats) -> PodStats {
 /// Adds a Pod's disk usage to its statistics.
 async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Error> {
     let paths = node.paths(pod);
-    let taken = |usage: DiskUsage| DiskUse { bytes: usage.bytes, inodes: usage.inodes };
+    let disk_use = |usage: DiskUsage| DiskUse { bytes: usage.bytes, inodes: usage.inodes };
     let folder = paths.pod.clone();
-    stats.volumes = taken(blocking(move || disk_usage(Path::new(&folder))).await?);
+    stats.volumes = disk_use(blocking(move || disk_usage(Path::new(&folder))).await?);
+
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     for run in PodStatus::of(&*node.runtime, uid).await?.containers {
-        let own = stats.containers.entry(run.metadata.name.clone()).or_default();
+        let usage = stats.containers.entry(run.metadata.name.clone()).or_default();
         let logs = Path::new(&paths.logs).join(&run.metadata.name);
         // All instances of a container share one log directory.
-        own.logs = taken(blocking(move || disk_usage(&logs)).await?);
-        let found = match node.runtime.container_stats(&run.id).await {
+        usage.logs = disk_use(blocking(move || disk_usage(&logs)).await?);
+
+        let container_stats = match node.runtime.container_stats(&run.id).await {
             Err(error) if has_no_stats(&run, &error) => continue,
-            found => found?,
+            container_stats => container_stats?,
         };
         let number = |value: Option<u64>| i64::try_from(value.unwrap_or(0)).unwrap_or(i64::MAX);
-        let layer = found.writable_layer;
+        let layer = container_stats.writable_layer;
         let bytes = number(layer.used_bytes);
         let inodes = number(layer.inodes_used);
-        own.writable_layer = own.writable_layer.plus(DiskUse { bytes, inodes });
+        usage.writable_layer = usage.writable_layer.plus(DiskUse { bytes, inodes });
     }
     Ok(())
 }
@@ -238,7 +248,7 @@ async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Err
 async fn cleaned_up(node: &Node, evicted: LocalPod) {
     let uid = evicted.pod().metadata.uid.clone().unwrap_or_default();
     let is_empty = async || {
-        PodStatus::of(&*node.runtime, &uid).await.is_ok_and(|own| own.sandboxes.is_empty())
+        PodStatus::of(&*node.runtime, &uid).await.is_ok_and(|status| status.sandboxes.is_empty())
     };
     while !has_ended(&evicted.pod()) || !is_empty().await {
         tokio::time::sleep(CLEANUP_PERIOD).await;

@@ -95,9 +95,11 @@ impl Collector {
     ) -> Result<T, Refusal> {
         let busy = |_| (429, "the node has too many requests for facts; try again later".into());
         let late = |_| (504, "the node timed out collecting the Pod's facts".to_owned());
+
         let _pending = self.pending.try_acquire().map_err(busy)?;
         let deadline = Instant::now() + TIMEOUT;
         let slot = timeout_at(deadline, self.active.clone().acquire_owned()).await.map_err(late)?;
+
         let task = tokio::spawn(async move {
             let _slot = slot;
             timeout_at(deadline, request).await.map_err(late)?
@@ -109,8 +111,9 @@ impl Collector {
     fn reserve_reader(&self, namespace: &str) -> Option<Arc<str>> {
         let mut readers = lock(&self.readers);
         readers.retain(|reader| reader.strong_count() > 0);
-        let own = readers.iter().filter_map(Weak::upgrade).filter(|it| **it == *namespace).count();
-        let is_free = readers.len() < MAX_READERS && own < MAX_NAMESPACE_READERS;
+        let in_namespace =
+            readers.iter().filter_map(Weak::upgrade).filter(|it| **it == *namespace).count();
+        let is_free = readers.len() < MAX_READERS && in_namespace < MAX_NAMESPACE_READERS;
         is_free.then(|| Arc::from(namespace)).inspect(|it| readers.push(Arc::downgrade(it)))
     }
 }
@@ -151,10 +154,10 @@ impl<'a> Subject<'a> {
 
     /// The instances of a container, newest first.
     fn instances(&self, name: &str) -> Vec<&ContainerStatus> {
-        let mut all =
+        let mut instances =
             Vec::from_iter(self.runtime.containers.iter().filter(|it| it.metadata.name == name));
-        all.sort_by_key(|it| std::cmp::Reverse((it.metadata.attempt, it.created_at)));
-        all
+        instances.sort_by_key(|it| std::cmp::Reverse((it.metadata.attempt, it.created_at)));
+        instances
     }
 
     /// The cgroup of a container or a sandbox.
@@ -204,6 +207,7 @@ async fn collect(subject: &Subject<'_>) -> PodFacts {
     facts.unresolved = checked("unresolved names", unresolved(subject).await, unchecked);
     facts.dropped = checked("dropped connections", drops::of(subject).await, unchecked);
     facts.containers = containers::of(subject, unchecked).await;
+
     let Some(redactor) = checked("names and paths", secrets::redactor(subject).await, unchecked)
     else {
         return without_texts(facts);

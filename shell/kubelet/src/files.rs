@@ -56,16 +56,17 @@ pub(crate) fn prepare_pod(
     let folders =
         dir(Path::new(&paths.pod), 0o750).and_then(|()| dir(Path::new(&paths.logs), 0o755));
     folders.map_err(|error| vec![error.to_string()])?;
-    let dirs = volume_dirs::resolve(paths, directories).map_err(|why| vec![why.to_string()])?;
-    let mut made = BTreeMap::new();
+    let dirs = volume_dirs::resolve(paths, directories).map_err(|error| vec![error.to_string()])?;
+
+    let mut host_paths = BTreeMap::new();
     let mut errors = Vec::new();
     for (name, content) in contents {
         match volume(dirs.get(name).map(PathBuf::as_path), content, group) {
-            Ok(path) => drop(made.insert(name.clone(), path.display().to_string())),
-            Err(why) => errors.push(failed(name)(why)),
+            Ok(path) => drop(host_paths.insert(name.clone(), path.display().to_string())),
+            Err(error) => errors.push(failed(name)(error)),
         }
     }
-    if errors.is_empty() { Ok(made) } else { Err(errors) }
+    if errors.is_empty() { Ok(host_paths) } else { Err(errors) }
 }
 
 /// Rewrites the volumes whose content changed, and returns their names.
@@ -82,11 +83,12 @@ pub(crate) fn rewrite(
     let mut changed = Vec::new();
     for (name, content) in contents {
         let Content::Files(_, files, _) = content else { continue };
-        let own = dirs
+        let volume_dir = dirs
             .get(name)
             .ok_or_else(|| failed(name)(NO_PLUGIN.to_owned()))
             .or_fail(FailedMount)?;
-        let written = atomic::replace(own, files, group, crate::now());
+
+        let written = atomic::replace(volume_dir, files, group, crate::now());
         if written.map_err(|error| failed(name)(error.to_string())).or_fail(FailedMount)? {
             changed.push(name.clone());
         }
@@ -94,107 +96,116 @@ pub(crate) fn rewrite(
     Ok(changed)
 }
 
-/// Sets up a volume. `own` is its directory below the Pod's, if it has one.
-fn volume(own: Option<&Path>, content: &Content, group: Option<u32>) -> Result<PathBuf, String> {
-    let plugin = own.and_then(Path::parent);
-    plugin.map_or(Ok(()), |plugin| dir(plugin, 0o750)).map_err(|error| error.to_string())?;
-    let target = own;
-    let own = own.ok_or(NO_PLUGIN);
-    let made = match content {
+/// Sets up a volume. `target` is its directory below the Pod's, if it has one.
+fn volume(target: Option<&Path>, content: &Content, group: Option<u32>) -> Result<PathBuf, String> {
+    let to_text = |error: io::Error| error.to_string();
+    if let Some(plugin_dir) = target.and_then(Path::parent) {
+        dir(plugin_dir, 0o750).map_err(to_text)?;
+    }
+
+    let volume_dir = target.ok_or(NO_PLUGIN);
+    let created = match content {
         Content::Host(path, kind) => {
             host_path(Path::new(path), kind)?;
             return Ok(PathBuf::from(path));
         }
         Content::Local { path, limit, is_unused, change } => {
             let path = PathBuf::from(path);
-            let made = local(&path, *limit, *is_unused);
-            let given =
-                made.and_then(|()| group.map_or(Ok(()), |own| apply_fs_group(&path, own, *change)));
-            let bind = |target| volume_dirs::bind_local(&path, target);
-            let bound = given.and_then(|()| target.filter(|_| path.is_dir()).map_or(Ok(()), bind));
-            return bound.map(|()| path).map_err(|error| error.to_string());
+            local(&path, *limit, *is_unused).map_err(to_text)?;
+            if let Some(group) = group {
+                apply_fs_group(&path, group, *change).map_err(to_text)?;
+            }
+            if let Some(target) = target.filter(|_| path.is_dir()) {
+                volume_dirs::bind_local(&path, target).map_err(to_text)?;
+            }
+            return Ok(path);
         }
-        Content::Nfs { source, options } => nfs(own?, source, options),
-        Content::HugePages(size) => huge_pages(own?, *size, group),
-        Content::Empty { memory, limit } => empty(own?, memory.then_some(*limit), group),
+        Content::Nfs { source, options } => nfs(volume_dir?, source, options),
+        Content::HugePages(size) => huge_pages(volume_dir?, *size, group),
+        Content::Empty { memory, limit } => empty(volume_dir?, memory.then_some(*limit), group),
         Content::Files(medium, files, folders) => {
-            let own = own?;
-            let memory =
-                if let Medium::Memory(size) = medium { in_memory(own, *size) } else { Ok(()) };
-            memory.and_then(|()| write_files(own, files, folders, group))
+            if let Medium::Memory(size) = medium {
+                in_memory(volume_dir?, *size).map_err(to_text)?;
+            }
+            write_files(volume_dir?, files, folders, group)
         }
     };
-    made.map_err(|error| error.to_string())?;
-    Ok(own?.to_owned())
+
+    created.map_err(to_text)?;
+    Ok(volume_dir?.to_owned())
 }
 
 /// Prepares a local volume's directory. A new one is world-writable.
-fn local(own: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
-    if !own.try_exists()? {
+fn local(path: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
+    if !path.try_exists()? {
         if !is_unused {
             return Err(io::Error::other(format!(
-                "path {own:?} does not exist: mount its disk or restore it from a backup, or \
+                "path {path:?} does not exist: mount its disk or restore it from a backup, or \
                  create it to start with an empty volume"
             )));
         }
-        dir(own, 0o777)?;
-        fs::set_permissions(own, fs::Permissions::from_mode(0o777))?;
+        dir(path, 0o777)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o777))?;
     }
 
     // A used volume is never created again, so it must survive a power cut from now on. Its parent
     // may be new too.
     if is_unused {
-        for directory in own.ancestors().take(3) {
+        for directory in path.ancestors().take(3) {
             fs::File::open(directory)?.sync_all()?;
         }
     }
 
-    limit.map_or(Ok(()), |bytes| quota::limit(own, bytes))
+    limit.map_or(Ok(()), |bytes| quota::limit(path, bytes))
 }
 
 /// Creates an emptyDir. With `memory` it is a tmpfs of that size, 0 for the default.
-fn empty(own: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> {
-    let made = match memory {
-        Some(_) => own.exists() && is_mount(own)?,
-        None => own.exists(),
+fn empty(path: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> {
+    let exists = match memory {
+        Some(_) => path.exists() && is_mount(path)?,
+        None => path.exists(),
     };
-    if made {
+    if exists {
         return Ok(());
     }
-    dir(own, 0o777)?;
+
+    dir(path, 0o777)?;
     match memory {
         // As upstream, keep the default mode of a new tmpfs, 1777.
-        Some(limit) => in_memory(own, limit)?,
-        None => fs::set_permissions(own, fs::Permissions::from_mode(0o777))?,
+        Some(limit) => in_memory(path, limit)?,
+        None => fs::set_permissions(path, fs::Permissions::from_mode(0o777))?,
     }
-    group.map_or(Ok(()), |group| give_all(own, group, 0o660))
+    group.map_or(Ok(()), |group| give_all(path, group, 0o660))
 }
 
 /// Mounts a hugetlbfs with this page size.
-fn huge_pages(own: &Path, size: i64, group: Option<u32>) -> io::Result<()> {
-    dir(own, 0o777)?;
-    if is_mount(own)? {
+fn huge_pages(path: &Path, size: i64, group: Option<u32>) -> io::Result<()> {
+    dir(path, 0o777)?;
+    if is_mount(path)? {
         return Ok(());
     }
+
     let data = std::ffi::CString::new(format!("pagesize={size}")).expect("digits have no NUL");
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    rustix::mount::mount("nodev", own, "hugetlbfs", flags, data.as_c_str())?;
-    fs::set_permissions(own, fs::Permissions::from_mode(0o777))?;
-    group.map_or(Ok(()), |group| give_all(own, group, 0o660))
+    rustix::mount::mount("nodev", path, "hugetlbfs", flags, data.as_c_str())?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o777))?;
+    group.map_or(Ok(()), |group| give_all(path, group, 0o660))
 }
 
 /// Mounts a tmpfs with a size in bytes (0 for the default), unless one is mounted.
-fn in_memory(own: &Path, limit: i64) -> io::Result<()> {
-    dir(own, 0o755)?;
-    if is_mount(own)? {
+fn in_memory(path: &Path, limit: i64) -> io::Result<()> {
+    dir(path, 0o755)?;
+    if is_mount(path)? {
         return Ok(());
     }
+
     let size = if limit > 0 { format!("size={limit},") } else { String::new() };
     let mount = |data: String| {
         let data = std::ffi::CString::new(data).expect("options have no NUL");
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
-        rustix::mount::mount("tmpfs", own, "tmpfs", flags, data.as_c_str())
+        rustix::mount::mount("tmpfs", path, "tmpfs", flags, data.as_c_str())
     };
+
     match mount(format!("{size}noswap")) {
         // `noswap` is refused before Linux 6.4, and in a user namespace.
         Err(rustix::io::Errno::INVAL) => mount(size)?,
@@ -207,23 +218,25 @@ fn in_memory(own: &Path, limit: i64) -> io::Result<()> {
 }
 
 /// Mounts an NFS export with the host's `mount` and its helper.
-fn nfs(own: &Path, source: &str, options: &[String]) -> io::Result<()> {
-    dir(own, 0o750)?;
-    if is_mount(own)? {
+fn nfs(path: &Path, source: &str, options: &[String]) -> io::Result<()> {
+    dir(path, 0o750)?;
+    if is_mount(path)? {
         return Ok(());
     }
+
     let mut command = Command::new("mount");
     command.args(["-t", "nfs"]);
     if !options.is_empty() {
         command.arg("-o").arg(options.join(","));
     }
+
     // `--`: the server name is user input, and must not be read as an option.
-    let done = command.arg("--").arg(source).arg(own).output()?;
-    if done.status.success() {
+    let output = command.arg("--").arg(source).arg(path).output()?;
+    if output.status.success() {
         return Ok(());
     }
-    let text = String::from_utf8_lossy(&done.stderr);
-    Err(io::Error::other(format!("mount failed: {}\nOutput: {}", done.status, text.trim())))
+    let text = String::from_utf8_lossy(&output.stderr);
+    Err(io::Error::other(format!("mount failed: {}\nOutput: {}", output.status, text.trim())))
 }
 
 fn is_mount(path: &Path) -> io::Result<bool> {
@@ -232,19 +245,20 @@ fn is_mount(path: &Path) -> io::Result<bool> {
 }
 
 fn write_files(
-    own: &Path,
+    path: &Path,
     files: &[File],
     folders: &[String],
     group: Option<u32>,
 ) -> io::Result<()> {
-    if !own.try_exists()? {
+    if !path.try_exists()? {
         // The mode of an emptyDir, as upstream. Containers mount it read-only.
-        empty(own, None, None)?;
+        empty(path, None, None)?;
     }
+
     // Set the group first, so that the symlinks inherit it.
-    group.map_or(Ok(()), |group| give_folder(own, group, 0o440))?;
-    atomic::replace(own, files, group, crate::now())?;
-    folders.iter().try_for_each(|folder| dir(&own.join(folder), 0o755))
+    group.map_or(Ok(()), |group| give_folder(path, group, 0o440))?;
+    atomic::replace(path, files, group, crate::now())?;
+    folders.iter().try_for_each(|folder| dir(&path.join(folder), 0o755))
 }
 
 /// Applies the Pod's `fsGroup` to a persistent volume.
@@ -263,27 +277,33 @@ fn has_fs_group(path: &Path, group: u32) -> io::Result<bool> {
 
 /// Checks a hostPath's type, and creates it if the type says so.
 fn host_path(path: &Path, kind: &str) -> Result<(), String> {
-    let is = |wanted: &str, found: bool| {
+    let require = |wanted: &str, is_match: bool| {
         let shown = path.display();
-        if found {
+        if is_match {
             Ok(())
         } else {
             Err(format!("hostPath type check failed: {shown} is not a {wanted}"))
         }
     };
+
     let text = |error: io::Error| error.to_string();
-    let kind_of = fs::metadata(path).ok().map(|metadata| metadata.file_type());
+    let file_type = fs::metadata(path).ok().map(|metadata| metadata.file_type());
+
     match kind {
         "DirectoryOrCreate" if !path.exists() => dir(path, 0o755).map_err(text),
         // Never truncates: a file whose lookup failed may exist.
         "FileOrCreate" if !path.exists() => {
             fs::File::options().create(true).append(true).open(path).map(drop).map_err(text)
         }
-        "Directory" | "DirectoryOrCreate" => is("directory", path.is_dir()),
-        "File" | "FileOrCreate" => is("file", path.is_file()),
-        "Socket" => is("socket file", kind_of.is_some_and(|kind| kind.is_socket())),
-        "CharDevice" => is("character device", kind_of.is_some_and(|kind| kind.is_char_device())),
-        "BlockDevice" => is("block device", kind_of.is_some_and(|kind| kind.is_block_device())),
+        "Directory" | "DirectoryOrCreate" => require("directory", path.is_dir()),
+        "File" | "FileOrCreate" => require("file", path.is_file()),
+        "Socket" => require("socket file", file_type.is_some_and(|kind| kind.is_socket())),
+        "CharDevice" => {
+            require("character device", file_type.is_some_and(|kind| kind.is_char_device()))
+        }
+        "BlockDevice" => {
+            require("block device", file_type.is_some_and(|kind| kind.is_block_device()))
+        }
         "" => Ok(()),
         other => Err(format!("{other} is an invalid volume type")),
     }
@@ -298,12 +318,13 @@ pub(crate) fn prepare_sub_paths(container: &Container, mounts: &[Mount]) -> Resu
     for mount in of_volumes.filter(|mount| !mount.sub_path.is_empty()) {
         let volume = Path::new(&mount.host_path);
         let sub_path = &mount.sub_path;
-        let missing = matches!(beneath::check(volume, sub_path),
+        let is_missing = matches!(beneath::check(volume, sub_path),
             Err(error) if error.kind() == io::ErrorKind::NotFound);
-        let (step, result) = match missing {
+        let (step, result) = match is_missing {
             true => (SubPathStep::Make, beneath::make_dir(volume, sub_path)),
             false => (SubPathStep::Open, beneath::check(volume, sub_path)),
         };
+
         result.map_err(|error| {
             warn!(
                 container = container.name,
@@ -451,6 +472,7 @@ mod tests {
         let file = place("file");
         let socket = place("socket");
         let null = PathBuf::from("/dev/null");
+
         for (path, kind, wrong) in [
             (dir.path(), "Directory", None),
             (dir.path(), "DirectoryOrCreate", None),
@@ -476,6 +498,7 @@ mod tests {
             let text = |wrong| format!("hostPath type check failed: {shown} is not {wrong}");
             assert_eq!(host_path(path, kind).err(), wrong.map(text), "{shown} {kind}");
         }
+
         assert_eq!(host_path(&file, "Odd").unwrap_err(), "Odd is an invalid volume type");
         assert!(!place("none").exists());
     }
@@ -498,12 +521,12 @@ mod tests {
     #[test]
     fn fs_group_ownership_check_requires_write_permission() {
         let dir = tempfile::tempdir().expect("a folder");
-        let own = fs::metadata(dir.path()).expect("there").gid();
-        assert!(!has_fs_group(dir.path(), own).expect("there"));
-        give_all(dir.path(), own, 0o440).expect("given");
-        assert!(!has_fs_group(dir.path(), own).expect("there"), "it cannot be written to");
-        give_all(dir.path(), own, 0o660).expect("given");
-        assert!(has_fs_group(dir.path(), own).expect("there"));
+        let gid = fs::metadata(dir.path()).expect("there").gid();
+        assert!(!has_fs_group(dir.path(), gid).expect("there"));
+        give_all(dir.path(), gid, 0o440).expect("given");
+        assert!(!has_fs_group(dir.path(), gid).expect("there"), "it cannot be written to");
+        give_all(dir.path(), gid, 0o660).expect("given");
+        assert!(has_fs_group(dir.path(), gid).expect("there"));
     }
 
     #[test]
@@ -517,15 +540,18 @@ mod tests {
         let volume = dir.path().join("volume");
         let group = fs::metadata(dir.path()).expect("there").gid();
         let mode = |path: &Path| fs::metadata(path).expect("there").mode() & 0o777;
+
         for (change, kept) in [(GroupChange::OnRootMismatch, 0o600), (GroupChange::Always, 0o660)] {
             let path = volume.display().to_string();
             let local = Content::Local { path, limit: Some(1 << 20), is_unused: true, change };
             let contents = [("data".to_owned(), local)];
             let prepare = || prepare_pod(&paths, Directories::new(), &contents, Some(group));
+
             prepare().expect("made for the first Pod");
             let file = volume.join("file");
             fs::write(&file, "").expect("written");
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("changed");
+
             prepare().expect("made for the second Pod");
             assert_eq!(mode(&file), kept, "{change:?}");
         }
@@ -540,11 +566,13 @@ mod tests {
             || writable(&paths).iter().map(|path| disk_usage(path).expect("measured").bytes).sum();
         let names =
             || Names { hostname: "a".to_owned(), hosts: String::new(), resolv_conf: String::new() };
+
         write_names(&paths, &names()).expect("written");
         let before: i64 = size();
         for (_, outside) in shared(&paths) {
             fs::write(outside, vec![1; 1 << 20]).expect("written");
         }
+
         let container = Container {
             name: "c".to_owned(),
             termination_message_path: Some("/dev/termination-log".to_owned()),
@@ -553,6 +581,7 @@ mod tests {
         let message = termination::message_file(&paths, &container, 0).expect("a file").host_path;
         fs::create_dir_all(Path::new(&message).parent().expect("a folder")).expect("made");
         fs::write(message, vec![1; 1 << 20]).expect("written");
+
         let after: i64 = size();
         assert!(after - before > (4 << 20) - (1 << 16), "{before} {after}");
     }
@@ -561,10 +590,10 @@ mod tests {
     fn memory_empty_dir_has_its_size_limit() {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
-        let own = dir.path().join("volume");
-        empty(&own, Some(1 << 20), None).expect("made");
-        let found = rustix::fs::statvfs(&own).expect("there");
-        rustix::mount::unmount(&own, rustix::mount::UnmountFlags::empty()).expect("unmounted");
+        let path = dir.path().join("volume");
+        empty(&path, Some(1 << 20), None).expect("made");
+        let found = rustix::fs::statvfs(&path).expect("there");
+        rustix::mount::unmount(&path, rustix::mount::UnmountFlags::empty()).expect("unmounted");
         assert_eq!(found.f_blocks * found.f_frsize, 1 << 20);
     }
 
@@ -578,13 +607,14 @@ mod tests {
             (Some(0), Some(123), 0o3777),
         ] {
             let dir = tempfile::tempdir().expect("a folder");
-            let own = dir.path().join("volume");
-            empty(&own, memory, group).expect("made");
-            beneath::make_dir(&own, "sub").expect("made");
-            let found = [&own, &own.join("sub")].map(|path| fs::metadata(path).expect("there"));
+            let path = dir.path().join("volume");
+            empty(&path, memory, group).expect("made");
+            beneath::make_dir(&path, "sub").expect("made");
+
+            let found = [&path, &path.join("sub")].map(|path| fs::metadata(path).expect("there"));
             if memory.is_some() {
                 let flags = rustix::mount::UnmountFlags::empty();
-                rustix::mount::unmount(&own, flags).expect("unmounted");
+                rustix::mount::unmount(&path, flags).expect("unmounted");
             }
             let found = found.map(|found| (found.mode() & 0o7777, found.gid()));
             assert_eq!(found, [(expected, group.unwrap_or(0)); 2], "{memory:?} {group:?}");
@@ -613,11 +643,11 @@ mod tests {
         let files = [File { path: "a".into(), bytes: Vec::new(), mode: 0o644, owner: None }];
         for (group, mode) in [(None, 0o777), (Some(123), 0o2777)] {
             let dir = tempfile::tempdir().unwrap();
-            let own = dir.path().join("volume");
-            write_files(&own, &files, &[], group).unwrap();
-            assert_eq!(fs::metadata(&own).unwrap().mode() & 0o7777, mode);
+            let path = dir.path().join("volume");
+            write_files(&path, &files, &[], group).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, mode);
             let groups =
-                ["a", "..data"].map(|link| own.join(link).symlink_metadata().unwrap().gid());
+                ["a", "..data"].map(|link| path.join(link).symlink_metadata().unwrap().gid());
             assert_eq!(groups, [group.unwrap_or(0); 2]);
         }
     }

@@ -48,6 +48,7 @@ impl Health {
             let checked = self.check(request.uri().path());
             std::future::ready(checked.unwrap_or_else(|| answer(404, "404 page not found")))
         };
+
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {

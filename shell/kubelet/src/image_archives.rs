@@ -78,6 +78,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             "failed to watch the image archive directory; polling it"
         );
     }
+
     let reading = async {
         loop {
             if let Err(error) = read_all(&node, &folder).await {
@@ -90,11 +91,12 @@ pub(crate) async fn run(node: Arc<Node>) {
             }
         }
     };
-    let impatient = async {
+
+    let end_wait_on_timeout = async {
         tokio::time::sleep(PATIENCE).await;
         node.archives.end_wait();
     };
-    tokio::join!(reading, impatient);
+    tokio::join!(reading, end_wait_on_timeout);
 }
 
 async fn read_all(node: &Node, folder: &Path) -> Result<(), String> {

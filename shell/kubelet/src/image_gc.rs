@@ -24,6 +24,7 @@ pub(crate) async fn collect(node: Arc<Node>) {
                 node_status::node_event(&node, true, "ImageGCFailed", error);
             }
         }
+
         failed_before = outcome.is_err();
         tokio::time::sleep(node.config.images.gc.period()).await;
     }
@@ -49,11 +50,13 @@ async fn collect_garbage(node: &Node) -> Result<(), String> {
     let mut history = node.image_history.lock().await;
     let mut images = images(node).await.map_err(|error| error.to_string())?;
     history.note(&images, now());
-    let here = images.iter().map(|image| image.id.as_str()).collect();
+
+    let present = images.iter().map(|image| image.id.as_str()).collect();
     // On a full disk this write fails, and the collection is needed most.
-    if let Err(error) = node.pull_records.retain(&here) {
+    if let Err(error) = node.pull_records.retain(&present) {
         warn!(%error, "failed to save the image pull records");
     }
+
     let expired = history.expired(&images, node.config.images.gc, now());
     // A failed removal does not stop the collection.
     let mut by_age = Ok(());
@@ -65,13 +68,14 @@ async fn collect_garbage(node: &Node) -> Result<(), String> {
     images.retain(|image| !expired.contains(&image.id));
     // An image that is pulled again starts with a new age.
     history.note(&images, now());
+
     let disk = disk(node).await?;
     let removal = history.decide(&images, disk, node.config.images.gc, now());
     remove(node, &removal.images, "space").await.map_err(|error| error.to_string())?;
     match removal.shortage {
-        Some(why) => {
-            node_status::node_event(node, true, "FreeDiskSpaceFailed", &why);
-            Err(why)
+        Some(message) => {
+            node_status::node_event(node, true, "FreeDiskSpaceFailed", &message);
+            Err(message)
         }
         None => by_age,
     }
@@ -98,6 +102,7 @@ async fn images(node: &Node) -> Result<Vec<Present>, CriError> {
             used.extend(image.map(|image| image.id));
         }
         used.insert(container.image_id);
+
         match node.runtime.container_status(&container.id).await {
             Err(error) if error.code == Code::NotFound => {}
             status => {
@@ -106,6 +111,7 @@ async fn images(node: &Node) -> Result<Vec<Present>, CriError> {
             }
         }
     }
+
     let present = |image: Image| {
         let used = used.contains(&image.id);
         let pinned = image.pinned || node.archives.pins(&image.id);

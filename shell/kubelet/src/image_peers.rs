@@ -79,16 +79,18 @@ impl ImagePeers {
     async fn peers_for(&self, image: &str) -> Vec<ImagePeer> {
         let cached_or_listed = async {
             let mut lookups = self.lookups.lock().await;
-            lookups.retain(|_, (at, _)| at.elapsed() < LOOKUP_TTL);
+            lookups.retain(|_, (since, _)| since.elapsed() < LOOKUP_TTL);
             if let Some((_, peers)) = lookups.get(image) {
                 return Ok(peers.clone());
             }
+
             // A lookup that fails is not repeated for each layer.
             let (_, peers) =
                 lookups.entry(image.to_owned()).or_insert((Instant::now(), Vec::new()));
             *peers = self.look_up(image).await?;
             Ok(peers.clone())
         };
+
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, cached_or_listed).await;
         let found = found.unwrap_or_else(|_| Err(ClientError::Unknown("timed out".to_owned())));
         found.unwrap_or_else(|error| {
@@ -109,6 +111,7 @@ impl ImagePeers {
             let usable =
                 items(&page, "/items").filter(|node| !self.is_blamed(text(node, "/metadata/name")));
             usable.for_each(|node| nodes.put(node));
+
             let next = page["metadata"]["continue"].as_str().unwrap_or_default();
             if next.is_empty() || nodes.having(image, &self.name).len() >= ENOUGH_PEERS {
                 break;
@@ -156,9 +159,11 @@ impl ImagePeers {
         let name = ServerName::try_from(node_server_name(&peer.name))?;
         let stream = TcpStream::connect((peer.address.as_str(), peer.port)).await?;
         knarr_http_client::enable_keepalive(&stream)?;
-        let own = self.certificates.borrow().client.clone();
-        let tls = knarr_pki::client_config(Trust::Nodes(&self.ca), Some(&own))?;
+
+        let identity = self.certificates.borrow().client.clone();
+        let tls = knarr_pki::client_config(Trust::Nodes(&self.ca), Some(&identity))?;
         let stream = TlsConnector::from(tls).connect(name, stream).await?;
+
         let target = format!("{PATH}{}", proof(digest, &self.name));
         let request = http::Request::get(target).header(HOST, &peer.name);
         let response = send_once(stream, request.body(Empty::<Bytes>::new())?).await?;

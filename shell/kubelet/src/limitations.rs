@@ -9,9 +9,9 @@ use crate::node_status::node_event;
 
 /// Records a warning on the Node for each limitation.
 pub(crate) fn report_node(node: &Node) {
-    let all = &node.config.limitations;
+    let limitations = &node.config.limitations;
     for (reason, text) in
-        [(LIMITS_NOT_ENFORCED, all.limits(|_| true)), (SINGLE_USER_ID, all.users())]
+        [(LIMITS_NOT_ENFORCED, limitations.limits(|_| true)), (SINGLE_USER_ID, limitations.users())]
     {
         text.iter().for_each(|text| node_event(node, true, reason, text));
     }
@@ -20,7 +20,8 @@ pub(crate) fn report_node(node: &Node) {
 /// The warning for a container that has started with limits that are not enforced.
 pub(crate) fn of_start(node: &Node, resources: &LinuxContainerResources) -> Option<PodEvent> {
     let limits = [("cpu", resources.cpu_quota), ("memory", resources.memory_limit_in_bytes)];
-    let is_set = |name: &str| limits.iter().any(|(own, limit)| *own == name && *limit > 0);
+    let is_set =
+        |name: &str| limits.iter().any(|(resource, limit)| *resource == name && *limit > 0);
     Some(PodEvent::warning(LIMITS_NOT_ENFORCED, node.config.limitations.limits(is_set)?))
 }
 

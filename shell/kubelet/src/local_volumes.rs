@@ -53,6 +53,7 @@ async fn clean_up_and_expand(node: &Node) {
         tokio::time::sleep(csi::GROWTH).await;
         let volumes = dirs(&node.config);
         node.volume_jobs.remove_abandoned(volumes.clone(), Instant::now()).await;
+
         let limited = blocking(move || limited(&volumes)).await;
         for (name, folder) in limited {
             // A volume that no Pod uses gets its size at its next mount.
@@ -69,8 +70,8 @@ async fn clean_up_and_expand(node: &Node) {
 
 /// The volumes that have a quota, with their directories.
 fn limited(dirs: &VolumeDirs) -> Vec<(String, PathBuf)> {
-    let all = dirs.names().map(|name| (name.clone(), dirs.path(&name)));
-    all.filter(|(_, folder)| quota::is_limited(folder).unwrap_or(false)).collect()
+    let volumes = dirs.names().map(|name| (name.clone(), dirs.path(&name)));
+    volumes.filter(|(_, folder)| quota::is_limited(folder).unwrap_or(false)).collect()
 }
 
 /// Records the provisioned volumes among a Pod's, so that backups and removal find them.

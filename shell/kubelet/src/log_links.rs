@@ -39,6 +39,7 @@ pub(crate) async fn create(node: &Node, labels: &Labels, id: &str, log: PathBuf)
             created => created,
         }
     });
+
     if let Err(error) = created.await {
         warn!(container = id, %error, "failed to create a container log link");
     }
@@ -81,15 +82,16 @@ pub(crate) async fn run(node: Arc<Node>) {
 }
 
 async fn reconcile(node: &Arc<Node>) -> io::Result<()> {
-    let own = node.clone();
+    let shared_node = node.clone();
     // Read the links before listing containers, so that a container that starts in between keeps
     // its link.
     let links = blocking(move || {
         // Shippers mount the directory before the first container has started.
-        dir(&own.config.system_logs_dir.join(DIR), 0o755)?;
-        io::Result::Ok(own_links(&own.config.system_logs_dir, &own.config.logs_dir))
+        dir(&shared_node.config.system_logs_dir.join(DIR), 0o755)?;
+        io::Result::Ok(own_links(&shared_node.config.system_logs_dir, &shared_node.config.logs_dir))
     });
     let mut links: BTreeSet<PathBuf> = links.await?.into_iter().collect();
+
     let running = ContainerFilter { state: Some(ContainerState::Running), ..Default::default() };
     for container in node.runtime.list_containers(&running).await.map_err(io::Error::other)? {
         // A running container keeps its link while log rotation has renamed the target.
@@ -99,6 +101,7 @@ async fn reconcile(node: &Arc<Node>) -> io::Result<()> {
             create(node, &container.labels, &container.id, status.log_path.into()).await;
         }
     }
+
     blocking(move || {
         let mut dead = links.iter().filter(|link| matches!(link.try_exists(), Ok(false)));
         dead.try_for_each(|link| fs::remove_file(link).or_else(absent))

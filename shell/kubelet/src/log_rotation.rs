@@ -37,6 +37,7 @@ async fn rotate_all(node: &Node) -> Result<(), CriError> {
         if container.state != ContainerState::Running || policy.max_size < 0 {
             continue;
         }
+
         // The container may have been removed since.
         let Ok(status) = node.runtime.container_status(&container.id).await else { continue };
         let log = status.log_path;
@@ -91,18 +92,20 @@ fn former(log: &str, folder: &Path) -> io::Result<Vec<String>> {
 }
 
 fn compress(log: &Path) -> io::Result<()> {
-    let named = |end: &str| {
+    let with_suffix = |end: &str| {
         let mut name = log.as_os_str().to_owned();
         name.push(end);
         name
     };
+
     let mut plain = File::open(log)?;
-    let written = File::create(named(TEMPORARY))?;
-    written.set_permissions(plain.metadata()?.permissions())?;
-    let mut gzip = GzEncoder::new(written, Compression::default());
+    let output = File::create(with_suffix(TEMPORARY))?;
+    output.set_permissions(plain.metadata()?.permissions())?;
+    let mut gzip = GzEncoder::new(output, Compression::default());
     io::copy(&mut plain, &mut gzip)?;
     gzip.finish()?;
-    fs::rename(named(TEMPORARY), named(COMPRESSED))?;
+
+    fs::rename(with_suffix(TEMPORARY), with_suffix(COMPRESSED))?;
     fs::remove_file(log)
 }
 
@@ -117,10 +120,12 @@ mod tests {
         for name in ["0.log", "0.log.20250101-000000.gz", "0.log.20250102-000000"] {
             fs::write(dir.path().join(name), "ten bytes\n").expect("a file");
         }
+
         let log = log.to_str().expect("UTF-8");
         let rename_if_full = |max_size| rename_if_full(Policy { max_size, max_files: 3 }, log);
         assert_eq!(rename_if_full(11).expect("it is small"), None);
         let rotated = rename_if_full(10).expect("it is renamed").expect("it has grown");
+
         let mut left = former(log, dir.path()).expect("a list");
         left.sort();
         let rotated = Path::new(&rotated).file_name().and_then(|name| name.to_str());

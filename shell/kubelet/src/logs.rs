@@ -42,6 +42,7 @@ impl LogOptions {
         let seconds = query.get("sinceSeconds").and_then(|value| value.parse().ok());
         let ago = seconds.map(jiff::SignedDuration::from_secs);
         let since = ago.and_then(|ago| now.saturating_sub(ago).ok());
+
         Self {
             tail: number("tailLines"),
             since: since.or_else(|| query.get("sinceTime")?.parse().ok()),
@@ -80,9 +81,10 @@ impl Log {
     pub(crate) fn open(path: &Path, options: LogOptions) -> io::Result<Self> {
         let mut file = File::open(path)?;
         if let Some(lines) = options.tail {
-            let at = tail(&mut file, lines)?;
-            file.seek(SeekFrom::Start(at))?;
+            let offset = tail(&mut file, lines)?;
+            file.seek(SeekFrom::Start(offset))?;
         }
+
         let left = options.limit.unwrap_or(usize::MAX);
         let records_left = options.tail.filter(|_| !options.follow).unwrap_or(usize::MAX);
         Ok(Self {
@@ -112,6 +114,7 @@ impl Log {
             }
             self.render(&mut out);
         }
+
         out.truncate(self.left);
         self.left -= out.len();
         Ok((!out.is_empty()).then(|| out.into()))
@@ -150,6 +153,7 @@ impl Log {
     fn line(&mut self, line: &[u8], out: &mut Vec<u8>) {
         let Some(left) = self.records_left.checked_sub(1) else { return };
         self.records_left = left;
+
         let mut parts = line.splitn(4, |byte| *byte == b' ');
         let (Some(time), Some(stream), Some(tag)) = (parts.next(), parts.next(), parts.next())
         else {
@@ -158,6 +162,7 @@ impl Log {
         if self.options.stream.is_some_and(|wanted| wanted != stream) || self.is_old(time) {
             return;
         }
+
         if self.options.timestamps && !self.open {
             out.extend([time, b" "].concat());
         }
@@ -176,23 +181,26 @@ impl Log {
 
 /// The offset of a file's last `lines` lines, found by reading backwards.
 fn tail(file: &mut File, lines: usize) -> io::Result<u64> {
-    let mut end = file.metadata()?.len();
+    let size = file.metadata()?.len();
+    let mut end = size;
     let mut block = vec![0; BLOCK];
-    let mut left = lines;
-    let mut at_end = true;
+    let mut lines_found = 0;
+
     while end > 0 {
         let begin = end.saturating_sub(BLOCK as u64);
         let block = &mut block[..usize::try_from(end - begin).unwrap_or(BLOCK)];
         file.seek(SeekFrom::Start(begin))?;
         file.read_exact(block)?;
-        for at in (0..block.len()).rev() {
+
+        for (index, byte) in block.iter().enumerate().rev() {
+            let next_offset = begin + index as u64 + 1;
             // The final newline does not start another line.
-            let ends = block[at] == b'\n' && !std::mem::take(&mut at_end);
-            at_end = false;
-            if lines == 0 || ends && left == 1 {
-                return Ok(begin + at as u64 + 1);
+            if *byte == b'\n' && next_offset != size {
+                lines_found += 1;
             }
-            left -= usize::from(ends);
+            if lines_found == lines {
+                return Ok(next_offset);
+            }
         }
         end = begin;
     }
@@ -249,6 +257,7 @@ impl Follow {
                 Ok(None) if running && !self.log.is_done() => {}
                 Ok(None) | Err(_) => return None,
             }
+
             let mut events = [0; 4096];
             tokio::select! {
                 read = self.news.read(&mut events) => drop(read.ok()?),
@@ -285,6 +294,7 @@ mod tests {
              2026-01-01T00:00:03Z stdout F \n2026-01-01T00:00:04Z stdout F four x\n",
         )
         .expect("written");
+
         let shown = |query: &str| read(&path, query);
         assert_eq!(shown(""), "one\ntwo\n\nfour x\n");
         assert_eq!(shown("tailLines=1"), "four x\n");
@@ -332,18 +342,21 @@ mod tests {
         let path = dir.path().join("0.log");
         let line = |text: &str| format!("2026-01-01T00:00:01Z stdout F {text}\n");
         std::fs::write(&path, line("one")).expect("written");
+
         let (exited, exits) = watch::channel(0);
         let log = Log::open(&path, LogOptions::default()).expect("opened");
         let mut follow = Follow::new(log, exits).expect("followed");
         let running = std::sync::atomic::AtomicBool::new(true);
         let runs = async || running.load(std::sync::atomic::Ordering::SeqCst);
         assert_eq!(follow.next(&runs).await.as_deref(), Some(&b"one\n"[..]));
+
         let mut file = File::options().append(true).open(&path).expect("opened");
         let (got, ()) = tokio::join!(follow.next(&runs), async {
             tokio::task::yield_now().await;
             file.write_all(line("two").as_bytes()).expect("written");
         });
         assert_eq!(got.as_deref(), Some(&b"two\n"[..]));
+
         // The old file gets more output after it has been rotated.
         std::fs::rename(&path, dir.path().join("0.log.old")).expect("renamed");
         std::fs::write(&path, line("four")).expect("written");
@@ -351,6 +364,7 @@ mod tests {
         let mut text = follow.next(&runs).await.expect("more").to_vec();
         text.extend(follow.next(&runs).await.unwrap_or_default());
         assert_eq!(String::from_utf8_lossy(&text), "three\nfour\n");
+
         let (end, ()) = tokio::join!(follow.next(&runs), async {
             tokio::task::yield_now().await;
             running.store(false, std::sync::atomic::Ordering::SeqCst);

@@ -39,35 +39,39 @@ pub(crate) fn capacity(config: &NodeConfig) -> io::Result<ResourceList> {
         ("ephemeral-storage", Quantity::from_bytes(disk)),
         ("pods", Quantity::from_units(config.max_pods.into())),
     ];
+
     let pids = pids().map(|pids| (PIDS, Quantity::from_units(pids.capacity)));
     let amounts = amounts.into_iter().chain(pids).map(|(name, amount)| (name.to_owned(), amount));
+
     let huge_pages = huge_pages(Path::new("/sys/kernel/mm/hugepages")).into_iter();
     let bytes = |bytes| Quantity::from_bytes(i64::try_from(bytes).unwrap_or(i64::MAX));
-    Ok(amounts.chain(huge_pages.map(|(name, all)| (name, bytes(all)))).collect())
+    Ok(amounts.chain(huge_pages.map(|(name, total)| (name, bytes(total)))).collect())
 }
 
 /// The online CPUs, read from sysfs.
 pub(crate) fn cpu_topology(folder: &Path) -> io::Result<CpuTopology> {
-    let cpus = |file: &Path| {
+    let read_cpus = |file: &Path| {
         let text = fs::read_to_string(file)?;
         parse_cpus(text.trim()).map_err(io::Error::other)
     };
-    let mut found = BTreeMap::new();
-    for cpu in cpus(&folder.join("online"))? {
-        let own = folder.join(format!("cpu{cpu}"));
-        let siblings = cpus(&own.join("topology/thread_siblings_list"))?;
-        let socket = fs::read_to_string(own.join("topology/physical_package_id"))?;
+
+    let mut infos = BTreeMap::new();
+    for cpu in read_cpus(&folder.join("online"))? {
+        let cpu_dir = folder.join(format!("cpu{cpu}"));
+        let siblings = read_cpus(&cpu_dir.join("topology/thread_siblings_list"))?;
+        let socket = fs::read_to_string(cpu_dir.join("topology/physical_package_id"))?;
         // Some firmware reports no socket.
         let socket = socket.trim().parse().unwrap_or(0);
-        let numa_node = fs::read_dir(&own)?
+        let numa_node = fs::read_dir(&cpu_dir)?
             .flatten()
             .find_map(|entry| entry.file_name().to_str()?.strip_prefix("node")?.parse().ok());
+
         let core = siblings.first().copied().unwrap_or(cpu);
-        let uncore_cache = last_cache(&own).unwrap_or(socket);
+        let uncore_cache = last_cache(&cpu_dir).unwrap_or(socket);
         let numa_node = numa_node.unwrap_or(socket);
-        found.insert(cpu, CpuInfo { numa_node, socket, core, uncore_cache });
+        infos.insert(cpu, CpuInfo { numa_node, socket, core, uncore_cache });
     }
-    Ok(CpuTopology::new(found))
+    Ok(CpuTopology::new(infos))
 }
 
 /// The ID of a CPU's L3 cache.
@@ -88,21 +92,24 @@ pub(crate) fn numa_nodes(folder: &Path) -> io::Result<Vec<NumaNode>> {
         }
         Err(error) => return Err(error),
     };
+
     let node = |id: &u32| -> io::Result<NumaNode> {
-        let own = folder.join(format!("node{id}"));
-        let meminfo = fs::read_to_string(own.join("meminfo"))?;
+        let node_dir = folder.join(format!("node{id}"));
+        let meminfo = fs::read_to_string(node_dir.join("meminfo"))?;
         let total =
-            meminfo.lines().find_map(|line| line.split_once("MemTotal:")).map_or("0", |own| own.1);
+            meminfo.lines().find_map(|line| line.split_once("MemTotal:")).map_or("0", |it| it.1);
         let kib = total.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap_or(0);
-        let distances = fs::read_to_string(own.join("distance")).unwrap_or_default();
-        let distances = distances.split_whitespace().filter_map(|own| own.parse().ok());
+
+        let distances = fs::read_to_string(node_dir.join("distance")).unwrap_or_default();
+        let distances = distances.split_whitespace().filter_map(|it| it.parse().ok());
         Ok(NumaNode {
             id: *id,
             memory: kib * 1024,
-            huge_pages: huge_pages(&own.join("hugepages")),
+            huge_pages: huge_pages(&node_dir.join("hugepages")),
             distances: online.iter().copied().zip(distances).collect(),
         })
     };
+
     online.iter().map(node).collect()
 }
 
@@ -192,6 +199,7 @@ mod tests {
             fs::create_dir_all(file.parent().expect("a folder")).expect("made");
             fs::write(file, text).expect("written");
         };
+
         write("online", "0-3\n");
         let info = |cpu| CpuInfo {
             numa_node: cpu % 2 + 4,
@@ -208,10 +216,11 @@ mod tests {
             write(&format!("cpu{cpu}/cache/index3/level"), "3\n");
             write(&format!("cpu{cpu}/cache/index3/id"), &format!("{}\n", cpu % 2 + 7));
         }
+
         let expected = CpuTopology::new((0..4).map(|cpu| (cpu, info(cpu))).collect());
         assert_eq!(cpu_topology(dir.path()).expect("read"), expected);
-        let own = cpu_topology(Path::new("/sys/devices/system/cpu")).expect("Linux tells");
-        assert!(!own.cpus().is_empty());
+        let host = cpu_topology(Path::new("/sys/devices/system/cpu")).expect("Linux tells");
+        assert!(!host.cpus().is_empty());
     }
 
     #[test]
@@ -222,6 +231,7 @@ mod tests {
             fs::create_dir_all(file.parent().expect("a folder")).expect("made");
             fs::write(file, text).expect("written");
         };
+
         write("online", "0,2\n");
         for id in [0, 2] {
             write(
@@ -232,6 +242,7 @@ mod tests {
             write(&format!("node{id}/hugepages/hugepages-2048kB/nr_hugepages"), "3\n");
             write(&format!("node{id}/hugepages/hugepages-1048576kB/nr_hugepages"), "1\n");
         }
+
         let nodes = numa_nodes(dir.path()).expect("read");
         let pages = [("hugepages-2Mi".to_owned(), 6 << 20), ("hugepages-1Gi".to_owned(), 1 << 30)];
         let expected = NumaNode {
@@ -241,8 +252,9 @@ mod tests {
             distances: [(0, 21), (2, 10)].into(),
         };
         assert_eq!((nodes.len(), &nodes[1]), (2, &expected));
-        let own = numa_nodes(Path::new("/sys/devices/system/node")).expect("Linux tells");
-        assert!(own.iter().all(|node| node.memory > 0), "{own:?}");
+
+        let host = numa_nodes(Path::new("/sys/devices/system/node")).expect("Linux tells");
+        assert!(host.iter().all(|node| node.memory > 0), "{host:?}");
         assert_eq!(numa_nodes(&dir.path().join("none")).expect("one").len(), 1);
     }
 
@@ -255,10 +267,12 @@ mod tests {
         let expected = Observation { available: 53 * 1024, capacity: 99 * 1024 };
         assert_eq!(parse_meminfo(text).unwrap(), expected);
         assert!(parse_meminfo("").is_err() && parse_meminfo("MemTotal: 99 kB\n").is_err());
+
         assert_eq!(tasks("1.36 3.49 4.53 2/3518 3715089\n"), Some(3518));
         assert_eq!(tasks(""), None);
-        let own = pids().expect("Linux tells");
-        assert!(0 < own.available && own.available < own.capacity, "{own:?}");
+
+        let host = pids().expect("Linux tells");
+        assert!(0 < host.available && host.available < host.capacity, "{host:?}");
         let root = file_system(Path::new("/")).expect("there is one");
         assert!(root.bytes.available <= root.bytes.capacity && root.bytes.capacity > 0);
     }

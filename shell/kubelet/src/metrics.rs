@@ -31,14 +31,28 @@ pub(crate) fn page(node: &Node, pods: &[LocalPod], stats: &NodeStats) -> String 
             page.sample(metric, &[], end - now().as_second());
         }
     }
-    let mut counts = [("", 0, 0), ("true", 0, 0)];
+
+    write_pod_counts(&mut page, pods);
+    write_volume_counts(&mut page, node, pods);
+    component_page(stats::kubelet(stats) + &page.into_text(), kubelet::ALL)
+}
+
+fn write_pod_counts(page: &mut Page, pods: &[LocalPod]) {
+    // By the value of the `static` label.
+    let mut counts = [("", 0_usize, 0_usize), ("true", 0, 0)];
     for pod in pods.iter().map(LocalPod::pod) {
         let (_, desired, active) = &mut counts[usize::from(is_static(&pod))];
         *desired += 1;
         *active += usize::from(!has_ended(&pod));
     }
-    counts.iter().for_each(|own| page.sample(kubelet::kubelet_desired_pods, &[own.0], own.1));
-    counts.iter().for_each(|own| page.sample(kubelet::kubelet_active_pods, &[own.0], own.2));
+
+    for (label, desired, _) in counts {
+        page.sample(kubelet::kubelet_desired_pods, &[label], desired);
+    }
+    for (label, _, active) in counts {
+        page.sample(kubelet::kubelet_active_pods, &[label], active);
+    }
+
     for lifecycle in ["sync", "terminating", "terminated"] {
         for (label, wanted) in [("", false), ("true", true)] {
             let is_counted = |pod: &Arc<Pod>| is_static(pod) == wanted && state(pod) == lifecycle;
@@ -46,6 +60,9 @@ pub(crate) fn page(node: &Node, pods: &[LocalPod], stats: &NodeStats) -> String 
             page.sample(kubelet::kubelet_working_pods, &["desired", lifecycle, label], count);
         }
     }
+}
+
+fn write_volume_counts(page: &mut Page, node: &Node, pods: &[LocalPod]) {
     let mut volumes = BTreeMap::<&str, [usize; 2]>::new();
     for pod in pods.iter().map(LocalPod::pod).filter(|pod| !has_ended(pod)) {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -55,12 +72,12 @@ pub(crate) fn page(node: &Node, pods: &[LocalPod], stats: &NodeStats) -> String 
             *actual += usize::from(node.usage.has_volume(uid, &volume.name));
         }
     }
+
     for (plugin, [desired, actual]) in volumes {
         let metric = kubelet::volume_manager_total_volumes;
         page.sample(metric, &[plugin, "desired_state_of_world"], desired);
         page.sample(metric, &[plugin, "actual_state_of_world"], actual);
     }
-    component_page(stats::kubelet(stats) + &page.into_text(), kubelet::ALL)
 }
 
 /// The state of a Pod's worker, in upstream's terms.
@@ -142,12 +159,14 @@ impl PodTimer {
         let operation = if is_first { "create" } else { "sync" };
         let seconds = began.elapsed().as_secs_f64();
         observe(kubelet::kubelet_pod_worker_duration_seconds, &[operation], seconds);
+
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         if is_first && phase.is_none_or(|phase| phase == "Pending") {
             (self.pending_since, self.is_starting) = (Some(began), true);
         }
         self.pulling += self.pulling_since.map_or(Duration::ZERO, |since| began - since);
         self.pulling_since = is_pulling.then_some(began);
+
         if self.is_starting {
             let pulling = self.pulling.try_into().unwrap_or_default();
             if let Some(StartLatency { total, sli }) = StartLatency::of(pod, status, pulling, now())
@@ -159,6 +178,7 @@ impl PodTimer {
                 sli.inspect(|sli| record(kubelet::kubelet_pod_start_sli_duration_seconds, *sli));
             }
         }
+
         if let Some(since) = self.pending_since.take_if(|_| status["phase"] == "Running") {
             let seconds = since.elapsed().as_secs_f64();
             observe(kubelet::kubelet_pod_start_duration_seconds, &[], seconds);

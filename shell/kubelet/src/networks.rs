@@ -20,37 +20,42 @@ const MAX_ANNOTATIONS: usize = 256 << 10;
 /// A network does not exist, or the Pod may not use it.
 pub(crate) async fn of(node: &Node, pod: &Pod) -> Result<Vec<NetworkAttachment>, String> {
     let annotations = pod.metadata.annotations.as_ref();
-    let Some(asked) = annotations.and_then(|all| all.get(NETWORKS)) else { return Ok(Vec::new()) };
+    let Some(requested) = annotations.and_then(|it| it.get(NETWORKS)) else {
+        return Ok(Vec::new());
+    };
     if config::host_network(pod) || !node.runtime.attaches_networks() {
         return Ok(Vec::new());
     }
+
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let mut all = attachments(asked, namespace).map_err(|refused| refused.to_string())?;
-    for one in &mut all {
-        let key = ObjectKey::new(&one.namespace, &one.name);
-        let found = node.client.get(DEFINITIONS, &key).await;
-        let found = found.map_err(|why| format!("NetworkAttachmentDefinition {key}: {why}"))?;
-        one.config = found["spec"]["config"].as_str().unwrap_or_default().to_owned();
+    let mut networks = attachments(requested, namespace).map_err(|refused| refused.to_string())?;
+    for network in &mut networks {
+        let key = ObjectKey::new(&network.namespace, &network.name);
+        let definition = node.client.get(DEFINITIONS, &key).await;
+        let definition =
+            definition.map_err(|error| format!("NetworkAttachmentDefinition {key}: {error}"))?;
+        network.config = definition["spec"]["config"].as_str().unwrap_or_default().to_owned();
     }
-    Ok(all)
+    Ok(networks)
 }
 
 /// The network status annotation of a Pod with secondary networks.
 pub(crate) fn metadata(pod: &Pod, uid: Option<String>, sandboxes: &[PodSandboxStatus]) -> Value {
-    let mut told = sandboxes.iter().map(|sandbox| &sandbox.network.annotation);
-    let told = told.find(|told| !told.is_empty()).filter(|told| has_room(pod, told));
-    match told {
-        Some(told) => json!({"uid": uid, "annotations": {NETWORK_STATUS: told}}),
+    let mut annotations = sandboxes.iter().map(|sandbox| &sandbox.network.annotation);
+    let status =
+        annotations.find(|status| !status.is_empty()).filter(|status| has_room(pod, status));
+    match status {
+        Some(status) => json!({"uid": uid, "annotations": {NETWORK_STATUS: status}}),
         None => json!({"uid": uid}),
     }
 }
 
 /// Whether the annotation fits. Otherwise the API server would reject the whole status update.
-fn has_room(pod: &Pod, told: &str) -> bool {
+fn has_room(pod: &Pod, status: &str) -> bool {
     let others =
         pod.metadata.annotations.iter().flatten().filter(|(key, _)| *key != NETWORK_STATUS);
     let others: usize = others.map(|(key, value)| key.len() + value.len()).sum();
-    others + NETWORK_STATUS.len() + told.len() <= MAX_ANNOTATIONS
+    others + NETWORK_STATUS.len() + status.len() <= MAX_ANNOTATIONS
 }
 
 #[cfg(test)]
@@ -61,6 +66,7 @@ mod tests {
     fn network_status_annotation_is_omitted_if_it_would_not_fit() {
         let mut sandbox = PodSandboxStatus::default();
         assert_eq!(metadata(&Pod::default(), None, &[sandbox.clone()]), json!({"uid": null}));
+
         sandbox.network.annotation = "[]".to_owned();
         // The API server takes 262144 bytes of keys and values.
         let room = 262_144 - "k8s.v1.cni.cncf.io/network-status[]a".len();
@@ -68,8 +74,8 @@ mod tests {
             let others = json!({"a": "x".repeat(length), NETWORK_STATUS: "an old one"});
             let pod = json!({"metadata": {"annotations": others}});
             let pod: Pod = knarr_json_core::from_value(pod).expect("it is a Pod");
-            let told = metadata(&pod, None, &[sandbox.clone()]);
-            assert_eq!(told["annotations"][NETWORK_STATUS] == "[]", fits);
+            let patch = metadata(&pod, None, &[sandbox.clone()]);
+            assert_eq!(patch["annotations"][NETWORK_STATUS] == "[]", fits);
         }
     }
 }

@@ -58,7 +58,8 @@ pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
 async fn follow(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> zbus::Result<()> {
     let bus = zbus::Connection::system().await?;
     let logind = LogindProxy::new(&bus).await?;
-    let seconds: u64 = node.config.shutdown_grace_periods.iter().map(|own| own.seconds).sum();
+
+    let seconds: u64 = node.config.shutdown_grace_periods.iter().map(|period| period.seconds).sum();
     let longest = logind.inhibit_delay_max().await.map(Duration::from_micros);
     if let Ok(longest) = longest
         && longest < Duration::from_secs(seconds)
@@ -69,18 +70,21 @@ async fn follow(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> zbus::Result<(
             "shutdown grace period exceeds logind's limit: set InhibitDelayMaxSec in logind.conf"
         );
     }
+
     let mut signals = logind.receive_prepare_for_shutdown().await?;
     let inhibit = || {
-        let why = "Kubelet needs time to handle node shutdown";
-        logind.inhibit("shutdown", "kubelet", why, "delay")
+        let reason = "Kubelet needs time to handle node shutdown";
+        logind.inhibit("shutdown", "kubelet", reason, "delay")
     };
     let mut lock = Some(inhibit().await?);
+
     while let Some(signal) = signals.next().await {
         let begins = *signal.args()?.start();
         node.shuts_down.send_replace(begins);
         let what = if begins { "event" } else { "cancellation" };
         let text = format!("Shutdown manager detected shutdown {what}");
         node_status::node_event(node, false, "NodeShutdown", &text);
+
         if begins {
             end_pods(node, pods).await;
             lock = None;
@@ -94,9 +98,10 @@ async fn follow(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> zbus::Result<(
 async fn end_pods(node: &Node, pods: &mpsc::Sender<PodsRequest>) {
     let periods = &node.config.shutdown_grace_periods;
     let mut pods = local_pods(pods).await.unwrap_or_default();
-    pods.retain(|own| !has_ended(&own.pod()));
+    pods.retain(|local| !has_ended(&local.pod()));
+
     for (number, period) in periods.iter().enumerate() {
-        let group = pods.iter().filter(|own| period_of(&own.pod(), periods) == number);
+        let group = pods.iter().filter(|local| period_of(&local.pod(), periods) == number);
         let group: Vec<&LocalPod> = group.collect();
         end_group(node, *period, &group).await;
     }
@@ -105,9 +110,9 @@ async fn end_pods(node: &Node, pods: &mpsc::Sender<PodsRequest>) {
 async fn end_group(node: &Node, period: GracePeriod, pods: &[&LocalPod]) {
     let GracePeriod { priority, seconds } = period;
     info!(priority, seconds, count = pods.len(), "stopping Pods for node shutdown");
-    pods.iter().for_each(|own| own.evict(termination(period)));
-    let all = join_all(pods.iter().map(|own| ended(node, own)));
-    if tokio::time::timeout(Duration::from_secs(seconds), all).await.is_err() {
+    pods.iter().for_each(|local| local.evict(termination(period)));
+    let all_ended = join_all(pods.iter().map(|local| ended(node, local)));
+    if tokio::time::timeout(Duration::from_secs(seconds), all_ended).await.is_err() {
         warn!(priority, seconds, "timed out stopping Pods for node shutdown");
     }
 }
@@ -129,19 +134,22 @@ pub(crate) async fn stop_on_request(
     if request.wait_for(|stop| *stop).await.is_err() {
         return;
     }
+
     let (regular, critical) = REBOOT_GRACE;
     let periods = grace_periods(regular + critical, critical);
     node.reboot.get_or_init(|| stop_for_reboot(periods[0]));
     let pods = local_pods(&pods).await.unwrap_or_default();
     info!(count = pods.len(), "the machine is shutting down; stopping Pods");
+
     for (number, period) in periods.iter().enumerate() {
-        let group = pods.iter().filter(|own| period_of(&own.pod(), &periods) == number);
+        let group = pods.iter().filter(|local| period_of(&local.pod(), &periods) == number);
         let group: Vec<&LocalPod> = group.collect();
-        let running = group.iter().filter(|own| !own.is_evicted() && !has_ended(&own.pod()));
-        running.for_each(|own| own.evict(stop_for_reboot(*period)));
-        let all = join_all(group.iter().map(|own| stopped(&node, own)));
+        let running = group.iter().filter(|local| !local.is_evicted() && !has_ended(&local.pod()));
+        running.for_each(|local| local.evict(stop_for_reboot(*period)));
+
+        let all_stopped = join_all(group.iter().map(|local| stopped(&node, local)));
         let limit = Duration::from_secs(period.seconds) + TEARDOWN;
-        if tokio::time::timeout(limit, all).await.is_err() {
+        if tokio::time::timeout(limit, all_stopped).await.is_err() {
             warn!(priority = period.priority, ?limit, "timed out stopping Pods");
         }
     }

@@ -51,10 +51,10 @@ pub(crate) fn architecture() -> &'static str {
 }
 
 fn resources(list: &ResourceList, devices: &BTreeMap<String, usize>) -> Value {
-    let told = list.iter().filter(|(name, _)| *name != PIDS);
-    let told = told.map(|(name, amount)| (name.clone(), amount.to_string()));
+    let reported = list.iter().filter(|(name, _)| *name != PIDS);
+    let reported = reported.map(|(name, amount)| (name.clone(), amount.to_string()));
     let devices = devices.iter().map(|(name, count)| (name.clone(), count.to_string()));
-    told.chain(devices).map(|(name, amount)| (name, Value::from(amount))).collect()
+    reported.chain(devices).map(|(name, amount)| (name, Value::from(amount))).collect()
 }
 
 fn first_line(path: &str) -> String {
@@ -72,19 +72,19 @@ pub(crate) fn os_image() -> String {
     name.map_or("Linux".to_owned(), |name| name.trim_matches('"').to_owned())
 }
 
-fn conditions(node: &Node, trouble: Option<&str>) -> Value {
+fn conditions(node: &Node, not_ready_reason: Option<&str>) -> Value {
     let at = stamp(now());
-    let condition = |kind: &str, holds: bool, reason: &str, message: &str| {
-        let status = if holds { "True" } else { "False" };
+    let condition = |kind: &str, is_true: bool, reason: &str, message: &str| {
+        let status = if is_true { "True" } else { "False" };
         json!({"type": kind, "status": status, "reason": reason, "message": message,
             "lastHeartbeatTime": at, "lastTransitionTime": at})
     };
+
     let pressure = node_conditions(&node.pressure.borrow());
-    let pressure =
-        pressure.iter().map(|own| condition(own.name, own.holds, own.reason, own.message));
-    let ready = match trouble {
+    let pressure = pressure.iter().map(|it| condition(it.name, it.holds, it.reason, it.message));
+    let ready = match not_ready_reason {
         None => condition("Ready", true, "KubeletReady", "kubelet is posting ready status"),
-        Some(why) => condition("Ready", false, "KubeletNotReady", why),
+        Some(message) => condition("Ready", false, "KubeletNotReady", message),
     };
     pressure.chain([ready]).collect()
 }
@@ -95,6 +95,7 @@ fn not_ready_reason(node: &Node, runtime: &Result<StatusResponse, CriError>) -> 
         Ok(StatusResponse { conditions, .. }) => conditions,
         Err(error) => return Some(format!("container runtime is down: {error}")),
     };
+
     let unmet =
         [(RUNTIME_READY, "container runtime"), (NETWORK_READY, "container runtime network")];
     let unmet = unmet.iter().filter_map(|(kind, what)| {
@@ -104,6 +105,7 @@ fn not_ready_reason(node: &Node, runtime: &Result<StatusResponse, CriError>) -> 
         let text = format!("{what} not ready: {kind}=false reason:{reason} message:{message}");
         (!condition.status).then_some(text)
     });
+
     let shuts_down = node.shuts_down.borrow().then(|| "node is shutting down".to_owned());
     let disk_failure = node.disk_failure.borrow().clone();
     let unmet: Vec<String> = unmet.chain(shuts_down).chain(disk_failure).collect();
@@ -112,13 +114,14 @@ fn not_ready_reason(node: &Node, runtime: &Result<StatusResponse, CriError>) -> 
 
 /// The runtime's features as Node status fields.
 fn features(runtime: &StatusResponse) -> [(&'static str, Value); 2] {
-    let handler = |own: &RuntimeHandler| {
-        let RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces } = own.features;
-        json!({"name": own.name, "features": {
+    let handler = |it: &RuntimeHandler| {
+        let RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces } = it.features;
+        json!({"name": it.name, "features": {
             "recursiveReadOnlyMounts": recursive_read_only_mounts,
             "userNamespaces": user_namespaces,
         }})
     };
+
     let groups = runtime.features.supplemental_groups_policy;
     [
         ("features", json!({"supplementalGroupsPolicy": groups})),
@@ -134,16 +137,17 @@ const DECLARED_FEATURES: [&str; 3] = [
     "RestartAllContainersOnContainerExits",
 ];
 
-fn status(node: &Node, trouble: Option<&str>) -> Value {
+fn status(node: &Node, not_ready_reason: Option<&str>) -> Value {
     let config = &node.config;
     let runtime = &node.runtime_version;
     let runtime = format!("{}://{}", runtime.runtime_name, runtime.runtime_version);
     let devices = node.devices.counts.borrow();
     let swap = Some(crate::swap_capacity()).filter(|bytes| *bytes > 0);
+
     json!({
         "capacity": resources(&node.capacity, &devices.capacity),
         "allocatable": resources(&node.allocatable, &devices.allocatable),
-        "conditions": conditions(node, trouble),
+        "conditions": conditions(node, not_ready_reason),
         "daemonEndpoints": {"kubeletEndpoint": {"Port": config.port}},
         "declaredFeatures": DECLARED_FEATURES,
         "nodeInfo": {
@@ -179,6 +183,7 @@ pub(crate) async fn register(node: &Arc<Node>) -> Result<bool, ClientError> {
         }
         result => result.is_ok(),
     };
+
     update_pod_cidr(node, &live).await;
     // `csi::correct` repeats its write.
     if let Err(error) = csi::adopt(node, &live).await {
@@ -220,10 +225,12 @@ async fn create(node: &Node) -> Result<Value, ClientError> {
     for (key, value) in &node.config.labels {
         labels[key] = value.as_str().into();
     }
+
     let spec = node.config.cloud.node_spec(&node.config.taints);
     let annotations = node.config.node_key.as_ref().map(node_key::NodeKey::annotations);
     let object = json!({"apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": labels, "annotations": annotations}, "spec": spec});
+
     match node.client.create(NODES, "", &object).await {
         Err(error) if error.is(Reason::AlreadyExists) => {
             node.client.get(NODES, &own_key(node)).await
@@ -239,6 +246,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     if let Ok(runtime) = &runtime {
         *knarr_os::sync::lock(&node.runtime_features) = runtime.features;
     }
+
     let mut status = status(node, not_ready_reason(node, &runtime).as_deref());
     for (name, value) in runtime.iter().flat_map(features) {
         status[name] = value;
@@ -248,6 +256,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
         Ok(Err(error)) => warn!(%error, "failed to list images"),
         Err(_) => warn!("timed out listing images"),
     }
+
     let old = live.pointer("/status/conditions").and_then(Value::as_array);
     for condition in status["conditions"].as_array_mut().into_iter().flatten() {
         let same =
@@ -257,6 +266,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
             None => transition_event(node, condition),
         }
     }
+
     let config = &node.config;
     let mut annotations = local_volumes::annotations(config);
     annotations[PROVIDED_NODE_IP] = config.cloud.provided_node_ip().into();
@@ -265,6 +275,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
         addresses.push(json!({"$patch": "replace"}));
         status["addresses"] = addresses.into();
     }
+
     let patch = json!({"metadata": {"annotations": annotations}, "status": status});
     node.client.patch(NODES, &own_key(node), "status", PatchType::Strategic, &patch).await
 }
@@ -287,12 +298,13 @@ async fn update_pod_cidr(node: &Node, live: &Value) -> bool {
     if pod_cidr.is_empty() {
         return false;
     }
+
     let config = RuntimeConfig { network_config: NetworkConfig { pod_cidr } };
-    let told = node.runtime.update_runtime_config(&config).await;
-    if let Err(error) = &told {
+    let updated = node.runtime.update_runtime_config(&config).await;
+    if let Err(error) = &updated {
         warn!(?ranges, %error, "failed to apply the Pod CIDR");
     }
-    told.is_ok()
+    updated.is_ok()
 }
 
 /// Renews the lease, reports the status, and follows the Node object.
@@ -313,7 +325,8 @@ async fn follow_node(node: &Node) {
     let (send, mut items) = mpsc::channel(1);
     let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
     let watching = node.informers.subscribe(scope, send);
-    let taking = async {
+
+    let handling = async {
         while let Some((_, change)) = items.recv().await {
             let Change::Put(object, _) = change else { continue };
             let live = serde_json::from_slice(&object).unwrap_or_default();
@@ -322,9 +335,10 @@ async fn follow_node(node: &Node) {
             csi::correct(node, &live).await;
         }
     };
+
     tokio::select! {
         () = watching => {}
-        () = taking => {}
+        () = handling => {}
     }
 }
 
@@ -347,9 +361,11 @@ async fn follow_readiness(node: &Node, is_cached_not_ready: &AtomicBool) {
                 node.owns_node.send_replace(false);
             }
             is_listed = !matches!(change, Change::Restarted(_));
+
             let Change::Put(object, _) = change else { continue };
             let live: Value = serde_json::from_slice(&object).unwrap_or_default();
             is_cached_not_ready.store(is_not_ready(&live), Ordering::Relaxed);
+
             let key = node.config.node_key.as_ref().map(|key| key.public_key.as_str());
             let annotations = &live["metadata"]["annotations"];
             if key.is_some_and(|key| node_key::requires_other(annotations, key)) {
@@ -366,13 +382,15 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
     if let Err(error) = &images {
         warn!(%error, "failed to watch images; reporting them periodically");
     }
-    let mut told = None;
+
+    let mut reported_reason = None;
     let mut pressure = node.pressure.subscribe();
     let mut shuts_down = node.shuts_down.subscribe();
     let mut disk_failure = node.disk_failure.subscribe();
     let mut devices = node.devices.counts.subscribe();
     let mut renewed = Instant::now();
     let interval = node.config.lease_interval;
+
     for beat in 0_u32.. {
         let previous = renewed;
         if beat == 0 || renewed.elapsed() >= interval {
@@ -381,18 +399,20 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
                 Err(error) => warn!(%error, "failed to renew the node lease"),
             }
         }
+
         // After a late renewal the watch may be stale too.
         let must_recheck = is_cached_not_ready.load(Ordering::Relaxed)
             || previous.elapsed() > interval + LATE_RENEWAL;
-        let trouble = not_ready_reason(node, &node.runtime.status().await);
-        if trouble != told
+        let reason = not_ready_reason(node, &node.runtime.status().await);
+        if reason != reported_reason
             || beat % REPORT_EVERY == 0
             || must_recheck && fetch_is_not_ready(node).await
         {
-            trouble.iter().for_each(|why| warn!(why, "node is not ready"));
+            reason.iter().for_each(|why| warn!(why, "node is not ready"));
             try_update_node_status(node).await;
-            told = trouble;
+            reported_reason = reason;
         }
+
         let next = tokio::time::sleep(HEARTBEAT);
         tokio::pin!(next);
         loop {
@@ -445,9 +465,10 @@ async fn try_update_node_status(node: &Arc<Node>) {
 async fn renew_lease(node: &Node) -> Result<(), ClientError> {
     const NAMESPACE: &str = "kube-node-lease";
     let name = &node.config.name;
-    let at = now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+    let renew_time = now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
     let patch = json!({"spec": {"holderIdentity": name, "leaseDurationSeconds": LEASE_SECONDS,
-        "renewTime": at}});
+        "renewTime": renew_time}});
+
     let key = ObjectKey::new(NAMESPACE, name);
     let lease = match node.client.patch(LEASES, &key, "", PatchType::Merge, &patch).await {
         Err(error) if error.is(Reason::NotFound) => {
@@ -459,11 +480,12 @@ async fn renew_lease(node: &Node) -> Result<(), ClientError> {
         }
         other => other?,
     };
+
     // The Lease is garbage collected with its Node. After a failure the next renewal tries again.
     if lease["metadata"]["ownerReferences"].is_null()
-        && let Ok(own) = node.client.get(NODES, &own_key(node)).await
+        && let Ok(live) = node.client.get(NODES, &own_key(node)).await
     {
-        let uid = &own["metadata"]["uid"];
+        let uid = &live["metadata"]["uid"];
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid});
         let patch = json!({"metadata": {"ownerReferences": [owner]}});
         node.client.patch(LEASES, &key, "", PatchType::Merge, &patch).await.ok();

@@ -35,6 +35,7 @@ pub(crate) fn start(
 ) -> watch::Receiver<CachedObject> {
     let (send, receive) = watch::channel(CachedObject::Unknown);
     let issuer = Issuer { node: node.clone(), pod: pod.clone(), source, send };
+
     tokio::spawn(async move {
         tokio::select! {
             () = issuer.send.closed() => {}
@@ -120,9 +121,11 @@ impl Issuer {
                 key.insert(new.map_err(|error| format!("failed to generate a key: {error}"))?)
             }
         };
+
         let created = self.create(stub).await;
         let created = created
             .map_err(|error| format!("failed to create a PodCertificateRequest: {error}"))?;
+
         let name = created["metadata"]["name"].as_str().unwrap_or_default();
         let answer = self.answer(name, key).await;
         answer.ok_or_else(|| format!("PodCertificateRequest {name} was deleted without an answer"))
@@ -146,6 +149,7 @@ impl Issuer {
         let fields =
             encoded(&format!("metadata.name={name},spec.nodeName={}", self.node.config.name));
         let namespace = crate::key(&self.pod).namespace;
+
         let answered = async {
             while receive.changed().await.is_ok() {
                 match receive.borrow_and_update().clone() {
@@ -159,6 +163,7 @@ impl Issuer {
             }
             None
         };
+
         tokio::select! {
             answer = answered => answer,
             never = watch_selected(&self.node.client, (REQUESTS, &namespace), &fields, &send) => {

@@ -15,6 +15,7 @@ pub(crate) fn generate(key_type: &str) -> Result<(PrivateKey, Vec<u8>), Error> {
         "ED25519" => ed25519(),
         _ => Err(Error::KeyGenerationUnavailable),
     }?;
+
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     let stub = params.serialize_request(&key)?.der().to_vec();

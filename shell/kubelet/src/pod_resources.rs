@@ -66,10 +66,10 @@ fn topology(nodes: impl IntoIterator<Item = i64>) -> Option<TopologyInfo> {
 }
 
 fn memory(blocks: &[Block]) -> Vec<ContainerMemory> {
-    let memory = |own: &Block| ContainerMemory {
-        memory_type: own.kind.clone(),
-        size: own.size,
-        topology: topology(own.numa_affinity.iter().map(|id| i64::from(*id))),
+    let memory = |block: &Block| ContainerMemory {
+        memory_type: block.kind.clone(),
+        size: block.size,
+        topology: topology(block.numa_affinity.iter().map(|id| i64::from(*id))),
     };
     blocks.iter().map(memory).collect()
 }
@@ -77,7 +77,7 @@ fn memory(blocks: &[Block]) -> Vec<ContainerMemory> {
 /// The claims that a container uses, with their devices.
 fn dynamic_resources(
     namespace: &str,
-    own: &PodDevices,
+    prepared: &PodDevices,
     uses: BTreeSet<&str>,
 ) -> Vec<DynamicResource> {
     let resource = |device: &PreparedDevice| ClaimResource {
@@ -87,10 +87,11 @@ fn dynamic_resources(
         device_name: device.device.clone(),
         share_id: device.share_id.clone(),
     };
+
     let claim = |entry: &str| {
-        let devices = own.devices.get(entry)?;
+        let devices = prepared.devices.get(entry)?;
         Some(DynamicResource {
-            claim_name: own.claims.get(entry)?.clone(),
+            claim_name: prepared.claims.get(entry)?.clone(),
             claim_namespace: namespace.to_owned(),
             claim_resources: devices.iter().map(resource).collect(),
         })
@@ -101,20 +102,21 @@ fn dynamic_resources(
 /// The devices of each resource, grouped by their NUMA nodes.
 fn devices(
     manager: &DeviceManager,
-    all: impl IntoIterator<Item = (String, BTreeSet<String>)>,
+    by_resource: impl IntoIterator<Item = (String, BTreeSet<String>)>,
 ) -> Vec<ContainerDevices> {
-    let mut told = Vec::new();
-    for (resource, ids) in all {
-        let mut by_place: BTreeMap<Vec<i64>, Vec<String>> = BTreeMap::new();
+    let mut groups = Vec::new();
+    for (resource, ids) in by_resource {
+        let mut by_numa_nodes: BTreeMap<Vec<i64>, Vec<String>> = BTreeMap::new();
         for id in ids {
-            by_place.entry(manager.numa_nodes(&resource, &id)).or_default().push(id);
+            by_numa_nodes.entry(manager.numa_nodes(&resource, &id)).or_default().push(id);
         }
-        told.extend(by_place.into_iter().map(|(nodes, device_ids)| {
+
+        groups.extend(by_numa_nodes.into_iter().map(|(nodes, device_ids)| {
             let topology = topology(nodes);
             ContainerDevices { resource_name: resource.clone(), device_ids, topology }
         }));
     }
-    told
+    groups
 }
 
 fn cpu_ids(cpus: Option<&CpuSet>) -> Vec<i64> {
@@ -130,17 +132,19 @@ impl Lister {
         let manager = node.devices.manager();
         let cpus = node.containers.cpus.manager();
         let memory_manager = node.containers.memory.manager();
+
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let claimed = node.dra.of_pod(uid);
         let ObjectKey { namespace, name } = key(pod);
-        let status =
-            pod.status.as_ref().and_then(|own| own.extended_resource_claim_status.as_ref());
-        let extended = status.map_or(&[][..], |own| own.request_mappings.as_slice());
+        let status = pod.status.as_ref().and_then(|it| it.extended_resource_claim_status.as_ref());
+        let extended = status.map_or(&[][..], |it| it.request_mappings.as_slice());
+
         let spec = pod.spec.iter();
-        let stays = |own: &&Container| own.restart_policy.as_deref() == Some("Always");
+        let is_sidecar = |it: &&Container| it.restart_policy.as_deref() == Some("Always");
         let containers = spec.flat_map(|spec| {
-            spec.init_containers.iter().flatten().filter(stays).chain(&spec.containers)
+            spec.init_containers.iter().flatten().filter(is_sidecar).chain(&spec.containers)
         });
+
         let containers = containers.map(|container| ContainerResources {
             name: container.name.clone(),
             devices: devices(&manager, manager.of_container(uid, &container.name)),
@@ -180,8 +184,9 @@ impl PodResourcesLister for Lister {
         let node = self.node.upgrade().ok_or_else(ended)?;
         let manager = node.devices.manager();
         let healthy = manager.healthy().into_iter();
-        let healthy = healthy.map(|(resource, own)| (resource, own.into_keys().collect()));
+        let healthy = healthy.map(|(resource, devices)| (resource, devices.into_keys().collect()));
         let devices = devices(&manager, healthy);
+
         let cpu_ids = cpu_ids(Some(&node.containers.cpus.manager().allocatable()));
         let memory = memory(&node.containers.memory.manager().allocatable());
         Ok(Response::new(AllocatableResourcesResponse { devices, cpu_ids, memory }))
@@ -192,13 +197,13 @@ impl PodResourcesLister for Lister {
         request: Request<GetPodResourcesRequest>,
     ) -> Result<Response<GetPodResourcesResponse>, Status> {
         let GetPodResourcesRequest { pod_name, pod_namespace } = request.into_inner();
-        let mut all = self.all().await?;
-        all.retain(|pod| pod.name == pod_name && pod.namespace == pod_namespace);
-        match all.pop() {
+        let mut pods = self.all().await?;
+        pods.retain(|pod| pod.name == pod_name && pod.namespace == pod_namespace);
+        match pods.pop() {
             pod @ Some(_) => Ok(Response::new(GetPodResourcesResponse { pod_resources: pod })),
             None => {
-                let why = format!("pod {pod_name} in namespace {pod_namespace} not found");
-                Err(Status::not_found(why))
+                let message = format!("pod {pod_name} in namespace {pod_namespace} not found");
+                Err(Status::not_found(message))
             }
         }
     }

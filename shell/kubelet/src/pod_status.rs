@@ -23,6 +23,7 @@ impl PodStatus {
     pub(crate) async fn of(runtime: &dyn RuntimeService, uid: &str) -> Result<Self, CriError> {
         let label_selector = BTreeMap::from([(POD_UID_LABEL.to_owned(), uid.to_owned())]);
         let mut status = Self::default();
+
         let filter = PodSandboxFilter {
             label_selector: label_selector.clone(),
             ..PodSandboxFilter::default()
@@ -30,6 +31,7 @@ impl PodStatus {
         for sandbox in runtime.list_pod_sandbox(&filter).await? {
             status.sandboxes.extend(unless_removed(runtime.pod_sandbox_status(&sandbox.id).await)?);
         }
+
         let filter = ContainerFilter { label_selector, ..ContainerFilter::default() };
         for container in runtime.list_containers(&filter).await? {
             status
@@ -42,15 +44,15 @@ impl PodStatus {
 
     /// Its sandbox's addresses, primary first.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let mut all = self.sandboxes.iter().map(addresses);
-        all.find(|own| !own.is_empty()).unwrap_or_default()
+        let mut by_sandbox = self.sandboxes.iter().map(addresses);
+        by_sandbox.find(|ips| !ips.is_empty()).unwrap_or_default()
     }
 }
 
 pub(crate) fn addresses(sandbox: &PodSandboxStatus) -> Vec<String> {
     let network = &sandbox.network;
-    let all = [&network.ip].into_iter().chain(&network.additional_ips);
-    all.filter(|ip| !ip.is_empty()).cloned().collect()
+    let ips = [&network.ip].into_iter().chain(&network.additional_ips);
+    ips.filter(|ip| !ip.is_empty()).cloned().collect()
 }
 
 /// `None` for an object that was removed since it was listed.

@@ -117,6 +117,7 @@ impl PodVolumes {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             () = followed => {}
             () = mounted => {}
@@ -153,7 +154,9 @@ impl PodVolumes {
         if let Some(claims) = self.claims.take() {
             claims.end().await;
         }
+
         release_volumes(node, Path::new(&node.paths(pod).pod)).await?;
+
         // A static Pod has no attached volumes, and must be able to terminate without an API
         // server.
         if knarr_kubelet_core::static_pods::is_static(pod) {
@@ -229,51 +232,61 @@ impl PodVolumes {
     /// The message of a FailedMount Event for each volume that failed.
     async fn set_up(&mut self, node: &Arc<Node>, pod: &Pod) -> Result<bool, Vec<String>> {
         self.gather(node, pod).await;
-        check_modes(pod, &self.sources).map_err(|why| vec![why.message])?;
+        check_modes(pod, &self.sources).map_err(|error| vec![error.message])?;
+
         let mut errors = Vec::new();
         let downward = downward_context(node, Vec::new());
-        let each = each_content(pod, &self.sources, &downward).into_iter();
+        let results = each_content(pod, &self.sources, &downward).into_iter();
         let mut contents: Vec<_> =
-            each.filter_map(|it| it.map_err(|why| errors.push(why.message)).ok()).collect();
+            results.filter_map(|it| it.map_err(|error| errors.push(error.message)).ok()).collect();
+
         self.read_only.clear();
         for (name, content) in &mut contents {
             if node_mounts::translate(content, &node.config.mounts) {
                 self.read_only.push(name.clone());
             }
         }
+
         let paths = node.paths(pod);
         let group = fs_group(pod);
-        let own = node.clone();
-        let mut single = single_pod_volumes(pod, &self.sources);
+        let shared_node = node.clone();
+        let mut single_pod = single_pod_volumes(pod, &self.sources);
         let mut devices = local_devices(pod, &self.sources);
         if !errors.is_empty() {
             // A Pod that cannot start must not acquire volumes or change their ownership at each
             // retry.
             contents.retain(|(_, content)| matches!(content, Content::Host(..)));
-            single.clear();
+            single_pod.clear();
             devices.clear();
         }
+
         let dirs = directories(pod, &self.sources);
         let began = std::time::Instant::now();
-        let made = blocking(move || {
-            own.single_pod_volumes
-                .acquire(Path::new(&paths.pod), &single)
-                .map_err(|why| vec![why.message])?;
-            let made = files::prepare_pod(&paths, dirs, &contents, group)?;
-            crate::local_volumes::adopt(&own.config, &contents);
+        let prepared = blocking(move || {
+            shared_node
+                .single_pod_volumes
+                .acquire(Path::new(&paths.pod), &single_pod)
+                .map_err(|error| vec![error.message])?;
+            let prepared = files::prepare_pod(&paths, dirs, &contents, group)?;
+            crate::local_volumes::adopt(&shared_node.config, &contents);
             let linked = volume_dirs::link_local_devices(Path::new(&paths.pod), &devices);
-            linked.map(|()| made).map_err(|error| vec![format!("failed to link a device: {error}")])
+            linked
+                .map(|()| prepared)
+                .map_err(|error| vec![format!("failed to link a device: {error}")])
         });
-        let made = made.await;
-        crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, made.is_ok());
-        match made {
+
+        let prepared = prepared.await;
+        crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, prepared.is_ok());
+        match prepared {
             Ok(paths) if errors.is_empty() => self.paths = paths,
-            made => return Err([errors, made.err().unwrap_or_default()].concat()),
+            prepared => return Err([errors, prepared.err().unwrap_or_default()].concat()),
         }
+
         if self.claims.is_none() {
             self.claims = PodClaims::start(node, pod);
         }
         let has_devices = self.claims.as_ref().is_none_or(PodClaims::is_done);
+
         let volumes = csi_volumes(pod, &self.sources);
         if volumes.is_empty() {
             return Ok(has_devices);
@@ -291,20 +304,24 @@ impl PodVolumes {
 
     /// Whether a volume's path on the host may only be mounted read-only.
     pub(crate) fn is_read_only(&self, path: &str) -> bool {
-        self.read_only.iter().any(|name| self.paths.get(name).is_some_and(|own| own == path))
+        self.read_only
+            .iter()
+            .any(|name| self.paths.get(name).is_some_and(|host_path| host_path == path))
     }
 
     /// Updates the volumes' contents. A volume whose source is missing stays as it is, with an
     /// Event.
     pub(crate) async fn refresh(&mut self, node: &Arc<Node>, pod: &Pod) {
         self.gather(node, pod).await;
+
         let mut errors = Vec::new();
         let downward = downward_context(node, Vec::new());
-        let each = each_content(pod, &self.sources, &downward).into_iter();
+        let results = each_content(pod, &self.sources, &downward).into_iter();
         let mut contents: Vec<_> =
-            each.filter_map(|it| it.map_err(|why| errors.push(why.message)).ok()).collect();
+            results.filter_map(|it| it.map_err(|error| errors.push(error.message)).ok()).collect();
         // A volume that is not set up yet has no tmpfs to write to.
         contents.retain(|(name, _)| self.paths.contains_key(name));
+
         let paths = node.paths(pod);
         let group = fs_group(pod);
         let dirs = directories(pod, &self.sources);
@@ -314,8 +331,9 @@ impl PodVolumes {
             Ok(changed) => info!(pod = %crate::key(pod), ?changed, "updated volume contents"),
             Err(error) => errors.push(error.message),
         }
-        for why in errors.iter().filter(|why| !self.last_errors.contains(why)) {
-            node_status::event(node, pod, true, "FailedMount", why);
+
+        for message in errors.iter().filter(|message| !self.last_errors.contains(message)) {
+            node_status::event(node, pod, true, "FailedMount", message);
         }
         self.last_errors = errors;
     }
@@ -326,40 +344,45 @@ impl PodVolumes {
         let needs = needs(pod);
         for need in needs.iter().filter(|need| !matches!(need, Need::Token(..) | Need::Volume(_))) {
             if disabled_gate(node, need).is_none() && !self.followed.contains_key(need) {
-                self.followed.extend(subscribe(node, pod, need).map(|seen| (need.clone(), seen)));
+                self.followed
+                    .extend(subscribe(node, pod, need).map(|cached| (need.clone(), cached)));
             }
         }
-        let known = async {
-            for seen in self.followed.values_mut() {
-                seen.wait_for(|seen| *seen != CachedObject::Unknown).await.ok();
+
+        let synced = async {
+            for cached in self.followed.values_mut() {
+                cached.wait_for(|cached| *cached != CachedObject::Unknown).await.ok();
             }
         };
-        tokio::time::timeout(SYNC_TIMEOUT, known).await.ok();
+        tokio::time::timeout(SYNC_TIMEOUT, synced).await.ok();
+
         self.has_changes = false;
         self.shown = shown(pod);
         self.needs.clone_from(&needs);
+
         let mut sources = Sources::default();
-        for (need, seen) in &mut self.followed {
-            add_source(&mut sources, need, seen.borrow_and_update().clone());
+        for (need, cached) in &mut self.followed {
+            add_source(&mut sources, need, cached.borrow_and_update().clone());
         }
+
         self.token_retry = None;
         for need in needs {
             if let Some(gate) = disabled_gate(node, &need) {
-                let why = format!("the feature gate {gate:?} is disabled on this node");
-                sources.unknown.insert(need, why);
+                let message = format!("the feature gate {gate:?} is disabled on this node");
+                sources.unknown.insert(need, message);
                 continue;
             }
             if let Need::Volume(claim) = &need {
                 match self.volume(node, pod, ObjectKey::new(&*namespace, &**claim)).await {
                     Ok(volume) => drop(sources.volumes.insert(claim.clone(), volume)),
-                    Err(why) => drop(sources.unknown.insert(need, why)),
+                    Err(message) => drop(sources.unknown.insert(need, message)),
                 }
                 continue;
             }
             if let Need::Token(audience, seconds) = &need {
                 match self.token(node, pod, &need).await {
                     Ok(text) => drop(sources.tokens.insert((audience.clone(), *seconds), text)),
-                    Err(why) => drop(sources.unknown.insert(need, why)),
+                    Err(message) => drop(sources.unknown.insert(need, message)),
                 }
             }
         }
@@ -368,15 +391,16 @@ impl PodVolumes {
 
     /// A claim's bound volume, cached for the Pod's lifetime.
     async fn volume(&mut self, node: &Node, pod: &Pod, claim: ObjectKey) -> Result<Value, String> {
-        if let Some(known) = self.sources.volumes.get(&claim.name) {
-            return Ok(known.clone());
+        if let Some(cached) = self.sources.volumes.get(&claim.name) {
+            return Ok(cached.clone());
         }
+
         let failed = |error: ClientError| format!("failed to fetch PVC from API server: {error}");
-        let found = node.client.get(CLAIMS, &claim).await.map_err(failed)?;
-        if found["metadata"]["deletionTimestamp"].is_string() {
+        let pvc = node.client.get(CLAIMS, &claim).await.map_err(failed)?;
+        if pvc["metadata"]["deletionTimestamp"].is_string() {
             return Err("can't start pod because PVC is being deleted".to_owned());
         }
-        if ephemeral_claims(pod).contains(&claim.name) && !is_controlled_by(&found, pod) {
+        if ephemeral_claims(pod).contains(&claim.name) && !is_controlled_by(&pvc, pod) {
             let ObjectKey { namespace, name } = claim;
             let pod = pod.metadata.name.as_deref().unwrap_or_default();
             return Err(format!(
@@ -384,13 +408,14 @@ impl PodVolumes {
                  owner)"
             ));
         }
-        if found["status"]["phase"] != "Bound" {
+        if pvc["status"]["phase"] != "Bound" {
             return Err("PVC is not bound".to_owned());
         }
-        let name = found["spec"]["volumeName"].as_str().unwrap_or_default();
+
+        let name = pvc["spec"]["volumeName"].as_str().unwrap_or_default();
         let volume = node.client.get(VOLUMES, &ObjectKey::new("", name)).await;
         let volume = volume.map_err(|error| format!("failed to get PV {name}: {error}"))?;
-        if volume["spec"]["claimRef"]["uid"] != found["metadata"]["uid"] {
+        if volume["spec"]["claimRef"]["uid"] != pvc["metadata"]["uid"] {
             return Err(format!("PV {name} is bound to another claim"));
         }
         Ok(volume)
@@ -402,6 +427,7 @@ impl PodVolumes {
         if let Some(last) = last.filter(|last| now() < last.renew_at(seed(pod))) {
             return Ok(last.text.clone());
         }
+
         match request_token(node, pod, need).await {
             Ok(token) => {
                 let text = token.text.clone();
@@ -448,8 +474,8 @@ fn subscribe(node: &Arc<Node>, pod: &Pod, need: &Need) -> Option<watch::Receiver
     Some(node.objects.subscribe(&node.client, (namespace, need.clone())))
 }
 
-fn add_source(sources: &mut Sources, need: &Need, seen: CachedObject) {
-    let why = match (need, seen) {
+fn add_source(sources: &mut Sources, need: &Need, cached: CachedObject) {
+    let message = match (need, cached) {
         (Need::ConfigMap(name), CachedObject::Here(object)) => {
             sources.config_maps.insert(name.clone(), Value::clone(&object));
             return;
@@ -466,7 +492,7 @@ fn add_source(sources: &mut Sources, need: &Need, seen: CachedObject) {
             sources.certificates.insert(need.clone(), credential);
             return;
         }
-        (_, CachedObject::Refused(why)) => why,
+        (_, CachedObject::Refused(message)) => message,
         (Need::ConfigMap(_), CachedObject::Unknown) => {
             "failed to sync configmap cache: timed out waiting for the condition".to_owned()
         }
@@ -475,7 +501,8 @@ fn add_source(sources: &mut Sources, need: &Need, seen: CachedObject) {
         }
         _ => return,
     };
-    sources.unknown.insert(need.clone(), why);
+
+    sources.unknown.insert(need.clone(), message);
 }
 
 fn is_controlled_by(object: &Value, pod: &Pod) -> bool {

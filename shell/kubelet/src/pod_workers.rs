@@ -78,15 +78,17 @@ pub(crate) async fn follow_events(node: Arc<Node>, send: mpsc::Sender<Resync>) {
     loop {
         match node.runtime.get_container_events().await {
             Ok(mut events) => {
-                let mut look = Resync::All;
+                let mut resync = Resync::All;
                 loop {
                     node.exits.send_modify(|count| *count += 1);
-                    if send.send(look).await.is_err() {
+                    if send.send(resync).await.is_err() {
                         return;
                     }
+
                     let Some(event) = next_end(&mut events).await else { break };
                     let sandbox = event.pod_sandbox_status;
-                    look = Resync::Pod(sandbox.map_or_else(String::new, |own| own.metadata.uid));
+                    resync =
+                        Resync::Pod(sandbox.map_or_else(String::new, |status| status.metadata.uid));
                 }
             }
             Err(error) => warn!(%error, "failed to reach the container runtime"),
@@ -255,6 +257,7 @@ impl PodWorkers {
     ) {
         let mut static_pods = self.node.static_pods.subscribe();
         self.start_static_pods().await;
+
         loop {
             self.node.health.sync_loop_entered();
             tokio::select! {
@@ -282,20 +285,10 @@ impl PodWorkers {
                     self.listed = Some(Vec::new());
                     self.handle_list().await;
                 }
-                Some(look) = resyncs.recv() => {
-                    let is_meant = |uid: &String| match &look {
-                        Resync::Pod(own) => own == uid,
-                        Resync::All => true,
-                    };
-                    let meant = self.running.iter().filter(|(uid, _)| is_meant(uid));
-                    meant.for_each(|(_, worker)| worker.news.notify_one());
-                }
+                Some(resync) = resyncs.recv() => self.wake_workers(&resync),
                 Some(request) = requests.recv() => {
-                    let local = |own: &Running| {
-                        LocalPod { admitted: own.admitted.clone(), news: own.news.clone() }
-                    };
                     // The requester may be gone.
-                    request.send(self.running.values().map(local).collect()).ok();
+                    request.send(self.list_local_pods()).ok();
                 }
                 Some(Ok(uid)) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     let ended = self.running.remove(&uid);
@@ -304,6 +297,24 @@ impl PodWorkers {
                 }
             }
         }
+    }
+
+    /// Wakes the workers that must sync again.
+    fn wake_workers(&self, resync: &Resync) {
+        let is_affected = |uid: &String| match resync {
+            Resync::Pod(wanted) => wanted == uid,
+            Resync::All => true,
+        };
+        for (_, worker) in self.running.iter().filter(|(uid, _)| is_affected(uid)) {
+            worker.news.notify_one();
+        }
+    }
+
+    fn list_local_pods(&self) -> Vec<LocalPod> {
+        let workers = self.running.values();
+        workers
+            .map(|it| LocalPod { admitted: it.admitted.clone(), news: it.news.clone() })
+            .collect()
     }
 
     async fn handle_change(&mut self, change: Change) {
@@ -395,15 +406,17 @@ impl PodWorkers {
             tokio::spawn(async move { static_pods::remove_mirror(&node, &mirror).await });
             return;
         }
-        let is_going = mirror.metadata.deletion_timestamp.is_some();
+
+        let is_deleting = mirror.metadata.deletion_timestamp.is_some();
         let pod = self.mirrored_pod(mirror);
-        if is_going {
+        if is_deleting {
             self.node.mirrors_changed.notify_one();
         }
+
         // A static Pod is admitted as critical, and may preempt others.
-        let mut judged = pod.to_tree();
-        judged["spec"]["priority"] = CRITICAL_PRIORITY.into();
-        let rejection = self.admit(&pod, judged.to_string().as_bytes()).await;
+        let mut as_critical = pod.to_tree();
+        as_critical["spec"]["priority"] = CRITICAL_PRIORITY.into();
+        let rejection = self.admit(&pod, as_critical.to_string().as_bytes()).await;
         self.update(pod, rejection);
         self.resize().await;
     }
@@ -416,7 +429,8 @@ impl PodWorkers {
             let word = |field: &str| shown["metadata"][field].as_str().unwrap_or_default();
             word("namespace") == name.namespace && word("name") == name.name
         };
-        let runs = |own: &Running| is_static(&own.latest) && key(&own.latest) == name;
+        let runs = |worker: &Running| is_static(&worker.latest) && key(&worker.latest) == name;
+
         self.node.static_pods.borrow().get(uid).is_some_and(is_named)
             || self.running.get(uid).is_some_and(runs)
     }
@@ -439,13 +453,15 @@ impl PodWorkers {
         if self.node.config.standalone.is_none() {
             return;
         }
+
         let wanted = self.node.static_pods.borrow().clone();
         for (uid, mirror) in wanted {
             if self.running.contains_key(&uid) {
                 continue;
             }
             match crate::standalone::local_pod(&mirror) {
-                Ok(pod) if self.running.values().any(|own| key(&own.latest) == key(&pod)) => {}
+                Ok(pod) if self.running.values().any(|worker| key(&worker.latest) == key(&pod)) => {
+                }
                 Ok(pod) => {
                     let rejection = self.admit(&pod, &accounted(&pod)).await;
                     self.update(pod, rejection);
@@ -462,24 +478,24 @@ impl PodWorkers {
     /// Terminates static Pods whose manifests are gone.
     fn end_static_pods(&mut self) {
         let wanted = self.node.static_pods.borrow();
-        let gone = |(uid, own): &(&String, &mut Running)| {
-            is_static(&own.latest) && !wanted.contains_key(*uid)
+        let is_gone = |(uid, worker): &(&String, &mut Running)| {
+            is_static(&worker.latest) && !wanted.contains_key(*uid)
         };
-        for (_, own) in self.running.iter_mut().filter(gone) {
-            let mut pod = Pod::clone(&own.latest);
+        for (_, worker) in self.running.iter_mut().filter(is_gone) {
+            let mut pod = Pod::clone(&worker.latest);
             pod.metadata.deletion_timestamp.get_or_insert(Time(now()));
-            own.update(pod);
+            worker.update(pod);
         }
     }
 
     /// Restarts a static Pod whose manifest came back while it terminated.
     async fn begin_again(&mut self, ended: Option<Running>) {
-        let is_wanted = |own: &Running| {
-            is_static(&own.latest) && own.latest.metadata.deletion_timestamp.is_none()
+        let is_wanted = |worker: &Running| {
+            is_static(&worker.latest) && worker.latest.metadata.deletion_timestamp.is_none()
         };
-        if let Some(own) = ended.filter(is_wanted) {
-            let rejection = self.admit(&own.latest, &accounted(&own.latest)).await;
-            self.update(Pod::clone(&own.latest), rejection);
+        if let Some(worker) = ended.filter(is_wanted) {
+            let rejection = self.admit(&worker.latest, &accounted(&worker.latest)).await;
+            self.update(Pod::clone(&worker.latest), rejection);
         }
     }
 
@@ -542,12 +558,13 @@ impl PodWorkers {
     /// terminate, which the scheduler does not count.
     async fn allocate(&self, pod: &Pod) -> Result<(), Rejection> {
         let until = Instant::now() + FREED_WITHIN;
-        let ends = |(uid, own): (&String, &Running)| {
-            let grace = own.latest.metadata.deletion_grace_period_seconds;
+        let is_force_deleted = |(uid, worker): (&String, &Running)| {
+            let grace = worker.latest.metadata.deletion_grace_period_seconds;
             grace.is_some_and(|grace| grace <= FORCED_GRACE) && self.node.has_own(uid)
         };
+
         loop {
-            let is_ending = self.running.iter().any(ends);
+            let is_ending = self.running.iter().any(is_force_deleted);
             let allocated = self.node.allocate(pod, Admission::New).await;
             let freed = self.node.containers.freed.notified();
             if allocated.is_ok() || !is_ending || timeout_at(until, freed).await.is_err() {
@@ -588,41 +605,49 @@ impl PodWorkers {
     /// Allocates pending resizes that fit (upstream's `retryPendingResizes`). Any change of one Pod
     /// may make room for another.
     async fn resize(&mut self) {
-        let waiting = self.running.iter().filter(|(_, own)| own.is_resized);
+        let waiting = self.running.iter().filter(|(_, worker)| worker.is_resized);
         let mut waiting: Vec<_> = waiting
-            .map(|(uid, own)| {
-                let pending = own.admitted.borrow().pending_resize.clone();
-                (own.allocation.resize_order(&own.latest, pending.as_ref()), uid.clone(), pending)
+            .map(|(uid, worker)| {
+                let pending = worker.admitted.borrow().pending_resize.clone();
+                (
+                    worker.allocation.resize_order(&worker.latest, pending.as_ref()),
+                    uid.clone(),
+                    pending,
+                )
             })
             .collect();
         waiting.sort_by(|(one, ..), (other, ..)| one.cmp(other));
+
         for (_, uid, pending) in waiting {
             let wanted = self.running[&uid].latest.clone();
             let refused = self.refuse_resize(&uid, &wanted).await;
-            let Some(own) = self.running.get_mut(&uid) else { continue };
+            let Some(worker) = self.running.get_mut(&uid) else { continue };
+
             let allocation = Allocation::of(&wanted);
             let Some((reason, message)) = refused else {
-                (own.allocation, own.is_resized) = (allocation.clone(), false);
-                own.show(None);
+                (worker.allocation, worker.is_resized) = (allocation.clone(), false);
+                worker.show(None);
                 self.checkpoint(&allocation, &wanted);
                 continue;
             };
+
             let since = pending.map_or_else(now, |pending| pending.since);
-            own.show(Some(PendingResize { wanted: allocation, reason, message, since }));
+            worker.show(Some(PendingResize { wanted: allocation, reason, message, since }));
         }
     }
 
     /// Allocates a resize, or returns why it is deferred or infeasible.
     async fn refuse_resize(&self, uid: &str, wanted: &Pod) -> Option<(PendingReason, String)> {
-        let promised = &self.running.get(uid)?.allocation;
-        let own = &self.node.containers;
-        let of_cpus = own.cpus.manager().refuse_resize(promised, wanted);
-        let of_memory = || own.memory.manager().refuse_resize(promised, wanted);
+        let allocated = &self.running.get(uid)?.allocation;
+        let managers = &self.node.containers;
+        let of_cpus = managers.cpus.manager().refuse_resize(allocated, wanted);
+        let of_memory = || managers.memory.manager().refuse_resize(allocated, wanted);
         let swap = crate::cgroups::swap_behavior(&self.node);
-        let of_swap = swap.refuse_resize(&promised.applied(wanted), wanted).map(str::to_owned);
+        let of_swap = swap.refuse_resize(&allocated.applied(wanted), wanted).map(str::to_owned);
         if let Some(message) = of_swap.or(of_cpus).or_else(of_memory) {
             return Some((PendingReason::Infeasible, message));
         }
+
         let refused = self.reserve_resources(&accounted(wanted)).await.err()?;
         Some((PendingReason::Deferred, refused.message))
     }
@@ -744,6 +769,7 @@ pub(crate) async fn reserved_ports(node: &Node) -> Result<ReservedPorts, ClientE
 pub(crate) async fn delete_pod(node: &Node, pod: &Pod) -> Result<(), ClientError> {
     let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": node.api_uid(pod)}});
     let key = key(pod);
+
     match node.client.delete(PODS, &key, &options).await {
         Ok(_) => info!(pod = %key, "Pod deleted"),
         Err(error) if !is_transient(&error) => {

@@ -58,7 +58,7 @@ impl From<RequestError> for Outcome {
 
 /// Runs a probe with a timeout.
 pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Duration) -> Outcome {
-    let late = format!("{}s", within.as_secs());
+    let limit = format!("{}s", within.as_secs());
     match check {
         Check::Exec(command) => exec(node, id, command, within).await,
         Check::Http(get) => match timeout(within, http_probe(get)).await {
@@ -78,9 +78,10 @@ pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Dur
             match timeout(within, health(host, *port, service)).await {
                 Ok(outcome) => outcome,
                 Err(_) => {
-                    let at = joined(host, *port);
-                    let why = format!("timeout: failed to connect service {at:?} within {late}");
-                    Outcome::Failure(format!("{why}: context deadline exceeded"))
+                    let address = joined(host, *port);
+                    let cause =
+                        format!("timeout: failed to connect service {address:?} within {limit}");
+                    Outcome::Failure(format!("{cause}: context deadline exceeded"))
                 }
             }
         }
@@ -120,8 +121,8 @@ async fn exec(node: &Arc<Node>, id: &str, command: &[String], within: Duration) 
         Err(error) if error.code == Code::DeadlineExceeded => {
             let words = command.join(" ");
             let seconds = within.as_secs();
-            let why = format!("command timed out: {words:?} timed out after {seconds}s");
-            Outcome::Failure(why)
+            let message = format!("command timed out: {words:?} timed out after {seconds}s");
+            Outcome::Failure(message)
         }
         Err(error) => Outcome::Error(error.to_string()),
     }
@@ -165,6 +166,7 @@ async fn http_probe(get: &HttpGet) -> Outcome {
         Ok(answer) => answer,
         Err(error) => return error.into(),
     };
+
     match answer.status() {
         status if status.is_success() => Outcome::Success,
         status if status.is_redirection() => {
@@ -181,6 +183,7 @@ async fn http_probe(get: &HttpGet) -> Outcome {
 async fn follow_redirects(first: &HttpGet) -> Result<Response<Incoming>, RequestError> {
     let has_referer = first.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("Referer"));
     let mut get = first.clone();
+
     for _ in 0..MAX_REDIRECTS {
         let answer =
             send(&get).await.map_err(|error| error.context(&format!("Get {:?}", url(&get))))?;
@@ -192,8 +195,9 @@ async fn follow_redirects(first: &HttpGet) -> Result<Response<Incoming>, Request
         }
         get = next;
     }
-    let why = format!("Get {:?}: stopped after {MAX_REDIRECTS} redirects", url(&get));
-    Err(RequestError::Failed(why))
+
+    let message = format!("Get {:?}: stopped after {MAX_REDIRECTS} redirects", url(&get));
+    Err(RequestError::Failed(message))
 }
 
 async fn text(answer: Response<Incoming>) -> String {
@@ -214,6 +218,7 @@ fn redirected(get: &HttpGet, answer: &Response<Incoming>) -> Option<HttpGet> {
     if !FOLLOWED.contains(&answer.status()) {
         return None;
     }
+
     let location = answer.headers().get(http::header::LOCATION)?.to_str().ok()?;
     let to: Uri = location.parse().ok()?;
     let path = to.path_and_query().map_or("/", |path| path.as_str()).to_owned();
@@ -221,6 +226,7 @@ fn redirected(get: &HttpGet, answer: &Response<Incoming>) -> Option<HttpGet> {
     if host.trim_matches(['[', ']']) != get.host {
         return None;
     }
+
     let (scheme, default) = match to.scheme_str() {
         Some("https") => (Scheme::Https, 443),
         _ => (Scheme::Http, 80),
@@ -272,31 +278,34 @@ async fn send_on(
 
 /// Asks the gRPC health service.
 async fn health(host: &str, port: u16, service: &str) -> Outcome {
-    let at = joined(host, port);
+    let address = joined(host, port);
     let socket = match connect(host, port).await {
         Ok(socket) => socket,
         Err(error) => {
-            return error.context(&format!("error: failed to connect service at {at:?}")).into();
+            return error
+                .context(&format!("error: failed to connect service at {address:?}"))
+                .into();
         }
     };
-    match ask_health(&at, socket, service).await {
+
+    match ask_health(&address, socket, service).await {
         Ok(1) => Outcome::Success,
         Ok(status) => {
             let names = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
-            let name = usize::try_from(status).ok().and_then(|at| names.get(at)).copied();
+            let name = usize::try_from(status).ok().and_then(|index| names.get(index)).copied();
             let name = name.map_or_else(|| status.to_string(), str::to_owned);
             Outcome::Failure(format!("service unhealthy (responded with {name:?})"))
         }
-        Err(Refusal::Code(12, why)) => Outcome::Failure(format!(
+        Err(Refusal::Code(12, message)) => Outcome::Failure(format!(
             "error: this server does not implement the grpc health protocol \
-             (grpc.health.v1.Health): {why}"
+             (grpc.health.v1.Health): {message}"
         )),
-        Err(Refusal::Code(code, why)) => Outcome::Failure(format!(
-            "error: health rpc probe failed: rpc error: code = {} desc = {why}",
+        Err(Refusal::Code(code, message)) => Outcome::Failure(format!(
+            "error: health rpc probe failed: rpc error: code = {} desc = {message}",
             code_name(code)
         )),
-        Err(Refusal::Broken(why)) => {
-            Outcome::Failure(format!("error: health rpc probe failed: {why}"))
+        Err(Refusal::Broken(message)) => {
+            Outcome::Failure(format!("error: health rpc probe failed: {message}"))
         }
     }
 }
@@ -319,25 +328,30 @@ fn code_name(code: u32) -> String {
     name.map_or_else(|| format!("Code({code})"), |name| (*name).to_owned())
 }
 
-async fn ask_health(at: &str, socket: TcpStream, service: &str) -> Result<u64, Refusal> {
+async fn ask_health(address: &str, socket: TcpStream, service: &str) -> Result<u64, Refusal> {
     let client = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
     let (mut sender, connection) = client.handshake(TokioIo::new(socket)).await.map_err(broken)?;
     tokio::spawn(connection);
-    let request = Request::post(format!("http://{at}{HEALTH}"))
+
+    let request = Request::post(format!("http://{address}{HEALTH}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", knarr_kubelet_core::handlers::PROBE_USER_AGENT)
         .body(Full::new(health_request(service)).map_err(|never: Infallible| match never {}))
         .map_err(broken)?;
     let answer = sender.send_request(request).await.map_err(broken)?;
+
     let status = answer.status();
     let head = answer.headers().clone();
     let body = Limited::new(answer.into_body(), MAX_OUTPUT).collect().await.map_err(broken)?;
-    let end = body.trailers().cloned().unwrap_or(head);
-    let word = |name: &str| end.get(name).and_then(|value| value.to_str().ok());
-    match word("grpc-status").and_then(|code| code.parse().ok()) {
+
+    let trailers = body.trailers().cloned().unwrap_or(head);
+    let trailer = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok());
+    match trailer("grpc-status").and_then(|code| code.parse().ok()) {
         Some(0) => Ok(answered(&body.to_bytes())),
-        Some(code) => Err(Refusal::Code(code, word("grpc-message").unwrap_or_default().to_owned())),
+        Some(code) => {
+            Err(Refusal::Code(code, trailer("grpc-message").unwrap_or_default().to_owned()))
+        }
         None => Err(Refusal::Broken(format!("unexpected HTTP status code {status}"))),
     }
 }
@@ -398,21 +412,23 @@ mod tests {
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
         let answers: Vec<String> = answers.iter().map(ToString::to_string).collect();
+
         let serving = tokio::spawn(async move {
-            let mut asked = String::new();
+            let mut requests = String::new();
             for answer in answers {
                 let (mut socket, _) = listener.accept().await.expect("a connection");
-                while !asked.ends_with("\r\n\r\n") {
+                while !requests.ends_with("\r\n\r\n") {
                     let mut some = [0; 4096];
                     let count = socket.read(&mut some).await.expect("a request");
-                    asked.push_str(&String::from_utf8_lossy(&some[..count]));
+                    requests.push_str(&String::from_utf8_lossy(&some[..count]));
                 }
+
                 let head = "content-length: 2\r\nconnection: close\r\n\r\nhi";
                 let answer = format!("HTTP/1.1 {answer}\r\n{head}");
                 socket.write_all(answer.as_bytes()).await.expect("written");
-                asked.push('|');
+                requests.push('|');
             }
-            asked
+            requests
         });
         (port, serving)
     }
@@ -469,8 +485,10 @@ mod tests {
         use http::HeaderMap;
         use http_body_util::StreamBody;
         use hyper::body::Frame;
+
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
+
         let answer = |request: Request<Incoming>| async move {
             assert_eq!(request.uri().path(), HEALTH);
             let asked = request.into_body().collect().await.expect("a body").to_bytes();
@@ -479,6 +497,7 @@ mod tests {
                 Some(b"down") => ("0", &[0, 0, 0, 0, 2, 8, 2]),
                 _ => ("5", &[]),
             };
+
             let mut trailers = HeaderMap::new();
             trailers.insert("grpc-status", HeaderValue::from_static(code));
             trailers.insert("grpc-message", HeaderValue::from_static("unknown service"));
@@ -486,6 +505,7 @@ mod tests {
             let frames = futures_util::stream::iter(frames.map(Ok::<_, Infallible>));
             Ok::<_, Infallible>(Response::new(StreamBody::new(frames)))
         };
+
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 let service = hyper::service::service_fn(answer);

@@ -84,11 +84,12 @@ impl PullRecords {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Records::default(),
             Err(error) => return Err(unreadable(&file, &error)),
         };
+
         for repository in std::mem::take(&mut records.intents).into_keys() {
-            let named = |name: &str| {
+            let is_in_repository = |name: &str| {
                 name.strip_prefix(&repository).is_some_and(|rest| rest.starts_with([':', '@']))
             };
-            for (id, _) in here.iter().filter(|(_, name)| named(name)) {
+            for (id, _) in here.iter().filter(|(_, name)| is_in_repository(name)) {
                 let grants = records.grants.entry(id.clone()).or_default();
                 grants.entry(repository.clone()).or_insert(Grant::Holders(BTreeSet::new()));
             }
@@ -103,15 +104,18 @@ impl PullRecords {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(self),
             entries => entries.map_err(|error| unreadable(dir, &error))?,
         };
+
         for entry in entries {
             let file = entry?.path();
             if file.extension().is_some_and(|end| end == "tmp") {
                 continue;
             }
+
             let record = fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
             let record: knarr_json_core::Value =
                 record.map_err(|error| unreadable(&file, &error))?;
             let id = record["imageRef"].as_str().unwrap_or_default().to_owned();
+
             let mut records = lock(&self.records);
             let grants = records.grants.entry(id).or_default();
             for (repository, access) in
@@ -135,11 +139,13 @@ impl PullRecords {
     }
 
     /// Whether one of these holders has pulled the image.
-    pub(crate) fn is_for(&self, id: &str, repository: &str, own: &[Holder]) -> bool {
+    pub(crate) fn is_for(&self, id: &str, repository: &str, candidates: &[Holder]) -> bool {
         let records = lock(&self.records);
         match records.grants.get(id).and_then(|grants| grants.get(repository)) {
             Some(Grant::All) => true,
-            Some(Grant::Holders(holders)) => own.iter().any(|own| holders.contains(own)),
+            Some(Grant::Holders(holders)) => {
+                candidates.iter().any(|holder| holders.contains(holder))
+            }
             None => false,
         }
     }
@@ -179,6 +185,7 @@ impl PullRecords {
         let mut records = lock(&self.records);
         let grants = records.grants.entry(id.to_owned()).or_default();
         let grant = grants.entry(repository.to_owned()).or_insert(Grant::Holders(BTreeSet::new()));
+
         match (holder, grant) {
             (None, grant) => *grant = Grant::All,
             (Some(holder), Grant::Holders(holders)) => drop(holders.insert(holder)),
@@ -235,9 +242,13 @@ mod tests {
                 format!(r#"{{"imageRef":"{id}","credentialMapping":{{"r":{{{access}}}}}}}"#);
             fs::write(dir.path().join(id), record).unwrap();
         }
-        let own = PullRecords::open(dir.path().join("own/none"), &[]).unwrap();
-        let own = own.inherit(dir.path()).unwrap();
-        assert_eq!(["a", "b", "preloaded"].map(|id| own.is_for_all(id, "r")), [true, false, true]);
+
+        let records = PullRecords::open(dir.path().join("own/none"), &[]).unwrap();
+        let records = records.inherit(dir.path()).unwrap();
+        assert_eq!(
+            ["a", "b", "preloaded"].map(|id| records.is_for_all(id, "r")),
+            [true, false, true]
+        );
     }
 
     #[test]
@@ -247,8 +258,9 @@ mod tests {
         let open = || PullRecords::open(dir.path().join("node/pulled.json"), &here).unwrap();
         let access = open();
         let credentials = AuthConfig::parse("a:1").unwrap();
-        let own = Holder::of(&credentials);
+        let holder = Holder::of(&credentials);
         let other = Holder::of(&AuthConfig::parse("a:2").unwrap());
+
         assert!(access.is_for_all("x", "r/a"), "nobody's pull brought it");
         let intent = access.intend("r/a").unwrap();
         assert!(!access.is_for_all("x", "r/a"));
@@ -256,17 +268,19 @@ mod tests {
         assert!(open().is_for_all("y", "r/ab"), "another repository is not meant");
         drop(intent);
         assert!(access.is_for_all("x", "r/a") && open().is_for_all("x", "r/a"), "it failed");
-        access.grant("x", "r/a", Some(own.clone())).unwrap();
+
+        access.grant("x", "r/a", Some(holder.clone())).unwrap();
         let access = open();
         assert!(!access.is_for_all("x", "r/a"));
-        assert!(access.is_for("x", "r/a", std::slice::from_ref(&own)));
+        assert!(access.is_for("x", "r/a", std::slice::from_ref(&holder)));
         assert!(!access.is_for("x", "r/a", std::slice::from_ref(&other)));
-        assert!(!access.is_for("x", "r/b", std::slice::from_ref(&own)), "another repository");
+        assert!(!access.is_for("x", "r/b", std::slice::from_ref(&holder)), "another repository");
         let text = fs::read_to_string(dir.path().join("node/pulled.json")).unwrap();
         assert!(!text.contains(&credentials.basic()), "credentials are on the disk");
+
         access.grant("x", "r/a", None).unwrap();
         assert!(access.is_for_all("x", "r/a"));
-        access.grant("x", "r/a", Some(own.clone())).unwrap();
+        access.grant("x", "r/a", Some(holder.clone())).unwrap();
         assert!(access.is_for_all("x", "r/a"), "what is for all stays so");
         access.retain(&BTreeSet::new()).unwrap();
         assert!(open().is_for_all("x", "r/a"));

@@ -52,6 +52,7 @@ impl Pulls {
         attempt: u32,
     ) {
         while self.tasks.try_join_next().is_some() {}
+
         let old = lock(&self.known).get(image).cloned();
         let (failures, error) =
             old.map_or_else(Default::default, |pull| (pull.failures, pull.error));
@@ -59,11 +60,13 @@ impl Pulls {
         let pull =
             Pull { name: name.clone(), attempt, outcome: PullOutcome::Running, failures, error };
         lock(&self.known).insert(image.to_owned(), pull);
+
         let node = node.clone();
         let pod = pod.clone();
         let wakeup = wakeup.clone();
         let known = self.known.clone();
         let image = image.to_owned();
+
         self.tasks.spawn(async move {
             let result = pull_with_events(&node, &pod, &name, &image).await;
             if let Some(pull) = lock(&known).get_mut(&image) {
@@ -89,12 +92,13 @@ async fn pull_with_events(
 ) -> Result<(), String> {
     let record = |event: PodEvent| node_status::pod_event(node, pod, &event.about(container));
     record(pulls::begun(image));
-    let asked = Instant::now();
+
+    let began = Instant::now();
     match pull(node, pod, image).await {
         Ok((pulled, took)) => {
             let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
             let took = millis(took);
-            let waited = millis(asked.elapsed());
+            let waited = millis(began.elapsed());
             info!(pod = %crate::key(pod), image, took, "image pulled");
             let found = node.images.image_status(&ImageSpec::from(pulled.as_str())).await;
             let size = found.ok().flatten().map_or(0, |image| image.size);
@@ -124,21 +128,24 @@ async fn pull(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<(String, Durat
         true => vec![None],
         false => credentials.into_iter().map(Some).collect(),
     };
-    let _place = node.pullers.acquire().await.map_err(|error| error.to_string())?;
+
+    let _permit = node.pullers.acquire().await.map_err(|error| error.to_string())?;
     let began = Instant::now();
     let _intent = node.pull_records.intend(&repository).map_err(|error| error.to_string())?;
+
     let mut errors = Vec::new();
     for credentials in tries {
-        let auth = credentials.as_ref().map(|own| &own.auth);
+        let auth = credentials.as_ref().map(|it| &it.auth);
         match pull_with(node, pod, image, auth).await {
             Ok(id) => {
-                let holder = credentials.and_then(|own| own.holder);
-                let noted = node.pull_records.grant(&id, &repository, holder);
-                return noted.map(|()| (id, began.elapsed())).map_err(|error| error.to_string());
+                let holder = credentials.and_then(|it| it.holder);
+                let recorded = node.pull_records.grant(&id, &repository, holder);
+                return recorded.map(|()| (id, began.elapsed())).map_err(|error| error.to_string());
             }
             Err(error) => errors.push(error.to_string()),
         }
     }
+
     errors.dedup();
     Err(match errors.as_slice() {
         [one] => one.clone(),
@@ -155,6 +162,7 @@ async fn pull_with(
 ) -> Result<String, CriError> {
     let spec = ImageSpec::from(image);
     let mut pulling = node.images.pull_image(&spec, auth);
+
     for times in 1.. {
         let timeout = Duration::try_from(pulls::progress_after(times)).unwrap_or_default();
         if let Ok(pulled) = tokio::time::timeout(timeout, &mut pulling).await {
@@ -179,14 +187,17 @@ async fn credentials(node: &Arc<Node>, pod: &Pod, repository: &str) -> Vec<PullC
         );
         node_status::event(node, pod, true, "FailedToRetrieveImagePullSecret", &text);
     }
-    let own = keyring.lookup(repository).into_iter();
-    let own = own.map(|auth| PullCredentials { holder: Some(Holder::of(&auth)), auth });
+
+    let of_pod = keyring.lookup(repository).into_iter();
+    let of_pod = of_pod.map(|auth| PullCredentials { holder: Some(Holder::of(&auth)), auth });
+
     let config = &node.config;
     let home = node.config.images.credential_providers.home.as_deref();
     let of_node = node_credentials(&config.pods_dir, home, repository).into_iter();
     // Every Pod of the node could have pulled with these.
     let of_node = of_node.map(|auth| PullCredentials { auth, holder: None });
-    own.chain(of_node)
+    of_pod
+        .chain(of_node)
         .chain(node.credential_providers.lookup(node, pod, repository).await)
         .collect()
 }
@@ -198,10 +209,11 @@ pub(crate) async fn may_use(node: &Arc<Node>, pod: &Pod, image: &str, id: &str) 
     if node.pull_records.is_for_all(id, &repository) {
         return true;
     }
+
     let secrets = keyring(node, pod).await.0.lookup(&repository);
     let account = node.credential_providers.holder(node, pod, &repository).await;
-    let own: Vec<Holder> = secrets.iter().map(Holder::of).chain(account).collect();
-    node.pull_records.is_for(id, &repository, &own)
+    let holders: Vec<Holder> = secrets.iter().map(Holder::of).chain(account).collect();
+    node.pull_records.is_for(id, &repository, &holders)
 }
 
 /// The credentials of a Pod's pull secrets, and the names of the missing ones.
@@ -209,6 +221,7 @@ async fn keyring(node: &Arc<Node>, pod: &Pod) -> (Keyring, Vec<String>) {
     let mut keyring = Keyring::default();
     let mut missing = Vec::new();
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+
     let named = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
     for name in named.map(|secret| secret.name.clone()).filter(|name| !name.is_empty()) {
         let Ok(secret) = node.client.get(SECRETS, &ObjectKey::new(&namespace, &name)).await else {

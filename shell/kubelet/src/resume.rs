@@ -14,16 +14,21 @@ use crate::pod_workers::Resync;
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Syncs all Pods after each jump of the wall clock.
-pub(crate) async fn follow(look: mpsc::Sender<Resync>) {
-    let mut last = (now(), Instant::now());
+pub(crate) async fn follow(resyncs: mpsc::Sender<Resync>) {
+    let mut last_wall = now();
+    let mut last_monotonic = Instant::now();
     loop {
         tokio::time::sleep(PERIOD).await;
-        let (wall, monotonic) = std::mem::replace(&mut last, (now(), Instant::now()));
-        let seconds =
-            last.0.duration_since(wall).as_secs_f64() - (last.1 - monotonic).as_secs_f64();
+        let wall = now();
+        let monotonic = Instant::now();
+        let seconds = wall.duration_since(last_wall).as_secs_f64()
+            - (monotonic - last_monotonic).as_secs_f64();
+        last_wall = wall;
+        last_monotonic = monotonic;
+
         if seconds.abs() > PERIOD.as_secs_f64() {
             info!(seconds = seconds.round(), "the wall clock jumped; syncing all Pods");
-            if look.send(Resync::All).await.is_err() {
+            if resyncs.send(Resync::All).await.is_err() {
                 return;
             }
         }

@@ -61,12 +61,13 @@ impl ObjectCache {
         client: &Client,
         key: (String, Need),
     ) -> watch::Receiver<CachedObject> {
-        let mut all = lock(&self.0);
-        if let Some(known) = all.get(&key) {
-            return known.subscribe();
+        let mut watches = lock(&self.0);
+        if let Some(existing) = watches.get(&key) {
+            return existing.subscribe();
         }
+
         let (send, receive) = watch::channel(CachedObject::Unknown);
-        all.insert(key.clone(), send.clone());
+        watches.insert(key.clone(), send.clone());
         tokio::spawn(self.clone().run_watch(client.clone(), key, send));
         receive
     }
@@ -82,9 +83,10 @@ impl ObjectCache {
                 () = send.closed() => {}
                 never = watch_one(&client, &key, &send) => match never {},
             }
-            let mut all = lock(&self.0);
+
+            let mut watches = lock(&self.0);
             if send.receiver_count() == 0 {
-                all.remove(&key);
+                watches.remove(&key);
                 return;
             }
         }
@@ -118,13 +120,14 @@ pub(crate) async fn watch_selected(
         "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true\
          &fieldSelector={fields}"
     );
-    let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
-    let mut backoff = first.clone();
+    let initial_backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
+    let mut backoff = initial_backoff.clone();
     let mut known = KnownVersion::default();
+
     loop {
         match client.watch(resource, namespace, &format!("{query}{}", known.begin())).await {
             Ok(stream) => {
-                backoff = first.clone();
+                backoff = initial_backoff.clone();
                 match resource == BUNDLES {
                     true => trust_bundles::follow(stream, send).await,
                     false => follow_one(stream, &mut known, send).await,
@@ -145,7 +148,7 @@ async fn follow_one(
     known: &mut KnownVersion,
     send: &watch::Sender<CachedObject>,
 ) {
-    let mut found = false;
+    let mut exists = false;
     while let Ok(item) = stream.next().await {
         known.observe(&item);
         match item {
@@ -153,7 +156,7 @@ async fn follow_one(
                 publish(send, CachedObject::Absent)
             }
             StreamItem::Event { object, .. } => {
-                found = true;
+                exists = true;
                 let object: Value = serde_json::from_slice(&object).unwrap_or_default();
                 let immutable = object["immutable"] == true;
                 publish(send, CachedObject::Here(Arc::new(object)));
@@ -162,7 +165,7 @@ async fn follow_one(
                     return std::future::pending().await;
                 }
             }
-            StreamItem::Bookmark { initial_end: true, .. } if !found => {
+            StreamItem::Bookmark { initial_end: true, .. } if !exists => {
                 publish(send, CachedObject::Absent)
             }
             StreamItem::Bookmark { .. } => {}
@@ -199,6 +202,7 @@ pub(crate) async fn request_token(
     let (Need::Token(audience, seconds), spec) = (need, pod.spec.as_ref()) else {
         return Err(ClientError::Unknown("no token is needed".to_owned()));
     };
+
     let account = spec.and_then(|spec| spec.service_account_name.clone());
     let key = crate::key(pod);
     let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": key.name,
@@ -206,10 +210,14 @@ pub(crate) async fn request_token(
     let audiences: Vec<&str> = [audience.as_str()].into_iter().filter(|a| !a.is_empty()).collect();
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
         "spec": {"audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": bound}});
+
     let account = ObjectKey::new(key.namespace, account.unwrap_or("default".to_owned()));
     let answer = node.client.create_sub(ACCOUNTS, &account, "token", &request).await?;
-    let word = |at: &str| answer.pointer(at).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let expires = word("/status/expirationTimestamp").parse();
+
+    let field = |pointer: &str| {
+        answer.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned()
+    };
+    let expires = field("/status/expirationTimestamp").parse();
     let expires = expires.map_err(|error| ClientError::Unknown(format!("{error}")))?;
-    Ok(Token { text: word("/status/token"), granted: now(), expires, seconds: *seconds })
+    Ok(Token { text: field("/status/token"), granted: now(), expires, seconds: *seconds })
 }

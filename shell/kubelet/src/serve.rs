@@ -79,17 +79,20 @@ async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver
         Ok(acceptor) => acceptor,
         Err(error) => return warn!(%error, "failed to load the kubelet's serving certificate"),
     };
+
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             _ = drain.wait_for(|drain| *drain) => return,
         };
+
         if certificates.has_changed().unwrap_or(false) || ca.has_changed().unwrap_or(false) {
             match tls_acceptor(&mut certificates, &mut ca) {
                 Ok(renewed) => acceptor = renewed,
                 Err(error) => warn!(%error, "failed to load the renewed serving certificate"),
             }
         }
+
         match accepted {
             Ok((stream, _)) => {
                 drop(tokio::spawn(connection(server.clone(), Box::new(stream), acceptor.clone())))
@@ -190,9 +193,10 @@ impl Server {
         let certificates = config.certificates.clone();
         let ca = config.ca.clone();
         let client_tls = Box::new(move || {
-            let own = &certificates.borrow().client;
-            Ok(knarr_pki::client_config(Trust::Authority(&ca.borrow()), Some(own))?)
+            let identity = &certificates.borrow().client;
+            Ok(knarr_pki::client_config(Trust::Authority(&ca.borrow()), Some(identity))?)
         });
+
         let accept = Box::new(move |stream| {
             let config = &self.node.config;
             match tls_acceptor(&mut config.certificates.clone(), &mut config.ca.clone()) {
@@ -215,11 +219,12 @@ impl Server {
         if peer.is_some_and(is_trusted) {
             return Ok(());
         }
-        let wanted = NodeAttributes::of(request.method(), request.uri().path());
+
+        let attributes = NodeAttributes::of(request.method(), request.uri().path());
         let client = &self.node.client;
         let name = &self.node.config.name;
         let user = self.authorizer.authenticate(client, peer, request.headers()).await?;
-        wanted.check((&self.authorizer, client), &user, name).await
+        attributes.check((&self.authorizer, client), &user, name).await
     }
 
     async fn page(&self, path: &str, request: http::Request<LingeringBody>) -> Answer {
@@ -230,6 +235,7 @@ impl Server {
         if let Some(page) = zpage(Component::KUBELET, path, accept.unwrap_or_default()) {
             return typed(page.content_type, answer(page.code, page.body));
         }
+
         let query = Query::parse(request.uri().query().unwrap_or_default());
         match path.trim_matches('/') {
             "stats/summary" => {
@@ -261,13 +267,13 @@ impl Server {
                 Err(error) => answer(500, format!("failed to list the running Pods: {error}")),
             },
             "configz" => {
-                let mut own = json!({"kubeletconfig": self.node.config.configuration});
+                let mut configz = json!({"kubeletconfig": self.node.config.configuration});
                 // The runtime chooses the driver, whatever the flag says.
                 let is_systemd =
                     self.node.cgroups.path(&self.node.cgroup_root()).ends_with(".slice");
-                own["kubeletconfig"]["cgroupDriver"] =
+                configz["kubeletconfig"]["cgroupDriver"] =
                     if is_systemd { "systemd" } else { "cgroupfs" }.into();
-                typed(JSON, answer(200, own.to_string()))
+                typed(JSON, answer(200, configz.to_string()))
             }
             "logs" => system_logs::read(&self.node.config.system_logs_dir, "").await,
             other => match other.strip_prefix("logs/") {
@@ -341,13 +347,15 @@ async fn container_logs(
         Ok(tree) => Pod::decode(&serde_json::to_vec(&tree).expect("a tree has a JSON form")),
         Err(error) => return answer(404, format!("pod {:?} not found: {error}", pod.name)),
     };
-    let found = found.map_err(|error| error.to_string());
-    let (full_id, pod) = match found
-        .and_then(|pod| Ok((log_of(&pod, container, run).map_err(|error| error.message)?, pod)))
-    {
-        Ok(found) => found,
-        Err(why) => return answer(400, why),
+    let pod = match found {
+        Ok(pod) => pod,
+        Err(error) => return answer(400, error.to_string()),
     };
+    let full_id = match log_of(&pod, container, run) {
+        Ok(id) => id,
+        Err(error) => return answer(400, error.message),
+    };
+
     let id = full_id.rsplit("://").next().unwrap_or_default().to_owned();
     let exits = node.exits.subscribe();
     let follow = options.follow;
@@ -356,6 +364,7 @@ async fn container_logs(
         Err(error) if error.code == Code::NotFound => Err(io::ErrorKind::NotFound.into()),
         Err(error) => Err(io::Error::other(error)),
     };
+
     match (opened, follow) {
         (Err(error), _) if error.kind() == io::ErrorKind::NotFound => {
             answer(400, missing_log(&pod, container, &full_id))

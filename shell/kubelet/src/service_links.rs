@@ -31,7 +31,8 @@ pub(crate) async fn follow(node: Arc<Node>) {
     let watch = |resource| node.informers.subscribe(Scope::all(resource), send.clone());
     let services = watch(SERVICES);
     let slices = watch(SLICES);
-    let taking = async {
+
+    let handling = async {
         while let Some((resource, change)) = items.recv().await {
             match resource {
                 SLICES => node.endpoints.send_modify(|endpoints| track(endpoints, &change)),
@@ -45,11 +46,12 @@ pub(crate) async fn follow(node: Arc<Node>) {
             slices.await;
         }
     };
-    tokio::join!(services, slices, taking);
+
+    tokio::join!(services, slices, handling);
 }
 
 fn track(endpoints: &mut PodEndpoints, change: &Change) {
-    let taken = match change {
+    let applied = match change {
         Change::Put(bytes, _) => endpoints.put(bytes, now()),
         Change::Deleted(bytes, _) => endpoints.remove(bytes, now()),
         Change::Restarted(_) => {
@@ -61,7 +63,8 @@ fn track(endpoints: &mut PodEndpoints, change: &Change) {
             Ok(())
         }
     };
-    if let Err(error) = taken {
+
+    if let Err(error) = applied {
         warn!(%error, "failed to decode an EndpointSlice");
     }
 }

@@ -48,18 +48,21 @@ impl SinglePodVolumes {
         if volumes.is_empty() {
             return Ok(());
         }
+
         files::dir(pod_dir, 0o750).or_fail(FailedMount)?;
         let _acquiring = lock(&self.acquiring);
-        let failed = |name: &str, why: &dyn std::fmt::Display| {
-            FailedMount.because(format!("MountVolume.SetUp failed for volume {name:?} : {why}"))
+        let failed = |name: &str, cause: &dyn std::fmt::Display| {
+            FailedMount.because(format!("MountVolume.SetUp failed for volume {name:?} : {cause}"))
         };
+
         for name in volumes {
             if self.is_used_elsewhere(pod_dir, name).map_err(|error| failed(name, &error))? {
-                let why = "volume uses the ReadWriteOncePod access mode and is already in use by \
+                let cause = "volume uses the ReadWriteOncePod access mode and is already in use by \
                            another pod";
-                return Err(failed(name, &why));
+                return Err(failed(name, &cause));
             }
         }
+
         volumes.iter().try_for_each(|name| {
             files::dir(&pod_dir.join(DIR).join(name), 0o750).map_err(|error| failed(name, &error))
         })
@@ -92,16 +95,19 @@ mod tests {
         let pod = |uid: &str| dir.path().join("pods").join(uid);
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         fs::create_dir_all(pod("other")).expect("a Pod without such volumes");
+
         volumes.acquire(&pod("a"), &names(&["one"])).expect("it is free");
         volumes.acquire(&pod("a"), &names(&["one"])).expect("its own again");
-        let why = volumes.acquire(&pod("b"), &names(&["another", "one"])).expect_err("a has one");
+        let error = volumes.acquire(&pod("b"), &names(&["another", "one"])).expect_err("a has one");
         let expected = "MountVolume.SetUp failed for volume \"one\" : volume uses the \
                         ReadWriteOncePod access mode and is already in use by another pod";
-        assert_eq!(why.message, expected);
+        assert_eq!(error.message, expected);
+
         // A restarted agent still knows the holder, and a waiting Pod holds none of its volumes.
         let volumes = SinglePodVolumes::new(dir.path());
         volumes.acquire(&pod("b"), &names(&["one"])).expect_err("a has it still");
         volumes.acquire(&pod("c"), &names(&["another"])).expect("b has none");
+
         release(&pod("a")).expect("removed");
         release(&pod("a")).expect("safe to repeat");
         volumes.acquire(&pod("b"), &names(&["one"])).expect("it is free");

@@ -71,6 +71,7 @@ pub(crate) async fn run(node: Arc<Node>, folder: PathBuf) {
             "failed to watch the static Pod directory; polling it"
         );
     }
+
     loop {
         match read_files(&node, &folder).await {
             Ok(pods) => show_all(&node, &pods).await,
@@ -123,24 +124,27 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
     let name = node.config.name.clone();
     let cache = node.manifests.clone();
     let adopted = node.adopted_uids.get().cloned().unwrap_or_default();
-    let found = blocking(move || {
+
+    let loaded = blocking(move || {
         let owner = Owner { name: &name, uid: &uid };
         let pod = |(path, mut pod): (String, Value)| {
-            if let Some(uid) = adopted.get(&mirror(&path, &pod, owner).ok()?.0) {
+            let (computed_uid, _) = mirror(&path, &pod, owner).ok()?;
+            if let Some(uid) = adopted.get(&computed_uid) {
                 pod["metadata"]["uid"] = uid.as_str().into();
             }
             mirror(&path, &pod, owner).ok()
         };
         read(&folder, &cache, owner).into_iter().filter_map(pod).collect::<StaticPods>()
     });
-    let found = found.await;
-    let is_same = |old: &StaticPods| old.keys().eq(found.keys());
+    let loaded = loaded.await;
+
+    let is_same = |old: &StaticPods| old.keys().eq(loaded.keys());
     node.static_pods.send_if_modified(|old| {
-        let is_news = !is_same(old);
-        old.clone_from(&found);
-        is_news
+        let has_changed = !is_same(old);
+        old.clone_from(&loaded);
+        has_changed
     });
-    found
+    loaded
 }
 
 /// Adopts the static Pods that upstream's kubelet started from unchanged manifests: maps knarr's
@@ -148,6 +152,7 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
 pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), AgentError> {
     let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await;
     let sandboxes = sandboxes.map_err(AgentError::Runtime)?;
+
     let folder = folder.to_owned();
     let name = node.config.name.clone();
     let file = node.config.state_dir.join("node/adopted-static-pods.json");
@@ -158,12 +163,14 @@ pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), AgentError> 
         adopted.retain(|_, uid| sandboxes.iter().any(|sandbox| sandbox.metadata.uid == *uid));
         let uids = |path: &String| {
             let manifest = read_manifest(path).ok()?;
-            let (own, pod) = mirror(path, &manifest, Owner { name: &name, uid: "" }).ok()?;
+            let (computed_uid, pod) =
+                mirror(path, &manifest, Owner { name: &name, uid: "" }).ok()?;
             let sandbox = static_pods::adoptable_sandbox(&pod, changed_at(path).ok()?, &sandboxes)?;
             let is_known = sandbox.annotations.contains_key(CGROUP_PARENT)
                 || adopted.values().any(|uid| *uid == sandbox.metadata.uid);
-            (!is_known).then(|| (own, sandbox.metadata.uid.clone()))
+            (!is_known).then(|| (computed_uid, sandbox.metadata.uid.clone()))
         };
+
         let new: Vec<_> =
             manifest_paths(&folder).unwrap_or_default().iter().filter_map(uids).collect();
         adopted.extend(new);
@@ -172,6 +179,7 @@ pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), AgentError> 
         }
         adopted
     });
+
     let adopted = adopted.await;
     node.adopted_uids.get_or_init(|| adopted);
     Ok(())
@@ -252,15 +260,17 @@ pub(crate) async fn remove_mirror(node: &Node, mirror: &Pod) {
 /// Creates a missing or deleted mirror Pod. An earlier Pod's mirror is removed once that Pod has
 /// terminated.
 async fn show(node: &Node, uid: &str, mirror: &Value) -> Result<(), ClientError> {
-    if node.mirrors().get(uid).is_some_and(|own| !own.is_going) {
+    if node.mirrors().get(uid).is_some_and(|it| !it.is_going) {
         return Ok(());
     }
-    let word = |key: &str| mirror["metadata"][key].as_str().unwrap_or_default();
-    let key = ObjectKey::new(word("namespace"), word("name"));
+
+    let metadata = |key: &str| mirror["metadata"][key].as_str().unwrap_or_default();
+    let key = ObjectKey::new(metadata("namespace"), metadata("name"));
     match node.client.create(PODS, &key.namespace, mirror).await {
         Err(error) if error.is(Reason::AlreadyExists) => {}
-        made => return made.map(|_| info!(pod = %key, uid, "created a mirror Pod")),
+        created => return created.map(|_| info!(pod = %key, uid, "created a mirror Pod")),
     }
+
     let live = node.client.get(PODS, &key).await?["metadata"].take();
     if live["deletionTimestamp"].is_null() || live["annotations"][MIRROR] != uid {
         return Ok(());

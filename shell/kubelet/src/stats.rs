@@ -77,12 +77,13 @@ impl Usage {
         paths: BTreeMap<String, String>,
         csi: &[knarr_csi_core::Volume],
     ) {
-        let mut all = lock(&self.volumes);
-        let volumes = all.entry(uid.to_owned()).or_default();
+        let mut by_pod = lock(&self.volumes);
+        let volumes = by_pod.entry(uid.to_owned()).or_default();
         for (name, path) in paths {
-            let own = csi.iter().find(|own| own.name == name);
-            let own = own.map(|own| (own.driver.clone(), own.handle.clone()));
-            let volume = MountedVolume::new(path.into(), own, volumes.values().next());
+            let csi_volume = csi.iter().find(|csi_volume| csi_volume.name == name);
+            let csi_volume =
+                csi_volume.map(|csi_volume| (csi_volume.driver.clone(), csi_volume.handle.clone()));
+            let volume = MountedVolume::new(path.into(), csi_volume, volumes.values().next());
             volumes.entry(name).or_insert(volume);
         }
     }
@@ -135,34 +136,39 @@ pub(crate) async fn sample(
             }
         }
     }
-    let mut written = BTreeMap::new();
+
+    let mut writable_layers = BTreeMap::new();
     if detail == Detail::Disks {
         for stats in node.runtime.list_container_stats(&ContainerFilter::default()).await? {
             let layer = stats.writable_layer;
             let id = stats.attributes.id;
-            let used = |own: Option<u64>| own.unwrap_or(0);
+            let used = |value: Option<u64>| value.unwrap_or(0);
             let bytes = used(layer.used_bytes);
             let inodes = used(layer.inodes_used);
-            written.insert(id, FsUsage { bytes, inodes });
+            writable_layers.insert(id, FsUsage { bytes, inodes });
         }
     }
+
     let volumes = join_all(targets.iter().map(|target| volumes(node, target, detail))).await;
-    let own = node.clone();
+    let shared_node = node.clone();
     let scan = match detail {
         Detail::Usage => None,
         _ => Some(node.usage.scan.clone().lock_owned().await),
     };
+
     blocking(move || {
         let _scan = scan;
-        let mut stats = machine_stats(&own)
+        let mut stats = machine_stats(&shared_node)
             .map_err(|error| CriError { code: Code::Unknown, message: error.to_string() })?;
         if detail == Detail::Processes {
-            (stats.qos_groups, stats.devices) = (qos_groups(&own), devices(&own));
+            (stats.qos_groups, stats.devices) = (qos_groups(&shared_node), devices(&shared_node));
         }
-        let pod =
-            |(target, volumes)| PodStats { volumes, ..pod_stats(&own, target, detail, &written) };
+        let pod = |(target, volumes)| PodStats {
+            volumes,
+            ..pod_stats(&shared_node, target, detail, &writable_layers)
+        };
         stats.pods = targets.iter().zip(volumes).map(pod).collect();
-        rate(&own, &mut stats);
+        rate(&shared_node, &mut stats);
         Ok(stats)
     })
     .await
@@ -177,12 +183,13 @@ async fn targets(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> Result<Vec<Ta
             containers.entry(container.pod_sandbox_id.clone()).or_default().push(container);
         }
     }
+
     let pods = local_pods(pods).await.unwrap_or_default();
     let volumes = lock(&node.usage.volumes);
     let target = |pod: Arc<Pod>| {
-        let own_uid = pod.metadata.uid.clone()?;
+        let local_uid = pod.metadata.uid.clone()?;
         let of_pod = |sandbox: &&PodSandbox| {
-            sandbox.metadata.uid == own_uid && sandbox.state == PodSandboxState::Ready
+            sandbox.metadata.uid == local_uid && sandbox.state == PodSandboxState::Ready
         };
         let sandbox = sandboxes.iter().find(of_pod)?.clone();
         let paths = node.paths(&pod);
@@ -191,13 +198,14 @@ async fn targets(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> Result<Vec<Ta
             group: config::cgroup(&pod, &paths),
             logs: paths.logs,
             containers: containers.remove(&sandbox.id).unwrap_or_default(),
-            volumes: volumes.get(&own_uid).cloned().unwrap_or_default(),
+            volumes: volumes.get(&local_uid).cloned().unwrap_or_default(),
             resources: BTreeMap::new(),
             sandbox,
             pod,
         })
     };
-    Ok(pods.iter().map(|own| own.pod()).filter_map(target).collect())
+
+    Ok(pods.iter().map(|local| local.pod()).filter_map(target).collect())
 }
 
 fn machine_stats(node: &Node) -> io::Result<NodeStats> {
@@ -229,7 +237,7 @@ fn machine_stats(node: &Node) -> io::Result<NodeStats> {
         image_fs: file_system(&node.config.state_dir),
         fs,
         processes: processes
-            .map_or((0, 0), |own| (number(own.capacity), number(own.capacity - own.available))),
+            .map_or((0, 0), |pids| (number(pids.capacity), number(pids.capacity - pids.available))),
         ..NodeStats::default()
     })
 }
@@ -290,17 +298,18 @@ pub(crate) fn file_system(folder: &Path) -> FsStats {
     let Ok(FileSystem { bytes, inodes, .. }) = machine::file_system(folder) else {
         return FsStats::default();
     };
+
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
-    let inodes = inodes.map_or((0, 0), |own| (number(own.capacity), number(own.available)));
+    let inodes = inodes.map_or((0, 0), |it| (number(it.capacity), number(it.available)));
     FsStats { capacity: number(bytes.capacity), available: number(bytes.available), inodes }
 }
 
 /// A directory's disk usage; zero if it is gone.
 pub(crate) fn taken(folder: &Path) -> FsUsage {
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
-    disk_usage(folder).map_or(FsUsage::default(), |own| FsUsage {
-        bytes: number(own.bytes),
-        inodes: number(own.inodes),
+    disk_usage(folder).map_or(FsUsage::default(), |usage| FsUsage {
+        bytes: number(usage.bytes),
+        inodes: number(usage.inodes),
     })
 }
 
@@ -316,29 +325,31 @@ fn pod_stats(
     node: &Node,
     target: &Target,
     detail: Detail,
-    written: &BTreeMap<String, FsUsage>,
+    writable_layers: &BTreeMap<String, FsUsage>,
 ) -> PodStats {
     let cgroups = &*node.cgroups;
-    let own_links = || {
+    let pod_links = || {
         let process = cgroups.processes(&target.group).into_iter().next();
         process.map_or(Vec::new(), |process| links(&process.to_string()))
     };
-    let container = |own: &Container| {
-        let logs = Path::new(&target.logs).join(&own.metadata.name);
-        let path = cgroups.container_path(&target.group, &own.id);
+
+    let container_stats = |listed: &Container| {
+        let logs = Path::new(&target.logs).join(&listed.metadata.name);
+        let path = cgroups.container_path(&target.group, &listed.id);
         let pids = if detail == Detail::Processes { cgroups.processes(&path) } else { Vec::new() };
         ContainerStats {
-            name: own.metadata.name.clone(),
-            id: own.id.clone(),
-            image: own.image.image.clone(),
-            started_at: created(own.created_at),
+            name: listed.metadata.name.clone(),
+            id: listed.id.clone(),
+            image: listed.image.image.clone(),
+            started_at: created(listed.created_at),
             group: group(cgroups, path),
-            rootfs: written.get(&own.id).copied().unwrap_or_default(),
+            rootfs: writable_layers.get(&listed.id).copied().unwrap_or_default(),
             logs: if detail.reads_disks() { taken(&logs) } else { FsUsage::default() },
-            resources: target.resources.get(&own.id).cloned(),
+            resources: target.resources.get(&listed.id).cloned(),
             processes: process_stats(&pids),
         }
     };
+
     let metadata = &target.pod.metadata;
     PodStats {
         namespace: metadata.namespace.clone().unwrap_or_default(),
@@ -347,9 +358,9 @@ fn pod_stats(
         sandbox: target.sandbox.id.clone(),
         started_at: created(target.sandbox.created_at),
         group: group(cgroups, cgroups.path(&target.group)),
-        interfaces: if config::host_network(&target.pod) { Vec::new() } else { own_links() },
+        interfaces: if config::host_network(&target.pod) { Vec::new() } else { pod_links() },
         volumes: Vec::new(),
-        containers: target.containers.iter().map(container).collect(),
+        containers: target.containers.iter().map(container_stats).collect(),
     }
 }
 
@@ -357,11 +368,11 @@ async fn volumes(node: &Node, target: &Target, detail: Detail) -> Vec<VolumeStat
     if !detail.reads_disks() {
         return Vec::new();
     }
-    let mut all = Vec::new();
+    let mut measurements = Vec::new();
     for volume in target.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-        all.push(volume_stats(node, target, volume, detail));
+        measurements.push(volume_stats(node, target, volume, detail));
     }
-    join_all(all).await.into_iter().flatten().collect()
+    join_all(measurements).await.into_iter().flatten().collect()
 }
 
 async fn volume_stats(
@@ -375,6 +386,7 @@ async fn volume_stats(
     if claim.is_none() && detail != Detail::Disks {
         return None;
     }
+
     let (fs, usage) = target.volumes.get(&volume.name)?.stats(&node.csi.drivers, measure).await?;
     let is_ephemeral = measure == Measure::Files;
     Some(VolumeStats { name: volume.name.clone(), claim, is_ephemeral, fs, usage })
@@ -385,8 +397,9 @@ fn rate(node: &Node, stats: &mut NodeStats) {
     let mut rates = lock(&node.usage.rates);
     let at = stats.at;
     stats.cpu_rate = rates.rate("/", at, stats.cpu);
+
     let groups = stats.pods.iter_mut().flat_map(|pod| {
-        [&mut pod.group].into_iter().chain(pod.containers.iter_mut().map(|own| &mut own.group))
+        [&mut pod.group].into_iter().chain(pod.containers.iter_mut().map(|it| &mut it.group))
     });
     let mut seen = std::collections::BTreeSet::from(["/".to_owned()]);
     for group in groups {

@@ -29,6 +29,7 @@ enum Found {
 pub(crate) async fn read(folder: &Path, path: &str) -> Answer {
     let folder = folder.to_owned();
     let path = path.trim_matches('/').to_owned();
+
     match blocking(move || open(&folder, &path)).await {
         Ok(Found::Folder(names)) => {
             let line = |name: &String| format!("<a href=\"{0}\">{0}</a>\n", escaped(name));
@@ -106,12 +107,14 @@ mod tests {
         std::fs::write(dir.path().join("secret"), "x").expect("written");
         std::fs::write(logs.join("messages"), "hello\n").expect("written");
         std::os::unix::fs::symlink("../secret", logs.join("link")).expect("made");
+
         let read = async |path: &str| {
             let answer = read(&logs, path).await;
             let code = answer.status().as_u16();
             let bytes = answer.into_body().collect().await.expect("no error").to_bytes();
             (code, String::from_utf8_lossy(&bytes).into_owned())
         };
+
         assert_eq!(read("/messages").await, (200, "hello\n".to_owned()));
         let (code, page) = read("/").await;
         assert!(code == 200 && page.contains("<a href=\"apt/\">apt/</a>"), "{page}");

@@ -25,6 +25,7 @@ pub(crate) async fn follow(mut stream: WatchStream, send: &watch::Sender<CachedO
             }
             StreamItem::Bookmark { initial_end, .. } => is_synced |= initial_end,
         }
+
         if is_synced {
             publish(send, CachedObject::TrustBundles(bundles.clone()));
         }

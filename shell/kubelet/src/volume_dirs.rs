@@ -32,8 +32,8 @@ pub(crate) fn resolve(
 ) -> io::Result<BTreeMap<String, PathBuf>> {
     let pod = Path::new(&paths.pod);
     let existing = files::entry_names(&pod.join(VOLUMES))?;
-    let all = with_existing(directories, &existing).into_iter();
-    Ok(all.map(|(name, directory)| (name, pod.join(directory))).collect())
+    let relative = with_existing(directories, &existing).into_iter();
+    Ok(relative.map(|(name, directory)| (name, pod.join(directory))).collect())
 }
 
 /// Whether a Pod has a directory of volumes.
@@ -156,12 +156,13 @@ mod tests {
     fn failed_unmount_removes_nothing_from_a_local_volume() {
         let bound = Bound::new();
         let without_mount_permission = || {
-            let mut own = capabilities(None).unwrap();
-            own.effective.remove(CapabilitySet::SYS_ADMIN);
-            set_capabilities(None, own).unwrap();
+            let mut sets = capabilities(None).unwrap();
+            sets.effective.remove(CapabilitySet::SYS_ADMIN);
+            set_capabilities(None, sets).unwrap();
             unbind_local(Path::new(&bound.paths.pod)).unwrap_err();
             files::remove_pod(&bound.paths).unwrap_err();
         };
+
         std::thread::scope(|scope| scope.spawn(without_mount_permission).join().unwrap());
         assert!(bound.target.join("file").exists());
         files::remove_pod(&bound.paths).unwrap();
@@ -197,6 +198,7 @@ mod tests {
         let paths = Paths { pod, logs, ..Paths::default() };
         let pod = Path::new(&paths.pod);
         let link = root.join("pod").join(LOCAL_DEVICES).join("pv");
+
         // Directories stand in for devices: a removal that followed the link would empty them.
         let link_to = |name: &str| {
             fs::create_dir_all(root.join(name).join("data")).unwrap();
@@ -204,9 +206,11 @@ mod tests {
             link_local_devices(pod, &devices.into()).unwrap();
             assert_eq!(fs::read_link(&link).unwrap(), root.join(name));
         };
+
         ["sda", "sda", "sdb"].into_iter().for_each(link_to);
         unbind_local(pod).unwrap();
         assert!(!link.is_symlink() && root.join("sdb/data").exists());
+
         link_to("sda");
         files::remove_pod(&paths).unwrap();
         assert!(!pod.exists() && root.join("sda/data").exists());

@@ -56,8 +56,8 @@ impl MountedVolume {
     }
 
     /// The volume's current figures, or the last ones if they take too long.
-    pub(crate) async fn stats(&self, drivers: &Drivers, how: Measure) -> Option<Measurement> {
-        self.cached(self.clone().measure(drivers.clone(), how)).await
+    pub(crate) async fn stats(&self, drivers: &Drivers, method: Measure) -> Option<Measurement> {
+        self.cached(self.clone().measure(drivers.clone(), method)).await
     }
 
     async fn cached(
@@ -70,6 +70,7 @@ impl MountedVolume {
             is_idle = cached.started.is_none();
             started = *cached.started.get_or_insert(started);
         });
+
         if is_idle {
             let cache = self.cache.clone();
             tokio::spawn(async move {
@@ -77,16 +78,17 @@ impl MountedVolume {
                 cache.send_replace(Cached { latest, started: None });
             });
         }
+
         let mut cache = self.cache.subscribe();
         timeout_at(started + WAIT, cache.wait_for(|it| it.started != Some(started))).await.ok();
         self.cache.borrow().latest
     }
 
-    async fn measure(self, drivers: Drivers, how: Measure) -> Option<Measurement> {
+    async fn measure(self, drivers: Drivers, method: Measure) -> Option<Measurement> {
         let Self { path, csi, pod_lock, .. } = self;
         if let Some((driver, handle)) = csi {
-            let asked = async { drivers.get(&driver)?.node_get_volume_stats(&handle, &path).await };
-            match asked.await {
+            let call = async { drivers.get(&driver)?.node_get_volume_stats(&handle, &path).await };
+            match call.await {
                 Ok(Some(usage)) => return of_driver(&usage),
                 Ok(None) => {}
                 Err(PluginError { message: error, .. }) => {
@@ -95,11 +97,12 @@ impl MountedVolume {
                 }
             }
         }
+
         let _held = (pod_lock.lock().await, THREADS.acquire().await);
         blocking(move || {
             // A block device has no file system.
             let fs = path.is_dir().then(|| file_system(&path))?;
-            Some((fs, if how == Measure::Files { taken(&path) } else { fs.used() }))
+            Some((fs, if method == Measure::Files { taken(&path) } else { fs.used() }))
         })
         .await
     }
@@ -107,13 +110,15 @@ impl MountedVolume {
 
 /// Converts the answer to `NodeGetVolumeStats`. A unit that it omits counts as zero.
 fn of_driver(usage: &[VolumeUsage]) -> Option<Measurement> {
-    let [[capacity, available, bytes], [all, free, inodes]] =
-        [Unit::Bytes, Unit::Inodes].map(|unit| {
-            let own = usage.iter().rfind(|own| own.unit() == unit);
-            let numbers = own.map_or([0; 3], |own| [own.total, own.available, own.used]);
-            numbers.map(|number| u64::try_from(number).unwrap_or(0))
-        });
-    let fs = FsStats { capacity, available, inodes: (all, free) };
+    let total_available_used = |unit: Unit| {
+        let entry = usage.iter().rfind(|it| it.unit() == unit);
+        let numbers = entry.map_or([0; 3], |it| [it.total, it.available, it.used]);
+        numbers.map(|number| u64::try_from(number).unwrap_or(0))
+    };
+    let [capacity, available, bytes] = total_available_used(Unit::Bytes);
+    let [total_inodes, free_inodes, inodes] = total_available_used(Unit::Inodes);
+
+    let fs = FsStats { capacity, available, inodes: (total_inodes, free_inodes) };
     (!usage.is_empty()).then_some((fs, FsUsage { bytes, inodes }))
 }
 

@@ -106,11 +106,13 @@ impl Worker {
             let admitted = self.latest_admitted();
             let began = Instant::now();
             let pod = admitted.pod.clone();
+
             self.devices.allocate(&self.node, &admitted).await;
             while let Some(result) = self.tasks.try_next() {
                 self.handle_result(&pod, result);
             }
             self.refresh_volumes(&pod).await;
+
             let observed = match self.observe(admitted).await {
                 Ok(observed) => observed,
                 Err(error) => {
@@ -125,14 +127,17 @@ impl Worker {
                 }
             };
             last_error = None;
+
             let decision = decide(&pod, &observed, &mut self.memory, now());
             let Some(mut decision) = decision else { return };
             log_decision(&decision);
             self.report(&pod, &observed, &mut decision).await;
+
             let is_idle = decision.actions.is_empty();
             if !is_idle && self.act(&pod, &observed, &decision).await {
                 return;
             }
+
             let is_pulling = observed.pulls.values().any(|it| it.outcome == PullOutcome::Running);
             timer.synced(began, &pod, &decision.status, is_pulling);
             if is_idle {
@@ -170,12 +175,13 @@ impl Worker {
         let measurement = self.observer.disk_usage.wake().filter(|_| !has_ended(pod));
         let deadlines = [decision.wake, self.reporter.retry_at(), renewal, measurement];
         let timer = async {
-            let Some(at) = deadlines.into_iter().flatten().min() else {
+            let Some(deadline) = deadlines.into_iter().flatten().min() else {
                 return std::future::pending().await;
             };
-            let delay = Duration::try_from(at.duration_since(now())).unwrap_or_default();
+            let delay = Duration::try_from(deadline.duration_since(now())).unwrap_or_default();
             tokio::time::sleep(delay).await;
         };
+
         let is_terminating = pod.metadata.deletion_timestamp.is_some();
         tokio::select! {
             () = self.wakeup.notified() => {}
@@ -208,6 +214,7 @@ impl Worker {
         let pod = &*admitted.pod;
         let observed = self.observer.observe(node, pod).await?;
         facts::track_addresses(node, pod, &observed.sandboxes);
+
         Ok(Observed {
             images: self.images.observe(node, pod).await,
             pulls: self.images.pulls.snapshot(),
@@ -238,6 +245,7 @@ impl Worker {
             let cause = crate::limitations::possible_cause(&self.node, event);
             cause.iter().for_each(|cause| node_status::pod_event(&self.node, pod, cause));
         }
+
         if report::is_final(decision) {
             // Release its resources before the status is visible and another Pod is scheduled here.
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -245,6 +253,7 @@ impl Worker {
             self.node.free(uid).await;
             self.devices.are_freed = true;
         }
+
         self.reporter.report(&self.node, pod, observed, decision).await;
     }
 
@@ -256,6 +265,7 @@ impl Worker {
             let Some(result) = self.execute(pod, observed, action, &mut starts).await else {
                 continue;
             };
+
             if result.is_ok() && *action == Action::Forget {
                 return true;
             }
@@ -268,6 +278,7 @@ impl Worker {
                 break;
             }
         }
+
         // Only the last step counts: an earlier success must not reset a later step's back-off.
         if let Some(result) = outcome {
             self.failures.record(&self.node, pod, POD_STEP, result);
@@ -290,6 +301,7 @@ impl Worker {
         if matches!(action, Action::Unmount | Action::RemoveVolumes) {
             facts::preserve_files(node, pod, &observed.containers).await;
         }
+
         match action {
             Action::Prepare => Some(self.volumes.prepare(node, pod).await),
             Action::RunSandbox { attempt } => {

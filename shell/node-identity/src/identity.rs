@@ -132,11 +132,13 @@ impl Identity {
     ) {
         // The server that signs may not have switched to the new CA yet.
         let interval = if self.is_rotating() { interval.min(INTERVAL) } else { interval };
+
         RENEWAL_ERRORS.iter().for_each(|metric| add(metric, &[], 0));
         let report = |error| {
             RENEWAL_ERRORS.iter().for_each(|metric| count(metric, &[]));
             warn!(%error, "failed to renew the node's certificates; will retry");
         };
+
         repeat(interval, || self.renew_if_due(client, &current), report).await;
     }
 
@@ -149,6 +151,7 @@ impl Identity {
         if is_fresh && !self.has_retired_issuer() {
             return Ok(());
         }
+
         let renewed = self.request(Duration::ZERO).await?;
         client.set_credentials(&self.kubeconfig(Some(&renewed.client)))?;
         current.send_replace(renewed);
@@ -174,10 +177,10 @@ impl Identity {
 
     /// Uses the current certificate if the server accepts that, and the join token otherwise.
     async fn request_from_api(&self, retry_for: Duration) -> Result<Certificates, Error> {
-        let Some(own) = self.stored_client() else { return self.join(retry_for).await };
-        let config = self.kubeconfig(Some(&own));
+        let Some(current) = self.stored_client() else { return self.join(retry_for).await };
+        let config = self.kubeconfig(Some(&current));
         // The API server recognises this machine by the key of its certificate.
-        let key = self.load_key()?.unwrap_or(own.key);
+        let key = self.load_key()?.unwrap_or(current.key);
 
         match both_certificates(&config, &self.name, key).await {
             Ok(renewed) => Ok(renewed),
@@ -193,6 +196,7 @@ impl Identity {
         let token = (self.read_token)()?;
         let config = self.kubeconfig(None).with_token(token.bearer);
         let key = self.load_or_create_key()?;
+
         let join = || both_certificates(&config, &self.name, key.clone());
         let is_transient = |it: &_| matches!(it, RequestError::Api(it) if is_transient(it));
         let join = || retry(START_TIMEOUT, join, is_transient);
@@ -202,6 +206,7 @@ impl Identity {
             }
             joined => joined?,
         };
+
         // Check before storing the certificates: once stored, they count as proof that the Node is
         // ours.
         self.check_name(&Client::connect(&self.kubeconfig(Some(&joined.client)))?).await?;
@@ -259,6 +264,7 @@ impl Identity {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => error.to_string(),
         };
+
         let path = path.display();
         let name = &self.name;
         Err(Error::File(format!(
@@ -340,15 +346,19 @@ mod tests {
     #[tokio::test]
     async fn stored_certificates_are_used_only_for_their_node_and_cluster() {
         let [state, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let [own, foreign] =
+        let [authority, foreign] =
             [&state, &other].map(|it| Authority::load_or_create(it.path()).unwrap());
-        let node = identity("a", state.path(), &own);
-        let issued = issue(&own.signer(), "a", node.load_or_create_key().unwrap()).unwrap();
+        let node = identity("a", state.path(), &authority);
+        let issued = issue(&authority.signer(), "a", node.load_or_create_key().unwrap()).unwrap();
         node.store(&issued).unwrap();
+
         assert!(node.stored().is_some_and(|it| is_usable(&it, is_valid)));
-        for other in [identity("b", state.path(), &own), identity("a", state.path(), &foreign)] {
+        for other in
+            [identity("b", state.path(), &authority), identity("a", state.path(), &foreign)]
+        {
             assert!(matches!(other.connect().await, Err(Error::Token(_))));
         }
+
         // Simulates a crash between the writes of a certificate and its key.
         fs::write(file(state.path(), "serving.key"), knarr_pki::new_key().unwrap()).unwrap();
         assert!(!is_usable(&node.stored().unwrap(), is_valid));

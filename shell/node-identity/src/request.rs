@@ -94,14 +94,15 @@ pub(crate) async fn both_certificates(
     client_key: String,
 ) -> Result<Certificates, RequestError> {
     let identity = node_identity(name);
-    let first = Client::connect(config).map_err(RequestError::Pki)?.named("kubelet");
-    let client = request(&first, &identity, client_key, CLIENT, AUTOMATIC_APPROVAL).await?;
+    let bootstrap = Client::connect(config).map_err(RequestError::Pki)?.named("kubelet");
+    let client = request(&bootstrap, &identity, client_key, CLIENT, AUTOMATIC_APPROVAL).await?;
     info!(node = name, "obtained the node's client certificate");
+
     let config = config.with_client(client.clone());
-    let own = first.with_credentials(&config).map_err(RequestError::Pki)?;
+    let authenticated = bootstrap.with_credentials(&config).map_err(RequestError::Pki)?;
     let identity = serving_identity(name);
     let key = knarr_pki::new_key().map_err(RequestError::Pki)?;
-    let serving = request(&own, &identity, key, SERVING, AUTOMATIC_APPROVAL).await?;
+    let serving = request(&authenticated, &identity, key, SERVING, AUTOMATIC_APPROVAL).await?;
     Ok(Certificates { client, serving })
 }
 
@@ -121,6 +122,7 @@ async fn request(
         "spec": {"request": STANDARD.encode(request), "signerName": signer,
             "usages": ["digital signature", usage]},
     });
+
     client.create(REQUESTS, "", &object).await.map_err(RequestError::Api)?;
     let waited = tokio::time::timeout(timeout, wait_for_certificate(client, &name)).await;
     let certificate = waited.map_err(|_| RequestError::TimedOut(name))??;
@@ -135,15 +137,16 @@ async fn wait_for_certificate(client: &Client, name: &str) -> Result<String, Req
         while let Ok(item) = watch.next().await {
             let StreamItem::Event { object, .. } = item else { continue };
             let request: Value = serde_json::from_slice(&object).unwrap_or_default();
-            if let Some(found) = issued_certificate(&request, name)? {
-                return Ok(found);
+            if let Some(certificate) = issued_certificate(&request, name)? {
+                return Ok(certificate);
             }
         }
+
         // The watch ended; the request may have been answered meanwhile.
         let key = ObjectKey::new("", name);
         let request = client.get(REQUESTS, &key).await.map_err(RequestError::Api)?;
-        if let Some(found) = issued_certificate(&request, name)? {
-            return Ok(found);
+        if let Some(certificate) = issued_certificate(&request, name)? {
+            return Ok(certificate);
         }
     }
 }

@@ -96,9 +96,11 @@ impl Credentials {
                 warn!(%error, "failed to {operation}; the previous one stays in use; will retry");
             }
         };
+
         let renew_client = || self.renew_client();
         let renew_serving = || self.renew_serving(&addresses);
         let reload_serving = || ready(self.reload_serving());
+
         tokio::join!(
             repeat(CHECK_INTERVAL, renew_client, report("renew the client certificate")),
             repeat(CHECK_INTERVAL, renew_serving, report("renew the serving certificate")),
@@ -161,22 +163,24 @@ impl Credentials {
 async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kubeconfig, Error> {
     let CredentialSettings { kubeconfig, cert_dir, .. } = settings;
     let rotated = stored(cert_dir, CLIENT).filter(|_| settings.rotates_client);
-    let why = match (Kubeconfig::read(kubeconfig), rotated) {
+    let cause = match (Kubeconfig::read(kubeconfig), rotated) {
         (Ok(config), Some(rotated)) => return Ok(config.with_client(rotated)),
         (Ok(config), None) if config.client.as_ref().is_none_or(is_valid) => {
             // kubeadm points kubelet.conf to the stored certificate once it exists.
-            if let Some(own) = config.client.as_ref().filter(|_| settings.rotates_client) {
-                store(cert_dir, CLIENT, own)?;
+            if let Some(certificate) = config.client.as_ref().filter(|_| settings.rotates_client) {
+                store(cert_dir, CLIENT, certificate)?;
             }
             return Ok(config);
         }
         (Ok(_), None) => format!("the certificate in {} has expired", kubeconfig.display()),
         (Err(error), _) => error.to_string(),
     };
-    let Some(file) = &settings.bootstrap_kubeconfig else { return Err(Error::File(why)) };
+
+    let Some(file) = &settings.bootstrap_kubeconfig else { return Err(Error::File(cause)) };
     let bootstrap = Kubeconfig::read(file)
-        .map_err(|error| Error::File(format!("{why}; TLS bootstrap failed too: {error}")))?;
+        .map_err(|error| Error::File(format!("{cause}; TLS bootstrap failed too: {error}")))?;
     let client = Client::connect(&bootstrap)?.named("kubelet");
+
     let signed = loop {
         match request::client_certificate(&client, name).await {
             Ok(signed) => break signed,
@@ -185,6 +189,7 @@ async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kube
         tokio::time::sleep(RETRY).await;
     };
     store(cert_dir, CLIENT, &signed)?;
+
     let mut tree: Value = serde_json::from_str(&bootstrap.render("default"))
         .map_err(|it| Error::File(it.to_string()))?;
     let pair = current(cert_dir, CLIENT);
@@ -211,8 +216,9 @@ fn serving_certificate(settings: &CredentialSettings, name: &str) -> Result<Sign
 
 /// The paths of the serving certificate and its key.
 fn serving_files(settings: &CredentialSettings) -> (PathBuf, PathBuf) {
-    let own = || (settings.cert_dir.join("kubelet.crt"), settings.cert_dir.join("kubelet.key"));
-    settings.serving_files.clone().unwrap_or_else(own)
+    let default_files =
+        || (settings.cert_dir.join("kubelet.crt"), settings.cert_dir.join("kubelet.key"));
+    settings.serving_files.clone().unwrap_or_else(default_files)
 }
 
 /// Writes nothing: an operator may be replacing the files.
@@ -255,6 +261,7 @@ fn stored(dir: &Path, prefix: &str) -> Option<Signed> {
 fn store(dir: &Path, prefix: &str, Signed { certificate, key }: &Signed) -> Result<(), Error> {
     let file = dir.join(format!("{prefix}-{}.pem", now().strftime("%Y-%m-%d-%H-%M-%S")));
     knarr_pki::write_private(&file, format!("{}\n{key}", certificate.trim_end()).as_bytes())?;
+
     let link = dir.join(format!("{prefix}-updated.pem"));
     let unlinked = match fs::remove_file(&link) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -264,6 +271,7 @@ fn store(dir: &Path, prefix: &str, Signed { certificate, key }: &Signed) -> Resu
         .and_then(|()| std::os::unix::fs::symlink(&file, &link))
         .and_then(|()| fs::rename(&link, current(dir, prefix)))
         .map_err(|error| Error::File(format!("failed to link {}: {error}", file.display())))?;
+
     info!(file = %file.display(), "stored a certificate");
     Ok(())
 }
@@ -298,6 +306,7 @@ mod tests {
             "clusters": [{"name": "c", "cluster": {"server": "https://127.0.0.1:1"}}],
             "contexts": [{"name": "c", "context": {"cluster": "c", "user": "c"}}]});
         fs::write(dir.join("kubeconfig"), kubeconfig.to_string()).unwrap();
+
         let settings = CredentialSettings {
             kubeconfig: dir.join("kubeconfig"),
             bootstrap_kubeconfig: None,
@@ -329,9 +338,11 @@ mod tests {
             .with(Feature::ReloadKubeletClientCaFile, false);
         let enabled = load(dir, Features::default()).await;
         let disabled = load(dir, disabled).await;
+
         let second = write_files(dir);
         assert_eq!(reload(&enabled), (both(&second), [true; 2]));
         assert_eq!(reload(&disabled), (both(&first), [true; 2]));
+
         fs::write(dir.join("crt"), &first.certificate).unwrap();
         fs::write(dir.join("ca"), "").unwrap();
         assert_eq!(reload(&enabled), (both(&second), [false; 2]));

@@ -46,6 +46,7 @@ fn verified(bundle: &str, trusted: &str, former: &str) -> Result<String, Error> 
     for block in pem::blocks(bundle).iter().filter(|block| block.label == pem::CERTIFICATE) {
         let ca = pem::encode(block.label, &block.der);
         let hash = knarr_pki::ca_hash(&ca)?;
+
         let is_retired = former.lines().any(|line| line == hash);
         let is_previous = !is_retired && rotation::precedes(&ca, trusted);
         if !(known.contains(&hash) || is_previous || rotation::succeeds(&ca, trusted)) {

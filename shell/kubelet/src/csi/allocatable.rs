@@ -27,6 +27,7 @@ type Updaters = BTreeMap<String, (Duration, JoinSet<()>)>;
 pub(super) async fn follow(node: &Arc<Node>) {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let watch = node.informers.subscribe(Scope::all(DRIVERS), send);
+
     let handle = async {
         // `stale` holds the updaters of CSIDrivers that a relist has not delivered yet.
         let mut updaters = Updaters::new();
@@ -38,10 +39,11 @@ pub(super) async fn follow(node: &Arc<Node>) {
                 Change::Put(bytes, _) | Change::Deleted(bytes, _) => {
                     let Some(driver) = decode(bytes) else { continue };
                     let name = driver.name();
-                    let known = updaters.remove(name).or_else(|| stale.remove(name));
+                    let running = updaters.remove(name).or_else(|| stale.remove(name));
+
                     let period = driver.allocatable_update_period();
                     if let Some(period) = period.filter(|_| matches!(change, Change::Put(..))) {
-                        let kept = known.filter(|known| known.0 == period);
+                        let kept = running.filter(|(old_period, _)| *old_period == period);
                         let start = || (period, updater(node.clone(), name.to_owned(), period));
                         updaters.insert(name.to_owned(), kept.unwrap_or_else(start));
                     }
@@ -49,6 +51,7 @@ pub(super) async fn follow(node: &Arc<Node>) {
             }
         }
     };
+
     tokio::join!(watch, handle);
 }
 
@@ -83,6 +86,7 @@ pub(super) async fn exhausted(node: &Node, volume: &Volume) -> Rejection {
             }
         }
     }
+
     refresh_driver(node, &volume.driver).await;
     let name = &volume.name;
     let message = format!(

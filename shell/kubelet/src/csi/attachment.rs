@@ -41,6 +41,7 @@ pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> 
             );
         }
     }
+
     report_in_use(node, &in_use).await.map(drop)
 }
 
@@ -102,11 +103,12 @@ pub(super) async fn attached(
 ) -> Result<BTreeMap<String, String>, PluginError> {
     let name = unique_name(&volume.driver, &volume.handle);
     let mut changes = node.csi.node_changes.subscribe();
-    let mut now = mark_in_use(node, &name, uid).await.map_err(PluginError::api)?;
-    while !is_attached_to(&now, &name) {
+    let mut live = mark_in_use(node, &name, uid).await.map_err(PluginError::api)?;
+    while !is_attached_to(&live, &name) {
         changes.changed().await.map_err(PluginError::node)?;
-        now = get_node(node).await.map_err(PluginError::api)?;
+        live = get_node(node).await.map_err(PluginError::api)?;
     }
+
     let attachment = volume_attachment(node, volume).await?;
     publish_context(&attachment, &volume.handle).map_err(PluginError::response)
 }

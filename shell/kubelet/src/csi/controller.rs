@@ -26,15 +26,17 @@ pub(crate) async fn call(
         Ok(driver) => driver,
         Err(error) => return answer(404, error.message),
     };
+
     let message = Limited::new(request.into_body(), MAX_MESSAGE).collect();
     let message = match tokio::time::timeout(READ_TIMEOUT, message).await {
         Ok(Ok(message)) => message.to_bytes(),
         Ok(Err(error)) => return answer(400, error.to_string()),
         Err(_) => return answer(408, "timed out reading the request"),
     };
+
     match driver.call(method, &message).await {
         Ok(message) => typed(JSON, answer(200, message.to_string())),
         Err(NotCalled::NoSuchMethod) => answer(404, "404 page not found"),
-        Err(NotCalled::BadMessage(why)) => answer(400, why),
+        Err(NotCalled::BadMessage(cause)) => answer(400, cause),
     }
 }

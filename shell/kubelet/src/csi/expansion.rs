@@ -45,14 +45,16 @@ impl VolumeMounter {
         let client = self.node.client.clone();
         let key = ObjectKey::new("", &*self.volume.spec_name);
         let volume = client.get(VOLUMES, &key).await.map_err(PluginError::api)?;
-        let word = |name: &str| volume["spec"]["claimRef"][name].as_str().unwrap_or_default();
-        let key = ObjectKey::new(word("namespace"), word("name"));
+        let claim_ref = |name: &str| volume["spec"]["claimRef"][name].as_str().unwrap_or_default();
+        let key = ObjectKey::new(claim_ref("namespace"), claim_ref("name"));
         let mut claim = client.get(CLAIMS, &key).await.map_err(PluginError::api)?;
-        let had = self.growth.size.unwrap_or(i64::MAX);
-        let Some(expansion) = Expansion::needed(&claim, &volume, had) else {
+
+        let known_size = self.growth.size.unwrap_or(i64::MAX);
+        let Some(expansion) = Expansion::needed(&claim, &volume, known_size) else {
             self.growth.size.get_or_insert(volume_size(&volume));
             return Ok(());
         };
+
         if self.volume.read_only {
             self.growth.is_over = true;
             self.record_events(
@@ -63,6 +65,7 @@ impl VolumeMounter {
             );
             return Ok(());
         }
+
         let patch = async |change: Value| {
             client
                 .patch(CLAIMS, &key, "status", PatchType::Merge, &change)
@@ -72,6 +75,7 @@ impl VolumeMounter {
         if expansion.is_awaited {
             claim = patch(Expansion::begun(&claim)).await?;
         }
+
         match self.call_expand(expansion.bytes).await {
             Ok(()) => {
                 self.growth.size = Some(expansion.bytes);
@@ -108,10 +112,10 @@ impl VolumeMounter {
     }
 
     /// Records the result as Events on the Pod and the claim.
-    fn record_events(&self, claim: &Value, reason: &str, how: &str, more: &str) {
+    fn record_events(&self, claim: &Value, reason: &str, outcome: &str, detail: &str) {
         let name = &self.volume.spec_name;
-        let text = format!("MountVolume.NodeExpandVolume {how} for volume {name:?} {more}");
-        let is_failure = how == "failed";
+        let text = format!("MountVolume.NodeExpandVolume {outcome} for volume {name:?} {detail}");
+        let is_failure = outcome == "failed";
         node_status::event(&self.node, &self.pod, is_failure, reason, &text);
         node_status::claim_event(&self.node, claim, is_failure, reason, &text);
     }

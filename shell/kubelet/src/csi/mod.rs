@@ -63,6 +63,7 @@ pub(crate) async fn serve(node: Arc<Node>) {
     let drivers = Plugins { csi: node.csi.drivers.clone(), dra: node.dra.drivers.clone() };
     let (send, announcements) = mpsc::channel(MAX_ANNOUNCEMENTS);
     let folder = node.config.pods_dir.join("plugins_registry");
+
     let watch = async {
         if let Err(error) = plugins::run(folder, drivers, send).await {
             warn!(%error, "CSI plugin registration stopped");

@@ -64,6 +64,7 @@ impl PodMounts {
         let wanted = volumes.len();
         let (sender, mounted) = watch::channel(Paths::new());
         let stop = watch::Sender::new(false);
+
         let mounters = volumes.into_iter().map(|volume| VolumeMounter {
             node: node.clone(),
             pod: pod.clone(),
@@ -75,8 +76,9 @@ impl PodMounts {
             tokens: BTreeMap::new(),
             growth: Growth::default(),
         });
-        let all = join_all(mounters.map(VolumeMounter::run));
-        let task = tokio::spawn(async move { drop(all.await) });
+
+        let running = join_all(mounters.map(VolumeMounter::run));
+        let task = tokio::spawn(async move { drop(running.await) });
         Self { mounted, wanted, stop, task }
     }
 
@@ -126,6 +128,7 @@ impl VolumeMounter {
                 Next::Again => self.mount().await,
                 Next::Done => Ok(Next::Done),
             };
+
             let wait = match mounted {
                 Ok(mounted) => {
                     (next, retry) = (mounted, FIRST_RETRY);
@@ -136,13 +139,14 @@ impl VolumeMounter {
                         Next::Done => return,
                     }
                 }
-                Err(why) => {
-                    node_status::event(&self.node, &self.pod, true, "FailedMount", &why.message);
+                Err(error) => {
+                    node_status::event(&self.node, &self.pod, true, "FailedMount", &error.message);
                     let wait = retry;
                     retry = (retry * 2).min(LAST_RETRY);
                     wait
                 }
             };
+
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = stopped(&self.stop) => return,
@@ -159,6 +163,7 @@ impl VolumeMounter {
 
     async fn mount(&mut self) -> Result<Next, PluginError> {
         let driver = self.driver().await.map_err(self.failed("SetUp"))?;
+
         let is_persistent = self.volume.mode == LifecycleMode::Persistent;
         let has_mutable_limit = driver.allocatable_update_period().is_some();
         let publish_context = match is_persistent && driver.requires_attach() {
@@ -176,9 +181,11 @@ impl VolumeMounter {
                 () = stopped(&self.stop) => return Ok(Next::Done),
             },
         };
+
         let began = std::time::Instant::now();
         let path = self.call_driver(&driver, publish_context).await;
         metrics::mounted(&format!("kubernetes.io/csi:{}", self.volume.driver), began, path.is_ok());
+
         let name = self.volume.name.clone();
         let path = path?.display().to_string();
         self.mounted.send_if_modified(|mounted| mounted.insert(name, path).is_none());
@@ -193,9 +200,10 @@ impl VolumeMounter {
             Err(error) if error.is(Reason::NotFound) => CsiDriver::default(),
             Err(error) => return Err(PluginError::api(error)),
         };
-        let refused = |why| {
+
+        let refused = |cause| {
             PluginError::spec(format!(
-                "kubernetes.io/csi: mounter.SetupAt failed to check volume lifecycle mode: {why}"
+                "kubernetes.io/csi: mounter.SetupAt failed to check volume lifecycle mode: {cause}"
             ))
         };
         driver.supports(&self.volume).map_err(refused)?;
@@ -223,6 +231,7 @@ impl VolumeMounter {
         let capabilities = client.node_get_capabilities().await.map_err(self.failed("SetUp"))?;
         self.growth.capabilities = capabilities;
         let tokens = self.tokens(driver).await.map_err(self.failed("SetUp"))?;
+
         let Self { node, pod, info, volume, .. } = &*self;
         let fs_group = fs_group(pod);
         let context = MountContext { volume, driver, capabilities, pod: info, fs_group };
@@ -234,6 +243,7 @@ impl VolumeMounter {
             stage: self.stage_request(context, &publish_context).await?,
             publish: self.publish_request(context, &tokens, publish_context).await?,
         };
+
         let path = node.csi.volumes.mount(client, &mount).await?;
         if let Some(group) = context.group_to_give() {
             self.apply_fs_group(path.clone(), group).await?;
@@ -251,6 +261,7 @@ impl VolumeMounter {
         if !is_persistent || !context.capabilities.stage_unstage_volume {
             return Ok(None);
         }
+
         let secret = self.volume.stage_secret.as_ref();
         let secrets = self.secrets("NodeStageSecretRef", secret).await;
         let secrets = secrets.map_err(self.failed("MountDevice"))?;
@@ -299,8 +310,8 @@ impl VolumeMounter {
         for wanted in driver.token_requests() {
             let seconds = wanted.expiration_seconds.unwrap_or(TOKEN_SECONDS);
             let need = Need::Token(wanted.audience.clone(), seconds);
-            let token = self.token(need).await.map_err(|why| {
-                why.prefixed(
+            let token = self.token(need).await.map_err(|error| {
+                error.prefixed(
                     "kubernetes.io/csi: mounter.SetUpAt failed to get service account token \
                      attributes: ",
                 )
@@ -312,14 +323,15 @@ impl VolumeMounter {
 
     async fn token(&mut self, need: Need) -> Result<Token, PluginError> {
         let is_fresh = |token: &&CachedToken| now() < token.renew_at(seed(&self.pod));
-        let known = self.tokens.get(&need).filter(is_fresh).cloned();
-        let token = match known {
-            Some(known) => known,
+        let cached = self.tokens.get(&need).filter(is_fresh).cloned();
+        let token = match cached {
+            Some(cached) => cached,
             None => {
                 let granted = request_token(&self.node, &self.pod, &need).await;
                 granted.map_err(PluginError::api)?
             }
         };
+
         let text = token.text.clone();
         let expires = stamp(token.expires);
         self.tokens.insert(need, token);

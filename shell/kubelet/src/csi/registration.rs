@@ -44,6 +44,7 @@ async fn own_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
         Err(error) if error.is(Reason::NotFound) => {}
         Err(error) => return Err(error),
     }
+
     node.client.create(CSI_NODES, "", &csi_node(&node.config.name, uid)).await
 }
 
@@ -87,12 +88,13 @@ async fn publish_with_retries(
             break;
         }
     }
+
     let published = published.map_err(|error| match error {
         PublishError::Api(error) => {
             PluginError::api(error).prefixed("error updating CSINode object: ")
         }
-        PublishError::Collision(why) => {
-            PluginError::response(why).prefixed("error updating Node object: ")
+        PublishError::Collision(message) => {
+            PluginError::response(message).prefixed("error updating Node object: ")
         }
     });
     published.inspect_err(|error| {
@@ -122,20 +124,23 @@ async fn publish_driver(
         patch["metadata"]["resourceVersion"] = live["metadata"]["resourceVersion"].clone();
         node.client.patch(NODES, &key, "", PatchType::Merge, &patch).await?;
     }
-    let known = own_csi_node(node, &live).await?;
+
+    let existing = own_csi_node(node, &live).await?;
     let changed = match info {
-        Some(info) => with_driver(&known, driver, info),
-        None => without_driver(&known, driver),
+        Some(info) => with_driver(&existing, driver, info),
+        None => without_driver(&existing, driver),
     };
     let capabilities = match info.map(|info| info.capabilities.as_ref()) {
         // Keep the earlier capabilities until the driver reports new ones.
         Some(None) => None,
-        own => with_capabilities(&known, driver, own.flatten()),
+        reported => with_capabilities(&existing, driver, reported.flatten()),
     };
     if changed.is_none() && capabilities.is_none() {
         return Ok(());
     }
-    let mut patch = json!({"metadata": {"resourceVersion": known["metadata"]["resourceVersion"]}});
+
+    let mut patch =
+        json!({"metadata": {"resourceVersion": existing["metadata"]["resourceVersion"]}});
     if let Some(changed) = changed {
         patch["spec"] = changed["spec"].clone();
     }

@@ -43,18 +43,21 @@ struct Container<'a> {
 pub(super) async fn of(subject: &Subject<'_>, unchecked: &mut Vec<String>) -> Vec<ContainerFacts> {
     let deadline = Instant::now() + FILES_TIMEOUT;
     let mut room = MAX_FILES;
-    let mut all = Vec::new();
+    let mut collected = Vec::new();
+
     for spec in containers(&subject.pod) {
         let Some(container) = Container::find(subject, spec).await else { continue };
-        if all.len() == MAX_CONTAINERS {
+        if collected.len() == MAX_CONTAINERS {
             unchecked.push(format!("containers: only the first {MAX_CONTAINERS} are reported"));
             break;
         }
+
         let mut facts = container.facts().await;
         let name = container.name;
         if container.image.is_none() {
             unchecked.push(format!("image entrypoint and arguments of {name}: {NOT_REPORTED}"));
         }
+
         let added = container.add_files(&mut facts, deadline, room).await;
         if is_suspect(&subject.pod, name) {
             checked(&format!("files of {name}"), added.map_err(str::to_owned), unchecked);
@@ -64,11 +67,12 @@ pub(super) async fn of(subject: &Subject<'_>, unchecked: &mut Vec<String>) -> Ve
         if facts.oom_kill.as_ref().is_some_and(|kill| kill.peak.is_none()) {
             unchecked.push(format!("memory at the OOM kill of {name}: it was not recorded"));
         }
+
         room -= facts.files.len();
         facts.groups.truncate(MAX_GROUPS);
-        all.push(facts);
+        collected.push(facts);
     }
-    all
+    collected
 }
 
 /// Examines the files of a Pod's failed containers, before its volumes are taken away.
@@ -80,6 +84,7 @@ pub(crate) async fn preserve_files(node: &Node, pod: &Pod, instances: &[Containe
     {
         return;
     }
+
     let Ok(subject) = Subject::new(node, pod).await else { return };
     let deadline = Instant::now() + FILES_TIMEOUT;
     let mut files = BTreeMap::new();
@@ -91,6 +96,7 @@ pub(crate) async fn preserve_files(node: &Node, pod: &Pod, instances: &[Containe
             files.insert(latest.id.clone(), findings.files);
         }
     }
+
     lock(&node.facts.preserved).insert(uid(pod).to_owned(), files);
 }
 
@@ -115,6 +121,7 @@ impl<'a> Container<'a> {
         let stats = self.stats().await;
         let identity = self.identity();
         let throttling = stats.as_ref().map(|it| it.throttling).filter(|_| self.has_cpu_limit());
+
         ContainerFacts {
             name: self.name.to_owned(),
             uid: identity.as_ref().map(|(uid, _)| *uid),
@@ -164,6 +171,7 @@ impl<'a> Container<'a> {
             limit: stats.memory_limit,
             ..OomRecord::default()
         });
+
         for instance in &self.instances {
             let details = self.subject.node.runtime.container_details(&instance.id).await;
             let limit = u64::try_from(instance.resources.memory_limit_in_bytes).ok();
@@ -191,20 +199,24 @@ impl<'a> Container<'a> {
         if let Some(user) = findings.user {
             (facts.uid, facts.groups) = (Some(user.uid), user.groups);
         }
+
         let is_complete = !findings.is_incomplete && findings.files.len() <= room;
         findings.files.truncate(room);
         facts.files = findings.files;
+
         if knarr_mount::has_one_user() {
             let inodes = facts.files.iter_mut().filter_map(|file| file.inode.as_mut());
             inodes.for_each(|inode| inode.uid = facts.uid.unwrap_or_default());
         }
-        let why = "some paths exceed a limit, or are in /proc, /sys, /dev or an unreadable volume";
-        if is_complete { Ok(()) } else { Err(why) }
+
+        let message =
+            "some paths exceed a limit, or are in /proc, /sys, /dev or an unreadable volume";
+        if is_complete { Ok(()) } else { Err(message) }
     }
 
     fn preserved(&self) -> Option<Vec<FileFacts>> {
-        let all = lock(&self.subject.node.facts.preserved);
-        all.get(self.subject.uid())?.get(&self.instances.first()?.id).cloned()
+        let preserved = lock(&self.subject.node.facts.preserved);
+        preserved.get(self.subject.uid())?.get(&self.instances.first()?.id).cloned()
     }
 
     /// Its process and file system as far as they can be read now.
@@ -215,6 +227,7 @@ impl<'a> Container<'a> {
                 .as_ref()
                 .map(|image| planned::layout(&self.subject.pod, self.spec, image));
         }
+
         let mut details = self.details.clone()?;
         if matches!(text(&self.subject.pod["status"]["phase"]), "Succeeded" | "Failed") {
             // The mount points of an ended Pod's volumes are empty or gone.
@@ -234,6 +247,7 @@ impl<'a> Container<'a> {
         let late = "a volume did not answer in time";
         let reader =
             self.subject.node.facts.reserve_reader(self.subject.namespace()).ok_or(late)?;
+
         let logs = self.instances.iter().take(2).rev().map(|it| it.log_path.clone()).collect();
         let spec = self.spec.clone();
         let identity = self.identity();

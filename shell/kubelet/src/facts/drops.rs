@@ -32,16 +32,19 @@ pub(super) async fn of(subject: &Subject<'_>) -> Result<Vec<DroppedConnection>, 
     if subject.has_host_network() {
         return Ok(Vec::new());
     }
-    let all = blocking(move || log.read()).await.map_err(|error| error.to_string())?;
-    let all = all.ok_or("the node's kernel cannot record them")?;
+
+    let records = blocking(move || log.read()).await.map_err(|error| error.to_string())?;
+    let records = records.ok_or("the node's kernel cannot record them")?;
+
     let (addresses, tenure) = tenure(subject);
     let time =
         |it: &Dropped| Timestamp::try_from(it.last_seen).map_or(0, |at| at.as_nanosecond() as i64);
-    let is_own = |it: &Dropped| addresses.contains(&it.pod) && tenure.contains(&time(it));
-    let own: Vec<Dropped> = all.into_iter().filter(is_own).take(MAX_RECORDS).collect();
-    let owners = owners(subject, &own).await.ok_or("failed to list the owners of addresses")?;
+    let is_of_pod = |it: &Dropped| addresses.contains(&it.pod) && tenure.contains(&time(it));
+    let of_pod: Vec<Dropped> = records.into_iter().filter(is_of_pod).take(MAX_RECORDS).collect();
+
+    let owners = owners(subject, &of_pod).await.ok_or("failed to list the owners of addresses")?;
     let mut connections = Vec::new();
-    for connection in own.iter().map(|dropped| disclosed(subject, &owners, dropped)) {
+    for connection in of_pod.iter().map(|dropped| disclosed(subject, &owners, dropped)) {
         if connections.len() < MAX_CONNECTIONS && !connections.contains(&connection) {
             connections.push(connection);
         }
@@ -87,6 +90,7 @@ async fn owners(subject: &Subject<'_>, dropped: &[Dropped]) -> Option<Owners> {
         let address = std::str::from_utf8(word).ok().and_then(|it| it.parse::<IpAddr>().ok());
         address.is_some_and(|address| peers.contains(&address))
     };
+
     let scopes = [pods, Scope::all(SERVICES), Scope::all(SLICES)];
     for scope in scopes.into_iter().filter(|_| !dropped.is_empty()) {
         let (send, mut changes) = mpsc::channel::<(Resource, Change)>(64);

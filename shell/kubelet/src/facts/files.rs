@@ -51,6 +51,7 @@ impl Examination {
         if container.mounts.len() > MAX_MOUNTS {
             return Findings { is_incomplete: true, ..Findings::default() };
         }
+
         let process = &container.process;
         let storage = HostStorage { container, deadline };
         let mounts: Vec<Mount> = container.mounts.iter().map(mount).collect();
@@ -66,6 +67,7 @@ impl Examination {
             architecture: crate::node_status::architecture(),
             handlers: &binfmt_handlers(),
         };
+
         let log: String = self.logs.iter().map(|path| log_tail(path)).collect();
         let mut files = Vec::new();
         let mut is_incomplete = false;
@@ -86,15 +88,17 @@ impl Examination {
             let bytes = root.resolve(path).ok().and_then(|file| root.head(&file, MAX_ACCOUNTS));
             String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
         };
+
         let (uid, groups) = self.identity.clone().or_else(|| {
             let [passwd, group] = ["/etc/passwd", "/etc/group"].map(accounts);
             let found = knarr_oci_core::user::resolve(&process.user, &passwd, &group).ok()?;
             Some((found.uid, found.groups))
         })?;
+
         let sets = process.capabilities;
-        let held = if uid == 0 { sets.permitted } else { sets.ambient };
+        let capabilities = if uid == 0 { sets.permitted } else { sets.ambient };
         // On a node with one user, the container's user owns every file.
-        let overrides_modes = held & CAP_DAC_OVERRIDE != 0 || knarr_mount::has_one_user();
+        let overrides_modes = capabilities & CAP_DAC_OVERRIDE != 0 || knarr_mount::has_one_user();
         Some(User { uid, groups, overrides_modes })
     }
 }

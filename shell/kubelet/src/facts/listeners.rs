@@ -31,6 +31,7 @@ pub(super) async fn of(subject: &Subject<'_>) -> Result<Vec<Listener>, String> {
     if is_external && subject.pod["spec"]["runtimeClassName"].is_string() {
         return Err("the Pod's runtime handler may have a network stack of its own".into());
     }
+
     let cgroups = node.cgroups.clone();
     let sockets = if subject.has_host_network() {
         let running =
@@ -45,6 +46,7 @@ pub(super) async fn of(subject: &Subject<'_>) -> Result<Vec<Listener>, String> {
         blocking(move || in_namespace(&path.or_else(of_pause).ok_or(ErrorKind::NotFound)?)).await
     };
     let sockets = sockets.map_err(|error| format!("failed to read the Pod's sockets: {error}"))?;
+
     let listeners = BTreeSet::from_iter(sockets.into_iter().map(|(_, listener)| listener));
     if listeners.len() > MAX_LISTENERS {
         return Err(format!("the Pod has more than {MAX_LISTENERS}"));
@@ -87,6 +89,7 @@ fn of_processes(containers: impl Iterator<Item = Vec<i32>>) -> io::Result<Socket
             }
         }
     }
+
     Ok(own_namespace()?.into_iter().filter(|(inode, _)| inodes.contains(inode)).collect())
 }
 
@@ -101,7 +104,7 @@ fn socket_inode(descriptor: &fs::DirEntry) -> io::Result<Option<u64>> {
 
 /// The listeners in the calling thread's network namespace.
 fn own_namespace() -> io::Result<Sockets> {
-    let mut all = Sockets::new();
+    let mut sockets = Sockets::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let [v4, v6] = protocol.tables().map(|name| table(protocol, name));
         let mut v6 = v6?;
@@ -112,9 +115,9 @@ fn own_namespace() -> io::Result<Sockets> {
                 listener.ipv6_only = inodes.contains(inode);
             }
         }
-        all.extend(v4?.into_iter().chain(v6));
+        sockets.extend(v4?.into_iter().chain(v6));
     }
-    Ok(all)
+    Ok(sockets)
 }
 
 fn table(protocol: Protocol, name: &str) -> io::Result<Sockets> {
@@ -124,6 +127,7 @@ fn table(protocol: Protocol, name: &str) -> io::Result<Sockets> {
         }
         file => file?,
     };
+
     let mut reader = BufReader::new(file).take(MAX_TABLE);
     let mut sockets = Sockets::new();
     for line in reader.by_ref().lines().skip(1) {
@@ -134,6 +138,7 @@ fn table(protocol: Protocol, name: &str) -> io::Result<Sockets> {
             None => {}
         }
     }
+
     if reader.limit() == 0 { Err(io::Error::other("there are too many")) } else { Ok(sockets) }
 }
 
@@ -143,6 +148,7 @@ fn ipv6_only(protocol: Protocol) -> io::Result<BTreeSet<u64>> {
     let family = Some(netlink::SOCK_DIAG);
     let socket = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, family)?;
     rustix::net::send(&socket, &sockets::diag_request(protocol), SendFlags::empty())?;
+
     let mut buffer = vec![0; 32 << 10];
     let mut inodes = BTreeSet::new();
     loop {
@@ -174,12 +180,14 @@ mod tests {
             rustix::net::listen(&socket, 1).unwrap();
             TcpListener::from(socket)
         });
-        let own = of_processes([vec![std::process::id().cast_signed()]].into_iter()).unwrap();
+
+        let sockets = of_processes([vec![std::process::id().cast_signed()]].into_iter()).unwrap();
         let find = |protocol: &str, address: io::Result<std::net::SocketAddr>| {
             let port = address.unwrap().port();
-            let found = own.iter().find(|(_, it)| it.protocol == protocol && it.port == port);
+            let found = sockets.iter().find(|(_, it)| it.protocol == protocol && it.port == port);
             found.map(|(_, it)| (it.address.as_str(), it.ipv6_only))
         };
+
         assert_eq!(find("TCP", tcp.local_addr()), Some(("127.0.0.1", false)));
         assert_eq!(find("UDP", udp.local_addr()), Some(("127.0.0.1", false)));
         assert_eq!(find("UDP", connected.local_addr()), None);

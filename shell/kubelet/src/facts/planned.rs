@@ -33,6 +33,7 @@ fn process(pod: &Value, spec: &Value, image: &ExecutionConfig) -> Process {
         cwd: format!("/{}", cwd.trim_start_matches('/')),
         ..Process::default()
     };
+
     let contexts = [&spec["securityContext"], &pod["spec"]["securityContext"]];
     let id = |key: &str| contexts.iter().find_map(|context| context[key].as_u64());
     let user = id("runAsUser").map_or(image.user.clone(), |uid| uid.to_string());
@@ -42,6 +43,7 @@ fn process(pod: &Value, spec: &Value, image: &ExecutionConfig) -> Process {
     };
     let groups = items(&contexts[1]["supplementalGroups"]).filter_map(Value::as_u64);
     process.user.additional_gids = groups.chain(id("fsGroup")).map(|gid| gid as u32).collect();
+
     // Root has it by default. If it is dropped, an error is missed rather than invented.
     process.capabilities.permitted = CAP_DAC_OVERRIDE;
     process
@@ -50,18 +52,18 @@ fn process(pod: &Value, spec: &Value, image: &ExecutionConfig) -> Process {
 /// The command line, up to the first reference to a variable.
 fn arguments(spec: &Value, image: &ExecutionConfig) -> Vec<String> {
     let words = |key| Vec::from_iter(items(&spec[key]).map(|word| text(word).to_owned()));
-    let all = match (words("command"), words("args")) {
+    let command_line = match (words("command"), words("args")) {
         (command, args) if !command.is_empty() => [command, args].concat(),
         (_, args) if !args.is_empty() => [image.entrypoint.clone(), args].concat(),
         _ => [image.entrypoint.clone(), image.cmd.clone()].concat(),
     };
-    all.into_iter().take_while(|word| !word.contains("$(")).collect()
+    command_line.into_iter().take_while(|word| !word.contains("$(")).collect()
 }
 
 /// The value of `PATH`; `None` if the spec computes it.
 fn search_path<'a>(spec: &'a Value, image: &'a ExecutionConfig) -> Option<&'a str> {
     match items(&spec["env"]).filter(|variable| variable["name"] == "PATH").last() {
-        Some(own) => own["value"].as_str().filter(|value| !value.contains("$(")),
+        Some(variable) => variable["value"].as_str().filter(|value| !value.contains("$(")),
         None => image.env.iter().find_map(|it| it.strip_prefix("PATH=")).or(Some(DEFAULT_PATH)),
     }
 }

@@ -32,6 +32,7 @@ pub(super) async fn redactor(subject: &Subject<'_>) -> Result<Redactor, String> 
     if secrets::has_lost_volume(&subject.pod, &current) {
         return Err("a mounted Secret does not exist, so its values cannot be redacted".into());
     }
+
     let mut earlier = Vec::new();
     for spec in containers(&subject.pod) {
         let Some(versions) = secrets::versions(spec, &current) else { continue };
@@ -41,6 +42,7 @@ pub(super) async fn redactor(subject: &Subject<'_>) -> Result<Redactor, String> 
             }
         }
     }
+
     Ok(Redactor::new(secrets::values(&current).chain(earlier)).ok_or(TOO_MANY)?)
 }
 
@@ -50,6 +52,7 @@ async fn read(subject: &Subject<'_>) -> Result<Secrets, String> {
     if names.len() > MAX_SECRETS {
         return Err(TOO_MANY.into());
     }
+
     for name in names {
         match subject.node.client.get(SECRETS, &ObjectKey::new(subject.namespace(), name)).await {
             Ok(secret) => drop(found.insert(name.to_owned(), secret)),

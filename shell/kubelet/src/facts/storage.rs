@@ -37,6 +37,7 @@ impl HostStorage<'_> {
         if Instant::now() > self.deadline {
             return Err(Unknown);
         }
+
         let ContainerDetails { layers, writable_layer, mounts, .. } = self.container;
         let top = match tree {
             Tree::Image => overlay(layers.iter(), ""),
@@ -47,9 +48,10 @@ impl HostStorage<'_> {
                 _ => return Err(Unknown),
             },
         };
-        let found = top.and_then(|top| path.iter().try_fold(top, |dirs, name| child(&dirs, name)));
-        let found = found.map_err(|_| Unknown)?;
-        if found.first().is_some_and(is_kernel_file) { Err(Unknown) } else { Ok(found) }
+
+        let stack = top.and_then(|top| path.iter().try_fold(top, |dirs, name| child(&dirs, name)));
+        let stack = stack.map_err(|_| Unknown)?;
+        if stack.first().is_some_and(is_kernel_file) { Err(Unknown) } else { Ok(stack) }
     }
 
     /// An ID as the container sees it. Layers and volumes are ID-mapped, and have that on disk.
@@ -66,6 +68,7 @@ impl Storage for HostStorage<'_> {
     fn entry(&self, tree: Tree, path: &[String]) -> Result<Option<Entry>, Unknown> {
         let Some(file) = self.open(tree, path)?.into_iter().next() else { return Ok(None) };
         let stat = rustix::fs::fstat(&file).map_err(|_| Unknown)?;
+
         let kind = match file_type(&stat) {
             FileType::Directory => FileKind::Directory,
             FileType::RegularFile => FileKind::Regular,
@@ -77,6 +80,7 @@ impl Storage for HostStorage<'_> {
             }
             _ => FileKind::Special,
         };
+
         let [uid, gid] = [stat.st_uid, stat.st_gid].map(|id| self.container_id(id));
         Ok(Some(Entry { kind, mode: stat.st_mode & 0o7777, uid, gid }))
     }
@@ -124,30 +128,33 @@ fn child(dirs: &[OwnedFd], name: &str) -> Result<Stack, Errno> {
     if name == ".." || name.contains('/') {
         return Err(Errno::XDEV);
     }
+
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut found = Stack::new();
+    let mut stack = Stack::new();
     for dir in dirs {
         let file = match rustix::fs::openat(dir, name, flags, Mode::empty()) {
             Err(Errno::NOENT | Errno::NAMETOOLONG) => continue,
             file => file?,
         };
+
         let stat = rustix::fs::fstat(&file)?;
         if file_type(&stat) != FileType::Directory {
             let is_whiteout = file_type(&stat) == FileType::CharacterDevice && stat.st_rdev == 0;
-            found.extend((found.is_empty() && !is_whiteout).then_some(file));
+            stack.extend((stack.is_empty() && !is_whiteout).then_some(file));
             break;
         }
+
         // The contents of a renamed directory are at another path in the lower layers.
         if overlay_attribute(&file, "redirect").is_some() {
             return Err(Errno::XDEV);
         }
         let is_opaque = overlay_attribute(&file, "opaque") == Some(b'y');
-        found.push(file);
+        stack.push(file);
         if is_opaque {
             break;
         }
     }
-    Ok(found)
+    Ok(stack)
 }
 
 /// The first byte of one of overlayfs's extended attributes, if the file has it.

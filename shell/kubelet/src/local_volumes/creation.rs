@@ -72,10 +72,12 @@ impl Jobs {
         if is_busy && request.source.is_some() && !jobs.contains_key(&name) {
             return Creation::Pending;
         }
+
         let job = jobs.entry(name.clone()).or_insert_with(|| Job::start(dirs.clone(), request));
         job.requested = Instant::now();
         let state = job.state.clone();
         drop(jobs);
+
         let Ok(result) = timeout(WAIT, result(state.clone())).await else {
             return Creation::Pending;
         };
@@ -84,6 +86,7 @@ impl Jobs {
         if !jobs.get(&name).is_some_and(|job| job.state.same_channel(&state)) {
             return Creation::Pending;
         }
+
         if let Creation::Ready(_) = result {
             let name = name.clone();
             if let Err(error) = blocking(move || dirs.commit(&name)).await {
@@ -97,7 +100,8 @@ impl Jobs {
     /// Removes a volume. Copies to and from it are cancelled first, so none lacks a part.
     pub(super) async fn remove(&self, dirs: VolumeDirs, name: String) -> std::io::Result<()> {
         let mut jobs = self.0.lock().await;
-        cancel(&mut jobs, |own, job| *own == name || job.source.as_ref() == Some(&name)).await;
+        cancel(&mut jobs, |target, job| *target == name || job.source.as_ref() == Some(&name))
+            .await;
         blocking(move || dirs.remove(&name)).await
     }
 
@@ -160,12 +164,14 @@ mod tests {
         let dirs = VolumeDirs(root.path().to_owned());
         let jobs = Jobs::default();
         while jobs.create(dirs.clone(), request("pvc-a")).await == Creation::Pending {}
+
         // The second job for the complete volume stands for a repeated request that was dropped.
         for name in ["pvc-a", "pvc-b"] {
             let job = Job::start(dirs.clone(), request(name));
             assert!(matches!(result(job.state.clone()).await, Creation::Ready(_)));
             jobs.0.lock().await.insert(name.into(), job);
         }
+
         let requested = jobs.0.lock().await["pvc-b"].requested;
         jobs.remove_abandoned(dirs.clone(), requested).await;
         assert_eq!(dirs.names().count(), 2);

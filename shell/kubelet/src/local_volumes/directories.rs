@@ -89,13 +89,15 @@ impl VolumeDirs {
             Ok(false) => {}
             Err(error) => return Creation::Failed(format!("failed to find the volume: {error}")),
         }
+
         if let Err(error) = fs::create_dir_all(&self.0).and_then(|()| self.remove(name)) {
             return Creation::Failed(format!("failed to remove an earlier attempt: {error}"));
         }
         let parent = request.node_path.as_ref().map_or(&*self.0, Path::new);
-        if let Err(why) = self.check_disk(parent, request.size) {
-            return Creation::Unavailable(why);
+        if let Err(message) = self.check_disk(parent, request.size) {
+            return Creation::Unavailable(message);
         }
+
         let Err(error) = self.fill(parent, request, cancel) else { return ready() };
         // If this fails too, the next attempt or the claim's deletion repeats it.
         self.remove(name).ok();
@@ -108,12 +110,14 @@ impl VolumeDirs {
         if path.symlink_metadata().is_ok() {
             return Err(io::Error::other(format!("{path:?} exists already: move it away")));
         }
+
         self.mark_incomplete(name)?;
         if fs::canonicalize(parent)? != fs::canonicalize(&self.0)? {
             symlink(&path, self.0.join(name))?;
         }
         DirBuilder::new().mode(0o700).create(&path)?;
         quota::limit(&path, request.size)?;
+
         let source = match &request.source {
             Some(source) if source.is_unused && !self.has_entry(&source.name)? => None,
             source => source.as_ref(),
@@ -123,6 +127,7 @@ impl VolumeDirs {
                 .map_err(|error| io::Error::other(format!("failed to copy {source:?}: {error}")))?,
             None => fs::set_permissions(&path, Permissions::from_mode(0o777))?,
         }
+
         [&*path, parent, &*self.0].into_iter().try_for_each(sync)
     }
 
@@ -138,18 +143,21 @@ impl VolumeDirs {
             format!("failed to open {parent:?}: {error}; mount its disk, or create the directory")
         };
         let real = fs::canonicalize(parent.join(".")).map_err(unusable)?;
+
         let table = fs::read_to_string("/etc/fstab")
             .or_else(|error| absent(error).map(|()| String::new()))
             .map_err(|error| format!("failed to read /etc/fstab: {error}"))?;
         if let Some(point) = unmounted_above(&real, &table) {
             return Err(format!("{point:?} is listed in /etc/fstab but not mounted: mount it"));
         }
-        let there: Vec<PathBuf> = self.names().map(|name| self.path(&name)).collect();
-        let there: Vec<_> = there.iter().filter(|path| path.parent() == Some(parent)).collect();
-        if !there.is_empty() && !there.iter().any(|path| path.exists()) {
+
+        let volumes: Vec<PathBuf> = self.names().map(|name| self.path(&name)).collect();
+        let volumes: Vec<_> = volumes.iter().filter(|path| path.parent() == Some(parent)).collect();
+        if !volumes.is_empty() && !volumes.iter().any(|path| path.exists()) {
             let remedy = format!("mount its disk, or remove their links in {:?}", self.0);
             return Err(format!("all volumes in {parent:?} are missing: {remedy}"));
         }
+
         let disk = statvfs(&real).map_err(|error| unusable(error.into()))?;
         match disk.f_bavail.saturating_mul(disk.f_frsize) {
             free if free < size => Err(format!("{parent:?} has only {free} of {size} bytes free")),
@@ -164,13 +172,14 @@ impl VolumeDirs {
         if path != entry {
             // An interrupted removal has left the marker, so other missing data is on its disk.
             if !path.ends_with(name) || !path.exists() && !self.marker(name).exists() {
-                let why = format!("{path:?} is missing or not the volume's own directory");
+                let cause = format!("{path:?} is missing or not the volume's own directory");
                 return Err(io::Error::other(format!(
-                    "{why}: mount its disk, or remove {entry:?}"
+                    "{cause}: mount its disk, or remove {entry:?}"
                 )));
             }
             self.mark_incomplete(name)?;
         }
+
         quota::lift(&path).or_else(absent)?;
         remove_dir_all(&path)?;
         [entry, self.marker(name)].iter().try_for_each(|it| fs::remove_file(it).or_else(absent))

@@ -34,6 +34,7 @@ async fn send(log: Answer, encoding: Encoding, mut socket: Socket) {
         Encoding::Binary => Message::Binary(data),
         Encoding::Base64 => Message::Text(Utf8Bytes::from(BASE64_STANDARD.encode(data))),
     };
+
     // Clients wait for a first message.
     let mut next = Some(Bytes::new());
     let mut log = log.into_body();
@@ -46,5 +47,6 @@ async fn send(log: Answer, encoding: Encoding, mut socket: Socket) {
             _ => None,
         };
     }
+
     close(socket).await;
 }

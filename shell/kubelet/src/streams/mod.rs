@@ -40,10 +40,12 @@ pub(crate) async fn remote_command(
         Ok(None) => return answer(500, format!("container not found ({container:?})")),
         Err(error) => return answer(500, error.to_string()),
     };
+
     let tty = query.flag("tty");
     let stdin = query.flag("input");
     let stdout = query.flag("output");
     let stderr = query.flag("error") && !tty;
+
     let url = if verb == "exec" {
         let cmd = query.all("command").map(str::to_owned).collect();
         let exec = ExecRequest { container_id, cmd, tty, stdin, stdout, stderr };
@@ -63,15 +65,16 @@ pub(crate) async fn port_forward(
 ) -> Answer {
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let port = query.all("port").flat_map(|list| list.split(',')).flat_map(str::parse).collect();
+
     let sandboxes = match sandboxes(node, pod).await {
         Ok(sandboxes) => sandboxes,
         Err(error) => return answer(500, error.to_string()),
     };
-    let Some(sandbox) = sandboxes.into_iter().find(|own| own.state == PodSandboxState::Ready)
-    else {
+    let Some(sandbox) = sandboxes.into_iter().find(|it| it.state == PodSandboxState::Ready) else {
         let full_name = format!("{}_{}", pod.name, pod.namespace);
         return answer(500, format!("pod not found ({full_name:?})"));
     };
+
     let forward = PortForwardRequest { pod_sandbox_id: sandbox.id, port };
     proxy_stream(node.runtime.port_forward(&forward).await, request).await
 }
@@ -90,10 +93,10 @@ async fn proxy_stream(
 async fn sandboxes(node: &Node, pod: PodName<'_>) -> Result<Vec<PodSandbox>, CriError> {
     let uid = pod.uid.map(|uid| node.own_uid(uid));
     let mut list = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
-    list.retain(|own| {
-        own.metadata.namespace == pod.namespace
-            && own.metadata.name == pod.name
-            && uid.as_ref().is_none_or(|uid| own.metadata.uid == *uid)
+    list.retain(|sandbox| {
+        sandbox.metadata.namespace == pod.namespace
+            && sandbox.metadata.name == pod.name
+            && uid.as_ref().is_none_or(|uid| sandbox.metadata.uid == *uid)
     });
     Ok(list)
 }

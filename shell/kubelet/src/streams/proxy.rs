@@ -24,20 +24,23 @@ pub(super) async fn proxy_stream(
     let authority = url.authority().ok_or("a URL without a host")?.as_str();
     let client = hyper::upgrade::on(&mut request);
     let is_websocket = knarr_wsstream::is_wanted(request.headers());
+
     let path = url.path_and_query().map_or("/", |path| path.as_str());
-    let mut asked = http::Request::builder().method(request.method()).uri(path);
-    asked.headers_mut().ok_or("no request")?.clone_from(request.headers());
-    let mut asked = asked.body(Empty::<Bytes>::new())?;
-    asked.headers_mut().insert(HOST, authority.parse()?);
+    let mut upstream_request = http::Request::builder().method(request.method()).uri(path);
+    upstream_request.headers_mut().ok_or("no request")?.clone_from(request.headers());
+    let mut upstream_request = upstream_request.body(Empty::<Bytes>::new())?;
+    upstream_request.headers_mut().insert(HOST, authority.parse()?);
+
     let stream = TcpStream::connect(authority).await?;
     stream.set_nodelay(true)?;
     knarr_http_client::enable_keepalive(&stream)?;
-    let mut answer = knarr_http_client::send_once(stream, asked).await?;
-    if answer.status() == http::StatusCode::SWITCHING_PROTOCOLS {
-        tokio::spawn(join(client, hyper::upgrade::on(&mut answer), is_websocket));
-        return Ok(answer.map(|_| Empty::new().boxed_unsync()));
+    let mut response = knarr_http_client::send_once(stream, upstream_request).await?;
+
+    if response.status() == http::StatusCode::SWITCHING_PROTOCOLS {
+        tokio::spawn(join(client, hyper::upgrade::on(&mut response), is_websocket));
+        return Ok(response.map(|_| Empty::new().boxed_unsync()));
     }
-    let (parts, body) = answer.into_parts();
+    let (parts, body) = response.into_parts();
     let text = body.collect().await?.to_bytes();
     Ok(http::Response::from_parts(parts, http_body_util::Full::new(text).boxed_unsync()))
 }
@@ -61,6 +64,7 @@ async fn copy_both(
 ) {
     let (mut from_client, mut to_client) = split(client);
     let (mut from_server, mut to_server) = split(server);
+
     let upwards = async {
         if copy(&mut from_client, &mut to_server).await.is_err() {
             // A command may exit without reading its input. Discard further input until the client
@@ -75,6 +79,7 @@ async fn copy_both(
         copy(&mut from_server, &mut to_client).await?;
         to_client.shutdown().await
     };
+
     tokio::select! {
         () = upwards => {}
         Err(error) = downwards => debug!(%error, "streaming session was interrupted"),

@@ -35,10 +35,12 @@ impl Failures {
         result: Result<(), StepError>,
     ) {
         let Err(error) = result else { return drop(self.0.remove(name)) };
+
         let reason = error.reason.as_str();
         let detail = error.loggable();
         warn!(pod = %key(pod), container = name, reason, detail, "error syncing pod");
         error.event(name).iter().for_each(|event| node_status::pod_event(node, pod, event));
+
         let earlier = self.0.get(name).filter(|failure| failure.reason == error.reason);
         let times = earlier.map_or(0, |failure| failure.times) + 1;
         let StepError { reason, message } = error;

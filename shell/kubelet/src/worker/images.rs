@@ -35,6 +35,7 @@ impl PodImages {
     ) -> BTreeMap<String, ImageState> {
         let mut states = BTreeMap::new();
         self.usable.clear();
+
         let of_containers = containers(pod).map(|c| c.image.clone().unwrap_or_default());
         for image in of_containers.chain(image_volumes(pod).map(|(_, image)| image.to_owned())) {
             let state = match find_image(node, pod, &image).await {
@@ -67,10 +68,11 @@ async fn find_image(
     pod: &Pod,
     image: &str,
 ) -> Result<Option<Image>, (&'static str, String)> {
-    Reference::parse(image).map_err(|why| {
-        let text = format!("Failed to apply default image tag {image:?}: {why}");
+    Reference::parse(image).map_err(|error| {
+        let text = format!("Failed to apply default image tag {image:?}: {error}");
         ("InvalidImageName", text)
     })?;
+
     let found = node.images.image_status(&ImageSpec::from(image)).await;
     let found = found.map_err(|error| {
         ("ImageInspectError", format!("Failed to inspect image {image:?}: {error}"))

@@ -38,12 +38,14 @@ impl Observer {
     pub(super) async fn observe(&mut self, node: &Node, pod: &Pod) -> Result<Observed, CriError> {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         let status = PodStatus::of(&*node.runtime, &uid).await?;
+
         if !has_ended(pod) {
             self.disk_usage.measure_if_due(node, pod, &status.containers).await;
         }
         if self.recursive_read_only.is_none() && RecursiveReadOnly::is_requested(pod) {
             self.recursive_read_only = recursive_read_only(node, pod).await;
         }
+
         let node_addresses: Vec<String> = node.config.addresses().collect();
         let addresses = match config::host_network(pod) {
             true => node_addresses.clone(),
@@ -51,6 +53,7 @@ impl Observer {
         };
         let containers = self.with_termination_messages(status.containers).await;
         let api_uid = node.api_uid(pod).unwrap_or_default();
+
         Ok(Observed {
             runtime_name: node.runtime_version.runtime_name.clone(),
             endpoint_state: self.endpoints.borrow_and_update().state(&api_uid),
@@ -72,6 +75,7 @@ impl Observer {
     ) -> Vec<ContainerStatus> {
         let ended = |run: &ContainerStatus| run.state == ContainerState::Exited;
         self.termination_messages.retain(|id, _| runs.iter().any(|run| run.id == *id));
+
         for run in runs.iter_mut().filter(|run| ended(run)) {
             if !self.termination_messages.contains_key(&run.id) {
                 let exited = run.clone();

@@ -50,15 +50,17 @@ impl StatusReporter {
         decision: &mut Decision,
     ) {
         self.is_pending = false;
-        let gone = decision.actions.contains(&Action::Forget);
+        let is_removed = decision.actions.contains(&Action::Forget);
         let metadata = networks::metadata(pod, node.api_uid(pod), &observed.sandboxes);
         let patch = json!({"metadata": metadata, "status": status_patch(&decision.status)});
+
         if decision.holds_status
             || patch == self.reported && has_conditions(pod, &decision.status)
-            || gone && !self.needs_final_status(pod, observed)
+            || is_removed && !self.needs_final_status(pod, observed)
         {
             return;
         }
+
         let key = key(pod);
         let sent = node.client.patch(PODS, &key, "status", PatchType::Strategic, &patch).await;
         match sent {
@@ -75,7 +77,7 @@ impl StatusReporter {
             Err(error) => {
                 debug!(pod = %key, %error, "failed to update the Pod status");
                 self.is_pending = true;
-                if gone && is_transient(&error) && !is_static(pod) {
+                if is_removed && is_transient(&error) && !is_static(pod) {
                     decision.actions.retain(|action| matches!(action, Action::StopSandbox { .. }));
                 }
             }
@@ -86,7 +88,11 @@ impl StatusReporter {
     /// the containers are removed.
     fn needs_final_status(&self, pod: &Pod, observed: &Observed) -> bool {
         if self.reported.is_null() {
-            return pod.metadata.finalizers.as_ref().is_some_and(|all| !all.is_empty());
+            return pod
+                .metadata
+                .finalizers
+                .as_ref()
+                .is_some_and(|finalizers| !finalizers.is_empty());
         }
         !is_terminal(&self.reported["status"]) || !observed.containers.is_empty()
     }

@@ -23,14 +23,17 @@ pub(super) async fn update_resources(
         let updated = runtime.update_pod_sandbox_resources(id, &resources).await;
         return updated.or_fail(ResizeError);
     }
+
     let run = observed.containers.iter().find(|run| run.id == id);
     if let Some(run) = run.filter(|run| resize::lowers_memory(run, resources)) {
         let stats = runtime.container_stats(id).await.or_fail(ResizeError)?;
         let limit = resources.memory_limit_in_bytes;
         let usage = stats.memory.usage_bytes;
-        let refused = resize::below_usage(run, limit, usage);
-        refused.map_or(Ok(()), |why| Err(ResizeError.because(why)))?;
+        if let Some(message) = resize::below_usage(run, limit, usage) {
+            return Err(ResizeError.because(message));
+        }
     }
+
     let mut resources = resources.clone();
     let container = run.and_then(|run| containers(pod).find(|it| it.name == run.metadata.name));
     if let Some(container) = container
@@ -39,6 +42,7 @@ pub(super) async fn update_resources(
         // Setting only a memory limit would reset the container's swap limit.
         resources.unified = unified_settings(node, pod, &container);
     }
+
     let updated = runtime.update_container_resources(id, &resources).await;
     updated.or_fail(ResizeError)
 }

@@ -70,9 +70,11 @@ pub(super) async fn wait_for_policies(
     if config::host_network(pod) {
         return Ok(());
     }
+
     let addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
     let (ready, is_ready) = oneshot::channel();
     let new = NewPod { pod: Arc::new(pod.clone()), addresses, ready };
+
     let unknown = "network policies are not in force yet; see `knarr why node/NAME`";
     events.send(SandboxEvent::Started(new)).await.map_err(|_| unknown)?;
     let in_force = tokio::time::timeout(POLICY_TIMEOUT, is_ready).await;
@@ -92,6 +94,7 @@ pub(super) fn sandbox_config(
     if let Some(limit) = node.config.pod_pids_limit {
         wanted.linux.resources.get_or_insert_default().pids_limit = limit.into();
     }
+
     config::check_runtime(pod, &node.runtime_version.runtime_name)?;
     if !config::host_network(pod) {
         wanted.hostname = dns_config::kernel_hostname(pod, &node.config.cluster_dns)?;

@@ -113,6 +113,7 @@ impl StartContext<'_> {
             plugins_dir: &node.config.pods_dir.join("device-plugins").display().to_string(),
             has_claims: !volumes.cdi_devices(container).is_empty(),
         };
+
         request.apply(devices).iter().for_each(|event| node_status::pod_event(node, pod, event));
     }
 
@@ -123,9 +124,10 @@ impl StartContext<'_> {
         if files.is_empty() {
             return EnvFiles::new();
         }
+
         let read = move |(volume, path): (String, String)| {
             let text = match volumes.get(&volume) {
-                Some(at) => beneath::read(Path::new(at), &path, MAX_ENV_FILE),
+                Some(volume_dir) => beneath::read(Path::new(volume_dir), &path, MAX_ENV_FILE),
                 None => Err(std::io::ErrorKind::NotFound.into()),
             };
             ((volume, path), text.map_err(|error| error.to_string().into()))
@@ -143,8 +145,10 @@ impl StartContext<'_> {
         let Self { node, pod, volumes, .. } = *self;
         let envs = env::environment(pod, container, volumes.sources(), downward);
         etc_files::ensure(node, pod, &downward.addresses).or_fail(CreateContainerConfigError)?;
+
         let mut shared = files::shared(&node.paths(pod));
         shared.extend(options.files);
+
         let options = RunContainerOptions {
             envs: envs.or_fail(CreateContainerConfigError)?,
             volumes: volumes.paths(),

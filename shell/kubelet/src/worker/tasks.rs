@@ -77,6 +77,7 @@ impl ContainerTasks {
         let ContainerLifecycle { node, pod, addresses, .. } = lifecycle;
         let check = probes::check(&pod, &target.name, target.kind, &addresses);
         let sender = self.sender.clone();
+
         let task = async move {
             let began = Instant::now();
             let outcome = match check {
@@ -90,21 +91,24 @@ impl ContainerTasks {
                     }
                     outcome
                 }
-                Err(why) => Outcome::Error(why.message),
+                Err(error) => Outcome::Error(error.message),
             };
             sender.send(TaskResult::Probed(target, outcome, began.elapsed())).await.ok();
         };
+
         self.tasks.spawn(task.in_current_span());
     }
 
     pub(super) fn stop(&mut self, lifecycle: ContainerLifecycle, mut stop: Stop) {
-        let by = now().saturating_add(SignedDuration::try_from(stop.grace).unwrap_or_default());
-        let earlier = self.stopping.insert(stop.id.clone(), by.unwrap_or(Timestamp::MAX));
+        let deadline =
+            now().saturating_add(SignedDuration::try_from(stop.grace).unwrap_or_default());
+        let earlier = self.stopping.insert(stop.id.clone(), deadline.unwrap_or(Timestamp::MAX));
         if self.starting.contains(&stop.name) {
             self.halt.send_replace(true);
         }
         // The hook runs once, even if a shorter grace period causes another stop.
         stop.hook = earlier.is_none().then_some(Hook::PreStop);
+
         let sender = self.sender.clone();
         let task = async move {
             let id = stop.id.clone();
@@ -121,6 +125,7 @@ impl ContainerTasks {
         }
         self.starting.extend(starts.iter().map(|start| start.name.clone()));
         self.halt.send_replace(false);
+
         let sender = self.sender.clone();
         let mut halt = self.halt.subscribe();
         let task = async move {
