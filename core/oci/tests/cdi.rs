@@ -16,6 +16,7 @@ fn with(devices: &[&str], folders: &[&[Value]]) -> Result<ContainerSpec, String>
         folders.iter().map(|files| files.iter().map(read).collect()).collect();
     let devices: Vec<String> = devices.iter().map(|&name| name.to_owned()).collect();
     let edits = edits(&devices, &folders)?;
+
     let config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
     let request = ContainerRequest {
         id: "c",
@@ -29,6 +30,7 @@ fn with(devices: &[&str], folders: &[&[Value]]) -> Result<ContainerSpec, String>
         profile: "",
         users: None,
     };
+
     let mut spec = container_spec(&request).unwrap();
     edits.apply(&mut spec);
     Ok(spec)
@@ -51,16 +53,20 @@ fn cdi_edits_add_env_devices_mounts_groups_and_hooks() {
             "timeout": 5}]
     });
     let spec = with(&["vendor.com/gpu=one", "vendor.com/gpu=two"], &[&[file(edits)]]).unwrap();
-    let all = spec.process.env.iter().filter(|one| one.starts_with("ALL="));
-    assert_eq!(all.count(), 1, "what belongs to all devices of a file comes once");
+
+    let shared = spec.process.env.iter().filter(|one| one.starts_with("ALL="));
+    assert_eq!(shared.count(), 1, "what belongs to all devices of a file comes once");
     let paths = spec.process.env.iter().filter(|one| one.starts_with("PATH="));
     assert_eq!(paths.collect::<Vec<_>>(), ["PATH=/gpu"]);
     assert!(spec.process.env.contains(&"ONE=a=b".to_owned()));
+
     let node = spec.devices.iter().find(|node| node.path == "/dev/gpu").unwrap();
     assert_eq!((&*node.host_path, &*node.access), ("/dev/gpu7", "rw"));
+
     let mount = spec.mounts.last().unwrap();
     assert_eq!(mount.target, "/gpu");
     assert!(matches!(&mount.kind, MountKind::Bind { source, .. } if source == "/lib/gpu"));
+
     assert_eq!(spec.process.user.additional_gids, [44]);
     let Hook { path, args, env, timeout } = &spec.hooks[0];
     assert_eq!((&**path, args.len(), env.len(), *timeout), ("/bin/x", 2, 0, Some(5)));
@@ -79,6 +85,7 @@ fn unsupported_or_unresolvable_cdi_devices_are_rejected() {
     let one = "vendor.com/gpu=one";
     let refused = |edits: Value| with(&[one], &[&[file(edits)]]).unwrap_err();
     let hook = |name: &str, path: &str| json!({"hooks": [{"hookName": name, "path": path}]});
+
     let why = "needs a hook \"prestart\", and only createContainer is supported";
     assert_eq!(refused(hook("prestart", "/bin/x")), format!("CDI device {one} {why}"));
     assert!(refused(hook("createContainer", "x")).contains("not an absolute path"));
@@ -87,6 +94,7 @@ fn unsupported_or_unresolvable_cdi_devices_are_rejected() {
         refused(json!({"mounts": [{"hostPath": "/a", "containerPath": "/b", "type": "nfs"}]}))
             .contains("not supported")
     );
+
     let plain = file(json!({}));
     let other = "vendor.com/gpu=three";
     assert_eq!(

@@ -68,6 +68,7 @@ fn www_authenticate_challenges_are_parsed() {
         service: service.to_owned(),
         scope: scope.to_owned(),
     };
+
     for (header, wanted) in [
         (r#"Basic realm="x""#, vec![Challenge::Basic]),
         ("basic", vec![Challenge::Basic]),

@@ -12,19 +12,20 @@ use proptest::prelude::*;
 fn run(program: &[Instruction], nr: u32, arch: u32, args: [u64; 6]) -> u32 {
     let mut words = vec![nr, arch, 0, 0];
     words.extend(args.iter().flat_map(|arg| [*arg as u32, (*arg >> 32) as u32]));
-    let mut at = 0;
-    let mut a = 0u32;
+
+    let mut pc = 0;
+    let mut accumulator = 0u32;
     loop {
-        let Instruction { code, jt, jf, k } = program[at];
-        at += 1;
+        let Instruction { code, jt, jf, k } = program[pc];
+        pc += 1;
         let branch = |holds: bool| usize::from(if holds { jt } else { jf });
         match code {
-            0x20 => a = words[k as usize / 4],
-            0x54 => a &= k,
-            0x05 => at += k as usize,
-            0x15 => at += branch(a == k),
-            0x25 => at += branch(a > k),
-            0x35 => at += branch(a >= k),
+            0x20 => accumulator = words[k as usize / 4],
+            0x54 => accumulator &= k,
+            0x05 => pc += k as usize,
+            0x15 => pc += branch(accumulator == k),
+            0x25 => pc += branch(accumulator > k),
+            0x35 => pc += branch(accumulator >= k),
             0x06 => return k,
             other => panic!("unknown code {other:#x}"),
         }
@@ -52,6 +53,7 @@ fn default_seccomp_profile_allows_and_denies_expected_syscalls() {
     let plain = default_for(&[]);
     let admin = default_for(&["SYS_ADMIN"]);
     let none = [0; 6];
+
     for (nr, expected, why) in [
         (0, ALLOW, "read"),
         (59, ALLOW, "execve"),
@@ -71,14 +73,18 @@ fn default_seccomp_profile_allows_and_denies_expected_syscalls() {
     }
     assert_eq!(run(&admin, 165, X86_64, none), ALLOW);
     assert_eq!(run(&admin, 435, X86_64, none), ALLOW);
+
     let clone = |flags| run(&plain, 56, X86_64, [flags, 0, 0, 0, 0, 0]);
     assert_eq!((clone(0x0120_0011), clone(0x1000_0000)), (ALLOW, EPERM), "clone and CLONE_NEWUSER");
+
     let socket = |family| run(&plain, 41, X86_64, [family, 0, 0, 0, 0, 0]);
     assert_eq!([2, 37, 39, 41, 44].map(socket), [ALLOW; 5], "AF_INET and others");
     assert_eq!([38, 40].map(socket), [EPERM; 2], "AF_ALG and AF_VSOCK");
     assert_eq!([1 << 32 | 38, 1 << 32 | 40].map(socket), [EPERM; 2], "the same for the kernel");
+
     let personality = |value| run(&plain, 135, X86_64, [value, 0, 0, 0, 0, 0]);
     assert_eq!((personality(8), personality(9)), (ALLOW, EPERM));
+
     assert_eq!(run(&plain, 3, X86, none), ALLOW, "read of a 32-bit program");
     assert_eq!(run(&plain, 21, X86, none), EPERM, "mount of a 32-bit program");
     assert_eq!(run(&plain, 0, 0x1234, none), EPERM, "another machine's call");
@@ -175,6 +181,7 @@ proptest! {
 fn filtered(security: SecurityProfile, privileged: bool) -> Option<[u32; 2]> {
     const READ_ONLY: &str = r#"{"defaultAction": "SCMP_ACT_ERRNO",
         "syscalls": [{"names": ["read"], "action": "SCMP_ACT_ALLOW"}]}"#;
+
     let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
     config.linux.security_context.seccomp = security;
     config.linux.security_context.privileged = privileged;
@@ -190,6 +197,7 @@ fn filtered(security: SecurityProfile, privileged: bool) -> Option<[u32; 2]> {
         profile: READ_ONLY,
         users: None,
     };
+
     let program = container_spec(&request).unwrap().process.seccomp?.compile(Arch::X86_64);
     Some([0, 1].map(|call| run(&program, call, X86_64, [0; 6])))
 }

@@ -48,18 +48,20 @@ fn image_references_are_parsed_and_normalized() {
     ];
     let with_digest =
         [format!("nginx@{digest}"), format!("r.io:1/n:t@{digest}"), "n@md5:00".into()];
-    let all = texts.iter().map(|text| (*text).to_string()).chain(with_digest);
+
+    let cases = texts.iter().map(|text| (*text).to_string()).chain(with_digest);
     let shown = |text: String| match Reference::parse(&text) {
         Ok(reference) => format!("{text:?} = {reference}\n"),
         Err(error) => format!("{text:?} ! {error}\n"),
     };
-    golden("references.txt", &all.map(shown).collect::<String>());
+    golden("references.txt", &cases.map(shown).collect::<String>());
 }
 
 #[test]
 fn users_and_groups_are_resolved_from_passwd_and_group() {
     let passwd = "root:x:0:0::/root:\nweb:x:33:34::/srv:\nbroken\n9:x:12:12::/nine:\n";
     let group = "root:x:0:\nweb:x:34:\nextra:x:77:web,root\n";
+
     let mut out = String::new();
     for policy in [SupplementalGroupsPolicy::Merge, SupplementalGroupsPolicy::Strict] {
         for name in
@@ -83,6 +85,7 @@ fn output_is_split_into_full_and_partial_cri_log_lines() {
     stream.feed(b"\n", "T", &mut out);
     stream.feed("y".repeat(MAX_LINE + 1).as_bytes(), "T", &mut out);
     stream.finish("T", &mut out);
+
     let text = String::from_utf8(out).unwrap();
     let short = text.replace(&"x".repeat(MAX_LINE), "X*").replace(&"y".repeat(MAX_LINE), "Y*");
     let expected =
@@ -130,12 +133,13 @@ fn resource_limits_map_to_cgroup_v1_and_v2_files() {
         pids_limit: -1,
         ..Default::default()
     };
+
     let mut out = String::new();
     for limits in [&limits, &open, &Default::default()] {
-        for (version, rows) in [(1, cgroup::v1(limits)), (2, cgroup::v2(limits))] {
-            for row in rows {
-                let mark = if row.optional { "?" } else { "" };
-                out += &format!("v{version} {}{mark} = {}\n", row.file, row.value);
+        for (version, settings) in [(1, cgroup::v1(limits)), (2, cgroup::v2(limits))] {
+            for setting in settings {
+                let mark = if setting.optional { "?" } else { "" };
+                out += &format!("v{version} {}{mark} = {}\n", setting.file, setting.value);
             }
         }
         out += "--\n";

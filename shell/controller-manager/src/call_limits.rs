@@ -18,13 +18,13 @@ impl Callees {
     /// Waits for a permit to call the method at `path`.
     pub(crate) async fn acquire_permit(&self, path: &str) -> Option<OwnedSemaphorePermit> {
         let callee = path.rsplit_once('/').map_or(path, |(callee, _)| callee);
-        let turns = {
-            let mut all = lock(&self.0);
-            all.retain(|_, turns| Arc::strong_count(turns) > 1);
+        let semaphore = {
+            let mut by_callee = lock(&self.0);
+            by_callee.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
             let new = || Arc::new(Semaphore::new(MAX_CALLS));
-            all.entry(callee.to_owned()).or_insert_with(new).clone()
+            by_callee.entry(callee.to_owned()).or_insert_with(new).clone()
         };
-        turns.acquire_owned().await.ok()
+        semaphore.acquire_owned().await.ok()
     }
 }
 

@@ -48,6 +48,7 @@ async fn run(client: Client, apis: watch::Sender<Apis>) {
                 },
                 () = tokio::time::sleep(PERIOD) => {}
             }
+
             while changes.try_recv().is_ok() {}
             let known = apis.borrow().clone();
             match discover(&client, &known).await {
@@ -57,6 +58,7 @@ async fn run(client: Client, apis: watch::Sender<Apis>) {
             }
         }
     };
+
     tokio::join!(reflect(client.clone(), Scope::all(API_SERVICES), <_>::default(), send), follow);
 }
 

@@ -18,6 +18,7 @@ use crate::call_limits::Callees;
 use knarr_informer::Recorder;
 
 /// Executes the plans of one controller.
+#[derive(Clone)]
 pub(crate) struct PlanExecutor {
     pub(crate) client: Client,
     /// The informers' client.
@@ -51,6 +52,7 @@ impl PlanExecutor {
             };
             execution.handle(answers);
         }
+
         let Finished { job, outcome, events } = execution.finish();
         for event in events {
             let source = EventSource { component: self.event_source, host: String::new() };
@@ -61,13 +63,14 @@ impl PlanExecutor {
 
     async fn answer(&self, ask: &Ask) -> Result<Value, ClientError> {
         if let Some(request) = ask.request() {
-            let _turn = match ask {
+            let _permit = match ask {
                 Ask::Post { path, .. } => self.callees.acquire_permit(path).await,
                 _ => None,
             };
             let is_watched = matches!(ask, Ask::Watched { .. });
             let client = if is_watched { &self.watcher } else { &self.client };
             let answer = client.request(&request).await;
+
             if let Err(error) = &answer {
                 let is_routine = ask.expects_errors()
                     || error.is(Reason::NotFound)
@@ -81,10 +84,13 @@ impl PlanExecutor {
             }
             return answer;
         }
+
         match ask {
             Ask::Certificate { request_pem, usage, seconds } => {
                 let signed = self.sign(request_pem, *usage, *seconds);
-                signed.map(Value::from).map_err(|why| ClientError::Refused(Status::internal(why)))
+                signed
+                    .map(Value::from)
+                    .map_err(|cause| ClientError::Refused(Status::internal(cause)))
             }
             other => unreachable!("the API server knows {other:?}"),
         }

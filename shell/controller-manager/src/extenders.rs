@@ -52,11 +52,12 @@ impl Extenders {
             object.map(|object| ((kind, key), object)).map_err(|error| error.to_string())
         }));
         let objects: BTreeMap<_, _> = objects.await.into_iter().collect::<Result<_, _>>()?;
+
         let body =
             call.body(&|kind, key| objects.get(&(kind, key.clone())).cloned().unwrap_or_default());
         let url = format!("{}/{}", connection.url, call.verb);
         match tokio::time::timeout(connection.timeout, post(connection, &url, &body)).await {
-            Ok(answer) => answer.map_err(|why| format!("Post {url:?}: {why}")),
+            Ok(answer) => answer.map_err(|cause| format!("Post {url:?}: {cause}")),
             Err(_) => Err(format!("Post {url:?}: context deadline exceeded")),
         }
     }
@@ -82,9 +83,11 @@ fn connect(extender: &Extender) -> Result<Connection, Failure> {
         "" => Trust::System,
         ca => Trust::Bundle(ca),
     };
+
     let client = Signed { certificate: pem(cert_file, cert_data)?, key: pem(key_file, key_data)? };
     let client = Some(client).filter(|client| !client.certificate.is_empty());
     let config = knarr_pki::client_config(trust, client.as_ref())?;
+
     let server_name = Some(tls.server_name).filter(|name| !name.is_empty());
     let server_name = server_name.map(ServerName::try_from).transpose()?;
     Ok(Connection {

@@ -105,6 +105,7 @@ pub async fn lead<F: Future<Output = ()>>(
 ) {
     let Some(lease) = lease else { return work(drain).await };
     let mut observed: Option<(String, Instant)> = None;
+
     while !*drain.borrow() {
         match acquire(&client, &lease, &mut observed).await {
             Ok(true) => {
@@ -126,6 +127,7 @@ pub async fn lead<F: Future<Output = ()>>(
                 warn!(lease = lease.key.name, %error, "failed to acquire the leader lease")
             }
         }
+
         tokio::select! {
             () = tokio::time::sleep(lease.timing.retry_period) => {}
             () = drained(&mut drain) => return,
@@ -143,6 +145,7 @@ async fn renew_loop(client: Client, lease: Lease) {
         if blocked_at.is_some() && blocked_at == (lease.blocked_at)() {
             write_at = Instant::now();
         }
+
         let left = lease.timing.renew_deadline.saturating_sub(renewed.elapsed());
         let renew = async {
             let is_fresh = lease.peers == Peers::None && Instant::now() < write_at;
@@ -153,6 +156,7 @@ async fn renew_loop(client: Client, lease: Lease) {
                 .await
                 .inspect(|_| write_at = Instant::now() + LONE_RENEWAL)
         };
+
         match tokio::time::timeout(left, renew).await {
             Ok(Ok(true)) => renewed = Instant::now(),
             Ok(Ok(false)) => {
@@ -198,15 +202,16 @@ async fn acquire(
         }
         Err(error) => return Err(error),
     };
-    let word = |pointer: &str| live.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-    let holder = word("/spec/holderIdentity");
-    let own = holder == lease.holder;
-    if !own && !holder.is_empty() {
-        let renewed = word("/spec/renewTime").to_owned();
+
+    let field = |pointer: &str| live.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    let holder = field("/spec/holderIdentity");
+    let is_holder = holder == lease.holder;
+    if !is_holder && !holder.is_empty() {
+        let renewed = field("/spec/renewTime").to_owned();
         // The holder's lease duration may be longer than this candidate's.
         let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
         let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
-        let revision = word("/metadata/resourceVersion").parse().unwrap_or(u64::MAX);
+        let revision = field("/metadata/resourceVersion").parse().unwrap_or(u64::MAX);
         match observed {
             _ if lease.is_abandoned(holder, duration, revision) => {}
             Some((seen, since)) if *seen == renewed => {
@@ -220,10 +225,11 @@ async fn acquire(
             }
         }
     }
-    let changes = live.pointer("/spec/leaseTransitions").and_then(Value::as_i64).unwrap_or(0);
-    let since = if own { word("/spec/acquireTime") } else { &stamp };
+
+    let transitions = live.pointer("/spec/leaseTransitions").and_then(Value::as_i64).unwrap_or(0);
+    let since = if is_holder { field("/spec/acquireTime") } else { &stamp };
     let mut object = live.clone();
-    object["spec"] = spec(lease, since, &stamp, changes + i64::from(!own));
+    object["spec"] = spec(lease, since, &stamp, transitions + i64::from(!is_holder));
     won(client.update(LEASES, key, "", &object).await)
 }
 

@@ -78,49 +78,39 @@ const GUARD: Guard =
     |function| std::panic::catch_unwind(std::panic::AssertUnwindSafe(function)).is_ok();
 
 /// Runs the controllers until `drain` is signalled. Writes in flight are completed.
-pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
-    let mut engine = Engine::new(ring.controllers, ring.config)
+pub async fn run(manager: ControllerManager, mut drain: watch::Receiver<bool>) {
+    let mut engine = Engine::new(manager.controllers, manager.config)
         .with_guard(GUARD)
         .with_observer(debug_log::observer())
         .with_resync();
+
     let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
     let mut apis = watch::channel(Vec::new()).1;
     let mut discovery = JoinSet::new();
     if engine.watches_every_kind() {
-        apis = discovery::start(&ring.watcher, &mut discovery).await;
+        apis = discovery::start(&manager.watcher, &mut discovery).await;
         engine.discover(&apis.borrow());
     }
-    let mut reflectors = Reflectors { client: ring.watcher, send, all: BTreeMap::new() };
+
+    let mut reflectors = Reflectors { client: manager.watcher, send, all: BTreeMap::new() };
     reflectors.follow(&engine);
-    let users: Vec<Client> =
-        engine.controllers().iter().map(|row| (ring.client_of)(row.user)).collect();
+
     let (recorder, recording) = Recorder::start();
-    let callees = Callees::default();
+    let executors =
+        plan_executors(&engine, &*manager.client_of, &reflectors.client, manager.signer, recorder);
+
     let mut jobs: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
     // Jobs that call something other than the API server. Each callee has its own limit.
     let mut calls: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
-    let mut timers: Vec<_> = users.iter().map(|_| QueueTimer::default()).collect();
+    let mut timers: Vec<_> = executors.iter().map(|_| QueueTimer::default()).collect();
+
     loop {
         let woke = Instant::now();
-        while jobs.len() < MAX_JOBS
-            && let Some(job) = engine.poll(now(), seed())
-        {
-            let executor = PlanExecutor {
-                client: users[job.controller].clone(),
-                watcher: reflectors.client.clone(),
-                signer: ring.signer.clone(),
-                controller: engine.controllers()[job.controller].name,
-                event_source: engine.controllers()[job.controller].event_source(),
-                recorder: recorder.clone(),
-                callees: callees.clone(),
-            };
-            let set = if job.plan.waits_for_others() { &mut calls } else { &mut jobs };
-            let span = debug_log::reconcile_span(executor.controller, &job.key);
-            set.spawn(executor.execute(job).instrument(span));
-        }
+        start_jobs(&mut engine, &executors, &mut jobs, &mut calls);
         let queues = engine.queue_stats();
         timers.iter_mut().zip(&queues).for_each(|(timer, queue)| timer.update(queue, woke));
-        ring.gauges.set(Some(Figures::Controllers(queues)));
+        manager.gauges.set(Some(Figures::Controllers(queues)));
+
         let deadline = engine.deadline();
         tokio::select! {
             Some((resource, change)) = items.recv() => {
@@ -146,12 +136,51 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
             () = drained(&mut drain) => break,
         }
     }
+
     // The next leader repeats unfinished calls.
     calls.shutdown().await;
     while jobs.join_next().await.is_some() {}
-    ring.gauges.set(None);
-    drop(recorder);
+    manager.gauges.set(None);
+    drop(executors);
     recording.finish().await;
+}
+
+/// One executor for each controller, in the engine's order. They keep `recorder` alive.
+fn plan_executors(
+    engine: &Engine,
+    client_of: &(dyn Fn(&str) -> Client + Send),
+    watcher: &Client,
+    signer: Option<Arc<Signer>>,
+    recorder: Recorder,
+) -> Vec<PlanExecutor> {
+    let callees = Callees::default();
+    let executors = engine.controllers().iter().map(move |controller| PlanExecutor {
+        client: client_of(controller.user),
+        watcher: watcher.clone(),
+        signer: signer.clone(),
+        controller: controller.name,
+        event_source: controller.event_source(),
+        recorder: recorder.clone(),
+        callees: callees.clone(),
+    });
+    executors.collect()
+}
+
+/// Starts the plans that are ready, until `jobs` is full.
+fn start_jobs(
+    engine: &mut Engine,
+    executors: &[PlanExecutor],
+    jobs: &mut JoinSet<(WorkItem, Outcome)>,
+    calls: &mut JoinSet<(WorkItem, Outcome)>,
+) {
+    while jobs.len() < MAX_JOBS
+        && let Some(job) = engine.poll(now(), seed())
+    {
+        let executor = executors[job.controller].clone();
+        let set = if job.plan.waits_for_others() { &mut *calls } else { &mut *jobs };
+        let span = debug_log::reconcile_span(executor.controller, &job.key);
+        set.spawn(executor.execute(job).instrument(span));
+    }
 }
 
 /// Handles a watch item and those that are ready after it. Returns whether a CRD was among them.

@@ -41,6 +41,7 @@ impl Gauges {
         let figures = self.get();
         let mut page = Page::default();
         page.sample(leader::leader_election_master_status, &[lease], u8::from(figures.is_some()));
+
         let recorded = match figures {
             Some(Figures::Controllers(queues)) => {
                 for queue in queues {
@@ -58,6 +59,7 @@ impl Gauges {
             }
             None => &[],
         };
+
         component_page(page.into_text(), recorded)
     }
 }
@@ -80,6 +82,7 @@ impl QueueTimer {
             self.added = stats.added;
             self.batches.push_back((stats.added, woke));
         }
+
         while let Some((end, since)) = self.batches.front().filter(|_| self.taken < stats.taken) {
             let waited = since.elapsed().as_secs_f64();
             observe(controllers::workqueue_queue_duration_seconds, &name, waited);
@@ -99,8 +102,8 @@ pub(crate) fn declare_attempts() {
 }
 
 /// Records the intervals that have just ended.
-pub(crate) fn record_intervals(of: &mut Scheduler) {
-    for (interval, began) in of.take_intervals() {
+pub(crate) fn record_intervals(source: &mut Scheduler) {
+    for (interval, began) in source.take_intervals() {
         let seconds = now().duration_since(began).as_secs_f64().max(0.0);
         match interval {
             Interval::Algorithm => {

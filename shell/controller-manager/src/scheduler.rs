@@ -60,6 +60,7 @@ pub async fn run_scheduler(
     let (recorder, recording) = Recorder::start();
     let extenders = Extenders::new(&configuration.extenders);
     declare_attempts();
+
     while !*drain.borrow() {
         let (send, items) = mpsc::channel(MAX_ITEMS);
         let mut helpers = JoinSet::new();
@@ -69,6 +70,7 @@ pub async fn run_scheduler(
             let scope = Scope::all(kind.resource());
             helpers.spawn(reflect(client, scope, Arc::<Restart>::default(), send));
         }
+
         let recorder = recorder.clone();
         let pump = Pump {
             client: client.clone(),
@@ -79,10 +81,12 @@ pub async fn run_scheduler(
         let scheduler = Scheduler::new(configuration.clone(), seed());
         let figures = gauges.clone();
         let stop = drain.clone();
+
         // Dropping `helpers` closes `items`, which ends the thread even if this future is dropped.
         let thread = move || Handle::current().block_on(pump.run(scheduler, items, &figures, stop));
         let ended = tokio::task::spawn_blocking(thread).await;
         gauges.set(None);
+
         if let Err(panic) = ended {
             error!(%panic, "the scheduler panicked; restarting it");
             tokio::select! {
@@ -91,6 +95,7 @@ pub async fn run_scheduler(
             }
         }
     }
+
     drop(recorder);
     recording.finish().await;
 }
@@ -117,8 +122,10 @@ impl Pump {
                 record_intervals(&mut scheduler);
                 self.execute(action);
             }
+
             record_intervals(&mut scheduler);
             gauges.set(Some(Figures::Scheduler(scheduler.pending(), scheduler.attempts())));
+
             let deadline = scheduler.deadline();
             tokio::select! {
                 () = drained(&mut drain) => return,
@@ -200,17 +207,17 @@ async fn bind(client: Client, pod: PodRef, binding: Value) -> Answer {
 
 /// Binds a Pod's volume claims and allocates its resource claims.
 async fn pre_bind(client: Client, pod: PodRef, requests: Vec<PreBindRequest>) -> Answer {
-    for (at, request) in requests.iter().enumerate() {
+    for (index, request) in requests.iter().enumerate() {
         let PreBindRequest { verb, kind, key, subresource, body } = request;
         let resource = kind.resource();
-        let form = PatchType::Strategic;
+        let patch_type = PatchType::Strategic;
         let answer = match verb {
             Verb::Create => client.create(resource, &key.namespace, body).await,
             Verb::Delete => client.delete(resource, key, body).await,
-            Verb::Patch => client.patch(resource, key, subresource, form, body).await,
+            Verb::Patch => client.patch(resource, key, subresource, patch_type, body).await,
         };
         if let Err(error) = answer {
-            return Answer::PreBind(pod, Err((requests[at..].to_vec(), error)));
+            return Answer::PreBind(pod, Err((requests[index..].to_vec(), error)));
         }
     }
     Answer::PreBind(pod, Ok(()))
@@ -255,13 +262,13 @@ fn take_answer(scheduler: &mut Scheduler, answer: Answer) {
     match answer {
         Answer::Binding(pod, outcome) => scheduler.handle_binding(&pod, outcome, now()),
         Answer::PreBind(_, Ok(())) => {}
-        Answer::PreBind(pod, Err((left, error))) => {
+        Answer::PreBind(pod, Err((remaining, error))) => {
             if error.is(Reason::Conflict) {
                 debug!(pod = %pod.key, %error, "binding a Pod's claims conflicted with a change");
             } else {
                 warn!(pod = %pod.key, %error, "failed to bind a Pod's claims");
             }
-            scheduler.handle_pre_bind_failed(&pod, &left, &error, now());
+            scheduler.handle_pre_bind_failed(&pod, &remaining, &error, now());
         }
         Answer::Extender(call, answer) => {
             if let Err(why) = &answer {

@@ -71,10 +71,12 @@ async fn request(admin: &Api, node: &str, user: String) -> Result<Signed, StartE
             "usages": ["digital signature", "client auth"],
         },
     });
+
     let created = admin.json(&Request::create(CSRS, "", &csr)).await;
     let csr =
         created.map_err(|error| StartError::Api("create its certificate request", error.into()))?;
     let name = ObjectKey::new("", csr["metadata"]["name"].as_str().unwrap_or_default());
+
     let certificate = wait_for_certificate(admin, &name, csr).await?;
     // The CSR cleaner removes what is left.
     admin.send_once(&Request::delete(CSRS, &name, &json!({}))).await.ok();
@@ -97,6 +99,7 @@ async fn wait_for_certificate(
             let message = refusal["message"].as_str().unwrap_or("denied");
             return Err(StartError::NotSigned(message.to_owned()));
         }
+
         if condition(&csr, "Approved").is_none() {
             approve(admin, name, csr).await?;
         }
@@ -105,8 +108,9 @@ async fn wait_for_certificate(
         csr =
             read.map_err(|error| StartError::Api("read its certificate request", error.into()))?;
     }
-    let why = "timed out; if the cluster has no signer, set --cluster-signing-cert-file";
-    Err(StartError::NotSigned(why.to_owned()))
+
+    let message = "timed out; if the cluster has no signer, set --cluster-signing-cert-file";
+    Err(StartError::NotSigned(message.to_owned()))
 }
 
 fn condition<'a>(csr: &'a Value, kind: &str) -> Option<&'a Value> {

@@ -29,6 +29,7 @@ pub(crate) async fn run(node: Arc<Node>) {
     let mut renewed = Instant::now();
     // The offset spreads the nodes' status updates over the period.
     let mut beat = node.index;
+
     loop {
         let sync = tokio::select! {
             _ = ticks.tick() => {
@@ -46,6 +47,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             }
             () = node.kubelet.status_changed.notified() => StatusSync::Always,
         };
+
         if let Err(error) = Box::pin(sync_status(&node, sync)).await {
             node.api.stats.fail("update a Node's status", &error);
         }

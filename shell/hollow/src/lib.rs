@@ -133,7 +133,7 @@ impl fmt::Display for StartError {
         match self {
             Self::Pki(error) => write!(f, "failed to create its certificate: {error}"),
             Self::Api(operation, error) => write!(f, "failed to {operation}: {error}"),
-            Self::NotSigned(why) => write!(f, "its certificate request was not signed: {why}"),
+            Self::NotSigned(cause) => write!(f, "its certificate request was not signed: {cause}"),
             Self::NameTaken => {
                 f.write_str("a Node of that name exists and is not hollow; set --name-prefix")
             }
@@ -174,6 +174,7 @@ pub async fn run(
     let admin = Client::connect(&config.kubeconfig).map_err(HollowError::Pki)?;
     let admin = Api { client: admin, stats: stats.clone() };
     let signer = Signer::new(config.ca.as_ref(), admin.clone()).map_err(HollowError::Pki)?;
+
     let started = Instant::now();
     let correlator = Default::default();
     let fleet = Arc::new(Fleet {
@@ -184,11 +185,13 @@ pub async fn run(
         endpoints: watch::Sender::default(),
         correlator,
     });
+
     let nodes = async {
         admin.ping().await.map_err(|error| HollowError::Connect(error.into()))?;
         run_nodes(&fleet).await
     };
     tokio::pin!(nodes);
+
     let mut ticks = tokio::time::interval(fleet.config.report_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -214,6 +217,7 @@ async fn run_nodes(fleet: &Arc<Fleet>) -> Result<Infallible, HollowError> {
         for index in indexes.by_ref().take(room) {
             starting.spawn(start_node(fleet.clone(), index));
         }
+
         let Some(started) = starting.join_next().await else { break };
         let node = started.expect("starting a node does not panic")?;
         if fleet.config.mode == Mode::Full {
@@ -224,6 +228,7 @@ async fn run_nodes(fleet: &Arc<Fleet>) -> Result<Infallible, HollowError> {
         running.spawn(pods::run(node));
         fleet.stats.nodes.increment();
     }
+
     info!(nodes = fleet.config.nodes, "all hollow nodes are registered");
     std::future::pending().await
 }

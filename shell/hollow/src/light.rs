@@ -45,6 +45,7 @@ fn status(node: &Node, pod: &PodSummary, ip: IpAddr) -> Value {
             "ready": true, "started": true, "restartCount": 0,
             "state": {"running": {"startedAt": now}}})
     };
+
     json!({
         "phase": "Running", "startTime": now,
         "conditions": CONDITIONS.map(condition),

@@ -50,6 +50,7 @@ impl Node {
         let client = Client::connect(&kubeconfig).map_err(StartError::Pki)?.named("kubelet");
         let client = if config.mode == Mode::Full { client.multiplexed() } else { client };
         let api = Api { client, stats: fleet.stats.clone() };
+
         let ip = addresses::node_ip(config.node_ip_range, index).expect("the range was checked");
         let object = register(&api, name, &node_object(fleet, index, name)).await?;
         let pod_cidr = match config.pod_ip_range {
@@ -58,6 +59,7 @@ impl Node {
             }
             None => wait_for_pod_cidr(&api, name, &object).await?,
         };
+
         let node = Self {
             fleet: fleet.clone(),
             index,
@@ -67,10 +69,12 @@ impl Node {
             api,
             kubelet: Kubelet::default(),
         };
+
         let updated = node.update_status(&object).await;
         updated.map_err(|error| StartError::Api("update its status", error.into()))?;
         let created = heartbeat::create_lease(&node).await;
         created.map_err(|error| StartError::Api("create its Lease", error.into()))?;
+
         if node.is_full() {
             let created = node.create_csi_node(&object).await;
             created.map_err(|error| StartError::Api("create its CSINode", error.into()))?;
@@ -121,6 +125,7 @@ impl Node {
         let resources = json!({"cpu": CPUS.to_string(), "memory": memory,
             "ephemeral-storage": "500Gi", "pods": config.max_pods.to_string()});
         let id = format!("{:032x}", self.index);
+
         json!({
             "capacity": resources, "allocatable": resources,
             "conditions": conditions(live),
@@ -160,6 +165,7 @@ fn node_object(fleet: &Fleet, index: u32, name: &str) -> Value {
         "topology.kubernetes.io/region": "hollow",
         "topology.kubernetes.io/zone": zone,
     });
+
     let taint = json!({"key": HOLLOW, "value": "true", "effect": "NoSchedule"});
     let spec = if fleet.config.is_tainted { json!({"taints": [taint]}) } else { json!({}) };
     json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels},

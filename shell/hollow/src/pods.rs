@@ -127,6 +127,7 @@ pub(crate) async fn run(node: Arc<Node>) {
     let mut watcher = Watcher::new(&node, Scope::with_field(PODS, "spec.nodeName", &node.name));
     let pool = IpPool::new(node.pod_cidr);
     let mut pods = Pods { node: node.clone(), by_uid: BTreeMap::new(), pool };
+
     // No address is assigned during a list: a later Pod of the list may have it.
     let mut listing: Option<Vec<Bytes>> = None;
     loop {
@@ -172,10 +173,11 @@ impl Pods {
     }
 
     async fn update(&mut self, pod: &PodSummary, json: &[u8]) {
-        let known = self.by_uid.get(&pod.metadata.uid).and_then(|entry| entry.ip);
-        let ip = known.or_else(|| self.allocate(pod));
+        let assigned = self.by_uid.get(&pod.metadata.uid).and_then(|entry| entry.ip);
+        let ip = assigned.or_else(|| self.allocate(pod));
         let entry = self.by_uid.entry(pod.metadata.uid.clone()).or_default();
         entry.ip = ip;
+
         entry.running = pod.is_ready().then(|| self.node.api.stats.pods_running.track());
         let was_pending = std::mem::replace(&mut entry.is_pending, pod.status.phase == "Pending");
         if was_pending
@@ -184,10 +186,12 @@ impl Pods {
         {
             self.node.api.stats.pod_start.record_between(created, now());
         }
+
         if ip.is_none() && pod.is_active() {
             let error = format!("no free address in {}", self.node.pod_cidr);
             return self.node.api.stats.fail(&format!("start Pod {}", pod.key()), &error);
         }
+
         match &entry.worker {
             Some(worker) => worker.update(json),
             None if self.node.is_full() => {

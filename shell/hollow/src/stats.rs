@@ -221,8 +221,10 @@ impl Stats {
             let mut changes = lock(&self.slice_changes);
             (changes.take_complete().collect(), changes.oldest())
         };
+
         let since_sent = delivered.iter().filter_map(|it| Some(micros_between(it.sent?, it.last)));
         let since_first = delivered.iter().map(|it| micros_between(it.first, it.last));
+
         Report {
             seconds: elapsed.as_secs(),
             nodes: self.nodes.get(),

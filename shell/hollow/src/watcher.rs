@@ -80,6 +80,7 @@ impl Watcher {
                     None => continue,
                 }
             };
+
             match stream.next().await.inspect(|item| self.known.observe(item)) {
                 Ok(StreamItem::Event { event, object, revision }) => {
                     self.cursor.handle(WatchItem::Object(Change::Put(Bytes::new(), revision)));
@@ -115,6 +116,7 @@ impl Watcher {
             Some(backoff) => backoff.sleep().await,
             None => self.backoff = Some(BACKOFF),
         }
+
         let (mut query, restarted) = self.cursor.begin(0);
         if !self.scope.selector.is_empty() {
             query = format!("{query}&{}", self.scope.selector);
@@ -122,9 +124,11 @@ impl Watcher {
         if self.volume_namespace.is_some() {
             query += &self.known.begin();
         }
+
         let namespace = self.volume_namespace.as_deref().unwrap_or(self.scope.namespace);
         let opened = self.node.api.client.watch(self.scope.resource, namespace, &query).await;
         self.stream = Some(opened.inspect_err(|error| self.handle_refusal(error))?);
+
         let stats = &self.node.api.stats;
         (self.backoff, self.state) = (Some(BACKOFF), Some(stats.watches.track()));
         if std::mem::replace(&mut self.was_opened, true) {
@@ -152,6 +156,7 @@ impl Watcher {
             }
             _ => {}
         }
+
         if !(code == 404 && self.scope.is_custom) {
             self.fail(error);
         }

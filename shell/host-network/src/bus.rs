@@ -54,6 +54,7 @@ async fn follow_until_closed(config: &HostNetworkConfig) -> zbus::Result<()> {
     let host = HostNetwork::current();
     // Signals use their own connection: unread ones would block the replies to calls.
     let listener = connect().await?;
+
     let signal = || MatchRule::builder().msg_type(Type::Signal);
     let mut rules = Vec::new();
     for service in MANAGERS.iter().map(|manager| manager.service).chain([firewalld::SERVICE]) {
@@ -62,17 +63,20 @@ async fn follow_until_closed(config: &HostNetworkConfig) -> zbus::Result<()> {
     for (interface, member) in firewalld::SIGNALS {
         rules.push(signal().interface(interface).member(member).build()?);
     }
+
     let mut streams = Vec::new();
     for rule in rules {
         streams.push(MessageStream::for_match_rule(rule, &listener, None).await?);
     }
     let mut signals = select_all(streams);
+
     let mut reported = Vec::new();
     loop {
         let failures = configure(&bus, config).await;
         for failure in failures.iter().filter(|failure| !reported.contains(*failure)) {
             host.warn("HostNetworkSetupFailed", format!("{failure}; will retry"));
         }
+
         let period = if failures.is_empty() { host.resync_period() } else { RECONNECT };
         reported = failures;
         if let Ok(signal) = tokio::time::timeout(period, signals.next()).await {

@@ -54,6 +54,7 @@ pub async fn run(
             FirewallMode::Ignore => std::future::pending().await,
         }
     };
+
     let ended: Result<Infallible, NetError> = tokio::select! {
         ended = Network::open()?.reconcile_links() => ended,
         ended = firewall => ended,

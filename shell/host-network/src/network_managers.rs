@@ -60,9 +60,10 @@ impl Manager {
         let name = self.name;
         let path = self.path(instance);
         let text = format!("# Written by knarr.\n{}", self.text.replace("INSTANCE", instance));
-        if fs::read_to_string(&path).is_ok_and(|found| found == text) {
+        if fs::read_to_string(&path).is_ok_and(|existing| existing == text) {
             return Ok(());
         }
+
         write_readable(&path, &text)
             .map_err(|error| format!("failed to write {}: {error}", path.display()))?;
         let object = self.reload.0;
@@ -71,11 +72,13 @@ impl Manager {
             Some(flags) => bus.call_method(Some(owner), object, interface, "Reload", &flags).await,
             None => bus.call_method(Some(owner), object, interface, "Reload", &()).await,
         };
+
         if let Err(error) = reloaded {
             // Remove the file, so that the next attempt reloads again.
             self.remove_file(instance)?;
             return Err(format!("failed to make {name} read {}: {error}", path.display()));
         }
+
         info!(file = %path.display(), "configured {name} to ignore Pod interfaces (kn{instance}*)");
         Ok(())
     }

@@ -33,6 +33,7 @@ async fn record(
 ) -> Infallible {
     let (recorder, _task) = Recorder::start();
     let source = EventSource { component: "host-network", host: node.to_owned() };
+
     loop {
         match notices.recv().await {
             Ok(Notice { reason, message }) => {
@@ -54,8 +55,10 @@ pub(crate) async fn sync_condition(client: &Client, node: &str) -> Infallible {
     let mut tables = HostNetwork::current().policy_tables();
     loop {
         let PolicyTables { failures, bridge_failure, written } = tables.borrow_and_update().clone();
-        let describe = |(table, why)| format!("failed to write nftables table inet {table}: {why}");
+        let describe =
+            |(table, cause)| format!("failed to write nftables table inet {table}: {cause}");
         let messages: Vec<String> = failures.iter().map(describe).chain(bridge_failure).collect();
+
         // Keep the previous process's condition until this one has a result.
         if (written || !messages.is_empty())
             && let Err(error) = set_condition(client, node, &messages.join("; ")).await
@@ -75,6 +78,7 @@ async fn set_condition(client: &Client, node: &str, failure: &str) -> Result<(),
     let live = client.get(NodeTable::NODES, &key).await?;
     let mut conditions = live["status"]["conditions"].as_array().into_iter().flatten();
     let old = conditions.find(|condition| condition["type"] == CONDITION);
+
     let (status, reason, message) = match failure {
         "" => ("False", "RulesLoaded", "network policies are enforced"),
         _ => ("True", "RulesNotLoaded", failure),
@@ -82,11 +86,13 @@ async fn set_condition(client: &Client, node: &str, failure: &str) -> Result<(),
     if old.map_or(failure.is_empty(), |old| old["message"] == message) {
         return Ok(());
     }
+
     let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
     let at = json!(Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX).to_string());
     let since = old.filter(|old| old["status"] == status).map(|old| &old["lastTransitionTime"]);
     let condition = json!({"type": CONDITION, "status": status, "reason": reason,
         "message": message, "lastHeartbeatTime": at, "lastTransitionTime": since.unwrap_or(&at)});
+
     let patch = json!({"status": {"conditions": [condition]}});
     client.patch(NodeTable::NODES, &key, "status", PatchType::Strategic, &patch).await.map(drop)
 }

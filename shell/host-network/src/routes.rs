@@ -316,6 +316,7 @@ impl Routes {
             Claim::Missing => return false,
             Claim::True | Claim::False => {}
         }
+
         let key = self.key.map(|key| key.to_string());
         let annotations = json!({WIREGUARD_KEY: key, WIREGUARD_ENDPOINTS: joined(endpoints)});
         if let Err(error) = self.annotate(annotations).await {

@@ -77,6 +77,7 @@ impl Identity {
                 Err(error) => debug!(%error, "failed to report the trusted CAs; will retry"),
             }
         }
+
         let is_behind = self.is_rotating() && reported.as_ref() != hashes(&self.ca).first();
         if is_behind { INTERVAL_WHILE_BEHIND } else { INTERVAL }
     }
@@ -94,8 +95,8 @@ impl Identity {
     fn issuer(&self) -> Option<String> {
         let stored = self.stored()?;
         let both = [&stored.client, &stored.serving];
-        let mut all = split_certificates(&self.ca).into_iter();
-        let ca = all.find(|ca| both.iter().all(|it| is_signed_by(&it.certificate, ca)))?;
+        let mut trusted = split_certificates(&self.ca).into_iter();
+        let ca = trusted.find(|ca| both.iter().all(|it| is_signed_by(&it.certificate, ca)))?;
         knarr_pki::ca_hash(&ca).ok()
     }
 
@@ -105,18 +106,22 @@ impl Identity {
         if bundle.is_empty() {
             return Ok(false);
         }
+
         let path = file(&self.state, FORMER);
         let mut former = fs::read_to_string(&path).unwrap_or_default();
         let ca = verified(bundle, &self.ca, &former)?;
         if hashes(&ca) == hashes(&self.ca) {
             return Ok(false);
         }
-        let own = self.stored_client().filter(|own| is_signed_by(&own.certificate, &ca));
-        let own = own
+
+        let identity =
+            self.stored_client().filter(|identity| is_signed_by(&identity.certificate, &ca));
+        let identity = identity
             .ok_or_else(|| Error::Untrusted("it lacks the CA of this node's certificate".into()))?;
-        let config = Kubeconfig { ca, ..self.kubeconfig(Some(&own)) };
+        let config = Kubeconfig { ca, ..self.kubeconfig(Some(&identity)) };
         let probe = client.with_credentials(&config)?;
         probe.send(Method::Get, "/version", "application/json", Default::default()).await?;
+
         former.extend(hashes(&self.ca).iter().map(|hash| format!("{hash}\n")));
         knarr_pki::write_private(&path, former.as_bytes())?;
         knarr_pki::write_private(

@@ -34,10 +34,12 @@ pub(crate) async fn run(node: Arc<Node>) {
             queue.added.notified().await;
             continue;
         };
+
         let mut written = Box::pin(send(&node, recording.request())).await;
         if recording.patch.is_some() && written.as_ref().is_err_and(|it| it.is(Reason::NotFound)) {
             written = Box::pin(send(&node, recording.creation())).await;
         }
+
         // The namespace of a deleted Pod may be terminating or gone.
         if let Err(error) = written
             && !error.is(Reason::NotFound)

@@ -44,6 +44,7 @@ impl Runtime {
             labels: Default::default(),
             annotations: Default::default(),
         });
+
         self.observed.addresses = self.pod_ip.iter().map(ToString::to_string).collect();
     }
 
@@ -74,6 +75,7 @@ impl Runtime {
     pub(super) fn start_container(&mut self, pod: &Pod, sandbox: String, config: ContainerConfig) {
         let id = id(pod, &config.metadata.name, config.metadata.attempt);
         let is_finite = runs_to_completion(pod, &config.metadata.name);
+
         self.observed.sandbox_of.insert(id.clone(), sandbox);
         self.observed.containers.reserve_exact(1);
         self.observed.containers.push(ContainerStatus {
@@ -86,6 +88,7 @@ impl Runtime {
             resources: config.linux.resources,
             ..ContainerStatus::default()
         });
+
         if is_finite {
             self.stop_container(&id);
         }

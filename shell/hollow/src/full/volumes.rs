@@ -53,15 +53,16 @@ struct CachedObject {
 pub(super) struct ObjectCache(Mutex<BTreeMap<(Resource, ObjectKey), Weak<CachedObject>>>);
 
 fn subscribe(node: &Arc<Node>, resource: Resource, key: ObjectKey) -> Arc<CachedObject> {
-    let mut all = lock(&node.kubelet.objects.0);
-    if let Some(known) = all.get(&(resource, key.clone())).and_then(Weak::upgrade) {
-        return known;
+    let mut objects = lock(&node.kubelet.objects.0);
+    if let Some(existing) = objects.get(&(resource, key.clone())).and_then(Weak::upgrade) {
+        return existing;
     }
-    all.retain(|_, object| object.strong_count() > 0);
+
+    objects.retain(|_, object| object.strong_count() > 0);
     let (send, state) = watch::channel(State::Unknown);
     let watcher = Box::new(Watcher::of_volume(node, resource, key.clone()));
     let object = Arc::new(CachedObject { state, _watch: Task::spawn(follow(watcher, send)) });
-    all.insert((resource, key), Arc::downgrade(&object));
+    objects.insert((resource, key), Arc::downgrade(&object));
     object
 }
 
@@ -80,6 +81,7 @@ async fn follow(mut watcher: Box<Watcher>, send: watch::Sender<State>) {
             Err(_) if matches!(*send.borrow(), State::Present(_) | State::Absent) => continue,
             Err(error) => State::Refused(error.to_string()),
         };
+
         is_listed = matches!(state, State::Present(_));
         let is_final = matches!(&state, State::Present(json) if is_immutable(json));
         send.send_replace(state);
@@ -117,6 +119,7 @@ impl PodSources {
         let mut missing = needs(pod);
         self.0
             .retain(|(need, source)| !matches!(source, Source::Failed(_)) && missing.remove(need));
+
         let mut requested = Vec::new();
         for need in missing {
             let (resource, name) = match &need {
@@ -130,6 +133,7 @@ impl PodSources {
             let object = subscribe(node, resource, ObjectKey::new(&namespace, name));
             self.0.push((need, Source::Watched(object)));
         }
+
         self.wait_for_watches().await;
         for need in requested {
             let source = request(node, pod, &need).await;
@@ -150,21 +154,25 @@ impl PodSources {
 
     /// The input of the kubelet's decisions on volumes and environment variables.
     pub(super) fn current(&self) -> Sources {
-        let mut all = Sources::default();
+        let mut sources = Sources::default();
         for (need, source) in &self.0 {
             match (need, source) {
-                (_, Source::Watched(object)) => add_object(&mut all, need, &object.state.borrow()),
-                (_, Source::Failed(why)) => drop(all.unknown.insert(need.clone(), why.clone())),
+                (_, Source::Watched(object)) => {
+                    add_object(&mut sources, need, &object.state.borrow())
+                }
+                (_, Source::Failed(message)) => {
+                    drop(sources.unknown.insert(need.clone(), message.clone()))
+                }
                 (Need::Token(audience, seconds), _) => {
-                    all.tokens.insert((audience.clone(), *seconds), String::new());
+                    sources.tokens.insert((audience.clone(), *seconds), String::new());
                 }
                 (Need::Volume(claim), Source::Volume(volume)) => {
-                    all.volumes.insert(claim.clone(), Value::clone(volume));
+                    sources.volumes.insert(claim.clone(), Value::clone(volume));
                 }
                 _ => {}
             }
         }
-        all
+        sources
     }
 
     /// When the next token is to be replaced.
@@ -187,18 +195,18 @@ impl PodSources {
     }
 }
 
-fn add_object(all: &mut Sources, need: &Need, state: &State) {
+fn add_object(sources: &mut Sources, need: &Need, state: &State) {
     let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
     match (need, state) {
         (Need::ConfigMap(name), State::Present(json)) => {
-            all.config_maps.insert(name.clone(), parse(json));
+            sources.config_maps.insert(name.clone(), parse(json));
         }
         (Need::Secret(name), State::Present(json)) => {
-            all.secrets.insert(name.clone(), parse(json));
+            sources.secrets.insert(name.clone(), parse(json));
         }
-        (_, State::Refused(why)) => drop(all.unknown.insert(need.clone(), why.clone())),
+        (_, State::Refused(message)) => drop(sources.unknown.insert(need.clone(), message.clone())),
         (_, State::Unknown) => {
-            all.unknown.insert(need.clone(), "timed out waiting for the watch".to_owned());
+            sources.unknown.insert(need.clone(), "timed out waiting for the watch".to_owned());
         }
         _ => {}
     }
@@ -233,10 +241,12 @@ async fn request_token(
         "audiences": audiences, "expirationSeconds": seconds,
         "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid},
     }});
+
     let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
     let account = ObjectKey::new(namespace, account.unwrap_or("default"));
     let request = Request::write(Method::Post, ACCOUNTS.object_path(&account, "token"), &body);
     let response = node.api.json_once(&request).await?;
+
     let expires = response["status"]["expirationTimestamp"].as_str().unwrap_or_default().parse();
     let expires = expires.map_err(|error| ClientError::Unknown(format!("{error}")))?;
     let token = Token { text: String::new(), granted: now(), expires, seconds };

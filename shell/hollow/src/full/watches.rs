@@ -70,6 +70,7 @@ async fn drain(node: Arc<Node>, mut watcher: Watcher, consumer: Consumer) {
             Item::Synced(_) => false,
             Item::Event(..) => is_listing,
         };
+
         match consumer {
             Consumer::Discard => {}
             Consumer::OwnNode => note_readiness(&node, &item),
@@ -81,7 +82,9 @@ async fn drain(node: Arc<Node>, mut watcher: Watcher, consumer: Consumer) {
                 }
                 // The first node tracks which Pods receive traffic, on behalf of all nodes.
                 if node.index == 0 {
-                    node.fleet.endpoints.send_modify(|all| track_endpoints(all, &node, &item));
+                    node.fleet
+                        .endpoints
+                        .send_modify(|endpoints| track_endpoints(endpoints, &node, &item));
                 }
             }
         }

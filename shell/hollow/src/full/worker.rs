@@ -62,10 +62,12 @@ struct Metadata<'a> {
 fn offer(latest: &watch::Sender<Version>, json: &[u8]) {
     let Ok(Head { metadata }) = serde_json::from_slice(json) else { return };
     let revision = metadata.resource_version.parse().unwrap_or_default();
+
     latest.send_if_modified(|known| {
         if revision <= known.revision {
             return false;
         }
+
         let json = match metadata.managed_fields.map(RawValue::get) {
             Some(fields) => {
                 let start = fields.as_ptr().addr() - json.as_ptr().addr();
@@ -88,6 +90,7 @@ impl Handle {
     pub(crate) fn spawn(node: &Arc<Node>, ip: Option<IpAddr>, json: &[u8]) -> Self {
         let (latest, changes) = watch::channel(Version::default());
         offer(&latest, json);
+
         let worker = Box::new(Worker {
             node: node.clone(),
             latest: latest.clone(),
@@ -141,9 +144,15 @@ impl Worker {
         let fleet = &self.node.fleet;
         let seen = self.runtime.observed.endpoint_state;
         let drained = async |uid: String| {
-            fleet.endpoints.subscribe().wait_for(|all| all.state(&uid) != seen).await.ok();
+            fleet
+                .endpoints
+                .subscribe()
+                .wait_for(|endpoints| endpoints.state(&uid) != seen)
+                .await
+                .ok();
         };
         let is_draining = draining.is_some();
+
         tokio::select! {
             _ = self.changes.changed() => {}
             () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
@@ -158,22 +167,26 @@ impl Worker {
             let decoded = Pod::decode(&json);
             let pod =
                 decoded.inspect_err(|it| self.node.api.stats.fail("decode a Pod", it)).ok()?;
+
             self.admit(&pod).await;
             let is_terminating = pod.metadata.deletion_timestamp.is_some();
             match is_terminating || has_ended(&pod) {
                 true => self.sources = PodSources::default(),
                 false => self.sources.renew_tokens(&self.node, &pod).await,
             }
+
             self.observe(&pod);
             let decision = decide(&pod, &self.runtime.observed, &mut self.memory, now())?;
             // Images are looked up again for the next decision.
             self.runtime.observed.images = Default::default();
             self.report(&pod, &decision).await;
+
             if decision.actions.is_empty() {
                 let times = [decision.wake, self.retry_status, self.sources.next_renewal()];
                 let draining = pod.metadata.uid.filter(|_| is_terminating);
                 return Some(Idle { until: times.into_iter().flatten().min(), draining });
             }
+
             let is_last = decision.actions.contains(&Action::Forget);
             self.act(&pod, decision.actions).await;
             if is_last {
@@ -200,11 +213,13 @@ impl Worker {
             true => (image, ImageState::Present),
             false => (image, ImageState::Absent),
         };
-        let own = containers(pod).map(|container| container.image.clone().unwrap_or_default());
+        let of_containers =
+            containers(pod).map(|container| container.image.clone().unwrap_or_default());
         let mounted = image_volumes(pod).map(|(_, image)| image.to_owned());
+
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let observed = &mut self.runtime.observed;
-        observed.images = own.chain(mounted).map(state).collect();
+        observed.images = of_containers.chain(mounted).map(state).collect();
         observed.endpoint_state = self.node.fleet.endpoints.borrow().state(uid);
         if config::host_network(pod) {
             observed.addresses.clone_from(&observed.node_addresses);
@@ -215,6 +230,7 @@ impl Worker {
     async fn report(&mut self, pod: &Pod, decision: &Decision) {
         decision.events.iter().for_each(|event| self.record(pod, event));
         self.retry_status = None;
+
         let mut hasher = DefaultHasher::new();
         let status = status_patch(&decision.status);
         status.to_string().hash(&mut hasher);
@@ -223,6 +239,7 @@ impl Worker {
         if hash == self.reported && has_conditions(pod, &decision.status) || never_ran {
             return;
         }
+
         let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": status});
         let target = PODS.object_path(&key(pod), "status");
         match self.node.api.send_once(&Request::patch(target, PatchType::Strategic, &patch)).await {
@@ -297,11 +314,13 @@ impl Worker {
                 return self.fail(pod, name, FailureReason::CreateContainerConfigError, message);
             }
         };
+
         if !self.runtime.was_pulled_for(&config.image.image, &name, attempt) {
             self.record(pod, &pulls::present(&config.image.image));
         }
         self.record(pod, &events::normal("Created", "Container created"));
         self.record(pod, &events::normal("Started", "Container started"));
+
         self.runtime.start_container(pod, sandbox, config);
         self.runtime.observed.failures.remove(&name);
     }
@@ -314,6 +333,7 @@ impl Worker {
     ) -> Result<ContainerConfig, String> {
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let downward = self.downward_context();
+
         let options = RunContainerOptions {
             envs: env::environment(pod, container, &self.sources.current(), &downward)
                 .map_err(|error| error.message)?,
