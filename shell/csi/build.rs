@@ -11,6 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "pluginregistration.proto",
         "podresources.proto",
     ];
+
     let files = protox::compile(files, ["proto"])?;
     tonic_prost_build::configure()
         .btree_map(".")

@@ -13,6 +13,7 @@ fn files(source: &Value, sources: &Sources) -> Result<Vec<File>, String> {
     let pod = json!({"spec": {"containers": [container], "volumes": [volume],
         "securityContext": {"runAsUser": 7}}});
     let pod = knarr_json_core::from_value(pod).unwrap();
+
     match contents(&pod, sources, &DownwardContext::default())
         .map_err(|error| error.message)?
         .remove(0)
@@ -39,8 +40,10 @@ fn cluster_trust_bundles_are_selected_and_merged() {
         bundles.put(&json!({"metadata": {"name": name, "labels": {"stage": stage}},
             "spec": {"signerName": signer, "trustBundle": format!("note\n{}", chain(anchors))}}));
     }
+
     let sources = Sources { trust_bundles: Some(bundles), ..Sources::default() };
     let live = json!({"matchLabels": {"stage": "live"}});
+
     for (mut source, expected) in [
         (json!({"name": "two"}), Some("bc")),
         (json!({"name": "none"}), None),
@@ -63,15 +66,18 @@ fn cluster_trust_bundles_are_selected_and_merged() {
 fn issued_pod_certificate_is_projected_with_its_key() {
     let key = PrivateKey::from_pkcs8(b"secret");
     assert_eq!(outcome(&json!({}), &key), None);
+
     let request = json!({"status": {"conditions": [{"type": "Issued"}],
         "certificateChain": format!("note\n{}", chain("li")),
         "beginRefreshAt": "2026-01-01T00:30:00Z", "notAfter": "2026-01-01T01:00:00Z"}});
     let Some(Outcome::Issued(credential)) = outcome(&request, &key) else { panic!("not issued") };
     assert_eq!(credential.refresh_at(599).to_string(), "2026-01-01T00:34:59Z");
+
     let certificates = [(Need::Certificate("v".into(), 1), credential)].into();
     let sources = Sources { certificates, ..Sources::default() };
     let key = pem::encode("PRIVATE KEY", b"secret");
     assert!(!format!("{sources:?}").contains(key.lines().nth(1).unwrap()));
+
     let source = json!({"podCertificate": {"signerName": "a.io/s", "keyType": "ED25519",
         "credentialBundlePath": "b", "keyPath": "k", "certificateChainPath": "c"}});
     let file = |(path, text): (&str, String)| File {

@@ -47,6 +47,7 @@ fn config(head: &Value) -> Result<Config, String> {
             .collect(),
         minimum_reclaim: texts(&head["minimumReclaim"]),
     };
+
     Ok(Config {
         thresholds: thresholds.thresholds().map_err(|error| error.message)?,
         pressure_transition_period: SignedDuration::from_mins(5),
@@ -61,6 +62,7 @@ fn candidate(row: &Value) -> Candidate {
         "priority": row["priority"], "terminationGracePeriodSeconds": 30,
         "resources": row["podResources"],
         "containers": [{"name": "c", "resources": requests}]}});
+
     let amount = |key: &str| row[key].as_str().map_or(0, number);
     let disk = |key: &str| DiskUse {
         bytes: amount(key),
@@ -77,6 +79,7 @@ fn candidate(row: &Value) -> Candidate {
         containers: [("c".to_owned(), usage)].into(),
         volumes: disk("volumes"),
     };
+
     let pod = Arc::new(knarr_json_core::from_value(pod).unwrap());
     Candidate { pod, stats: (row["isUnknown"] != true).then_some(stats) }
 }
@@ -120,18 +123,22 @@ impl Node {
                 ref words => self.set_signal(words),
             }
         }
+
         let shortage = self.manager.synchronize(&self.observed, self.now);
-        let held = self.manager.conditions(self.now);
-        for condition in node_conditions(&held).iter().filter(|condition| condition.holds) {
+        let conditions = self.manager.conditions(self.now);
+        for condition in node_conditions(&conditions).iter().filter(|condition| condition.holds) {
             let name = condition.name;
             let reason = condition.reason;
             writeln!(out, "{name} {reason}: {}", condition.message).unwrap();
         }
+
         for class in ["BestEffort", "Burstable", "Critical"] {
-            if let Err(why) = admit(&newcomer(class), &held) {
-                writeln!(out, "no {class} Pod: {} {}", why.reason, why.message.trim()).unwrap();
+            if let Err(rejection) = admit(&newcomer(class), &conditions) {
+                writeln!(out, "no {class} Pod: {} {}", rejection.reason, rejection.message.trim())
+                    .unwrap();
             }
         }
+
         let Some(shortage) = shortage else { return out };
         if shortage.is_of_images() {
             writeln!(out, "removes dead containers and unused images").unwrap();
@@ -164,6 +171,7 @@ fn played(script: &str) -> String {
     let mut blocks = script.trim_end().split("\n\n");
     let head = blocks.next().unwrap();
     let mut out = format!("{head}\n");
+
     let head: Value = serde_saphyr::from_str(head).unwrap();
     let pods = head["pods"].as_array().into_iter().flatten();
     let has_image_fs = head["imageFs"] == true;
@@ -173,11 +181,12 @@ fn played(script: &str) -> String {
         candidates: pods.map(candidate).collect(),
         now: Timestamp::UNIX_EPOCH,
     };
+
     for block in blocks {
-        let asked: Vec<&str> = block.lines().filter(|line| !line.starts_with("=> ")).collect();
-        let asked = asked.join("\n");
-        write!(out, "\n{asked}\n").unwrap();
-        node.answer(&asked).lines().for_each(|line| writeln!(out, "=> {line}").unwrap());
+        let input: Vec<&str> = block.lines().filter(|line| !line.starts_with("=> ")).collect();
+        let input = input.join("\n");
+        write!(out, "\n{input}\n").unwrap();
+        node.answer(&input).lines().for_each(|line| writeln!(out, "=> {line}").unwrap());
     }
     out
 }
@@ -197,6 +206,7 @@ fn invalid_eviction_thresholds_are_rejected_with_a_reason() {
     assert_eq!(hard("nodefs.available", "0%"), Ok(0));
     assert_eq!(hard("nodefs.available", "100%"), Ok(0));
     assert_eq!(hard("containerfs.available", "10%"), Ok(0), "it is one of the other two");
+
     for (signal, value) in [
         ("memory", "1Gi"),
         ("memory.available", "0"),
@@ -207,9 +217,10 @@ fn invalid_eviction_thresholds_are_rejected_with_a_reason() {
         ("memory.available", "much"),
         ("memory.available", ""),
     ] {
-        let why = hard(signal, value).unwrap_err();
-        assert!(why.contains("memory"), "{signal}<{value}: {why}");
+        let error = hard(signal, value).unwrap_err();
+        assert!(error.contains("memory"), "{signal}<{value}: {error}");
     }
+
     let soft = json!({"soft": {"memory.available": "1Gi"}});
     assert!(config(&soft).unwrap_err().contains("grace period must be specified"));
     for reclaim in ["-1Gi", "0%", "x"] {
@@ -218,8 +229,9 @@ fn invalid_eviction_thresholds_are_rejected_with_a_reason() {
         assert!(config(&wrong).is_err(), "{reclaim}");
     }
     assert!(config(&json!({"minimumReclaim": {"memory": "1Gi"}})).is_err());
-    let own = ThresholdConfig { hard: default_hard(), ..ThresholdConfig::default() };
+
+    let defaults = ThresholdConfig { hard: default_hard(), ..ThresholdConfig::default() };
     let signals: BTreeSet<Signal> =
-        own.thresholds().unwrap().into_iter().map(|threshold| threshold.signal).collect();
+        defaults.thresholds().unwrap().into_iter().map(|threshold| threshold.signal).collect();
     assert_eq!(signals.len(), 6, "all but process ids");
 }

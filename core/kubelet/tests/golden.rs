@@ -79,6 +79,7 @@ impl Fixture {
             Allowlist::default().reject(&knarr_json_core::from_value(pod.clone()).unwrap());
         let node_addresses = vec!["192.0.2.1".to_owned()];
         let observed = Observed { node_addresses, rejection, ..Observed::default() };
+
         Fixture {
             pod,
             now: 0,
@@ -101,6 +102,7 @@ impl Fixture {
     fn change(&mut self, line: &str) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let rest = |from: usize| words.get(from..).unwrap_or_default().join(" ");
+
         match *words.as_slice() {
             ["at", now] => self.now = seconds(now),
             ["do"] => {
@@ -110,13 +112,7 @@ impl Fixture {
             ["do", "first"] => self.execute(self.last.actions[0].clone()),
             ["image" | "pulled" | "unpulled" | "spec", ..] => self.change_image(&words),
             ["failure", name, reason, times, ..] => {
-                let reason = failure_reason(reason);
-                let message = rest(4);
-                let at = time(self.now);
-                let failure = Failure { reason, message, at, times: times.parse().unwrap() };
-                // A bar stands for a space in a name.
-                let name = name.trim_matches('"').replace('|', " ");
-                self.observed.failures.insert(name, failure);
+                self.add_failure(name, reason, times, rest(4));
             }
             ["unfail", name] => drop(self.observed.failures.remove(&name.replace('|', " "))),
             ["exit", id, code, ..] => self.exit(id, code.parse().unwrap(), &rest(3)),
@@ -171,6 +167,16 @@ impl Fixture {
         }
     }
 
+    fn add_failure(&mut self, name: &str, reason: &str, times: &str, message: String) {
+        let reason = failure_reason(reason);
+        let failure =
+            Failure { reason, message, at: time(self.now), times: times.parse().unwrap() };
+
+        // A bar stands for a space in a name.
+        let name = name.trim_matches('"').replace('|', " ");
+        self.observed.failures.insert(name, failure);
+    }
+
     fn lose_runtime_state(&mut self) {
         (self.observed.containers, self.observed.sandboxes) = (Vec::new(), Vec::new());
         self.restart_agent();
@@ -188,8 +194,8 @@ impl Fixture {
     fn container_spec(&mut self, name: &str) -> &mut Value {
         let spec = self.pod["spec"].as_object_mut().unwrap();
         let lists = spec.iter_mut().filter(|(list, _)| list.to_lowercase().ends_with("containers"));
-        let mut all = lists.flat_map(|(_, list)| list.as_array_mut().unwrap());
-        all.find(|container| container["name"] == name).unwrap()
+        let mut containers = lists.flat_map(|(_, list)| list.as_array_mut().unwrap());
+        containers.find(|container| container["name"] == name).unwrap()
     }
 
     /// Applies a spec change to the running Pod, and the node's admission result.
@@ -220,11 +226,12 @@ impl Fixture {
                 self.observed.pending_resize = Some(pending);
             }
             ["debug", name, ..] => {
-                let own = json!({"name": name, "image": "x", "targetContainerName": words.get(2)});
+                let container =
+                    json!({"name": name, "image": "x", "targetContainerName": words.get(2)});
                 let list = &mut self.pod["spec"]["ephemeralContainers"];
                 match list.as_array_mut() {
-                    Some(list) => list.push(own),
-                    None => *list = json!([own]),
+                    Some(list) => list.push(container),
+                    None => *list = json!([container]),
                 }
             }
             _ => panic!("no such change: {words:?}"),
@@ -244,6 +251,7 @@ impl Fixture {
             "fails" => Outcome::Failure(text),
             _ => Outcome::Error(text),
         };
+
         let pod = knarr_json_core::from_value(self.pod.clone()).unwrap();
         let name = id.rsplit_once('.').unwrap().0;
         self.heard.extend(self.memory.probes.handle_outcome(&pod, (name, kind, id), &outcome));
@@ -319,6 +327,7 @@ impl Fixture {
         let pod: Pod = knarr_json_core::from_value(self.pod.clone()).unwrap();
         let paths = Paths::default();
         let metadata = PodSandboxMetadata { attempt, ..PodSandboxMetadata::default() };
+
         self.observed.sandboxes.push(PodSandboxStatus {
             id: id.to_owned(),
             metadata,
@@ -380,6 +389,7 @@ impl Fixture {
         let Some(decision) = decide(&pod, &self.observed, &mut self.memory, time(self.now)) else {
             return "nothing\n".to_owned();
         };
+
         let mut out = String::new();
         decision.actions.iter().for_each(|action| writeln!(out, "{action:?}").unwrap());
         for event in self.heard.drain(..).chain(decision.events.iter().cloned()) {
@@ -392,10 +402,12 @@ impl Fixture {
         if decision.holds_status {
             out.push_str("status held\n");
         }
-        let told = compact(&decision.status);
-        for line in told.iter().filter(|line| !self.told.contains(line)) {
+
+        let lines = compact(&decision.status);
+        for line in lines.iter().filter(|line| !self.told.contains(line)) {
             writeln!(out, "{line}").unwrap();
         }
+
         // Apply the status as a merge patch would.
         let mut status = decision.status.clone();
         for key in ["reason", "message"] {
@@ -404,10 +416,11 @@ impl Fixture {
             }
         }
         for amounts in status["resources"].as_object_mut().into_iter().flatten() {
-            amounts.1.as_object_mut().into_iter().for_each(|all| all.retain(|_, v| !v.is_null()));
+            amounts.1.as_object_mut().into_iter().for_each(|list| list.retain(|_, v| !v.is_null()));
         }
+
         self.pod["status"] = status;
-        (self.last, self.told) = (decision, told);
+        (self.last, self.told) = (decision, lines);
         out
     }
 }
@@ -418,14 +431,16 @@ fn compact(status: &Value) -> Vec<String> {
     if let Some(reason) = status["reason"].as_str() {
         lines.push(format!("because {reason}: {}", status["message"].as_str().unwrap()));
     }
-    if status["resources"].as_object().is_some_and(|own| !own.is_empty()) {
+    if status["resources"].as_object().is_some_and(|it| !it.is_empty()) {
         lines.push(format!("resources {}", resources(status)));
     }
+
     for (word, list) in [("node", "hostIPs"), ("pod", "podIPs")] {
         let ips = status[list].as_array().into_iter().flatten();
         let ips: Vec<&str> = ips.map(|ip| ip["ip"].as_str().unwrap()).collect();
         lines.push(format!("{word} addresses [{}]", ips.join(" ")));
     }
+
     for list in ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"] {
         lines.extend(status[list].as_array().into_iter().flatten().map(container));
     }
@@ -436,16 +451,18 @@ fn compact(status: &Value) -> Vec<String> {
 fn container(status: &Value) -> String {
     let text = |key: &str| status[key].as_str().unwrap();
     let mut line = format!("{} {}", text("name"), state(&status["state"]));
+
     if status["ready"] == true {
         line.push_str(", ready");
     }
     if status["started"] == true {
         line.push_str(", started");
     }
+
     if status["restartCount"] != 0 {
         write!(line, ", restarts {}", status["restartCount"]).unwrap();
     }
-    if status["resources"].as_object().is_some_and(|own| !own.is_empty()) {
+    if status["resources"].as_object().is_some_and(|it| !it.is_empty()) {
         write!(line, ", resources {}", resources(status)).unwrap();
     }
     if status["lastState"]["terminated"].is_object() {
@@ -463,6 +480,7 @@ fn resources(status: &Value) -> String {
 fn state(state: &Value) -> String {
     let (kind, inner) = state.as_object().unwrap().iter().next().unwrap();
     let text = |key: &str| inner[key].as_str().unwrap_or_default();
+
     match kind.as_str() {
         "running" => format!("running since {}s", since(&inner["startedAt"])),
         "waiting" => format!("waiting {} {}", text("reason"), text("message")).trim().to_owned(),
@@ -490,6 +508,7 @@ fn played(script: &str) -> String {
     let mut blocks = script.trim_end().split("\n\n");
     let pod = blocks.next().unwrap();
     writeln!(out, "{pod}").unwrap();
+
     let mut world = Fixture::new(pod);
     for block in blocks {
         out.push('\n');
@@ -518,8 +537,10 @@ fn termination_messages_are_truncated_to_the_per_pod_limit() {
         world.make(&format!("{name}.0"), "s0", ContainerState::Running);
         world.exit(&format!("{name}.0"), 1, "");
     }
+
     world.container("a.0").message = "ä".repeat(4096);
     world.container("b.0").message = "b".repeat(4095);
+
     world.answer();
     let message = |at: usize| {
         let ended = &world.last.status["containerStatuses"][at]["state"]["terminated"];
@@ -539,6 +560,7 @@ fn restart_of_all_containers_is_counted_while_the_watch_lags() {
         let start = ["image x present", "sandbox s0 ready", "prepared", "do"];
         let restarts =
             ["exit b.0 88", "exit b.1 88"].into_iter().flat_map(|it| [it, "do", "do", "do"]);
+
         let sync = |line| {
             world.change(line);
             world.answer();
@@ -547,6 +569,7 @@ fn restart_of_all_containers_is_counted_while_the_watch_lags() {
             }
             [&world.last.status["phase"], &world.last.status["containerStatuses"]].map(Value::clone)
         };
+
         let statuses: Vec<_> = start.into_iter().chain(restarts).map(sync).collect();
         if !lags {
             // A later removal by another program does not lower the count.
@@ -556,6 +579,7 @@ fn restart_of_all_containers_is_counted_while_the_watch_lags() {
         }
         statuses
     });
+
     assert_eq!(statuses[1], statuses[0]);
     assert_eq!(statuses[1].last().unwrap()[1][1]["restartCount"], 2);
 }
@@ -577,6 +601,7 @@ fn rejected_pod_has_a_start_time_and_stays_rejected_after_a_restart() {
     world.observed.rejection = Some(Rejection { reason: "OutOfcpu".into(), message: "no".into() });
     world.answer();
     assert_eq!(world.last.status["startTime"], MIDNIGHT);
+
     let rejected = world.pod["status"].clone();
     world.restart_agent();
     // Earlier releases set no start time.

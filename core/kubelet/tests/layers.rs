@@ -25,15 +25,16 @@ fn files_below(path: PathBuf) -> Vec<PathBuf> {
 #[test]
 fn layer_imports_only_itself_and_later_layers() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    for (at, layer) in LAYERS.iter().enumerate() {
+    for (index, layer) in LAYERS.iter().enumerate() {
         let module = src.join(layer);
         let module = if module.is_dir() { module } else { module.with_extension("rs") };
+
         for file in files_below(module) {
             let text = fs::read_to_string(&file).unwrap();
             let product = text.split("#[cfg(test)]").next().unwrap();
             for path in product.split("crate::").skip(1) {
                 let target = path.split([':', ';']).next().unwrap();
-                assert!(LAYERS[at..].contains(&target), "{file:?} imports {target}");
+                assert!(LAYERS[index..].contains(&target), "{file:?} imports {target}");
             }
         }
     }

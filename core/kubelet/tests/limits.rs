@@ -22,16 +22,17 @@ fn pod(spec: &Value) -> Pod {
 }
 
 /// The error for the first of `copies` equal containers.
-fn error_of(mut own: Value, copies: usize) -> Option<String> {
-    own["name"] = "c".into();
-    let pod = pod(&json!({"containers": vec![own; copies]}));
-    let own = &pod.spec.as_ref().unwrap().containers[0];
+fn error_of(mut spec: Value, copies: usize) -> Option<String> {
+    spec["name"] = "c".into();
+    let pod = pod(&json!({"containers": vec![spec; copies]}));
+    let spec = &pod.spec.as_ref().unwrap().containers[0];
+
     let configure = |envs| {
         let volumes = [("v".to_owned(), "/v".to_owned())].into();
-        container(&pod, own, 0, &RunContainerOptions { envs, volumes, ..Default::default() })
+        container(&pod, spec, 0, &RunContainerOptions { envs, volumes, ..Default::default() })
             .map_err(|error| error.message)
     };
-    environment(&pod, own, &sources(), &DownwardContext::default())
+    environment(&pod, spec, &sources(), &DownwardContext::default())
         .map_err(|error| error.message)
         .and_then(configure)
         .err()
@@ -53,6 +54,7 @@ fn doubling_variables_are_rejected_by_name_at_128_kib() {
 fn every_kind_of_reference_counts_towards_the_container_limit() {
     let import = json!({"configMapRef": {"name": "big"}});
     let key = json!({"configMapKeyRef": {"name": "big", "key": "k"}});
+
     for (field, item) in [
         ("envFrom", import.clone()),
         ("env", json!({"name": "E", "valueFrom": key})),
@@ -62,10 +64,11 @@ fn every_kind_of_reference_counts_towards_the_container_limit() {
         ("volumeMounts", json!({"name": "v", "mountPath": "/v", "subPathExpr": "$(k)"})),
     ] {
         let error = |references: usize, containers| {
-            let mut own = json!({"envFrom": [import]});
-            own[field] = vec![item.clone(); references].into();
-            error_of(own, containers).unwrap_or_default()
+            let mut spec = json!({"envFrom": [import]});
+            spec[field] = vec![item.clone(); references].into();
+            error_of(spec, containers).unwrap_or_default()
         };
+
         assert_eq!(error(19, 4), "", "{item}");
         assert!(error(21, 1).ends_with("more than 2097152 bytes to the container"), "{item}");
         assert!(error(11, 8).ends_with("more than 1048576 bytes to the container"), "{item}");
@@ -127,9 +130,10 @@ fn service_variables_are_limited_per_container() {
     let downward = DownwardContext { services, ..DownwardContext::default() };
     let error = |containers: usize| {
         let pod = pod(&json!({"containers": vec![json!({"name": "c"}); containers]}));
-        let own = &pod.spec.as_ref().unwrap().containers[0];
-        environment(&pod, own, &sources(), &downward).map_err(|error| error.message).err()
+        let spec = &pod.spec.as_ref().unwrap().containers[0];
+        environment(&pod, spec, &sources(), &downward).map_err(|error| error.message).err()
     };
+
     assert_eq!(error(4), None);
     assert!(error(8).unwrap().ends_with("set enableServiceLinks to false"));
 }

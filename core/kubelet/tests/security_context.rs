@@ -6,8 +6,8 @@ use knarr_oci_core::cri;
 use knarr_typed_core::Pod;
 
 fn configured(context: &Value, options: &RunContainerOptions) -> cri::ContainerConfig {
-    let own = json!({"name": "c", "securityContext": context});
-    let pod: Pod = knarr_json_core::from_value(json!({"spec": {"containers": [own]}})).unwrap();
+    let spec = json!({"name": "c", "securityContext": context});
+    let pod: Pod = knarr_json_core::from_value(json!({"spec": {"containers": [spec]}})).unwrap();
     container(&pod, &pod.spec.as_ref().unwrap().containers[0], 0, options).unwrap()
 }
 

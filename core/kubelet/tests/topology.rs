@@ -49,6 +49,7 @@ impl Machine {
             scope,
             ..TopologyManagerConfig::default()
         };
+
         let info = |cpu: u32| {
             let node = cpu / 4;
             (cpu, CpuInfo { numa_node: node, socket: node, core: cpu / 2 * 2, uncore_cache: node })
@@ -59,6 +60,7 @@ impl Machine {
             CpuTopology::new((0..8).map(info).collect()),
             &Reservations { kube, ..Reservations::default() },
         );
+
         let known = DeviceCheckpoint::default();
         let mut devices =
             DeviceManager::restore(known, [0, 1].into_iter().collect(), Timestamp::MIN);
@@ -66,6 +68,7 @@ impl Machine {
             (id.to_owned(), PluginDevice { is_healthy: true, numa_nodes: vec![node] })
         };
         devices.update(GPU, [("a", 0), ("b", 0), ("c", 1), ("d", 1)].map(device).into());
+
         Self {
             topology: TopologyManager::new(&config, &nodes()).unwrap(),
             cpus: cpus.unwrap(),
@@ -80,26 +83,30 @@ impl Machine {
         if let Err(refused) = topology.admit(pod, &mut [devices, cpus, memory]) {
             return format!("{}: {}", refused.reason, refused.message);
         }
+
         let uid = pod.metadata.uid.as_deref().unwrap();
-        let mut told = String::new();
+        let mut summary = String::new();
         for container in &pod.spec.as_ref().unwrap().containers {
-            let own = cpus.of_container(uid, &container.name).map(cpu_list).unwrap_or_default();
+            let exclusive =
+                cpus.of_container(uid, &container.name).map(cpu_list).unwrap_or_default();
             let nodes = memory.numa_nodes(uid, &container.name);
             let devices = devices.of_container(uid, &container.name).into_values().flatten();
             let devices: String = devices.collect();
-            write!(told, "{} cpus {own} memory {nodes:?} {devices}; ", container.name).unwrap();
+            write!(summary, "{} cpus {exclusive} memory {nodes:?} {devices}; ", container.name)
+                .unwrap();
         }
-        told.trim_end_matches([' ', ';']).to_owned()
+        summary.trim_end_matches([' ', ';']).to_owned()
     }
 }
 
 /// A Guaranteed Pod of containers with CPUs, GiB of memory, and devices.
 fn pod(uid: &str, containers: &[(u32, u32, u32)]) -> Pod {
     let container = |(at, (cpu, memory, gpu)): (usize, &(u32, u32, u32))| -> Value {
-        let own = json!({"cpu": cpu.to_string(), "memory": format!("{memory}Gi"),
+        let amounts = json!({"cpu": cpu.to_string(), "memory": format!("{memory}Gi"),
             GPU: gpu.to_string()});
-        json!({"name": format!("c{at}"), "resources": {"limits": own, "requests": own}})
+        json!({"name": format!("c{at}"), "resources": {"limits": amounts, "requests": amounts}})
     };
+
     let containers: Vec<Value> = containers.iter().enumerate().map(container).collect();
     let pod = json!({"metadata": {"uid": uid}, "spec": {"containers": containers},
         "status": {"qosClass": "Guaranteed"}});
@@ -162,14 +169,17 @@ fn memory_assignments_are_restored_from_the_checkpoint() {
     let mut machine = Machine::new("restricted", TopologyManagerScope::Container);
     machine.admit(&pod("a", &[(1, 3, 0)]));
     machine.admit(&pod("b", &[(1, 3, 0)]));
+
     let file = serde_json::to_string(&machine.memory.checkpoint()).unwrap();
     let file = serde_json::from_str(&file).unwrap();
     let mut next = memory("0:memory=512Mi;1:memory=512Mi");
     next.restore(&file).unwrap();
     assert_eq!(next.checkpoint(), machine.memory.checkpoint());
+
     let mut other = memory("0:memory=1Gi");
     let why = "[memorymanager] the expected machine state is different from the real one";
     assert_eq!(other.restore(&file), Err(why.into()));
+
     assert!(next.retain(|_| false));
     assert_eq!(next.checkpoint(), memory("0:memory=512Mi;1:memory=512Mi").checkpoint());
 }
@@ -182,8 +192,9 @@ fn init_container_memory_is_reused() {
     {
         let container = |name: String, size: u64| {
             // This machine has no such pages, and the request is zero.
-            let own = json!({"cpu": "100m", "memory": format!("{size}Gi"), "hugepages-2Mi": "0"});
-            json!({"name": name, "resources": {"limits": own, "requests": own}})
+            let amounts =
+                json!({"cpu": "100m", "memory": format!("{size}Gi"), "hugepages-2Mi": "0"});
+            json!({"name": name, "resources": {"limits": amounts, "requests": amounts}})
         };
         let list = |kind: &str, sizes: [u64; 2]| -> Vec<Value> {
             (0..).zip(sizes).map(|(at, size)| container(format!("{kind}{at}"), size)).collect()
@@ -191,6 +202,7 @@ fn init_container_memory_is_reused() {
         let spec = json!({"initContainers": list("i", inits), "containers": list("c", apps)});
         let pod = json!({"metadata": {"uid": "a"}, "spec": spec,
             "status": {"qosClass": "Guaranteed"}});
+
         let node = NumaNode { memory: 8 * GIB, ..NumaNode::default() };
         let config = MemoryManagerConfig {
             policy: MemoryManagerPolicy::Static,
@@ -198,8 +210,10 @@ fn init_container_memory_is_reused() {
         };
         let kept = "512Mi".parse().unwrap();
         let mut memory = MemoryManager::new(&config, &[node], &kept).unwrap();
+
         let pod: Pod = knarr_json_core::from_value(pod).unwrap();
         TopologyManager::default().admit(&pod, &mut [&mut memory]).unwrap();
+
         let state =
             knarr_json_core::to_value(memory.checkpoint()).unwrap()["machineState"]["0"].take();
         let reserved = &state["memoryMap"]["memory"]["reserved"];
@@ -214,6 +228,7 @@ fn reserved_memory_must_match_the_node_reservations() {
         let config = MemoryManagerConfig { policy, reserved: reserved_memory(text)? };
         MemoryManager::new(&config, &nodes(), &kept.parse().unwrap()).map(drop)
     };
+
     assert_eq!(new("0:memory=1Gi;1:memory=100Mi", "1124Mi"), Ok(()));
     for (text, kept, why) in [
         ("0:memory=1Gi", "1124Mi", "the total amount \"1Gi\" of type \"memory\" is not equal to"),

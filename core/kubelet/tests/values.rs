@@ -128,6 +128,7 @@ fn resource_field_refs_are_scaled_by_the_divisor() {
         if !divisor.is_empty() {
             reference["divisor"] = json!(divisor);
         }
+
         let env = json!([{"name": "E", "valueFrom": {"resourceFieldRef": reference}}]);
         assert_eq!(env_of(json!({"env": env, "resources": resources})), expected, "{resource}");
     }
@@ -138,8 +139,9 @@ fn volume(volume: Value) -> String {
     let mut volume = volume;
     volume["name"] = json!("v");
     let pod = pod(json!({"containers": [], "volumes": [volume]}), "BestEffort");
+
     match contents(&pod, &sources(), &downward()).map_err(|error| error.message) {
-        Ok(made) => match &made[0].1 {
+        Ok(volumes) => match &volumes[0].1 {
             Content::Files(_, files, _) => {
                 let line = |file: &knarr_kubelet_core::volumes::File| {
                     let text = String::from_utf8_lossy(&file.bytes).into_owned();
@@ -149,8 +151,8 @@ fn volume(volume: Value) -> String {
             }
             other => format!("{other:?}"),
         },
-        Err(why) => {
-            why.strip_prefix("MountVolume.SetUp failed for volume \"v\" : ").unwrap().into()
+        Err(error) => {
+            error.strip_prefix("MountVolume.SetUp failed for volume \"v\" : ").unwrap().into()
         }
     }
 }
@@ -166,10 +168,12 @@ fn volume_sources_produce_their_files_and_modes() {
     let downward = json!({"downwardAPI": {"items": [item]}});
     let projected = json!({"projected": {"defaultMode": 0o444, "sources": [token, map, downward]}});
     assert_eq!(volume(projected), "token 444 TOKEN\nd/a 444 1\nlabels 600 x");
+
     assert_eq!(volume(json!({"configMap": {"name": "map"}})), MAP_FILES);
     let secret = json!({"secretName": "secret", "items": [{"key": "k", "path": "x", "mode": 256}]});
     assert_eq!(volume(json!({"secret": secret})), "x 400 sesame");
     assert_eq!(volume(json!({"configMap": {"name": "none", "optional": true}})), "");
+
     let empty = json!({"emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}});
     assert_eq!(volume(empty), "Empty { memory: true, limit: 1048576 }");
     let host = json!({"hostPath": {"path": "/dev", "type": "Directory"}});
@@ -199,16 +203,18 @@ fn memory_empty_dir_size_is_the_smallest_applicable_limit() {
         match contents(&pod(spec, "Burstable"), &sources(), &downward())
             .map_err(|error| error.message)
         {
-            Ok(made) => format!("{:?}", made[0].1),
+            Ok(volumes) => format!("{:?}", volumes[0].1),
             Err(why) => why,
         }
     };
+
     let memory = |limit: i64| format!("Empty {{ memory: true, limit: {limit} }}");
     assert_eq!(empty("Memory", None, None), memory(8 << 30));
     assert_eq!(empty("Memory", None, Some("1Mi")), memory(2 << 20));
     assert_eq!(empty("Memory", Some("5Mi"), Some("1Mi")), memory(2 << 20));
     assert_eq!(empty("Memory", Some("1Mi"), Some("1Mi")), memory(1 << 20));
     assert_eq!(empty("", Some("1Mi"), None), "Empty { memory: false, limit: 1048576 }");
+
     let failed = "MountVolume.SetUp failed for volume \"v\" : ";
     let huge = empty("HugePages-2Mi", None, None);
     let why = "medium HugePages-2Mi: hugePages storage requested, but there is no resource request \
@@ -229,12 +235,13 @@ fn downward_api_volume_projects_container_resources() {
         let spec = json!({"containers": [container], "volumes": [volume]});
         match contents(&pod(spec, "BestEffort"), &sources(), &downward())
             .map_err(|error| error.message)
-            .map(|mut made| made.remove(0).1)
+            .map(|mut volumes| volumes.remove(0).1)
         {
             Ok(Content::Files(_, files, _)) => String::from_utf8(files[0].bytes.clone()).unwrap(),
             other => format!("{other:?}"),
         }
     };
+
     assert_eq!(item("c", "limits.memory", "1Mi"), "3");
     assert_eq!(item("c", "limits.memory", "0"), "3145728");
     assert_eq!(item("c", "limits.cpu", "1"), "2");
@@ -244,10 +251,11 @@ fn downward_api_volume_projects_container_resources() {
 
 #[test]
 fn token_file_mode_and_owner_follow_run_as_user_and_fs_group() {
-    let owned = |security: Value, own: [Value; 2]| {
+    let owned = |security: Value, context: [Value; 2]| {
         let volume = json!({"name": "v", "projected": {"sources": [
             {"serviceAccountToken": {"path": "token"}}]}});
-        let [first, second] = own.map(|own| json!({"name": "c", "securityContext": own}));
+        let [first, second] =
+            context.map(|context| json!({"name": "c", "securityContext": context}));
         let spec = json!({"securityContext": security, "volumes": [volume],
             "initContainers": [first], "containers": [second]});
         let pod = pod(spec, "BestEffort");
@@ -258,6 +266,7 @@ fn token_file_mode_and_owner_follow_run_as_user_and_fs_group() {
     };
     let user = |user: i64| json!({"runAsUser": user});
     let none = || json!({});
+
     assert_eq!(owned(none(), [none(), none()]), (0o644, None, None));
     assert_eq!(owned(user(5), [none(), none()]), (0o600, Some(5), None));
     assert_eq!(owned(none(), [user(6), user(6)]), (0o600, Some(6), None));
@@ -285,6 +294,7 @@ fn unsupported_volume_type_or_missing_claim_is_an_error() {
         let pod = pod(json!({"containers": [], "volumes": [volume]}), "BestEffort");
         contents(&pod, &sources(), &downward()).map_err(|error| error.message).unwrap_err()
     };
+
     assert_eq!(
         refused(json!({"iscsi": {"targetPortal": "s", "iqn": "i", "lun": 0}})),
         "Unable to attach or mount volumes: unmounted volumes=[data], unattached volumes=[], \
@@ -305,6 +315,7 @@ fn only_non_csi_read_write_once_pod_volumes_are_exclusive() {
         let sources = Sources { volumes: [("c".to_owned(), volume)].into(), ..Sources::default() };
         single_pod_volumes(&pod, &sources).len()
     };
+
     for source in ["hostPath", "local", "nfs"] {
         assert_eq!(found(json!(["ReadWriteOncePod"]), source), 1, "{source}");
     }
@@ -322,8 +333,9 @@ fn mount_points_are_created_for_nested_volume_mounts() {
         {"name": "v", "mountPath": "/part", "subPath": "s"},
         {"name": "w", "mountPath": "/part/x"}]);
     let spec = json!({"containers": [{"name": "c", "volumeMounts": mounts}], "volumes": [volume]});
-    let made = contents(&pod(spec, "BestEffort"), &sources(), &downward()).unwrap();
-    let Content::Files(_, _, places) = &made[0].1 else { panic!("{made:?}") };
+
+    let volumes = contents(&pod(spec, "BestEffort"), &sources(), &downward()).unwrap();
+    let Content::Files(_, _, places) = &volumes[0].1 else { panic!("{volumes:?}") };
     assert_eq!(places, &["cache/deep", "s/x"]);
 }
 
@@ -346,6 +358,7 @@ fn all_referenced_config_maps_secrets_and_tokens_are_needed() {
             {"name": "w", "projected": {"sources": [{"configMap": {"name": "m2"}},
                {"serviceAccountToken": {"path":"t", "audience": "x", "expirationSeconds": 600}}]}}]
     });
+
     let needs: Vec<Need> = needs(&pod(spec, "BestEffort")).into_iter().collect();
     let map = |name: &str| Need::ConfigMap(name.to_owned());
     let secret = |name: &str| Need::Secret(name.to_owned());
@@ -370,8 +383,9 @@ fn configured(spec: Value, quality: &str) -> (cri::ContainerConfig, cri::PodSand
         memory_nodes: [0, 2].into(),
         ..RunContainerOptions::default()
     };
-    let made = container(&pod, &only(&pod), 3, &options).unwrap();
-    (made, sandbox(&pod, &paths(), 2))
+
+    let config = container(&pod, &only(&pod), 3, &options).unwrap();
+    (config, sandbox(&pod, &paths(), 2))
 }
 
 #[test]
@@ -385,11 +399,16 @@ fn qos_class_sets_cgroup_cpu_shares_and_oom_score() {
     ] {
         let spec = json!({"containers": [{"name": "c", "resources": asks}]});
         assert_eq!(cgroup(&pod(spec.clone(), quality), &paths()), group);
-        let (made, around) = configured(spec, quality);
-        let resources = made.linux.resources;
-        assert_eq!(around.linux.cgroup_parent, group);
-        let whole = around.linux.resources.unwrap();
-        assert_eq!((whole.cpu_shares, whole.memory_limit_in_bytes), (share, 0), "{quality}");
+
+        let (config, sandbox_config) = configured(spec, quality);
+        let resources = config.linux.resources;
+        assert_eq!(sandbox_config.linux.cgroup_parent, group);
+        let pod_level = sandbox_config.linux.resources.unwrap();
+        assert_eq!(
+            (pod_level.cpu_shares, pod_level.memory_limit_in_bytes),
+            (share, 0),
+            "{quality}"
+        );
         assert_eq!(resources.oom_score_adj, score, "{quality}");
         assert_eq!(resources.cpuset_mems, "0,2", "{quality}");
         assert_eq!((resources.cpu_shares, resources.cpu_quota), (102, 25_000));
@@ -401,9 +420,10 @@ fn qos_class_sets_cgroup_cpu_shares_and_oom_score() {
 fn cpu_shares_quota_and_oom_score_are_clamped() {
     let resources = |asks: Value| {
         let spec = json!({"containers": [{"name": "c", "resources": asks}]});
-        let made = configured(spec, "Burstable").0.linux.resources;
-        (made.cpu_shares, made.cpu_quota, made.cpu_period, made.oom_score_adj)
+        let actual = configured(spec, "Burstable").0.linux.resources;
+        (actual.cpu_shares, actual.cpu_quota, actual.cpu_period, actual.oom_score_adj)
     };
+
     assert_eq!(resources(json!({})), (2, 0, 0, 999));
     assert_eq!(resources(json!({"limits": {"cpu": "0"}})), (2, 0, 0, 999));
     assert_eq!(resources(json!({"limits": {"cpu": "1m"}})), (2, 1000, 100_000, 999));
@@ -418,27 +438,30 @@ fn container_without_limits_inherits_pod_level_limits() {
     let limited = json!({"cpu": "200m", "memory": "64Mi"});
     let containers = json!([{"name": "a"}, {"name": "b", "resources": {"limits": limited,
         "requests": limited}}]);
-    let own = json!({"requests": {"cpu": "300m", "memory": "128Mi"}, "limits": {"cpu": cpu,
+    let pod_level = json!({"requests": {"cpu": "300m", "memory": "128Mi"}, "limits": {"cpu": cpu,
         "memory": memory}});
-    let (made, around) =
-        configured(json!({"resources": own, "containers": containers}), "Burstable");
-    let held = made.linux.resources;
-    assert_eq!((held.cpu_shares, held.cpu_quota), (512, 50_000));
-    assert_eq!(held.memory_limit_in_bytes, 256 << 20);
+
+    let (config, sandbox_config) =
+        configured(json!({"resources": pod_level, "containers": containers}), "Burstable");
+    let limits = config.linux.resources;
+    assert_eq!((limits.cpu_shares, limits.cpu_quota), (512, 50_000));
+    assert_eq!(limits.memory_limit_in_bytes, 256 << 20);
     // It gets half of the 64 MiB that no container requests, on a node with 1 GiB.
-    assert_eq!(held.oom_score_adj, 1000 - 31);
-    let group = around.linux.resources.unwrap();
+    assert_eq!(limits.oom_score_adj, 1000 - 31);
+    let group = sandbox_config.linux.resources.unwrap();
     assert_eq!((group.cpu_shares, group.cpu_quota), (307, 50_000));
     assert_eq!(group.memory_limit_in_bytes, 256 << 20);
+
     // Pod-level requests without limits set only a weight.
-    let own = json!({"requests": {"cpu": "1"}});
-    let (made, around) =
-        configured(json!({"resources": own, "containers": [{"name": "a"}]}), "Burstable");
-    let group = around.linux.resources.unwrap();
+    let pod_level = json!({"requests": {"cpu": "1"}});
+    let (config, sandbox_config) =
+        configured(json!({"resources": pod_level, "containers": [{"name": "a"}]}), "Burstable");
+    let group = sandbox_config.linux.resources.unwrap();
     assert_eq!((group.cpu_shares, group.cpu_quota, group.memory_limit_in_bytes), (1024, 0, 0));
-    assert_eq!(made.linux.resources.memory_limit_in_bytes, 0);
-    let (_, around) = configured(json!({"containers": [{"name": "a"}]}), "BestEffort");
-    let group = around.linux.resources.unwrap();
+    assert_eq!(config.linux.resources.memory_limit_in_bytes, 0);
+
+    let (_, sandbox_config) = configured(json!({"containers": [{"name": "a"}]}), "BestEffort");
+    let group = sandbox_config.linux.resources.unwrap();
     assert_eq!((group.cpu_shares, group.memory_limit_in_bytes), (2, 0));
 }
 
@@ -448,10 +471,11 @@ fn container_config_has_expanded_command_mounts_and_log_path() {
         "mountPropagation": "HostToContainer"});
     let spec = json!({"containers": [{"name": "c", "image": "x", "workingDir": "/w",
         "command": ["$(A)", "$(B)"], "args": ["$$(A)"], "volumeMounts": [mount]}]});
-    let made = configured(spec, "BestEffort").0;
-    assert_eq!((made.metadata.attempt, made.log_path.as_str()), (3, "c/3.log"));
-    assert_eq!((made.command.join(" "), made.args.join(" ")), ("x $(B)".into(), "$(A)".into()));
-    let mount = &made.mounts[0];
+    let config = configured(spec, "BestEffort").0;
+
+    assert_eq!((config.metadata.attempt, config.log_path.as_str()), (3, "c/3.log"));
+    assert_eq!((config.command.join(" "), config.args.join(" ")), ("x $(B)".into(), "$(A)".into()));
+    let mount = &config.mounts[0];
     assert_eq!((mount.container_path.as_str(), mount.host_path.as_str()), ("/data", "/pods/u/v"));
     assert!(mount.readonly);
     assert_eq!(mount.propagation, cri::MountPropagation::HostToContainer);
@@ -473,6 +497,7 @@ fn unknown_volume_or_escaping_sub_path_is_rejected() {
         let pod = pod(spec, "BestEffort");
         let volumes = [("v".to_owned(), "/v".to_owned())].into();
         let options = RunContainerOptions { volumes, ..RunContainerOptions::default() };
+
         assert_eq!(
             container(&pod, &only(&pod), 0, &options).map_err(|error| error.message).unwrap_err(),
             error
@@ -487,13 +512,14 @@ fn mounted(volume: Value, mount: Value) -> Result<cri::Mount, String> {
     (volume["name"], mount["name"], mount["mountPath"]) = (json!("v"), json!("v"), json!("/data"));
     let spec = json!({"containers": [{"name": "c", "volumeMounts": [mount]}], "volumes": [volume]});
     let pod = pod(spec, "BestEffort");
+
     let envs = [("A", "x"), ("EMPTY", "")].map(|(key, value)| (key.to_owned(), value.to_owned()));
     let volumes = [("v".to_owned(), "/v".to_owned())].into();
     let options =
         RunContainerOptions { volumes, envs: envs.to_vec(), ..RunContainerOptions::default() };
     container(&pod, &only(&pod), 0, &options)
         .map_err(|error| error.message)
-        .map(|mut made| made.mounts.remove(0))
+        .map(|mut config| config.mounts.remove(0))
 }
 
 #[test]
@@ -546,10 +572,11 @@ fn ephemeral_container_joins_the_pid_namespace_of_its_target() {
         let spec = json!({"shareProcessNamespace": shared, "containers": [{"name": "c"}]});
         let pod = pod(spec, "BestEffort");
         let options = RunContainerOptions { target_id: "id".into(), ..Default::default() };
-        let made = container(&pod, &only(&pod), 0, &options).unwrap();
-        let namespaces = made.linux.security_context.namespace_options;
+        let config = container(&pod, &only(&pod), 0, &options).unwrap();
+        let namespaces = config.linux.security_context.namespace_options;
         (namespaces.pid, namespaces.target_id)
     };
+
     assert_eq!(sees(false), (cri::NamespaceMode::Target, "id".into()));
     assert_eq!(sees(true), (cri::NamespaceMode::Pod, String::new()));
 }
@@ -563,11 +590,13 @@ fn recursive_read_only_mode_is_resolved_and_validated() {
     assert_eq!(recursive(ask("Disabled")), Ok(false));
     assert_eq!(recursive(ask("Enabled")), Ok(true));
     assert_eq!(recursive(ask("IfPossible")), Ok(true));
+
     let failed = "failed to resolve recursive read-only mode: ";
     assert_eq!(
         recursive(ask("Odd")),
         Err(format!("{failed}unknown recursive read-only mode \"Odd\""))
     );
+
     let mut both = ask("Enabled");
     both["mountPropagation"] = json!("Bidirectional");
     let refused = recursive(both).unwrap_err();
@@ -585,18 +614,20 @@ fn container_security_context_overrides_the_pod_context() {
         "containers": [{"name": "c", "securityContext": {"runAsUser": 10,
             "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
             "capabilities": {"add": ["NET_ADMIN"], "drop": ["ALL"]}}}]});
-    let (made, around) = configured(spec, "BestEffort");
-    let made = made.linux.security_context;
-    assert_eq!((made.run_as_user, made.run_as_group), (Some(10), Some(2)));
-    assert_eq!(made.supplemental_groups, [3, 4]);
-    assert!(made.no_new_privs && made.readonly_rootfs && !made.privileged);
-    assert_eq!(made.capabilities.add_capabilities, ["NET_ADMIN"]);
-    assert_eq!(made.capabilities.drop_capabilities, ["ALL"]);
-    assert_eq!(made.seccomp, cri::SecurityProfile::Unconfined);
-    assert!(!made.masked_paths.is_empty() && !made.readonly_paths.is_empty());
-    assert_eq!(made.namespace_options.pid, cri::NamespaceMode::Pod);
-    assert!(!around.linux.security_context.privileged);
-    assert_eq!((around.hostname.as_str(), around.metadata.attempt), ("p", 2));
+
+    let (config, sandbox_config) = configured(spec, "BestEffort");
+    let context = config.linux.security_context;
+    assert_eq!((context.run_as_user, context.run_as_group), (Some(10), Some(2)));
+    assert_eq!(context.supplemental_groups, [3, 4]);
+    assert!(context.no_new_privs && context.readonly_rootfs && !context.privileged);
+    assert_eq!(context.capabilities.add_capabilities, ["NET_ADMIN"]);
+    assert_eq!(context.capabilities.drop_capabilities, ["ALL"]);
+    assert_eq!(context.seccomp, cri::SecurityProfile::Unconfined);
+
+    assert!(!context.masked_paths.is_empty() && !context.readonly_paths.is_empty());
+    assert_eq!(context.namespace_options.pid, cri::NamespaceMode::Pod);
+    assert!(!sandbox_config.linux.security_context.privileged);
+    assert_eq!((sandbox_config.hostname.as_str(), sandbox_config.metadata.attempt), ("p", 2));
 }
 
 #[test]
@@ -609,6 +640,7 @@ fn sysctls_must_be_safe_or_allowlisted() {
         let rejected = Allowlist::with(&allowed).unwrap().reject(&pod(spec, "BestEffort"));
         rejected.map_or(String::new(), |why| format!("{}: {}", why.reason, why.message))
     };
+
     let none = json!({});
     let unsafe_one = "net.ipv4.ip_default_ttl";
     let why = "SysctlForbidden: forbidden sysctl: \"net.ipv4.ip_default_ttl\" not allowlisted";
@@ -618,10 +650,12 @@ fn sysctls_must_be_safe_or_allowlisted() {
     assert_eq!(rejected(&["net.ipv4.ip_forward"], unsafe_one, none.clone()), why);
     assert_eq!(rejected(&[unsafe_one], unsafe_one, none.clone()), "");
     assert_eq!(rejected(&["net.ipv4.*"], unsafe_one, none), "");
+
     let shared = rejected(&["net.*"], unsafe_one, json!({"hostNetwork": true}));
     assert!(shared.ends_with("not allowed with host Net enabled"), "{shared}");
     let shared = rejected(&[], "kernel.shm_rmid_forced", json!({"hostIPC": true}));
     assert!(shared.ends_with("not allowed with host IPC enabled"), "{shared}");
+
     for bad in ["kernel.panic", "*", "fs.*", "/etc/x", "net.*.x", ""] {
         assert!(Allowlist::with(&[bad.to_owned()]).is_err(), "{bad}");
     }
@@ -634,9 +668,10 @@ fn seccomp_profile_comes_from_the_spec_or_the_node_default() {
         let pod = pod(spec, "BestEffort");
         let seccomp = Seccomp { profiles: "/seccomp".into(), default };
         let options = RunContainerOptions { seccomp, ..RunContainerOptions::default() };
-        let made = container(&pod, &only(&pod), 0, &options).unwrap();
-        made.linux.security_context.seccomp
+        let config = container(&pod, &only(&pod), 0, &options).unwrap();
+        config.linux.security_context.seccomp
     };
+
     use cri::SecurityProfile::{Localhost, RuntimeDefault, Unconfined};
     let of = |kind: &str| json!({"seccompProfile": {"type": kind, "localhostProfile": "a/b"}});
     assert_eq!(filter(json!({}), Unconfined), Unconfined);
@@ -651,18 +686,21 @@ fn privileged_container_is_unmasked_and_uses_host_namespaces() {
     let spec = json!({"hostNetwork": true, "hostPID": true,
         "initContainers": [{"name": "i", "securityContext": {"privileged": true}}],
         "containers": [{"name": "c", "securityContext": {"privileged": true}}]});
-    let (made, around) = configured(spec.clone(), "BestEffort");
-    let made = made.linux.security_context;
-    assert!(made.privileged && made.masked_paths.is_empty() && made.readonly_paths.is_empty());
-    assert_eq!(made.seccomp, cri::SecurityProfile::Unconfined);
-    assert_eq!(made.namespace_options.network, cri::NamespaceMode::Node);
-    assert_eq!(made.namespace_options.pid, cri::NamespaceMode::Node);
-    assert_eq!(around.hostname, "", "the node keeps its name");
+    let (config, sandbox_config) = configured(spec.clone(), "BestEffort");
+    let context = config.linux.security_context;
+    assert!(
+        context.privileged && context.masked_paths.is_empty() && context.readonly_paths.is_empty()
+    );
+    assert_eq!(context.seccomp, cri::SecurityProfile::Unconfined);
+    assert_eq!(context.namespace_options.network, cri::NamespaceMode::Node);
+    assert_eq!(context.namespace_options.pid, cri::NamespaceMode::Node);
+    assert_eq!(sandbox_config.hostname, "", "the node keeps its name");
+
     let mut spec = spec;
     spec["containers"][0]["securityContext"] = json!({});
-    let (made, around) = configured(spec, "BestEffort");
-    assert!(!made.linux.security_context.privileged);
-    assert!(around.linux.security_context.privileged, "an init container counts, too");
+    let (config, sandbox_config) = configured(spec, "BestEffort");
+    assert!(!config.linux.security_context.privileged);
+    assert!(sandbox_config.linux.security_context.privileged, "an init container counts, too");
 }
 
 #[test]
@@ -677,6 +715,7 @@ fn run_as_non_root_rejects_root_and_non_numeric_users() {
             "BestEffort",
         )
     };
+
     let refused = |pod: &Pod, uid: Option<i64>, name: &str| {
         let options = RunContainerOptions {
             image: cri::Image { uid, username: name.into(), ..cri::Image::default() },
@@ -684,6 +723,7 @@ fn run_as_non_root_rejects_root_and_non_numeric_users() {
         };
         container(pod, &only(pod), 0, &options).is_err()
     };
+
     assert!(!refused(&spec(false, None), Some(0), ""));
     assert!(refused(&spec(true, None), Some(0), ""));
     assert!(refused(&spec(true, None), None, ""), "an image without a user runs as root");
@@ -701,6 +741,7 @@ fn run_as_non_root_rejects_root_and_non_numeric_users() {
 fn probes_and_hooks_resolve_named_ports_and_defaults() {
     use knarr_kubelet_core::handlers::{Check, Hook, HttpGet, Scheme, hook};
     use knarr_kubelet_core::probes::{ProbeKind, check};
+
     let of = |container: Value| {
         let mut container = container;
         container["name"] = json!("c");
@@ -712,11 +753,13 @@ fn probes_and_hooks_resolve_named_ports_and_defaults() {
     let probe = |probe: Value| {
         check(&of(json!({"livenessProbe": probe})), "c", ProbeKind::Liveness, &addresses)
     };
+
     let words = |words: &[&str]| words.iter().map(ToString::to_string).collect::<Vec<_>>();
     assert_eq!(
         probe(json!({"exec": {"command": ["x", "$(A)$(B)"]}, "timeoutSeconds": 7})),
         Ok((Check::Exec(words(&["x", "b$(B)"])), 7))
     );
+
     let header = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     let get = HttpGet {
         scheme: Scheme::Http,
@@ -730,18 +773,22 @@ fn probes_and_hooks_resolve_named_ports_and_defaults() {
         ],
     };
     assert_eq!(probe(json!({"httpGet": {"port": "web"}})), Ok((Check::Http(get.clone()), 1)));
+
     let none = json!([{"name": "accept", "value": ""}, {"name": "User-Agent", "value": "u"}]);
-    let own = json!({"port": 1, "host": "h", "scheme": "HTTPS", "path": "/p", "httpHeaders": none});
+    let custom =
+        json!({"port": 1, "host": "h", "scheme": "HTTPS", "path": "/p", "httpHeaders": none});
     let scheme = Scheme::Https;
     let headers = vec![header("User-Agent", "u"), header("Connection", "close")];
     let wanted = HttpGet { scheme, host: "h".to_owned(), port: 1, path: "/p".to_owned(), headers };
-    assert_eq!(probe(json!({"httpGet": own})), Ok((Check::Http(wanted), 1)));
+    assert_eq!(probe(json!({"httpGet": custom})), Ok((Check::Http(wanted), 1)));
+
     let tcp = Check::Tcp { host: "10.0.0.1".to_owned(), port: 9 };
     assert_eq!(probe(json!({"tcpSocket": {"port": 9}})), Ok((tcp, 1)));
     let grpc = Check::Grpc { host: "10.0.0.1".to_owned(), port: 9, service: "s".to_owned() };
     assert_eq!(probe(json!({"grpc": {"port": 9, "service": "s"}})), Ok((grpc, 1)));
     let missing = probe(json!({"tcpSocket": {"port": "none"}})).unwrap_err();
     assert_eq!(missing.message, "couldn't find port: \"none\"");
+
     let hooked = of(json!({"lifecycle": {"postStart": {"sleep": {"seconds": 3}},
         "preStop": {"httpGet": {"port": "web"}}}}));
     let start = hook(&hooked, "c", Hook::PostStart, &addresses);
@@ -776,6 +823,7 @@ fn static_pod_gets_a_node_suffixed_name_and_a_stable_uid() {
         "spec": {"containers": [{"name": "c", "image": "x"}]}});
     let read =
         |pod: &Value, path: &str| mirror_pod(pod.clone(), path, owner, Timestamp::UNIX_EPOCH);
+
     let (uid, mirror) = read(&pod, "/a").unwrap();
     let metadata = &mirror["metadata"];
     assert_eq!(
@@ -784,16 +832,19 @@ fn static_pod_gets_a_node_suffixed_name_and_a_stable_uid() {
     );
     assert_eq!((metadata["uid"].is_null(), &mirror["spec"]["nodeName"]), (true, &json!("Node-1")));
     assert_eq!(metadata["annotations"]["kubernetes.io/config.hash"], uid.as_str());
+
     assert_eq!(read(&pod, "/a").unwrap().0, uid);
     assert_ne!(read(&pod, "/b").unwrap().0, uid);
     let mut other = pod.clone();
     other["spec"]["containers"][0]["image"] = "y".into();
     assert_ne!(read(&other, "/a").unwrap().0, uid, "another Pod takes its place");
+
     let shown: Pod = knarr_json_core::from_value(mirror).unwrap();
     assert_eq!(mirrored_uid(&shown), Some(uid.as_str()));
-    let own = static_pod(shown);
-    assert_eq!((own.metadata.uid.as_ref(), mirrored_uid(&own)), (Some(&uid), None));
-    assert!(is_static(&own) && is_critical(&own), "no node does without its own Pods");
+    let local = static_pod(shown);
+    assert_eq!((local.metadata.uid.as_ref(), mirrored_uid(&local)), (Some(&uid), None));
+    assert!(is_static(&local) && is_critical(&local), "no node does without its own Pods");
+
     let texts = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": "s"});
     for wrong in [json!({}), json!([]), json!({"apiVersion": "v1", "kind": "Pod"}), texts] {
         assert!(read(&wrong, "/a").is_err(), "{wrong}");
@@ -844,6 +895,7 @@ fn mount_path_is_made_absolute_and_clean() {
 fn probe_closes_its_connection_and_hook_accepts_gzip() {
     use knarr_kubelet_core::handlers::{Check, Hook, hook};
     use knarr_kubelet_core::probes::{ProbeKind, check};
+
     let last_headers = |headers: Value| {
         let get = json!({"httpGet": {"port": 80, "httpHeaders": headers}});
         let container = json!({"name": "c", "livenessProbe": get, "lifecycle": {"preStop": get}});
@@ -855,8 +907,9 @@ fn probe_closes_its_connection_and_hook_accepts_gzip() {
             get.headers.pop().map(|(name, value)| format!("{name}: {value}")).unwrap()
         })
     };
+
     assert_eq!(last_headers(json!([])), ["Connection: close", "Accept-Encoding: gzip"]);
-    let own = json!([{"name": "connection", "value": "Close"},
+    let custom = json!([{"name": "connection", "value": "Close"},
         {"name": "Accept-Encoding", "value": "br"}]);
-    assert_eq!(last_headers(own), ["Accept: */*"; 2]);
+    assert_eq!(last_headers(custom), ["Accept: */*"; 2]);
 }

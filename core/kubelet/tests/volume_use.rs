@@ -62,6 +62,7 @@ fn present_image_volume_gets_a_pulled_event_about_the_pod() {
     let pod = pod(json!({"volumes": [{"name": "v", "image": {"reference": "data"}}],
         "containers": list}));
     let container = containers(&pod).next().unwrap();
+
     let events = |pulled: &str| {
         let pull = Pull {
             name: "v".into(),
@@ -72,6 +73,7 @@ fn present_image_volume_gets_a_pulled_event_about_the_pod() {
         };
         already_present(&pod, &container, 0, &[(pulled.into(), pull)].into())
     };
+
     assert_eq!(events("app"), [present("data")]);
     assert_eq!(events("data"), [present("app").about("v")]);
 }

@@ -168,6 +168,7 @@ fn full_config() -> ContainerConfig {
         sub_path: "weights".into(),
         ..Default::default()
     });
+
     let security = &mut config.linux.security_context;
     security.run_as_user = Some(1000);
     security.run_as_group = Some(2000);
@@ -187,11 +188,13 @@ fn sandbox_and_container_specs_match_the_golden_file() {
     };
     sandbox.linux.cgroup_parent = "/kubepods/podX/".into();
     sandbox.linux.sysctls.insert("net.ipv4.ip_forward".into(), "1".into());
+
     let mut image = ImageConfig::default();
     image.config.entrypoint = vec!["/nginx".into()];
     image.config.cmd = vec!["ignored".into()];
     image.config.env = vec!["A=image".into(), "PATH=/bin".into()];
     image.config.stop_signal = "SIGQUIT".into();
+
     let config = full_config();
     let rootfs = Rootfs { lower: vec!["/l/2".into(), "/l/1".into()] };
     let request = ContainerRequest {
@@ -206,6 +209,7 @@ fn sandbox_and_container_specs_match_the_golden_file() {
         profile: "",
         users: None,
     };
+
     let container = container_spec(&request).unwrap();
     let of_pod = sandbox_spec(&sandbox, "s1", NetworkNs::New, None).unwrap();
     golden("spec.txt", &format!("{of_pod:#?}\n{container:#?}\n"));
@@ -226,6 +230,7 @@ fn invalid_container_configs_are_rejected() {
         f(&mut config.linux.security_context);
         config
     };
+
     let cases = [
         change(|c| c.command.clear()),
         change(|c| c.working_dir = "tmp".into()),
@@ -238,6 +243,7 @@ fn invalid_container_configs_are_rejected() {
         security(|s| s.run_as_user = Some(-1)),
         security(|s| s.seccomp = SecurityProfile::Localhost("/profile".into())),
     ];
+
     let mut out = String::new();
     for config in &cases {
         let rootfs = Rootfs::default();
@@ -255,6 +261,7 @@ fn invalid_container_configs_are_rejected() {
         };
         out += &format!("{}\n", container_spec(&request).unwrap_err());
     }
+
     let bad = ["a..b", "", "../x", "kernel/../../x"];
     for name in bad {
         let mut sandbox = PodSandboxConfig::default();
@@ -263,10 +270,12 @@ fn invalid_container_configs_are_rejected() {
         let refused = sandbox_spec(&sandbox, "s", NetworkNs::New, None).unwrap_err();
         out += &format!("{refused}\n");
     }
+
     let mut sandbox = PodSandboxConfig::default();
     sandbox.linux.cgroup_parent = "/pods".into();
     sandbox.annotations.insert("time.knarr.io/boottime".into(), "1h".into());
     out += &format!("{}\n", sandbox_spec(&sandbox, "s", NetworkNs::New, None).unwrap_err());
+
     golden("refusals.txt", &out);
 }
 
@@ -275,6 +284,7 @@ fn run_as_group_without_a_user_keeps_the_image_user() {
     let sandbox = PodSandboxConfig::default();
     let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
     config.linux.security_context.run_as_group = Some(77);
+
     for (user, expected) in [("", ":77"), ("web", "web:77"), ("1001:5", "1001:77")] {
         let mut image = ImageConfig::default();
         image.config.user = user.into();
@@ -341,6 +351,7 @@ fn id_that_means_unchanged_is_rejected_from_every_source() {
 fn spec_with(change: impl FnOnce(&mut ContainerConfig)) -> Result<ContainerSpec, GenerateError> {
     let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
     change(&mut config);
+
     container_spec(&ContainerRequest {
         id: "c",
         sandbox: &PodSandboxConfig::default(),
@@ -371,6 +382,7 @@ fn mount_paths_are_cleaned_before_they_are_ordered_and_replace_defaults() {
 fn unknown_capabilities_are_reported_and_change_no_set() {
     const DEFAULT: u64 = 0xa804_25fb;
     let names = |names: &str| names.split_whitespace().map(String::from).collect::<Vec<_>>();
+
     for (add, drop, expected, unknown) in [
         ("", "NET_RAW MKNODE", DEFAULT & !(1 << 13), "MKNODE"),
         ("FLY CAP_ALL CAP_CAP_BPF", "", DEFAULT, "FLY CAP_ALL CAP_CAP_BPF"),
@@ -383,6 +395,7 @@ fn unknown_capabilities_are_reported_and_change_no_set() {
         let drop_capabilities = names(drop);
         let asked = Capability { add_capabilities, drop_capabilities, ..Default::default() };
         assert_eq!(capability::unknown(&asked).cloned().collect::<Vec<_>>(), names(unknown));
+
         let spec = spec_with(|config| config.linux.security_context.capabilities = asked).unwrap();
         assert_eq!(spec.process.capabilities.bounding, expected, "add {add}, drop {drop}");
     }

@@ -16,8 +16,8 @@ struct Files(BTreeMap<String, (FileKind, u32, Vec<u8>)>);
 
 impl Files {
     fn new(directories: &[&str]) -> Self {
-        let all = ["", "volume"].iter().chain(directories);
-        Self(all.map(|path| (path.to_string(), (FileKind::Directory, 0o755, vec![]))).collect())
+        let paths = ["", "volume"].iter().chain(directories);
+        Self(paths.map(|path| (path.to_string(), (FileKind::Directory, 0o755, vec![]))).collect())
     }
 
     fn with(mut self, path: &str, kind: FileKind, mode: u32, content: &[u8]) -> Self {
@@ -49,6 +49,7 @@ impl Files {
             architecture: "amd64",
             handlers,
         };
+
         examiner.examine(&Candidate {
             path: path.into(),
             source: PathSource::Program,
@@ -94,6 +95,7 @@ fn exec_errors_follow_from_mode_and_format() {
     };
     let missing = |name: &str| Some(ExecError::MissingInterpreter { interpreter: name.into() });
     let glibc = "/lib64/ld-linux-x86-64.so.2";
+
     assert_eq!(error(0o755, &elf(62, glibc)), missing(glibc));
     assert_eq!(error(0o755, b"#!/bin/bash -e\n"), missing("/bin/bash"));
     assert_eq!(error(0o755, b"#!/bin/env python3\n"), missing("python3"));
@@ -102,6 +104,7 @@ fn exec_errors_follow_from_mode_and_format() {
     assert_eq!(error(0o755, b"#!/bin/env\r\n"), Some(ExecError::CarriageReturn));
     assert_eq!(error(0o755, b"\xef\xbb\xbf#!/bin/env\n"), Some(ExecError::UnknownFormat));
     assert_eq!(error(0o750, b"#!/bin/env\n"), Some(ExecError::NotExecutable));
+
     let foreign = ExecError::Architecture { file: "arm64".into(), node: "amd64".into() };
     assert_eq!(error(0o755, &elf(183, glibc)), Some(foreign));
 }
@@ -129,8 +132,9 @@ fn storage_never_sees_links_or_parent_references() {
         let links = ["/l", "/a/l", "volume/l"].map(|link| (link, FileKind::Link(path())));
         let files = links
             .into_iter()
-            .fold(Files::new(&["/a"]), |all, (at, it)| all.with(at, it, 0o777, b""));
+            .fold(Files::new(&["/a"]), |files, (at, it)| files.with(at, it, 0o777, b""));
         files.examine(&path()).ok();
+
         let mut damaged = elf(62, "/l");
         (0..8).for_each(|_| damaged[random.index(120)] = random.pick(&[0, 1, 2, 255]));
         files.with("/x", FileKind::Regular, 0o755, &damaged).examine("/x").ok();

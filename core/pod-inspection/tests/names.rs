@@ -24,6 +24,7 @@ fn unresolved(names: &[&str], existing: &[&str]) -> Vec<String> {
             lookups.failed(&query, 0, |name| existing.contains(&name));
         }
     }
+
     assert!(lookups.unresolved(0).is_empty() && lookups.unresolved(1000).is_empty());
     lookups.unresolved(10).into_iter().map(|(name, _)| name).collect()
 }
@@ -52,6 +53,7 @@ fn later_queries_for_a_resolved_name_are_not_reported() {
             let mut lookups = Lookups::new(&SEARCH.map(String::from), "cluster.local");
             let mut order = vec![1, 2];
             order.insert(answered_at, 0);
+
             for at in order {
                 let query = format!("{name}.{}", SEARCH[at]);
                 match at {
@@ -85,10 +87,11 @@ fn outside_names_do_not_displace_failures() {
 #[test]
 fn only_own_and_external_peers_are_disclosed() {
     let mut owners = Owners::default();
-    let own = json!({"metadata": {"namespace": "a"}, "status": {"podIPs": [{"ip": "10.0.0.1"}]}});
+    let local = json!({"metadata": {"namespace": "a"}, "status": {"podIPs": [{"ip": "10.0.0.1"}]}});
     let foreign = json!({"metadata": {"namespace": "b"}, "spec": {"externalIPs": ["192.0.2.1"]}});
     let claim = json!({"metadata": {"namespace": "a"}, "spec": {"externalIPs": ["10.0.0.2"]}});
-    [own, foreign, claim].iter().for_each(|object| owners.add("a", object));
+
+    [local, foreign, claim].iter().for_each(|object| owners.add("a", object));
     let shown = ["10.0.0.1", "10.0.0.2", "192.0.2.1", "192.0.2.2"]
         .map(|peer| owners.disclosed(peer.parse().unwrap(), peer.starts_with("192")));
     assert_eq!(shown, ["10.0.0.1", "", "", "192.0.2.2"]);

@@ -11,8 +11,9 @@ use knarr_test_runner::seeds;
 
 fn found(source: PathSource, spec: &Value, args: &[&str], log: &str) -> Vec<String> {
     let args = Vec::from_iter(args.iter().map(|word| word.to_string()));
-    let all = candidates::of(spec, &args, "/", log).into_iter().filter(|it| it.source == source);
-    all.map(|it| format!("{} {:?}", it.path, it.usage)).collect()
+    let matching =
+        candidates::of(spec, &args, "/", log).into_iter().filter(|it| it.source == source);
+    matching.map(|it| format!("{} {:?}", it.path, it.usage)).collect()
 }
 
 const LOGS: &str = r#"/data/x Data | sh: can't create /data/x: Permission denied
@@ -83,6 +84,7 @@ fn socket_tables_yield_only_listeners() {
         sockets::listener(protocol, &line)
             .map(|(inode, it)| format!("{inode} {} {}", it.address, it.port))
     };
+
     assert_eq!(
         parse(Protocol::Tcp, "0100007F:1F90 00000000:0000 0A").unwrap(),
         "77 127.0.0.1 8080"
@@ -100,9 +102,12 @@ fn arbitrary_input_yields_bounded_paths() {
     seeds::for_each(300, |seed| {
         let mut random = Random(seed);
         let text: String = (0..random.below(400)).map(|_| random.pick(&parts)).collect();
-        let all =
+        let paths =
             candidates::of(&Value::Null, &["sh".into(), "-c".into(), text.clone()], "/", &text);
-        assert!(all.len() <= 32 && all.iter().all(|it| (1..=MAX_PATH).contains(&it.path.len())));
+        assert!(
+            paths.len() <= 32 && paths.iter().all(|it| (1..=MAX_PATH).contains(&it.path.len()))
+        );
+
         sockets::listener(Protocol::Tcp, &text);
         let bytes = Vec::from_iter((0..200).map(|_| random.pick(&[0, 0, 0, 0, 20, 100])));
         sockets::read_diag(&bytes, &mut BTreeSet::new());

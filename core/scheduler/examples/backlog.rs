@@ -32,6 +32,7 @@ fn pod(number: usize) -> Value {
     let template = number % TEMPLATES;
     let name = format!("web-{template}-{number}");
     let token = format!("kube-api-access-{number}");
+
     json!({"kind": "Pod", "apiVersion": "v1",
         "metadata": {"name": name, "namespace": "default", "uid": format!("uid-{number}"),
             "creationTimestamp": "2026-01-01T00:00:00Z", "generation": 1,
@@ -86,10 +87,12 @@ fn main() {
     nodes.iter().for_each(|node| scheduler.handle_put(Kind::Node, node, 1));
     let others = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Pod);
     others.for_each(|kind| scheduler.handle_synced(kind));
+
     let begin = Instant::now();
     pods.iter().for_each(|pod| scheduler.handle_put(Kind::Pod, pod, 1));
     scheduler.handle_synced(Kind::Pod);
     let read = begin.elapsed();
+
     let mut requests = VecDeque::new();
     let mut placed = 0;
     while placed < count {
@@ -109,7 +112,8 @@ fn main() {
             }
         }
     }
-    let all = begin.elapsed();
-    println!("{:.0} Pods/s", count as f64 / all.as_secs_f64());
-    println!("reading the backlog {read:?}, all {all:?}, {} bytes a Pod", pods[0].len());
+
+    let total = begin.elapsed();
+    println!("{:.0} Pods/s", count as f64 / total.as_secs_f64());
+    println!("reading the backlog {read:?}, all {total:?}, {} bytes a Pod", pods[0].len());
 }

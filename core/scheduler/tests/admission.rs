@@ -31,6 +31,7 @@ fn node_admission_rejects_pods_that_do_not_fit() {
         answer.map(drop).map_err(|failure| format!("{}: {}", failure.reason, failure.message))
     };
     let lacks = |what: &str| Err(format!("OutOf{what}"));
+
     assert_eq!(ask("a", json!({"cpu": "1500m"}), json!({"port": 80})), Ok(()));
     assert_eq!(
         ask("b", json!({"cpu": "1"}), json!({"port": 0})),
@@ -46,6 +47,7 @@ fn node_admission_rejects_pods_that_do_not_fit() {
                used: 0, capacity: 1"
         )
     );
+
     // An extended resource that the node does not advertise is ignored.
     assert_eq!(ask("c", json!({"example.com/b": "2"}), json!({"port": 0})), Ok(()));
     assert_eq!(
@@ -60,11 +62,13 @@ fn node_admission_rejects_pods_that_do_not_fit() {
              affinity/selector"
             .to_owned())
     );
+
     assert_eq!(ask("e", json!({}), json!({"port": 0})), Ok(()));
     assert_eq!(
         ask("f", json!({}), json!({"port": 0})),
         lacks("pods: Node didn't have enough resource: pods, requested: 1, used: 3, capacity: 3")
     );
+
     // Removing a Pod with the same name but another uid frees nothing.
     admission.remove_pod(&ObjectKey::new("x", "a"), "other");
     assert!(admission.admit(&pod("f", json!({}), json!({"port": 0}))).is_err());
@@ -79,10 +83,12 @@ fn resize_admission_excludes_the_current_requests_of_the_pod() {
         let answer = admission.admit(&pod(name, json!({"cpu": cpu}), json!({"port": 80})));
         answer.map(drop).map_err(|failure| failure.message)
     };
+
     assert_eq!(ask("a", "500m"), Ok(()));
     assert_eq!(ask("a", "1500m"), Ok(()));
     let full = "Node didn't have enough resource: cpu, requested: 2500, used: 0, capacity: 2000";
     assert_eq!(ask("a", "2500m"), Err(full.to_owned()));
+
     // The Pod keeps its previous allocation.
     let mut other = |cpu: &str| {
         let bytes = pod("b", json!({"cpu": cpu}), json!({"port": 0}));
@@ -101,16 +107,19 @@ fn critical_pod_preempts_other_pods() {
         tree["status"]["qosClass"] = class.into();
         admission.admit(tree.to_string().as_bytes()).map_err(|failure| failure.message)
     };
+
     let critical = 2_000_000_000;
     assert_eq!(ask("promised", "1", "Guaranteed", 0), Ok(vec![]));
     assert_eq!(ask("small", "200m", "Burstable", 0), Ok(vec![]));
     assert_eq!(ask("large", "800m", "Burstable", 0), Ok(vec![]));
+
     // One victim is enough, and it is not the Guaranteed Pod.
     assert_eq!(ask("first", "500m", "Burstable", critical), Ok(vec!["large".to_owned()]));
     assert_eq!(
         ask("second", "1500m", "Burstable", critical),
         Ok(vec!["promised".to_owned(), "small".to_owned()])
     );
+
     let refused = ask("third", "1", "Burstable", critical).unwrap_err();
     assert!(refused.ends_with("to reclaim resources: [(res: cpu, q: 1000), ]"), "{refused}");
 }

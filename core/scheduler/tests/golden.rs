@@ -164,6 +164,7 @@ impl Script {
             let mut kinds = Kind::ALL.into_iter();
             kinds.find(|kind| kind.resource().plural == plural).unwrap()
         };
+
         match words.as_slice() {
             ["put"] => documents(yaml).into_iter().for_each(|tree| self.cluster.put(tree)),
             ["patch", plural, name] => {
@@ -192,6 +193,7 @@ impl Script {
             ["show"] => return self.show(),
             _ => panic!("no such command: {line}"),
         }
+
         self.settle();
     }
 
@@ -232,14 +234,17 @@ fn play(text: &str) -> String {
         extenders: BTreeMap::new(),
         log: String::new(),
     };
+
     for block in text.split("\n\n") {
         let block = block.trim_matches('\n');
         let input: Vec<&str> = block.lines().take_while(|line| *line != "----").collect();
         writeln!(out, "{}", input.join("\n")).unwrap();
+
         let lines: Vec<&str> = input.into_iter().filter(|line| !line.starts_with('#')).collect();
         if let Some((first, yaml)) = lines.split_first() {
             script.command(first, &yaml.join("\n"));
         }
+
         let log = std::mem::take(&mut script.log);
         if !log.is_empty() {
             writeln!(out, "----\n{}", log.trim_end()).unwrap();

@@ -31,6 +31,7 @@ fn compare(seed: u64) {
         cluster.put(node);
     }
     cluster.deliver_all();
+
     for number in 0..60 {
         let mut pod = random.pod(number);
         pod["spec"]["preemptionPolicy"] = "Never".into();
@@ -39,6 +40,7 @@ fn compare(seed: u64) {
             node["status"]["images"] = random.images();
             cluster.put(node);
         }
+
         let nodes = cluster.by_node();
         let feasible: Vec<usize> =
             (0..nodes.len()).filter(|at| naive::fits(&pod, *at, &nodes)).collect();
@@ -48,6 +50,7 @@ fn compare(seed: u64) {
         let names: Vec<String> = names
             .map(|(at, _)| nodes[*at].0["metadata"]["name"].as_str().unwrap().to_owned())
             .collect();
+
         cluster.put(pod.clone());
         cluster.deliver_all();
         match settle(&mut cluster, &mut random) {
@@ -56,6 +59,7 @@ fn compare(seed: u64) {
             }
             None => assert!(names.is_empty(), "seed {seed}: none of {names:?} for {pod}"),
         }
+
         // Free some room, and keep waiting Pods from taking it before the next one.
         cluster.remove(Kind::Pod, &ObjectKey::new("x", format!("p{number}")));
         if !random.0.one_in(4) {
@@ -65,6 +69,7 @@ fn compare(seed: u64) {
         }
         cluster.deliver_all();
         settle(&mut cluster, &mut random);
+
         let waiting = cluster.all(Kind::Pod).filter(|(_, pod)| pod["spec"]["nodeName"].is_null());
         let waiting: Vec<ObjectKey> = waiting.map(|(key, _)| key.clone()).collect();
         waiting.iter().for_each(|key| cluster.remove(Kind::Pod, key));

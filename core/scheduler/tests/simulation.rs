@@ -49,6 +49,7 @@ impl Simulation {
             created: 0,
             log: String::new(),
         };
+
         for number in 0..2 + simulation.random.0.below(6) {
             let node = simulation.random.node(number);
             simulation.cluster.put(node);
@@ -170,6 +171,7 @@ impl Simulation {
                         Err(why) => BindingOutcome::Refused(why),
                     },
                 };
+
                 self.check();
                 self.cluster.scheduler.handle_binding(&pod, outcome, now);
             }
@@ -212,6 +214,7 @@ impl Simulation {
             // A relist completes any list in progress.
             self.cluster.relist(kind);
         }
+
         for _ in 0..60 {
             loop {
                 self.cluster.deliver_all();
@@ -220,6 +223,7 @@ impl Simulation {
                 writeln!(self.log, "{action:?}").unwrap();
                 self.answer(action);
             }
+
             self.finish_terminating();
             self.cluster.wait(1);
         }
@@ -229,6 +233,7 @@ impl Simulation {
         let mut simulation = Self::new(seed);
         (0..600).for_each(|_| simulation.step());
         simulation.settle();
+
         let nodes = simulation.cluster.by_node();
         let pods = simulation.cluster.all(Kind::Pod).map(|(_, pod)| pod);
         for pod in pods.filter(|pod| pod["spec"]["nodeName"].is_null()) {

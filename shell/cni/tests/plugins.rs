@@ -165,6 +165,7 @@ async fn secondary_networks_are_recorded_before_add_and_reported() {
     place.plugin("first", OK);
     place.plugin("second", OK);
     let cni = place.cni(60);
+
     let network = NetworkAttachment {
         name: "back".into(),
         namespace: "ns".into(),
@@ -176,11 +177,13 @@ async fn secondary_networks_are_recorded_before_add_and_reported() {
     let begun = cni.begin(list.clone(), wanted().further(&network)).unwrap();
     connect(&cni).await.unwrap();
     assert_eq!(place.cni(60).unfinished(), ["box"], "an agent that dies now forgets a network");
+
     cni.complete(begun).await.unwrap();
     assert_eq!(place.cni(60).unfinished(), [] as [&str; 0]);
-    let told: Vec<_> = cni.status("box").iter().map(|one| one["name"].clone()).collect();
-    assert_eq!(told, ["net", "ns/back"]);
+    let names: Vec<_> = cni.status("box").iter().map(|one| one["name"].clone()).collect();
+    assert_eq!(names, ["net", "ns/back"]);
     assert_eq!(cni.addresses("box").len(), 2);
+
     place.calls();
     undo(&cni).await.unwrap();
     let undone = ["DEL second after second", "DEL second after second", "DEL first after second"];
@@ -199,6 +202,7 @@ fn failing_deletions_per_network_are_bounded() {
     let cni = place.cni(60);
     let netns = place.path().join("netns");
     fs::write(&netns, "").unwrap();
+
     let begin = |at: usize, kind: &str| {
         let config = format!(r#"{{"cniVersion": "1.0.0", "type": "bridge", "ipam": {{{kind}}}}}"#);
         let network = NetworkAttachment {
@@ -214,9 +218,11 @@ fn failing_deletions_per_network_are_bounded() {
         let begun = cni.begin(List::further(&network).unwrap(), wanted);
         begun.map(drop).map_err(|error| error.to_string())
     };
+
     let why = begin(0, r#""type": "whereabouts""#).unwrap_err();
     assert!(why.contains(r#"failed to find plugin "whereabouts""#), "{why}");
     assert_eq!(cni.sandboxes(), [] as [&str; 0], "that could not be undone either");
+
     (0..128).for_each(|at| begin(at, "").unwrap());
     begin(128, "").unwrap();
     fs::remove_file(&netns).unwrap();
@@ -232,8 +238,9 @@ async fn plugin_gets_only_the_cni_environment() {
     place.plugin("second", OK);
     let cni = place.cni(60);
     connect(&cni).await.unwrap();
+
     let bin = place.path().display().to_string();
-    let told = fs::read_to_string(place.path().join("env")).unwrap().replace(&bin, "DIR");
+    let environment = fs::read_to_string(place.path().join("env")).unwrap().replace(&bin, "DIR");
     let args = "IgnoreUnknown=1;K8S_POD_NAMESPACE=ns;K8S_POD_NAME=pod;\
                 K8S_POD_INFRA_CONTAINER_ID=box;K8S_POD_UID=u-1";
     let path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -241,8 +248,9 @@ async fn plugin_gets_only_the_cni_environment() {
         "CNI_ARGS={args}\nCNI_COMMAND=ADD\nCNI_CONTAINERID=box\nCNI_IFNAME=eth0\n\
          CNI_NETNS=/proc/self/ns/net\nCNI_PATH=DIR/missing:DIR/bin:DIR/state.bin\nPATH={path}\n"
     );
-    assert_eq!(told, want);
+    assert_eq!(environment, want);
     place.calls();
+
     // Before 0.4.0, DEL gets no `prevResult`. A path that now names another namespace is not
     // passed.
     let record = place.path().join("state/box.json");
@@ -250,10 +258,11 @@ async fn plugin_gets_only_the_cni_environment() {
     let mut known: Value = serde_json::from_str(&text).unwrap();
     known["netns_inode"] = 1.into();
     fs::write(&record, known.to_string()).unwrap();
+
     undo(&place.cni(60)).await.unwrap();
     assert_eq!(place.calls(), ["DEL second after nothing", "DEL first after nothing"]);
-    let told = fs::read_to_string(place.path().join("env")).unwrap();
-    assert!(told.contains("\nCNI_NETNS=\n"), "{told}");
+    let environment = fs::read_to_string(place.path().join("env")).unwrap();
+    assert!(environment.contains("\nCNI_NETNS=\n"), "{environment}");
 }
 
 #[tokio::test]
@@ -287,9 +296,11 @@ async fn invalid_or_empty_plugin_result_fails_the_add() {
     place.plugin("first", "true");
     let why = connect(&place.cni(60)).await.unwrap_err();
     assert!(why.starts_with(r#"plugin type="first" failed (add): the plugin's result"#), "{why}");
+
     place.plugin("first", OK);
     let why = connect(&place.cni(60)).await.unwrap_err();
     assert_eq!(why, r#"network "net" assigned no address to the Pod"#);
+
     place.configure("00-first.conf", &json!({"cniVersion": "9", "name": "net", "type": "first"}));
     let why = connect(&place.cni(60)).await.unwrap_err();
     assert!(why.starts_with("failed to load CNI config list file /"), "{why}");
@@ -331,11 +342,13 @@ fn podman_and_nerdctl_networks_are_ignored() {
         let plugins = json!([{"type": "bridge", "bridge": bridge}]);
         json!({"cniVersion": "0.4.0", "name": name, "plugins": plugins})
     };
+
     place.configure("87-podman-bridge.conflist", &network("podman", "cni-podman0"));
     place.configure("compose.conflist", &network("compose", "cni-podman1"));
     let mut nerdctl = network("bridge", "nerdctl0");
     nerdctl["nerdctlID"] = "17f29b07".into();
     place.configure("nerdctl-bridge.conflist", &nerdctl);
+
     let cni = place.cni(60);
     assert_eq!(cni.network().unwrap(), None);
     place.configure("pods.conflist", &network("pods", "cni0"));
@@ -348,6 +361,7 @@ fn lock_files_and_hidden_or_empty_files_are_ignored() {
     let network = |name: &str| json!({"cniVersion": "1.0.0", "name": name, "type": "bridge"});
     place.configure(".10-old.conf", &network("old"));
     place.configure("10-pods.conf", &network("pods"));
+
     for dir in ["state", "net.d/05-backup.conf"] {
         fs::create_dir(place.path().join(dir)).unwrap();
     }
@@ -357,5 +371,6 @@ fn lock_files_and_hidden_or_empty_files_are_ignored() {
     for empty in ["net.d/00-empty.conflist", "state/box.json"] {
         fs::write(place.path().join(empty), "").unwrap();
     }
+
     assert_eq!(place.cni(60).network().unwrap().unwrap().name, "pods");
 }

@@ -102,6 +102,7 @@ async fn lone_server_stops_leading_while_its_store_is_stalled() {
             sleep(Duration::from_millis(1)).await;
         }
     });
+
     let start = async {
         let client = cluster_on(store.clone()).await;
         let mut lease = lease("knarr_1", Peers::None);
@@ -112,6 +113,7 @@ async fn lone_server_stops_leading_while_its_store_is_stalled() {
         (client, lone)
     };
     let (client, mut lone) = tokio::select! { started = start => started, it = &mut writer => it };
+
     let heartbeat = json!({"metadata": {"name": "n1"}});
     tokio::select! {
         result = client.create(LEASES, "kube-node-lease", &heartbeat) => panic!("{result:?}"),

@@ -24,8 +24,10 @@ async fn pending_events_are_flushed_and_counted_on_shutdown() {
         };
         recorder.record(&client, EventSource::default(), event);
     }
+
     drop(recorder);
     task.finish().await;
+
     let list = client.list(Resource::new("v1", "events"), "default", "").await.unwrap();
     let events = list["items"].as_array().unwrap().iter();
     let counts = events.map(|event| (event["message"].as_str().unwrap(), &event["count"]));

@@ -88,14 +88,17 @@ async fn pods_are_scheduled_and_a_restarted_scheduler_counts_them() {
     let client = cluster().await;
     create_nodes(&client).await;
     create_pods(&client, 0..150).await;
+
     let first = start(&client, Configuration::default());
     first.until(150, 0).await;
     assert_eq!(placed(&client).await, (vec![50, 50, 50], 0));
     let pod = client.get(PODS, &ObjectKey::new("default", "p0")).await.unwrap();
     assert_eq!(pod["status"]["conditions"][0]["status"], "True");
     first.stop().await;
+
     create_pods(&client, 150..310).await;
     assert_eq!(placed(&client).await.1, 160, "nobody schedules");
+
     // The second scheduler counts the first one's Pods: 300 fit in all.
     let second = start(&client, Configuration::default());
     second.until(150, 10).await;
@@ -119,10 +122,12 @@ async fn extend(listener: TcpListener) {
                 break body;
             }
         };
+
         assert!(request.starts_with(b"POST /extend/filter HTTP/1.1\r\n"));
         assert_eq!(body["Pod"]["spec"]["containers"][0]["image"], "i");
         let last = body["Nodes"]["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["status"]["allocatable"]["cpu"], "100");
+
         let answer = json!({"Nodes": {"items": [last]}}).to_string();
         let head =
             format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}", answer.len());
@@ -134,17 +139,21 @@ async fn extend(listener: TcpListener) {
 async fn extender_filters_nodes() {
     let client = cluster().await;
     create_nodes(&client).await;
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/extend/", listener.local_addr().unwrap());
     let extender = tokio::spawn(extend(listener));
+
     let configuration = json!({"kind": "KubeSchedulerConfiguration",
         "extenders": [{"urlPrefix": url, "filterVerb": "filter"}]});
     let running = start(&client, Configuration::read(&configuration).unwrap());
     create_pods(&client, 0..5).await;
     running.until(5, 0).await;
+
     let (mut placed, _) = placed(&client).await;
     placed.sort_unstable();
     assert_eq!(placed, [0, 0, 5]);
+
     running.stop().await;
     extender.abort();
 }

@@ -127,6 +127,7 @@ impl Fixture {
             refusal: Arc::default(),
             version,
         };
+
         let registry = dir.path().join("registry");
         fs::create_dir(&registry).unwrap();
         let socket = UnixListener::bind(registry.join("gpu.sock")).unwrap();
@@ -135,6 +136,7 @@ impl Fixture {
             .add_service(v1beta1::DraPluginServer::new(fake.clone()))
             .add_service(RegistrationServer::new(fake.clone()));
         tokio::spawn(server.serve_with_incoming(UnixListenerStream::new(socket)));
+
         let plugins = Plugins::default();
         let (send, cluster) = mpsc::channel(1);
         let watched = plugins.clone();
@@ -142,18 +144,19 @@ impl Fixture {
             plugins::run(registry, watched, send).await.unwrap();
             drop(cluster);
         });
-        let heard = loop {
+
+        let status = loop {
             match fake.calls().pop() {
-                Some(heard) => break heard,
+                Some(status) => break status,
                 None => tokio::task::yield_now().await,
             }
         };
-        (Self { dir, fake, plugins }, heard)
+        (Self { dir, fake, plugins }, status)
     }
 
     async fn new() -> Self {
-        let (fixture, heard) = Self::with("v1.DRAPlugin").await;
-        assert_eq!(heard, "registered true ");
+        let (fixture, status) = Self::with("v1.DRAPlugin").await;
+        assert_eq!(status, "registered true ");
         fixture
     }
 
@@ -179,16 +182,16 @@ fn is_recorded(pod: &Path) -> bool {
 
 #[tokio::test]
 async fn dra_driver_without_a_supported_version_is_rejected() {
-    let (fixture, heard) = Fixture::with("v1alpha3.Node").await;
+    let (fixture, status) = Fixture::with("v1alpha3.Node").await;
     let why = "none of services supported by the plugin ([\"v1alpha3.Node\"]) are supported";
-    assert!(heard.starts_with("registered false ") && heard.contains(why), "{heard}");
+    assert!(status.starts_with("registered false ") && status.contains(why), "{status}");
     assert!(fixture.plugins.dra.get("gpu.test").is_err());
 }
 
 #[tokio::test]
 async fn v1beta1_dra_driver_is_called_with_v1beta1() {
-    let (fixture, heard) = Fixture::with("v1beta1.DRAPlugin").await;
-    assert_eq!(heard, "registered true ");
+    let (fixture, status) = Fixture::with("v1beta1.DRAPlugin").await;
+    assert_eq!(status, "registered true ");
     fixture.claims().prepare(&fixture.pod("a"), &claim()).await.unwrap();
     assert_eq!(fixture.fake.calls(), ["as in v1beta1", "prepare gpu records=1"]);
     fixture.claims().unprepare(&fixture.pod("a")).await.unwrap();
@@ -200,15 +203,18 @@ async fn claim_is_recorded_before_prepare_and_unprepared_after_restart() {
     let devices = fixture.claims().prepare(&fixture.pod("a"), &claim()).await.unwrap();
     assert_eq!(devices[0].cdi_devices, ["test/gpu=0"]);
     assert_eq!(fixture.fake.calls(), ["prepare gpu records=1"]);
+
     // A restarted agent finds the previous one's records.
     *fixture.fake.refusal.lock().unwrap() = "busy";
     let why = fixture.claims().unprepare(&fixture.pod("a")).await.unwrap_err();
     assert_eq!(why.message, "NodeUnprepareResources failed for ResourceClaim gpu: busy");
     assert!(is_recorded(&fixture.pod("a")), "it is known until it is undone");
+
     *fixture.fake.refusal.lock().unwrap() = "";
     fixture.claims().unprepare(&fixture.pod("a")).await.unwrap();
     assert_eq!(fixture.fake.calls(), ["unprepare gpu", "unprepare gpu"]);
     assert!(!is_recorded(&fixture.pod("a")));
+
     fixture.claims().unprepare(&fixture.pod("a")).await.unwrap();
     assert_eq!(fixture.fake.calls(), [""; 0]);
 }

@@ -143,8 +143,8 @@ impl Registration for Fake {
         &self,
         request: Request<RegistrationStatus>,
     ) -> Answer<RegistrationStatusResponse> {
-        let told = request.into_inner();
-        self.called(&format!("registered {}", told.plugin_registered))?;
+        let status = request.into_inner();
+        self.called(&format!("registered {}", status.plugin_registered))?;
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }
@@ -282,13 +282,16 @@ async fn volume_is_staged_once_and_unstaged_after_its_last_pod() {
     assert_eq!(target, fixture.pod("a").join("volumes/kubernetes.io~csi/pv/mount"));
     fixture.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
     assert_eq!(fixture.fake.calls(), ["stage", "publish", "publish"]);
+
     volumes.unmount(&fixture.pod("a")).await.unwrap();
     assert_eq!(fixture.fake.calls(), ["unpublish"]);
+
     // A restarted agent unmounts the rest.
     let volumes = fixture.volumes();
     volumes.unmount(&fixture.pod("b")).await.unwrap();
     assert_eq!(fixture.fake.calls(), ["unpublish", "unstage"]);
     assert!(volumes.records().await.unwrap().is_empty());
+
     volumes.unmount(&fixture.pod("b")).await.unwrap();
     assert_eq!(fixture.fake.calls(), [""; 0]);
     fixture.mount(&volumes, "c", "ReadWriteOnce").await.unwrap();
@@ -305,8 +308,10 @@ async fn failed_mount_stays_recorded_until_it_is_cleaned_up() {
     let text = "MountVolume.MountDevice failed for volume \"pv\" : \
                 rpc error: code = Internal desc = not now";
     assert_eq!(why.message, text);
+
     volumes.unmount(&fixture.pod("a")).await.unwrap_err();
     assert_eq!(volumes.records().await.unwrap().len(), 1, "it is known until it is undone");
+
     *fixture.fake.refuses.lock().unwrap() = false;
     volumes.unmount(&fixture.pod("a")).await.unwrap();
     assert_eq!(fixture.fake.calls(), ["unpublish", "unstage"]);
@@ -331,6 +336,7 @@ async fn unreadable_volume_record_is_not_treated_as_absent() {
     fixture.mount(&volumes, "a", "ReadWriteOnce").await.unwrap();
     fixture.mount(&volumes, "b", "ReadWriteOnce").await.unwrap();
     fixture.fake.calls();
+
     // Reading a symlink to itself fails with an error other than "not found".
     let spoil = |path: &Path| {
         let saved = path.with_extension("saved");
@@ -342,6 +348,7 @@ async fn unreadable_volume_record_is_not_treated_as_absent() {
             fs::rename(&saved, &path).unwrap();
         }
     };
+
     let record = fixture.pod("b").join("volumes/kubernetes.io~csi/pv/vol_data.json");
     for path in [&record, &fixture.pod("b").join("volumes/kubernetes.io~csi")] {
         let mend = spoil(path);
@@ -351,6 +358,7 @@ async fn unreadable_volume_record_is_not_treated_as_absent() {
         assert_eq!(fixture.fake.calls(), ["unpublish"], "b may have it mounted still");
         mend();
     }
+
     volumes.unmount(&fixture.pod("a")).await.unwrap();
     volumes.unmount(&fixture.pod("b")).await.unwrap();
     assert_eq!(fixture.fake.calls(), ["unpublish", "unpublish", "unstage"]);
@@ -422,11 +430,13 @@ async fn block_volume_of_state_format_3_keeps_its_paths() {
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("vol_data.json"), r#"{"driverName":"d","volumeHandle":"h"}"#).unwrap();
     }
+
     let volumes = fixture.volumes();
     fixture.mount_block(&volumes, "a").await;
     fixture.mount_block(&volumes, "b").await;
     volumes.unmount(&fixture.pod("a")).await.unwrap();
     volumes.unmount(&fixture.pod("b")).await.unwrap();
+
     let staging = format!("{staged}/globalmount");
     let old = format!("{published}/mount");
     let new = format!("{DEVICES}/publish/pv/b");

@@ -14,12 +14,13 @@ fn plain(name: &str, edit_config: impl Fn(&mut Value)) -> Image {
 
 /// An index of images, each with a `platform` or `null`.
 fn index(entries: &[(&Image, Value)]) -> Image {
-    let row = |(image, platform): &(&Image, Value)| {
+    let descriptor = |(image, platform): &(&Image, Value)| {
         let digest = digest(&image.manifest);
         json!({"digest": digest, "size": image.manifest.len(), "platform": platform})
     };
+
     let manifest = json!({"mediaType": "application/vnd.oci.image.index.v1+json",
-        "schemaVersion": 2, "manifests": entries.iter().map(row).collect::<Vec<_>>()});
+        "schemaVersion": 2, "manifests": entries.iter().map(descriptor).collect::<Vec<_>>()});
     let manifest = manifest.to_string().into_bytes();
     let parts = entries.iter().flat_map(|(image, _)| image.parts.clone());
     let parts = parts.chain([(digest(&manifest), manifest.clone())]).collect();
@@ -78,9 +79,11 @@ async fn extended_attributes_may_hold_line_feeds() {
     capability[..5].copy_from_slice(&[1, 0, 0, 2, 0x0a]);
     let attributes: [(&str, &[u8]); 2] =
         [("SCHILY.xattr.security.capability", &capability), ("SCHILY.xattr.user.a", b"\n9 a=b\n")];
+
     let fixture = fixture();
     let top =
         fixture.top_layer(Image::of(&[entry("a", &attributes, 1, b"1")], |_| (), |_| ())).await;
+
     for (key, wanted) in attributes {
         let name = key.trim_start_matches("SCHILY.xattr.");
         let mut value = [0; 64];
@@ -105,8 +108,9 @@ async fn baseline_variant_is_chosen_regardless_of_index_order() {
 async fn foreign_architecture_is_rejected_only_from_an_unlabelled_index() {
     let foreign = plain("a", |config| config["architecture"] = "s390x".into());
     fixture().pull(foreign.clone()).await.unwrap();
-    let own = json!({"os": "linux", "architecture": architecture()});
-    fixture().pull(index(&[(&foreign, own)])).await.unwrap();
+    let native = json!({"os": "linux", "architecture": architecture()});
+    fixture().pull(index(&[(&foreign, native)])).await.unwrap();
+
     let windows = plain("a", |config| config["os"] = "windows".into());
     for image in [index(&[(&foreign, Value::Null)]), windows] {
         let error = fixture().pull(image).await.unwrap_err().to_string();
@@ -134,6 +138,7 @@ async fn foreign_layer_is_fetched_from_its_urls_without_credentials() {
         "/other" => Reply::ok(tar_of("foreign", b"2")),
         _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
     });
+
     let registry = |path: &str| {
         let url = |path| format!("http://{}/{path}", elsewhere.address);
         let urls = json!(["file:///etc/passwd", url("private"), url(path)]);
@@ -142,9 +147,11 @@ async fn foreign_layer_is_fetched_from_its_urls_without_credentials() {
         image.parts.remove(&digest(&layer));
         Fake::serve(move |request| image.reply(request))
     };
+
     let fixture = fixture();
     let why = fixture.refused(&registry("other").name("a:1")).await.to_string();
     assert!(why.contains("digest mismatch"), "{why}");
+
     fixture.puller.pull(&registry("layer?v=1").name("a:1"), &as_user()).await.unwrap();
     let asked = elsewhere.asked("");
     assert!(asked.iter().all(|(request, _)| request.header("authorization").is_empty()));

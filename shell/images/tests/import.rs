@@ -32,6 +32,7 @@ fn tar_of(rows: &[Row<'_>]) -> Vec<u8> {
         if data.is_empty() && !text.is_empty() {
             header.as_gnu_mut().unwrap().linkname[..text.len()].copy_from_slice(text.as_bytes());
         }
+
         header.set_size(data.len() as u64);
         header.set_mode(if *kind == DIR { 0o755 } else { 0o644 });
         header.set_mtime(1_000_000);
@@ -40,6 +41,7 @@ fn tar_of(rows: &[Row<'_>]) -> Vec<u8> {
         header.set_device_major(1).unwrap();
         header.set_device_minor(1).unwrap();
         header.set_cksum();
+
         out.append(&header, data.as_bytes()).unwrap();
     }
     out.into_inner().unwrap()
@@ -77,10 +79,11 @@ fn docker(name: &str, layers: &[Vec<u8>]) -> Vec<u8> {
     let manifest =
         knarr_json_core::json!([{"Config": "config.json", "RepoTags": [name], "Layers": names}]);
     let manifest = manifest.to_string();
-    let mut all: Vec<(&str, &[u8])> =
+
+    let mut entries: Vec<(&str, &[u8])> =
         vec![("config.json", &config), ("manifest.json", manifest.as_bytes())];
-    all.extend(names.iter().zip(layers).map(|(name, layer)| (name.as_str(), layer.as_slice())));
-    files(&all)
+    entries.extend(names.iter().zip(layers).map(|(name, layer)| (name.as_str(), layer.as_slice())));
+    files(&entries)
 }
 
 /// Builds an OCI layout tar. `stored` has each layer's blob as it is stored.
@@ -91,13 +94,16 @@ fn oci(name: &str, layers: &[Vec<u8>], stored: &[Vec<u8>]) -> Vec<u8> {
         let digest = format!("sha256:{}", sha(bytes));
         knarr_json_core::json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
     };
+
     let layers: Vec<_> = stored.iter().map(|bytes| describe(bytes)).collect();
     let manifest =
         knarr_json_core::json!({"schemaVersion": 2, "config": describe(&config), "layers": layers});
     let manifest = manifest.to_string().into_bytes();
+
     let mut entry = describe(&manifest);
     entry["annotations"] = knarr_json_core::json!({"org.opencontainers.image.ref.name": name});
     let index = knarr_json_core::json!({"schemaVersion": 2, "manifests": [entry]}).to_string();
+
     let mut named: Vec<(String, &[u8])> =
         vec![("oci-layout".into(), b"{}"), (blob(&config), &config), (blob(&manifest), &manifest)];
     named.extend(stored.iter().map(|bytes| (blob(bytes), bytes.as_slice())));
@@ -139,11 +145,12 @@ impl Fixture {
                 }
             }
         }
-        let mut all = Vec::new();
-        walk(&self.dir.path().join("store"), &mut all);
-        all.retain(|path| !path.ends_with("lock"));
-        all.sort();
-        all
+
+        let mut paths = Vec::new();
+        walk(&self.dir.path().join("store"), &mut paths);
+        paths.retain(|path| !path.ends_with("lock"));
+        paths.sort();
+        paths
     }
 }
 
@@ -157,9 +164,11 @@ fn docker_and_oci_archives_of_an_image_have_the_same_id() {
     let first = fixture.store.import(gzip(&docker("nginx", &layers)).as_slice()).unwrap();
     let stored = vec![gzip(&layers[0]), zstd::encode_all(layers[1].as_slice(), 1).unwrap()];
     let second = fixture.store.import(oci("other/web:1", &layers, &stored).as_slice()).unwrap();
+
     assert_eq!(first[0].id, second[0].id);
     assert_eq!(second[0].repo_tags, ["docker.io/library/nginx:latest", "docker.io/other/web:1"]);
     assert_eq!((second[0].username.as_str(), second[0].size), ("web", 7));
+
     let lower = fixture.store.unpacked("docker.io/library/nginx").unwrap().rootfs.lower;
     assert_eq!(lower.len(), 2);
     let top = Path::new(&lower[0]);
@@ -169,9 +178,11 @@ fn docker_and_oci_archives_of_an_image_have_the_same_id() {
     assert_eq!((meta.uid(), meta.gid(), meta.mtime(), meta.nlink()), (7, 8, 1_000_000, 2));
     let whiteout = fs::symlink_metadata(top.join("gone")).unwrap();
     assert!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0);
+
     fixture.store.remove("nginx", &BTreeSet::new()).unwrap();
     assert!(fixture.store.status("nginx").unwrap().is_none());
     assert!(fixture.store.status("other/web:1").unwrap().is_some());
+
     let in_use: BTreeSet<String> = [lower[1].clone()].into();
     fixture.store.remove(&first[0].id, &in_use).unwrap();
     assert!(fixture.store.list().unwrap().is_empty());
@@ -212,6 +223,7 @@ fn whiteouts_and_replaced_entries_convert_to_overlayfs_format() {
         (tar::EntryType::Block, "disk", ""),
     ]);
     fixture.store.import(docker("a", &[layer]).as_slice()).unwrap();
+
     let top = fixture.top_layer("a");
     for name in ["d", "e"] {
         let mut value = [0u8; 8];
@@ -235,6 +247,7 @@ fn hostile_archives_are_refused_and_leave_nothing() {
         ("a root that is a file", &[(FILE, "./", "x")]),
         ("a whiteout of ..", &[(FILE, ".wh...", "")]),
     ];
+
     for (what, rows) in cases {
         let good = tar_of(&[(FILE, "fine", "x")]);
         let archive = docker("evil", &[good, tar_of(rows)]);
@@ -259,6 +272,7 @@ fn absolute_entry_names_are_relative_to_the_image_root() {
         (FILE, outside, "evil"),
     ]);
     fixture.store.import(docker("a", &[layer]).as_slice()).unwrap();
+
     let top = fixture.top_layer("a");
     assert_eq!(fs::read_to_string(top.join("w/same")).unwrap(), "one");
     assert_eq!(fs::metadata(top.join("again")).unwrap().nlink(), 3);
@@ -281,12 +295,14 @@ fn implied_directories_inherit_metadata_from_lower_layers() {
         out.append_data(&mut header, "tmp/", &b""[..]).unwrap();
         out.into_inner().unwrap()
     };
+
     let layers = [
         tmp,
         tar_of(&[(FILE, "tmp/x", "x"), (FILE, "tmp/own/y", "y"), (DIR, "d", "")]),
         tar_of(&[(FILE, "tmp/own/z", "z"), (FILE, "d/z", "z"), (DIR, "tmp/own", "")]),
     ];
     fixture.store.import(docker("a", &layers).as_slice()).unwrap();
+
     let lower = fixture.store.unpacked("a").unwrap().rootfs.lower;
     let found = |layer: usize, name: &str| {
         let meta = fs::metadata(Path::new(&lower[layer]).join(name)).unwrap();
@@ -302,6 +318,7 @@ fn setuid_setgid_and_file_capabilities_are_preserved() {
     let fixture = fixture();
     // cap_net_bind_service=ep, as setcap(8) writes it.
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
     let mut out = tar::Builder::new(Vec::new());
     for (name, mode) in [("suid", 0o4755), ("sgid", 0o2755), ("capable", 0o755)] {
         if name == "capable" {
@@ -316,6 +333,7 @@ fn setuid_setgid_and_file_capabilities_are_preserved() {
         header.set_mtime(0);
         out.append_data(&mut header, name, &b"x"[..]).unwrap();
     }
+
     let layer = out.into_inner().unwrap();
     fixture.store.import(docker("a", &[layer]).as_slice()).unwrap();
     let top = fixture.top_layer("a");
@@ -324,6 +342,7 @@ fn setuid_setgid_and_file_capabilities_are_preserved() {
         (meta.uid(), meta.gid(), meta.mode() & 0o7777)
     };
     assert_eq!((found("suid"), found("sgid")), ((7, 8, 0o4755), (7, 8, 0o2755)));
+
     let mut value = [0u8; 32];
     let path = top.join("capable");
     let got = rustix::fs::lgetxattr(&path, "security.capability", &mut value[..]).unwrap();
@@ -343,9 +362,11 @@ fn symlinks_in_a_layer_cannot_redirect_writes_outside_it() {
         (FILE, "file", "evil"),
         (HARD, "hard", "abs"),
     ]);
+
     fixture.store.import(docker("a", &[layer]).as_slice()).unwrap();
     assert_eq!(fs::read_to_string(&outside).unwrap(), "untouched");
     assert_eq!(fs::read_to_string(fixture.top_layer("a").join("outside")).unwrap(), "evil");
+
     // An absolute link target resolves within the layer, even if the node has that directory.
     let through = tar_of(&[(LINK, "abs", dir), (FILE, "abs/outside", "evil")]);
     fixture.store.import(docker("b", &[through]).as_slice()).unwrap();
@@ -361,22 +382,26 @@ fn wrong_digests_sizes_and_platforms_are_refused() {
     let layer = tar_of(&[(FILE, "a", "one")]);
     let other = tar_of(&[(FILE, "a", "two")]);
     let honest = docker("a", std::slice::from_ref(&layer));
+
     let tampered = {
         let config = config_of(std::slice::from_ref(&layer));
         let manifest = br#"[{"Config":"c","RepoTags":["a"],"Layers":["l"]}]"#;
         files(&[("c", &config), ("l", &other), ("manifest.json", manifest)])
     };
+
     let mut bytes = oci("a", std::slice::from_ref(&layer), std::slice::from_ref(&layer));
     let at = bytes.windows(3).position(|window| window == b"one").unwrap();
     bytes[at] = b'0';
     let mut renamed = oci("a", std::slice::from_ref(&layer), std::slice::from_ref(&layer));
     let at = renamed.windows(5).position(|window| window == b"\"web\"").unwrap();
     renamed[at + 1] = b'W';
+
     let foreign = String::from_utf8(config_of(std::slice::from_ref(&layer))).unwrap();
     let foreign = foreign.replace("amd64", "s390x").replace("arm64", "s390x").into_bytes();
     let manifest = br#"[{"Config":"c","RepoTags":["a"],"Layers":["l"]}]"#;
     let foreign = files(&[("c", &foreign), ("l", &layer), ("manifest.json", manifest)]);
     let cut = &honest[..honest.len() / 2];
+
     for (what, archive) in [
         ("another layer", tampered.as_slice()),
         ("a flipped byte", bytes.as_slice()),
@@ -390,6 +415,7 @@ fn wrong_digests_sizes_and_platforms_are_refused() {
         assert!(matches!(refused, Err(Error::Archive(_))), "{what}: {refused:?}");
         assert_eq!(fixture.contents(), before, "{what} left something");
     }
+
     let small = Store::open(fixture.dir.path().join("store")).unwrap();
     for limits in [
         Limits { bytes: 100, ..Limits::default() },

@@ -64,32 +64,36 @@ async fn peer_layer_is_verified_and_the_registry_is_the_fallback() {
     let manifest = digest(&image.manifest);
     let bytes = image.parts[&layer].clone();
     let size = bytes.len();
+
     let cases: [(&str, Answer, usize, bool); 6] = [
         ("all of it", sent, 0, false),
-        ("the beginning", |all| sent(all[..40_000].to_vec()), size - 40_000, true),
-        ("something else", |all| sent(vec![1; all.len()]), size, true),
-        ("more", |all| sent([all, vec![0]].concat()), size, true),
+        ("the beginning", |blob| sent(blob[..40_000].to_vec()), size - 40_000, true),
+        ("something else", |blob| sent(vec![1; blob.len()]), size, true),
+        ("more", |blob| sent([blob, vec![0]].concat()), size, true),
         ("nothing", |_| Some(Silence.boxed_unsync()), size, true),
         ("no answer", |_| None, size, false),
     ];
+
     for (what, answer, from_registry, is_blamed) in cases {
         let dir = tempfile::tempdir().unwrap();
         let store = Arc::new(Store::open(dir.path().join("store")).unwrap());
         let puller = Puller::open(store.clone(), None).unwrap();
-        let own = image.clone();
-        let fake = Fake::serve(move |request| own.reply(request));
+        let served = image.clone();
+        let fake = Fake::serve(move |request| served.reply(request));
         let other = Arc::new(OtherNode {
             layers: image.parts.clone(),
             answer,
             asked: Mutex::default(),
             blamed: Mutex::default(),
         });
+
         let options = PullOptions { peers: Some(other.clone()), ..PullOptions::default() };
         let pulled = puller.pull(&fake.name("a:1"), &options).await.unwrap();
         let fetched: usize = fake.asked(&layer).iter().map(|(_, bytes)| bytes).sum();
         assert_eq!(fetched, from_registry, "{what}");
         assert_eq!(!other.blamed.lock().unwrap().is_empty(), is_blamed, "{what}");
         assert_eq!(*other.asked.lock().unwrap(), [fake.name(&format!("a@{manifest}"))]);
+
         // The blob is kept for peers as long as the image exists.
         let kept = store.blobs().unwrap();
         assert_eq!(kept.keys().collect::<Vec<_>>(), [&layer]);

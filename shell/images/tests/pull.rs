@@ -64,6 +64,7 @@ async fn image_is_pulled_by_tag_and_blobs_are_not_fetched_again() {
     let image = Image::new(&[("one", b"1"), ("two", b"2")]);
     let wanted = digest(&image.manifest);
     let fake = Fake::serve(move |request| image.reply(request));
+
     let pulled = fixture.puller.pull(&fake.name("a/b:1"), &PullOptions::default()).await.unwrap();
     assert_eq!(pulled.repo_tags, [fake.name("a/b:1")]);
     assert_eq!(pulled.repo_digests, [fake.name(&format!("a/b@{wanted}"))]);
@@ -71,6 +72,7 @@ async fn image_is_pulled_by_tag_and_blobs_are_not_fetched_again() {
     assert_eq!(fs::read_to_string(PathBuf::from(&lower[0]).join("two")).unwrap(), "2");
     let fetched = fake.asked("blobs").len();
     assert_eq!(fetched, 3);
+
     let again = fixture.puller.pull(&fake.name("a/b:2"), &PullOptions::default()).await.unwrap();
     assert_eq!(again.repo_tags, [fake.name("a/b:1"), fake.name("a/b:2")]);
     let by_digest = fake.name(&format!("a/b@{wanted}"));
@@ -78,6 +80,7 @@ async fn image_is_pulled_by_tag_and_blobs_are_not_fetched_again() {
     assert_eq!(again.id, pulled.id);
     assert_eq!(fake.asked("blobs").len(), fetched, "nothing is fetched twice");
     assert!(fs::read_dir(fixture.dir.path().join("store/partial")).unwrap().next().is_none());
+
     for name in ["a/b:1", "a/b:2"] {
         fixture.store.remove(&fake.name(name), &Default::default()).unwrap();
     }
@@ -91,6 +94,7 @@ async fn interrupted_layer_download_resumes_with_a_range_request() {
     let layer = image.layers[0].clone();
     let size = image.parts[&layer].len();
     let part = layer.clone();
+
     let fake = Fake::serve(move |request| {
         let reply = image.reply(request);
         if request.path.contains(&part) && request.header("range").is_empty() {
@@ -98,6 +102,7 @@ async fn interrupted_layer_download_resumes_with_a_range_request() {
         }
         reply
     });
+
     fixture.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
     let asked = fake.asked(&layer);
     assert_eq!(asked.len(), 2);
@@ -134,9 +139,11 @@ async fn partial_download_is_resumed_after_a_restart() {
             _ => reply,
         }
     });
+
     let why = fixture.refused(&fake.name("a:1")).await;
     assert!(matches!(why, RegistryError::NotFound(_)), "{why:?}");
     assert_eq!(fs::metadata(fixture.partial(&layer)).unwrap().len(), 300_000);
+
     let Fixture { dir, store, puller } = fixture;
     drop((store, puller));
     let (_, puller) = open(&dir);
@@ -151,6 +158,7 @@ async fn download_restarts_if_the_registry_ignores_ranges() {
     let layer = image.layers[0].clone();
     let part = layer.clone();
     let count = AtomicUsize::new(0);
+
     let fake = Fake::serve(move |request| {
         let mut whole = request.clone();
         whole.headers.remove("range");
@@ -160,6 +168,7 @@ async fn download_restarts_if_the_registry_ignores_ranges() {
             false => reply,
         }
     });
+
     fixture.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
     assert_eq!(fake.asked(&layer).len(), 2);
 }
@@ -185,8 +194,10 @@ async fn bearer_token_is_fetched_once_with_the_credentials() {
             }
         }
     });
+
     let why = fixture.refused(&fake.name("a:1")).await;
     assert!(matches!(why, RegistryError::Denied(_)), "{why:?}");
+
     fixture.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap();
     let tokens = fake.asked("/token");
     assert_eq!(tokens.len(), 2, "one without and one with credentials");
@@ -224,14 +235,15 @@ async fn digest_mismatch_is_rejected_and_nothing_is_kept() {
         let mut image = Image::new(&[("one", b"1")]);
         let layer = image.layers[0].clone();
         let manifest = digest(&image.manifest);
-        let lied: Vec<String> = match what {
+        let corrupted: Vec<String> = match what {
             "manifest" => vec![manifest],
             "config" => {
                 image.parts.keys().filter(|d| **d != layer && **d != manifest).cloned().collect()
             }
             _ => vec![layer.clone()],
         };
-        for name in &lied {
+
+        for name in &corrupted {
             let part = image.parts.get_mut(name).unwrap();
             match what {
                 "longer" => part.push(b' '),
@@ -241,8 +253,9 @@ async fn digest_mismatch_is_rejected_and_nothing_is_kept() {
         let fake = Fake::serve(move |request| {
             image.reply(request).with("docker-content-digest", digest(&image.manifest))
         });
-        let why = fixture.refused(&fake.name("a:1")).await;
-        let RegistryError::Broken(text) = &why else { panic!("{what}: {why:?}") };
+
+        let error = fixture.refused(&fake.name("a:1")).await;
+        let RegistryError::Broken(text) = &error else { panic!("{what}: {error:?}") };
         assert!(text.contains("digest mismatch"), "{what}: {text}");
         assert!(!fixture.partial(&layer).exists(), "{what}: what is wrong is kept");
         assert!(fixture.store.list().unwrap().is_empty());
@@ -270,6 +283,7 @@ async fn credentials_are_not_sent_on_a_redirect_to_another_host() {
     let blobs = image.clone();
     let elsewhere = Fake::serve(move |request| blobs.reply(request));
     let address = elsewhere.address;
+
     let fake = Fake::serve(move |request| {
         if request.header("authorization") != "Basic dXNlcjpzZWNyZXQ=" {
             return Reply::of(401).with("WWW-Authenticate", "Basic realm=\"r\"");
@@ -279,6 +293,7 @@ async fn credentials_are_not_sent_on_a_redirect_to_another_host() {
             false => image.reply(request),
         }
     });
+
     fixture.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap();
     let seen = elsewhere.asked("");
     assert_eq!(seen.len(), 2);
@@ -296,11 +311,13 @@ async fn auth_challenge_from_a_redirect_target_gets_no_credentials() {
             Reply::of(401).with("WWW-Authenticate", realm)
         }
     });
+
     let address = elsewhere.address;
     let fake = Fake::serve(move |request| match request.path.contains("/blobs/") {
         true => Reply::of(307).with("Location", format!("http://{address}/blob?signature=s3cret")),
         false => image.reply(request),
     });
+
     let why = fixture.puller.pull(&fake.name("a:1"), &as_user()).await.unwrap_err().to_string();
     assert!(why.contains(&format!("401 from GET http://{address}/blob")), "{why}");
     assert!(!why.contains("s3cret"), "{why}");
@@ -311,9 +328,9 @@ async fn auth_challenge_from_a_redirect_target_gets_no_credentials() {
 #[tokio::test]
 async fn index_resolves_to_the_image_for_the_host_platform() {
     let fixture = fixture();
-    let own = Image::new(&[("own", b"1")]);
+    let native = Image::new(&[("own", b"1")]);
     let other = Image::new(&[("other", b"2")]);
-    let row = |image: &Image, architecture: &str| {
+    let descriptor = |image: &Image, architecture: &str| {
         knarr_json_core::json!({"mediaType": "application/vnd.oci.image.manifest.v1+json",
             "digest": digest(&image.manifest), "size": image.manifest.len(),
             "platform": {"os": "linux", "architecture": architecture}})
@@ -324,17 +341,20 @@ async fn index_resolves_to_the_image_for_the_host_platform() {
         .to_string()
         .into_bytes()
     };
-    let good = index(vec![row(&other, "s390x"), row(&own, architecture())]);
-    let none = index(vec![row(&other, "s390x")]);
-    let mut image = own.clone();
+
+    let good = index(vec![descriptor(&other, "s390x"), descriptor(&native, architecture())]);
+    let none = index(vec![descriptor(&other, "s390x")]);
+    let mut image = native.clone();
     image.parts.extend(other.parts);
     image.parts.extend([(digest(&good), good.clone()), (digest(&none), none.clone())]);
     image.manifest = good.clone();
     let fake = Fake::serve(move |request| image.reply(request));
+
     let pulled = fixture.puller.pull(&fake.name("a:1"), &PullOptions::default()).await.unwrap();
     assert_eq!(pulled.repo_digests, [fake.name(&format!("a@{}", digest(&good)))]);
     let top = &fixture.store.unpacked(&pulled.id).unwrap().rootfs.lower[0];
     assert!(PathBuf::from(top).join("own").exists());
+
     let why = fixture.refused(&fake.name(&format!("a@{}", digest(&none)))).await.to_string();
     assert!(why.contains("no image for linux/"), "{why}");
 }
@@ -361,6 +381,7 @@ async fn layer_shared_by_concurrent_pulls_is_fetched_once() {
         true => one.reply(request),
         false => two.reply(request),
     });
+
     let first = fake.name("one");
     let second = fake.name("two");
     let options = PullOptions::default();
@@ -385,15 +406,17 @@ async fn cancelled_pull_does_not_block_the_next_pull() {
         }
         image.reply(request)
     });
-    let (told, mut telling) = tokio::sync::mpsc::unbounded_channel();
-    let watcher = Arc::new(move |news: knarr_images::Progress<'_>| {
-        told.send(news.stage).unwrap();
+
+    let (send_stage, mut stages) = tokio::sync::mpsc::unbounded_channel();
+    let watcher = Arc::new(move |progress: knarr_images::Progress<'_>| {
+        send_stage.send(progress.stage).unwrap();
     });
     let options = PullOptions { watcher: Some(watcher), ..PullOptions::default() };
     let name = fake.name("a:1");
+
     tokio::select! {
         _ = fixture.puller.pull(&name, &options) => panic!("it cannot end"),
-        stage = telling.recv() => assert_eq!(stage, Some(Stage::Waiting)),
+        stage = stages.recv() => assert_eq!(stage, Some(Stage::Waiting)),
     }
     drop(send);
     fixture.puller.pull(&name, &PullOptions::default()).await.unwrap();
@@ -409,6 +432,7 @@ async fn leftovers_of_failed_pulls_are_removed_after_a_day() {
     let (done, unpacked) = std::sync::mpsc::channel();
     let gate = std::sync::Mutex::new(unpacked);
     let part = bad.clone();
+
     let fake = Fake::serve(move |request| {
         if request.path.contains(&part) {
             // The good one is unpacked first.
@@ -417,16 +441,19 @@ async fn leftovers_of_failed_pulls_are_removed_after_a_day() {
         }
         image.reply(request)
     });
-    let watcher = Arc::new(move |news: knarr_images::Progress<'_>| {
-        if news.stage == Stage::Done {
+
+    let watcher = Arc::new(move |progress: knarr_images::Progress<'_>| {
+        if progress.stage == Stage::Done {
             done.send(()).unwrap();
         }
     });
     let options = PullOptions { watcher: Some(watcher), ..PullOptions::default() };
     fixture.puller.pull(&fake.name("a:1"), &options).await.unwrap_err();
+
     let layer = fixture.dir.path().join("store/pulls/0").join(good.trim_start_matches("sha256:"));
     fixture.puller.forget_left().unwrap();
     assert!(layer.exists() && fixture.partial(&good).exists(), "the next pull takes them up");
+
     let long_ago = std::time::SystemTime::now() - Duration::from_secs(25 * 3600);
     for path in [&layer, &fixture.partial(&good)] {
         fs::File::open(path).unwrap().set_modified(long_ago).unwrap();
@@ -439,8 +466,9 @@ async fn leftovers_of_failed_pulls_are_removed_after_a_day() {
 async fn mirror_is_tried_first_and_never_gets_registry_credentials() {
     let fixture = fixture();
     let image = Image::new(&[("one", b"1")]);
-    let own = image.clone();
+    let original = image.clone();
     let tag = digest(&image.manifest);
+
     let mirror = Fake::serve(move |request| match request.path.contains("/blobs/") {
         true => Reply::of(404),
         false if request.path.contains("/private/") => {
@@ -450,17 +478,20 @@ async fn mirror_is_tried_first_and_never_gets_registry_credentials() {
     });
     let fake = Fake::serve(move |request| match request.header("authorization") {
         "" => Reply::of(401).with("WWW-Authenticate", "Basic"),
-        _ => own.reply(request),
+        _ => original.reply(request),
     });
+
     let folder = fixture.dir.path().join("certs.d/registry.example");
     fs::create_dir_all(&folder).unwrap();
     let text =
         format!("server = \"http://{}\"\n[host.\"http://{}\"]\n", fake.address, mirror.address);
     fs::write(folder.join("hosts.toml"), text).unwrap();
+
     let pulled = fixture.puller.pull("registry.example/a:1", &as_user()).await.unwrap();
     assert_eq!(pulled.repo_digests, [format!("registry.example/a@{tag}")]);
     assert_eq!(mirror.asked("manifests").len(), 2);
     assert!(fake.asked("manifests").is_empty(), "what the mirror has comes from there");
+
     // The mirror demands credentials, so the image comes from the registry.
     fixture.puller.pull("registry.example/private/a:1", &as_user()).await.unwrap();
     let asked = mirror.asked("");
@@ -477,6 +508,7 @@ async fn registries_yaml_mirror_gets_its_credentials_and_rewritten_name() {
         "Basic b3duOnBhc3M=" if request.path.starts_with("/v2/cache/a/") => image.reply(request),
         _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
     });
+
     let file = fixture.dir.path().join("registries.yaml");
     let address = &mirror.address;
     let text = format!(
@@ -484,6 +516,7 @@ async fn registries_yaml_mirror_gets_its_credentials_and_rewritten_name() {
          configs:\n  '{address}':\n    auth: {{username: own, password: pass}}"
     );
     fs::write(&file, text).unwrap();
+
     let puller = Puller::open_with(fixture.store.clone(), None, Some(file)).unwrap();
     let name = Fake::serve(|_| Reply::of(404)).name("a:1");
     assert_eq!(puller.pull(&name, &as_user()).await.unwrap().repo_tags, [name]);
@@ -516,6 +549,7 @@ async fn stored_image_is_pulled_by_digest_only_after_a_successful_response() {
             "" => Reply::of(401).with("www-authenticate", "Basic realm=\"r\""),
             _ => image.reply(request),
         });
+
         for _ in 0..2 {
             fixture.puller.pull(&fake.name(&by_digest), &as_user()).await.unwrap();
         }

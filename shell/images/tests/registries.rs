@@ -38,8 +38,8 @@ fn token_registry(wanted: &'static str) -> impl Fn(&Request) -> Reply {
 }
 
 fn tls_registry(certificate: &str, clients: Clients<'_>) -> Fake {
-    let own = Signed { certificate: certificate.into(), key: KEY.into() };
-    let mut config = (*server_config(&own, clients).unwrap()).clone();
+    let identity = Signed { certificate: certificate.into(), key: KEY.into() };
+    let mut config = (*server_config(&identity, clients).unwrap()).clone();
     config.alpn_protocols.clear();
     Fake::serve_with(Some(config.into()), open_registry())
 }
@@ -146,12 +146,13 @@ async fn mirror_credentials_are_exchanged_for_a_token() {
 async fn host_entry_for_the_registry_itself_is_not_a_mirror() {
     let fixture = fixture();
     let registry = open_registry();
-    let own = Signed { certificate: SELF_SIGNED.into(), key: KEY.into() };
-    let tls = server_config(&own, Clients::Anyone).unwrap();
+    let identity = Signed { certificate: SELF_SIGNED.into(), key: KEY.into() };
+    let tls = server_config(&identity, Clients::Anyone).unwrap();
     let fake = Fake::serve_with(Some(tls), move |request| match request.header("authorization") {
         BASIC => registry(request),
         _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
     });
+
     let text = format!("[host.'https://{}']\nskip_verify = true", fake.address);
     fixture.configure(&fake.address.to_string(), &[("hosts.toml", &text)]);
     fixture.pull_as_user(&fake.name("a:1")).await.unwrap();
@@ -167,6 +168,7 @@ async fn redirect_to_another_registry_uses_an_anonymous_token() {
         Reply::of(307).with("Location", format!("http://{address}{}", request.path))
     });
     fixture.hosts_toml(&format!("server = 'http://{}'\n[header]\nx-key = 's3cret'", alias.address));
+
     fixture.pull_as_user(IMAGE).await.unwrap();
     assert_eq!(target.asked("/token").len(), 1);
     for (request, _) in target.asked("") {
@@ -188,6 +190,7 @@ async fn status_429_from_the_token_service_is_retried_and_reported() {
             }
         })
     };
+
     let fixture = fixture();
     let always = limited(usize::MAX);
     let why = fixture.refused(&always.name("a:1")).await;

@@ -56,11 +56,13 @@ async fn corrupt_image_or_layer_is_quarantined_and_can_be_pulled_again() {
         let image = Image::new(&[("one", b"1")]);
         let other = fixture.pull(Image::new(&[("two", b"2")])).await.unwrap();
         let id = fixture.pull(image.clone()).await.unwrap().id;
+
         let dir = match file {
             "size" => root(&fixture).join("layers").join(&image.layers[0]["sha256:".len()..]),
             _ => root(&fixture).join("images").join(&id["sha256:".len()..]),
         };
         fs::write(dir.join(file), "garbage").unwrap();
+
         assert_eq!(Store::open(root(&fixture)).unwrap().list().unwrap(), [other], "{file}");
         assert_eq!(fixture.pull(image).await.unwrap().id, id);
         fixture.store.remove(&id, &Default::default()).unwrap();

@@ -166,6 +166,7 @@ impl Fixture {
             standalone: None,
             version: "v1".to_owned(),
         };
+
         change(&mut config);
         std::fs::create_dir(&config.pods_dir).unwrap();
         let runtime = Arc::new(FakeRuntime::default());
@@ -214,6 +215,7 @@ impl Fixture {
                 }
             }
         };
+
         match tokio::time::timeout(PATIENCE, waiting).await {
             Ok(pod) => pod,
             Err(_) => {
@@ -289,9 +291,11 @@ async fn pod_is_started_and_removed_with_the_expected_cri_calls() {
     let container = &pod["status"]["containerStatuses"][0];
     assert_eq!(container["imageID"], "registry/i:1@sha256:0");
     assert_eq!(container["containerID"], "fake://c-0");
+
     let key = ObjectKey::new("default", "p");
     fixture.client.delete(PODS, &key, &json!({})).await.unwrap();
     fixture.wait("p", |pod| pod.is_none()).await;
+
     let state = fixture.runtime.state();
     assert!(state.sandboxes.is_empty() && state.containers.is_empty());
     let calls = [
@@ -343,6 +347,7 @@ async fn live_through(death: Option<usize>) -> usize {
     let mut fixture = Fixture::new().await;
     let folder = fixture.create_folder().await;
     fixture.runtime.state().death = death;
+
     let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
         {"name": "empty", "emptyDir": {}}, {"name": "self", "downwardAPI": {"items": [
             {"path": "name", "fieldRef": {"fieldPath": "metadata.name"}}]}}]);
@@ -351,9 +356,11 @@ async fn live_through(death: Option<usize>) -> usize {
         "containers": [{"name": "c", "image": "registry/i:1", "volumeMounts": mounts(&volumes)}]}});
     fixture.client.create(PODS, "default", &pod).await.unwrap();
     fixture.outlive(|pod| pod.is_some_and(|pod| pod["status"]["phase"] == "Running")).await;
+
     std::fs::write(folder.join("note"), "kept").unwrap();
     fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     fixture.outlive(|pod| pod.is_none()).await;
+
     assert_eq!(std::fs::read_to_string(folder.join("note")).unwrap(), "kept");
     let left = std::fs::read_dir(fixture.dir.path().join("pods/pods")).unwrap().count();
     let state = fixture.runtime.state();
@@ -400,6 +407,7 @@ async fn containers_wait_until_network_policies_are_enforced() {
     fixture.create("held", "Never").await;
     let held = started(&mut events).await;
     assert_eq!(held.addresses, ["10.0.0.7".parse::<std::net::IpAddr>().unwrap()]);
+
     // Starting another Pod gives this one enough time to start, if it did not wait.
     fixture.create("other", "Never").await;
     started(&mut events).await.ready.send(()).unwrap();
@@ -407,6 +415,7 @@ async fn containers_wait_until_network_policies_are_enforced() {
     let starts =
         || fixture.runtime.state().calls.iter().filter(|call| call.starts_with("start")).count();
     assert_eq!(starts(), 1);
+
     held.ready.send(()).unwrap();
     fixture.wait_for_phase("held", "Running").await;
     assert_eq!(starts(), 2);
@@ -448,18 +457,21 @@ async fn failed_runtime_list_is_not_treated_as_empty() {
     let fixture = Fixture::new().await;
     fixture.create("p", "Never").await;
     fixture.wait_for_phase("p", "Running").await;
+
     fixture.runtime.refuse_lists(true);
     // Trigger a sync without a relevant change.
     let patch = json!({"metadata": {"labels": {"a": "b"}}});
     let key = ObjectKey::new("default", "p");
     fixture.client.patch(PODS, &key, "", PatchType::Merge, &patch).await.unwrap();
     fixture.runtime.refused.notified().await;
+
     fixture.runtime.refuse_lists(false);
     fixture.runtime.exit_unheard("c-0", 0);
     fixture.wait_for_phase("p", "Succeeded").await;
+
     let state = fixture.runtime.state();
-    let made = state.calls.iter().filter(|call| call.starts_with("run sandbox")).count();
-    assert_eq!(made, 1, "{:?}", state.calls);
+    let sandbox_runs = state.calls.iter().filter(|call| call.starts_with("run sandbox")).count();
+    assert_eq!(sandbox_runs, 1, "{:?}", state.calls);
 }
 
 fn is_resizing(pod: &Value) -> bool {
@@ -501,12 +513,14 @@ impl Fixture {
         let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"],
             "volumeName": "pv", "resources": {"requests": {"storage": "1Gi"}}}});
         let claim = self.client.create(CLAIMS, "default", &claim).await.unwrap();
+
         let uid = &claim["metadata"]["uid"];
         let bound = json!({"spec": {"claimRef": {"namespace": "default", "name": "data",
             "uid": uid}}});
         let key = ObjectKey::new("", "pv");
         let form = PatchType::Merge;
         self.client.patch(VOLUMES, &key, "", form, &bound).await.unwrap();
+
         let key = ObjectKey::new("default", "data");
         let bound = json!({"status": {"phase": "Bound"}});
         self.client.patch(CLAIMS, &key, "status", form, &bound).await.unwrap();
@@ -531,9 +545,11 @@ async fn running_container_is_resized_in_place() {
     let resources = json!({"requests": {"cpu": "100m", "memory": "64Mi"}});
     fixture.create_with("p", "Never", json!({"name": "c", "resources": resources})).await;
     fixture.wait_for_phase("p", "Running").await;
+
     let wanted = json!({"requests": {"cpu": "200m", "memory": "96Mi"}});
     fixture.resize("p", wanted.clone()).await;
     let pod = fixture.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
+
     let container = &pod["status"]["containerStatuses"][0];
     assert_eq!(container["resources"], wanted);
     assert_eq!(container["allocatedResources"], wanted["requests"]);
@@ -552,20 +568,23 @@ async fn volumes_in_use_is_corrected_after_a_stale_status_write() {
         "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
         "containers": [{"name": "c", "image": "registry/i:1", "volumeMounts": mounts(&volumes)}]}});
     fixture.client.create(PODS, "default", &pod).await.unwrap();
+
     let in_use = async |wanted: &[&str]| {
-        let is_told = |status: &Value| {
-            let told = status["volumesInUse"].as_array().into_iter().flatten();
-            told.filter_map(Value::as_str).eq(wanted.iter().copied()).then_some(())
+        let is_reported = |status: &Value| {
+            let reported = status["volumesInUse"].as_array().into_iter().flatten();
+            reported.filter_map(Value::as_str).eq(wanted.iter().copied()).then_some(())
         };
-        fixture.node_says(is_told).await;
+        fixture.node_says(is_reported).await;
     };
     in_use(&["kubernetes.io/csi/d^h"]).await;
+
     for wrong in [json!([]), json!(["kubernetes.io/csi/d^h", "kubernetes.io/csi/d^old"])] {
         let key = ObjectKey::new("", "node");
         let status = json!({"status": {"volumesInUse": wrong}});
         fixture.client.patch(NODES, &key, "status", PatchType::Merge, &status).await.unwrap();
         in_use(&["kubernetes.io/csi/d^h"]).await;
     }
+
     fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     in_use(&[]).await;
 }
@@ -576,19 +595,22 @@ async fn resize_is_deferred_until_it_fits() {
     let cpus = fixture.cpus().await;
     let requests = |milli: i64| json!({"requests": {"cpu": format!("{milli}m")}});
     let container = |name: &str, milli| json!({"name": name, "resources": requests(milli)});
+
     fixture.create_with("other", "Never", container("o", cpus * 500)).await;
     fixture.create_with("p", "Never", container("c", 100)).await;
     fixture.wait_for_phase("other", "Running").await;
     fixture.wait_for_phase("p", "Running").await;
+
     let pod = fixture.resize("p", requests(cpus * 1000)).await;
     let conditions = pod["status"]["conditions"].as_array().unwrap();
-    let pending = conditions.iter().find(|own| own["type"] == "PodResizePending").unwrap();
+    let pending = conditions.iter().find(|it| it["type"] == "PodResizePending").unwrap();
     assert_eq!(
         (&pending["reason"], &pending["observedGeneration"]),
         (&json!("Deferred"), &json!(2))
     );
     let container = &pod["status"]["containerStatuses"][0];
     assert_eq!(container["allocatedResources"], json!({"cpu": "100m"}));
+
     fixture.client.delete(PODS, &ObjectKey::new("default", "other"), &json!({})).await.unwrap();
     let pod = fixture.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
     let allocated = &pod["status"]["containerStatuses"][0]["allocatedResources"];
@@ -600,16 +622,19 @@ async fn ephemeral_container_runs_without_blocking_pod_completion() {
     let fixture = Fixture::new().await;
     fixture.create("p", "Never").await;
     fixture.wait_for_phase("p", "Running").await;
+
     let shell = json!({"name": "shell", "image": "registry/shell:1", "targetContainerName": "c"});
     let patch = json!({"spec": {"ephemeralContainers": [shell]}});
     let key = ObjectKey::new("default", "p");
     let sub = "ephemeralcontainers";
     fixture.client.patch(PODS, &key, sub, PatchType::Strategic, &patch).await.unwrap();
+
     let running = |pod: &Value| {
         pod["status"]["ephemeralContainerStatuses"][0]["state"]["running"].is_object()
     };
     let pod = fixture.wait("p", |pod| pod.is_some_and(running)).await;
     assert_eq!(pod["status"]["ephemeralContainerStatuses"][0]["resources"], json!({}));
+
     fixture.runtime.exit_unheard("c-0", 0);
     fixture.wait_for_phase("p", "Succeeded").await;
 }
@@ -628,6 +653,7 @@ async fn memory_pressure_evicts_pods_and_rejects_best_effort_pods() {
         { conditions }.find(|one| one["reason"] == "KubeletHasInsufficientMemory").cloned()
     });
     assert_eq!(held.await["status"], "True");
+
     fixture.create("best-effort", "Never").await;
     let refused = fixture.wait_for_phase("best-effort", "Failed").await;
     let why = "Pod was rejected: The node had condition: [MemoryPressure]. ";
@@ -635,6 +661,7 @@ async fn memory_pressure_evicts_pods_and_rejects_best_effort_pods() {
         (&refused["status"]["reason"], &refused["status"]["message"]),
         (&"Evicted".into(), &why.into())
     );
+
     let resources = json!({"requests": {"memory": "64Mi"}});
     fixture.create_with("p", "Always", json!({"name": "c", "resources": resources})).await;
     fixture.wait_for_phase("p", "Running").await;
@@ -644,16 +671,22 @@ async fn memory_pressure_evicts_pods_and_rejects_best_effort_pods() {
     assert!(
         message.starts_with("The node was low on resource: memory. Threshold quantity: 1000Ti")
     );
+
     let conditions = status["conditions"].as_array().unwrap();
-    let target = conditions.iter().find(|own| own["type"] == "DisruptionTarget").unwrap();
+    let target = conditions.iter().find(|it| it["type"] == "DisruptionTarget").unwrap();
     assert_eq!(
         (&target["reason"], &target["message"]),
         (&"TerminationByKubelet".into(), &status["message"])
     );
+
     let events = fixture.client.list(EVENTS, "default", "").await.unwrap();
     let events = events["items"].as_array().unwrap();
-    let told = |reason: &str| events.iter().any(|event| event["reason"] == reason);
-    assert!(told("Evicted") && told("EvictionThresholdMet") && told("NodeHasInsufficientMemory"));
+    let has_event = |reason: &str| events.iter().any(|event| event["reason"] == reason);
+    assert!(
+        has_event("Evicted")
+            && has_event("EvictionThresholdMet")
+            && has_event("NodeHasInsufficientMemory")
+    );
 }
 
 #[tokio::test]
@@ -662,6 +695,7 @@ async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
     let limits = |cpu: &str| json!({"requests": {"cpu": cpu}});
     fixture.create_with("p", "Never", json!({"name": "c", "resources": limits("100m")})).await;
     fixture.wait_for_phase("p", "Running").await;
+
     let shares = |group: &str| {
         let groups = &fixture.runtime.state().groups;
         groups.get(&format!("/knarr-test/kubepods{group}")).map(|limits| limits.cpu_shares)
@@ -671,13 +705,14 @@ async fn qos_cgroup_shares_follow_allocatable_and_pod_requests() {
         "the QoS cgroups have their shares",
         (shares("/burstable"), shares("/besteffort")) == (Some(102), Some(2))
     );
+
     let cpus = fixture.cpus().await;
     let memory = |status: &Value| status["capacity"]["memory"].clone();
     assert_eq!(shares(""), Some(cpus * 1024));
-    let (all, rest) = fixture
+    let (capacity, allocatable) = fixture
         .node_says(|status| Some((memory(status), status["allocatable"]["memory"].clone())))
         .await;
-    assert_eq!(all, rest, "nothing is reserved, and there is no threshold");
+    assert_eq!(capacity, allocatable, "nothing is reserved, and there is no threshold");
 }
 
 #[tokio::test]
@@ -726,9 +761,11 @@ fn certificates(
 async fn final_pod_deletion_is_retried_after_a_server_error() {
     const WEBHOOKS: Resource =
         Resource::new("admissionregistration.k8s.io/v1", "validatingwebhookconfigurations");
+
     let fixture = Fixture::new().await;
     fixture.create("a", "Always").await;
     fixture.wait_for_phase("a", "Running").await;
+
     // The listener accepts no TLS connection, so the kubelet's request fails with 500.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
@@ -739,6 +776,7 @@ async fn final_pod_deletion_is_retried_after_a_server_error() {
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"],
             "resources": ["pods"]}]}]});
     fixture.client.create(WEBHOOKS, "", &webhook).await.unwrap();
+
     fixture.client.delete(PODS, &ObjectKey::new("default", "a"), &json!({})).await.unwrap();
     let call = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap();
     fixture.client.delete(WEBHOOKS, &ObjectKey::new("", "down"), &json!({})).await.unwrap();
@@ -784,12 +822,14 @@ async fn pod_that_is_deleted_before_its_first_container_fails() {
     let container = json!({"name": "c", "image": "registry/i:1", "envFrom": missing});
     fixture.create_of(&["example.com/held"], "Never", json!([container])).await;
     fixture.wait_for_container("/state/waiting/reason", "CreateContainerConfigError").await;
+
     // The kubelet that first sees the deletion has reported nothing yet.
     let config = fixture.config.clone();
     let runtime = fixture.runtime.clone();
     fixture.agent = Agent(None);
     fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     fixture.agent = Agent::start(config, runtime, fixture.client.clone());
+
     let status =
         fixture.wait_for_container("/state/terminated/reason", "ContainerStatusUnknown").await;
     assert_eq!(status["phase"], "Failed");
@@ -803,6 +843,7 @@ async fn final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
     let containers = json!([{"name": "c", "image": "registry/i:1"}]);
     fixture.create_of(&["example.com/held"], "Always", containers).await;
     fixture.wait_for_phase("p", "Running").await;
+
     // The listener accepts no TLS connection, so the kubelet's request fails with 500.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
@@ -812,10 +853,12 @@ async fn final_status_of_a_deleted_pod_is_retried_after_a_server_error() {
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["UPDATE"],
             "resources": ["pods/status"]}]}]});
     fixture.client.create(WEBHOOKS, "", &webhook).await.unwrap();
+
     fixture.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
     for _ in 0..2 {
         drop(tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap());
     }
+
     fixture.client.delete(WEBHOOKS, &ObjectKey::new("", "down"), &json!({})).await.unwrap();
     drop(listener);
     let status = fixture.wait_for_container("/state/terminated/reason", "Error").await;
@@ -828,8 +871,10 @@ async fn failing_probe_is_one_counted_event_about_its_container() {
     let fixture = Fixture::new().await;
     let query = "fieldSelector=reason%3DUnhealthy";
     let mut events = fixture.client.watch(EVENTS, "default", query).await.unwrap();
+
     let probe = json!({"tcpSocket": {"host": "127.0.0.1", "port": "missing"}, "periodSeconds": 1});
     fixture.create_with("p", "Always", json!({"name": "c", "readinessProbe": probe})).await;
+
     for count in 1..=2 {
         let item = tokio::time::timeout(PATIENCE, events.next()).await.unwrap().unwrap();
         let StreamItem::Event { object, .. } = item else { panic!("no bookmark was requested") };

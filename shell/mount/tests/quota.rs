@@ -46,9 +46,9 @@ fn size(volume: &Path) -> u64 {
 
 /// Drops `CAP_SYS_RESOURCE`, which overrides quotas. Containers do not have it.
 fn give_up_resources() {
-    let mut own = capabilities(None).unwrap();
-    own.effective.remove(CapabilitySet::SYS_RESOURCE);
-    set_capabilities(None, own).unwrap();
+    let mut sets = capabilities(None).unwrap();
+    sets.effective.remove(CapabilitySet::SYS_RESOURCE);
+    set_capabilities(None, sets).unwrap();
 }
 
 /// Clones a volume of 2 MiB: the copy counts towards the clone's quota, and XFS shares its blocks.
@@ -79,15 +79,18 @@ fn project_quota_limits_a_directory_on_ext4_and_xfs() {
         for volume in [&first, &second, &full] {
             quota::limit(volume, 3 << 20).unwrap();
         }
+
         assert_eq!((size(&first), size(&second)), (3 << 20, 3 << 20), "{fs_type}");
         write(&first, "a", 2).unwrap();
         let refused = write(&first, "b", 2).unwrap_err();
         let reasons = [ErrorKind::QuotaExceeded, ErrorKind::StorageFull];
         assert!(reasons.contains(&refused), "{refused:?}");
         fs::remove_file(first.join("b")).unwrap();
+
         write(&second, "a", 2).expect("it has a bound of its own");
         check_clone(&root, &second, fs_type);
         assert!(!quota::is_limited(&full).unwrap(), "what was there before has none");
+
         quota::limit(&first, 5 << 20).unwrap();
         write(&first, "b", 2).expect("it has grown");
         quota::lift(&first).unwrap();

@@ -88,6 +88,7 @@ impl Served {
             _ => curl.args(["-X", method, "--data-binary", &format!("@{}", file.display())]),
         };
         curl.args(headers.iter().flat_map(|header| ["-H", header]));
+
         let output = curl.arg(format!("http://127.0.0.1:{}{target}", self.port)).output().unwrap();
         assert!(output.status.success(), "{line}: {output:?}");
         let text = String::from_utf8(output.stdout).unwrap();
@@ -125,15 +126,18 @@ fn chunks_are_appended_in_order_and_served_in_ranges() {
     let patch = |range: &str, text| {
         registry.send(&format!("PATCH {upload}"), &[&format!("Content-Range: {range}")], text)
     };
+
     assert_eq!(patch("0-2", "abc").expect(202).header("range"), "0-2");
     patch("4-5", "ef").expect(416);
     patch("3-4", "too long").refused(400, "BLOB_UPLOAD_INVALID");
     assert_eq!(registry.ask(&format!("GET {upload}")).expect(204).header("range"), "0-2");
     let foreign = upload.replace("team/app", "other");
     registry.ask(&format!("GET {foreign}")).refused(404, "BLOB_UPLOAD_UNKNOWN");
+
     registry.send(&format!("PATCH {upload}"), &["Transfer-Encoding: chunked"], "d").expect(202);
     let sha512 = format!("sha512:{:x}", Sha512::digest("abcdef"));
     let done = registry.send(&format!("PUT {upload}?digest={sha512}"), &[], "ef").expect(201);
+
     let blob = done.header("location");
     assert_eq!(registry.ask(&format!("GET {blob}")).body, "abcdef");
     let head = registry.ask(&format!("HEAD {blob}")).expect(200);
@@ -141,6 +145,7 @@ fn chunks_are_appended_in_order_and_served_in_ranges() {
         (head.header("content-length"), head.header("docker-content-digest")),
         ("6", &*sha512)
     );
+
     let part = registry.send(&format!("GET {blob}"), &["Range: bytes=2-3"], "").expect(206);
     assert_eq!((part.header("content-range"), &*part.body), ("bytes 2-3/6", "cd"));
     registry.send(&format!("GET {blob}"), &["Range: bytes=6-"], "").expect(416);

@@ -36,9 +36,11 @@ fn group_file_is_read_only_up_to_a_limit_and_only_if_it_is_regular() {
         config.linux.security_context.run_as_username = "web".into();
         fixture.run(&sandbox, &config).1
     };
+
     let padding = "a".repeat(4 << 20);
     fs::write(&group, format!("early:x:77:web\npad:x:1:{padding}\nlate:x:78:web\n")).unwrap();
     assert_eq!(identity(), "uid=33 gid=34 groups=34,77, home=/srv cwd=/\n");
+
     fs::remove_file(&group).unwrap();
     symlink("/dev/zero", &group).unwrap();
     assert_eq!(identity(), "uid=33 gid=34 groups=34, home=/srv cwd=/\n");

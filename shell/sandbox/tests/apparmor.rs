@@ -23,10 +23,15 @@ fn containers_get_the_requested_apparmor_profile() {
         config.linux.security_context.masked_paths.clear();
         fixture.run(&sandbox, &config).1
     };
-    let own = run(None);
-    assert!(own.starts_with("knarr-default (enforce)\n") && own.contains("EACCES"), "{own}");
+
+    let confined = run(None);
+    assert!(
+        confined.starts_with("knarr-default (enforce)\n") && confined.contains("EACCES"),
+        "{confined}"
+    );
     let free = run(Some(SecurityProfile::Unconfined));
     assert!(free.starts_with("unconfined\n") && free.contains("System RAM"), "{free}");
+
     // The kernel takes the last two names to mean unconfined.
     for name in ["none", "unconfined", "u"] {
         let mut config = probe(&["exit", "0"]);

@@ -72,6 +72,7 @@ fn sub_path_cannot_resolve_to_a_host_path() {
     fs::create_dir_all(volume.join("part/deep")).unwrap();
     fs::write(volume.join("part/file"), "mine\n").unwrap();
     fs::write(fixture.dir.path().join("file"), "the node's\n").unwrap();
+
     let start = |sub_path: &str, commands: &[&str]| {
         let mut config = probe(commands);
         config.mounts = vec![Mount {
@@ -82,10 +83,12 @@ fn sub_path_cannot_resolve_to_a_host_path() {
         }];
         config
     };
+
     let (_, out) = fixture.run(&sandbox, &start("part", &["cat", "/data/file"]));
     assert_eq!(out, "mine\n");
     let (_, out) = fixture.run(&sandbox, &start("part/file", &["cat", "/data"]));
     assert_eq!(out, "mine\n");
+
     // A container may plant such a link before it restarts.
     let node = fixture.dir.path().to_str().unwrap().to_owned();
     let swap = |target: &str| {
@@ -102,6 +105,7 @@ fn sub_path_cannot_resolve_to_a_host_path() {
             fixture.runtime().remove_container(&id).unwrap();
         }
     }
+
     swap("part/deep/..");
     let (_, out) = fixture.run(&sandbox, &start("trap", &["cat", "/data/file"]));
     assert_eq!(out, "mine\n", "a link inside the volume is followed");
@@ -127,6 +131,7 @@ fn capabilities_no_new_privs_and_seccomp_are_enforced() {
     ] {
         assert!(root.contains(expected), "{expected} is not in\n{root}");
     }
+
     let mut config = probe(&commands);
     let security = &mut config.linux.security_context;
     security.run_as_user = Some(1234);
@@ -139,6 +144,7 @@ fn capabilities_no_new_privs_and_seccomp_are_enforced() {
     {
         assert!(user.contains(expected), "{expected} is not in\n{user}");
     }
+
     let mut config = probe(&["status", "unshare"]);
     config.linux.security_context.privileged = true;
     let (_, privileged) = fixture.run(&sandbox, &config);
@@ -189,6 +195,7 @@ fn proc_sys_and_device_access_is_restricted() {
         "access",
         "/.host",
     ];
+
     let (_, out) = fixture.run(&sandbox, &probe(&commands));
     let expected = "/proc/sys/kernel/panic EROFS\n/sys/x EROFS\nmknod ok\nopen EPERM\n\
                     /dev/null write ok\n/dev/ptmx access ok\n/dev/mqueue access ok\n\
@@ -205,6 +212,7 @@ fn bind_mounts_honour_read_only_and_stay_inside_the_rootfs() {
     let volume = fixture.dir.path().join("volume");
     fs::create_dir_all(&volume).unwrap();
     fs::write(volume.join("file"), "from the host\n").unwrap();
+
     let mount = |inside: &str, name: &str, readonly| Mount {
         container_path: inside.into(),
         host_path: volume.join(name).to_str().unwrap().into(),
@@ -236,12 +244,14 @@ fn bind_mounts_honour_read_only_and_stay_inside_the_rootfs() {
         mount("/etc/hosts", "file", true),
         mount("/escape/trap", "file", true),
     ];
+
     let (_, out) = fixture.run(&sandbox, &config);
     let expected = "from the host\n/data/new write ok\n/ro/new write EROFS\nfrom the host\n\
                     from the host\n/tmp/own write ok\n";
     assert_eq!(out, expected);
     assert!(!std::path::Path::new("/etc/trap").exists());
     assert!(!fixture.layer().join("tmp/own").exists(), "a layer was written to");
+
     let mut config = probe(&["write", "/tmp/x", "x"]);
     config.linux.security_context.readonly_rootfs = true;
     assert_eq!(fixture.run(&sandbox, &config).1, "/tmp/x write EROFS\n");
@@ -252,6 +262,7 @@ fn bind_mounts_honour_read_only_and_stay_inside_the_rootfs() {
 fn start_errors_name_the_program_and_the_cause() {
     let fixture = Fixture::new();
     let sandbox = fixture.sandbox();
+
     for (command, expected) in [
         ("nothing", r#"exec: "nothing": executable file not found in $PATH"#),
         ("/nothing", r#"exec: "/nothing": stat /nothing: no such file or directory"#),
@@ -268,6 +279,7 @@ fn start_errors_name_the_program_and_the_cause() {
         assert_eq!((status.exit_code, status.reason.as_str()), (128, "StartError"));
         assert_eq!(status.message, expected);
     }
+
     let mut config = probe(&["id"]);
     config.linux.security_context.run_as_username = "nobody-here".into();
     let id = fixture.create(&sandbox, &config);
@@ -280,15 +292,18 @@ fn start_errors_name_the_program_and_the_cause() {
 fn stop_sends_sigterm_and_then_sigkill_at_the_deadline() {
     let fixture = Fixture::new();
     let sandbox = fixture.sandbox();
+
     let polite = fixture.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
     wait_for_output(&fixture, &polite, "up\n");
     fixture.runtime().stop_container(&polite, Duration::from_secs(10)).unwrap();
     assert_eq!(fixture.runtime().container_status(&polite).unwrap().exit_code, 7);
+
     let deaf = fixture.start(&sandbox, &probe(&["deaf", "orphans", "echo", "up", "pause"]));
     wait_for_output(&fixture, &deaf, "up\n");
     let before = Instant::now();
     fixture.runtime().stop_container(&deaf, Duration::from_millis(300)).unwrap();
     assert!(before.elapsed() >= Duration::from_millis(300));
+
     let status = fixture.exit_of(&deaf);
     assert_eq!((status.exit_code, status.reason.as_str()), (137, "Error"));
     let group = format!("{}/{deaf}", fixture.group());
@@ -365,6 +380,7 @@ fn standard_streams_belong_to_the_user() {
     let commands =
         ["write", "/dev/stdout", "a", "write", "/dev/stderr", "b", "access", "/dev/null"];
     let written = "/dev/stdout write ok\n/dev/stderr write ok\n/dev/null access ok\n";
+
     for tty in [false, true] {
         let mut config = ContainerConfig { tty, ..probe(&commands) };
         config.linux.security_context.run_as_user = Some(1000);
@@ -373,8 +389,10 @@ fn standard_streams_belong_to_the_user() {
         let out = out.replace('\r', "").replacen('a', "", 1).replacen('b', "", usize::from(tty));
         assert_eq!(out, written, "tty: {tty}");
     }
+
     let owner = |path: &str| std::os::unix::fs::MetadataExt::uid(&fs::metadata(path).unwrap());
     assert_eq!(owner("/dev/null"), 0, "the node's device was given away");
+
     let mut config = probe(&["polite", "pause"]);
     config.linux.security_context.run_as_user = Some(1000);
     let id = fixture.start(&sandbox, &config);
@@ -393,6 +411,7 @@ fn exec_supports_a_very_large_environment() {
     config.envs =
         (0..10).map(|n| KeyValue { key: format!("E{n}"), value: value.clone() }).collect();
     let id = fixture.start(&sandbox, &config);
+
     let command = ["probe", "envs"].map(String::from);
     let ran = fixture.runtime().exec_sync(&id, &command, Duration::ZERO).unwrap();
     let out = String::from_utf8(ran.stdout).unwrap();
@@ -407,11 +426,13 @@ fn image_volumes_and_working_dir_are_created() {
     let sandbox = fixture.sandbox();
     fs::create_dir_all(fixture.layer().join("data/sub")).unwrap();
     fs::write(fixture.layer().join("data/file"), "of the image\n").unwrap();
+
     let mut image = knarr_oci_core::image::ImageConfig::default();
     image.config.env.push("PATH=/bin".into());
     image.config.working_dir = "/opt/app".into();
     let paths = ["/data", "/new", "/../../../../../../../../../etc/volume"];
     image.config.volumes = paths.map(|path| (path.to_owned(), Default::default())).into();
+
     let commands = [
         "cat",
         "/data/file",
@@ -438,9 +459,11 @@ fn image_volumes_and_working_dir_are_created() {
         image_volumes: Default::default(),
         edits: Default::default(),
     };
+
     let id = fixture.runtime().create_container(request).unwrap();
     fixture.runtime().start_container(&id).unwrap();
     let out = output(&fs::read_to_string(fixture.exit_of(&id).log_path).unwrap());
+
     let expected = "of the image\n/data/sub/x write ok\n/new/x write ok\n/x write EROFS\n\
                     /opt/app access ok\n";
     assert_eq!(out, expected);
@@ -493,6 +516,7 @@ fn image_volume_is_mounted_read_only() {
     let upper = fixture.dir.path().join("upper-layer");
     fs::create_dir_all(upper.join("etc")).unwrap();
     fs::write(upper.join("etc/group"), "of the upper layer\n").unwrap();
+
     let volume = |container_path: &str, sub_path: &str| Mount {
         container_path: container_path.into(),
         image: Some("two-layers".into()),
@@ -504,12 +528,14 @@ fn image_volume_is_mounted_read_only() {
     config.mounts = vec![volume("/all", ""), volume("/part", "etc")];
     let expected = "of the upper layer\n/all/etc/passwd access ok\nof the upper layer\n\
                     /part/new write EROFS\n";
+
     // Both write to the same log.
     for (runs, users) in [(1, UserNamespace::Node), (2, UserNamespace::Pod)] {
-        let mut own = fixture.sandbox_config();
-        own.linux.security_context.namespace_options.users = users;
-        let sandbox = fixture.runtime().run_pod_sandbox(&own, NetworkNs::New).unwrap();
+        let mut sandbox_config = fixture.sandbox_config();
+        sandbox_config.linux.security_context.namespace_options.users = users;
+        let sandbox = fixture.runtime().run_pod_sandbox(&sandbox_config, NetworkNs::New).unwrap();
         assert_eq!(fixture.run(&sandbox, &config).1, expected.repeat(runs), "{users:?}");
+
         let mut missing = config.clone();
         missing.mounts[1].sub_path = "nowhere".into();
         let id = fixture.create(&sandbox, &missing);
@@ -544,6 +570,7 @@ fn hugepage_limit_is_written_to_the_cgroup() {
     let limit = |limit| HugepageLimit { page_size: "2MB".into(), limit };
     config.linux.resources.hugepage_limits = vec![limit(4 << 20)];
     let id = fixture.start(&sandbox, &config);
+
     // The controller is in the unified hierarchy, also on a hybrid host.
     let root = match Hierarchies::detect().unwrap().is_unified() {
         true => "/sys/fs/cgroup",
@@ -560,9 +587,11 @@ fn derived_pod_limit_leaves_swap_to_containers_if_the_sandbox_allows_it() {
     let mut sandbox = fixture.sandbox_config();
     sandbox.linux.resources.get_or_insert_default().memory_swap_limit_in_bytes = -1;
     let sandbox = fixture.runtime().run_pod_sandbox(&sandbox, NetworkNs::New).unwrap();
+
     let mut config = probe(&["polite", "pause"]);
     let resources = &mut config.linux.resources;
     (resources.memory_limit_in_bytes, resources.memory_swap_limit_in_bytes) = (64 << 20, 64 << 20);
+
     let read = |file: String| fs::read_to_string(format!("/sys/fs/cgroup{file}")).unwrap();
     let group = fixture.group();
     if Hierarchies::detect().unwrap().is_unified() {
@@ -585,6 +614,7 @@ fn resource_limits_are_updated_on_a_running_container() {
     let mut config = probe(&["polite", "pause"]);
     config.linux.resources.memory_limit_in_bytes = 64 << 20;
     let id = fixture.start(&sandbox, &config);
+
     let change = LinuxContainerResources { memory_limit_in_bytes: 32 << 20, ..Default::default() };
     fixture.runtime().update_container_resources(&id, &change).unwrap();
     let hierarchies = Hierarchies::detect().unwrap();
@@ -594,15 +624,20 @@ fn resource_limits_are_updated_on_a_running_container() {
     };
     let text = fs::read_to_string(format!("{root}{}/{id}/{file}", fixture.group())).unwrap();
     assert_eq!(text.trim(), (32u64 << 20).to_string());
+
     // The Pod's limit is the containers' sum plus the shim's share; an unlimited container removes
     // it.
-    let whole = || fs::read_to_string(format!("{root}{}/{file}", fixture.group())).unwrap();
-    assert_eq!(whole().trim(), (80u64 << 20).to_string());
+    let pod_limit = || fs::read_to_string(format!("{root}{}/{file}", fixture.group())).unwrap();
+    assert_eq!(pod_limit().trim(), (80u64 << 20).to_string());
     let second = fixture.start(&sandbox, &config);
-    assert_eq!(whole().trim(), (112u64 << 20).to_string());
+    assert_eq!(pod_limit().trim(), (112u64 << 20).to_string());
     fixture.runtime().stop_container(&second, Duration::ZERO).unwrap();
     fixture.run(&sandbox, &probe(&["exit", "0"]));
-    assert!(whole().trim().parse::<i64>().is_ok_and(|limit| limit > 1 << 50) || whole() == "max\n");
+    assert!(
+        pod_limit().trim().parse::<i64>().is_ok_and(|limit| limit > 1 << 50)
+            || pod_limit() == "max\n"
+    );
+
     let status = fixture.runtime().container_status(&id).unwrap();
     assert_eq!(status.resources.memory_limit_in_bytes, 32 << 20);
     let (_, usage) = fixture.runtime().container_usage(&id).unwrap();

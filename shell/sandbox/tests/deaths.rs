@@ -17,12 +17,14 @@ fn restarted_agent_adopts_containers_and_learns_of_exits() {
     let lasting = fixture.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
     let fleeting = fixture.start(&sandbox, &probe(&["polite", "pause"]));
     let waiting = fixture.create(&sandbox, &probe(&["exit", "4"]));
+
     let pid = fixture.runtime().pid(&fleeting).unwrap();
     let handle = pidfd(pid);
     fixture.close();
     // It exits while no agent runs; the shim records the exit when it reaps it.
     rustix::process::pidfd_send_signal(&handle, rustix::process::Signal::KILL).unwrap();
     wait_for_file(&fixture, &sandbox, &fleeting, "exit.json");
+
     fixture.open();
     let status = fixture.exit_of(&fleeting);
     assert_eq!((status.exit_code, status.reason.as_str()), (137, "Error"));
@@ -32,6 +34,7 @@ fn restarted_agent_adopts_containers_and_learns_of_exits() {
     );
     let state = fixture.runtime().pod_sandbox_status(&sandbox).unwrap().state;
     assert_eq!(state, PodSandboxState::Ready);
+
     fixture.runtime().start_container(&waiting).unwrap();
     assert_eq!(fixture.exit_of(&waiting).exit_code, 4);
     let done = fixture.runtime().exec_sync(
@@ -114,8 +117,10 @@ fn killed_shim_kills_its_containers() {
     shared.linux.security_context.namespace_options.pid = NamespaceMode::Node;
     let one = fixture.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
     let two = fixture.start(&sandbox, &shared);
+
     let shim = pidfd(fixture.shim_of(&sandbox));
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::KILL).unwrap();
+
     let mut ended = Vec::new();
     loop {
         match fixture.event() {
@@ -132,11 +137,13 @@ fn killed_shim_kills_its_containers() {
             }
         }
     }
+
     ended.sort();
     let mut expected = vec![one, two];
     expected.sort();
     assert_eq!(ended, expected);
     assert_eq!(fixture.processes(), Vec::<String>::new());
+
     let again = fixture.runtime().create_container(knarr_sandbox::CreateContainer {
         sandbox_id: &sandbox,
         config: &probe(&["pid"]),
@@ -185,17 +192,20 @@ fn adopted_late(signal: rustix::process::Signal) {
     let id = fixture.start(&sandbox, &probe(&["deaf", "pause"]));
     let shim = pidfd(fixture.shim_of(&sandbox));
     let pid = fixture.runtime().pid(&id).unwrap();
+
     fixture.close();
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::STOP).unwrap();
     fixture.open();
     let error = fixture.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
     assert!(error.contains("has not answered"), "{error}");
+
     rustix::process::pidfd_send_signal(&shim, signal).unwrap();
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while fixture.runtime().pod_sandbox_status(&sandbox).is_err() {
         assert!(std::time::Instant::now() < deadline, "it was not adopted");
         std::thread::yield_now();
     }
+
     let expected = if signal == rustix::process::Signal::CONT { pid } else { 0 };
     assert_eq!(fixture.runtime().pid(&id).unwrap(), expected);
     fixture.runtime().remove_pod_sandbox(&sandbox).unwrap();
@@ -271,9 +281,11 @@ fn shim_death_while_the_agent_is_down_is_detected() {
     let id = fixture.start(&sandbox, &config);
     let container = pidfd(fixture.runtime().pid(&id).unwrap());
     let shim = pidfd(fixture.shim_of(&sandbox));
+
     fixture.close();
     rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::KILL).unwrap();
     assert!(has_ended(&shim) && has_ended(&container), "the container outlives its shim");
+
     fixture.open();
     assert_eq!(fixture.exit_of(&id).exit_code, 137);
     let state = fixture.runtime().pod_sandbox_status(&sandbox).unwrap().state;
@@ -288,6 +300,7 @@ fn cleanup_removes_a_whole_instance() {
         let sandbox = fixture.sandbox();
         fixture.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
     }
+
     // The leftovers of a crash during a start: only a directory, and only a record.
     let sandboxes = fixture.state_dir().join("sandboxes");
     fs::create_dir_all(sandboxes.join("unborn")).unwrap();
@@ -299,6 +312,7 @@ fn cleanup_removes_a_whole_instance() {
         .find(|p| p.join("sandbox.json").exists());
     fs::create_dir_all(sandboxes.join("halfway")).unwrap();
     fs::copy(name.unwrap().join("sandbox.json"), sandboxes.join("halfway/sandbox.json")).unwrap();
+
     cleanup(&fixture.state_dir()).unwrap();
     fixture.assert_clean();
     assert!(!fixture.state_dir().exists());
@@ -350,8 +364,10 @@ fn slow_container_stops_do_not_block_other_containers() {
     };
     let mut deaf = std::collections::BTreeSet::new();
     (0..10).for_each(|_| deaf.extend(many()));
+
     deaf.iter().for_each(|id| fixture.runtime().begin_stop(id, Duration::from_hours(1)).unwrap());
     assert_eq!(fixture.run(&fixture.sandbox(), &probe(&["echo", "quick"])).1, "quick\n");
+
     deaf.iter().for_each(|id| fixture.runtime().begin_stop(id, Duration::ZERO).unwrap());
     while !deaf.is_empty() {
         let Event::ContainerExited(status) = fixture.event() else { panic!("a shim died") };
@@ -371,8 +387,10 @@ fn container_that_was_never_forked_stays_exited_after_a_restart() {
         host_path: "/dev/no-such-device".into(),
         permissions,
     }];
+
     let id = fixture.create(&sandbox, &config);
     fixture.runtime().start_container(&id).unwrap_err();
+
     fixture.close();
     fixture.open();
     assert_eq!(fixture.runtime().container_status(&id).unwrap().reason, "StartError");
@@ -403,12 +421,14 @@ mod long {
         let sandbox = fixture.sandbox();
         let id = fixture.create(&sandbox, &probe(&["id"]));
         let shim = pidfd(fixture.shim_of(&sandbox));
+
         pidfd_send_signal(&shim, Signal::STOP).unwrap();
         let resume = std::thread::spawn(move || {
             // The reply is due within 120 s.
             std::thread::sleep(std::time::Duration::from_secs(130));
             let _ = pidfd_send_signal(&shim, Signal::CONT);
         });
+
         fixture.runtime().start_container(&id).unwrap_err();
         resume.join().unwrap();
         let status = fixture.runtime().container_status(&id).unwrap();

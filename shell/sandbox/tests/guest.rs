@@ -46,6 +46,7 @@ fn policy() -> Vec<u8> {
         sysctl_kernel sysctl_net sysctl_net_unix sysctl_vm sysctl_dev kmod policy scmp_packet \
         devnull";
     const HOST: &str = "(system_u system_r host_t ((s0) (s0 (range c0 c1023))))";
+
     let categories: Vec<String> = (0..1024).map(|number| format!("c{number}")).collect();
     let each = |names: &mut dyn Iterator<Item = &str>, row: &dyn Fn(&str) -> String| {
         names.map(row).collect::<String>()
@@ -75,6 +76,7 @@ fn policy() -> Vec<u8> {
             each(&mut categories.iter().map(String::as_str), &|name| format!("(category {name})")),
         ordered = categories.join(" "),
     );
+
     let dir = tempfile::tempdir().unwrap();
     let [source, binary] = ["policy.cil", "policy"].map(|name| dir.path().join(name));
     std::fs::write(&source, text).unwrap();

@@ -85,20 +85,30 @@ fn working_dir_cannot_be_outside_the_container() {
     // The agent inherited an open directory, and might pass it on to its shims.
     let left = rustix::fs::open("/", rustix::fs::OFlags::RDONLY, rustix::fs::Mode::empty());
     let sandbox = node.shared();
+
     let start = |cwd: &str| {
         let mut config = sharing(&["cat", "mark", "exit", "0"]);
         config.working_dir = cwd.into();
-        let all = node.refused(&sandbox, &config);
+        let with_caps = node.refused(&sandbox, &config);
         config.linux.security_context.capabilities.drop_capabilities = vec!["ALL".into()];
-        (all, node.refused(&sandbox, &config))
+        (with_caps, node.refused(&sandbox, &config))
     };
-    let (all, none) = start("/proc/1/root");
-    assert!(all.contains(OUTSIDE) && none.contains(OUTSIDE), "{all}, {none}");
+
+    let (with_caps, without_caps) = start("/proc/1/root");
+    assert!(
+        with_caps.contains(OUTSIDE) && without_caps.contains(OUTSIDE),
+        "{with_caps}, {without_caps}"
+    );
+
     for number in 0..16 {
-        let (all, none) = start(&format!("/proc/self/fd/{number}"));
+        let (with_caps, without_caps) = start(&format!("/proc/self/fd/{number}"));
         let refused = |why: &str| why.contains(OUTSIDE) || why.contains("chdir to cwd");
-        assert!(refused(&all) && refused(&none), "{number}: {all}, {none}");
+        assert!(
+            refused(&with_caps) && refused(&without_caps),
+            "{number}: {with_caps}, {without_caps}"
+        );
     }
+
     drop(left);
     node.finish();
 }
@@ -110,9 +120,11 @@ fn pod_init_process_exposes_no_host_files() {
     let through = format!("/proc/1/root{}", node.mark());
     let commands =
         ["cat", &through, "ls", "/proc/1/root", "ls", "/proc/1/fd", "write", "/proc/1/exe", "x"];
+
     let (_, plain) = node.fixture.run(&sandbox, &sharing(&commands));
     let expected = format!("{through} EACCES\n/proc/1/root EACCES\n/proc/1/fd:\n/proc/1/exe");
     assert_eq!(plain, format!("{expected} write EACCES\n"));
+
     let (_, able) = node.fixture.run(&sandbox, &able(sharing(&commands), "SYS_PTRACE"));
     let expected =
         format!("{through} ENOENT\n/proc/1/root:\n/proc/1/fd:\n/proc/1/exe write EROFS\n");
@@ -144,6 +156,7 @@ fn processes_entering_a_container_expose_no_host_files() {
         let status = node.fixture.exit_of(id);
         support::output(&fs::read_to_string(&status.log_path).unwrap())
     };
+
     // Through exec into a separate PID namespace, with and without no_new_privs.
     let alone = node.fixture.sandbox();
     for no_new_privs in [false, true] {
@@ -153,6 +166,7 @@ fn processes_entering_a_container_expose_no_host_files() {
         exec(&id, 30);
         assert_eq!(end(&id), "hunting\nothers early\n");
     }
+
     // Through another container that starts in the same Pod.
     let shared = node.shared();
     let id = node.fixture.start(&shared, &hunt(sharing(&["hunt", node.mark()])));
@@ -174,15 +188,18 @@ fn masked_paths_use_the_host_null_device_despite_dev_symlinks() {
         let mount = Mount { container_path: at.into(), host_path, ..Mount::default() };
         ContainerConfig { mounts: vec![mount], ..config }
     };
+
     let ttl = "/proc/sys/net/ipv4/ip_default_ttl";
     let first = ["link", ttl, "/dev/null", "link", ttl, "/dev/console", "link", ttl, "/dev/ptmx"];
     let first: Vec<&str> = first.into();
     let prepare = first.iter().map(|word| word.replace("/dev/", "/data/")).collect::<Vec<_>>();
     let prepare: Vec<&str> = prepare.iter().map(String::as_str).collect();
     node.fixture.run(&sandbox, &volume(probe(&prepare), "/data"));
+
     let commands = ["write", "/proc/keys", "77", "write", "/proc/timer_list", "77", "cat", ttl];
     let (_, out) = node.fixture.run(&sandbox, &volume(probe(&commands), "/dev"));
     assert_eq!(out, "/proc/keys write ok\n/proc/timer_list write ok\n64\n");
+
     let terminal = ContainerConfig { tty: true, ..volume(probe(&["tty"]), "/dev") };
     let refused = node.refused(&sandbox, &terminal);
     assert!(refused.contains("open a terminal"), "{refused}");
@@ -221,12 +238,14 @@ fn image_symlinks_cannot_redirect_proc_sys_or_dev_mounts() {
     let sandbox = node.fixture.sandbox();
     let layer = node.fixture.layer();
     fs::create_dir(layer.join("elsewhere")).unwrap();
+
     for name in ["proc", "sys", "dev"] {
         std::os::unix::fs::symlink("/elsewhere", layer.join(name)).unwrap();
         let refused = node.refused(&sandbox, &probe(&["exit", "0"]));
         assert!(refused.contains(&format!("mount /{name}")), "{refused}");
         fs::remove_file(layer.join(name)).unwrap();
     }
+
     // A symlink may redirect a mount anywhere in the container, except over /proc.
     std::os::unix::fs::symlink("/proc/sys", layer.join("trap")).unwrap();
     for at in ["/trap/kernel", "/proc/self", "/proc/sys"] {
@@ -245,12 +264,14 @@ fn nothing_is_mounted_over_the_root() {
     let sandbox = node.fixture.sandbox();
     std::os::unix::fs::symlink("/bin/..", node.fixture.layer().join("top")).unwrap();
     let over_root = "nothing can be mounted over the container's root";
+
     for volume in ["/", "/bin/..", "/top", "top"] {
         let config = probe(&["exit", "0"]);
         let id = node.fixture.create_with_volumes(&sandbox, &config, &[volume]);
         let refused = node.refused_created(&id);
         assert!(refused.contains(over_root), "{volume}: {refused}");
     }
+
     for at in ["/", "/top"] {
         let host_path = node.fixture.layer().to_str().unwrap().into();
         let mount = Mount { container_path: at.into(), host_path, ..Mount::default() };
@@ -266,6 +287,7 @@ fn image_declared_volumes_cannot_unmask_proc_or_sys() {
     let node = node();
     let sandbox = node.fixture.sandbox();
     std::os::unix::fs::symlink("/proc/sys", node.fixture.layer().join("trap")).unwrap();
+
     let ttl = "/proc/sys/net/ipv4/ip_default_ttl";
     let up = format!("/..{ttl}");
     let commands = ["write", ttl, "7", "write", &up, "7", "write", "/tmp/x", "x"];
@@ -273,6 +295,7 @@ fn image_declared_volumes_cannot_unmask_proc_or_sys() {
         probe(&[&commands[..], &["write", "/etc/x", "x", "access", "/dev/pts/ptmx"]].concat());
     config.linux.security_context.readonly_rootfs = true;
     let volumes = ["/proc", "/proc/sys", "/trap", "/sys", "/sys/fs/cgroup", "/dev", "/tmp"];
+
     let id = node.fixture.create_with_volumes(&sandbox, &config, &volumes);
     let (_, out) = node.fixture.run_created(&id);
     let expected = format!("{ttl} write EROFS\n{up} write EROFS\n/tmp/x write ok\n");
@@ -286,6 +309,7 @@ fn sysctls_apply_only_within_the_pod_namespaces() {
     let up = format!("..{}", node.mark());
     let dots = node.mark().replace('/', ".");
     let ttl = "net.ipv4.ip_default_ttl";
+
     for name in
         [node.mark(), &dots, &up, "net/../../../mark", "fs.binfmt_misc.register", "kernel.none"]
     {
@@ -294,9 +318,11 @@ fn sysctls_apply_only_within_the_pod_namespaces() {
         let refused = node.fixture.runtime().run_pod_sandbox(&config, NetworkNs::New);
         assert!(refused.is_err(), "{name}");
     }
+
     let mut config = node.fixture.sandbox_config();
     config.linux.sysctls.insert(ttl.into(), "77".into());
     let sandbox = node.fixture.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
+
     let path = format!("/proc/sys/{}", ttl.replace('.', "/"));
     let mut config = probe(&["cat", &path, "listen", "80"]);
     config.linux.security_context.run_as_user = Some(1000);
@@ -314,10 +340,12 @@ fn no_new_privs_disables_setuid_binaries() {
     fs::copy(node.fixture.layer().join("bin/probe"), &suid).unwrap();
     std::os::unix::fs::chown(&suid, Some(0), Some(0)).unwrap();
     fs::set_permissions(&suid, std::os::unix::fs::PermissionsExt::from_mode(0o4755)).unwrap();
+
     let mut config = probe(&["run", "/bin/suid", "id"]);
     config.linux.security_context.run_as_user = Some(1000);
     let (_, out) = node.fixture.run(&sandbox, &config);
     assert!(out.starts_with("uid=0 "), "the program is not one: {out}");
+
     config = ContainerConfig { log_path: "c/suid.log".into(), ..config };
     config.linux.security_context.no_new_privs = true;
     let (_, out) = node.fixture.run(&sandbox, &config);
@@ -334,6 +362,7 @@ fn root_in_a_user_namespace_is_unprivileged_on_the_host() {
     fs::create_dir(&data).unwrap();
     let host_path: String = data.to_str().unwrap().into();
     let mount = Mount { container_path: "/data".into(), host_path, ..Mount::default() };
+
     let mut config = probe(&[
         "cat",
         "/proc/self/uid_map",
@@ -357,6 +386,7 @@ fn root_in_a_user_namespace_is_unprivileged_on_the_host() {
         "/tmp/disk",
     ]);
     config.mounts = vec![mount];
+
     let root = "uid=0 gid=0 groups=0, home=/root cwd=/\n";
     let wrote = "/data/file write ok\n/etc/new write ok\n/dev/null write ok\n/dev/shm/x write ok\n\
                  /proc/sys/kernel/panic write EROFS\nmknod EPERM\nopen ENOENT\n";
@@ -368,11 +398,13 @@ fn root_in_a_user_namespace_is_unprivileged_on_the_host() {
         assert_eq!(owner, 0, "the volume keeps the ids that the container has");
         config.log_path = format!("c/users-{start}.log");
     }
+
     // Even all capabilities give no rights on the node.
     let mut config = probe(&["mount", "/tmp", "tmpfs", "mount", "/tmp", "cgroup"]);
     config.linux.security_context.capabilities.add_capabilities = vec!["ALL".into()];
     let (_, out) = node.fixture.run(&first, &config);
     assert_eq!(out, "mount ok\nmount EPERM\n");
+
     // An exec joins the same namespaces.
     let id = node.fixture.start(&first, &probe(&["polite", "pause"]));
     let command = ["probe", "cat", "/proc/self/uid_map", "id"].map(String::from);
@@ -390,6 +422,7 @@ fn container_cannot_set_a_cgroup_release_agent() {
     let names = fs::read_dir("/sys/fs/cgroup").unwrap().flatten();
     let groups = names.filter(|entry| entry.path().is_dir() && !entry.path().is_symlink());
     let groups = groups.map(|entry| format!("/sys/fs/cgroup/{}", entry.file_name().display()));
+
     let mut commands: Vec<String> = Vec::new();
     for group in groups.chain(["/sys/fs/cgroup".to_owned()]) {
         for file in ["release_agent", "notify_on_release", "cgroup.procs"] {
@@ -399,6 +432,7 @@ fn container_cannot_set_a_cgroup_release_agent() {
     for kind in ["cgroup", "cgroup2"] {
         commands.extend(["mount", "/tmp", kind].map(str::to_owned));
     }
+
     let commands: Vec<&str> = commands.iter().map(String::as_str).collect();
     let (_, out) = node.fixture.run(&sandbox, &probe(&commands));
     assert!(out.lines().count() >= 5, "{out}");
@@ -418,17 +452,20 @@ fn sub_path_symlink_swap_cannot_reach_the_host() {
     fs::create_dir_all(&part).unwrap();
     fs::write(part.join("mark"), "mine\n").unwrap();
     std::os::unix::fs::symlink(node.fixture.dir.path(), &trap).unwrap();
-    let over = std::sync::atomic::AtomicBool::new(false);
+
+    let is_done = std::sync::atomic::AtomicBool::new(false);
     let mut config = probe(&["cat", "/data/mark"]);
     let mut read = Vec::new();
     let mut refused = 0;
+
     std::thread::scope(|scope| {
         scope.spawn(|| {
             use rustix::fs::{CWD, RenameFlags, renameat_with};
-            while !over.load(std::sync::atomic::Ordering::Relaxed) {
+            while !is_done.load(std::sync::atomic::Ordering::Relaxed) {
                 renameat_with(CWD, &part, CWD, &trap, RenameFlags::EXCHANGE).unwrap();
             }
         });
+
         for round in 0..ROUNDS {
             config.log_path = format!("race/{round}.log");
             config.mounts = vec![Mount {
@@ -443,12 +480,14 @@ fn sub_path_symlink_swap_cannot_reach_the_host() {
                 node.fixture.runtime().remove_container(&id).unwrap();
                 continue;
             }
+
             let status = node.fixture.exit_of(&id);
             let log = fs::read_to_string(&status.log_path).unwrap();
             read.push(output(&log));
         }
-        over.store(true, std::sync::atomic::Ordering::Relaxed);
+        is_done.store(true, std::sync::atomic::Ordering::Relaxed);
     });
+
     assert!(read.iter().all(|text| text == "mine\n"), "{read:?}");
     assert!(!read.is_empty() && refused > 0, "no race: {} started", read.len());
     node.finish();

@@ -60,6 +60,7 @@ fn strace(log: &Path, kill: Option<&str>) -> Vec<String> {
         "-e",
         &trace,
     ];
+
     let kill = kill.iter().flat_map(|kill| ["-e".to_owned(), format!("inject={kill}")]);
     words.into_iter().map(str::to_owned).chain(kill).collect()
 }
@@ -72,12 +73,14 @@ fn steps(log: &Path) -> Vec<String> {
         let (thread, rest) = line.split_once(' ')?;
         Some((thread, rest.trim_start().split_once('(')?.0)).filter(|(_, call)| !call.contains(' '))
     });
-    calls.for_each(|own| *counts.entry(own).or_default() += 1);
+    calls.for_each(|call| *counts.entry(call).or_default() += 1);
+
     let mut most: BTreeMap<&str, usize> = BTreeMap::new();
     for ((_, call), count) in counts {
         let known = most.entry(call).or_default();
         *known = count.max(*known);
     }
+
     let steps = most.into_iter().flat_map(|(call, count)| {
         (1..=count).map(move |when| format!("{call}:signal=KILL:when={when}"))
     });
@@ -98,6 +101,7 @@ fn runtime_recovers_from_an_agent_kill_at_any_step() {
     fixture.close();
     let dir = fixture.dir.path().to_owned();
     let log = dir.join("steps");
+
     let agent = |kill: Option<&str>| {
         let words = strace(&log, kill);
         let mut command = Command::new(&words[0]);
@@ -105,15 +109,18 @@ fn runtime_recovers_from_an_agent_kill_at_any_step() {
         command.args(["injected_deaths::agent", "--exact", "--ignored", "--test-threads=1"]);
         command.env(WORLD, &dir).output().unwrap()
     };
+
     let out = agent(None);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stdout));
     let steps = steps(&log);
     assert!(steps.len() > 20, "{steps:?}");
+
     let mut deaths = 0;
     for step in &steps {
         eprintln!("{step}");
         // Its threads split the steps differently each run, so the last ones may never occur.
         deaths += u32::from(!agent(Some(step)).status.success());
+
         fixture.open();
         let running = running(&fixture);
         // It may have died before it wrote the name.
@@ -123,6 +130,7 @@ fn runtime_recovers_from_an_agent_kill_at_any_step() {
         fs::remove_file(running).ok();
         fixture.remove_all();
     }
+
     assert!(deaths as usize > steps.len() / 2, "{deaths} of {}", steps.len());
 }
 
@@ -140,9 +148,11 @@ fn runtime_cleans_up_after_a_shim_kill_at_any_step() {
         fixture.wait_for_tracers();
         lived
     };
+
     shim(None).unwrap();
     let steps = steps(&log);
     assert!(steps.len() > 50, "{steps:?}");
+
     for step in steps {
         eprintln!("{step}");
         // Whether the lifecycle fails depends on which process is killed.

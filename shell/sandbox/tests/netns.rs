@@ -34,13 +34,16 @@ fn pins_are_removed_after_a_crash_and_by_cleanup() {
     let crashed = fixture.sandbox();
     let running = fixture.sandbox();
     let shim = Pid::from_raw(fixture.shim_of(&crashed)).unwrap();
+
     fixture.close();
     kill_process(shim, Signal::KILL).unwrap();
     waitpid(Some(shim), WaitOptions::empty()).unwrap();
     let pinned = || [&crashed, &running].map(|id| fs::exists(netns_pin(id)).unwrap());
     assert_eq!(pinned(), [true, true]);
+
     fixture.open();
     assert_eq!(pinned(), [false, true]);
+
     fixture.close();
     knarr_sandbox::cleanup(&fixture.state_dir()).unwrap();
     assert_eq!(pinned(), [false, false]);
@@ -53,11 +56,13 @@ fn sandbox_without_a_pin_is_reached_through_its_shim() {
     let mut fixture = Fixture::new();
     let earlier = fixture.sandbox();
     let interrupted = fixture.sandbox();
+
     fixture.close();
     for sandbox in [&earlier, &interrupted] {
         unmount(netns_pin(sandbox), UnmountFlags::DETACH).unwrap();
     }
     fs::remove_file(netns_pin(&earlier)).unwrap();
+
     fixture.open();
     for sandbox in [&earlier, &interrupted] {
         assert_eq!(netns(&fixture, sandbox), format!("/proc/{}/ns/net", fixture.shim_of(sandbox)));

@@ -66,6 +66,7 @@ fn file_capabilities_apply_under_no_new_privs() {
         security.capabilities.add_capabilities = vec!["NET_BIND_SERVICE".into()];
         config
     };
+
     let granted = "CapEff:\t0000000000000400";
     let none = "CapPrm:\t0000000000000000";
     for users in BOTH {
@@ -73,6 +74,7 @@ fn file_capabilities_apply_under_no_new_privs() {
         let config = ContainerConfig { command: vec!["capable".into()], ..restricted("status") };
         let (_, out) = fixture.run(&sandbox, &config);
         assert!(out.contains(granted) && out.contains("NoNewPrivs:\t1"), "{users:?}: {out}");
+
         let id = fixture.start(&sandbox, &restricted("pause"));
         assert!(exec(&fixture, &id, "capable status").contains(granted), "{users:?}");
         assert!(exec(&fixture, &id, "probe status").contains(none), "{users:?}");
@@ -124,24 +126,28 @@ fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
     fs::create_dir_all(data.join("sub")).unwrap();
     fs::write(data.join("sub/file"), "of the image\n").unwrap();
     fs::hard_link(data.join("sub/file"), data.join("same")).unwrap();
+
     let outside = fixture.layer().join("outside");
     fs::write(&outside, "").unwrap();
     symlink(&outside, data.join("link")).unwrap();
     lchown(data.join("link"), Some(5), Some(6)).unwrap();
     rustix::fs::mknodat(CWD, data.join("fifo"), FileType::Fifo, Mode::RUSR, 0).unwrap();
     install_capable_probe(&fixture, &data.join("capable"));
+
     for (name, mode) in [("", 0o2775), ("sub", 0o1755), ("same", 0o4754)] {
         chown(data.join(name), Some(33), Some(34)).unwrap();
         fs::set_permissions(data.join(name), fs::Permissions::from_mode(mode)).unwrap();
     }
     let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000);
     fs::File::open(data.join("sub")).unwrap().set_modified(modified).unwrap();
+
     for users in BOTH {
         let sandbox = sandbox(&fixture, users);
         let mut config = script("pause");
         config.linux.security_context.run_as_username = "web".into();
         let id = fixture.create_with_volumes(&sandbox, &config, &["/data", "/data/sub"]);
         fixture.runtime().start_container(&id).unwrap();
+
         let commands = "probe stat /data stat /data/sub stat /data/same stat /data/fifo \
                         readlink /data/link cat /data/same write /data/sub/new x";
         let expected = format!(
@@ -152,17 +158,20 @@ fn image_declared_volume_is_a_copy_that_is_removed_with_the_container() {
         let volumes =
             fixture.state_dir().join(format!("sandboxes/{sandbox}/containers/{id}/volumes"));
         let copy = fs::read_dir(&volumes).unwrap().next().unwrap().unwrap().path();
+
         assert_eq!(fs::metadata(copy.join("sub")).unwrap().modified().unwrap(), modified);
         assert_eq!(exec(&fixture, &id, commands), expected, "{users:?}");
         let status = exec(&fixture, &id, "/data/capable status");
         assert!(status.contains("CapEff:\t0000000000000400"), "{users:?}: {status}");
         assert_eq!(fs::metadata(copy.join("same")).unwrap().nlink(), 2);
         assert!(copy.join("sub/new").exists() && !data.join("sub/new").exists());
+
         let used = fixture.runtime().writable_layer_usage(&id).unwrap().used_bytes.unwrap();
         assert!(used >= fs::metadata(copy.join("capable")).unwrap().len(), "{used}");
         fixture.runtime().remove_container(&id).unwrap();
         assert!(!volumes.exists());
     }
+
     assert_eq!(fs::metadata(&outside).unwrap().uid(), 0, "a link was followed");
     fixture.finish();
 }
@@ -190,10 +199,12 @@ fn image_declared_volume_omits_the_mounts_below_it() {
     }
     fs::write(layer.join("data/shm/image"), "").unwrap();
     symlink("/data/shm", layer.join("dev/shm")).unwrap();
+
     let sandbox = fixture.sandbox();
     fs::write(fixture.state_dir().join(format!("sandboxes/{sandbox}/shm/shared")), "").unwrap();
     let mut config = script("access /data/shm/image access /data/shm/shared");
     config.mounts = vec![bind(dev.to_str().unwrap(), "/dev")];
+
     let id = fixture.create_with_volumes(&sandbox, &config, &["/data"]);
     let (_, out) = fixture.run_created(&id);
     assert!(out.contains("image access ok") && !out.contains("shared access ok"), "{out}");
@@ -255,9 +266,11 @@ fn mounts_can_be_nested_in_a_procfs_volume_but_not_in_the_container_proc() {
     let etc = fixture.layer().join("etc");
     let etc = etc.to_str().unwrap();
     let host_proc = bind("/proc", "/host/proc");
+
     let mut config = script("access /host/proc/sys/net/passwd");
     config.mounts = vec![host_proc.clone(), bind(etc, "/host/proc/sys/net")];
     assert_eq!(fixture.run(&sandbox, &config).1, "/host/proc/sys/net/passwd access ok\n");
+
     symlink("/proc", fixture.layer().join("link")).unwrap();
     for target in ["/proc/sys/net", "/link/sys/net", "/host/proc/../../proc/sys/net"] {
         config.mounts = vec![host_proc.clone(), bind(etc, target)];
@@ -284,11 +297,13 @@ fn only_unprivileged_containers_on_cgroup_v2_get_a_cgroup_namespace() {
     let is_unified = Hierarchies::detect().unwrap().is_unified();
     let host = format!("{}\n", fs::read_link("/proc/self/ns/cgroup").unwrap().display());
     let namespace = || script("readlink /proc/self/ns/cgroup");
+
     assert_eq!(fixture.run(&sandbox, &privileged(namespace())).1, host);
     for mounts in [Vec::new(), vec![bind("/sys/fs/cgroup", "/sys/fs/cgroup")]] {
-        let (_, own) = fixture.run(&sandbox, &ContainerConfig { mounts, ..namespace() });
-        assert_eq!(own != host, is_unified, "{own}");
+        let (_, seen) = fixture.run(&sandbox, &ContainerConfig { mounts, ..namespace() });
+        assert_eq!(seen != host, is_unified, "{seen}");
     }
+
     let pod_group = format!("access /sys/fs/cgroup{}", fixture.group());
     let sees_it = |config| fixture.run(&sandbox, &config).1.ends_with(" ok\n");
     assert_eq!(sees_it(privileged(script(&pod_group))), is_unified);
@@ -330,9 +345,11 @@ fn container_status_reports_the_user_also_after_a_restart() {
         config.linux.security_context.supplemental_groups = vec![4000];
         fixture.start(&sandbox, &config)
     });
+
     let user =
         Some(LinuxContainerUser { uid: 33, gid: 34, supplemental_groups: vec![34, 77, 4000] });
     assert_eq!(fixture.exit_of(&exited).user.linux, user);
+
     for _ in 0..2 {
         for id in [&running, &exited] {
             assert_eq!(fixture.runtime().container_status(id).unwrap().user.linux, user);
@@ -369,14 +386,16 @@ fn dns_config_becomes_resolv_conf_unless_the_container_mounts_one() {
     let sandbox = fixture.runtime().run_pod_sandbox(&config, NetworkNs::New).unwrap();
     fixture.close();
     fixture.open();
+
     let mut config = script("cat /etc/resolv.conf write /etc/resolv.conf x");
     config.linux.security_context.readonly_rootfs = true;
     let expected = "search a.test b.test\nnameserver 192.0.2.1\nnameserver 192.0.2.2\n\
                     options ndots:8\n/etc/resolv.conf write EROFS\n";
     assert_eq!(fixture.run(&sandbox, &config).1, expected);
-    let own = fixture.dir.path().join("own");
-    fs::write(&own, "own\n").unwrap();
-    let mounts = vec![bind(own.to_str().unwrap(), "/etc/resolv.conf")];
+
+    let custom = fixture.dir.path().join("own");
+    fs::write(&custom, "own\n").unwrap();
+    let mounts = vec![bind(custom.to_str().unwrap(), "/etc/resolv.conf")];
     let config = ContainerConfig { mounts, ..script("cat /etc/resolv.conf") };
     assert_eq!(fixture.run(&sandbox, &config).1, "own\n");
     fixture.finish();
@@ -391,16 +410,19 @@ fn verbose_info_has_the_pid_and_the_runtime_spec() {
     let container = fixture.runtime().inspect(&id);
     let pod = pod.unwrap();
     let container = container.unwrap();
+
     assert_eq!(fs::read(format!("/proc/{}/cmdline", container["pid"])).unwrap(), b"probe\0pause\0");
     assert_eq!(
         container["runtimeSpec"]["linux"]["cgroupsPath"],
         format!("{}/{id}", fixture.group())
     );
+
     let netns = |pid| fs::read_link(format!("/proc/{pid}/ns/net")).unwrap();
     assert_eq!(netns(&pod["pid"]), netns(&container["pid"]));
     let path = pod["runtimeSpec"]["linux"]["namespaces"][0]["path"].as_str().unwrap();
     let inode = std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
     assert_eq!(netns(&container["pid"]).to_str().unwrap(), format!("net:[{inode}]"));
+
     fixture.runtime().stop_pod_sandbox(&sandbox).unwrap();
     for id in [&sandbox, &id] {
         assert_eq!(fixture.runtime().inspect(id).unwrap()["pid"], 0);

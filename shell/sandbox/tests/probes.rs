@@ -31,6 +31,7 @@ fn in_cgroup_namespace(name: &str, controllers: Controllers, inside: fn()) {
     if std::env::var_os(INSIDE).is_some() {
         return inside();
     }
+
     // It removes its cgroups when it is dropped.
     let fixture = Fixture::new();
     let parent = unified_root().join(&fixture.name);
@@ -39,11 +40,13 @@ fn in_cgroup_namespace(name: &str, controllers: Controllers, inside: fn()) {
         Hierarchies::detect().unwrap().create(&group, &Default::default(), &[]).unwrap();
     }
     fs::create_dir_all(parent.join("container")).unwrap();
+
     let enter = r#"echo $$ >"$0/container/cgroup.procs" && exec /usr/bin/unshare -C -m "$@""#;
     let remount = format!(r#"umount -l {ROOT} && mount -t cgroup2 none {ROOT} && "$0" "$@""#);
     let mut command = Command::new("sh");
     command.args(["-c", enter]).arg(parent).args(["sh", "-c", &remount]).env(INSIDE, "1");
     command.arg(std::env::current_exe().unwrap());
+
     let out = command.args(["--include-ignored", "--exact", &format!("probes::{name}")]).output();
     let out = out.unwrap();
     let text = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
@@ -54,13 +57,14 @@ fn in_cgroup_namespace(name: &str, controllers: Controllers, inside: fn()) {
 fn cgroup_probe_cleans_up_and_keeps_existing_cgroups() {
     let fixture = Fixture::new();
     let hierarchies = Hierarchies::detect().unwrap();
-    let own = unified_root().join(&fixture.name);
+    let cgroup = unified_root().join(&fixture.name);
     probe_cgroups(&fixture.name).unwrap();
-    assert!(!own.exists());
+    assert!(!cgroup.exists());
+
     hierarchies.create(&fixture.group(), &Default::default(), &[]).unwrap();
     probe_cgroups(&fixture.name).unwrap();
-    let children = fs::read_dir(&own).unwrap().map(|entry| entry.unwrap().path());
-    assert_eq!(children.filter(|path| path.is_dir()).collect::<Vec<_>>(), [own.join("pod")]);
+    let children = fs::read_dir(&cgroup).unwrap().map(|entry| entry.unwrap().path());
+    assert_eq!(children.filter(|path| path.is_dir()).collect::<Vec<_>>(), [cgroup.join("pod")]);
 }
 
 #[test]
@@ -105,12 +109,14 @@ fn containers_run_in_a_cgroup_namespace() {
         fs::write(format!("{ROOT}/cgroup.subtree_control"), "+cpu").unwrap();
         let fixture = Fixture::new();
         probe_cgroups(&fixture.name).unwrap();
+
         let files = ["memory.max", "memory.oom.group", "memory.swap.max"];
         let paths = files.map(|file| format!("{ROOT}/{file}"));
         let mut config = probe(&paths.iter().flat_map(|path| ["cat", path]).collect::<Vec<_>>());
         let resources = &mut config.linux.resources;
         (resources.cpu_shares, resources.memory_limit_in_bytes) = (1024, 64 << 20);
         resources.unified.extend([(files[1].into(), "1".into()), (files[2].into(), "0".into())]);
+
         assert_eq!(fixture.run(&fixture.sandbox(), &config).1, "67108864\n1\n0\n");
         let hierarchies = Hierarchies::detect().unwrap();
         assert!(files.iter().all(|file| hierarchies.has_v2_file(&fixture.group(), file)));

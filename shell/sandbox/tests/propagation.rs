@@ -33,11 +33,13 @@ fn propagation_is_refused_on_a_mount_that_cannot_provide_it() {
     mount_bind(&shared, &slave).unwrap();
     mount_change(&slave, Mode::DOWNSTREAM).unwrap();
     std::os::unix::fs::symlink(&private, &link).unwrap();
+
     let prepare = |path: &Path, mode| prepare_propagation(&volume(&path.join("new"), mode), &[]);
     let accepted = [&private, &link, &slave, &shared]
         .map(|path| [Private, HostToContainer, Bidirectional].map(|it| prepare(path, it).is_ok()));
     let refusal = prepare(&link, HostToContainer).map_err(|error| error.to_string());
     knarr_mount::unmount_below(dir.path()).unwrap();
+
     let only_private = [true, false, false];
     assert_eq!(accepted, [only_private, only_private, [true, true, false], [true; 3]]);
     let cause = format!("is mounted on {private:?} but it is not a shared or slave mount");
@@ -53,6 +55,7 @@ fn mounts_below_the_kubelet_directory_are_made_shared() {
     let [empty_dir, memory] = ["empty-dir", "memory"].map(|name| kubelet.join(name));
     tmpfs(&disk, Mode::PRIVATE);
     tmpfs(&memory, Mode::PRIVATE);
+
     let is_seen = |path: &Path| {
         fs::create_dir_all(path.join("m")).unwrap();
         let mut config = probe(&["mount", "/v/m", "tmpfs", "write", "/v/m/file", "x"]);
@@ -62,6 +65,7 @@ fn mounts_below_the_kubelet_directory_are_made_shared() {
         fixture.run(&sandbox, &config);
         path.join("m/file").exists()
     };
+
     let was_shared = is_on_shared_mount(&kubelet).unwrap();
     let seen = [is_seen(&empty_dir), is_seen(&memory)];
     knarr_mount::unmount_below(&disk).unwrap();

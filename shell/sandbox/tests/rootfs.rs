@@ -37,6 +37,7 @@ fn run(
     image.config.env.push("PATH=/bin".into());
     let rootfs = Rootfs { lower: lower.to_vec() };
     let image_volumes = [("same".into(), rootfs.clone())].into();
+
     let sandbox_id = &sandbox(fixture, users);
     let request =
         CreateContainer { sandbox_id, config, image: &image, rootfs, image_volumes, edits };
@@ -54,6 +55,7 @@ fn image_with_127_layers_runs_under_a_long_path() {
         lower.push(text(&layer));
     }
     lower.push(text(&fixture.layer()));
+
     for users in BOTH {
         let mut config = probe(&["cat", "/top", "cat", "/image/top", "write", "/new", "x"]);
         let image = Some("same".into());
@@ -82,6 +84,7 @@ fn mount_points_behind_dangling_symlinks_stay_inside_the_rootfs() {
     ] {
         symlink(target, fixture.layer().join(link)).unwrap();
     }
+
     let mount = |(inside, name): (&str, &str)| Mount {
         container_path: inside.into(),
         host_path: text(&volume.join(name)),
@@ -89,12 +92,14 @@ fn mount_points_behind_dangling_symlinks_stay_inside_the_rootfs() {
     };
     let files = ["/etc/hosts", "/run/static/hosts", "/etc/resolv.conf", "/data/a/b/file", "/up"];
     let mounts = [(files[0], "file"), (files[2], "file"), ("/data/a/b", ""), (files[4], "file")];
+
     for users in BOTH {
         let mut config = probe(&files.map(|file| ["cat", file]).concat());
         config.mounts = mounts.map(mount).into();
         assert_eq!(fixture.run(&sandbox(&fixture, users), &config).1, "mounted\n".repeat(5));
     }
     assert!(!outside.exists(), "a link led to the node");
+
     for link in ["/loop", "/late-loop"] {
         let config = ContainerConfig { mounts: vec![mount((link, "file"))], ..probe(&[]) };
         let refused =
@@ -123,6 +128,7 @@ fn devices_keep_their_owner_and_group() {
     let spec = json!({"kind": "a.io/b",
         "devices": [{"name": "c", "containerEdits": {"deviceNodes": nodes}}]});
     let specs = [vec![knarr_json_core::from_value(spec).unwrap()]];
+
     for users in BOTH {
         let stats = ["/dev/plugin", "/dev/cdi", "/dev/given"].map(|path| ["stat", path]).concat();
         let mut config = probe(&[&stats[..], &["cat", "/dev/plugin"]].concat());
@@ -133,6 +139,7 @@ fn devices_keep_their_owner_and_group() {
         }];
         config.linux.security_context.run_as_username = "web".into();
         config.linux.security_context.supplemental_groups = vec![109];
+
         let edits = cdi::edits(&["a.io/b=c".into()], &specs).unwrap();
         let out = run((&fixture, users), &config, &[text(&fixture.layer())], edits);
         assert_eq!(out, "7:109 640 1,3\n33:109 640 1,3\n3:44 600 1,3\n", "{users:?}");
@@ -177,11 +184,13 @@ fn shared_proc_gets_no_mounts_from_earlier_containers() {
     let proc = fixture.state_dir().join("sandboxes").join(&sandbox).join("proc");
     // As on a node with systemd.
     rustix::mount::mount_change(&proc, rustix::mount::MountPropagationFlags::SHARED).unwrap();
+
     let mounts = [(); 3].map(|()| {
         let mut config = probe(&["cat", "/proc/self/mountinfo"]);
         config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
         fixture.run(&sandbox, &config).1.matches(" /proc/").count()
     });
+
     assert!(mounts[0] > 0 && mounts == [mounts[0]; 3], "{mounts:?}");
     let node = fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert_eq!(node.matches(&text(&proc)).count(), 1, "{node}");

@@ -26,11 +26,13 @@ fn pods_are_isolated_by_selinux_categories() {
     let mut fixture = Fixture::new();
     fixture.selinux = true;
     fixture.open();
+
     let sandboxes = [fixture.sandbox(), fixture.sandbox()];
     let context = ["cat", "/proc/self/attr/current"];
-    let own = sandboxes.each_ref().map(|sandbox| fixture.run(sandbox, &probe(&context)).1);
-    let levels = own.each_ref().map(|own| own.trim_end_matches(['\0', '\n']).strip_prefix(PROCESS));
-    assert!(levels[0].unwrap().starts_with("s0:c") && levels[0] != levels[1], "{own:?}");
+    let label = sandboxes.each_ref().map(|sandbox| fixture.run(sandbox, &probe(&context)).1);
+    let levels =
+        label.each_ref().map(|label| label.trim_end_matches(['\0', '\n']).strip_prefix(PROCESS));
+    assert!(levels[0].unwrap().starts_with("s0:c") && levels[0] != levels[1], "{label:?}");
 
     let volume = fixture.dir.path().join("volume");
     fs::create_dir(&volume).unwrap();

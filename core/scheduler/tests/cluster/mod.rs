@@ -85,14 +85,15 @@ impl Cluster {
     }
 
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = (&ObjectKey, &Value)> {
-        let all = self.objects.iter().filter(move |((of, _), _)| *of == kind);
-        all.map(|((_, key), (tree, _))| (key, tree))
+        let objects = self.objects.iter().filter(move |((of, _), _)| *of == kind);
+        objects.map(|((_, key), (tree, _))| (key, tree))
     }
 
     pub fn put(&mut self, mut tree: Value) {
         let kind = kind_of(&tree);
         let key = key_of(&tree);
         let old = self.get(kind, &key).map(|(old, _)| old.clone());
+
         let metadata = &mut tree["metadata"];
         match &old {
             Some(old) => metadata["uid"] = old["metadata"]["uid"].clone(),
@@ -102,6 +103,7 @@ impl Cluster {
                 metadata["generation"] = 1.into();
             }
         }
+
         if old.as_ref() == Some(&tree) {
             return;
         }
@@ -163,6 +165,7 @@ impl Cluster {
         if let Some(node) = tree["spec"]["nodeName"].as_str() {
             return Err(format!("pod {} is already assigned to node {node:?}", pod.key.name));
         }
+
         tree["spec"]["nodeName"] = binding["target"]["name"].clone();
         tree["status"] = json!({"conditions": [{"type": "PodScheduled", "status": "True"}]});
         self.put(tree);

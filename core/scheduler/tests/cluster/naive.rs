@@ -81,6 +81,7 @@ fn affinity_holds(pod: &Value, node: &Value, nodes: &Nodes<'_>) -> bool {
     fn anti(pod: &Value) -> std::slice::Iter<'_, Value> {
         list(pod, &format!("/affinity/podAntiAffinity/{REQUIRED}"))
     }
+
     let wanted = |other: &Value| near_terms.clone().all(|term| selects(term, other));
     let labelled = near_terms.clone().all(|term| label(node, term).is_some());
     let found = near_terms.clone().all(|term| near(term, node, nodes, wanted));
@@ -89,11 +90,13 @@ fn affinity_holds(pod: &Value, node: &Value, nodes: &Nodes<'_>) -> bool {
             && pods.iter().any(|pod| wanted(pod))
     };
     let first = wanted(pod) && !nodes.iter().any(known);
+
     let disliked = |(other, pods): &(&Value, Vec<&Value>)| {
         let terms = pods.iter().flat_map(|other| anti(other)).filter(|term| selects(term, pod));
         let mut keys = terms.filter(|term| label(node, term).is_some());
         keys.any(|term| label(node, term) == label(other, term))
     };
+
     labelled
         && (found || first)
         && !anti(pod).any(|term| near(term, node, nodes, |other| selects(term, other)))
@@ -190,9 +193,9 @@ fn balanced_allocation(pod: &Value, node: &Value, pods: &[&Value]) -> i64 {
 }
 
 /// The score from the size of the Pods' only image, and the share of nodes that have it.
-fn image_locality(node: &Value, all: &[&Value]) -> i64 {
+fn image_locality(node: &Value, nodes: &[&Value]) -> i64 {
     let size = |node: &Value| node["status"]["images"][0]["sizeBytes"].as_i64().unwrap_or(0);
-    let spread = all.iter().filter(|node| size(node) > 0).count() as f64 / all.len() as f64;
+    let spread = nodes.iter().filter(|node| size(node) > 0).count() as f64 / nodes.len() as f64;
     let least = 23 << 20;
     let most = 1000 << 20;
     let sum = ((size(node) as f64 * spread) as i64).clamp(least, most);
@@ -207,6 +210,7 @@ fn attraction(pod: &Value, node: &Value, nodes: &Nodes<'_>) -> i64 {
     };
     let preferred =
         |pod| weighted(pod, "podAffinity", 1).chain(weighted(pod, "podAntiAffinity", -1));
+
     let mut sum = 0;
     for (there, pods) in nodes {
         let mut add = |(weight, term): (i64, &Value), about: &Value| {
@@ -235,15 +239,18 @@ fn evenness(pod: &Value, feasible: &[usize], nodes: &Nodes<'_>) -> Vec<i64> {
     let Some(term) = constraints(pod, "ScheduleAnyway").next() else {
         return vec![0; feasible.len()];
     };
+
     let by_host = term["topologyKey"] == "kubernetes.io/hostname";
     let domains = domains(pod, term, nodes);
     let values = feasible.iter().map(|at| label(nodes[*at].0, term).unwrap());
     let weight = ((values.clone().collect::<BTreeSet<_>>().len() + 2) as f64).ln();
+
     let count = |(at, value): (&usize, &str)| {
         if by_host { staying(&nodes[*at].1, term) } else { domains[value] }
     };
     let counts = feasible.iter().zip(values).map(count);
     let sums: Vec<i64> = counts.map(|count| (count as f64 * weight).round() as i64).collect();
+
     let least = sums.iter().min().unwrap_or(&0);
     let most = sums.iter().max().unwrap_or(&0);
     let score = |sum: &i64| if *most == 0 { 100 } else { 100 * (most + least - sum) / most };
@@ -257,9 +264,11 @@ pub fn scores(pod: &Value, feasible: &[usize], nodes: &Nodes<'_>) -> Vec<i64> {
         wanted && node["metadata"]["labels"]["topology.kubernetes.io/zone"] == "a"
     };
     let disliked = |node: &Value| untolerated(pod, node, "PreferNoSchedule");
-    let all: Vec<&Value> = nodes.iter().map(|(node, _)| *node).collect();
+
+    let all_nodes: Vec<&Value> = nodes.iter().map(|(node, _)| *node).collect();
     let attractions = attractions(pod, feasible, nodes);
     let evenness = evenness(pod, feasible, nodes);
+
     // With at most one taint and one preferred term, normalizing gives 0 or 100.
     let local = feasible.iter().map(|at| {
         let (node, pods) = &nodes[*at];
@@ -267,8 +276,9 @@ pub fn scores(pod: &Value, feasible: &[usize], nodes: &Nodes<'_>) -> Vec<i64> {
             + WEIGHT_AFFINITY * if affinity(node) { 100 } else { 0 }
             + least_allocated(pod, node, pods)
             + balanced_allocation(pod, node, pods)
-            + image_locality(node, &all)
+            + image_locality(node, &all_nodes)
     });
+
     let elsewhere = attractions.iter().zip(&evenness).map(|(a, b)| WEIGHT_AFFINITY * (a + b));
     local.zip(elsewhere).map(|(local, elsewhere)| local + elsewhere).collect()
 }

@@ -20,6 +20,7 @@ impl Generator {
                 "cpu": self.0.pick(&["1", "2500m", "4"]), "memory": self.0.pick(&["2Gi", "8Gi"]),
                 "pods": self.0.pick(&["3", "6", "20"]),
                 "example.com/gpu": self.0.pick(&["0", "2"])}}});
+
         if self.0.one_in(4) {
             let effect = self.0.pick(&["NoSchedule", "PreferNoSchedule", "PreferNoSchedule"]);
             node["spec"]["taints"] = json!([{"key": "k", "value": "v", "effect": effect}]);
@@ -54,10 +55,12 @@ impl Generator {
                 requests[resource] = template.0.pick(&amounts).into();
             }
         }
+
         let mut container = json!({"name": "c", "image": "i", "resources": {"requests": requests}});
         if template.0.one_in(4) {
             container["ports"] = json!([{"containerPort": 80, "hostPort": 80}]);
         }
+
         let mut spec = json!({"containers": [container], "priority": template.0.below(2)});
         if template.0.one_in(4) {
             spec["nodeSelector"] = json!({"disk": "ssd"});
@@ -72,6 +75,7 @@ impl Generator {
         if template.0.one_in(3) {
             spec["tolerations"] = json!([{"key": "k", "operator": "Exists"}]);
         }
+
         let labels = json!({"app": template.0.pick(&["a", "b"])});
         if template.0.one_in(2) {
             template.constrain(&mut spec);
@@ -86,6 +90,7 @@ impl Generator {
         let selector = json!({"matchLabels": {"app": self.0.pick(&["a", "b"])}});
         let term = json!({"topologyKey": key, "labelSelector": selector});
         let affinity = self.0.pick(&["podAffinity", "podAntiAffinity"]);
+
         match self.0.below(4) {
             0 => {
                 spec["affinity"][affinity] =

@@ -78,6 +78,7 @@ impl Fake {
         let address = listener.local_addr().unwrap();
         let log = Arc::new(Mutex::new(Vec::new()));
         let script = Arc::new(script);
+
         let kept = log.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -117,12 +118,14 @@ fn answer(
     let mut word = || words.next().unwrap_or_default().to_owned();
     let method = word();
     let path = word();
+
     let header = |line: String| {
         let (name, value) = line.split_once(": ")?;
         Some((name.to_lowercase(), value.to_owned()))
     };
     let headers = lines.take_while(|line| !line.is_empty()).filter_map(header).collect();
     let request = Request { method, path, headers };
+
     let reply = script(&request);
     let body = if request.method == "HEAD" { &[][..] } else { &reply.body[..] };
     let sent = &body[..reply.cut.unwrap_or(body.len()).min(body.len())];
@@ -131,6 +134,7 @@ fn answer(
     for (name, value) in &reply.headers {
         head += &format!("{name}: {value}\r\n");
     }
+
     // Log before sending, so that a client with the response finds it in the log.
     log.lock().unwrap().push((request.clone(), sent.len()));
     let _ = stream.write_all(format!("{head}\r\n").as_bytes());
@@ -183,6 +187,7 @@ impl Image {
             "config": {}, "rootfs": {"type": "layers", "diff_ids": ids}});
         edit_config(&mut config);
         let config = config.to_string().into_bytes();
+
         let describe = |bytes: &Vec<u8>| {
             let digest = digest(bytes);
             json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
@@ -192,8 +197,9 @@ impl Image {
             "config": describe(&config), "layers": rows});
         edit_manifest(&mut manifest);
         let manifest = manifest.to_string().into_bytes();
-        let all = layers.iter().chain([&config, &manifest]);
-        let parts = all.map(|bytes| (digest(bytes), bytes.clone())).collect();
+
+        let blobs = layers.iter().chain([&config, &manifest]);
+        let parts = blobs.map(|bytes| (digest(bytes), bytes.clone())).collect();
         Image { parts, manifest, layers: ids }
     }
 
@@ -206,6 +212,7 @@ impl Image {
             None if request.path.contains("/manifests/") && !last.contains(':') => &self.manifest,
             None => return Reply::of(404),
         };
+
         let from: Option<usize> = request
             .header("range")
             .strip_prefix("bytes=")

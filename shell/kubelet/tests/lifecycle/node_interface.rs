@@ -57,6 +57,7 @@ async fn recursive_read_only_mount_depends_on_the_runtime_handler() {
             "recursiveReadOnly": mode});
         let spec = json!({"volumes": [{"name": "v", "emptyDir": {}}]});
         fixture.create_spec(spec, json!({"volumeMounts": [mount]})).await;
+
         let status = fixture.wait_for_container(pointer, expected).await;
         let mount = &status["containerStatuses"][0]["volumeMounts"][0];
         assert_eq!(mount["recursiveReadOnly"], "Disabled");
@@ -105,11 +106,14 @@ async fn missing_container_log_is_not_an_internal_error() {
     fixture.wait_for_phase("p", "Running").await;
     fixture.runtime.exit_unheard("c-0", 1);
     fixture.wait_for_phase("p", "Failed").await;
+
     let path = "/containerLogs/default/p/c";
     assert_eq!(fixture.get(path).await, (200, String::new()));
+
     let missing = (400, "unable to retrieve container logs for fake://c-0".to_owned());
     fs::remove_dir_all(&fixture.config.logs_dir).unwrap();
     assert_eq!(fixture.get(path).await, missing);
+
     let key = ObjectKey::new("default", "p");
     let evicted = json!({"status": {"reason": "Evicted"}});
     fixture.client.patch(PODS, &key, "status", PatchType::Merge, &evicted).await.unwrap();
@@ -191,6 +195,7 @@ async fn summary_has_the_current_usage_of_a_volume() {
     let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
     fixture.create_spec(json!({"volumes": [{"name": "v", "emptyDir": {}}]}), mounts).await;
     let pod = fixture.wait_for_phase("p", "Running").await;
+
     let uid = pod["metadata"]["uid"].as_str().unwrap();
     let volume = format!("pods/{uid}/volumes/kubernetes.io~empty-dir/v");
     for (file, mebibytes) in [("a", 1), ("b", 2)] {
@@ -233,10 +238,12 @@ async fn metrics_cover_the_node_and_container_starts_and_limits() {
     fixture.wait_for_phase("large", "Failed").await;
     fixture.create_with("p", "Never", limits("250m")).await;
     fixture.wait_for_phase("p", "Running").await;
+
     let mut pages = String::new();
     for path in ["/metrics", "/metrics/cadvisor", "/metrics/resource"] {
         pages += &fixture.get(path).await.1;
     }
+
     for (metric, part) in [
         ("cadvisor_version_info{", "kernelVersion="),
         ("container_cpu_usage_seconds_total{", r#"id="/","#),
@@ -269,14 +276,17 @@ async fn image_is_removed_after_the_maximum_age_unless_it_is_used_or_pinned() {
     let mut fixture = Fixture::new().await;
     fixture.create("p", "Never").await;
     fixture.wait_for_phase("p", "Running").await;
+
     for (id, pinned) in [("sandbox", true), ("unused", false)] {
         let image = knarr_oci_core::cri::Image { id: id.into(), pinned, ..Default::default() };
         fixture.runtime.state().images.insert(id.into(), image);
     }
+
     // No disk usage reaches this threshold.
     let policy = knarr_kubelet::ImageGcPolicy::new(101, 80, 0);
     fixture.config.images.gc = policy.with_max_age(Duration::from_millis(1)).unwrap();
     fixture.replace_agent();
+
     eventually!(
         "the unused image is removed",
         !fixture.runtime.state().images.contains_key("unused")
@@ -292,18 +302,22 @@ async fn pod_fails_if_its_attachment_exceeds_a_mutable_volume_limit() {
         "spec": {"nodeAllocatableUpdatePeriodSeconds": 10}});
     fixture.client.create(storage("csidrivers"), "", &driver).await.unwrap();
     fixture.create_volume().await;
+
     let attachments = storage("volumeattachments");
     let name = knarr_csi_core::attachment_name("d", "h", "node");
     let attachment = json!({"metadata": {"name": name},
         "spec": {"attacher": "d", "nodeName": "node", "source": {"persistentVolumeName": "pv"}}});
     fixture.client.create(attachments, "", &attachment).await.unwrap();
+
     let key = ObjectKey::new("", name);
     let full = json!({"status": {"attachError": {"errorCode": 8}}});
     fixture.client.patch(attachments, &key, "status", PatchType::Merge, &full).await.unwrap();
+
     let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
     fixture
         .create_spec(json!({"volumes": volumes}), json!({"volumeMounts": mounts(&volumes)}))
         .await;
+
     let pod = fixture.wait_for_phase("p", "Failed").await;
     assert_eq!(pod["status"]["reason"], "VolumeAttachmentLimitExceeded");
     fixture.node_says(|status| status["volumesInUse"][0].is_null().then_some(())).await;

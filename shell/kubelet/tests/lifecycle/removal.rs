@@ -57,7 +57,7 @@ impl Fixture {
     }
 
     fn has_called(&self, call: &str) -> bool {
-        self.runtime.state().calls.iter().any(|made| made == call)
+        self.runtime.state().calls.iter().any(|recorded| recorded == call)
     }
 
     /// Returns once the kubelet has handled all earlier changes.

@@ -28,8 +28,10 @@ impl Fixture {
         let local = self.create_folder().await;
         fs::create_dir(&local).unwrap();
         fs::write(local.join("note"), "kept").unwrap();
+
         let map = json!({"metadata": {"name": "map"}, "data": {"key": "one"}});
         self.client.create(CONFIG_MAPS, "default", &map).await.unwrap();
+
         let token = json!({"sources": [{"serviceAccountToken": {"path": "token"}}]});
         let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
             {"name": "map", "configMap": {"name": "map"}}, {"name": "scratch", "emptyDir": {}},
@@ -39,6 +41,7 @@ impl Fixture {
         let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
             "automountServiceAccountToken": false, "restartPolicy": restart_policy,
             "containers": [{"name": "c", "image": "registry/i:1", "volumeMounts": mounts}]}});
+
         let pod = self.client.create(PODS, "default", &pod).await.unwrap();
         (self.config.pods_dir.join("pods").join(pod["metadata"]["uid"].as_str().unwrap()), local)
     }
@@ -60,6 +63,7 @@ async fn new_pod_has_upstream_layout_and_releases_its_local_volume_when_it_ends(
     let mut fixture = Fixture::new().await;
     let (pod, local) = fixture.create_unseen("Never").await;
     fixture.start_agent_and_pod().await;
+
     for (inside, outside) in [
         ("/map", "volumes/kubernetes.io~configmap/map"),
         ("/scratch", "volumes/kubernetes.io~empty-dir/scratch"),
@@ -70,6 +74,7 @@ async fn new_pod_has_upstream_layout_and_releases_its_local_volume_when_it_ends(
         assert!(pod.join(outside).exists(), "{outside}");
     }
     assert_eq!(read(pod.join(LOCAL).join("note")), "kept");
+
     fixture.runtime.exit_unheard("c-0", 0);
     eventually!("the local volume is removed", !pod.join(LOCAL).exists());
     assert_eq!(read(local.join("note")), "kept");

@@ -159,7 +159,7 @@ impl State {
     }
 
     fn stop(&mut self, id: &str) {
-        if self.containers.get(id).is_some_and(|(own, _)| own.state == ContainerState::Running) {
+        if self.containers.get(id).is_some_and(|(it, _)| it.state == ContainerState::Running) {
             self.exit(id, 137);
         }
     }
@@ -197,6 +197,7 @@ impl RuntimeService for FakeRuntime {
         let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
         self.begin(format!("run sandbox {id}")).await;
         self.state().last_sandbox = config.clone();
+
         let status = PodSandboxStatus {
             id: id.clone(),
             metadata: config.metadata.clone(),
@@ -208,6 +209,7 @@ impl RuntimeService for FakeRuntime {
             annotations: config.annotations.clone(),
         };
         self.state().sandboxes.insert(id.clone(), status);
+
         self.end().await;
         Ok(id)
     }
@@ -237,15 +239,15 @@ impl RuntimeService for FakeRuntime {
             return Err(CriError { code: Code::Unknown, message: "too busy".to_owned() });
         }
 
-        let listed = state.sandboxes.values().cloned().map(|own| PodSandbox {
-            id: own.id,
-            metadata: own.metadata,
-            state: own.state,
-            created_at: own.created_at,
-            labels: own.labels,
-            annotations: own.annotations,
+        let listed = state.sandboxes.values().cloned().map(|sandbox| PodSandbox {
+            id: sandbox.id,
+            metadata: sandbox.metadata,
+            state: sandbox.state,
+            created_at: sandbox.created_at,
+            labels: sandbox.labels,
+            annotations: sandbox.annotations,
         });
-        Ok(listed.filter(|own| filter.admits(own)).collect())
+        Ok(listed.filter(|sandbox| filter.admits(sandbox)).collect())
     }
 
     async fn create_container(
@@ -257,13 +259,16 @@ impl RuntimeService for FakeRuntime {
         if !self.state().images.contains_key(&config.image.image) {
             return Err(not_found(&config.image.image));
         }
+
         let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
         self.begin(format!("create {id} of {}", config.image.image)).await;
         self.state().last_resources = config.linux.resources.clone();
         self.state().last_mounts.clone_from(&config.mounts);
+
         let log = std::path::Path::new(&sandbox_config.log_directory).join(&config.log_path);
         std::fs::create_dir_all(log.parent().unwrap()).unwrap();
         std::fs::write(&log, "").unwrap();
+
         let container = Container {
             id: id.clone(),
             pod_sandbox_id: sandbox.to_owned(),
@@ -283,6 +288,7 @@ impl RuntimeService for FakeRuntime {
             ..ContainerStatus::default()
         };
         self.state().containers.insert(id.clone(), (container, status));
+
         self.end().await;
         Ok(id)
     }
@@ -312,8 +318,8 @@ impl RuntimeService for FakeRuntime {
 
     async fn list_containers(&self, filter: &ContainerFilter) -> Cri<Vec<Container>> {
         let state = self.listed()?;
-        let all = state.containers.values().map(|(container, _)| container);
-        Ok(all.filter(|own| filter.admits(own)).cloned().collect())
+        let containers = state.containers.values().map(|(container, _)| container);
+        Ok(containers.filter(|it| filter.admits(it)).cloned().collect())
     }
 
     async fn container_status(&self, id: &str) -> Cri<ContainerStatus> {
@@ -429,7 +435,7 @@ impl ImageService for FakeRuntime {
 
     async fn image_status(&self, image: &ImageSpec) -> Cri<Option<Image>> {
         let state = self.state();
-        let fits = |own: &&Image| own.id == image.image || own.repo_tags.contains(&image.image);
+        let fits = |it: &&Image| it.id == image.image || it.repo_tags.contains(&image.image);
         Ok(state.images.values().find(fits).cloned())
     }
 

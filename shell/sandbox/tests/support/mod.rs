@@ -161,10 +161,12 @@ impl Fixture {
         image.config.env.push("PATH=/bin".into());
         image.config.volumes =
             volumes.iter().map(|path| ((*path).into(), Default::default())).collect();
+
         let rootfs = Rootfs { lower: vec![self.layer().to_str().unwrap().into()] };
         let layers = ["upper-layer", "layer"].map(|name| self.dir.path().join(name));
         let lower = layers.map(|path| path.to_str().unwrap().into()).into();
         let image_volumes = [("two-layers".into(), Rootfs { lower })].into();
+
         let request = CreateContainer {
             sandbox_id: sandbox,
             config,
@@ -246,12 +248,14 @@ impl Fixture {
             let bytes = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
             String::from_utf8_lossy(&bytes).into_owned()
         };
+
         let ours = |pid: &String| {
             let status = read(pid, "status");
             let is_over = status.contains("State:\tZ") || status.starts_with(TRACER);
             !is_over
                 && ["cmdline", "cgroup"].iter().any(|file| read(pid, file).contains(&self.name))
         };
+
         let pids = dir_names(Path::new("/proc")).into_iter();
         pids.filter(|pid| pid.parse::<i32>().is_ok() && *pid != me).filter(ours).collect()
     }
@@ -297,6 +301,7 @@ impl ExecSync for Runtime {
         let streams = StreamOptions { stdout: true, stderr: true, ..Default::default() };
         let session = self.exec(id, command, streams, timeout)?;
         let mut answer = ExecSyncResponse::default();
+
         loop {
             let exit = Session::read_exit_code(session.control())?;
             read(&session.output, &mut answer.stdout);
@@ -304,6 +309,7 @@ impl ExecSync for Runtime {
             if let Some(exit_code) = exit {
                 return Ok(ExecSyncResponse { exit_code, ..answer });
             }
+
             let soon = rustix::event::Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
             poll(&mut [PollFd::new(&session.control(), PollFlags::IN)], Some(&soon)).unwrap();
         }
@@ -345,6 +351,7 @@ fn groups_named(dir: &Path, name: &str, depth: u32) -> Vec<PathBuf> {
         if !path.is_dir() || path.is_symlink() || depth > 2 {
             continue;
         }
+
         if path.ends_with(name) {
             found.extend(
                 fs::read_dir(&path).unwrap().flatten().map(|e| e.path()).filter(|p| p.is_dir()),
@@ -369,12 +376,14 @@ pub(crate) fn probe(commands: &[&str]) -> ContainerConfig {
         log_path: "c/0.log".into(),
         ..Default::default()
     };
+
     config.linux.security_context.namespace_options = own_processes();
     config.linux.security_context.seccomp = SecurityProfile::RuntimeDefault;
     config.linux.security_context.masked_paths =
         knarr_oci_core::generate::DEFAULT_MASKED_PATHS.map(Into::into).into();
     config.linux.security_context.readonly_paths =
         knarr_oci_core::generate::DEFAULT_READONLY_PATHS.map(Into::into).into();
+
     // Each container of a test needs its own log.
     static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
     let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -401,6 +410,7 @@ pub(crate) fn probe_program() -> PathBuf {
         let time = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
         time(a) > time(b)
     };
+
     if !newer(&built, &source) {
         let next = built.with_extension(std::process::id().to_string());
         let ok =
