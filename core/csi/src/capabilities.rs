@@ -71,8 +71,8 @@ pub fn capabilities(csi_node: &Value) -> BTreeMap<String, DriverCapabilities> {
     serde_json::from_str(&annotation).unwrap_or_default()
 }
 
-/// The annotation with a driver's capabilities set, or removed if `update` is `None`. Returns `None`
-/// if it is unchanged.
+/// The annotation with a driver's capabilities set, or removed if `update` is `None`. Returns
+/// `None` if it is unchanged.
 pub fn with_capabilities(
     csi_node: &Value,
     driver: &str,

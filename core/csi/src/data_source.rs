@@ -122,8 +122,8 @@ pub fn snapshot_source(
         let restore_size = bytes(&status["restoreSize"]);
         if size(claim) < restore_size {
             return Err(format!(
-                "requested volume size {} is less than the size {restore_size} for the source snapshot \
-                 {name}",
+                "requested volume size {} is less than the size {restore_size} for the source \
+                 snapshot {name}",
                 size(claim)
             ));
         }

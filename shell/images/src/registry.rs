@@ -70,7 +70,8 @@ impl std::fmt::Display for RegistryError {
             RegistryError::NotFound(what) => write!(f, "{what}: not found"),
             RegistryError::Denied(cause) => write!(
                 f,
-                "pull access denied, repository does not exist or may require authorization: {cause}"
+                "pull access denied, repository does not exist or may require authorization: \
+                 {cause}"
             ),
             RegistryError::Status(code, cause) => {
                 let text = StatusCode::from_u16(*code).ok().and_then(|c| c.canonical_reason());

@@ -73,8 +73,8 @@ fn restore<C: DeserializeOwned>(
 ) -> Result<(), ConfigError> {
     let failed = |cause: &dyn std::fmt::Display| {
         ConfigError::from(format!(
-            "could not restore state from checkpoint: {cause}, please drain this node and delete the \
-             {name} checkpoint file {file:?} before restarting"
+            "could not restore state from checkpoint: {cause}, please drain this node and delete \
+             the {name} checkpoint file {file:?} before restarting"
         ))
     };
 

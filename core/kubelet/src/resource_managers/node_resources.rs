@@ -166,7 +166,7 @@ impl Reservations {
             if reserved > *total {
                 let message = format!(
                     "{name}: reservations and eviction thresholds total {reserved}, but the node \
-                             has {total}"
+                     has {total}"
                 );
                 return Err(message.into());
             }

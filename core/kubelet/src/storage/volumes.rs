@@ -306,7 +306,8 @@ pub fn each_content(
         let content = match unserved(volume) {
             Some(kind) => Err(format!(
                 "Unable to attach or mount volumes: unmounted volumes=[{name}], unattached \
-                     volumes=[], failed to process volumes=[{name}]: {kind} volumes are not supported"
+                     volumes=[], failed to process volumes=[{name}]: {kind} volumes are not \
+                     supported"
             )),
             None => context
                 .content(volume, &mut used)

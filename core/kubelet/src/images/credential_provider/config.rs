@@ -178,7 +178,8 @@ impl CredentialProvider {
         for (index, image) in self.match_images.iter().enumerate() {
             check_pattern(image).map_err(|detail| {
                 format!(
-                    "matchImages[{index}]: Invalid value: {image:?}: match image is invalid: {detail}"
+                    "matchImages[{index}]: Invalid value: {image:?}: match image is invalid: \
+                     {detail}"
                 )
             })?;
         }

@@ -215,7 +215,8 @@ impl CpuManager {
             let assignable = cpu_list(&assignable);
             let recorded = cpu_list(&recorded);
             return Err(format!(
-                "current set of available CPUs {assignable:?} doesn't match with CPUs in state {recorded:?}"
+                "current set of available CPUs {assignable:?} doesn't match with CPUs in state \
+                 {recorded:?}"
             )
             .into());
         }
