@@ -48,18 +48,20 @@ fn image_references_are_parsed_and_normalized() {
     ];
     let with_digest =
         [format!("nginx@{digest}"), format!("r.io:1/n:t@{digest}"), "n@md5:00".into()];
-    let all = texts.iter().map(|text| (*text).to_string()).chain(with_digest);
+
+    let cases = texts.iter().map(|text| (*text).to_string()).chain(with_digest);
     let shown = |text: String| match Reference::parse(&text) {
         Ok(reference) => format!("{text:?} = {reference}\n"),
         Err(error) => format!("{text:?} ! {error}\n"),
     };
-    golden("references.txt", &all.map(shown).collect::<String>());
+    golden("references.txt", &cases.map(shown).collect::<String>());
 }
 
 #[test]
 fn users_and_groups_are_resolved_from_passwd_and_group() {
     let passwd = "root:x:0:0::/root:\nweb:x:33:34::/srv:\nbroken\n9:x:12:12::/nine:\n";
     let group = "root:x:0:\nweb:x:34:\nextra:x:77:web,root\n";
+
     let mut out = String::new();
     for policy in [SupplementalGroupsPolicy::Merge, SupplementalGroupsPolicy::Strict] {
         for name in
@@ -83,6 +85,7 @@ fn output_is_split_into_full_and_partial_cri_log_lines() {
     stream.feed(b"\n", "T", &mut out);
     stream.feed("y".repeat(MAX_LINE + 1).as_bytes(), "T", &mut out);
     stream.finish("T", &mut out);
+
     let text = String::from_utf8(out).unwrap();
     let short = text.replace(&"x".repeat(MAX_LINE), "X*").replace(&"y".repeat(MAX_LINE), "Y*");
     let expected =
@@ -130,12 +133,13 @@ fn resource_limits_map_to_cgroup_v1_and_v2_files() {
         pids_limit: -1,
         ..Default::default()
     };
+
     let mut out = String::new();
     for limits in [&limits, &open, &Default::default()] {
-        for (version, rows) in [(1, cgroup::v1(limits)), (2, cgroup::v2(limits))] {
-            for row in rows {
-                let mark = if row.optional { "?" } else { "" };
-                out += &format!("v{version} {}{mark} = {}\n", row.file, row.value);
+        for (version, settings) in [(1, cgroup::v1(limits)), (2, cgroup::v2(limits))] {
+            for setting in settings {
+                let mark = if setting.optional { "?" } else { "" };
+                out += &format!("v{version} {}{mark} = {}\n", setting.file, setting.value);
             }
         }
         out += "--\n";
@@ -164,6 +168,7 @@ fn full_config() -> ContainerConfig {
         sub_path: "weights".into(),
         ..Default::default()
     });
+
     let security = &mut config.linux.security_context;
     security.run_as_user = Some(1000);
     security.run_as_group = Some(2000);
@@ -183,11 +188,13 @@ fn sandbox_and_container_specs_match_the_golden_file() {
     };
     sandbox.linux.cgroup_parent = "/kubepods/podX/".into();
     sandbox.linux.sysctls.insert("net.ipv4.ip_forward".into(), "1".into());
+
     let mut image = ImageConfig::default();
     image.config.entrypoint = vec!["/nginx".into()];
     image.config.cmd = vec!["ignored".into()];
     image.config.env = vec!["A=image".into(), "PATH=/bin".into()];
     image.config.stop_signal = "SIGQUIT".into();
+
     let config = full_config();
     let rootfs = Rootfs { lower: vec!["/l/2".into(), "/l/1".into()] };
     let request = ContainerRequest {
@@ -202,6 +209,7 @@ fn sandbox_and_container_specs_match_the_golden_file() {
         profile: "",
         users: None,
     };
+
     let container = container_spec(&request).unwrap();
     let of_pod = sandbox_spec(&sandbox, "s1", NetworkNs::New, None).unwrap();
     golden("spec.txt", &format!("{of_pod:#?}\n{container:#?}\n"));
@@ -222,6 +230,7 @@ fn invalid_container_configs_are_rejected() {
         f(&mut config.linux.security_context);
         config
     };
+
     let cases = [
         change(|c| c.command.clear()),
         change(|c| c.working_dir = "tmp".into()),
@@ -234,6 +243,7 @@ fn invalid_container_configs_are_rejected() {
         security(|s| s.run_as_user = Some(-1)),
         security(|s| s.seccomp = SecurityProfile::Localhost("/profile".into())),
     ];
+
     let mut out = String::new();
     for config in &cases {
         let rootfs = Rootfs::default();
@@ -251,6 +261,7 @@ fn invalid_container_configs_are_rejected() {
         };
         out += &format!("{}\n", container_spec(&request).unwrap_err());
     }
+
     let bad = ["a..b", "", "../x", "kernel/../../x"];
     for name in bad {
         let mut sandbox = PodSandboxConfig::default();
@@ -259,10 +270,12 @@ fn invalid_container_configs_are_rejected() {
         let refused = sandbox_spec(&sandbox, "s", NetworkNs::New, None).unwrap_err();
         out += &format!("{refused}\n");
     }
+
     let mut sandbox = PodSandboxConfig::default();
     sandbox.linux.cgroup_parent = "/pods".into();
     sandbox.annotations.insert("time.knarr.io/boottime".into(), "1h".into());
     out += &format!("{}\n", sandbox_spec(&sandbox, "s", NetworkNs::New, None).unwrap_err());
+
     golden("refusals.txt", &out);
 }
 
@@ -271,6 +284,7 @@ fn run_as_group_without_a_user_keeps_the_image_user() {
     let sandbox = PodSandboxConfig::default();
     let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
     config.linux.security_context.run_as_group = Some(77);
+
     for (user, expected) in [("", ":77"), ("web", "web:77"), ("1001:5", "1001:77")] {
         let mut image = ImageConfig::default();
         image.config.user = user.into();
@@ -337,6 +351,7 @@ fn id_that_means_unchanged_is_rejected_from_every_source() {
 fn spec_with(change: impl FnOnce(&mut ContainerConfig)) -> Result<ContainerSpec, GenerateError> {
     let mut config = ContainerConfig { command: vec!["/x".into()], ..Default::default() };
     change(&mut config);
+
     container_spec(&ContainerRequest {
         id: "c",
         sandbox: &PodSandboxConfig::default(),
@@ -367,6 +382,7 @@ fn mount_paths_are_cleaned_before_they_are_ordered_and_replace_defaults() {
 fn unknown_capabilities_are_reported_and_change_no_set() {
     const DEFAULT: u64 = 0xa804_25fb;
     let names = |names: &str| names.split_whitespace().map(String::from).collect::<Vec<_>>();
+
     for (add, drop, expected, unknown) in [
         ("", "NET_RAW MKNODE", DEFAULT & !(1 << 13), "MKNODE"),
         ("FLY CAP_ALL CAP_CAP_BPF", "", DEFAULT, "FLY CAP_ALL CAP_CAP_BPF"),
@@ -379,6 +395,7 @@ fn unknown_capabilities_are_reported_and_change_no_set() {
         let drop_capabilities = names(drop);
         let asked = Capability { add_capabilities, drop_capabilities, ..Default::default() };
         assert_eq!(capability::unknown(&asked).cloned().collect::<Vec<_>>(), names(unknown));
+
         let spec = spec_with(|config| config.linux.security_context.capabilities = asked).unwrap();
         assert_eq!(spec.process.capabilities.bounding, expected, "add {add}, drop {drop}");
     }

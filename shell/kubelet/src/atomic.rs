@@ -28,6 +28,7 @@ pub(crate) fn replace(
     if old.is_some() && found(&data)? == wanted(files) {
         return Ok(false);
     }
+
     let fresh = now.strftime("..%Y_%m_%d_%H_%M_%S.%9f").to_string();
     let folder = volume.join(&fresh);
     // Remove the leftovers of an interrupted write.
@@ -36,11 +37,13 @@ pub(crate) fn replace(
     if let Some(group) = group {
         give_all(&folder, group, 0o440)?;
     }
+
     let next = volume.join("..data_tmp");
     fs::remove_file(&next).or_else(absent)?;
     symlink(&fresh, &next)?;
     fs::rename(&next, &data)?;
     show(volume, files)?;
+
     match old {
         Some(old) if old != Path::new(&fresh) => {
             remove_dir_all(volume.join(old))?;
@@ -77,12 +80,13 @@ fn show(volume: &Path, files: &[File]) -> io::Result<()> {
             symlink(Path::new("..data").join(name), link)?;
         }
     }
+
     for entry in fs::read_dir(volume)? {
         let entry = entry?;
         let name = entry.file_name();
-        let shown = name.to_str().is_some_and(|name| visible.contains(name));
+        let is_visible = name.to_str().is_some_and(|name| visible.contains(name));
         let target = fs::read_link(entry.path()).unwrap_or_default();
-        if !shown && target.starts_with("..data") && target != Path::new("..data") {
+        if !is_visible && target.starts_with("..data") && target != Path::new("..data") {
             fs::remove_file(entry.path())?;
         }
     }
@@ -96,13 +100,13 @@ fn wanted(files: &[File]) -> BTreeMap<PathBuf, Vec<u8>> {
 /// The files below a directory, by relative path.
 fn found(top: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut files = BTreeMap::new();
-    let mut left = vec![PathBuf::new()];
-    while let Some(folder) = left.pop() {
+    let mut pending = vec![PathBuf::new()];
+    while let Some(folder) = pending.pop() {
         for entry in fs::read_dir(top.join(&folder))? {
             let entry = entry?;
             let path = folder.join(entry.file_name());
             if entry.file_type()?.is_dir() {
-                left.push(path);
+                pending.push(path);
             } else {
                 files.insert(path, fs::read(entry.path())?);
             }
@@ -138,18 +142,21 @@ mod tests {
         let volume = dir.path();
         let read = |name: &str| fs::read_to_string(volume.join(name)).ok();
         let put = |files: &[File], second| replace(volume, files, None, at(second)).expect("put");
+
         assert!(put(&[file("a", "1"), file("d/b", "2"), file("d/c", "3")], 0));
         assert_eq!((read("a"), read("d/b"), read("d/c")), (some("1"), some("2"), some("3")));
         let mode = fs::metadata(volume.join("a")).expect("there").permissions().mode();
         assert_eq!(mode & 0o777, 0o640);
         let first = "..1970_01_01_00_00_00.000000000";
         assert_eq!(names(volume), [first, "..data", "a", "d"]);
+
         let open = fs::File::open(volume.join("..data")).expect("open");
         assert!(put(&[file("a", "3")], 1));
         assert_eq!((read("a"), read("d/b")), (some("3"), None));
         let second = "..1970_01_01_00_00_01.000000000";
         assert_eq!(names(volume), [second, "..data", "a"], "nothing old is left");
         assert_eq!(open.metadata().expect("known").nlink(), 0, "the old set was not written to");
+
         assert!(put(&[], 2), "an optional source that is gone");
         assert_eq!(names(volume), ["..1970_01_01_00_00_02.000000000", "..data"]);
     }

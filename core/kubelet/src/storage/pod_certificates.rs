@@ -68,13 +68,13 @@ impl Credential {
         &self,
         source: &'a PodCertificateProjection,
     ) -> impl Iterator<Item = (&'a str, String)> + use<'a> {
-        let all = [
+        let files = [
             (&source.credential_bundle_path, self.key.0.clone() + &self.chain),
             (&source.key_path, self.key.0.clone()),
             (&source.certificate_chain_path, self.chain.clone()),
         ];
         let wanted = |(path, text): (&'a Option<String>, _)| Some((path.as_deref()?, text));
-        all.into_iter().filter_map(wanted).filter(|(path, _)| !path.is_empty())
+        files.into_iter().filter_map(wanted).filter(|(path, _)| !path.is_empty())
     }
 }
 
@@ -93,9 +93,13 @@ pub enum Outcome {
 }
 
 /// The source at an index of a projected volume.
-pub fn source<'a>(pod: &'a Pod, volume: &str, at: usize) -> Option<&'a PodCertificateProjection> {
-    let projected = volumes(pod).find(|own| own.name == volume)?.projected.as_ref()?;
-    projected.sources.as_ref()?.get(at)?.pod_certificate.as_ref()
+pub fn source<'a>(
+    pod: &'a Pod,
+    volume: &str,
+    index: usize,
+) -> Option<&'a PodCertificateProjection> {
+    let projected = volumes(pod).find(|it| it.name == volume)?.projected.as_ref()?;
+    projected.sources.as_ref()?.get(index)?.pod_certificate.as_ref()
 }
 
 /// The PodCertificateRequest for a source. `stub` is a PKCS#10 request in DER.
@@ -109,6 +113,7 @@ pub fn request(
     let uid = &pod.metadata.uid;
     let node = &node["metadata"];
     let account = &account["metadata"];
+
     json!({"apiVersion": Feature::API_VERSION, "kind": "PodCertificateRequest",
         "metadata": {"generateName": "req-",
             "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid}]},
@@ -122,7 +127,7 @@ pub fn request(
 
 /// The answer to the request that was made for `key`; `None` while it is pending.
 pub fn outcome(request: &Value, key: &PrivateKey) -> Option<Outcome> {
-    let text = |at| request.pointer(at).and_then(Value::as_str).unwrap_or_default();
+    let text = |pointer| request.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let (reason, verb) = match text("/status/conditions/0/type") {
         "Denied" => ("Denied", "was denied"),
         "Failed" => ("Failed", "failed"),
@@ -137,6 +142,7 @@ pub fn outcome(request: &Value, key: &PrivateKey) -> Option<Outcome> {
         }
         _ => return None,
     };
+
     let message = format!(
         "PodCertificateRequest {}/{} {verb}, reason={:?}, message={:?}",
         text("/metadata/namespace"),
