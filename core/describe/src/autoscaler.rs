@@ -36,15 +36,17 @@ const SOURCES: [(&str, &str, &str); 5] = [
     ),
 ];
 
-pub(crate) fn autoscaler(page: &mut Page<'_>, given: &Value) -> Outcome {
-    if given["apiVersion"] != "autoscaling/v1" {
-        version_2(page, given);
+pub(crate) fn autoscaler(page: &mut Page<'_>, object: &Value) -> Outcome {
+    if object["apiVersion"] != "autoscaling/v1" {
+        version_2(page, object);
         return Ok(());
     }
-    let all = Collection::new("autoscaling/v2", "horizontalpodautoscalers", namespace(given));
-    match page.get(all.named(name(given))) {
+
+    let collection =
+        Collection::new("autoscaling/v2", "horizontalpodautoscalers", namespace(object));
+    match page.get(collection.named(name(object))) {
         Ok(converted) if converted.is_object() => version_2(page, converted),
-        _ => version_1(page, given),
+        _ => version_1(page, object),
     }
     Ok(())
 }
@@ -69,11 +71,13 @@ fn version_2(page: &mut Page<'_>, autoscaler: &Value) {
     let status = &autoscaler["status"];
     page.header(autoscaler, &[NAME, NAMESPACE]);
     page.lines(autoscaler, &[CREATED, REFERENCE, "Metrics:\t( current / target )"]);
-    for (at, metric) in elements(&spec["metrics"]).enumerate() {
-        let line = metric_line(page, metric, &status["currentMetrics"][at]);
+
+    for (index, metric) in elements(&spec["metrics"]).enumerate() {
+        let line = metric_line(page, metric, &status["currentMetrics"][index]);
         page.line(format!("  {line}"));
     }
     page.lines(autoscaler, &BOUNDS);
+
     page.section(&spec["behavior"], &["Behavior:"]);
     for (title, field) in [("  Scale Up:", "scaleUp"), ("  Scale Down:", "scaleDown")] {
         let rules = &spec["behavior"][field];
@@ -85,6 +89,7 @@ fn version_2(page: &mut Page<'_>, autoscaler: &Value) {
         let policy = "      - Type: {type}\tValue: {value|0}\tPeriod: {periodSeconds|0} seconds";
         page.each(&rules["policies"], &[policy]);
     }
+
     page.lines(autoscaler, &[PODS]);
     page.table(&status["conditions"], &CONDITIONS);
 }
@@ -94,6 +99,7 @@ fn metric_line(page: &Page<'_>, metric: &Value, status: &Value) -> String {
     let Some((_, field, title)) = SOURCES.into_iter().find(|source| source.0 == metric_type) else {
         return page.fill(metric, "<unknown metric type {type:quoted}>");
     };
+
     let target = &metric[field]["target"];
     let current = &status[field]["current"];
     let is_average = match metric_type {
@@ -101,21 +107,32 @@ fn metric_line(page: &Page<'_>, metric: &Value, status: &Value) -> String {
         "Object" => target["type"] == "AverageValue",
         _ => is_set(&target["averageValue"]),
     };
+
     let average = "{averageValue|<nil>}";
     let total = "{value|<nil>}";
-    let (note, shown, goal) = match (metric_type, is_average) {
+    let (note, current_template, target_template) = match (metric_type, is_average) {
         ("External", true) => (" (target average value)", "{averageValue|<unknown>}", average),
         ("Object", true) => (" (target average value)", average, average),
         ("External" | "Object", false) => (" (target value)", total, total),
         (_, true) => ("", average, average),
         (_, false) => {
             let is_known = is_set(&current["averageUtilization"]);
-            let known = "{averageUtilization}% ({averageValue|<nil>})";
-            let shown = if is_known { known } else { "<unknown>" };
-            ("  (as a percentage of request)", shown, "{averageUtilization:percent|<auto>}")
+            let utilization = "{averageUtilization}% ({averageValue|<nil>})";
+            let current_template = if is_known { utilization } else { "<unknown>" };
+            (
+                "  (as a percentage of request)",
+                current_template,
+                "{averageUtilization:percent|<auto>}",
+            )
         }
     };
-    let current =
-        if status[field].is_null() { "<unknown>".to_owned() } else { page.fill(current, shown) };
-    format!("{}{note}:\t{current} / {}", page.fill(&metric[field], title), page.fill(target, goal))
+
+    let title = page.fill(&metric[field], title);
+    let current = if status[field].is_null() {
+        "<unknown>".to_owned()
+    } else {
+        page.fill(current, current_template)
+    };
+    let target = page.fill(target, target_template);
+    format!("{title}{note}:\t{current} / {target}")
 }

@@ -50,6 +50,7 @@ pub(crate) fn request(page: &mut Page<'_>, csr: &Value) -> Outcome {
     let der = pkcs10::decode_pem(&String::from_utf8_lossy(&bytes(&csr["spec"]["request"])))
         .ok_or(Error::InvalidCsr("PEM block type must be CERTIFICATE REQUEST"))?;
     let (subject, alternatives) = parse(&der).ok_or(Error::InvalidCsr("malformed request"))?;
+
     page.lines(
         csr,
         &[
@@ -63,10 +64,12 @@ pub(crate) fn request(page: &mut Page<'_>, csr: &Value) -> Outcome {
         ],
     );
     page.line(format!("Status:\t{}\nSubject:", state(&csr["status"])));
+
     for (number, title) in SINGLE_ATTRIBUTES {
         page.line(format!("\t{title}:\t{}", values(&subject, number).pop().unwrap_or_default()));
     }
     lists(page, &subject, &LIST_ATTRIBUTES);
+
     if ALTERNATIVE_NAMES.into_iter().any(|(tag, _)| !values(&alternatives, tag).is_empty()) {
         page.line("Subject Alternative Names:");
     }
@@ -99,6 +102,7 @@ fn lists(page: &mut Page<'_>, names: &[(u8, String)], titles: &[(u8, &str)]) {
 fn children(mut content: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut elements = Vec::new();
     while let [tag, first, rest @ ..] = content {
+        // In DER's long form, the low bits of the first byte count the bytes of the length.
         let (length, rest) = match *first {
             0..=0x7f => (usize::from(*first), rest),
             0x81..=0x84 => {
@@ -107,8 +111,9 @@ fn children(mut content: &[u8]) -> Option<Vec<Element<'_>>> {
             }
             _ => return None,
         };
-        let (own, rest) = rest.split_at_checked(length)?;
-        elements.push((*tag, own));
+
+        let (value, rest) = rest.split_at_checked(length)?;
+        elements.push((*tag, value));
         content = rest;
     }
     content.is_empty().then_some(elements)
@@ -137,28 +142,44 @@ fn pairs(content: &[u8]) -> Option<Vec<(&[u8], Element<'_>)>> {
 /// The attributes of the subject, and the alternative names.
 fn parse(der: &[u8]) -> Option<(Names, Names)> {
     // The request's first member has the version, the subject, the key and the attributes.
-    let info = children(unwrap_first(der)?.first()?.1)?;
-    let mut subject = Names::new();
-    let mut alternatives = Names::new();
-    for (_, set) in children(info.get(1)?.1)? {
-        for (oid, value) in pairs(set)? {
+    let (_, info) = *unwrap_first(der)?.first()?;
+    let info = children(info)?;
+    let (_, subject) = *info.get(1)?;
+    let attributes = info.get(3).map(|(_, content)| *content).unwrap_or_default();
+
+    Some((parse_subject(subject)?, parse_alternative_names(attributes)?))
+}
+
+fn parse_subject(subject: &[u8]) -> Option<Names> {
+    let mut names = Names::new();
+    for (_, set) in children(subject)? {
+        for (oid, (tag, content)) in pairs(set)? {
             if let Some(&[number]) = oid.strip_prefix(ATTRIBUTE_TYPES.as_slice())
-                && STRINGS.contains(&value.0)
+                && STRINGS.contains(&tag)
             {
-                subject.push((number, text(value)));
+                names.push((number, text((tag, content))));
             }
         }
     }
-    let attributes = pairs(info.get(3).map(|element| element.1).unwrap_or_default())?;
-    for (_, (_, set)) in attributes.into_iter().filter(|pair| pair.0 == EXTENSION_REQUEST) {
+    Some(names)
+}
+
+fn parse_alternative_names(attributes: &[u8]) -> Option<Names> {
+    let mut names = Names::new();
+    for (attribute_type, (_, set)) in pairs(attributes)? {
+        if attribute_type != EXTENSION_REQUEST {
+            continue;
+        }
+
         let [(_, extensions)] = children(set)?[..] else { return None };
         for (oid, (_, value)) in pairs(extensions)? {
             if oid == SUBJECT_ALT_NAME {
-                alternatives.extend(unwrap_first(value)?.into_iter().map(|n| (n.0, text(n))));
+                let elements = unwrap_first(value)?.into_iter();
+                names.extend(elements.map(|(tag, content)| (tag, text((tag, content)))));
             }
         }
     }
-    Some((subject, alternatives))
+    Some(names)
 }
 
 fn text((tag, content): Element<'_>) -> String {

@@ -52,9 +52,11 @@ pub(crate) fn write(page: &mut Page<'_>, pod: &Value, owner: Owner) {
         } else if field == "containers" {
             page.line(format!("{}{title}: <none>", owner.indent()));
         }
+
         for container in elements(containers) {
             let mut statuses = elements(&pod["status"][statuses]);
             let status = statuses.rfind(|status| status["name"] == container["name"]);
+
             page.lines(container, &[owner.name_line()]);
             overview(page, container, status.unwrap_or(&Value::Null));
             environment(page, container, (owner == Owner::Pod).then_some(pod));
@@ -73,6 +75,7 @@ fn overview(page: &mut Page<'_>, container: &Value, status: &Value) {
         &container["securityContext"]["seccompProfile"],
         &["    SeccompProfile:\t{type}", "?      LocalhostProfile:\t{localhostProfile}"],
     );
+
     for (title, field) in [("    Command:", "command"), ("    Args:", "args")] {
         if is_set(&container[field]) {
             page.line(title);
@@ -81,6 +84,7 @@ fn overview(page: &mut Page<'_>, container: &Value, status: &Value) {
             page.line(format!("      {line}"));
         }
     }
+
     if !status.is_null() {
         state(page, "State", &status["state"]);
         if status["lastState"]["terminated"].is_object() {
@@ -88,6 +92,7 @@ fn overview(page: &mut Page<'_>, container: &Value, status: &Value) {
         }
         page.lines(status, &["    Ready:\t{ready:title}", "    Restart Count:\t{restartCount|0}"]);
     }
+
     resources(page, "    ", &container["resources"]);
     for (title, field) in PROBES {
         let probe = &container[field];
@@ -178,9 +183,11 @@ fn environment(page: &mut Page<'_>, container: &Value, pod: Option<&Value>) {
         };
         let name = string(&reference["name"]);
         let optional = reference["optional"] == true;
+
         page.mention(kind, name);
         page.line(format!("      {name}\t{kind}{prefix}\tOptional: {optional}"));
     }
+
     let none = if is_set(&container["env"]) { "" } else { "\t<none>" };
     page.line(format!("    Environment:{none}"));
     for variable in elements(&container["env"]) {
@@ -197,16 +204,21 @@ fn variable_value(
     container: &Value,
     pod: Option<&Value>,
 ) -> Option<String> {
-    let from = &variable["valueFrom"];
-    if from.is_null() {
+    let value_from = &variable["valueFrom"];
+    if value_from.is_null() {
         return Some(string(&variable["value"]).replace('\n', "\n      \t"));
     }
-    let (source, reference) = fields::members(from).find(|member| member.1.is_object())?;
-    let key = |kind: &str, place: &str| {
+
+    let (source, reference) = fields::members(value_from).find(|member| member.1.is_object())?;
+    let key = |kind: &str, location: &str| {
         page.mention(kind, text(reference, "/name"));
         let key = page.fill(reference, "<set to the key '{key}'");
-        format!("{key} {place} {}", page.fill(reference, "'{name}'>\tOptional: {optional|false}"))
+        format!(
+            "{key} {location} {}",
+            page.fill(reference, "'{name}'>\tOptional: {optional|false}")
+        )
     };
+
     match source.as_str() {
         "fieldRef" => {
             // Upstream resolves only the Pod's name and namespace.
@@ -247,6 +259,7 @@ fn mounts(page: &mut Page<'_>, container: &Value) {
     let devices = &container["volumeDevices"];
     let none = if is_set(mounts) { "" } else { "\t<none>" };
     page.line(format!("    Mounts:{none}"));
+
     for mount in sorted(mounts, |mount| string(&mount["mountPath"])) {
         let place = page.fill(mount, "      {mountPath} from {name}");
         let mode = if mount["readOnly"] == true { "ro" } else { "rw" };
@@ -254,6 +267,7 @@ fn mounts(page: &mut Page<'_>, container: &Value) {
         let path = page.fill(mount, path);
         page.line(format!("{place} ({mode}{path})"));
     }
+
     if is_set(devices) {
         // As upstream, this prints `<none>` if there are no mounts, even though devices follow.
         page.line(format!("    Devices:{none}"));

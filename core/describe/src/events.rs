@@ -43,6 +43,7 @@ pub(crate) fn write(page: &mut Page<'_>, object: &Value, search: Search) -> Outc
             Vec::from([uid, name(object)].map(|uid| page.list_or_empty(request(object, kind, uid))))
         }
     };
+
     let events = lists.into_iter().flat_map(elements);
     let mut events: Vec<_> =
         events.map(|event| (cells::timestamp(&event["lastTimestamp"]), event)).collect();
@@ -50,6 +51,7 @@ pub(crate) fn write(page: &mut Page<'_>, object: &Value, search: Search) -> Outc
         page.line("Events:\t<none>");
         return Ok(());
     }
+
     events.sort_by_key(|(time, _)| *time);
     page.line("Events:\n  Type\tReason\tAge\tFrom\tMessage\n  ----\t------\t----\t----\t-------");
     for (_, event) in events {

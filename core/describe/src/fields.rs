@@ -27,6 +27,7 @@ pub(crate) fn styled(value: &Value, style: &str, now: &Zoned) -> String {
         Some(time) => format!("{}", time.to_zoned(now.time_zone().clone()).strftime(format)),
         None => zero.to_owned(),
     };
+
     match style {
         "" => plain(value),
         "age" => cells::age(value, now.timestamp()),
@@ -39,8 +40,8 @@ pub(crate) fn styled(value: &Value, style: &str, now: &Zoned) -> String {
         "list" => format!("[{}]", strings(value).join(" ")),
         "modes" => {
             let modes = strings(value);
-            let known = ACCESS_MODES.into_iter().filter(|mode| modes.contains(&mode.0));
-            known.map(|mode| mode.1).collect::<Vec<_>>().join(",")
+            let present = ACCESS_MODES.into_iter().filter(|(mode, _)| modes.contains(mode));
+            present.map(|(_, abbreviation)| abbreviation).collect::<Vec<_>>().join(",")
         }
         "percent" => format!("{}%", plain(value)),
         "query" => selector(value),
@@ -130,6 +131,7 @@ pub fn selector(selector: &Value) -> String {
     for (key, value) in members(&selector["matchLabels"]) {
         terms.push((key.as_str(), format!("{key}={}", string(value))));
     }
+
     for expression in elements(&selector["matchExpressions"]) {
         let key = string(&expression["key"]);
         let mut values = strings(&expression["values"]);
@@ -141,8 +143,9 @@ pub fn selector(selector: &Value) -> String {
         };
         terms.push((key, term));
     }
-    terms.sort_by_key(|term| term.0);
-    terms.into_iter().map(|term| term.1).collect::<Vec<_>>().join(",")
+
+    terms.sort_by_key(|(key, _)| *key);
+    terms.into_iter().map(|(_, term)| term).collect::<Vec<_>>().join(",")
 }
 
 /// At most `length` bytes, and `...` if there were more.

@@ -32,6 +32,7 @@ fn member(page: &mut Page<'_>, indent: &str, name: &str, value: &Value, skipped:
         Value::Object(_) => core::slice::from_ref(value),
         scalar => return page.line(format!("{indent}{label}:\t{}", go_format::display(scalar))),
     };
+
     page.line(format!("{indent}{label}:"));
     let indent = format!("{indent}  ");
     for child in children {
@@ -49,6 +50,7 @@ fn label(name: &str) -> String {
     if name.contains(|c: char| !c.is_alphabetic() && c != '-') {
         return name.to_owned();
     }
+
     let mut words = words(name).into_iter().peekable();
     let mut labels = Vec::new();
     while let Some(mut word) = words.next() {
@@ -64,17 +66,20 @@ fn label(name: &str) -> String {
 
 /// Splits a camel-case name into words. The last of several capitals starts the next word.
 fn words(name: &str) -> Vec<String> {
-    let class = |c: char| (c.is_lowercase(), c.is_uppercase());
+    let case_of = |c: char| (c.is_lowercase(), c.is_uppercase());
     let letters: Vec<char> = name.chars().collect();
+
     let mut words: Vec<String> = Vec::new();
-    for (at, &c) in letters.iter().enumerate() {
-        let before_small = letters.get(at + 1).is_some_and(|next| next.is_lowercase());
-        let continues = letters[..at].last().is_some_and(|&previous| {
-            let is_same_run = class(previous) == class(c) && !(c.is_uppercase() && before_small);
+    for (index, &c) in letters.iter().enumerate() {
+        let is_before_lowercase = letters.get(index + 1).is_some_and(|next| next.is_lowercase());
+        let continues_word = letters[..index].last().is_some_and(|&previous| {
+            let is_same_run =
+                case_of(previous) == case_of(c) && !(c.is_uppercase() && is_before_lowercase);
             is_same_run || (previous.is_uppercase() && c.is_lowercase())
         });
+
         match words.last_mut() {
-            Some(word) if continues => word.push(c),
+            Some(word) if continues_word => word.push(c),
             _ => words.push(String::from(c)),
         }
     }

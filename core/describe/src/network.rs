@@ -32,6 +32,7 @@ fn endpoint_summary(slices: &Value, port_name: &str) -> String {
     if !is_set(slices) {
         return "<none>".to_owned();
     }
+
     let mut ready = Vec::new();
     let mut has_more = false;
     for slice in elements(slices) {
@@ -40,6 +41,7 @@ fn endpoint_summary(slices: &Value, port_name: &str) -> String {
         if !is_set(&slice["ports"]) {
             ports.push(None);
         }
+
         for port in &ports {
             for endpoint in items(slice, "/endpoints") {
                 // Upstream counts an unready endpoint here, and can print `+ 0 more...`.
@@ -54,6 +56,7 @@ fn endpoint_summary(slices: &Value, port_name: &str) -> String {
             }
         }
     }
+
     if !has_more {
         return ready.join(",");
     }
@@ -63,6 +66,7 @@ fn endpoint_summary(slices: &Value, port_name: &str) -> String {
 pub(crate) fn service(page: &mut Page<'_>, service: &Value) -> Outcome {
     let spec = &service["spec"];
     let slices = page.list_or_empty(slices_of(namespace(service), name(service)));
+
     page.header(service, &[NAME, NAMESPACE]);
     page.lines(
         spec,
@@ -78,6 +82,7 @@ pub(crate) fn service(page: &mut Page<'_>, service: &Value) -> Outcome {
             "?External Name:\t{externalName}",
         ],
     );
+
     let points = items(service, "/status/loadBalancer/ingress").map(|point| {
         match (is_set(&point["ip"]), is_set(&point["ipMode"])) {
             (true, true) => page.fill(point, "{ip} ({ipMode})"),
@@ -88,6 +93,7 @@ pub(crate) fn service(page: &mut Page<'_>, service: &Value) -> Outcome {
     if !points.is_empty() {
         page.line(format!("LoadBalancer Ingress:\t{}", points.join(", ")));
     }
+
     for port in elements(&spec["ports"]) {
         page.lines(
             port,
@@ -102,6 +108,7 @@ pub(crate) fn service(page: &mut Page<'_>, service: &Value) -> Outcome {
         }
         page.line(format!("Endpoints:\t{}", endpoint_summary(slices, string(&port["name"]))));
     }
+
     page.lines(
         spec,
         &[
@@ -123,6 +130,7 @@ fn ingress_point(point: &Value) -> &str {
 pub(crate) fn endpoints(page: &mut Page<'_>, endpoints: &Value) -> Outcome {
     page.header(endpoints, &[NAME, NAMESPACE]);
     page.line("Subsets:");
+
     for subset in items(endpoints, "/subsets") {
         for (title, field) in
             [("Addresses", "addresses"), ("NotReadyAddresses", "notReadyAddresses")]
@@ -139,12 +147,14 @@ pub(crate) fn endpoints(page: &mut Page<'_>, endpoints: &Value) -> Outcome {
 pub(crate) fn endpoint_slice(page: &mut Page<'_>, slice: &Value) -> Outcome {
     page.header(slice, &[NAME, NAMESPACE]);
     page.lines(slice, &["AddressType:\t{addressType}"]);
+
     let head = "Ports:\n  Name\tPort\tProtocol\n  ----\t----\t--------";
     page.line(if is_set(&slice["ports"]) { head } else { "Ports: <unset>" });
     for port in items(slice, "/ports") {
         let rest = page.fill(port, "{port|<unset>}\t{protocol}");
         page.line(format!("  {}\t{rest}", or(text(port, "/name"), "<unset>")));
     }
+
     page.line(if is_set(&slice["endpoints"]) { "Endpoints:" } else { "Endpoints: <none>" });
     page.each(
         &slice["endpoints"],
@@ -167,15 +177,18 @@ pub(crate) fn ingress(page: &mut Page<'_>, ingress: &Value) -> Outcome {
     page.lines(ingress, &[NAME]);
     page.labels("Labels", &metadata["labels"]);
     page.lines(ingress, &[NAMESPACE]);
-    let points = items(ingress, "/status/loadBalancer/ingress").map(ingress_point);
-    let points: BTreeSet<&str> = points.filter(|point| !point.is_empty()).collect();
-    page.line(format!("Address:\t{}", Vec::from_iter(points).join(",")));
+
+    let addresses = items(ingress, "/status/loadBalancer/ingress").map(ingress_point);
+    let addresses: BTreeSet<&str> = addresses.filter(|point| !point.is_empty()).collect();
+    page.line(format!("Address:\t{}", Vec::from_iter(addresses).join(",")));
     page.lines(spec, &["Ingress Class:\t{ingressClassName@networking.k8s.io/IngressClass|<none>}"]);
+
     let default = match &spec["defaultBackend"] {
         Value::Null => "<default>".to_owned(),
         default => backend(page, namespace(ingress), default),
     };
     page.line(format!("Default backend:\t{default}"));
+
     if is_set(&spec["tls"]) {
         page.line("TLS:");
     }
@@ -184,6 +197,7 @@ pub(crate) fn ingress(page: &mut Page<'_>, ingress: &Value) -> Outcome {
         let sni = "  SNI routes {hosts:comma}";
         page.lines(tls, &[if is_set(&tls["secretName"]) { secret } else { sni }]);
     }
+
     page.line("Rules:\n  Host\tPath\tBackends\n  ----\t----\t--------");
     let rules: Vec<&Value> =
         items(spec, "/rules").filter(|rule| rule["http"].is_object()).collect();
@@ -197,6 +211,7 @@ pub(crate) fn ingress(page: &mut Page<'_>, ingress: &Value) -> Outcome {
             page.line(format!("    \t{} \t{target}", text(path, "/path")));
         }
     }
+
     page.annotations("Annotations", &metadata["annotations"]);
     Ok(())
 }
@@ -207,12 +222,14 @@ fn backend(page: &mut Page<'_>, namespace: &str, backend: &Value) -> String {
         let template = "APIGroup: {apiGroup|<none>}, Kind: {kind}, Name: {name@}";
         return if resource.is_null() { String::new() } else { page.fill(resource, template) };
     }
+
     let name = text(backend, "/service/name");
     let port = &backend["service"]["port"];
     let (field, wanted) = match &port["number"] {
         Value::Null => ("name", &port["name"]),
         number => ("port", number),
     };
+
     let slices = page.list(slices_of(namespace, name));
     let service = page.get(Collection::new("v1", "services", namespace).named(name));
     let endpoints = match (slices, service) {
@@ -222,6 +239,7 @@ fn backend(page: &mut Page<'_>, namespace: &str, backend: &Value) -> String {
             endpoint_summary(slices, port.map_or("", |port| string(&port["name"])))
         }
     };
+
     page.mention("Service", name);
     format!("{name}:{} ({endpoints})", plain(wanted))
 }

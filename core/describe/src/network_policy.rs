@@ -39,25 +39,31 @@ const DIRECTIONS: [Direction; 2] = [
 pub(crate) fn network_policy(page: &mut Page<'_>, policy: &Value) -> Outcome {
     let spec = &policy["spec"];
     page.header(policy, &[NAME, NAMESPACE, "Created on:\t{metadata.creationTimestamp:gotime}"]);
-    let all = "<none> (Allowing the specific traffic to all pods in this namespace)";
-    page.line(format!("Spec:\n  PodSelector:     {}", or(&selector(&spec["podSelector"]), all)));
+    let all_pods = "<none> (Allowing the specific traffic to all pods in this namespace)";
+    page.line(format!(
+        "Spec:\n  PodSelector:     {}",
+        or(&selector(&spec["podSelector"]), all_pods)
+    ));
+
     for direction in &DIRECTIONS {
         let name = direction.rules;
         if !strings(&spec["policyTypes"]).contains(&direction.policy_type) {
             page.line(format!("  Not affecting {name} traffic"));
             continue;
         }
+
         page.line(format!("  Allowing {name} traffic:"));
         if !is_set(&spec[name]) {
             page.line(format!("    <none> (Selected pods are isolated for {name} connectivity)"));
         }
-        for (at, own) in elements(&spec[name]).enumerate() {
-            if at > 0 {
+        for (index, policy_rule) in elements(&spec[name]).enumerate() {
+            if index > 0 {
                 page.line("    ----------");
             }
-            rule(page, own, direction);
+            rule(page, policy_rule, direction);
         }
     }
+
     page.lines(spec, &["  Policy Types: {policyTypes:commas|<none>}"]);
     Ok(())
 }
@@ -72,6 +78,7 @@ fn rule(page: &mut Page<'_>, rule: &Value, direction: &Direction) {
         let range = "    To Port Range: {port|<nil>}-{endPort}/{protocol|TCP}";
         page.lines(port, &[if is_set(&port["endPort"]) { range } else { single }]);
     }
+
     if !is_set(&rule[peers]) {
         page.line(format!("    {title}: <any> (traffic not restricted by {role})"));
     }

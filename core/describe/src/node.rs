@@ -47,15 +47,18 @@ const SYSTEM_INFO: [&str; 10] = [
 pub(crate) fn node(page: &mut Page<'_>, node: &Value) -> Outcome {
     let spec = &node["spec"];
     let status = &node["status"];
+
     page.lines(node, &[NAME]);
     page.line(format!("Roles:\t{}", or(&roles(node), "<none>")));
     page.header(node, &[]);
     page.lines(node, &[CREATED]);
+
     let taints = sorted(&spec["taints"], |taint| (text(taint, "/effect"), text(taint, "/key")));
     page.entries("Taints", taints.into_iter().map(pod::taint));
     page.lines(spec, &["Unschedulable:\t{unschedulable|false}"]);
     lease(page, node);
     page.table(&status["conditions"], &CONDITIONS);
+
     page.line("Addresses:");
     page.each(&status["addresses"], &["  {type}:\t{address}"]);
     page.amounts("", "Capacity", &status["capacity"]);
@@ -66,6 +69,7 @@ pub(crate) fn node(page: &mut Page<'_>, node: &Value) -> Outcome {
         spec,
         &["?PodCIDR:\t{podCIDR}", "?PodCIDRs:\t{podCIDRs:comma}", "?ProviderID:\t{providerID}"],
     );
+
     let running = Collection::new("v1", "pods", "").with_fields(&[
         ("spec.nodeName=", name(node)),
         ("status.phase!=", "Succeeded"),
@@ -119,17 +123,20 @@ struct Pool<'a> {
 }
 
 fn resource_slices(page: &mut Page<'_>, node: &Value) {
-    let all = Collection::new("resource.k8s.io/v1", "resourceslices", "");
-    let slices = page.list_or_empty(all.with_fields(&[("spec.nodeName=", name(node))]));
+    let collection = Collection::new("resource.k8s.io/v1", "resourceslices", "");
+    let slices = page.list_or_empty(collection.with_fields(&[("spec.nodeName=", name(node))]));
+
     let mut pools: BTreeMap<String, Pool<'_>> = BTreeMap::new();
     for slice in elements(slices) {
         let driver = text(slice, "/spec/driver");
         let name = text(slice, "/spec/pool/name");
         let pool = pools.entry(format!("{driver}/{name}")).or_default();
-        (pool.driver, pool.name) = (driver, name);
+        pool.driver = driver;
+        pool.name = name;
         pool.slices += 1;
         pool.devices += items(slice, "/spec/devices").len();
     }
+
     if !pools.is_empty() {
         page.line("Node-Local ResourceSlices:");
         page.line("  Driver\tPool\tSlices\tDevices\n  ------\t----\t------\t-------");
@@ -163,10 +170,12 @@ fn shares(used: &[ResourceList; 2], allocatable: &ResourceList, resource: &str) 
         _ => amount.value() as f64,
     };
     let available = amount(allocatable, resource);
+
     let cells = used.each_ref().map(|list| {
-        let own = amount(list, resource);
-        let share = if available.is_zero() { 0.0 } else { number(&own) / number(&available) };
-        format!("{own} ({}%)", (share * 100.0) as i64)
+        let used_amount = amount(list, resource);
+        let share =
+            if available.is_zero() { 0.0 } else { number(&used_amount) / number(&available) };
+        format!("{used_amount} ({}%)", (share * 100.0) as i64)
     });
     cells.join("\t")
 }
@@ -191,18 +200,21 @@ fn totals(page: &mut Page<'_>, pods: &Value, allocatable: &ResourceList) {
     let used = REQUIREMENTS.map(|requirement| {
         let mut total = ResourceList::new();
         for pod in elements(pods) {
-            let own = resources::pod_total(&pod["spec"], requirement);
-            resources::add(&mut total, &with_overhead(own, pod, requirement));
+            let pod_total = resources::pod_total(&pod["spec"], requirement);
+            resources::add(&mut total, &with_overhead(pod_total, pod, requirement));
         }
         total
     });
+
     page.line("Allocated resources:");
     page.line("  (Total limits may be over 100 percent, i.e., overcommitted.)");
     page.line("  Resource\tRequests\tLimits\n  --------\t--------\t------");
+
     let others = allocatable.keys().map(String::as_str);
     let others = others.filter(|name| *name != "pods" && !STANDARD.contains(name));
     let (huge_pages, extended): (Vec<&str>, Vec<&str>) =
         others.partition(|name| name.starts_with("hugepages-"));
+
     for resource in [STANDARD.as_slice(), huge_pages.as_slice()].concat() {
         page.line(format!("  {resource}\t{}", shares(&used, allocatable, resource)));
     }

@@ -173,10 +173,11 @@ impl<'a> Page<'a> {
         let mut rest = template;
         while let Some((before, placeholder, after)) = Placeholder::split(rest) {
             out += before;
+
             let value = placeholder.find(root);
-            self.references
-                .borrow_mut()
-                .extend(placeholder.reference(root).map(|it| (self.line, it)));
+            let reference = placeholder.reference(root).map(|it| (self.line, it));
+            self.references.borrow_mut().extend(reference);
+
             match placeholder.fallback {
                 Some(fallback) if value.is_null() => out += fallback,
                 _ => out += &fields::styled(value, placeholder.style, self.now),
@@ -224,13 +225,16 @@ impl<'a> Page<'a> {
         entries: impl IntoIterator<Item = T>,
     ) {
         self.write(&format!("{title}:\t"));
+
         let mut is_empty = true;
         for entry in entries {
-            if !core::mem::take(&mut is_empty) {
+            if !is_empty {
                 self.write("\t");
             }
+            is_empty = false;
             self.line(entry);
         }
+
         if is_empty {
             self.line("<none>");
         }

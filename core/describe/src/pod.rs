@@ -21,6 +21,7 @@ const CONDITIONS: Table =
 pub(crate) fn pod(page: &mut Page<'_>, pod: &Value) -> Outcome {
     let spec = &pod["spec"];
     let status = &pod["status"];
+
     let node = if is_set(&spec["nodeName"]) {
         "Node:\t{spec.nodeName@Node}/{status.hostIP}"
     } else {
@@ -39,15 +40,19 @@ pub(crate) fn pod(page: &mut Page<'_>, pod: &Value) -> Outcome {
             "?Start Time:\t{status.startTime:date}",
         ],
     );
+
     state(page, pod);
     page.controlled_by(pod);
     page.lines(status, &["?NominatedNodeName:\t{nominatedNodeName@Node}"]);
+
     page.section(&spec["resources"], &["Resources:"]);
     containers::resources(page, "  ", &spec["resources"]);
     containers::write(page, pod, Owner::Pod);
+
     readiness_gates(page, pod);
     page.table(&status["conditions"], &CONDITIONS);
     volumes::of_pod(page, spec, Owner::Pod);
+
     page.line(format!("QoS Class:\t{}", qos_class(pod)));
     placement(page, spec, Owner::Pod);
     spread_constraints(page, spec, Owner::Pod);
@@ -58,14 +63,17 @@ pub(crate) fn pod(page: &mut Page<'_>, pod: &Value) -> Outcome {
 pub(crate) fn template(page: &mut Page<'_>, template: &Value) {
     let metadata = &template["metadata"];
     let spec = &template["spec"];
+
     page.line("Pod Template:");
     page.labels("  Labels", &metadata["labels"]);
     if is_set(&metadata["annotations"]) {
         page.annotations("  Annotations", &metadata["annotations"]);
     }
+
     page.lines(spec, &["?  Service Account:\t{serviceAccountName@ServiceAccount}"]);
     containers::write(page, template, Owner::Template);
     volumes::of_pod(page, spec, Owner::Template);
+
     spread_constraints(page, spec, Owner::Template);
     page.lines(
         spec,
@@ -88,6 +96,7 @@ fn state(page: &mut Page<'_>, pod: &Value) {
     } else {
         page.lines(pod, &["Status:\t{status.phase}"]);
     }
+
     page.lines(
         pod,
         &[
@@ -98,6 +107,7 @@ fn state(page: &mut Page<'_>, pod: &Value) {
             "IP:\t{status.podIP}",
         ],
     );
+
     let addresses = &pod["status"]["podIPs"];
     page.line(if is_set(addresses) { "IPs:" } else { "IPs:\t<none>" });
     page.each(addresses, &["  IP:\t{ip}"]);
@@ -167,28 +177,25 @@ fn qos_class(pod: &Value) -> &str {
     if is_set(&pod["status"]["qosClass"]) {
         return text(pod, "/status/qosClass");
     }
+
     let spec = &pod["spec"];
     let holders: Vec<&Value> = if spec["resources"].is_object() {
         Vec::from([spec])
     } else {
         elements(&spec["containers"]).chain(elements(&spec["initContainers"])).collect()
     };
-    let counted = |list: &Value| {
-        let mut list = resources::resource_list(list);
-        list.retain(|name, amount| {
-            matches!(name.as_str(), "cpu" | "memory") && amount.signum() > 0
-        });
-        list
-    };
+
     let mut requests = ResourceList::new();
     let mut limits = ResourceList::new();
     let mut is_limited = true;
     for holder in holders {
-        let own_limits = counted(&holder["resources"]["limits"]);
-        is_limited &= own_limits.len() == 2;
-        resources::add(&mut limits, &own_limits);
-        resources::add(&mut requests, &counted(&holder["resources"]["requests"]));
+        let holder_limits = qos_resources(&holder["resources"]["limits"]);
+        // Both CPU and memory need a limit.
+        is_limited &= holder_limits.len() == 2;
+        resources::add(&mut limits, &holder_limits);
+        resources::add(&mut requests, &qos_resources(&holder["resources"]["requests"]));
     }
+
     if requests.is_empty() && limits.is_empty() {
         "BestEffort"
     } else if is_limited && requests == limits {
@@ -196,4 +203,11 @@ fn qos_class(pod: &Value) -> &str {
     } else {
         "Burstable"
     }
+}
+
+/// The amounts that count towards the QoS class: CPU and memory, if positive.
+fn qos_resources(list: &Value) -> ResourceList {
+    let mut list = resources::resource_list(list);
+    list.retain(|name, amount| matches!(name.as_str(), "cpu" | "memory") && amount.signum() > 0);
+    list
 }

@@ -47,6 +47,7 @@ pub(crate) fn namespace(page: &mut Page<'_>, namespace: &Value) -> Outcome {
     page.header(namespace, &[NAME]);
     page.lines(namespace, &["Status:\t{status.phase}"]);
     page.table(&namespace["status"]["conditions"], &CONDITIONS);
+
     if let Some(quotas) = contents(page, namespace, "resourcequotas")? {
         page.line(if is_set(quotas) { "\nResource Quotas" } else { "\nNo resource quota." });
         for quota in sorted(quotas, name) {
@@ -59,6 +60,7 @@ pub(crate) fn namespace(page: &mut Page<'_>, namespace: &Value) -> Outcome {
             }
         }
     }
+
     if let Some(ranges) = contents(page, namespace, "limitranges")? {
         if is_set(ranges) {
             page.line(format!("\nResource Limits\n {}", LIMITS_HEAD.join("\n ")));

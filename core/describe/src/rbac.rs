@@ -35,12 +35,14 @@ pub(crate) fn role(page: &mut Page<'_>, role: &Value) -> Outcome {
     page.header(role, &[NAME]);
     page.line("PolicyRule:\n  Resources\tNon-Resource URLs\tResource Names\tVerbs");
     page.line("  ---------\t-----------------\t--------------\t-----");
+
     let mut rows = rows(role);
     // Upstream sorts by each rule's Go string form, in which every field ends with a bracket.
     rows.sort_by_cached_key(|(target, verbs)| {
         let Target { group, resource, name, url } = target;
         format!("{verbs}]{group}]{resource}]{name}]{url}]")
     });
+
     for (target, verbs) in rows {
         let resource = target.qualified_resource();
         let Target { name, url, .. } = target;
@@ -66,6 +68,7 @@ fn rows(role: &Value) -> Vec<(Target<'_>, String)> {
             }
         }
     }
+
     rows.extend(granted.into_iter().map(|(target, verbs)| (target, verbs.join(" "))));
     rows
 }

@@ -41,12 +41,14 @@ impl Request {
                 (path, label_selector, field_selector)
             }
         };
+
         let mut query = Vec::new();
         for (name, selector) in [("fieldSelector", fields), ("labelSelector", labels)] {
             if !selector.is_empty() {
                 query.push(format!("{name}={}", percent::encode(selector, "")));
             }
         }
+
         if query.is_empty() { path.clone() } else { format!("{path}?{}", query.join("&")) }
     }
 }

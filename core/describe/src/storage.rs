@@ -54,6 +54,7 @@ pub(crate) fn volume(page: &mut Page<'_>, volume: &Value) -> Outcome {
     page.header(volume, &[NAME]);
     page.lines(volume, &[FINALIZERS]);
     page.line(class_line(page, volume));
+
     let claim = match spec["claimRef"] {
         Value::Null => "Claim:\t",
         _ => "Claim:\t{spec.claimRef.namespace}/{spec.claimRef.name@PersistentVolumeClaim}",
@@ -69,15 +70,21 @@ pub(crate) fn volume(page: &mut Page<'_>, volume: &Value) -> Outcome {
             "Capacity:\t{spec.capacity.storage|0}",
         ],
     );
+
     let required = &spec["nodeAffinity"]["required"];
     if required.is_null() {
         page.line("Node Affinity:\t<none>");
     } else {
-        let all = &required["nodeSelectorTerms"];
+        let selector_terms = &required["nodeSelectorTerms"];
         page.line("Node Affinity:\t");
-        page.line(if is_set(all) { "  Required Terms:\t" } else { "  Required Terms:\t<none>" });
-        terms(page, "    ", all, "matchExpressions");
+        page.line(if is_set(selector_terms) {
+            "  Required Terms:\t"
+        } else {
+            "  Required Terms:\t<none>"
+        });
+        terms(page, "    ", selector_terms, "matchExpressions");
     }
+
     page.lines(volume, &["Message:\t{status.message}", "Source:"]);
     volumes::source(page, spec, Scope::PersistentVolume);
     Ok(())
@@ -98,18 +105,21 @@ fn terms(page: &mut Page<'_>, indent: &str, terms: &Value, field: &str) {
 
 pub(crate) fn claim(page: &mut Page<'_>, claim: &Value) -> Outcome {
     let pods = page.list(Collection::new("v1", "pods", namespace(claim)).all())?;
+
     page.lines(claim, &[NAME, NAMESPACE]);
     page.line(class_line(page, claim));
     page.header(claim, &[status_template(claim), VOLUME]);
     page.lines(claim, &[FINALIZERS]);
     claim_details(page, claim);
+
     let mut users: Vec<&str> = Vec::new();
     for pod in elements(pods) {
         users.extend(core::iter::repeat_n(name(pod), uses(pod, claim)));
     }
     users.sort_unstable();
-    users.iter().enumerate().for_each(|(at, name)| page.mention_below(at, "Pod", name));
+    users.iter().enumerate().for_each(|(index, name)| page.mention_below(index, "Pod", name));
     page.entries("Used By", users);
+
     page.table(&claim["status"]["conditions"], &CLAIM_CONDITIONS);
     Ok(())
 }
@@ -144,6 +154,7 @@ fn claim_details(page: &mut Page<'_>, claim: &Value) {
 pub(crate) fn storage_class(page: &mut Page<'_>, class: &Value) -> Outcome {
     let annotations = &class["metadata"]["annotations"];
     let is_default = DEFAULT_CLASS.into_iter().any(|key| string(&annotations[key]) == "true");
+
     page.lines(
         class,
         &[
@@ -161,6 +172,7 @@ pub(crate) fn storage_class(page: &mut Page<'_>, class: &Value) -> Outcome {
         class,
         &["?ReclaimPolicy:\t{reclaimPolicy}", "?VolumeBindingMode:\t{volumeBindingMode}"],
     );
+
     if is_set(&class["allowedTopologies"]) {
         page.line("AllowedTopologies:\t");
         terms(page, "  ", &class["allowedTopologies"], "matchLabelExpressions");
@@ -177,6 +189,7 @@ pub(crate) fn csi_node(page: &mut Page<'_>, node: &Value) -> Outcome {
     let drivers = &node["spec"]["drivers"];
     page.header(node, &[NAME]);
     page.lines(node, &[CREATED, "Spec:"]);
+
     if is_set(drivers) {
         page.line("  Drivers:");
     }

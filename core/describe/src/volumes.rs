@@ -40,13 +40,14 @@ pub(crate) fn of_pod(page: &mut Page<'_>, spec: &Value, owner: Owner) {
 /// Writes the source that is a member of `holder`.
 pub(crate) fn source(page: &mut Page<'_>, holder: &Value, scope: Scope) {
     let mut lines = SOURCES.lines();
-    let found = lines.find_map(|line| {
+    let heading = lines.find_map(|line| {
         line.split_once(' ').filter(|&(field, _)| !field.is_empty() && holder[field].is_object())
     });
-    let Some((field, description)) = found else {
+    let Some((field, description)) = heading else {
         page.line("  <unknown>");
         return;
     };
+
     let source = &holder[field];
     page.line(format!("    Type:\t{description}"));
     for line in lines.map_while(|line| line.strip_prefix("  ")) {
@@ -54,11 +55,13 @@ pub(crate) fn source(page: &mut Page<'_>, holder: &Value, scope: Scope) {
             detail(page, source, line.trim_start_matches('+'), scope);
         }
     }
+
     for projection in elements(&source["sources"]) {
         for (field, templates) in PROJECTIONS {
             page.section(&projection[field], templates);
         }
     }
+
     let claim = &source["volumeClaimTemplate"];
     if claim.is_object() {
         page.prefix = "    ";

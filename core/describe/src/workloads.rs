@@ -33,11 +33,15 @@ fn pods_status<'a>(
     selector: &str,
 ) -> Result<String, &'a ClientError> {
     let pods = page.list(Collection::new("v1", "pods", namespace(owner)).with_labels(selector))?;
-    let [running, waiting, succeeded, failed] =
-        ["Running", "Pending", "Succeeded", "Failed"].map(|phase| {
-            let owned = elements(pods).filter(|pod| is_controlled_by(pod, owner));
-            owned.filter(|pod| pod["status"]["phase"] == phase).count()
-        });
+    let count_in_phase = |phase: &str| {
+        let owned = elements(pods).filter(|pod| is_controlled_by(pod, owner));
+        owned.filter(|pod| pod["status"]["phase"] == phase).count()
+    };
+
+    let running = count_in_phase("Running");
+    let waiting = count_in_phase("Pending");
+    let succeeded = count_in_phase("Succeeded");
+    let failed = count_in_phase("Failed");
     Ok(format!(
         "Pods Status:\t{running} Running / {waiting} Waiting / {succeeded} Succeeded / {failed} \
          Failed"
@@ -74,9 +78,10 @@ pub(crate) fn replica_set(page: &mut Page<'_>, set: &Value) -> Outcome {
 }
 
 pub(crate) fn daemon_set(page: &mut Page<'_>, set: &Value) -> Outcome {
-    let pods = pods_status(page, set, &selector(set))?;
-    let nodes = "Node-Selector:\t{spec.template.spec.nodeSelector:labels}";
-    page.header(set, &[NAME, NAMESPACE, SELECTOR, nodes]);
+    let pods_line = pods_status(page, set, &selector(set))?;
+    let node_selector = "Node-Selector:\t{spec.template.spec.nodeSelector:labels}";
+
+    page.header(set, &[NAME, NAMESPACE, SELECTOR, node_selector]);
     page.lines(
         &set["status"],
         &[
@@ -87,14 +92,15 @@ pub(crate) fn daemon_set(page: &mut Page<'_>, set: &Value) -> Outcome {
             "Number of Nodes Misscheduled: {numberMisscheduled|0}",
         ],
     );
-    page.line(pods);
+    page.line(pods_line);
     pod::template(page, &set["spec"]["template"]);
     Ok(())
 }
 
 pub(crate) fn stateful_set(page: &mut Page<'_>, set: &Value) -> Outcome {
     let spec = &set["spec"];
-    let pods = pods_status(page, set, &selector(set))?;
+    let pods_line = pods_status(page, set, &selector(set))?;
+
     page.header(set, &[NAME, NAMESPACE, CREATED, SELECTOR]);
     page.lines(
         set,
@@ -107,8 +113,10 @@ pub(crate) fn stateful_set(page: &mut Page<'_>, set: &Value) -> Outcome {
     if is_set(&rolling["partition"]) {
         page.lines(rolling, &["  Partition:\t{partition}", "?  MaxUnavailable:\t{maxUnavailable}"]);
     }
-    page.line(pods);
+
+    page.line(pods_line);
     pod::template(page, &spec["template"]);
+
     let claims = &spec["volumeClaimTemplates"];
     page.line(if is_set(claims) { "Volume Claims:" } else { "Volume Claims:\t<none>" });
     for claim in elements(claims) {
@@ -146,6 +154,7 @@ pub(crate) fn deployment(page: &mut Page<'_>, deployment: &Value) -> Outcome {
         &["RollingUpdateStrategy:\t{maxUnavailable|<nil>} max unavailable, {maxSurge|<nil>} max \
            surge"],
     );
+
     pod::template(page, &spec["template"]);
     page.table(&deployment["status"]["conditions"], &CONDITIONS);
     replica_sets(page, deployment);
@@ -155,16 +164,18 @@ pub(crate) fn deployment(page: &mut Page<'_>, deployment: &Value) -> Outcome {
 /// The new ReplicaSet is the oldest one with the Deployment's template.
 fn replica_sets(page: &mut Page<'_>, deployment: &Value) {
     let collection = Collection::new("apps/v1", "replicasets", namespace(deployment));
-    let all = page.list_or_empty(collection.with_labels(&selector(deployment)));
+    let selected = page.list_or_empty(collection.with_labels(&selector(deployment)));
     let created = |set: &Value| cells::timestamp(&set["metadata"]["creationTimestamp"]);
-    let mut old = sorted(all, |set| (created(set), name(set)));
+    let mut old = sorted(selected, |set| (created(set), name(set)));
     old.retain(|set| is_controlled_by(set, deployment));
     if old.is_empty() {
         return;
     }
+
     let template = comparable_template(deployment);
-    let new = old.iter().position(|set| comparable_template(set) == template);
-    let new = Vec::from_iter(new.map(|at| old.remove(at)));
+    let new_index = old.iter().position(|set| comparable_template(set) == template);
+    let new = Vec::from_iter(new_index.map(|index| old.remove(index)));
+
     for (title, sets) in [("OldReplicaSets", old), ("NewReplicaSet", new)] {
         let summary = "{metadata.name@apps/ReplicaSet} ({status.replicas|0}/{spec.replicas|0} \
                        replicas created)";
@@ -202,11 +213,13 @@ pub(crate) fn job(page: &mut Page<'_>, job: &Value) -> Outcome {
             "?Completed At:\t{status.completionTime:date}",
         ],
     );
-    let [start, end] =
-        ["startTime", "completionTime"].map(|field| cells::timestamp(&status[field]));
+
+    let start = cells::timestamp(&status["startTime"]);
+    let end = cells::timestamp(&status["completionTime"]);
     if let (Some(start), Some(end)) = (start, end) {
         page.line(format!("Duration:\t{}", cells::duration(end.duration_since(start).as_secs())));
     }
+
     let ready = if is_set(&status["ready"]) { " ({status.ready} Ready)" } else { "" };
     let pods = [
         "Pods Statuses:\t{status.active|0} Active",
@@ -214,14 +227,16 @@ pub(crate) fn job(page: &mut Page<'_>, job: &Value) -> Outcome {
         " / {status.succeeded|0} Succeeded / {status.failed|0} Failed",
     ];
     page.lines(job, &[DEADLINE, pods.concat().as_str()]);
+
     if job["spec"]["completionMode"] == "Indexed" {
         let indexes = or(text(status, "/completedIndexes"), "<none>");
         let comma = indexes.get(MAX_INDEXES..).and_then(|rest| rest.find(','));
-        match comma.map(|at| &indexes[..=MAX_INDEXES + at]) {
+        match comma.map(|offset| &indexes[..=MAX_INDEXES + offset]) {
             Some(first) => page.line(format!("Completed Indexes:\t{first}...")),
             None => page.line(format!("Completed Indexes:\t{indexes}")),
         }
     }
+
     pod::template(page, &job["spec"]["template"]);
     Ok(())
 }
@@ -229,6 +244,7 @@ pub(crate) fn job(page: &mut Page<'_>, job: &Value) -> Outcome {
 pub(crate) fn cron_job(page: &mut Page<'_>, cron_job: &Value) -> Outcome {
     let spec = &cron_job["spec"];
     let status = &cron_job["status"];
+
     page.header(cron_job, &[NAME, NAMESPACE]);
     page.lines(
         spec,
@@ -242,6 +258,7 @@ pub(crate) fn cron_job(page: &mut Page<'_>, cron_job: &Value) -> Outcome {
             "Starting Deadline Seconds:\t{startingDeadlineSeconds:seconds|<unset>}",
         ],
     );
+
     page.lines(
         &spec["jobTemplate"],
         &[
@@ -252,6 +269,7 @@ pub(crate) fn cron_job(page: &mut Page<'_>, cron_job: &Value) -> Outcome {
         ],
     );
     pod::template(page, &spec["jobTemplate"]["spec"]["template"]);
+
     page.lines(status, &["Last Schedule Time:\t{lastScheduleTime:date|<unset>}"]);
     let active = elements(&status["active"]).map(|job| page.fill(job, "{name@batch/Job}"));
     let active = Vec::from_iter(active).join(", ");

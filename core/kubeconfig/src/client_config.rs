@@ -122,8 +122,9 @@ pub fn resolve(
     let is_default = |server: &str| {
         overrides.cluster.server.is_empty() && server == with_scheme(&overrides.default_server)
     };
+
     match ClientConfig::new(host, &selection, &overrides.timeout) {
-        Ok(own) if !is_default(&own.server) || !is_in_cluster(host) => Ok(own),
+        Ok(resolved) if !is_default(&resolved.server) || !is_in_cluster(host) => Ok(resolved),
         Err(error) if error != Error::Empty || !is_in_cluster(host) => Err(error),
         // Unlike upstream, which uses localhost:8080, stay in-cluster even with --as or a timeout.
         _ => ClientConfig::of_pod(host, selection.context, overrides),
@@ -156,6 +157,7 @@ impl ClientConfig {
     ) -> Result<Self, Error> {
         validate(host, selection)?;
         let Selection { cluster, user, context, .. } = selection;
+
         let mut config = Self {
             server: with_scheme(&cluster.server),
             namespace: default_namespace(host, context),
@@ -165,6 +167,7 @@ impl ClientConfig {
         config.transport.disable_compression = cluster.disable_compression;
         config.transport.timeout = parse_timeout(timeout)?;
         config.auth.impersonation = Impersonation::of(user);
+
         config.transport.plaintext = config.server.to_lowercase().starts_with("http://");
         if !config.transport.plaintext {
             config.add_trust(host, cluster)?;
@@ -172,6 +175,7 @@ impl ClientConfig {
         } else if has_static_credentials(user) || user.exec.is_some() {
             config.warnings.push("credentials are not sent to a server without TLS".to_string());
         }
+
         Ok(config)
     }
 
@@ -179,16 +183,19 @@ impl ClientConfig {
         let mut cluster = overrides.cluster.clone();
         let mut user = overrides.user.clone();
         cluster.server = service_url(host).unwrap_or_default();
-        let ca = format!("{SERVICE_ACCOUNT}/ca.crt");
+
+        let ca_file = format!("{SERVICE_ACCOUNT}/ca.crt");
         let has_trust = cluster.insecure_skip_tls_verify
             || !cluster.certificate_authority.is_empty()
             || !cluster.certificate_authority_data.is_empty();
-        if !has_trust && host.kind(&ca).is_ok() {
-            cluster.certificate_authority = ca;
+        if !has_trust && host.kind(&ca_file).is_ok() {
+            cluster.certificate_authority = ca_file;
         }
+
         if !has_static_credentials(&user) {
             user.token_file = format!("{SERVICE_ACCOUNT}/token");
         }
+
         let selection = Selection { missing_context: None, context, cluster, user };
         Ok(Self { is_in_cluster: true, ..Self::new(host, &selection, &overrides.timeout)? })
     }
@@ -225,26 +232,30 @@ impl ClientConfig {
             let key = pem(host, &user.client_key, &user.client_key_data)?;
             self.certificate = Some((certificate, key));
         }
+
         self.token = non_empty(&user.token);
         self.auth.token_file = non_empty(&user.token_file);
         if self.token.is_none() && !user.token_file.is_empty() {
             let token = non_empty(pem(host, &user.token_file, &[])?.trim());
-            let why = || format!("read empty token from file {:?}", user.token_file);
-            self.token = Some(token.ok_or_else(why)?);
+            let message = || format!("read empty token from file {:?}", user.token_file);
+            self.token = Some(token.ok_or_else(message)?);
         }
+
         if user.has_basic_auth() && self.token.is_some() {
-            let why = "username/password or bearer token may be set, but not both";
-            return Err(why.to_string().into());
+            let message = "username/password or bearer token may be set, but not both";
+            return Err(message.to_string().into());
         } else if user.has_basic_auth() {
             let pair = STANDARD.encode(format!("{}:{}", user.username, user.password));
             self.auth.basic = Some(format!("Basic {pair}"));
         }
+
         if let Some(provider) = &user.auth_provider {
             self.add_provider(provider)?;
         }
         if let Some(exec) = user.exec.as_ref().filter(|_| self.is_anonymous()) {
             self.auth.plugin = Some(Plugin::new(exec, cluster, &self.ca)?);
         }
+
         Ok(())
     }
 

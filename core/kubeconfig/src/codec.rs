@@ -73,8 +73,8 @@ impl Slot<'_> {
             Self::Bytes(bytes) => (!bytes.is_empty()).then(|| STANDARD.encode(&**bytes).into()),
             Self::Texts(texts) => (!texts.is_empty()).then(|| json!(texts)),
             Self::Extra(extra) => (!extra.is_empty()).then(|| json!(extra)),
-            Self::Extensions(all) => {
-                (!all.is_empty()).then(|| write_named(all, "extension", Value::clone))
+            Self::Extensions(extensions) => {
+                (!extensions.is_empty()).then(|| write_named(extensions, "extension", Value::clone))
             }
             Self::AuthProvider(provider) => {
                 provider.as_ref().map(|it| json!({"name": it.name, "config": it.config}))
@@ -126,7 +126,7 @@ impl<'a> Node<'a> {
     }
 
     fn mismatch(&self, go_type: &str) -> String {
-        let found = match self.value {
+        let json_type = match self.value {
             Value::Null => "null",
             Value::Bool(_) => "bool",
             Value::Number(_) => "number",
@@ -134,11 +134,12 @@ impl<'a> Node<'a> {
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
-        let place = match self.path.as_str() {
+        let target = match self.path.as_str() {
             "" => "value".to_string(),
             path => format!("struct field {}{path}", self.owner),
         };
-        format!("json: cannot unmarshal {found} into Go {place} of type {go_type}")
+
+        format!("json: cannot unmarshal {json_type} into Go {target} of type {go_type}")
     }
 
     pub(crate) fn text(&self) -> Result<String, String> {
@@ -223,6 +224,7 @@ fn read_named<T>(
     let entries = node.list(&format!("[]v1.{named}"), |entry| {
         Ok((entry.field(named, "name")?.text()?, read(&entry.field(named, key)?)?))
     })?;
+
     let mut by_name = BTreeMap::new();
     for (name, entry) in entries {
         if by_name.insert(name.clone(), entry).is_some() {
@@ -237,12 +239,13 @@ fn read_named<T>(
             ));
         }
     }
+
     Ok(by_name)
 }
 
-fn write_named<T>(all: &BTreeMap<String, T>, key: &str, write: impl Fn(&T) -> Value) -> Value {
-    let entries = all.iter().map(|(name, entry)| json!({"name": name, key: write(entry)}));
-    if all.is_empty() { Value::Null } else { entries.collect() }
+fn write_named<T>(by_name: &BTreeMap<String, T>, key: &str, write: impl Fn(&T) -> Value) -> Value {
+    let entries = by_name.iter().map(|(name, entry)| json!({"name": name, key: write(entry)}));
+    if by_name.is_empty() { Value::Null } else { entries.collect() }
 }
 
 fn read_extensions(node: &Node<'_>) -> Result<BTreeMap<String, Value>, String> {
@@ -266,6 +269,7 @@ fn read_exec(node: &Node<'_>) -> Result<Exec, String> {
         provide_cluster_info: field("provideClusterInfo")?.boolean()?,
         interactive_mode: field("interactiveMode")?.text()?,
     };
+
     let version = exec.api_version.strip_prefix("client.authentication.k8s.io/");
     if exec.interactive_mode.is_empty() && matches!(version, Some("v1alpha1" | "v1beta1")) {
         exec.interactive_mode = "IfAvailable".to_string();
@@ -284,6 +288,7 @@ fn write_exec(exec: &Exec) -> Value {
         "command": exec.command, "args": exec.args, "env": env,
         "provideClusterInfo": exec.provide_cluster_info,
     });
+
     let optional = [
         ("apiVersion", &exec.api_version),
         ("installHint", &exec.install_hint),
@@ -319,6 +324,7 @@ impl Config {
             "users": write_named(&self.users, "user", write_record),
             "contexts": write_named(&self.contexts, "context", write_record),
         });
+
         if self.preferences != Default::default() {
             tree["preferences"] = write_record(&self.preferences);
         }
@@ -333,9 +339,10 @@ fn check_type(tree: &Value) -> Result<(), String> {
     if !tree.is_object() && !tree.is_null() {
         let go_type = "struct { APIVersion string \"json:\\\"apiVersion,omitempty\\\"\"; \
                        Kind string \"json:\\\"kind,omitempty\\\"\" }";
-        let why = Node::root(tree).mismatch(go_type);
-        return Err(format!("couldn't get version/kind; json parse error: {why}"));
+        let error = Node::root(tree).mismatch(go_type);
+        return Err(format!("couldn't get version/kind; json parse error: {error}"));
     }
+
     let text = |name: &str| tree[name].as_str().filter(|text| !text.is_empty());
     match (text("kind").unwrap_or("Config"), text("apiVersion").unwrap_or("v1")) {
         ("Config", "v1") => Ok(()),

@@ -79,17 +79,18 @@ impl Plugin {
     /// The path of the program, if the policy allows it. The caller must run exactly this path.
     pub fn program(&self, host: &dyn Host) -> Result<String, CredentialError> {
         let command = &self.exec.command;
-        let found = find_program(host, command);
-        self.policy.check(host, command, found.as_deref()).map_err(CredentialError::Config)?;
+        let resolved = find_program(host, command);
+        self.policy.check(host, command, resolved.as_deref()).map_err(CredentialError::Config)?;
+
         // Running a path that is not executable reports the reason.
-        let program = found.or_else(|| command.contains('/').then(|| command.clone()));
+        let program = resolved.or_else(|| command.contains('/').then(|| command.clone()));
         program.ok_or_else(|| {
             let hint = match self.exec.install_hint.as_str() {
                 "" => String::new(),
                 hint => format!("\n\n{}", without_escapes(hint)),
             };
-            let why = format!("exec: executable {command} not found{NOT_INSTALLED}{hint}");
-            CredentialError::Config(why)
+            let message = format!("exec: executable {command} not found{NOT_INSTALLED}{hint}");
+            CredentialError::Config(message)
         })
     }
 
@@ -128,12 +129,14 @@ impl Plugin {
     }
 
     fn decode(&self, stdout: &[u8]) -> Result<Credential, String> {
-        let decoding = |why: String| format!("decoding stdout: {why}");
-        let tree = knarr_yaml_core::to_json(stdout).map_err(|error| decoding(error.to_string()))?;
+        let decode_error = |cause: String| format!("decoding stdout: {cause}");
+        let tree =
+            knarr_yaml_core::to_json(stdout).map_err(|error| decode_error(error.to_string()))?;
         if !tree.is_object() && !tree.is_null() {
-            let why = "couldn't get version/kind; json parse error: the output is not an object";
-            return Err(decoding(why.to_string()));
+            let cause = "couldn't get version/kind; json parse error: the output is not an object";
+            return Err(decode_error(cause.to_string()));
         }
+
         let configured = self.exec.api_version.as_str();
         let returned = tree["apiVersion"].as_str().unwrap_or(configured);
         if returned != configured {
@@ -143,17 +146,19 @@ impl Plugin {
             ));
         }
         if let Some(kind) = tree["kind"].as_str().filter(|kind| *kind != "ExecCredential") {
-            return Err(decoding(format!(
+            return Err(decode_error(format!(
                 "no kind {kind:?} is registered for version {returned:?}"
             )));
         }
-        let status = Node::root(&tree).field("ExecCredential", "status").map_err(decoding)?;
+
+        let status = Node::root(&tree).field("ExecCredential", "status").map_err(decode_error)?;
         if status.value.is_null() {
             return Err("exec plugin didn't return a status field".to_string());
         }
+
         let text = |name: &str| -> Result<Option<String>, String> {
             let text = status.field("ExecCredentialStatus", name).and_then(|field| field.text());
-            Ok(Some(text.map_err(decoding)?).filter(|text| !text.is_empty()))
+            Ok(Some(text.map_err(decode_error)?).filter(|text| !text.is_empty()))
         };
         let token = text("token")?;
         let certificate = match (text("clientCertificateData")?, text("clientKeyData")?) {
@@ -162,8 +167,9 @@ impl Plugin {
             (None, None) => return Err("exec plugin didn't return a token or cert/key pair".into()),
             _ => return Err("exec plugin returned only certificate or key, not both".into()),
         };
+
         let expires = text("expirationTimestamp")?.map(|time| time.parse::<Timestamp>());
-        let expires = expires.transpose().map_err(|error| decoding(error.to_string()))?;
+        let expires = expires.transpose().map_err(|error| decode_error(error.to_string()))?;
         Ok(Credential { token, certificate, expires })
     }
 }

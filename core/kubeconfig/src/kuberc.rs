@@ -82,11 +82,13 @@ impl Kuberc {
     /// A default file that cannot be decoded is only a warning, as upstream. Unlike upstream, it
     /// then denies all credential plugins if it mentions them or cannot be read.
     pub fn load(host: &dyn Host, flag: &str) -> Result<Self, Error> {
-        let location = Location::find(host, flag).map_err(|why| format!("kuberc error {why}"))?;
+        let location =
+            Location::find(host, flag).map_err(|error| format!("kuberc error {error}"))?;
         let (Location::Explicit(file) | Location::Default(file)) = &location else {
             return Ok(Self::default());
         };
         let is_explicit = matches!(location, Location::Explicit(_));
+
         let text = match host.read(file) {
             Err(FileError::NotFound) if !is_explicit => return Ok(Self::default()),
             read => read.map(|bytes| {
@@ -95,12 +97,15 @@ impl Kuberc {
         };
         let has_policy = text.as_ref().ok().is_none_or(|text| text.contains("credentialPlugin"));
         let text = text.map_err(|error| error.reading(file));
+
         match text.and_then(|text| first_document(file, &text)) {
             Ok(document) => document.validate(),
-            Err(why) if is_explicit => Err(format!("kuberc error kuberc: {why}").into()),
-            Err(why) => Ok(Self {
+            Err(error) if is_explicit => Err(format!("kuberc error kuberc: {error}").into()),
+            Err(error) => Ok(Self {
                 policy: if has_policy { PluginPolicy::DenyAll } else { PluginPolicy::AllowAll },
-                warnings: alloc::vec![format!("kuberc: no preferences loaded from {file}: {why}")],
+                warnings: alloc::vec![format!(
+                    "kuberc: no preferences loaded from {file}: {error}"
+                )],
                 ..Self::default()
             }),
         }
@@ -129,6 +134,7 @@ impl Document {
                 return Err(format!("duplicate alias name {}", alias.name).into());
             }
         }
+
         defaults.iter().try_for_each(check_options)?;
         self.kuberc.policy = PluginPolicy::new(&self.policy, self.allowlist.as_deref())?;
         Ok(self.kuberc)
@@ -178,6 +184,7 @@ fn decode(file: &str, tree: &Value) -> Option<Document> {
         _ => return None,
     };
     let mut document = read_document(&Node::root(tree), &names).ok()?;
+
     let mut unknown = Vec::new();
     find_unknown(tree, "", "", &names, &mut unknown);
     if !unknown.is_empty() {
@@ -227,21 +234,22 @@ fn read_allowed(node: &Node<'_>) -> Result<String, String> {
 }
 
 /// Collects the unknown fields of `tree`, an element of the list `list` at `path`.
-fn find_unknown(tree: &Value, list: &str, path: &str, names: &Names, found: &mut Vec<String>) {
-    let known = match list {
+fn find_unknown(tree: &Value, list: &str, path: &str, names: &Names, unknown: &mut Vec<String>) {
+    let known_fields = match list {
         "" => [&["apiVersion", "kind", "aliases", names.defaults][..], names.policy].concat(),
         "aliases" => alloc::vec!["name", "command", "prependArgs", "appendArgs", names.options],
         "credentialPluginAllowlist" => alloc::vec!["name", "command"],
         _ if list == names.defaults => alloc::vec!["command", names.options],
         _ => alloc::vec!["name", "default"],
     };
+
     for (key, value) in tree.as_object().into_iter().flatten() {
-        if !known.contains(&key.as_str()) {
-            found.push(format!("unknown field \"{path}{key}\""));
+        if !known_fields.contains(&key.as_str()) {
+            unknown.push(format!("unknown field \"{path}{key}\""));
             continue;
         }
         for (index, element) in value.as_array().into_iter().flatten().enumerate() {
-            find_unknown(element, key, &format!("{path}{key}[{index}]."), names, found);
+            find_unknown(element, key, &format!("{path}{key}[{index}]."), names, unknown);
         }
     }
 }

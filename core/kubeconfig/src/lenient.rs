@@ -33,13 +33,16 @@ pub fn load_leniently(
     if !context.is_empty() {
         config.current_context = context.into();
     }
+
     let mut selection = Selection::new(&config, &Overrides::default())?;
     let in_use = [&selection.context.cluster, &selection.context.user, &config.current_context];
     for entry in unreadable {
-        if SECTIONS.into_iter().zip(in_use).any(|it| it == (entry.section, &entry.name)) {
+        let mut used_entries = SECTIONS.into_iter().zip(in_use);
+        if used_entries.any(|used| used == (entry.section, &entry.name)) {
             return Err(entry.error.into());
         }
     }
+
     let mut warnings = repair_cluster(&mut selection.cluster);
     warnings.extend(repair_user(&mut selection.user));
     let mut resolved = ClientConfig::new(host, &selection, "")?;
@@ -59,7 +62,8 @@ fn decode(tree: &Value, unreadable: &mut Vec<Unreadable>) -> Result<Config, Stri
     if !tree.is_object() {
         return Config::from_tree(tree);
     }
-    let mut kept = json!({"current-context": as_name(&tree["current-context"])});
+
+    let mut readable = json!({"current-context": as_name(&tree["current-context"])});
     for section in SECTIONS {
         let mut names = Vec::new();
         let mut entries = Vec::new();
@@ -70,14 +74,16 @@ fn decode(tree: &Value, unreadable: &mut Vec<Unreadable>) -> Result<Config, Stri
                 continue;
             }
             names.push(name.clone());
+
             match require_ca(&entry).and_then(|()| Config::from_tree(&json!({section: [entry]}))) {
                 Ok(_) => entries.push(entry),
                 Err(error) => unreadable.push(Unreadable { section, name, error }),
             }
         }
-        kept[section] = entries.into();
+        readable[section] = entries.into();
     }
-    Config::from_tree(&kept)
+
+    Config::from_tree(&readable)
 }
 
 /// An empty CA is more likely a failed template than a wish to trust the system's CAs.
@@ -132,10 +138,12 @@ fn repair_cluster(cluster: &mut Cluster) -> Vec<String> {
     let file = &mut cluster.certificate_authority;
     let data = &cluster.certificate_authority_data;
     let mut warnings = Vec::from_iter(prefer_data("certificate-authority", file, data));
+
     if (!file.is_empty() || !data.is_empty()) && cluster.insecure_skip_tls_verify {
         cluster.insecure_skip_tls_verify = false;
         warnings.push("insecure-skip-tls-verify is ignored because a CA is set".into());
     }
+
     // With `socks5`, the proxy resolves names too.
     if let Some(rest) = cluster.proxy_url.strip_prefix("socks5h:") {
         cluster.proxy_url = format!("socks5:{rest}");
@@ -148,24 +156,30 @@ fn repair_cluster(cluster: &mut Cluster) -> Vec<String> {
 }
 
 fn repair_user(user: &mut User) -> Vec<String> {
-    let certificate = (&mut user.client_certificate, &user.client_certificate_data);
-    let mut warnings =
-        Vec::from_iter(prefer_data("client-certificate", certificate.0, certificate.1));
+    let mut warnings = Vec::from_iter(prefer_data(
+        "client-certificate",
+        &mut user.client_certificate,
+        &user.client_certificate_data,
+    ));
     warnings.extend(prefer_data("client-key", &mut user.client_key, &user.client_key_data));
+
     if user.has_certificate() && !user.has_key() {
         user.client_certificate.clear();
         user.client_certificate_data.clear();
         warnings.push("client-certificate is ignored because client-key is missing".into());
     }
+
     if user.has_basic_auth() && !user.token.is_empty() {
         user.username.clear();
         user.password.clear();
         warnings.push("username and password are ignored because token is set".into());
     }
+
     if has_static_credentials(user) && (user.exec.is_some() || user.auth_provider.is_some()) {
         (user.exec, user.auth_provider) = (None, None);
         warnings.push("exec and auth-provider are ignored because credentials are set".into());
     }
+
     if user.impersonates_nobody() {
         user.impersonate_uid.clear();
         user.impersonate_groups.clear();

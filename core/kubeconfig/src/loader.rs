@@ -30,6 +30,7 @@ impl Sources {
         let Some(list) = host.variable("KUBECONFIG") else {
             return Self::List(vec![host.kube_file("config")]);
         };
+
         let mut files: Vec<String> = Vec::new();
         for file in list.split(':') {
             if !file.is_empty() && !files.iter().any(|known| known == file) {
@@ -69,6 +70,7 @@ impl Sources {
         {
             return Err(format!("stat {file}: {}", FileError::NotFound).into());
         }
+
         let mut config = self.merge(host, decode)?;
         config.resolve_paths(host, join);
         Ok(config)
@@ -109,6 +111,7 @@ pub(crate) fn load_file(host: &dyn Host, file: &str, decode: Decode<'_>) -> Resu
     if tree.is_null() {
         return Ok(Config::default());
     }
+
     let mut config = decode(&tree)?;
     let origins = (config.clusters.values_mut().map(|it| &mut it.origin))
         .chain(config.users.values_mut().map(|it| &mut it.origin))
@@ -129,6 +132,7 @@ impl Config {
             later.append(known);
             *known = later;
         }
+
         if self.current_context.is_empty() {
             self.current_context = later.current_context;
         }

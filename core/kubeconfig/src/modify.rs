@@ -33,6 +33,7 @@ pub fn plan_writes(
     let old = sources.load_for_editing(host)?;
     let default_file = sources.default_file(host);
     let mut plan = Plan { host, default_file, paths, files: BTreeMap::new() };
+
     if old.current_context != wanted.current_context {
         let file = match wanted.current_context.as_str() {
             "" => first_file(host, sources, |it| !it.current_context.is_empty())?,
@@ -40,14 +41,17 @@ pub fn plan_writes(
         };
         plan.file(file)?.current_context.clone_from(&wanted.current_context);
     }
+
     if old.preferences != wanted.preferences {
         let file = first_file(host, sources, |it| it.preferences != wanted.preferences)?;
         plan.file(file)?.preferences.clone_from(&wanted.preferences);
     }
+
     if old.extensions != wanted.extensions {
         let file = first_file(host, sources, |it| !it.extensions.is_empty())?;
         plan.file(file)?.extensions.clone_from(&wanted.extensions);
     }
+
     plan.section(&old.clusters, &wanted.clusters)?;
     plan.section(&old.users, &wanted.users)?;
     plan.section(&old.contexts, &wanted.contexts)?;
@@ -99,6 +103,7 @@ impl Plan<'_> {
             }
             T::of(self.file(file)?).insert(name.clone(), entry);
         }
+
         for (name, entry) in old.iter().filter(|(name, _)| !wanted.contains_key(*name)) {
             T::of(self.file(entry.origin())?).remove(name);
         }

@@ -17,6 +17,7 @@ pub fn clean(path: &str) -> String {
             parts.push(part);
         }
     }
+
     match (is_absolute, parts.is_empty()) {
         (true, _) => format!("/{}", parts.join("/")),
         (false, true) => ".".to_string(),

@@ -24,12 +24,12 @@ impl PluginPolicy {
     /// Validates `credentialPluginPolicy` and `credentialPluginAllowlist`.
     pub fn new(policy: &str, allowlist: Option<&[String]>) -> Result<Self, Error> {
         let problem = "credential plugin policy set to \"Allowlist\", but allowlist is";
-        Err(Error::Other(match (policy, allowlist) {
+        let message = match (policy, allowlist) {
             ("" | "AllowAll", None) => return Ok(Self::AllowAll),
             ("DenyAll", None) => return Ok(Self::DenyAll),
             ("" | "AllowAll" | "DenyAll", Some(_)) => format!(
                 "misconfigured credential plugin allowlist: plugin policy is {policy:?} but \
-                 allowlist is non-nil"
+                         allowlist is non-nil"
             ),
             ("Allowlist", None) => format!("{problem} unspecified"),
             ("Allowlist", Some([])) => format!("{problem} empty; use \"DenyAll\" policy instead"),
@@ -38,15 +38,17 @@ impl PluginPolicy {
                 return Ok(Self::Allowlist(commands.to_vec()));
             }
             _ => format!("unknown plugin policy: {policy:?}"),
-        }))
+        };
+
+        Err(Error::Other(message))
     }
 
-    /// Checks a command, which resolves to the program `found`. Symlinks are not followed.
+    /// Checks a command, which resolves to the program `program`. Symlinks are not followed.
     pub(crate) fn check(
         &self,
         host: &dyn Host,
         command: &str,
-        found: Option<&str>,
+        program: Option<&str>,
     ) -> Result<(), String> {
         let allowed = match self {
             Self::AllowAll => return Ok(()),
@@ -56,20 +58,22 @@ impl PluginPolicy {
             Self::Allowlist(allowed) if allowed.iter().any(|it| it == command) => return Ok(()),
             Self::Allowlist(allowed) => allowed,
         };
-        let Some(found) = found else {
-            let why = match command.contains('/') {
+
+        let Some(program) = program else {
+            let cause = match command.contains('/') {
                 true => format!("stat {command}: {}", FileError::NotFound),
                 false => "executable file not found in $PATH".into(),
             };
             return Err(format!(
                 "plugin path {command:?} cannot be resolved for credential plugin allowlist \
-                 check: exec: {command:?}: {why}"
+                 check: exec: {command:?}: {cause}"
             ));
         };
-        if allowed.iter().any(|entry| find_program(host, entry).as_deref() == Some(found)) {
+
+        if allowed.iter().any(|entry| find_program(host, entry).as_deref() == Some(program)) {
             return Ok(());
         }
-        Err(format!("plugin path {found:?} is not permitted by the credential plugin allowlist"))
+        Err(format!("plugin path {program:?} is not permitted by the credential plugin allowlist"))
     }
 }
 

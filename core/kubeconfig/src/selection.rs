@@ -59,8 +59,10 @@ impl Selection {
             name => name,
         };
         let is_missing = !name.is_empty() && !config.contexts.contains_key(name);
+
         let mut context = entry(&config.contexts, name);
         overlay(&mut context, &overrides.context);
+
         Self {
             missing_context: is_missing.then(|| name.to_string()),
             cluster: cluster(entry(&config.clusters, &context.cluster), overrides),
@@ -79,13 +81,16 @@ fn cluster(mut cluster: Cluster, overrides: &Overrides) -> Cluster {
     if cluster.server.is_empty() {
         cluster.server.clone_from(&overrides.default_server);
     }
+
     overlay(&mut cluster, flags);
+
     // A TLS verification flag replaces all of the file's verification settings.
     if flags.insecure_skip_tls_verify || !flags.certificate_authority.is_empty() {
         cluster.insecure_skip_tls_verify = flags.insecure_skip_tls_verify;
         cluster.certificate_authority.clone_from(&flags.certificate_authority);
         cluster.certificate_authority_data.clear();
     }
+
     if !flags.server.is_empty() {
         cluster.tls_server_name.clone_from(&flags.tls_server_name);
     }
@@ -105,6 +110,7 @@ fn user(mut user: User, flags: &User) -> User {
     if !flags.token.is_empty() {
         user.token_file.clear();
     }
+
     overlay(&mut user, flags);
     user
 }
@@ -127,10 +133,12 @@ pub fn namespace(
     if !overrides.context.namespace.is_empty() {
         return Ok(Namespace { name: overrides.context.namespace.clone(), is_explicit: true });
     }
+
     let cluster = &overrides.context.cluster;
     if !cluster.is_empty() && !config.clusters.contains_key(cluster) {
         return Err(Error::Other(format!("no server found for cluster {cluster:?}")));
     }
+
     let selection = Selection::unchecked(config, overrides);
     match validate(host, &selection) {
         Err(Error::Empty) if is_in_cluster(host) => {}

@@ -11,20 +11,23 @@ use crate::selection::Selection;
 
 pub(crate) fn validate(host: &dyn Host, selection: &Selection) -> Result<(), Error> {
     let Selection { missing_context, context, cluster, user } = selection;
-    let mut check = Check { host, name: &context.user, problems: Vec::new() };
+    let mut validator = Check { host, name: &context.user, problems: Vec::new() };
     if let Some(name) = missing_context {
-        check.problems.push(format!("context was not found for specified context: {name}"));
+        validator.problems.push(format!("context was not found for specified context: {name}"));
     }
-    check.user(user);
-    check.name = &context.cluster;
+
+    validator.user(user);
+
+    validator.name = &context.cluster;
     if *cluster != Cluster::default() {
-        check.cluster(cluster);
-    } else if check.problems.is_empty() {
+        validator.cluster(cluster);
+    } else if validator.problems.is_empty() {
         return Err(Error::Empty);
     } else {
-        check.problems.push("cluster has no server defined".into());
+        validator.problems.push("cluster has no server defined".into());
     }
-    if check.problems.is_empty() { Ok(()) } else { Err(Error::Invalid(check.problems)) }
+
+    if validator.problems.is_empty() { Ok(()) } else { Err(Error::Invalid(validator.problems)) }
 }
 
 struct Check<'a> {
@@ -59,6 +62,7 @@ impl Check<'_> {
             _ => "no server found for cluster \"{}\"",
         };
         self.refuse(cluster.server.is_empty(), no_server);
+
         let url = &cluster.proxy_url;
         let name = self.name;
         if let Some(scheme) = cluster.unsupported_proxy_scheme() {
@@ -68,6 +72,7 @@ impl Check<'_> {
                  {scheme:?}, must be http, https, or socks5"
             ));
         }
+
         self.refuse(
             both(&cluster.certificate_authority, &cluster.certificate_authority_data),
             "certificate-authority-data and certificate-authority are both specified for {}. \
@@ -87,6 +92,7 @@ impl Check<'_> {
             );
             self.exec(exec);
         }
+
         self.refuse(
             !user.token.is_empty() && user.has_basic_auth(),
             "more than one authentication method found for {}; found [token basicAuth], only one \
@@ -114,21 +120,23 @@ impl Check<'_> {
             "client-key-data or client-key must be specified for {} to use the clientCert \
              authentication method.",
         );
+
         self.exists("client-cert", &user.client_certificate);
         self.exists("client-key", &user.client_key);
     }
 
     fn exec(&mut self, exec: &Exec) {
         let has_unnamed_variable = exec.env.iter().flatten().any(|(name, _)| name.is_empty());
-        for (is_missing, what) in [
+        for (is_missing, field) in [
             (exec.command.is_empty(), "command"),
             (exec.api_version.is_empty(), "apiVersion"),
             (has_unnamed_variable, "env variable name"),
             (exec.interactive_mode.is_empty(), "interactiveMode"),
         ] {
             let problem = "must be specified for {} to use exec authentication plugin";
-            self.refuse(is_missing, &format!("{what} {problem}"));
+            self.refuse(is_missing, &format!("{field} {problem}"));
         }
+
         let mode = exec.interactive_mode.as_str();
         if !matches!(mode, "" | "Never" | "IfAvailable" | "Always") {
             self.problems.push(format!("invalid interactiveMode for {}: {mode:?}", self.name));

@@ -19,6 +19,7 @@ impl Config {
         if current.is_empty() {
             return Err("current-context must exist in order to minify".to_string().into());
         }
+
         let context = self.contexts.get(current).cloned();
         let context = context.ok_or_else(|| format!("cannot locate context {current}"))?;
         if !context.cluster.is_empty() && !self.clusters.contains_key(&context.cluster) {
@@ -27,6 +28,7 @@ impl Config {
         if !context.user.is_empty() && !self.users.contains_key(&context.user) {
             return Err(format!("cannot locate user {}", context.user).into());
         }
+
         self.contexts.retain(|name, _| name == current);
         self.clusters.retain(|name, _| !name.is_empty() && *name == context.cluster);
         self.users.retain(|name, _| !name.is_empty() && *name == context.user);
@@ -56,6 +58,7 @@ impl Config {
             ("users", "/user/token", "REDACTED"),
             ("users", "/user/password", "REDACTED"),
         ];
+
         let mut tree = self.to_tree();
         for (section, pointer, replacement) in HIDDEN {
             let entries = tree[section].as_array_mut().into_iter().flatten();

@@ -33,6 +33,7 @@ impl DetachKeys {
         if self.keys.is_empty() {
             return (typed.to_vec(), false);
         }
+
         let mut passed = Vec::new();
         for key in typed {
             self.held.push(*key);

@@ -41,22 +41,25 @@ pub fn plan(
     find: FindDaemonSet<'_>,
 ) -> Result<Plan> {
     let mut plan = Plan::default();
-    let [mut warnings, mut refusals] = [(); 2].map(|()| BTreeMap::<String, Vec<String>>::new());
+    let mut warnings = BTreeMap::<String, Vec<String>>::new();
+    let mut refusals = BTreeMap::<String, Vec<String>>::new();
+
     for pod in pods.into_iter().filter(|pod| !is_overdue(flags, pod, now)) {
         let key = format!("{}/{}", text(&pod, "/metadata/namespace"), name(&pod));
-        let (notes, note) = match verdict(flags, &pod, find) {
-            Verdict::Remove(note) => {
+        let (pods_by_message, message) = match verdict(flags, &pod, find) {
+            Verdict::Remove(message) => {
                 plan.pods.push(pod);
-                (&mut warnings, note)
+                (&mut warnings, message)
             }
-            Verdict::Keep(note) => (&mut warnings, note),
-            Verdict::Refuse(why) => (&mut refusals, Some(format!("cannot delete {why}"))),
+            Verdict::Keep(message) => (&mut warnings, message),
+            Verdict::Refuse(reason) => (&mut refusals, Some(format!("cannot delete {reason}"))),
         };
-        if let Some(note) = note {
-            notes.entry(note).or_default().push(key);
+        if let Some(message) = message {
+            pods_by_message.entry(message).or_default().push(key);
         }
     }
-    let line = |(note, pods): (String, Vec<String>)| format!("{note}: {}", pods.join(", "));
+
+    let line = |(message, pods): (String, Vec<String>)| format!("{message}: {}", pods.join(", "));
     Error::all(refusals.into_iter().map(line).map(Error::from))?;
     plan.warning = warnings.into_iter().map(line).collect::<Vec<_>>().join("; ");
     Ok(plan)
@@ -73,33 +76,38 @@ fn verdict(flags: &Invocation<'_>, pod: &Value, find: FindDaemonSet<'_>) -> Verd
     let owner = items(pod, "/metadata/ownerReferences").find(|it| it["controller"] == true);
     let daemon_set = owner.filter(|it| it["kind"] == "DaemonSet" && it["apiVersion"] == "apps/v1");
     let is_live = !is_finished(pod);
-    let mut note = None;
+
+    let mut warning = None;
     if let Some(owner) = daemon_set.filter(|_| is_live) {
         match find(text(pod, "/metadata/namespace"), text(owner, "/name")) {
-            Err(error) if error.is_not_found() && flags.is_on("force") => note = Some(error.text()),
+            Err(error) if error.is_not_found() && flags.is_on("force") => {
+                warning = Some(error.text())
+            }
             Err(error) => return Verdict::Refuse(error.text()),
             Ok(()) if flags.is_on("ignore-daemonsets") => {
                 return Verdict::Keep(Some("ignoring DaemonSet-managed Pods".into()));
             }
             Ok(()) => {
-                let why = "DaemonSet-managed Pods (use --ignore-daemonsets to ignore)";
-                return Verdict::Refuse(why.into());
+                let reason = "DaemonSet-managed Pods (use --ignore-daemonsets to ignore)";
+                return Verdict::Refuse(reason.into());
             }
         }
     }
+
     if pod["metadata"]["annotations"].get("kubernetes.io/config.mirror").is_some() {
         return Verdict::Keep(None);
     }
+
     let has_local_data = items(pod, "/spec/volumes").any(|it| it["emptyDir"].is_object());
     let risks = [
         (has_local_data, "delete-emptydir-data", "Pods with local storage"),
         (owner.is_none(), "force", "Pods that declare no controller"),
     ];
-    for (_, flag, what) in risks.into_iter().filter(|risk| risk.0 && is_live) {
+    for (_, flag, description) in risks.into_iter().filter(|risk| risk.0 && is_live) {
         if !flags.is_on(flag) {
-            return Verdict::Refuse(format!("{what} (use --{flag} to override)"));
+            return Verdict::Refuse(format!("{description} (use --{flag} to override)"));
         }
-        note = Some(format!("deleting {what}"));
+        warning = Some(format!("deleting {description}"));
     }
-    Verdict::Remove(note)
+    Verdict::Remove(warning)
 }

@@ -40,9 +40,11 @@ pub fn build(host: &dyn Host, target: &str, options: &Options) -> Result<Output>
     let mut root = Target::load(cx, loader)?;
     root.select_schema(cx)?;
     root.origin = (!root.fields.build_metadata.is_empty()).then(Origin::default);
-    let mut all = Accumulator::default();
-    root.accumulate(cx, &mut all)?;
-    let Accumulator { mut resources, config, vars } = all;
+
+    let mut accumulator = Accumulator::default();
+    root.accumulate(cx, &mut accumulator)?;
+    let Accumulator { mut resources, config, vars } = accumulator;
+
     append_hashes(&cx.openapi, &mut resources)?;
     update_references(&cx.openapi, &config.name_reference, &mut resources)?;
     vars.expand(cx, &config.var_reference, &mut resources)?;
@@ -94,38 +96,51 @@ impl Target {
     }
 
     /// A component starts with the objects of its parent, and a base with none.
-    fn accumulate(&self, cx: &mut Context, all: &mut Accumulator) -> Result<()> {
+    fn accumulate(&self, cx: &mut Context, accumulator: &mut Accumulator) -> Result<()> {
         let Self { fields, loader, .. } = self;
         for path in &fields.resources {
-            self.add_resource(cx, all, path).map_err(|e| e.prefixed("accumulating resources"))?;
+            self.add_resource(cx, accumulator, path)
+                .map_err(|e| e.prefixed("accumulating resources"))?;
         }
+
         let config = TransformerConfig::load(cx, loader, &fields.configurations)?;
-        all.config.merge(config).map_err(|error| error.prefixed("merging config"))?;
+        accumulator.config.merge(config).map_err(|error| error.prefixed("merging config"))?;
         let config = TransformerConfig::load_crds(cx, loader, &fields.crds)
             .map_err(|error| error.prefixed(format!("loading CRDs {}", go::list(&fields.crds))))?;
-        all.config.merge(config).map_err(|error| error.prefixed("merging CRDs"))?;
-        self.run_generators(cx, &mut all.resources)?;
+        accumulator.config.merge(config).map_err(|error| error.prefixed("merging CRDs"))?;
+
+        self.run_generators(cx, &mut accumulator.resources)?;
         for path in &fields.components {
-            self.add_component(cx, all, path).map_err(|e| e.prefixed("accumulating components"))?;
+            self.add_component(cx, accumulator, path)
+                .map_err(|e| e.prefixed("accumulating components"))?;
         }
-        self.run_transformers(cx, all)?;
-        self.run_validators(cx, &all.resources)?;
+        self.run_transformers(cx, accumulator)?;
+        self.run_validators(cx, &accumulator.resources)?;
+
         let vars = fields.vars.as_deref().unwrap_or_default();
-        let declared = all.vars.declare(&cx.openapi, vars, &mut all.resources);
+        let declared = accumulator.vars.declare(&cx.openapi, vars, &mut accumulator.resources);
         declared.map_err(|error| error.prefixed(format!("merging vars {}", go::list(vars))))
     }
 
     /// Tries a path as a file, and then as a base.
-    fn add_resource(&self, cx: &mut Context, all: &mut Accumulator, path: &str) -> Result<()> {
-        let Err(as_file) = self.add_file(cx, &mut all.resources, path) else { return Ok(()) };
-        if as_file.cause == Cause::HttpStatus {
-            return Err(as_file);
-        }
-        let added = match self.loader.enter(cx, path) {
-            Err(_) if as_file.cause == Cause::MalformedYaml => return Err(as_file),
-            loader => loader.and_then(|loader| self.add_base(cx, all, loader, path)),
+    fn add_resource(
+        &self,
+        cx: &mut Context,
+        accumulator: &mut Accumulator,
+        path: &str,
+    ) -> Result<()> {
+        let Err(file_error) = self.add_file(cx, &mut accumulator.resources, path) else {
+            return Ok(());
         };
-        added.map_err(|error| error.prefixed(format!("accumulation err='{as_file}'")))
+        if file_error.cause == Cause::HttpStatus {
+            return Err(file_error);
+        }
+
+        let added = match self.loader.enter(cx, path) {
+            Err(_) if file_error.cause == Cause::MalformedYaml => return Err(file_error),
+            loader => loader.and_then(|loader| self.add_base(cx, accumulator, loader, path)),
+        };
+        added.map_err(|error| error.prefixed(format!("accumulation err='{file_error}'")))
     }
 
     fn add_file(&self, cx: &Context, resources: &mut Resources, path: &str) -> Result<()> {
@@ -155,16 +170,16 @@ impl Target {
         Ok(child)
     }
 
-    fn accumulate_as_child(&self, cx: &mut Context, all: &mut Accumulator) -> Result<()> {
+    fn accumulate_as_child(&self, cx: &mut Context, accumulator: &mut Accumulator) -> Result<()> {
         let root = &self.loader.root;
-        let result = self.accumulate(cx, all);
+        let result = self.accumulate(cx, accumulator);
         result.map_err(|error| error.prefixed(format!("recursed accumulation of path '{root}'")))
     }
 
     fn add_base(
         &self,
         cx: &mut Context,
-        all: &mut Accumulator,
+        accumulator: &mut Accumulator,
         loader: Loader,
         path: &str,
     ) -> Result<()> {
@@ -173,16 +188,25 @@ impl Target {
         if base.fields.is_component() {
             fail!("expected kind != 'Component' for path '{root}'");
         }
-        let mut own = Accumulator::default();
-        base.accumulate_as_child(cx, &mut own)?;
-        all.merge(cx, own).map_err(|e| e.prefixed(format!("recursed merging from path '{root}'")))
+
+        let mut base_accumulator = Accumulator::default();
+        base.accumulate_as_child(cx, &mut base_accumulator)?;
+        accumulator
+            .merge(cx, base_accumulator)
+            .map_err(|e| e.prefixed(format!("recursed merging from path '{root}'")))
     }
 
-    fn add_component(&self, cx: &mut Context, all: &mut Accumulator, path: &str) -> Result<()> {
+    fn add_component(
+        &self,
+        cx: &mut Context,
+        accumulator: &mut Accumulator,
+        path: &str,
+    ) -> Result<()> {
         let quoted = |prefix: &str, error: Error| match error.message.len() > MAX_QUOTED_ERROR {
             true => Error::new(format!("{prefix} {error}")),
             false => Error::new(format!("{prefix} {}", go::quote(&error.message))),
         };
+
         let loader = self.loader.enter(cx, path).map_err(|error| quoted("loader.New", error))?;
         let result = self.load_child(cx, loader, path).and_then(|component| {
             let root = &component.loader.root;
@@ -190,7 +214,7 @@ impl Target {
             if !component.fields.is_component() {
                 fail!("expected kind 'Component' for path '{root}' but got '{kind}'");
             }
-            component.accumulate_as_child(cx, all)
+            component.accumulate_as_child(cx, accumulator)
         });
         result.map_err(|error| quoted("accumulateDirectory:", error))
     }
@@ -204,6 +228,7 @@ impl Target {
         }
         let listed = self.listed_generators(cx);
         generators.extend(listed.map_err(|error| error.prefixed("loading generator plugins"))?);
+
         for (generate, origin) in generators {
             for mut resource in generate(cx, &self.loader)? {
                 if let (Some(origin), None) = (&origin, resource.annotation(ORIGIN)) {
@@ -216,19 +241,24 @@ impl Target {
         Ok(())
     }
 
-    fn run_transformers(&self, cx: &mut Context, all: &mut Accumulator) -> Result<()> {
+    fn run_transformers(&self, cx: &mut Context, accumulator: &mut Accumulator) -> Result<()> {
         let mut transformers = Vec::new();
-        for (kind, config) in transformers::from_fields(&self.fields, &all.config)? {
+        for (kind, config) in transformers::from_fields(&self.fields, &accumulator.config)? {
             if let Plugin::Transformer(transformer) = self.configure_field(cx, kind, &config)? {
                 transformers.push((transformer, self.origin_of_field(kind)));
             }
         }
         transformers.extend(self.listed_transformers(cx, &self.fields.transformers)?);
+
         for (transform, origin) in transformers {
-            transform(cx, &mut all.resources)?;
-            all.resources.sync_links();
+            transform(cx, &mut accumulator.resources)?;
+            accumulator.resources.sync_links();
             if let Some(origin) = &origin {
-                all.resources.all_mut().iter_mut().for_each(|it| origin.add_transformation(it));
+                accumulator
+                    .resources
+                    .all_mut()
+                    .iter_mut()
+                    .for_each(|it| origin.add_transformation(it));
             }
         }
         Ok(())
@@ -286,7 +316,7 @@ impl Target {
         entries: &[String],
         role: &str,
     ) -> Result<Vec<Resource>> {
-        let mut all = Accumulator::default();
+        let mut accumulator = Accumulator::default();
         let mut paths = Vec::new();
         for entry in entries {
             let Ok(mut inline) = Resources::parse(&cx.openapi, entry) else {
@@ -294,11 +324,12 @@ impl Target {
                 continue;
             };
             self.annotate_origin(&mut inline, self.file_name)?;
-            let appended = all.resources.append(&cx.openapi, inline.into_items());
+            let appended = accumulator.resources.append(&cx.openapi, inline.into_items());
             appended.map_err(|error| error.prefixed(format!("configuring external {role}")))?;
         }
-        paths.into_iter().try_for_each(|path| self.add_resource(cx, &mut all, path))?;
-        Ok(all.resources.into_items())
+
+        paths.into_iter().try_for_each(|path| self.add_resource(cx, &mut accumulator, path))?;
+        Ok(accumulator.resources.into_items())
     }
 
     fn origin_of_field(&self, kind: &str) -> Option<Origin> {

@@ -64,14 +64,7 @@ impl TransformerConfig {
     pub fn load_crds(cx: &Context, loader: &Loader, paths: &[String]) -> Result<Self> {
         let mut config = Self::default();
         for path in paths {
-            let definitions = config_to_json(&loader.read_text(cx, path)?).and_then(|value| {
-                let is_definition = |value: &Value| value.is_object() || value.is_null();
-                match value.as_object() {
-                    Some(fields) if fields.values().all(is_definition) => Ok(value),
-                    _ => fail!("expected a map from type names to definitions"),
-                }
-            });
-            let definitions = definitions.map_err(|error| {
+            let definitions = parse_definitions(&loader.read_text(cx, path)?).map_err(|error| {
                 error.prefixed(format!("unable to parse open API definition from '{path}'"))
             })?;
             config.merge(from_definitions(&definitions)?)?;
@@ -80,10 +73,11 @@ impl TransformerConfig {
     }
 
     pub fn merge(&mut self, mut other: Self) -> Result<()> {
-        for ((name, specs), (_, more)) in self.sections().into_iter().zip(other.sections()) {
-            merge_specs(specs, more)
+        for ((name, specs), (_, other_specs)) in self.sections().into_iter().zip(other.sections()) {
+            merge_specs(specs, other_specs)
                 .map_err(|error| error.prefixed(format!("failed to merge {name} fieldSpec")))?;
         }
+
         for new in other.name_reference {
             match self.name_reference.iter_mut().find(|old| old.gvk() == new.gvk()) {
                 Some(old) => merge_specs(&mut old.referrers, &new.referrers)
@@ -91,6 +85,7 @@ impl TransformerConfig {
                 None => self.name_reference.push(new),
             }
         }
+
         self.sort();
         Ok(())
     }
@@ -128,6 +123,7 @@ impl TransformerConfig {
                 config.push(section, FieldSpec { group, version, kind, path, create });
                 continue;
             }
+
             section = words[0];
             if let Some(target) = words.get(1) {
                 let Gvk { group, version, kind } = parse_gvk(target);
@@ -135,6 +131,7 @@ impl TransformerConfig {
                 config.name_reference.push(NameReference { group, version, kind, referrers });
             }
         }
+
         config.sort();
         config
     }
@@ -148,6 +145,15 @@ impl TransformerConfig {
         } else if let Some(reference) = self.name_reference.last_mut() {
             reference.referrers.push(spec);
         }
+    }
+}
+
+fn parse_definitions(text: &str) -> Result<Value> {
+    let value = config_to_json(text)?;
+    let is_definition = |value: &Value| value.is_object() || value.is_null();
+    match value.as_object() {
+        Some(fields) if fields.values().all(is_definition) => Ok(value),
+        _ => fail!("expected a map from type names to definitions"),
     }
 }
 
@@ -166,6 +172,7 @@ const EXTENSIONS: [(&str, &str); 3] = [
 
 fn from_definitions(definitions: &Value) -> Result<TransformerConfig> {
     let mut config = TransformerConfig::default();
+
     // The kind, the definition to visit, and the path to it.
     let mut pending: Vec<(&str, &str, Vec<&str>)> = Vec::new();
     for (name, definition) in definitions.as_object().into_iter().flatten() {
@@ -174,13 +181,15 @@ fn from_definitions(definitions: &Value) -> Result<TransformerConfig> {
             pending.push((name.rsplit('.').next().unwrap_or_default(), name.as_str(), Vec::new()));
         }
     }
-    let mut count = 0;
+
+    let mut field_count = 0;
     while let Some((kind, name, parent)) = pending.pop() {
         for (field, property) in properties(&definitions[name]) {
-            count += 1;
-            if count > MAX_CRD_FIELDS || parent.len() >= MAX_DEPTH {
+            field_count += 1;
+            if field_count > MAX_CRD_FIELDS || parent.len() >= MAX_DEPTH {
                 fail!("the definition of {kind} is recursive or has over {MAX_CRD_FIELDS} fields");
             }
+
             let mut path = parent.clone();
             path.push(field.as_str());
             let spec = FieldSpec { kind: kind.into(), path: path.join("/"), ..Default::default() };
@@ -202,6 +211,7 @@ fn add_property(config: &mut TransformerConfig, mut spec: FieldSpec, property: &
             config.push(section, spec.clone());
         }
     }
+
     let reference = |part: &str| property[format!("x-kubernetes-object-ref-{part}")].as_str();
     if let (Some(version), Some(kind)) = (reference("api-version"), reference("kind")) {
         spec.path = format!("{}/{}", spec.path, reference("name-key").unwrap_or("name"));

@@ -20,6 +20,7 @@ pub(crate) fn split(path: &str, delimiter: char) -> Result<Vec<String>> {
             None => steps.push(part.into()),
         }
     }
+
     if steps.len() > MAX_DEPTH {
         fail!("a field path has more than {MAX_DEPTH} steps");
     }
@@ -30,6 +31,7 @@ pub(crate) fn split(path: &str, delimiter: char) -> Result<Vec<String>> {
 pub(crate) fn split_dotted(path: &str) -> Result<Vec<String>> {
     let mut parts = split(path, '.')?.into_iter();
     let mut steps = Vec::new();
+
     while let Some(mut step) = parts.next() {
         if step.starts_with('[') && !step.ends_with(']') {
             while !step.ends_with(']')
@@ -108,6 +110,7 @@ pub(crate) fn child<'a>(
         };
         return Ok(node.items_mut()?.get_mut(index));
     }
+
     match (step, item_selector(step)?) {
         ("-", _) => Ok(node.items_mut()?.last_mut()),
         ("*", _) => fail!("wildcard is not supported in PathGetter"),
@@ -116,6 +119,7 @@ pub(crate) fn child<'a>(
                 let field = if key.is_empty() { Some(item) } else { item.get(key) };
                 field.is_some_and(|field| field.text() == value)
             };
+
             if let Node::List(items, _) = node
                 && create.is_some()
                 && !items.iter().any(is_match)

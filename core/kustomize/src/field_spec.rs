@@ -89,21 +89,25 @@ fn walk(
             fail!("expected sequence or mapping node");
         }
     }
-    let (name, is_list) =
-        step.strip_suffix("[]").map_or((step.as_str(), false), |name| (name, true));
+
+    let name = step.strip_suffix("[]").unwrap_or(step);
+    let is_list = step.ends_with("[]");
     if name.is_empty() {
         fail!("cannot set or create an empty field name");
     }
+
     let kind =
         create.filter(|_| !is_list).map(|leaf| if rest.is_empty() { leaf } else { Kind::Map });
     let field = child(node, name, kind).map_err(|e| e.prefixed(format!("fieldName: {name}")))?;
     let Some(field) = field else { return Ok(()) };
+
     if field.is_null()
         && let Some(kind) = kind.or(is_list.then_some(Kind::List))
     {
         *field =
             if kind == Kind::Scalar { Node::untagged(field.text()) } else { Node::empty(kind) };
     }
+
     walk(field, rest, create, visit)
 }
 

@@ -69,26 +69,30 @@ records! {
 /// The kind and configuration of each generator that a kustomization's fields ask for, in order.
 /// `namespace` is the default of its charts.
 pub(crate) fn from_fields(fields: &Kustomization, namespace: &str) -> Vec<(&'static str, Value)> {
-    let with_options = |args: &GeneratorArgs| {
-        let mut args = args.clone();
-        let global = fields.generator_options.clone();
-        let own = args.options;
-        args.options = GeneratorOptions {
-            labels: global.labels.into_iter().chain(own.labels).collect(),
-            annotations: global.annotations.into_iter().chain(own.annotations).collect(),
-            disable_name_suffix_hash: global.disable_name_suffix_hash
-                || own.disable_name_suffix_hash,
-            immutable: global.immutable || own.immutable,
-        };
-        args.encode()
-    };
+    let with_options = |args| encode_with_global_options(args, &fields.generator_options);
     let maps = fields.config_map_generator.iter().map(|a| ("ConfigMapGenerator", with_options(a)));
     let secrets = fields.secret_generator.iter().map(|a| ("SecretGenerator", with_options(a)));
     let charts = fields.helm_charts.iter().map(|chart| {
         let globals = fields.helm_globals.clone().unwrap_or_default();
         ("HelmChartInflationGenerator", chart.to_config(&globals, namespace))
     });
+
     maps.chain(secrets).chain(charts).collect()
+}
+
+/// A generator's labels and annotations override the global ones.
+fn encode_with_global_options(args: &GeneratorArgs, global: &GeneratorOptions) -> Value {
+    let mut args = args.clone();
+    let global = global.clone();
+    let local = args.options;
+
+    args.options = GeneratorOptions {
+        labels: global.labels.into_iter().chain(local.labels).collect(),
+        annotations: global.annotations.into_iter().chain(local.annotations).collect(),
+        disable_name_suffix_hash: global.disable_name_suffix_hash || local.disable_name_suffix_hash,
+        immutable: global.immutable || local.immutable,
+    };
+    args.encode()
 }
 
 fn key_value_generator(kind: &'static str, config: &Value) -> Result<Generator> {
@@ -104,12 +108,14 @@ fn generate(cx: &Context, loader: &Loader, kind: &str, args: &GeneratorArgs) -> 
     if name.is_empty() {
         fail!("a configmap must have a name");
     }
+
     let mut pairs = BTreeMap::new();
     for (key, value) in load_pairs(cx, loader, args).map_err(|e| e.prefixed("loading KV pairs"))? {
         if pairs.insert(key.clone(), value).is_some() {
             fail!("configmap {name} illegally repeats the key `{key}`");
         }
     }
+
     let mut resource = new_object(kind, name, namespace);
     let mut data = StringMap::new();
     let mut binary_data = StringMap::new();
@@ -120,6 +126,7 @@ fn generate(cx: &Context, loader: &Loader, kind: &str, args: &GeneratorArgs) -> 
             Err(_) => binary_data.insert(key, base64(&value)),
         };
     }
+
     if kind == "Secret" {
         let secret_type = args.secret_type.as_deref().unwrap_or_default();
         resource.node.set("type", Node::string(or(secret_type, "Opaque")));
@@ -133,6 +140,7 @@ fn generate(cx: &Context, loader: &Loader, kind: &str, args: &GeneratorArgs) -> 
     if options.immutable {
         resource.node.set("immutable", Node::scalar("true", Tag::Bool));
     }
+
     resource.set_metadata_map("labels", &options.labels);
     resource.set_metadata_map("annotations", &options.annotations);
     if !options.disable_name_suffix_hash {
@@ -161,22 +169,25 @@ fn base64(bytes: &[u8]) -> String {
 type Pair = (String, Vec<u8>);
 
 fn load_pairs(cx: &Context, loader: &Loader, args: &GeneratorArgs) -> Result<Vec<Pair>> {
-    let within = |sources: &str, list: &[String], error: Error| {
+    let with_context = |sources: &str, list: &[String], error: Error| {
         error.prefixed(format!("{sources} {}", go::list(list)))
     };
+
     let mut pairs = Vec::new();
     for path in &args.envs {
         let file = loader.read(cx, path).and_then(|content| parse_env_file(&content));
-        pairs.extend(file.map_err(|error| within("env source files:", &args.envs, error))?);
+        pairs.extend(file.map_err(|error| with_context("env source files:", &args.envs, error))?);
     }
+
     for source in &args.literals {
         let pair = parse_literal(source);
-        pairs.push(pair.map_err(|error| within("literal sources", &args.literals, error))?);
+        pairs.push(pair.map_err(|error| with_context("literal sources", &args.literals, error))?);
     }
+
     for source in &args.files {
         let pair = parse_file_source(source)
             .and_then(|(key, path)| Ok((String::from(key), loader.read(cx, path)?)));
-        pairs.push(pair.map_err(|error| within("file sources:", &args.files, error))?);
+        pairs.push(pair.map_err(|error| with_context("file sources:", &args.files, error))?);
     }
     Ok(pairs)
 }
@@ -184,11 +195,13 @@ fn load_pairs(cx: &Context, loader: &Loader, args: &GeneratorArgs) -> Result<Vec
 /// Parses an env file. Values are literal: quotes are not removed.
 fn parse_env_file(content: &[u8]) -> Result<Vec<Pair>> {
     let content = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content);
+
     let mut pairs = Vec::new();
     for (number, line) in content.split(|byte| *byte == b'\n').enumerate() {
         let Ok(line) = core::str::from_utf8(line) else {
             fail!("line {number} has invalid utf8 bytes : {}", String::from_utf8_lossy(line));
         };
+
         let line = line.strip_suffix('\r').unwrap_or(line).trim_start();
         let (key, value) = line.split_once('=').unwrap_or((line, ""));
         if !key.is_empty() && !key.starts_with('#') {

@@ -30,9 +30,10 @@ fn hash(resource: &Resource) -> Result<String> {
         Some(node) if node.kind() != Kind::Scalar => node.to_json(),
         node => Ok(Value::from(node.map_or("", |node| node.text()))),
     };
+
     // The name is hashed as empty, because upstream's lookup never finds it.
     let mut content = json!({ "kind": resource.kind(), "name": "", "data": field("data")? });
-    let optional = match resource.kind() {
+    let optional_field = match resource.kind() {
         "ConfigMap" => "binaryData",
         "Secret" => {
             content["type"] = field("type")?;
@@ -40,9 +41,10 @@ fn hash(resource: &Resource) -> Result<String> {
         }
         kind => fail!("a name hash is supported only for ConfigMap and Secret, not for {kind}"),
     };
-    if let map @ Value::Object(_) = field(optional)? {
-        content[optional] = map;
+    if let map @ Value::Object(_) = field(optional_field)? {
+        content[optional_field] = map;
     }
+
     let digest = Sha256::digest(go::json(&content));
     let digits = digest.iter().take(5).flat_map(|byte| [byte >> 4, byte & 15]);
     Ok(digits.map(|digit| char::from(DIGITS[usize::from(digit)])).collect())

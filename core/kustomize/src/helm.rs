@@ -99,11 +99,13 @@ pub(crate) fn configure(cx: &Context, loader: &Loader, config: &Value) -> Result
     let Some(flags) = &cx.options.helm else { fail!("must specify --enable-helm") };
     let globals: HelmGlobals = decode(config, Mode::Lenient)?;
     let mut chart: HelmChart = decode(config, Mode::Lenient)?;
+
     chart.kube_version = or(&chart.kube_version, &flags.kube_version).into();
     chart.debug |= flags.debug;
     if chart.api_versions.is_empty() {
         chart.api_versions.clone_from(&flags.api_versions);
     }
+
     if chart.name.is_empty() {
         fail!("chart name cannot be empty");
     }
@@ -111,12 +113,14 @@ pub(crate) fn configure(cx: &Context, loader: &Loader, config: &Value) -> Result
     if let Some(name) = [&chart.name, &chart.release_name].iter().find(|n| n.starts_with('-')) {
         fail!("chart name or releaseName {} cannot start with '-'", go::quote(name));
     }
+
     for path in &mut chart.additional_values_files {
         let values = loader.read(cx, path);
         let values = values.map_err(|e| e.prefixed("could not load additionalValuesFile"))?;
         // helm gets a copy: it would resolve the path by other rules than the load restrictor.
         *path = cx.host.write_temporary("values.yaml", &values).map_err(Error::new)?;
     }
+
     if !["", "merge", "override", "replace"].contains(&chart.values_merge.as_str()) {
         fail!("valuesMerge must be one of [merge override replace]");
     }
@@ -130,11 +134,12 @@ fn generate(
     globals: &HelmGlobals,
 ) -> Result<Vec<Resource>> {
     let config_home = Some(globals.config_home.as_str()).filter(|home| !home.is_empty());
-    let helm = |arguments: Vec<String>| -> Result<String> {
+    let run_helm = |arguments: Vec<String>| -> Result<String> {
         let output = cx.host.helm(&arguments, config_home).map_err(Error::new)?;
         into_text(check_size("the output of helm", output)?)
     };
-    check_version(&helm(strings(&["version", "--short"]))?)?;
+    check_version(&run_helm(strings(&["version", "--short"]))?)?;
+
     let mut home = loader.absolute(or(&globals.chart_home, "charts"));
     if !chart.version.is_empty() && !chart.repository.is_empty() {
         home = go::join(&home, &format!("{}-{}", chart.name, chart.version));
@@ -144,12 +149,14 @@ fn generate(
         if chart.repository.is_empty() {
             fail!("no repo specified for pull, no chart found at '{directory}'");
         }
-        helm(pull_arguments(chart, &home))?;
+        run_helm(pull_arguments(chart, &home))?;
     }
+
     let values = values(cx, loader, chart, &directory)?;
     let name = format!("{}-kustomize-values.yaml", go::base(&chart.name));
     let values_path = cx.host.write_temporary(&name, &values).map_err(Error::new)?;
-    let output = helm(template_arguments(chart, &directory, &values_path))?;
+    let output = run_helm(template_arguments(chart, &directory, &values_path))?;
+
     let resources = Resources::parse(&cx.openapi, &output);
     let mut resources =
         resources.map_err(|e| e.prefixed("error reading helm output"))?.into_items();
@@ -174,6 +181,7 @@ fn values(cx: &Context, loader: &Loader, chart: &HelmChart, directory: &str) -> 
     if chart.values_inline.is_empty() {
         return loader.read(cx, path);
     }
+
     let mut values = Node::from_json(&chart.values_inline.encode(), Source::FloatYaml);
     if chart.values_merge != "replace" {
         let mut patch = parse(&loader.read_text(cx, path)?)
@@ -186,6 +194,7 @@ fn values(cx: &Context, loader: &Loader, chart: &HelmChart, directory: &str) -> 
                 .map_err(|error| error.prefixed("could not merge values"))?;
         }
     }
+
     Ok(to_yaml(&values.to_json()?).into_bytes())
 }
 
@@ -211,6 +220,7 @@ fn template_arguments(chart: &HelmChart, directory: &str, values: &str) -> Vec<S
     arguments.extend(chart.additional_values_files.iter().flat_map(|path| option("-f", path)));
     arguments.extend(chart.api_versions.iter().flat_map(|api| option("--api-versions", api)));
     arguments.extend(option("--kube-version", &chart.kube_version));
+
     let switches = [
         (chart.include_crds, "--include-crds"),
         (chart.skip_tests, "--skip-tests"),
@@ -218,9 +228,8 @@ fn template_arguments(chart: &HelmChart, directory: &str, values: &str) -> Vec<S
         (chart.debug, "--debug"),
         (chart.devel, "--devel"),
     ];
-    arguments.extend(
-        switches.into_iter().filter(|switch| switch.0).map(|switch| String::from(switch.1)),
-    );
+    let enabled = switches.into_iter().filter(|(is_enabled, _)| *is_enabled);
+    arguments.extend(enabled.map(|(_, flag)| String::from(flag)));
     arguments
 }
 

@@ -55,21 +55,25 @@ impl<'k> KeyedList<'k> {
     /// Replaces or removes the items with these merge key values, or appends `new`. A key without a
     /// value matches any item that has the key.
     pub fn set(&mut self, identity: &Identity<'_>, new: Option<Node>) -> Result<()> {
-        while let Some(at) = self.empty.pop_first() {
-            self.take(at);
+        while let Some(position) = self.empty.pop_first() {
+            self.take(position);
         }
+
         let mut matches = Vec::new();
-        for (at, item) in self.candidates(identity) {
+        for (position, item) in self.candidates(identity) {
             item.expect_kind(Kind::Map)?;
             let is_match = identity.iter().all(|(key, value)| {
                 item.get(key).is_some_and(|field| value.is_empty() || field.text() == value)
             });
-            matches.extend(is_match.then_some(at));
+            matches.extend(is_match.then_some(position));
         }
-        matches.iter().for_each(|at| drop(self.take(*at)));
+
+        for position in &matches {
+            self.take(*position);
+        }
         match new {
             Some(new) if matches.is_empty() => self.push(new),
-            Some(new) => matches.into_iter().for_each(|at| self.put(at, new.clone())),
+            Some(new) => matches.into_iter().for_each(|position| self.put(position, new.clone())),
             None => {}
         }
         Ok(())

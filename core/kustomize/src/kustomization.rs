@@ -126,10 +126,12 @@ impl Kustomization {
         if files.next().is_some() {
             fail!("Found multiple kustomization files under: {root}\n");
         }
+
         let invalid = |error: Error| error.prefixed("invalid Kustomization");
         let text = crate::loader::into_text(content).map_err(invalid)?;
         let value = config_to_json(&text).map_err(invalid)?;
         let mut kustomization: Self = decode(&value, Mode::Strict).map_err(invalid)?;
+
         if kustomization.config_map_generator.iter().any(|args| args.secret_type.is_some()) {
             fail!("invalid Kustomization: json: unknown field \"type\"");
         }
@@ -137,6 +139,7 @@ impl Kustomization {
         if is_empty(&value) {
             fail!("kustomization.yaml is empty");
         }
+
         kustomization.upgrade();
         kustomization.check_type(root)?;
         Ok((kustomization, name))
@@ -159,6 +162,7 @@ impl Kustomization {
             (self.patches_strategic_merge.is_some(), "patchesStrategicMerge", "patches", ""),
             (self.vars.is_some(), "vars", "replacements", "[EXPERIMENTAL] "),
         ];
+
         for (_, old, new, note) in fields.into_iter().filter(|field| field.0) {
             cx.host.warn(Warning::Deprecation(format!(
                 "# Warning: '{old}' is deprecated. Please use '{new}' instead. \
@@ -172,6 +176,7 @@ impl Kustomization {
         if self.kind.is_empty() {
             self.kind = "Kustomization".into();
         }
+
         self.resources.extend(self.bases.take().unwrap_or_default());
         self.images.extend(self.image_tags.take().unwrap_or_default());
         for args in self.config_map_generator.iter_mut().chain(&mut self.secret_generator) {
@@ -179,6 +184,7 @@ impl Kustomization {
                 args.envs.push(core::mem::take(&mut args.env));
             }
         }
+
         let mut globals = HelmGlobals::default();
         for old in core::mem::take(&mut self.old_helm_charts) {
             self.helm_charts.push(old.upgrade(&mut globals));
@@ -192,11 +198,13 @@ impl Kustomization {
         if kind != "Kustomization" && !self.is_component() {
             problems += "\nkind should be Kustomization or Component";
         }
+
         let version = if self.is_component() { "v1alpha1" } else { "v1beta1" };
         let required = format!("kustomize.config.k8s.io/{version}");
         if !api_version.is_empty() && *api_version != required {
             problems += &format!("\napiVersion for {kind} should be {required}");
         }
+
         if !problems.is_empty() {
             fail!("Failed to read kustomization file under {root}:{problems}");
         }

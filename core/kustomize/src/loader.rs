@@ -40,12 +40,14 @@ impl Loader {
         if self.roots.len() >= MAX_BASE_DEPTH {
             fail!("bases and components are nested deeper than {MAX_BASE_DEPTH} levels");
         }
+
         if let Some(repository) = Repository::parse(path) {
             return self.enter_repository(cx, path, &repository);
         }
         if path.starts_with('/') {
             fail!("new root '{path}' cannot be absolute");
         }
+
         let root = directory(cx, &go::join(&self.root, path))?;
         if let Some(checkout) = self.checkout.as_ref().filter(|dir| !is_within(&root, dir)) {
             fail!(
@@ -56,6 +58,7 @@ impl Loader {
         if let Some(visited) = self.roots.iter().rfind(|visited| is_within(visited, &root)) {
             fail!("cycle detected: candidate root '{root}' contains visited root '{visited}'");
         }
+
         Ok(self.with_root(root))
     }
 
@@ -63,6 +66,7 @@ impl Loader {
         if let Some(visited) = self.urls.iter().rfind(|visited| visited.starts_with(url)) {
             fail!("cycle detected: URI '{url}' referenced by previous URI '{visited}'");
         }
+
         let checkout = cx.host.clone_repository(repository).map_err(Error::new)?;
         let path = go::join(&checkout, &repository.path);
         let root = match resolve(cx, &path)? {
@@ -76,6 +80,7 @@ impl Loader {
             let checkout = go::quote(&checkout);
             fail!("{path} refers to directory outside of repo {checkout}");
         }
+
         let mut loader = self.with_root(root);
         loader.restrictor = LoadRestrictor::RootOnly;
         loader.checkout = Some(checkout);

@@ -56,11 +56,13 @@ impl Walk<'_> {
             return Ok(if is_kept { Outcome::InPlace } else { Outcome::Remove });
         };
         sources.iter().try_for_each(|node| node.expect_kind(kind))?;
+
         self.schema = self.schema.or_else(|| {
-            let mut typed = sources.iter().filter(|node| !node.field("kind").is_empty());
-            typed
-                .find_map(|node| self.openapi.type_of(node.field("apiVersion"), node.field("kind")))
+            let type_of =
+                |node: &Node| self.openapi.type_of(node.field("apiVersion"), node.field("kind"));
+            sources.iter().copied().filter(|node| !node.field("kind").is_empty()).find_map(type_of)
         });
+
         if patch.as_deref().is_some_and(Node::is_null) {
             return Ok(Outcome::Remove);
         }
@@ -68,11 +70,13 @@ impl Walk<'_> {
         if kind != Kind::Map && !is_merged_list {
             return Ok(patch.map_or(Outcome::InPlace, |patch| Outcome::Replace(patch.clone())));
         }
+
         let target = target.filter(|node| !node.is_null());
         let directive = match patch.as_deref_mut() {
             Some(patch) if kind == Kind::Map || target.is_some() => take_directive(patch)?,
             _ => Directive::Merge,
         };
+
         match (target, patch) {
             _ if directive == Directive::Delete => Ok(Outcome::Remove),
             (Some(target), None) => self.children(target, None),
@@ -83,10 +87,11 @@ impl Walk<'_> {
             (Some(target), patch) if directive == Directive::Merge => self.children(target, patch),
             (_, Some(patch)) => {
                 let mut new = patch.clone();
-                Ok(match (Self { is_new: true, ..self }).children(&mut new, Some(patch))? {
-                    Outcome::InPlace => Outcome::Replace(new),
-                    other => other,
-                })
+                let walk = Self { is_new: true, ..self };
+                match walk.children(&mut new, Some(patch))? {
+                    Outcome::InPlace => Ok(Outcome::Replace(new)),
+                    other => Ok(other),
+                }
             }
             (None, None) => Ok(Outcome::Remove),
         }
@@ -107,26 +112,28 @@ impl Walk<'_> {
         // The first position of each key, in the target and in the patch.
         let mut positions: BTreeMap<String, [Option<usize>; 2]> = BTreeMap::new();
         for (side, node) in [&*target].into_iter().chain(patch.as_deref()).enumerate() {
-            for (at, (key, _)) in node.entries().iter().enumerate() {
-                positions.entry(key.text.clone()).or_default()[side].get_or_insert(at);
+            for (position, (key, _)) in node.entries().iter().enumerate() {
+                positions.entry(key.text.clone()).or_default()[side].get_or_insert(position);
             }
         }
+
         let mut removed = BTreeSet::new();
-        for (key, [at, in_patch]) in positions {
+        for (key, [in_target, in_patch]) in positions {
             let walk = Self { schema: self.schema.and_then(|schema| schema.field(&key)), ..self };
             let patch_field = patch.as_deref_mut().and_then(|patch| patch.entry_mut(in_patch));
-            match walk.node(target.entry_mut(at), patch_field)? {
-                Outcome::Remove => removed.extend(at),
-                Outcome::Replace(node) => target.set_entry(at, &key, node),
+            match walk.node(target.entry_mut(in_target), patch_field)? {
+                Outcome::Remove => removed.extend(in_target),
+                Outcome::Replace(node) => target.set_entry(in_target, &key, node),
                 Outcome::InPlace => {
-                    if let Some(Node::Scalar(scalar)) = target.entry_mut(at) {
+                    if let Some(Node::Scalar(scalar)) = target.entry_mut(in_target) {
                         scalar.quote_if_ambiguous();
                     }
                 }
             }
         }
+
         if let Node::Map(entries, _) = target {
-            let mut is_kept = (0..).map(|at| !removed.contains(&at));
+            let mut is_kept = (0..).map(|position| !removed.contains(&position));
             entries.retain(|_| is_kept.next() == Some(true));
         }
         Ok(Outcome::InPlace)
@@ -141,19 +148,23 @@ impl Walk<'_> {
     ) -> Result<Vec<Node>> {
         let (keys, identities) = identities(patch_items.iter().chain(target.iter()), keys);
         let walk = Self { schema: self.schema.and_then(Type::item), ..self };
-        let [mut target, mut patch, mut merged] =
-            [take(target), take(patch_items), Vec::new()].map(|it| KeyedList::new(keys[0], it));
+        let mut target = KeyedList::new(keys[0], take(target));
+        let mut patch = KeyedList::new(keys[0], take(patch_items));
+        let mut merged = KeyedList::new(keys[0], Vec::new());
+
         for values in &identities {
             let identity = Vec::from_iter(keys.iter().copied().zip(values.iter().cloned()));
-            let at = target.position(&identity);
+            let in_target = target.position(&identity);
             let in_patch = patch.position(&identity);
+
             let outcome =
-                target.edit(at, |item| patch.edit(in_patch, |patch| walk.node(item, patch)));
+                target.edit(in_target, |item| patch.edit(in_patch, |patch| walk.node(item, patch)));
             let item = match outcome? {
-                Outcome::InPlace => target.edit(at, |item| item.cloned()),
+                Outcome::InPlace => target.edit(in_target, |item| item.cloned()),
                 Outcome::Replace(item) => Some(item),
                 Outcome::Remove => None,
             };
+
             let item = item.filter(|item| !item.is_empty());
             if item.is_some() {
                 merged.set(&identity, item)?;
@@ -164,6 +175,7 @@ impl Walk<'_> {
                 patch.set(&identity, None)?;
             }
         }
+
         for item in target.into_items() {
             restore_item(&mut merged, item, &keys)?;
         }
@@ -176,12 +188,13 @@ impl Walk<'_> {
 fn take_directive(patch: &mut Node) -> Result<Directive> {
     let name = match patch {
         Node::List(items, _) => {
-            let at = items.iter().position(|item| item.get("$patch").is_some());
-            let at = at.filter(|at| items[*at].entries().len() == 1);
-            at.and_then(|at| items.remove(at).remove("$patch"))
+            let index = items.iter().position(|item| item.get("$patch").is_some());
+            let index = index.filter(|index| items[*index].entries().len() == 1);
+            index.and_then(|index| items.remove(index).remove("$patch"))
         }
         _ => patch.remove("$patch"),
     };
+
     match name.as_ref().map(Node::text) {
         None | Some("merge") => Ok(Directive::Merge),
         Some("replace") => Ok(Directive::Replace),
@@ -205,39 +218,48 @@ fn identities<'a, 'k>(
     keys: &'k [String],
 ) -> (Vec<&'k str>, Vec<Vec<String>>) {
     let mut seen = BTreeSet::new();
-    let rows =
-        items.map(|item| Vec::from_iter(keys.iter().map(|key| String::from(item.field(key)))));
-    let mut rows = Vec::from_iter(rows.filter(|row| seen.insert(row.clone())));
-    complete_rows(&mut rows);
-    let is_used = |column: &usize| rows.iter().any(|row| !row[*column].is_empty());
+    let mut tuples = Vec::new();
+    for item in items {
+        let tuple: Vec<String> = keys.iter().map(|key| String::from(item.field(key))).collect();
+        if seen.insert(tuple.clone()) {
+            tuples.push(tuple);
+        }
+    }
+    complete_rows(&mut tuples);
+
+    let is_used = |column: &usize| tuples.iter().any(|tuple| !tuple[*column].is_empty());
     let mut columns = Vec::from_iter((0..keys.len()).filter(is_used));
     if columns.is_empty() {
         columns.extend(0..keys.len());
     }
-    let rows = rows.iter().map(|row| columns.iter().map(|at| row[*at].clone()).collect());
-    (columns.iter().map(|at| keys[*at].as_str()).collect(), rows.collect())
+
+    let used_keys = columns.iter().map(|column| keys[*column].as_str()).collect();
+    let used_values =
+        tuples.iter().map(|tuple| columns.iter().map(|column| tuple[*column].clone()).collect());
+    (used_keys, used_values.collect())
 }
 
 /// Rows with different values of the first key cannot complete each other, and are not compared.
 fn complete_rows(rows: &mut [Vec<String>]) {
     let first_values = Vec::from_iter(rows.iter().map(|row| row[0].clone()));
     let mut groups: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    first_values
-        .iter()
-        .enumerate()
-        .for_each(|(at, value)| groups.entry(value).or_default().push(at));
-    for (a, value) in first_values.iter().enumerate() {
+    for (index, value) in first_values.iter().enumerate() {
+        groups.entry(value).or_default().push(index);
+    }
+
+    for (index, value) in first_values.iter().enumerate() {
         let others: BTreeSet<usize> = match value.as_str() {
             "" => (0..rows.len()).collect(),
             value => {
                 [value, ""].iter().filter_map(|it| groups.get(it)).flatten().copied().collect()
             }
         };
-        let first = rows[a].clone();
-        for b in others {
-            if let Some(completed) = complete(&first, &rows[b]) {
-                rows[a].clone_from(&completed);
-                rows[b] = completed;
+
+        let row = rows[index].clone();
+        for other_index in others {
+            if let Some(completed) = complete(&row, &rows[other_index]) {
+                rows[index].clone_from(&completed);
+                rows[other_index] = completed;
             }
         }
     }

@@ -21,13 +21,17 @@ pub(crate) fn update_references(
 ) -> Result<()> {
     let resources = resources.all_mut();
     let objects = resources.iter().enumerate();
-    let objects = Vec::from_iter(objects.map(|(at, resource)| Object::new(openapi, at, resource)));
+    let objects = Vec::from_iter(
+        objects.map(|(position, resource)| Object::new(openapi, position, resource)),
+    );
+
     let mut by_old_name = Index::default();
     let mut by_original_namespace = Index::default();
     for object in &objects {
         object.previous.iter().for_each(|id| by_old_name.insert(&id.name, object));
         by_original_namespace.insert(object.original().effective_namespace(), object);
     }
+
     for object in &objects {
         let resource = &mut resources[object.position];
         let mut referrer = Referrer {
@@ -63,17 +67,20 @@ impl<'a> Index<'a> {
         key: &str,
         scopes: Option<&'s BTreeSet<String>>,
     ) -> Box<dyn Iterator<Item = &'a Object> + 's> {
-        match (self.0.get(key), scopes) {
-            (None, _) => Box::new(core::iter::empty()),
-            (Some(all), Some(scopes)) if scopes.len() < all.len() => {
-                Box::new(scopes.iter().filter_map(|it| all.get(it.as_str())).flatten().copied())
-            }
-            (Some(all), _) => {
-                let visible =
-                    all.iter().filter(move |it| scopes.is_none_or(|own| own.contains(*it.0)));
-                Box::new(visible.flat_map(|it| it.1).copied())
-            }
+        let Some(by_scope) = self.0.get(key) else { return Box::new(core::iter::empty()) };
+
+        // Iterate over the smaller of the two collections.
+        if let Some(scopes) = scopes
+            && scopes.len() < by_scope.len()
+        {
+            let visible = scopes.iter().filter_map(move |scope| by_scope.get(scope.as_str()));
+            return Box::new(visible.flatten().copied());
         }
+
+        let visible = by_scope
+            .iter()
+            .filter(move |&(scope, _)| scopes.is_none_or(|scopes| scopes.contains(*scope)));
+        Box::new(visible.flat_map(|(_, objects)| objects).copied())
     }
 }
 
@@ -150,8 +157,11 @@ impl<'a> Referrer<'a> {
                 if spec.path.ends_with("roleRef/name") {
                     kinds.extend(role_kind(&resource.node));
                 }
+
                 let result = spec.visit_any_kind(resource, None, &mut |node| match node {
-                    Node::List(items, _) => items.iter_mut().try_for_each(|i| self.set(i, &kinds)),
+                    Node::List(items, _) => {
+                        items.iter_mut().try_for_each(|item| self.set(item, &kinds))
+                    }
                     _ => self.set(node, &kinds),
                 });
                 result.map_err(|error| {
@@ -161,6 +171,7 @@ impl<'a> Referrer<'a> {
                 })?;
             }
         }
+
         resource.sync_links();
         Ok(())
     }
@@ -184,19 +195,23 @@ impl<'a> Referrer<'a> {
         let Some(name) = node.get("name").map(Node::text) else {
             fail!("path config error; no 'name' field in node");
         };
+
         let mut candidates = self.candidates(name, kinds);
         if let Some(namespace) = node.get("namespace").map(Node::text) {
             // The reference's namespace is compared with the original ones, if any object started
             // in it.
-            let is_in =
+            let is_in_namespace =
                 |id: &Id| id.effective_namespace() == namespace && namespace != NO_NAMESPACE;
             let is_original =
                 self.by_original_namespace.get(namespace, self.scopes.as_ref()).next().is_some();
-            candidates.retain(|o| is_in(if is_original { o.original() } else { &o.id }));
+            candidates.retain(|object| {
+                is_in_namespace(if is_original { object.original() } else { &object.id })
+            });
         }
-        let found =
+
+        let selected =
             self.select(candidates, |a, b| a.name == b.name && a.namespace == b.namespace)?;
-        if let Some(id) = found {
+        if let Some(id) = selected {
             node.set("name", Node::untagged(&id.name));
             if !id.namespace.is_empty() {
                 node.set("namespace", Node::untagged(&id.namespace));
@@ -206,8 +221,8 @@ impl<'a> Referrer<'a> {
     }
 
     fn shares_scope(&self, other: &Object) -> bool {
-        let own = &self.object.id;
-        own.is_cluster_scoped || other.id.is_cluster_scoped || own.is_same_namespace(&other.id)
+        let id = &self.object.id;
+        id.is_cluster_scoped || other.id.is_cluster_scoped || id.is_same_namespace(&other.id)
     }
 
     /// Of the namespaces of a RoleBinding's subjects, only the service accounts count.
@@ -232,10 +247,12 @@ impl<'a> Referrer<'a> {
                 candidates.retain(|other| condition(other, self.object));
             }
         }
+
         let Some(first) = candidates.first().copied() else { return Ok(None) };
         if candidates.iter().all(|other| is_equivalent(&first.id, &other.id)) {
             return Ok(Some(&first.id));
         }
+
         self.ambiguous = candidates.iter().map(|other| other.position).collect();
         let ids = Vec::from_iter(candidates.iter().map(|other| other.id.to_string()));
         fail!("found multiple possible referrals: {}\n", ids.join(", "))
@@ -247,14 +264,19 @@ fn role_kind(binding: &Node) -> Option<Gvk> {
     Some(Gvk::new(role.get("apiGroup")?.text(), "", role.get("kind")?.text()))
 }
 
-fn with_details(mut error: Error, all: &[Resource], referrer: usize, ambiguous: &[usize]) -> Error {
-    let yaml = |at: usize| to_yaml(&all[at].node.to_json().unwrap_or_default());
+fn with_details(
+    mut error: Error,
+    resources: &[Resource],
+    referrer: usize,
+    ambiguous: &[usize],
+) -> Error {
+    let yaml = |position: usize| to_yaml(&resources[position].node.to_json().unwrap_or_default());
     if !ambiguous.is_empty() {
         error.message += "\n**** Too many possible referral targets to referrer:\n";
         error.message += &(yaml(referrer) + "\n");
     }
-    for (number, at) in ambiguous.iter().enumerate() {
-        error.message += &format!("--- possible referral {number}:\n{}\n", yaml(*at));
+    for (number, position) in ambiguous.iter().enumerate() {
+        error.message += &format!("--- possible referral {number}:\n{}\n", yaml(*position));
     }
     error
 }

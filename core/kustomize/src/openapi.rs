@@ -97,6 +97,7 @@ impl OpenApi {
                 self.custom = Some(Document::from_json(&value));
             }
         }
+
         self.is_selected = true;
         Ok(())
     }
@@ -147,6 +148,7 @@ impl Document {
                 document.is_cluster_scoped.insert(key, words[0] == "cluster");
             }
         }
+
         let mut name = "";
         for (is_indented, words) in table_rows(include_str!("../data/merge_keys.txt")) {
             if is_indented {
@@ -166,10 +168,10 @@ impl Document {
         for (name, definition) in swagger["definitions"].as_object().into_iter().flatten() {
             document.definitions.insert(name.to_string(), Schema::from_json(definition));
             let kinds = definition[GVK_EXTENSION].as_array().into_iter().flatten();
-            document
-                .definition_of_kind
-                .extend(kinds.filter_map(kind_key).map(|k| (k, name.to_string())));
+            let keys = kinds.filter_map(kind_key);
+            document.definition_of_kind.extend(keys.map(|key| (key, name.to_string())));
         }
+
         for (path, operations) in swagger["paths"].as_object().into_iter().flatten() {
             if let Some(key) = kind_key(&operations["get"][GVK_EXTENSION]) {
                 *document.is_cluster_scoped.entry(key).or_insert(true) &=
@@ -205,12 +207,14 @@ impl Schema {
     fn from_json(schema: &Value) -> Self {
         let child = |value: &Value| value.is_object().then(|| Box::new(Self::from_json(value)));
         let fields = schema["properties"].as_object().into_iter().flatten();
+
         let strategy = schema["x-kubernetes-patch-strategy"].as_str().unwrap_or_default();
         let keys = match &schema["x-kubernetes-list-map-keys"] {
             Value::Array(keys) => keys.as_slice(),
             _ => core::slice::from_ref(&schema["x-kubernetes-patch-merge-key"]),
         };
         let keys = keys.iter().filter_map(Value::as_str).map(String::from);
+
         Self {
             reference: schema["$ref"].as_str().map(definition_name),
             fields: fields

@@ -54,36 +54,39 @@ impl Object {
     }
 }
 
-pub(crate) fn finish(cx: &Context, root: &Kustomization, all: Resources) -> Result<Output> {
-    all.iter().try_for_each(Resource::validate)?;
+pub(crate) fn finish(cx: &Context, root: &Kustomization, resources: Resources) -> Result<Output> {
+    resources.iter().try_for_each(Resource::validate)?;
+
     let is_local = |resource: &Resource| {
         resource.annotation("config.kubernetes.io/local-config").is_some_and(|v| v != "false")
     };
-    let mut kept = all.into_items();
-    kept.retain(|resource| !is_local(resource));
-    let mut all = Resources::default();
-    all.append(&cx.openapi, kept)?;
+    let mut non_local = resources.into_items();
+    non_local.retain(|resource| !is_local(resource));
+    let mut resources = Resources::default();
+    resources.append(&cx.openapi, non_local)?;
+
     if cx.options.managed_by_label || root.has_build_metadata("managedByLabel") {
         let label = StringMap::from([(MANAGED_BY.0.into(), MANAGED_BY.1.into())]);
-        add_entries(&label, &[FieldSpec::created("metadata/labels")], &mut all)?;
+        add_entries(&label, &[FieldSpec::created("metadata/labels")], &mut resources)?;
     }
-    let mut all = all.into_items();
-    sort(cx, root, &mut all)?;
+
+    let mut resources = resources.into_items();
+    sort(cx, root, &mut resources)?;
+
     let optional = [("originAnnotations", ORIGIN), ("transformerAnnotations", TRANSFORMATIONS)];
     let unwanted = optional.into_iter().filter(|(option, _)| !root.has_build_metadata(option));
-    let removed =
+    let removed_keys =
         Vec::from_iter(unwanted.map(|(_, key)| key).chain(BUILD_ANNOTATIONS.iter().copied()));
-    let ids = Vec::from_iter(all.iter().map(|resource| resource.id(&cx.openapi)));
+
+    let ids = Vec::from_iter(resources.iter().map(|resource| resource.id(&cx.openapi)));
     let namespaced = ids.iter().filter(|id| !id.is_cluster_scoped);
     let namespaces = BTreeSet::from_iter(namespaced.map(Id::effective_namespace));
+
     let mut objects = Vec::new();
-    for (mut resource, id) in all.into_iter().zip(&ids) {
-        resource.edit_annotations(|map| map.retain(|key, _| !removed.contains(&key.as_str())));
-        let value = resource.node.to_json().and_then(|mut value| {
-            reread(&mut value)?;
-            Ok(value)
-        });
-        let value = value.map_err(|error| error.prefixed(id))?;
+    for (mut resource, id) in resources.into_iter().zip(&ids) {
+        resource.edit_annotations(|map| map.retain(|key, _| !removed_keys.contains(&key.as_str())));
+        let mut value = resource.node.to_json().map_err(|error| error.prefixed(id))?;
+        reread(&mut value).map_err(|error| error.prefixed(id))?;
         objects.push(Object { value, file_name: file_name(id, namespaces.len()) });
     }
     Ok(Output { objects })
@@ -128,16 +131,17 @@ fn fold_next_lines(mut rest: &str) -> String {
     out + rest
 }
 
-fn sort(cx: &Context, root: &Kustomization, all: &mut Vec<Resource>) -> Result<()> {
+fn sort(cx: &Context, root: &Kustomization, resources: &mut Vec<Resource>) -> Result<()> {
     if root.sort_options.is_some() && cx.options.reorder.is_some() {
         let text = "Warning: Sorting order is set both in 'kustomization.yaml' ('sortOptions') and \
                     in a CLI flag ('--reorder'). Using the kustomization file over the CLI flag.";
         cx.host.warn(Warning::Log(text.into()));
     }
+
     match root.sort_options.as_ref().map(|options| (options.order.as_str(), &options.legacy)) {
         None if cx.options.reorder == Some(Reorder::None) => {}
-        None | Some(("legacy", None)) => sort_by_kind(all, FIRST_KINDS, LAST_KINDS),
-        Some(("legacy", Some(kinds))) => sort_by_kind(all, &kinds.first, &kinds.last),
+        None | Some(("legacy", None)) => sort_by_kind(resources, FIRST_KINDS, LAST_KINDS),
+        Some(("legacy", Some(kinds))) => sort_by_kind(resources, &kinds.first, &kinds.last),
         Some(("fifo", None)) => {}
         Some(("fifo", Some(_))) => fail!(
             "the field 'sortOptions.legacySortOptions' is set but the selected sort order is \
@@ -149,11 +153,16 @@ fn sort(cx: &Context, root: &Kustomization, all: &mut Vec<Resource>) -> Result<(
 }
 
 /// The core group sorts after all others, except for the kind Namespace.
-fn sort_by_kind(all: &mut Vec<Resource>, first: &[impl AsRef<str>], last: &[impl AsRef<str>]) {
-    let keyed = all.drain(..).map(|resource| {
+fn sort_by_kind(
+    resources: &mut Vec<Resource>,
+    first: &[impl AsRef<str>],
+    last: &[impl AsRef<str>],
+) {
+    let keyed = resources.drain(..).map(|resource| {
         let name = format!("{}|{}", or(resource.namespace(), "~X"), or(resource.name(), "~N"));
         (resource.gvk().sort_key(first, last), name, resource)
     });
+
     let sorted = sorted(keyed, |(a_kind, a_name, a), (b_kind, b_name, b)| {
         let are_namespaces = a.kind() == "Namespace" && b.kind() == "Namespace";
         if a_kind == b_kind {
@@ -164,5 +173,6 @@ fn sort_by_kind(all: &mut Vec<Resource>, first: &[impl AsRef<str>], last: &[impl
             a_kind < b_kind
         }
     });
-    *all = sorted.into_iter().map(|(_, _, resource)| resource).collect();
+
+    *resources = sorted.into_iter().map(|(_, _, resource)| resource).collect();
 }

@@ -70,7 +70,7 @@ impl Decoder {
 
     fn mismatch<T: Field>(&self, value: &Value) -> Error {
         let expected = T::go_type();
-        let found = match value {
+        let json_type = match value {
             Value::Number(number) if expected == "int64" => format!("number {number}"),
             Value::Number(_) => "number".into(),
             Value::String(_) => "string".into(),
@@ -78,12 +78,13 @@ impl Decoder {
             Value::Object(_) => "object".into(),
             Value::Bool(_) | Value::Null => "bool".into(),
         };
-        let place = match self.path.as_slice() {
+        let target = match self.path.as_slice() {
             [_] => "Go value".into(),
             [.., last] if last.parse::<usize>().is_ok() => self.path.join("."),
             _ => format!("Go struct field {}", self.path.join(".")),
         };
-        Error::new(format!("json: cannot unmarshal {found} into {place} of type {expected}"))
+
+        Error::new(format!("json: cannot unmarshal {json_type} into {target} of type {expected}"))
     }
 }
 

@@ -36,13 +36,15 @@ impl Repository {
         if repository.is_empty() || go::join(".", path).split('/').next() == Some("..") {
             return None;
         }
+
         let parameter = |name: &str| {
             let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-            let value = pairs.find(|pair| pair.0 == name)?.1;
+            let (_, value) = pairs.find(|(key, _)| *key == name)?;
             (!value.is_empty()).then(|| percent::decode_query(value).into_owned())
         };
         let is_false =
             |value: String| ["0", "f", "F", "false", "False", "FALSE"].contains(&&*value);
+
         Some(Self {
             url: host + repository,
             path: path.into(),
@@ -74,16 +76,17 @@ fn split_host(address: &str) -> Option<(String, &str)> {
     if scheme == "file://" {
         return Some((scheme.into(), rest));
     }
-    let is_user = |name: &str| {
-        name.starts_with(|c: char| c.is_ascii_alphabetic())
-            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+    let user_end = match rest.split_once('@') {
+        Some((name, _)) if is_user_name(name) => name.len() + 1,
+        _ => 0,
     };
-    let user_end = rest.find('@').filter(|at| is_user(&rest[..*at])).map_or(0, |at| at + 1);
     let (user, rest) = rest.split_at(user_end);
+
     let is_github = strip_prefix(rest, "github.com").is_some_and(|r| r.starts_with(['/', ':']));
     if scheme.is_empty() && user.is_empty() && !is_github {
         return None;
     }
+
     let separator = if scheme.is_empty() { rest.find(['/', ':']) } else { rest.find('/') };
     let (host, rest) = rest.split_at(separator? + 1);
     let host = match is_github {
@@ -92,6 +95,11 @@ fn split_host(address: &str) -> Option<(String, &str)> {
         false => format!("{scheme}{user}{host}"),
     };
     Some((host, rest))
+}
+
+fn is_user_name(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
 }
 
 /// Splits the repository from the path: after `_git/NAME`, at `//`, after `.git`, or else after two

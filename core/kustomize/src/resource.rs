@@ -76,6 +76,7 @@ impl Resource {
         {
             documents = items.items().to_vec();
         }
+
         let mut queue = VecDeque::from(documents);
         let mut resources = Vec::new();
         while let Some(node) = queue.pop_front() {
@@ -84,6 +85,7 @@ impl Resource {
                 continue;
             }
             resource.validate()?;
+
             let kind = resource.kind();
             let Some(items) = resource.node.get("items").filter(|_| kind.ends_with("List")) else {
                 resources.push(resource);
@@ -107,14 +109,18 @@ impl Resource {
             kind if self.name().is_empty() && !kind.ends_with("List") => "metadata.name",
             _ => return Ok(()),
         };
+
         let api_version = self.api_version();
         let kind = self.kind();
         let name = self.name();
         let namespace = self.namespace();
-        let [labels, annotations] = [self.labels(), self.annotations()]
-            .map(|map| go::list(map.iter().map(|(key, value)| format!("{key}:{value}"))));
-        let has_none = [api_version, kind, name, namespace].concat().is_empty();
-        if has_none && labels == "[]" && annotations == "[]" {
+        let go_map =
+            |map: StringMap| go::list(map.iter().map(|(key, value)| format!("{key}:{value}")));
+        let labels = go_map(self.labels());
+        let annotations = go_map(self.annotations());
+
+        let has_no_identity = [api_version, kind, name, namespace].concat().is_empty();
+        if has_no_identity && labels == "[]" && annotations == "[]" {
             fail!("missing Resource metadata");
         }
         fail!(
@@ -250,13 +256,15 @@ impl Resource {
         let mut labels = old.labels();
         labels.extend(self.labels());
         self.set_metadata_map("labels", &labels);
+
         let mut annotations = old.annotations();
         if self.annotation(NEEDS_HASH).is_none() {
             annotations.remove(NEEDS_HASH);
         }
-        let own = self.annotations().into_iter();
-        annotations.extend(own.filter(|(key, _)| !BUILD_ANNOTATIONS.contains(&key.as_str())));
+        let overrides = self.annotations().into_iter();
+        annotations.extend(overrides.filter(|(key, _)| !BUILD_ANNOTATIONS.contains(&key.as_str())));
         self.set_metadata_map("annotations", &annotations);
+
         self.set_name(old.name());
         self.set_namespace(old.namespace());
         self.var_names.clone_from(&old.var_names);

@@ -84,19 +84,20 @@ impl Resources {
     }
 
     fn look_up(&mut self, name: &str, namespace: Option<&str>) -> Vec<usize> {
-        for at in self.unindexed.drain(..) {
-            let resource = &self.items[at];
+        for position in self.unindexed.drain(..) {
+            let resource = &self.items[position];
             for id in resource.previous_ids().into_iter().chain([resource.unscoped_id()]) {
                 let namespace = id.effective_namespace().into();
-                self.index.insert((id.name, namespace, at));
+                self.index.insert((id.name, namespace, position));
             }
         }
+
         let start = (String::from(name), String::from(namespace.unwrap_or_default()), 0);
-        let entries = self.index.range(start..);
-        let entries =
-            entries.take_while(|it| it.0 == name && namespace.is_none_or(|own| it.1 == own));
-        let positions = BTreeSet::from_iter(entries.map(|entry| entry.2));
-        positions.into_iter().filter(|at| !self.items[*at].node.is_empty()).collect()
+        let entries = self.index.range(start..).take_while(|(entry_name, entry_namespace, _)| {
+            entry_name == name && namespace.is_none_or(|namespace| entry_namespace == namespace)
+        });
+        let positions = BTreeSet::from_iter(entries.map(|(_, _, position)| *position));
+        positions.into_iter().filter(|position| !self.items[*position].node.is_empty()).collect()
     }
 
     /// The objects that have this identity now.
@@ -161,14 +162,15 @@ impl Resources {
         let mut behaviors = ["create", "merge", "replace"].into_iter();
         let behavior = behaviors.find(|name| new.annotation(BEHAVIOR) == Some(*name));
         let behavior = behavior.unwrap_or("unspecified");
+
         let matches = self.find_id(openapi, &id);
         match (matches.as_slice(), behavior) {
             ([], "merge" | "replace") => {
                 fail!("id {} does not exist; cannot merge or replace", go_syntax(&id))
             }
             ([], _) => return self.append(openapi, Vec::from([new])),
-            ([at], "merge" | "replace") => {
-                let old = self.get_mut(*at);
+            ([position], "merge" | "replace") => {
+                let old = self.get_mut(*position);
                 new.inherit_metadata(old);
                 if behavior == "merge" {
                     merge_data(&mut new, old)?;
@@ -181,7 +183,7 @@ impl Resources {
                 go_syntax(&id)
             ),
             _ => {
-                let objects = describe(matches.iter().map(|at| &self.items[*at]));
+                let objects = describe(matches.iter().map(|position| &self.items[*position]));
                 fail!("found multiple objects {objects} that could accept merge of {id}")
             }
         }

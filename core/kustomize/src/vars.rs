@@ -64,22 +64,29 @@ pub(crate) struct Vars(BTreeMap<String, Var>);
 
 impl Vars {
     /// Binds each var to its source object now, because later overlays may rename the object.
-    pub fn declare(&mut self, openapi: &OpenApi, vars: &[Var], all: &mut Resources) -> Result<()> {
+    pub fn declare(
+        &mut self,
+        openapi: &OpenApi,
+        vars: &[Var],
+        resources: &mut Resources,
+    ) -> Result<()> {
         for mut var in vars.iter().cloned() {
             var.apply_api_version();
             let id = Id::new(var.gvk(), &var.object.name, &var.object.namespace);
-            let matches = all.find(openapi, &id.name, |other| {
+
+            let matches = resources.find(openapi, &id.name, |other| {
                 let in_namespace = id.namespace.is_empty() || id.is_same_namespace(other);
                 id.gvk == other.gvk && in_namespace
             });
             match matches.as_slice() {
                 [] => {}
-                [at] => all.get_mut(*at).var_names.push(var.name.clone()),
+                [position] => resources.get_mut(*position).var_names.push(var.name.clone()),
                 _ => fail!(
                     "found {} resId matches for var {var} (unable to disambiguate)",
                     matches.len()
                 ),
             }
+
             var.field.path = or(&var.field.path, "metadata.name").into();
             self.insert(var)?;
         }
@@ -98,28 +105,38 @@ impl Vars {
     }
 
     /// Expands `$(NAME)` in the given fields. If no var is declared, `$$` is not unescaped either.
-    pub fn expand(&self, cx: &Context, specs: &[FieldSpec], all: &mut Resources) -> Result<()> {
+    pub fn expand(
+        &self,
+        cx: &Context,
+        specs: &[FieldSpec],
+        resources: &mut Resources,
+    ) -> Result<()> {
         if self.0.is_empty() {
             return Ok(());
         }
-        let all = all.all_mut();
+
+        let resources = resources.all_mut();
         let mut sources = BTreeMap::new();
+        for (position, resource) in resources.iter().enumerate().rev() {
+            sources.extend(resource.var_names.iter().map(|name| (name.clone(), position)));
+        }
+
         let mut values = BTreeMap::new();
-        for (at, resource) in all.iter().enumerate().rev() {
-            sources.extend(resource.var_names.iter().map(|name| (name.clone(), at)));
-        }
         for (name, var) in &self.0 {
-            values.insert(name.as_str(), value_of(var, sources.get(name).map(|at| &mut all[*at]))?);
+            let source = sources.get(name).map(|position| &mut resources[*position]);
+            values.insert(name.as_str(), value_of(var, source)?);
         }
+
         let unused = self.0.keys().map(String::as_str).collect();
         let mut expander = Expander { cx, values, unused };
-        for resource in all {
+        for resource in resources {
             let gvk = resource.gvk();
             for spec in specs.iter().filter(|spec| spec.applies_to(&gvk)) {
                 spec.visit(resource, None, &mut |node| expander.field(node))?;
                 resource.sync_links();
             }
         }
+
         if !expander.unused.is_empty() {
             let names = Vec::from_iter(expander.unused).join(",");
             let text = format!("well-defined vars that were never replaced: {names}");
@@ -139,6 +156,7 @@ fn value_of(var: &Var, source: Option<&mut Resource>) -> Result<Option<Scalar>> 
         fail!("field specified in var '{var}' not found in corresponding resource");
     };
     let Node::Scalar(Scalar { text, tag, .. }) = node else { return Ok(None) };
+
     let canonical = match *tag {
         Tag::Int => text.parse::<i64>().ok().map(|number| number.to_string()),
         Tag::Float => text.parse::<f64>().ok().map(go::float),
@@ -148,6 +166,7 @@ fn value_of(var: &Var, source: Option<&mut Resource>) -> Result<Option<Scalar>> 
     let Some(text) = canonical else {
         fail!("field specified in var '{var}' not found in corresponding resource");
     };
+
     let tag = if text.parse::<i64>().is_ok() { Tag::Int } else { *tag };
     Ok(Some(Scalar::new(text, tag)))
 }
@@ -192,6 +211,7 @@ impl Expander<'_> {
         if !scalar.is_string() {
             return Ok(());
         }
+
         let mut out = String::new();
         let mut tag = Tag::Str;
         let mut rest = scalar.text.as_str();
@@ -203,6 +223,7 @@ impl Expander<'_> {
                 rest = after.strip_prefix('$').unwrap_or(after);
                 continue;
             };
+
             match self.values.get(name) {
                 Some(Some(value)) => {
                     self.cx.count_copy(value.text.len())?;
@@ -217,7 +238,9 @@ impl Expander<'_> {
             rest = after;
         }
         out += rest;
-        (scalar.tag, scalar.style) = (tag, Style::Plain);
+
+        scalar.tag = tag;
+        scalar.style = Style::Plain;
         if out != scalar.text {
             scalar.set_text(out);
         }

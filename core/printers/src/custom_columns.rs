@@ -38,16 +38,18 @@ impl CustomColumns {
                  separated headers, one line of space separated column specs."
             ))
         };
+
         let mut lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
         let headers = lines.next().ok_or_else(|| missing("header"))?;
         let paths = lines.next().ok_or_else(|| missing("spec"))?;
         if headers.len() != paths.len() {
-            let headers = headers.len();
-            let paths = paths.len();
+            let header_count = headers.len();
+            let path_count = paths.len();
             return Err(Error::Usage(format!(
-                "number of headers ({headers}) and field specifications ({paths}) don't match"
+                "number of headers ({header_count}) and field specifications ({path_count}) don't match"
             )));
         }
+
         Self::new(&headers.into_iter().zip(paths).collect::<Vec<_>>())
     }
 

@@ -101,10 +101,12 @@ impl<'a> OutputFlags<'a> {
                 .with_missing_keys(self.missing_keys);
             return Ok(Some(Format::JsonPath { source, path, as_json: name.ends_with("as-json") }));
         }
+
         if let Some((name, argument)) = self.split(output, &TEMPLATE_FORMATS) {
             let source = template_source(name, argument, read)?;
             return Ok(Some(Format::GoTemplate(GoTemplate::parse(&source, self.missing_keys)?)));
         }
+
         let encoding = match output.to_lowercase().as_str() {
             "json" => Encoding::Json,
             "yaml" => Encoding::Yaml,
@@ -120,12 +122,14 @@ impl<'a> OutputFlags<'a> {
             let message = "custom-columns format specified but no custom columns given";
             return Err(Error::Usage(message.to_owned()));
         }
+
         if name.ends_with("file") {
             let text = read(spec)
                 .map_err(|error| Error::Usage(format!("error reading template {spec}, {error}")))?;
             // As upstream, this form ignores `--no-headers`.
             return CustomColumns::from_file(&text).map(Format::CustomColumns);
         }
+
         let mut columns = CustomColumns::from_flag(spec)?;
         if self.no_headers {
             columns.omit_headers();
@@ -142,6 +146,7 @@ impl<'a> OutputFlags<'a> {
             allowed.push("kyaml");
         }
         allowed.sort_unstable();
+
         Error::Usage(format!(
             "unable to match a printer suitable for the output format {}, allowed formats are: {}",
             go_format::quote(output),

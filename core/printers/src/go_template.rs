@@ -65,10 +65,12 @@ impl GoTemplate {
         if missing_keys == MissingKeys::Error {
             template = template.missing_key(MissingKey::Error);
         }
+
         let invalid = |(line, cause): (usize, String)| {
             let cause = format!("template: output:{line}: {cause}");
             Error::Usage(format!("error parsing template {source}, {cause}"))
         };
+
         let template = template.parse(source).map_err(|error| invalid(syntax_error(error)))?;
         check(source).map_err(invalid)?;
         Ok(Self { source: source.to_owned(), template, limit: MAX_OUTPUT_BYTES })
@@ -94,6 +96,7 @@ impl GoTemplate {
         let result = self.template.execute_fmt(&mut output, &data(object));
         write_bytes(out, &output.text);
         let Err(error) = result else { return Ok(()) };
+
         let source = &self.source;
         let cause = cause(&error);
         let details = format!(
@@ -104,6 +107,7 @@ impl GoTemplate {
             go_format::display(object),
         );
         out.extend_from_slice(details.as_bytes());
+
         Err(Error::Print(format!("error executing template {}: {cause}", go_format::quote(source))))
     }
 }

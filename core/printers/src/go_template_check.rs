@@ -14,8 +14,11 @@ const KNOWN_WORDS: &str = "template true false nil and base64decode call eq exis
 /// Checks a template that gotmpl has parsed. The error is a line number and Go's text.
 pub(crate) fn check(source: &str) -> Result<(), (usize, String)> {
     let mut scopes = Scopes { blocks: Vec::new(), variables: Vec::from(["$"]) };
-    let at_line =
-        |rest: &str, message| (source[..source.len() - rest.len()].split('\n').count(), message);
+    let at_line = |rest: &str, message| {
+        let consumed = &source[..source.len() - rest.len()];
+        (consumed.split('\n').count(), message)
+    };
+
     let mut rest = source;
     while let Some((_, action)) = rest.split_once("{{") {
         rest = action;
@@ -25,6 +28,7 @@ pub(crate) fn check(source: &str) -> Result<(), (usize, String)> {
             previous = word;
         }
     }
+
     if scopes.blocks.is_empty() { Ok(()) } else { Err(at_line("", "unexpected EOF".into())) }
 }
 
@@ -67,22 +71,27 @@ impl<'a> Scopes<'a> {
     fn visit(&mut self, previous: &str, word: &'a str, rest: &str) -> Result<(), String> {
         let name = word.split('.').next().unwrap_or_default();
         let is_declared = [":=", "=", ","].iter().any(|next| rest.trim_start().starts_with(next));
+        let is_variable = name.starts_with('$');
+        let is_identifier = name.starts_with(|c: char| c.is_alphabetic() || c == '_');
+
         match name {
             "if" | "with" if previous == "else" => {}
             "if" | "with" | "range" | "define" | "block" => {
                 self.blocks.push((name, self.variables.len()));
             }
-            "end" => self.variables.truncate(self.blocks.pop().ok_or("unexpected {{end}}")?.1),
-            "else" => _ = self.blocks.last().ok_or("unexpected {{else}}")?,
-            "break" | "continue" if self.blocks.iter().any(|block| block.0 == "range") => {}
+            "end" => {
+                let (_, outer_variable_count) = self.blocks.pop().ok_or("unexpected {{end}}")?;
+                self.variables.truncate(outer_variable_count);
+            }
+            "else" if self.blocks.is_empty() => return Err("unexpected {{else}}".into()),
+            "else" => {}
+            "break" | "continue" if self.blocks.iter().any(|(keyword, _)| *keyword == "range") => {}
             "break" | "continue" => return Err(format!("{{{{{name}}}}} outside {{{{range}}}}")),
-            _ if name.starts_with('$') && is_declared => self.variables.push(name),
-            _ if name.starts_with('$') && !self.variables.contains(&name) => {
+            _ if is_variable && is_declared => self.variables.push(name),
+            _ if is_variable && !self.variables.contains(&name) => {
                 return Err(format!("undefined variable \"{name}\""));
             }
-            _ if name.starts_with(|c: char| c.is_alphabetic() || c == '_')
-                && !KNOWN_WORDS.split(' ').any(|known| known == name) =>
-            {
+            _ if is_identifier && !KNOWN_WORDS.split(' ').any(|known| known == name) => {
                 return Err(format!("function \"{name}\" not defined"));
             }
             _ => {}

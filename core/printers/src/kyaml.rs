@@ -46,10 +46,12 @@ pub(crate) fn mapping<'a>(
             key.chars().for_each(|c| character(out, c));
             out.push('"');
         }
+
         out.push_str(": ");
         write(out, value, level + 1);
         out.push(',');
     }
+
     break_line(out, level);
     out.push('}');
 }
@@ -68,8 +70,8 @@ fn is_plain_key(key: &str) -> bool {
 fn sequence(out: &mut String, elements: &[Value], level: usize) {
     out.push('[');
     if elements.iter().all(|element| element.is_array() || element.is_object()) {
-        for (at, element) in elements.iter().enumerate() {
-            out.push_str(if at == 0 { "" } else { ", " });
+        for (index, element) in elements.iter().enumerate() {
+            out.push_str(if index == 0 { "" } else { ", " });
             write(out, element, level);
         }
     } else {

@@ -95,6 +95,7 @@ impl Encoding {
     fn event(self, event: &Value) -> String {
         let event_type = &event["type"];
         let object = &event["object"];
+
         match self {
             Self::Json => {
                 let event_type = go_format::json(event_type);
@@ -182,6 +183,7 @@ impl Printer {
         if self.escapes_objects {
             object = terminal::escape_object(object);
         }
+
         match &mut self.format {
             Format::Encoded { encoding, show_managed_fields } => {
                 let encoding = *encoding;
@@ -189,6 +191,7 @@ impl Printer {
                 if !*show_managed_fields {
                     remove_managed_fields(&mut object);
                 }
+
                 self.start_document(encoding, out);
                 append(out, &encoding.document(&object));
             }
@@ -223,6 +226,7 @@ impl Printer {
         let event = |object: Value| {
             Value::from_iter([("type", Value::from(event_type)), ("object", object)])
         };
+
         match self.format {
             Format::Name { .. } => self.print(object, out),
             Format::Encoded { encoding, .. } => {
@@ -247,12 +251,13 @@ impl Printer {
                 if !show_managed_fields {
                     remove_managed_fields(&mut item);
                 }
-                if core::mem::replace(&mut self.in_list, true) {
-                    append(out, encoding.frame().between);
-                } else {
+                let is_first = !core::mem::replace(&mut self.in_list, true);
+                if is_first {
                     self.start_document(encoding, out);
                     append(out, encoding.frame().head);
                     append(out, encoding.frame().before_first);
+                } else {
+                    append(out, encoding.frame().between);
                 }
                 append(out, &encoding.list_item(&item));
             }
@@ -273,6 +278,7 @@ impl Printer {
             list["items"] = Value::Array(core::mem::take(&mut self.held));
             return self.print(list, out);
         };
+
         let frame = encoding.frame();
         if core::mem::take(&mut self.in_list) {
             append(out, frame.after_last);
@@ -328,12 +334,14 @@ fn remove_managed_fields(object: &mut Value) {
 
 fn name_line(object: &Value, operation: &str) -> Result<String, Error> {
     require_kind(object)?;
-    let [kind, name] = ["/kind", "/metadata/name"].map(|pointer| match text(object, pointer) {
+    let text_or_unknown = |pointer| match text(object, pointer) {
         "" => "<unknown>",
-        known => known,
-    });
-    let kind = kind.to_lowercase();
+        value => value,
+    };
+    let kind = text_or_unknown("/kind").to_lowercase();
+    let name = text_or_unknown("/metadata/name");
     let space = if operation.is_empty() { "" } else { " " };
+
     Ok(match text(object, "/apiVersion").split_once('/') {
         Some((group, _)) if !group.is_empty() => {
             format!("{kind}.{group}/{name}{space}{operation}\n")

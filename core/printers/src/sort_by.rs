@@ -57,7 +57,7 @@ impl SortBy {
         let rows = table.get_mut("rows").and_then(Value::as_array_mut);
         if let Some(rows) = rows.filter(|rows| rows.len() > 1) {
             let order = self.order(rows.iter().map(|row| &row["object"]))?;
-            *rows = order.into_iter().map(|at| rows[at].take()).collect();
+            *rows = order.into_iter().map(|index| rows[index].take()).collect();
         }
         Ok(())
     }
@@ -73,6 +73,7 @@ impl SortBy {
             let text = value.and_then(Value::as_str);
             keys.push(Key { position, value, quantity: text.and_then(|text| text.parse().ok()) });
         }
+
         let template = &self.template;
         if !keys.is_empty() && keys.iter().all(|key| key.value.is_none()) {
             let path = go_format::quote(template);
@@ -80,12 +81,14 @@ impl SortBy {
                 format!("couldn't find any field with path {path} in the list of objects");
             return Err(Error::Sort(message));
         }
+
         let mut failure: Option<String> = None;
         let keys = sorted(keys, |left, right| {
             let result = is_less(left, right);
             failure = failure.take().or_else(|| result.clone().err());
             result.unwrap_or_default()
         });
+
         match failure {
             None => Ok(keys.iter().map(|key| key.position).collect()),
             Some(cause) => Err(Error::Sort(format!(
@@ -103,6 +106,7 @@ fn is_less(left: &Key<'_>, right: &Key<'_>) -> Result<bool, String> {
     let (Some(first), Some(second)) = (left.value, right.value) else {
         return Ok(left.value.is_none());
     };
+
     match (first, second) {
         (_, Value::Null) => Ok(false),
         (Value::Null, _) => Ok(true),

@@ -110,47 +110,58 @@ impl TablePrinter {
 
     fn headers(&self) -> Vec<String> {
         let options = &self.options;
-        let own = self.columns.iter().map(|column| column.name.as_str());
+        let column_names = self.columns.iter().map(|column| column.name.as_str());
         let labels = options.label_columns.iter().filter_map(|key| key.rsplit('/').next());
-        let names = own.chain(labels).chain(options.show_labels.then_some("Labels"));
+        let names = column_names.chain(labels).chain(options.show_labels.then_some("Labels"));
         names.map(|name| printable(&name.to_uppercase())).collect()
     }
 
     fn row(&mut self, mut row: Vec<String>, object: &Value, event_type: Option<&str>) {
-        if !self.options.no_headers && !core::mem::replace(&mut self.has_headers, true) {
+        if !self.options.no_headers && !self.has_headers {
+            self.has_headers = true;
             let event = event_type.map(|_| "EVENT".to_owned());
             let headers = self.headers();
             self.write_line(event, "NAMESPACE".to_owned(), headers);
         }
+
         let options = &self.options;
-        let name_at = self.columns.iter().position(|column| column.is_name);
-        if let (Some(kind), Some(name)) = (&options.kind, name_at.and_then(|at| row.get_mut(at))) {
+        let name_index = self.columns.iter().position(|column| column.is_name);
+        if let (Some(kind), Some(name)) =
+            (&options.kind, name_index.and_then(|index| row.get_mut(index)))
+        {
             *name = format!("{}/{name}", kind.to_lowercase());
         }
-        let width =
+
+        let column_count =
             self.columns.len() + options.label_columns.len() + usize::from(options.show_labels);
         let metadata = &object["metadata"];
         if object.is_object() {
             let labels = &metadata["labels"];
             row.extend(options.label_columns.iter().map(|key| cell(&labels[key])));
             row.extend(options.show_labels.then(|| printable(&cells::labels(labels))));
-        } else if width > self.columns.len() {
+        } else if column_count > self.columns.len() {
             // Upstream adds only half of the missing cells, which shows as trailing spaces.
-            row.resize(row.len() + width.saturating_sub(row.len()).div_ceil(2), String::new());
+            row.resize(
+                row.len() + column_count.saturating_sub(row.len()).div_ceil(2),
+                String::new(),
+            );
         }
-        row.truncate(width);
+        row.truncate(column_count);
+
         // The column is as wide as `MODIFIED` from the start.
         let event = event_type.map(|name| format!("{:8}", printable(name)));
         self.write_line(event, cell(&metadata["namespace"]), row);
     }
 
     fn write_line(&mut self, event: Option<String>, namespace: String, row: Vec<String>) {
-        let is_hidden = |at: usize| {
-            !self.options.wide && self.columns.get(at).is_some_and(|column| column.is_wide)
+        let is_hidden = |index: usize| {
+            !self.options.wide && self.columns.get(index).is_some_and(|column| column.is_wide)
         };
+
         let mut line = Vec::from_iter(event);
         line.extend(self.options.with_namespace.then_some(namespace));
-        line.extend(row.into_iter().enumerate().filter(|cell| !is_hidden(cell.0)).map(|c| c.1));
+        let visible = row.into_iter().enumerate().filter(|(index, _)| !is_hidden(*index));
+        line.extend(visible.map(|(_, cell)| cell));
         self.writer.write_row(&line);
     }
 }

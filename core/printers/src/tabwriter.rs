@@ -67,16 +67,19 @@ impl TabWriter {
         let (mut columns, column_of_cell) = self.measure(text);
         self.remember(&mut columns);
         let mut widths = column_of_cell.into_iter().map(|column| columns[column].width);
+
         let mut out = String::with_capacity(text.len());
         for piece in text.split_inclusive(['\t', '\x0b', '\n']) {
             let Some(cell) = piece.strip_suffix(TABS) else {
                 out.push_str(piece);
                 continue;
             };
+
             let width = widths.next().expect("every tab-terminated cell was measured");
             out.push_str(cell);
             let is_aligned = out.len() < MAX_GROWTH * text.len() + MAX_PADDING;
-            out.extend(repeat_n(' ', if is_aligned { width - cell.chars().count() } else { 1 }));
+            let padding = if is_aligned { width - cell.chars().count() } else { 1 };
+            out.extend(repeat_n(' ', padding));
         }
         out
     }
@@ -84,21 +87,24 @@ impl TabWriter {
     /// The columns in order of their first cell, and the column index of each cell.
     fn measure(&self, text: &str) -> (Vec<Column>, Vec<usize>) {
         let mut columns: Vec<Column> = Vec::new();
-        let mut open: Vec<usize> = Vec::new();
+        let mut open_columns: Vec<usize> = Vec::new();
         let mut column_of_cell = Vec::new();
+
         for line in text.split('\n') {
-            let count = line.matches(TABS).count();
-            open.truncate(count);
-            for (position, cell) in line.split(TABS).take(count).enumerate() {
-                if position == open.len() {
-                    open.push(columns.len());
+            let cell_count = line.matches(TABS).count();
+            open_columns.truncate(cell_count);
+
+            for (position, cell) in line.split(TABS).take(cell_count).enumerate() {
+                if position == open_columns.len() {
+                    open_columns.push(columns.len());
                     columns.push(Column { position, width: self.min_width });
                 }
-                let column = &mut columns[open[position]];
+                let column = &mut columns[open_columns[position]];
                 column.width = column.width.max(cell.chars().count() + self.padding);
-                column_of_cell.push(open[position]);
+                column_of_cell.push(open_columns[position]);
             }
         }
+
         (columns, column_of_cell)
     }
 

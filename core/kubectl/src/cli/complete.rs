@@ -90,16 +90,29 @@ pub(super) fn complete<'t>(
     kuberc: &Kuberc,
     words: &[String],
 ) -> Completion<'t> {
-    let (typed, before) = words.split_last().map_or(("", &[][..]), |it| (it.0.as_str(), it.1));
-    let before = expand_alias(table, kuberc, before).map_or_else(|_| before.to_vec(), |it| it.0);
+    let (typed, before) = match words.split_last() {
+        Some((last, before)) => (last.as_str(), before),
+        None => ("", words),
+    };
+    let before = match expand_alias(table, kuberc, before) {
+        Ok((expanded, ..)) => expanded,
+        Err(_) => before.to_vec(),
+    };
+
     let (command, mut rest) = table.find(&before);
     let mut invocation = Invocation::new(table, command);
     invocation.plugin_policy = kuberc.policy.clone();
-    let pending = rest.last().and_then(|arg| named_flag(&invocation, arg));
-    let pending = pending.filter(|flag| flag.bare_value().is_none());
-    rest.truncate(rest.len() - usize::from(pending.is_some()));
+
+    // The word being typed may be a flag's value: `--flag VALUE` or `--flag=VALUE`.
+    let last_flag = rest.last().and_then(|arg| named_flag(&invocation, arg));
+    let pending_flag = last_flag.filter(|flag| flag.bare_value().is_none());
+    rest.truncate(rest.len() - usize::from(pending_flag.is_some()));
     let is_valid = invocation.parse(&rest).is_ok() && invocation.dash.is_none();
-    let inline = typed.split_once('=').and_then(|it| Some((named_flag(&invocation, it.0)?, it.1)));
+    let (inline_flag, inline_value) = typed
+        .split_once('=')
+        .and_then(|(name, value)| Some((named_flag(&invocation, name)?, value)))
+        .unzip();
+
     let mut completion = Completion {
         invocation,
         lookup: None,
@@ -107,17 +120,21 @@ pub(super) fn complete<'t>(
         later: Vec::new(),
         has_descriptions: true,
         candidates: Vec::new(),
-        typed: inline.map_or(typed, |it| it.1).to_string(),
+        typed: inline_value.unwrap_or(typed).to_string(),
         prefix: String::new(),
         directive: NO_FILES,
     };
-    let completer = command.path.is_empty().then(|| find_completer(host, &before)).flatten();
-    if let Some((program, mut args)) = completer {
+
+    if command.path.is_empty()
+        && let Some((program, mut args)) = find_completer(host, &before)
+    {
         args.push(typed.to_string());
-        (completion.lookup, completion.directive) = (Some(Lookup::Plugin { program, args }), FILES);
+        completion.lookup = Some(Lookup::Plugin { program, args });
+        completion.directive = FILES;
         return completion;
     }
-    match pending.or(inline.map(|it| it.0)) {
+
+    match pending_flag.or(inline_flag) {
         _ if !is_valid => completion.directive = FILES,
         Some(flag) => completion.flag_value(host, flag),
         None if typed.starts_with('-') => completion.flag_names(),
@@ -156,6 +173,7 @@ impl Completion<'_> {
                 self.offer(&candidate, "");
             }
         }
+
         if self.candidates.is_empty() && !self.later.is_empty() {
             self.directive |= NO_SPACE;
         }
@@ -229,6 +247,7 @@ impl Completion<'_> {
         if args.is_empty() {
             table.children(command).iter().for_each(|it| self.offer(it.name(), it.summary));
         }
+
         if command.path.is_empty() {
             let aliases = kuberc.aliases.iter().filter(|_| args.is_empty());
             aliases.for_each(|alias| self.offer(&alias.name, &alias.target.command));
@@ -238,6 +257,7 @@ impl Completion<'_> {
                 }
             }
         }
+
         self.candidates.sort();
     }
 
@@ -245,18 +265,22 @@ impl Completion<'_> {
         let command = self.invocation.command;
         let args = self.invocation.args.clone();
         let names = |kind: &str| Some(Lookup::Names(kind.to_string()));
+
         match (command.completion.as_slice(), args.as_slice()) {
             ([], _) if self.candidates.is_empty() => self.directive = FILES,
             (["objects" | "object" | "pod", ..], _) if self.typed.contains('/') => {
                 let kind = self.typed.split('/').next().unwrap_or_default();
-                (self.lookup, self.prefix) = (names(kind), format!("{kind}/"));
+                self.lookup = names(kind);
+                self.prefix = format!("{kind}/");
             }
             (["objects" | "object"], []) => {
-                let listed = self.typed.rfind(',').map_or("", |at| &self.typed[..=at]);
-                (self.lookup, self.prefix) = (Some(Lookup::Types), listed.to_string());
+                let listed = self.typed.rfind(',').map_or("", |comma| &self.typed[..=comma]);
+                self.lookup = Some(Lookup::Types);
+                self.prefix = listed.to_string();
             }
             (["objects", types @ ..], [first, ..]) if first.contains('/') => {
-                (self.suffix, self.directive) = ("/", NO_FILES | NO_SPACE);
+                self.suffix = "/";
+                self.directive = NO_FILES | NO_SPACE;
                 self.lookup = types.is_empty().then_some(Lookup::Types);
                 self.add(types);
             }
@@ -266,8 +290,8 @@ impl Completion<'_> {
             }
             (["names", kind], []) => self.lookup = names(kind),
             (["pod", ..], []) => {
-                let owners = POD_OWNERS.split(' ').map(String::from);
-                (self.lookup, self.later) = (names("pod"), owners.collect());
+                self.lookup = names("pod");
+                self.later = POD_OWNERS.split(' ').map(String::from).collect();
             }
             (["pod", "ports"], [pod, ..]) => {
                 self.prefix = format!("{}:", self.typed.split(':').next().unwrap_or_default());
@@ -289,11 +313,14 @@ impl Completion<'_> {
         {
             return;
         }
+
         if let Some((namespace, _)) = typed.split_once('/') {
             self.lookup = Some(Lookup::PodsIn(namespace.to_string()));
-            (self.prefix, self.suffix) = (format!("{namespace}/"), ":");
+            self.prefix = format!("{namespace}/");
+            self.suffix = ":";
             return;
         }
+
         // The shell completes files only if there is no candidate.
         let files = host.list(".").unwrap_or_default().into_iter();
         let files =

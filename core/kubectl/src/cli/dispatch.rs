@@ -42,6 +42,7 @@ pub fn dispatch<'t>(
     let kuberc_file = kuberc_flag(args)?;
     let mut kuberc = Kuberc::load(host, kuberc_file).map_err(preferences_error)?;
     warnings.append(&mut kuberc.warnings);
+
     if let Some((first, words)) = args.split_first()
         && matches!(first.as_str(), "__complete" | "__completeNoDesc")
     {
@@ -49,6 +50,7 @@ pub fn dispatch<'t>(
         completion.has_descriptions = first == "__complete";
         return Ok(Action::Complete(completion));
     }
+
     let (args, alias) = expand_alias(table, &kuberc, args)?;
     let (command, rest) = table.find(&args);
     if alias.is_none()
@@ -56,16 +58,18 @@ pub fn dispatch<'t>(
     {
         return Ok(plugin);
     }
+
     let mut invocation = Invocation::new(table, command);
-    invocation.parse(&rest).map_err(|why| match command.path {
-        "options" => format!("{why}\nRun 'kubectl options' without flags."),
-        _ => format!("{why}\nSee '{} --help' for usage.", command.full_name()),
+    invocation.parse(&rest).map_err(|error| match command.path {
+        "options" => format!("{error}\nRun 'kubectl options' without flags."),
+        _ => format!("{error}\nSee '{} --help' for usage.", command.full_name()),
     })?;
     match alias {
         Some(alias) => apply_alias(&mut invocation, alias)?,
         None => apply_defaults(&mut invocation, &kuberc, warnings)?,
     }
     invocation.plugin_policy = kuberc.policy.clone();
+
     if invocation.integer("v") >= 5 && !kuberc_file.is_empty() && kuberc == Kuberc::default() {
         warnings.push(format!("kuberc: no preferences found in {kuberc_file}"));
     }
@@ -75,17 +79,18 @@ pub fn dispatch<'t>(
 
 fn run_or_help(invocation: Invocation<'_>) -> Result<Action<'_>> {
     let Invocation { table, command, args, .. } = &invocation;
-    let text = || help::command(table, command);
+    let help_text = || help::command(table, command);
+
     match command.path {
-        _ if invocation.is_on("help") => Ok(Action::Help(text())),
-        "" | "certificate" => Ok(Action::Help(text())),
+        _ if invocation.is_on("help") => Ok(Action::Help(help_text())),
+        "" | "certificate" => Ok(Action::Help(help_text())),
         "options" => Ok(Action::Help(help::global_flags(table))),
         "help" => match table.find(args) {
             (topic, rest) if rest.is_empty() => Ok(Action::Help(help::command(table, topic))),
             _ => Err(format!("unknown help topic {:?}", args.join(" ")).into()),
         },
         _ if command.usage.is_some() => invocation.check_flags().map(|()| Action::Run(invocation)),
-        _ if args.is_empty() => Err(Error::Verbatim(text().trim_end().into())),
+        _ if args.is_empty() => Err(Error::Verbatim(help_text().trim_end().into())),
         _ => Err(invocation.usage_error(format!("unknown command {:?}", args.join(" ")))),
     }
 }
@@ -116,17 +121,20 @@ pub(super) fn expand_alias<'k>(
     args: &[String],
 ) -> Result<(Vec<String>, Option<&'k Alias>)> {
     let is_unknown = |args: &[String]| table.find(args).0.path.is_empty();
-    let at = table.first_word(table.root(), args).filter(|_| is_unknown(args));
-    let alias = at.and_then(|at| kuberc.aliases.iter().find(|alias| alias.name == args[at]));
-    let Some((at, alias)) = at.zip(alias) else { return Ok((args.to_vec(), None)) };
+    let index = table.first_word(table.root(), args).filter(|_| is_unknown(args));
+    let alias =
+        index.and_then(|index| kuberc.aliases.iter().find(|alias| alias.name == args[index]));
+    let Some((index, alias)) = index.zip(alias) else { return Ok((args.to_vec(), None)) };
+
     let name = &alias.name;
     let command = &alias.target.command;
     if is_unknown(&words(command)) {
-        let why = format!("command {command:?} not found to set alias {name:?}: [{command}]");
-        return Err(preferences_error(why));
+        let message = format!("command {command:?} not found to set alias {name:?}: [{command}]");
+        return Err(preferences_error(message));
     }
-    let before = &args[..at];
-    let after = &args[at + 1..];
+
+    let before = &args[..index];
+    let after = &args[index + 1..];
     let parts = [&words(command)[..], &alias.prepend_args, before, after, &alias.append_args];
     Ok((parts.concat(), Some(alias)))
 }
@@ -151,15 +159,16 @@ fn apply_defaults(
     for defaults in &kuberc.defaults {
         let name = &defaults.command;
         let path = invocation.table.find(&words(name)).0.path;
+
         if path.is_empty() {
             warnings.push(format!("Warning: command {name:?} not found to set kuberc override"));
         } else if path == invocation.command.path {
             set_unless_given(invocation, defaults).map_err(|(flag, failure)| {
                 preferences_error(match failure {
                     None => format!("invalid flag {flag} for command {name}"),
-                    Some((value, why)) => format!(
+                    Some((value, error)) => format!(
                         "could not apply override value {value} to flag {flag} in command {name} \
-                         err: {why}"
+                         err: {error}"
                     ),
                 })
             })?;
@@ -193,8 +202,11 @@ fn find_plugin<'t>(
     args: &[String],
     rest: &[String],
 ) -> Result<Option<Action<'t>>> {
-    let Some(word) = table.first_word(command, rest).map(|at| &rest[at]) else { return Ok(None) };
+    let Some(word) = table.first_word(command, rest).map(|index| &rest[index]) else {
+        return Ok(None);
+    };
     let action = |(program, args)| Action::Plugin { program, args };
+
     match command.path {
         "create" => Ok(plugins::find(host, args, 2).map(action)),
         "" if args[0].starts_with('-') => Err(Error::Verbatim(format!(

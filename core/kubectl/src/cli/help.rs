@@ -16,24 +16,29 @@ pub(super) fn command(table: &Table, command: &Command) -> String {
     if !command.aliases.is_empty() {
         sections.push(format!("Aliases:\n{}, {}\n", command.name(), command.aliases.join(", ")));
     }
+
     if !children.is_empty() {
         let width = children.iter().map(|child| child.name().len()).max().unwrap_or_default();
         let line = |child: &&Command| format!("  {:width$}   {}\n", child.name(), child.summary);
         let lines: String = children.iter().map(line).collect();
         sections.push(format!("Available Commands:\n{lines}"));
     }
-    let own = command.flags.iter().copied().filter(|_| !command.path.is_empty());
+
+    let local_flags = command.flags.iter().copied().filter(|_| !command.path.is_empty());
     let (extensions, options): (Vec<_>, Vec<_>) =
-        own.partition(|it| it.attribute("extension").is_some());
+        local_flags.partition(|it| it.attribute("extension").is_some());
     for (title, list) in [("Options", options), ("Options of knarr's kubectl only", extensions)] {
         sections.extend((!list.is_empty()).then(|| format!("{title}:\n{}", flags(&list))));
     }
+
     let usage = [name.as_str(), command.usage.unwrap_or("COMMAND"), "[options]"];
     sections.push(format!("Usage:\n  {}\n", usage.join(" ").replace("  ", " ")));
-    let more = format!("Run \"{name} COMMAND --help\" for the help of a command.\n");
-    let more = if children.is_empty() { "" } else { &more };
-    sections
-        .push(format!("{more}Run \"kubectl options\" for the flags that all commands accept.\n"));
+
+    let subcommand_hint = format!("Run \"{name} COMMAND --help\" for the help of a command.\n");
+    let subcommand_hint = if children.is_empty() { "" } else { &subcommand_hint };
+    sections.push(format!(
+        "{subcommand_hint}Run \"kubectl options\" for the flags that all commands accept.\n"
+    ));
     sections.join("\n")
 }
 
@@ -63,6 +68,7 @@ fn default(flag: &Flag) -> String {
 /// cobra's error, with the commands that the word resembles.
 pub(super) fn unknown_command(table: &Table, word: &str) -> String {
     let mut text = format!("unknown command {word:?} for \"kubectl\"");
+
     let lower = word.to_lowercase();
     let resembles = |command: &&Command| {
         let name = command.name();
@@ -70,6 +76,7 @@ pub(super) fn unknown_command(table: &Table, word: &str) -> String {
         name != "help" && (is_close || command.suggested_for.contains(&lower.as_str()))
     };
     let similar: Vec<_> = table.children(table.root()).into_iter().filter(resembles).collect();
+
     if !similar.is_empty() {
         text += "\n\nDid you mean this?\n";
         text.extend(similar.iter().map(|command| format!("\t{}\n", command.name())));

@@ -39,6 +39,7 @@ impl<'t> Invocation<'t> {
             (flag.name, flag.kind.parse(flag.default).expect("a default fits its type"))
         };
         let defaults = table.flags(command).filter(|it| !it.default.is_empty()).map(default);
+
         Self {
             table,
             command,
@@ -82,18 +83,19 @@ impl<'t> Invocation<'t> {
 
     /// Reads a group such as `-it`, `-ojson` or `-o=json`.
     fn parse_short(&mut self, group: &str, rest: &mut Args<'_>) -> Result<(), String> {
-        for (at, letter) in group.char_indices() {
-            let left = &group[at..];
-            let after = &group[at + letter.len_utf8()..];
+        for (offset, letter) in group.char_indices() {
+            let remaining = &group[offset..];
+            let after = &group[offset + letter.len_utf8()..];
             let flag = self.table.short(self.command, letter);
             let flag =
-                flag.ok_or_else(|| format!("unknown shorthand flag: {letter:?} in -{left}"))?;
+                flag.ok_or_else(|| format!("unknown shorthand flag: {letter:?} in -{remaining}"))?;
+
             match (after.strip_prefix('=').filter(|value| !value.is_empty()), flag.bare_value()) {
                 (Some(value), _) => return self.set(flag, value),
                 (None, Some(bare)) => self.set(flag, bare)?,
                 (None, None) if !after.is_empty() => return self.set(flag, after),
                 (None, None) => {
-                    let missing = || format!("flag needs an argument: {letter:?} in -{left}");
+                    let missing = || format!("flag needs an argument: {letter:?} in -{remaining}");
                     return self.set(flag, rest.next().ok_or_else(missing)?);
                 }
             }
@@ -150,8 +152,8 @@ impl<'t> Invocation<'t> {
     }
 
     fn value(&self, name: &str) -> Option<&FlagValue> {
-        let mut all = self.table.commands().iter().flat_map(|command| &command.flags);
-        debug_assert!(all.any(|flag| flag.name == name), "no command has the flag --{name}");
+        let mut flags = self.table.commands().iter().flat_map(|command| &command.flags);
+        debug_assert!(flags.any(|flag| flag.name == name), "no command has the flag --{name}");
         self.given.get(name).or_else(|| self.defaults.get(name))
     }
 

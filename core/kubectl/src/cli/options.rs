@@ -50,38 +50,45 @@ impl Invocation<'_> {
 
     /// The kubeconfig overrides of the global flags.
     pub fn overrides(&self, host: &dyn Host) -> Result<Overrides> {
-        let mut all = Overrides::default();
+        let mut overrides = Overrides::default();
         for (name, field) in [
-            ("context", &mut all.current_context),
-            ("request-timeout", &mut all.timeout),
-            ("cluster", &mut all.context.cluster),
-            ("user", &mut all.context.user),
-            ("namespace", &mut all.context.namespace),
-            ("server", &mut all.cluster.server),
-            ("tls-server-name", &mut all.cluster.tls_server_name),
-            ("certificate-authority", &mut all.cluster.certificate_authority),
-            ("client-certificate", &mut all.user.client_certificate),
-            ("client-key", &mut all.user.client_key),
-            ("token", &mut all.user.token),
-            ("username", &mut all.user.username),
-            ("password", &mut all.user.password),
-            ("as", &mut all.user.impersonate),
-            ("as-uid", &mut all.user.impersonate_uid),
+            ("context", &mut overrides.current_context),
+            ("request-timeout", &mut overrides.timeout),
+            ("cluster", &mut overrides.context.cluster),
+            ("user", &mut overrides.context.user),
+            ("namespace", &mut overrides.context.namespace),
+            ("server", &mut overrides.cluster.server),
+            ("tls-server-name", &mut overrides.cluster.tls_server_name),
+            ("certificate-authority", &mut overrides.cluster.certificate_authority),
+            ("client-certificate", &mut overrides.user.client_certificate),
+            ("client-key", &mut overrides.user.client_key),
+            ("token", &mut overrides.user.token),
+            ("username", &mut overrides.user.username),
+            ("password", &mut overrides.user.password),
+            ("as", &mut overrides.user.impersonate),
+            ("as-uid", &mut overrides.user.impersonate_uid),
         ] {
             *field = self.global(name);
         }
-        all.cluster.insecure_skip_tls_verify = self.is_on("insecure-skip-tls-verify");
-        all.cluster.disable_compression = self.is_on("disable-compression");
-        all.user.impersonate_groups = self.list("as-group").to_vec();
+
+        overrides.cluster.insecure_skip_tls_verify = self.is_on("insecure-skip-tls-verify");
+        overrides.cluster.disable_compression = self.is_on("disable-compression");
+        overrides.user.impersonate_groups = self.list("as-group").to_vec();
         for extra in self.list("as-user-extra") {
             // Upstream silently skips an invalid value; here it is an error.
             let invalid = || format!("invalid --as-user-extra {extra:?}: expected KEY=VALUE");
             let (key, value) = extra.split_once('=').ok_or_else(invalid)?;
-            all.user.impersonate_extra.entry(key.to_string()).or_default().push(value.to_string());
+            overrides
+                .user
+                .impersonate_extra
+                .entry(key.to_string())
+                .or_default()
+                .push(value.to_string());
         }
+
         let server = host.variable("KUBERNETES_MASTER");
-        all.default_server = server.unwrap_or_else(|| "http://localhost:8080".to_string());
-        Ok(all)
+        overrides.default_server = server.unwrap_or_else(|| "http://localhost:8080".to_string());
+        Ok(overrides)
     }
 
     /// The directory of a server's cached discovery documents, with upstream's name.

@@ -60,12 +60,13 @@ pub fn list_plugins(table: &Table, host: &dyn Host, warnings: &mut Vec<String>) 
     let mut files = Vec::new();
     for dir in distinct(dirs.split(':')).into_iter().filter(|dir| !dir.trim().is_empty()) {
         let entries = host.list(dir).unwrap_or_else(|error| {
-            let why = error.reading(dir);
+            let cause = error.reading(dir);
             warnings.push(format!(
-                "Unable to read directory {dir:?} from your PATH: {why}. Skipping..."
+                "Unable to read directory {dir:?} from your PATH: {cause}. Skipping..."
             ));
             Vec::new()
         });
+
         for (name, kind) in entries {
             if kind != FileKind::Directory && name.starts_with("kubectl-") {
                 files.push(check(table, host, path::join(dir, &name), &files));
@@ -82,10 +83,12 @@ fn check(table: &Table, host: &dyn Host, file: String, earlier: &[PluginFile]) -
         let problem = "identified as a kubectl plugin, but it is not executable";
         problems.push(format!("warning: {file} {problem}"));
     }
+
     if let Some(first) = earlier.iter().find(|other| path::base(&other.path) == name) {
         let problem = "is overshadowed by a similarly named plugin";
         problems.push(format!("warning: {file} {problem}: {}", first.path));
     }
+
     let words: Vec<String> = name.split('-').skip(1).map(String::from).collect();
     let (command, rest) = table.find(&words);
     let extends_create = command.path == "create" && !rest.is_empty();
@@ -93,5 +96,6 @@ fn check(table: &Table, host: &dyn Host, file: String, earlier: &[PluginFile]) -
         let command = command.full_name();
         problems.push(format!("warning: {name} overwrites existing command: {command:?}"));
     }
+
     PluginFile { path: file, problems }
 }

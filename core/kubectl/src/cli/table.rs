@@ -110,18 +110,19 @@ impl Command {
 impl Table {
     /// The commands, with the flags that the environment's feature gates enable.
     pub fn new(host: &dyn Host) -> Self {
-        let mut shared = BTreeMap::new();
+        let mut shared_flags = BTreeMap::new();
         let mut commands = Vec::<Command>::new();
         for line in COMMANDS.lines() {
             if let Some((path, summary)) = line.strip_prefix("command").and_then(split_summary) {
                 commands.push(Command { path, summary, ..Command::default() });
             } else if let Some(line) = line.strip_prefix(' ') {
                 match commands.last_mut() {
-                    Some(command) => command.add_line(line, &shared),
-                    None => shared.extend([Flag::parse(line)].map(|flag| (flag.name, flag))),
+                    Some(command) => command.add_line(line, &shared_flags),
+                    None => shared_flags.extend([Flag::parse(line)].map(|flag| (flag.name, flag))),
                 }
             }
         }
+
         let is_on = |gate| host.variable(gate).is_some_and(|it| it.eq_ignore_ascii_case("true"));
         for command in &mut commands {
             command.flags.retain(|flag| flag.attribute("gate").is_none_or(is_on));
@@ -145,7 +146,7 @@ impl Table {
 
     /// A command's own flags, and the global ones that they do not hide.
     pub(super) fn flags<'t>(&'t self, command: &'t Command) -> impl Iterator<Item = &'t Flag> {
-        let is_hidden = |flag: &Flag| command.flags.iter().any(|own| own.name == flag.name);
+        let is_hidden = |flag: &Flag| command.flags.iter().any(|local| local.name == flag.name);
         command.flags.iter().chain(self.root().flags.iter().filter(move |flag| !is_hidden(flag)))
     }
 
@@ -177,9 +178,9 @@ impl Table {
     /// flag that `command` does not know is assumed to take a value.
     pub(super) fn first_word(&self, command: &Command, args: &[String]) -> Option<usize> {
         let mut args = args.iter().enumerate().take_while(|(_, arg)| *arg != "--");
-        while let Some((at, arg)) = args.next() {
+        while let Some((index, arg)) = args.next() {
             let flag = match (arg.strip_prefix("--"), arg.as_bytes()) {
-                _ if !arg.is_empty() && !arg.starts_with('-') => return Some(at),
+                _ if !arg.is_empty() && !arg.starts_with('-') => return Some(index),
                 _ if arg.contains('=') => continue,
                 (Some(name), _) => self.long(command, name),
                 (None, [b'-', letter]) => self.short(command, char::from(*letter)),

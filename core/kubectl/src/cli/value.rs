@@ -103,7 +103,8 @@ pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
 
 /// Go's `strconv.ParseInt` with base 0: `0x`, `0o`, `0b` or a leading zero select the base.
 fn parse_int(text: &str, min: i64, max: i64) -> Result<i64, String> {
-    let error = |why: &str| format!("strconv.ParseInt: parsing {text:?}: {why}");
+    let error = |cause: &str| format!("strconv.ParseInt: parsing {text:?}: {cause}");
+
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text).to_ascii_lowercase();
     let (radix, digits) = match unsigned.split_at_checked(2) {
         Some(("0x", digits)) => (16, digits),
@@ -115,10 +116,12 @@ fn parse_int(text: &str, min: i64, max: i64) -> Result<i64, String> {
     if unsigned.split('_').any(str::is_empty) || digits.contains('+') {
         return Err(error("invalid syntax"));
     }
+
     let magnitude = u64::from_str_radix(&digits.replace('_', ""), radix).map_err(|it| {
         let is_overflow = *it.kind() == IntErrorKind::PosOverflow;
         error(if is_overflow { "value out of range" } else { "invalid syntax" })
     })?;
+
     let value = i128::from(magnitude) * if text.starts_with('-') { -1 } else { 1 };
     let value = i64::try_from(value).ok().filter(|value| (min..=max).contains(value));
     value.ok_or_else(|| error("value out of range"))
@@ -128,6 +131,8 @@ fn parse_duration(text: &str) -> Result<SignedDuration, String> {
     if let Some(nanos) = duration::parse_nanos(text) {
         return Ok(SignedDuration::from_nanos(nanos));
     }
+
+    // The text is invalid; the rest only chooses Go's error message.
     let is_number = |c: char| c.is_ascii_digit() || c == '.';
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     while rest.starts_with(is_number) {
@@ -145,35 +150,44 @@ fn parse_duration(text: &str) -> Result<SignedDuration, String> {
 
 /// The first record of Go's `encoding/csv`.
 fn parse_csv(text: &str) -> Result<Vec<String>, String> {
-    let error = |rest: &str, why: &str| {
-        format!("parse error on line 1, column {}: {why}", text.len() - rest.len() + 1)
-    };
     let mut fields = Vec::new();
-    let mut rest = text;
     if text.is_empty() {
         return Ok(fields);
     }
+
+    let mut rest = text;
     loop {
-        let field;
-        if let Some(quoted) = rest.strip_prefix('"') {
-            let unclosed = "extraneous or missing \" in quoted-field";
-            let end = closing_quote(quoted).ok_or_else(|| error("", unclosed))?;
-            (field, rest) = (quoted[..end].replace("\"\"", "\""), &quoted[end + 1..]);
-            if !rest.is_empty() && !rest.starts_with([',', '\n']) {
-                return Err(error(&quoted[end..], unclosed));
-            }
-        } else {
-            let end = rest.find([',', '\n', '"']).unwrap_or(rest.len());
-            (field, rest) = (rest[..end].to_string(), &rest[end..]);
-            if rest.starts_with('"') {
-                return Err(error(rest, "bare \" in non-quoted-field"));
-            }
-        }
+        let (field, after) = split_csv_field(text, rest)?;
         fields.push(field);
-        let Some(after) = rest.strip_prefix(',') else { break };
-        rest = after;
+        match after.strip_prefix(',') {
+            Some(next) => rest = next,
+            None => return Ok(fields),
+        }
     }
-    Ok(fields)
+}
+
+/// Splits the first field off `rest`, which is a suffix of `record`.
+fn split_csv_field<'a>(record: &str, rest: &'a str) -> Result<(String, &'a str), String> {
+    let error_at = |rest: &str, cause: &str| {
+        format!("parse error on line 1, column {}: {cause}", record.len() - rest.len() + 1)
+    };
+
+    let Some(quoted) = rest.strip_prefix('"') else {
+        let end = rest.find([',', '\n', '"']).unwrap_or(rest.len());
+        let (field, after) = rest.split_at(end);
+        if after.starts_with('"') {
+            return Err(error_at(after, "bare \" in non-quoted-field"));
+        }
+        return Ok((field.to_string(), after));
+    };
+
+    let unclosed = "extraneous or missing \" in quoted-field";
+    let end = closing_quote(quoted).ok_or_else(|| error_at("", unclosed))?;
+    let after = &quoted[end + 1..];
+    if !after.is_empty() && !after.starts_with([',', '\n']) {
+        return Err(error_at(&quoted[end..], unclosed));
+    }
+    Ok((quoted[..end].replace("\"\"", "\""), after))
 }
 
 /// The offset of the first quote that is not doubled.

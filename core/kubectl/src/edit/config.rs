@@ -32,6 +32,7 @@ pub fn run(
     let sources = flags.sources(host);
     let file = sources.default_file(host);
     let args: Vec<&str> = flags.args.iter().map(String::as_str).collect();
+
     let line = match (flags.command.name(), &args[..]) {
         ("current-context", _) => {
             Error::when(config.current_context.is_empty(), "current-context is not set")?;
@@ -69,6 +70,7 @@ pub fn view(flags: &Invocation<'_>, host: &dyn Host) -> Result<Value> {
     if !flags.args.is_empty() {
         return Err(flags.usage_error(format!("unexpected arguments: [{}]", flags.args.join(" "))));
     }
+
     let sources = flags.sources(host);
     let mut config = match &sources {
         Sources::Explicit(file) => {
@@ -78,6 +80,7 @@ pub fn view(flags: &Invocation<'_>, host: &dyn Host) -> Result<Value> {
         _ if flags.is_on("merge") => sources.load_for_editing(host)?,
         _ => return Err("if merge==false a precise file must be specified".into()),
     };
+
     if flags.is_on("minify") {
         if flags.has("context") {
             config.current_context = flags.text("context").to_string();
@@ -87,6 +90,7 @@ pub fn view(flags: &Invocation<'_>, host: &dyn Host) -> Result<Value> {
     if flags.is_on("flatten") {
         config.flatten(host)?;
     }
+
     let is_complete = flags.is_on("flatten") || flags.is_on("raw");
     Ok(if is_complete { config.to_tree() } else { config.to_redacted_tree() })
 }

@@ -35,6 +35,7 @@ pub(crate) fn add_entries(
         for (key, value) in entries {
             let link = Some(resource.new_link());
             let value = Node::Scalar(Scalar { link, ..Scalar::new(value, Tag::Str) });
+
             for spec in specs {
                 spec.visit(resource, Some(Kind::Map), &mut |map| {
                     map.expect_kind(Kind::Map)?;
@@ -78,10 +79,12 @@ fn add_affix(
         Affix::Suffix => (SUFFIXES, "", config.suffix.as_str()),
     };
     let text = [prefix, suffix].concat();
+
     let gvk = resource.original_id(openapi).gvk;
     if FIXED_NAMES.iter().any(|(group, kind)| gvk.matches_parts(group, "", kind)) {
         return Ok(());
     }
+
     for spec in config.field_specs.iter().flatten().filter(|spec| spec.applies_to(&gvk)) {
         if spec.path == "metadata/name" && !text.is_empty() {
             resource.append_history(history, &text)?;
@@ -98,16 +101,18 @@ fn add_affix(
 pub(super) fn replicas(_: &Context, _: &Loader, config: Config) -> Result<Transformer> {
     let Replica { name, count } = config.replica;
     let specs = config.field_specs.unwrap_or_default();
+
     Ok(Box::new(move |cx, resources| {
         let mut is_found = false;
         for spec in &specs {
-            for at in resources.find(&cx.openapi, &name, |id| spec.applies_to(&id.gvk)) {
+            for position in resources.find(&cx.openapi, &name, |id| spec.applies_to(&id.gvk)) {
                 is_found = true;
-                spec.visit(resources.get_mut(at), Some(Kind::Scalar), &mut |node| {
+                spec.visit(resources.get_mut(position), Some(Kind::Scalar), &mut |node| {
                     node.set_scalar(count.to_string(), Tag::Int)
                 })?;
             }
         }
+
         if !is_found {
             let kinds = go::list(specs.iter().map(FieldSpec::gvk));
             fail!(

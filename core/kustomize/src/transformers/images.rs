@@ -24,9 +24,12 @@ const TAG_AND_DIGEST: &str = "(:[a-zA-Z0-9_.{}-]*)?(@sha256:[a-zA-Z0-9_.{}-]*)?"
 pub(super) fn configure(_: &Context, _: &Loader, config: Config) -> Result<Transformer> {
     let Config { image, field_specs, .. } = config;
     let pattern = compile_regex(&format!("^{}{TAG_AND_DIGEST}$", image.name))?;
+
     Ok(Box::new(move |_, resources| {
-        for resource in
-            resources.all_mut().iter_mut().filter(|r| r.kind() != "CustomResourceDefinition")
+        for resource in resources
+            .all_mut()
+            .iter_mut()
+            .filter(|resource| resource.kind() != "CustomResourceDefinition")
         {
             visit_containers(&mut resource.node, &mut |node| update(&image, &pattern, node))?;
             for spec in field_specs.iter().flatten() {
@@ -44,16 +47,23 @@ fn visit_containers(node: &mut Node, visit: &mut Visit<'_>) -> Result<()> {
         Node::List(items, _) => items.iter_mut().try_for_each(|item| visit_containers(item, visit)),
         Node::Map(entries, _) => entries.iter_mut().try_for_each(|(key, value)| {
             visit_containers(value, visit)?;
-            if let ("containers" | "initContainers", Node::List(items, _)) = (&*key.text, value) {
-                for container in items {
-                    if let Some(image) = child(container, "image", None)? {
-                        visit(image)?;
-                    }
+            match (&*key.text, value) {
+                ("containers" | "initContainers", Node::List(items, _)) => {
+                    visit_images(items, visit)
                 }
+                _ => Ok(()),
             }
-            Ok(())
         }),
     }
+}
+
+fn visit_images(containers: &mut [Node], visit: &mut Visit<'_>) -> Result<()> {
+    for container in containers {
+        if let Some(image) = child(container, "image", None)? {
+            visit(image)?;
+        }
+    }
+    Ok(())
 }
 
 fn update(image: &Image, pattern: &Regex, node: &mut Node) -> Result<()> {
@@ -61,6 +71,7 @@ fn update(image: &Image, pattern: &Regex, node: &mut Node) -> Result<()> {
     if !pattern.is_match(node.text()) {
         return Ok(());
     }
+
     let (name, tag, digest) = split(node.text());
     let suffixed = format!("{tag}{}", image.tag_suffix);
     let (tag, digest) = if !image.new_tag.is_empty() || !image.digest.is_empty() {
@@ -70,6 +81,7 @@ fn update(image: &Image, pattern: &Regex, node: &mut Node) -> Result<()> {
     } else {
         (tag, digest)
     };
+
     let mut reference = String::from(or(&image.new_name, name));
     for (separator, part) in [(':', tag), ('@', digest)] {
         if !part.is_empty() {

@@ -86,51 +86,63 @@ fn hash(_: &Context, _: &Loader, _: Config) -> Result<Transformer> {
 
 /// The kind and configuration of each transformer that a kustomization's fields ask for, in order.
 pub(crate) fn from_fields(
-    k: &Kustomization,
+    fields: &Kustomization,
     specs: &TransformerConfig,
 ) -> Result<Vec<(&'static str, Value)>> {
     let mut list = Vec::new();
-    if let Some(paths) = k.patches_strategic_merge.as_ref().filter(|paths| !paths.is_empty()) {
+    if let Some(paths) = fields.patches_strategic_merge.as_ref().filter(|paths| !paths.is_empty()) {
         list.push(("PatchStrategicMergeTransformer", json!({ "paths": paths })));
     }
-    for patch in &k.patches {
+    for patch in &fields.patches {
         list.push(("PatchTransformer", patch.encode()));
     }
-    if !k.namespace.is_empty() {
-        let metadata = json!({ "namespace": k.namespace });
+
+    if !fields.namespace.is_empty() {
+        let metadata = json!({ "namespace": fields.namespace });
         list.push(("NamespaceTransformer", config("metadata", &metadata, &specs.namespace)));
     }
-    if !k.name_prefix.is_empty() {
-        list.push(("PrefixTransformer", config("prefix", &k.name_prefix, &specs.name_prefix)));
+    if !fields.name_prefix.is_empty() {
+        list.push(("PrefixTransformer", config("prefix", &fields.name_prefix, &specs.name_prefix)));
     }
-    if !k.name_suffix.is_empty() {
-        list.push(("SuffixTransformer", config("suffix", &k.name_suffix, &specs.name_suffix)));
+    if !fields.name_suffix.is_empty() {
+        list.push(("SuffixTransformer", config("suffix", &fields.name_suffix, &specs.name_suffix)));
     }
-    for label in &k.labels {
+
+    for label in &fields.labels {
         list.push((
             "LabelTransformer",
             config("labels", &label.pairs, &label_specs(label, specs)?),
         ));
     }
-    if !k.labels.is_empty() || k.common_labels.as_ref().is_some_and(|labels| !labels.is_empty()) {
-        list.push(("LabelTransformer", config("labels", &k.common_labels, &specs.common_labels)));
+    if !fields.labels.is_empty()
+        || fields.common_labels.as_ref().is_some_and(|labels| !labels.is_empty())
+    {
+        list.push((
+            "LabelTransformer",
+            config("labels", &fields.common_labels, &specs.common_labels),
+        ));
     }
-    if !k.common_annotations.is_empty() {
-        let config = config("annotations", &k.common_annotations, &specs.common_annotations);
+    if !fields.common_annotations.is_empty() {
+        let config = config("annotations", &fields.common_annotations, &specs.common_annotations);
         list.push(("AnnotationsTransformer", config));
     }
-    for Patch { path, patch, target, .. } in k.patches_json6902.iter().flatten().cloned() {
+
+    for Patch { path, patch, target, .. } in fields.patches_json6902.iter().flatten().cloned() {
         let config = Config { path, json_op: patch, target, ..Config::default() };
         list.push(("PatchJson6902Transformer", config.encode()));
     }
-    for replica in &k.replicas {
+
+    for replica in &fields.replicas {
         list.push(("ReplicaCountTransformer", config("replica", replica, &specs.replicas)));
     }
-    for image in &k.images {
+    for image in &fields.images {
         list.push(("ImageTagTransformer", config("imageTag", image, &specs.images)));
     }
-    if !k.replacements.is_empty() {
-        list.push(("ReplacementTransformer", json!({ "replacements": k.replacements.encode() })));
+    if !fields.replacements.is_empty() {
+        list.push((
+            "ReplacementTransformer",
+            json!({ "replacements": fields.replacements.encode() }),
+        ));
     }
     Ok(list)
 }

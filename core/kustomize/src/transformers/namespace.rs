@@ -38,19 +38,22 @@ pub(super) fn configure(_: &Context, _: &Loader, config: Config) -> Result<Trans
             go::quote(other)
         ),
     }
+
     Ok(Box::new(move |cx, resources| {
-        for at in resources.positions() {
-            let resource = resources.get_mut(at);
+        for position in resources.positions() {
+            let resource = resources.get_mut(position);
             // A chart decides the namespaces of its objects.
             if namespace.name.is_empty() || resource.annotation(HELM_GENERATED) == Some("true") {
                 continue;
             }
+
             resource.remember_id(&cx.openapi)?;
             namespace.apply(&cx.openapi, resource)?;
+
             let id = resource.id(&cx.openapi);
-            let same = resources.with_id(&cx.openapi, &id);
-            if same.len() > 1 {
-                fail!("namespace transformation produces ID conflict: {}", describe(same));
+            let with_same_id = resources.with_id(&cx.openapi, &id);
+            if with_same_id.len() > 1 {
+                fail!("namespace transformation produces ID conflict: {}", describe(with_same_id));
             }
         }
         Ok(())
@@ -71,6 +74,7 @@ impl Namespace {
             result
                 .map_err(|e| e.prefixed("setting namespace on (cluster)role binding subjects"))?;
         }
+
         let is_core = resource.api_version() == "v1";
         let specs = self.specs.iter().filter(|spec| match spec.path.as_str() {
             "metadata/namespace" => false,
@@ -78,6 +82,7 @@ impl Namespace {
             "subjects/namespace" => !is_binding(&spec.kind),
             _ => true,
         });
+
         for spec in specs {
             self.set_field(spec, resource).map_err(|error| match error.cause {
                 Cause::WrongNodeKind => {
@@ -94,6 +99,7 @@ impl Namespace {
         else {
             return Ok(());
         };
+
         for subject in subjects.items_mut()? {
             subject.expect_kind(Kind::Map)?;
             if subject.field(field) == value

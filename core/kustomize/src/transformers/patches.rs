@@ -23,23 +23,15 @@ use crate::yaml::{Node, Source, config_to_json, to_yaml};
 
 /// Configures an entry of `patches`. It is a strategic merge patch if it parses as objects.
 pub(super) fn configure(cx: &Context, loader: &Loader, config: Config) -> Result<Transformer> {
-    let (text, source) = match (config.patch.trim(), config.path.as_str()) {
-        ("", "") => fail!("must specify one of patch and path in\n{}", to_yaml(&config.encode())),
-        (patch, "") => (String::from(patch), format!("[patch: {}]", go::quote(patch))),
-        ("", path) => {
-            let failure = format!("failed to get the patch file from path({path})");
-            let text = loader.read_text(cx, path).map_err(|error| error.prefixed(failure))?;
-            (text, format!("[path: {}]", go::quote(path)))
-        }
-        _ => fail!("patch and path can't be set at the same time\n{}", to_yaml(&config.encode())),
-    };
+    let (text, source) = load_patch(cx, loader, &config)?;
     let Config { target, options, .. } = config;
+
     if let Ok(mut patches) = Resource::parse_all(&text) {
         let allowed = [
             (options.allow_name_change, ALLOW_NAME_CHANGE),
             (options.allow_kind_change, ALLOW_KIND_CHANGE),
         ];
-        for (_, key) in allowed.into_iter().filter(|option| option.0) {
+        for (_, key) in allowed.into_iter().filter(|(is_allowed, _)| *is_allowed) {
             for patch in &mut patches {
                 patch.edit_annotations(|map| _ = map.insert(key.into(), "enabled".into()));
             }
@@ -48,17 +40,32 @@ pub(super) fn configure(cx: &Context, loader: &Loader, config: Config) -> Result
             apply_strategic(&cx.openapi, patches, target, &source, resources)
         }));
     }
+
     let Ok(operations) = parse_operations(&text) else {
         fail!("unable to parse SM or JSON patch from {source}");
     };
     Ok(Box::new(move |cx, resources| {
         let Some(target) = target else { fail!("must specify a target for JSON patch {source}") };
-        for at in target.select(&cx.openapi, resources)? {
-            resources.get_mut(at).remember_id(&cx.openapi)?;
-            apply_operations(&operations, resources.get_mut(at))?;
+        for position in target.select(&cx.openapi, resources)? {
+            resources.get_mut(position).remember_id(&cx.openapi)?;
+            apply_operations(&operations, resources.get_mut(position))?;
         }
         Ok(())
     }))
+}
+
+/// The text of a patch, and a description of its source for error messages.
+fn load_patch(cx: &Context, loader: &Loader, config: &Config) -> Result<(String, String)> {
+    match (config.patch.trim(), config.path.as_str()) {
+        ("", "") => fail!("must specify one of patch and path in\n{}", to_yaml(&config.encode())),
+        (patch, "") => Ok((String::from(patch), format!("[patch: {}]", go::quote(patch)))),
+        ("", path) => {
+            let failure = format!("failed to get the patch file from path({path})");
+            let text = loader.read_text(cx, path).map_err(|error| error.prefixed(failure))?;
+            Ok((text, format!("[path: {}]", go::quote(path))))
+        }
+        _ => fail!("patch and path can't be set at the same time\n{}", to_yaml(&config.encode())),
+    }
 }
 
 fn apply_strategic(
@@ -83,11 +90,11 @@ fn apply_strategic(
         }
         _ => patches.into_iter().try_for_each(|patch| {
             let id = patch.original_id(openapi);
-            let at = resources.find_patch_target(openapi, &id).map_err(|error| {
+            let position = resources.find_patch_target(openapi, &id).map_err(|error| {
                 let id = go::quote(&id.to_string());
                 error.prefixed(format!("no resource matches strategic merge patch {id}"))
             })?;
-            merge_into(openapi, patch, resources.get_mut(at))
+            merge_into(openapi, patch, resources.get_mut(position))
         }),
     }
 }
@@ -102,6 +109,7 @@ pub(super) fn configure_strategic(
     if config.paths.is_empty() && config.patches.is_empty() {
         fail!("empty file path and empty patch content");
     }
+
     let mut patches = Vec::new();
     for path in &config.paths {
         let parsed = Resource::parse_all(path)
@@ -113,10 +121,12 @@ pub(super) fn configure_strategic(
         let files = go::list(&config.paths);
         fail!("patch appears to be empty; files={files}, Patch={}", config.patches);
     }
+
     Ok(Box::new(move |cx, resources| {
         patches.iter().try_for_each(|patch| {
-            let at = resources.find_patch_target(&cx.openapi, &patch.original_id(&cx.openapi))?;
-            merge_into_selected(&cx.openapi, patch, &[at], resources)
+            let position =
+                resources.find_patch_target(&cx.openapi, &patch.original_id(&cx.openapi))?;
+            merge_into_selected(&cx.openapi, patch, &[position], resources)
         })
     }))
 }
@@ -129,33 +139,36 @@ fn merge_into_selected(
     selected: &[usize],
     resources: &mut Resources,
 ) -> Result<()> {
-    for at in selected {
-        let resource = resources.get_mut(*at);
+    for position in selected {
+        let resource = resources.get_mut(*position);
         let mut copy = patch.clone();
         copy.inherit_metadata(patch);
         copy.node.set("apiVersion", Node::untagged(resource.api_version()));
         merge_into(openapi, copy, resource)?;
     }
-    selected.iter().try_for_each(|at| resources.check_distinct(openapi, *at))
+
+    selected.iter().try_for_each(|position| resources.check_distinct(openapi, *position))
 }
 
 /// Merges a patch into an object. The namespace never changes; the name and the kind change only if
 /// the patch's options allow it.
 fn merge_into(openapi: &OpenApi, patch: Resource, resource: &mut Resource) -> Result<()> {
     let old = resource.unscoped_id();
-    let [renames, retypes] =
-        [ALLOW_NAME_CHANGE, ALLOW_KIND_CHANGE].map(|key| patch.is_enabled(key));
-    if renames || retypes {
+    let may_change_name = patch.is_enabled(ALLOW_NAME_CHANGE);
+    let may_change_kind = patch.is_enabled(ALLOW_KIND_CHANGE);
+    if may_change_name || may_change_kind {
         resource.remember_id(openapi)?;
     }
+
     merge(openapi, &mut resource.node, patch.node)?;
     if resource.node.is_empty() {
         return Ok(());
     }
-    if !retypes {
+
+    if !may_change_kind {
         resource.node.set("kind", Node::untagged(old.gvk.kind));
     }
-    if !renames {
+    if !may_change_name {
         resource.set_name(&old.name);
     }
     resource.set_namespace(&old.namespace);
@@ -170,6 +183,7 @@ pub(super) fn configure_json(cx: &Context, loader: &Loader, config: Config) -> R
     let Some(target) = target.filter(|target| !target.name.is_empty()) else {
         fail!("must specify the target name");
     };
+
     let text = match (path.is_empty(), json_op.is_empty()) {
         (true, true) => fail!("empty file path and empty jsonOp"),
         (false, false) => fail!("must specify a file path or jsonOp, not both"),
@@ -179,13 +193,17 @@ pub(super) fn configure_json(cx: &Context, loader: &Loader, config: Config) -> R
     if text.is_empty() {
         fail!("patch file '{path}' empty seems to be empty");
     }
+
     let operations = parse_operations(&text)?;
     if operations.as_array().is_none_or(Vec::is_empty) {
         fail!("patch appears to be empty; file={path}, JsonOp={operations}");
     }
+
     Ok(Box::new(move |cx, resources| {
         let selected = target.select(&cx.openapi, resources)?;
-        selected.into_iter().try_for_each(|at| apply_operations(&operations, resources.get_mut(at)))
+        selected
+            .into_iter()
+            .try_for_each(|position| apply_operations(&operations, resources.get_mut(position)))
     }))
 }
 

@@ -69,9 +69,10 @@ pub(super) fn configure(cx: &Context, loader: &Loader, config: Config) -> Result
         if entry.source.is_some() || !entry.targets.is_empty() {
             fail!("cannot specify both path and inline replacement");
         }
+
         let list = match config_to_json(&loader.read_text(cx, &entry.path)?)? {
             list @ Value::Array(_) => list,
-            one @ Value::Object(_) => Value::Array(Vec::from([one])),
+            single @ Value::Object(_) => Value::Array(Vec::from([single])),
             other => fail!(
                 "unsupported replacement type encountered within replacement path: {}",
                 if other.is_string() { "string" } else { "invalid" }
@@ -79,6 +80,7 @@ pub(super) fn configure(cx: &Context, loader: &Loader, config: Config) -> Result
         };
         replacements.extend(decode::<Vec<ReplacementField>>(&list, Mode::Lenient)?);
     }
+
     Ok(Box::new(move |cx, resources| {
         replacements.iter().try_for_each(|replacement| replace(cx, replacement, resources))
     }))
@@ -93,6 +95,7 @@ fn replace(cx: &Context, replacement: &ReplacementField, resources: &mut Resourc
         (None, Some(value), _) => Node::untagged(value),
         (Some(source), None, _) => read_source(source, resources)?,
     };
+
     for target in &replacement.targets {
         let Some(select) = &target.select else { fail!("target must specify resources to select") };
         let compile = |selector: &Selector| {
@@ -101,12 +104,15 @@ fn replace(cx: &Context, replacement: &ReplacementField, resources: &mut Resourc
         let select = compile(select)?;
         let rejects = target.reject.iter().map(|reject| Ok((reject.id(), compile(reject)?)));
         let rejects: Vec<_> = rejects.collect::<Result<_>>()?;
-        let default = [String::from(DEFAULT_FIELD)];
-        let paths = if target.field_paths.is_empty() { &default[..] } else { &target.field_paths };
+
+        let default_paths = [String::from(DEFAULT_FIELD)];
+        let paths =
+            if target.field_paths.is_empty() { &default_paths[..] } else { &target.field_paths };
         let mut selected = select.candidates(resources);
-        selected.retain(|at| is_target(resources.get(*at), &select, &rejects));
-        for at in selected {
-            let resource = resources.get_mut(at);
+        selected.retain(|position| is_target(resources.get(*position), &select, &rejects));
+
+        for position in selected {
+            let resource = resources.get_mut(position);
             for path in paths {
                 write_target(cx, &mut resource.node, path, &target.options, &value)?;
                 resource.node.check_depth()?;
@@ -154,24 +160,30 @@ impl SourceSelector {
 fn read_source(source: &SourceSelector, resources: &mut Resources) -> Result<Node> {
     let id = source.id();
     let mut matches = resources.named(&id.name);
-    matches.retain(|at| all_ids(resources.get(*at)).iter().any(|other| other.matches(&id)));
+    matches.retain(|position| {
+        all_ids(resources.get(*position)).iter().any(|other| other.matches(&id))
+    });
     let resource = match matches[..] {
-        [at] => resources.get_mut(at),
+        [position] => resources.get_mut(position),
         [] => fail!("nothing selected by {}", source.describe()),
         _ => fail!("multiple matches for selector {}", source.describe()),
     };
+
     let path = or(&source.field_path, DEFAULT_FIELD);
-    let found = lookup(&mut resource.node, &split_dotted(path)?, None)
+    let field = lookup(&mut resource.node, &split_dotted(path)?, None)
         .map_err(|error| error.prefixed("error looking up replacement source"))?;
-    let Some(mut value) = found.filter(|node| !node.is_empty()).map(|node| node.unlinked()) else {
+    let Some(mut value) = field.filter(|node| !node.is_empty()).map(|node| node.unlinked()) else {
         fail!("fieldPath `{path}` is missing for replacement source {id}");
     };
+
     let FieldOptions { delimiter, index, .. } = &source.options;
     if !delimiter.is_empty() {
         let Node::Scalar(scalar) = &mut value else {
             fail!("delimiter option can only be used with scalar nodes");
         };
-        let part = usize::try_from(*index).ok().and_then(|at| scalar.text.split(delimiter).nth(at));
+        let part = usize::try_from(*index)
+            .ok()
+            .and_then(|position| scalar.text.split(delimiter).nth(position));
         let Some(part) = part.map(String::from) else {
             fail!("options.index {index} is out of bounds for value {}", scalar.text);
         };
@@ -193,18 +205,20 @@ fn write_target(
     if write_embedded(cx, object, &steps, create, value)? {
         return Ok(());
     }
+
     let mut is_found = false;
-    let mut failure = None;
-    let searched = visit_matches(object, &steps, create, &mut |node| {
+    let mut write_error = None;
+    let search_result = visit_matches(object, &steps, create, &mut |node| {
         is_found = true;
-        if failure.is_none() {
-            failure = cx.count_copy(size).and_then(|()| write(node, options, value)).err();
+        if write_error.is_none() {
+            write_error = cx.count_copy(size).and_then(|()| write(node, options, value)).err();
         }
         Ok(())
     });
+
     let verb = if options.create { "find or create" } else { "find" };
     let missing = format!("unable to {verb} field {} in replacement target", go::quote(path));
-    match (searched, failure) {
+    match (search_result, write_error) {
         (Err(error), _) => Err(error.prefixed(missing)),
         (Ok(()), Some(error)) => Err(error),
         (Ok(()), None) if is_found => Ok(()),
@@ -222,7 +236,7 @@ fn write(node: &mut Node, options: &FieldOptions, value: &Node) -> Result<()> {
             let mut parts = Vec::from_iter(scalar.text.split(delimiter));
             match usize::try_from(*index) {
                 Err(_) => parts.insert(0, value.value()),
-                Ok(at) if at < parts.len() => parts[at] = value.value(),
+                Ok(position) if position < parts.len() => parts[position] = value.value(),
                 Ok(_) => parts.push(value.value()),
             }
             let text = parts.join(delimiter.as_str());
@@ -243,22 +257,24 @@ fn write_embedded(
     value: &Node,
 ) -> Result<bool> {
     let is_scalar =
-        |count: &usize| matches!(lookup(object, &steps[..*count], None), Ok(Some(Node::Scalar(_))));
-    let Some(count) = (1..steps.len()).find(is_scalar) else { return Ok(false) };
-    let Some(Node::Scalar(scalar)) = lookup(object, &steps[..count], None)? else {
+        |depth: &usize| matches!(lookup(object, &steps[..*depth], None), Ok(Some(Node::Scalar(_))));
+    let Some(depth) = (1..steps.len()).find(is_scalar) else { return Ok(false) };
+    let Some(Node::Scalar(scalar)) = lookup(object, &steps[..depth], None)? else {
         return Ok(false);
     };
     let Ok(mut document) = parse_embedded(&scalar.text) else { return Ok(false) };
+
     let mut is_found = false;
     let size = value.size();
-    let searched = visit_matches(&mut document, &steps[count..], create, &mut |node| {
+    let search_result = visit_matches(&mut document, &steps[depth..], create, &mut |node| {
         is_found = true;
         cx.count_copy(size)?;
         write(node, &FieldOptions::default(), value)
     });
-    if searched.is_err() || !is_found {
+    if search_result.is_err() || !is_found {
         return Ok(false);
     }
+
     let text = if scalar.text.trim_start().starts_with(['{', '[']) {
         let is_indented = scalar.text.contains('\n') && scalar.text.contains("  ");
         let value = document.to_json()?;
@@ -267,11 +283,12 @@ fn write_embedded(
         fail!(
             "cannot replace inside the YAML document in field {}: comments, anchors, tags and \
              folded scalars are not supported",
-            go::quote(&steps[..count].join("."))
+            go::quote(&steps[..depth].join("."))
         );
     } else {
         document.to_text().trim().into()
     };
+
     cx.count_copy(text.len())?;
     scalar.set_text(text);
     Ok(true)
@@ -293,6 +310,7 @@ fn visit_matches(
 ) -> Result<()> {
     let Some((step, rest)) = steps.split_first() else { return visit(node) };
     let kind = create.map(|leaf| container_kind(rest, leaf));
+
     if let Ok(index) = step.parse::<usize>() {
         if let (Node::List(items, _), Some(kind)) = (&mut *node, kind)
             && items.len() == index
@@ -305,6 +323,7 @@ fn visit_matches(
         }
         return visit_matches(&mut items[index], rest, create, visit);
     }
+
     if let Some((key, pattern)) = item_selector(step)? {
         // Upstream ends the path at a scalar item.
         let rest = if key.is_empty() { &rest[..0] } else { rest };
@@ -313,10 +332,12 @@ fn visit_matches(
         }
         return Ok(());
     }
+
     if step == "*" {
         let mut items = node.items_mut()?.iter_mut();
         return items.try_for_each(|item| visit_matches(item, rest, create, visit));
     }
+
     node.expect_kind(Kind::Map)?;
     // As upstream, what is written below a null, or into a string behind `*`, is discarded.
     let mut discarded = Node::empty(Kind::Map);
@@ -325,6 +346,7 @@ fn visit_matches(
         Some(kind) => map.get_or_create(step, kind),
         None => map.get_mut(step),
     };
+
     match field {
         Some(Node::Scalar(scalar)) if !rest.is_empty() => {
             visit_matches(&mut parse_embedded(&scalar.text)?, rest, create, visit)
@@ -347,6 +369,7 @@ fn matching_items<'a>(
         let field = if key.is_empty() { Some(item) } else { item.get(key) };
         field.is_some_and(|field| regex.is_match(field.to_text().trim()))
     };
+
     if let Node::List(items, _) = list
         && create.is_some()
         && !items.iter().any(is_match)

@@ -34,6 +34,7 @@ pub(super) fn configure(cx: &Context, loader: &Loader, config: Config) -> Result
         let text = loader.read_text(cx, &config.target_file_path)?;
         targets.extend(decode_yaml::<Config>(&text, Mode::Lenient)?.targets);
     }
+
     if targets.is_empty() {
         fail!("must specify at least one target");
     }
@@ -44,10 +45,11 @@ pub(super) fn configure(cx: &Context, loader: &Loader, config: Config) -> Result
             fail!("value of FilePathPosition ({position}) cannot be negative");
         }
     }
+
     Ok(Box::new(move |cx, resources| {
         for target in &targets {
-            for at in target.selector.select(&cx.openapi, resources)? {
-                add(&cx.openapi, target, &value, resources.get_mut(at))?;
+            for position in target.selector.select(&cx.openapi, resources)? {
+                add(&cx.openapi, target, &value, resources.get_mut(position))?;
             }
         }
         Ok(())

@@ -46,6 +46,7 @@ impl Node {
             let tag = Tag::of(&text);
             Node::scalar(text, tag)
         };
+
         match value {
             Value::String(text) => Node::Scalar(string(text, source)),
             Value::Array(items) => {
@@ -73,7 +74,7 @@ fn string(text: &str, source: Source) -> Scalar {
 
 /// `outer` is `Flow` anywhere inside a flow collection.
 fn to_json(node: &Node, outer: Layout) -> Result<Value> {
-    let inner = |own: Layout| if outer == Layout::Flow { outer } else { own };
+    let inner = |layout: Layout| if outer == Layout::Flow { outer } else { layout };
     match node {
         Node::Scalar(scalar) => scalar_to_json(scalar, outer),
         Node::List(items, layout) => items.iter().map(|v| to_json(v, inner(*layout))).collect(),
@@ -109,6 +110,7 @@ fn scalar_to_json(scalar: &Scalar, layout: Layout) -> Result<Value> {
     if *tag != Tag::Untagged && *tag != actual && (*tag, actual) != (Tag::Float, Tag::Int) {
         fail!("yaml: cannot decode {} `{text}` as a {}", actual.name(), tag.name());
     }
+
     if *style == Style::Folded && layout == Layout::Block && allows_block(text) {
         return Ok(refold(text).into());
     }
@@ -124,6 +126,7 @@ fn resolved_to_json(resolved: Resolved, text: &str) -> Result<Value> {
         let signed = digits.parse::<i64>().map(Value::from);
         signed.or_else(|_| digits.parse::<u64>().map(Value::from)).ok()
     };
+
     Ok(match resolved {
         Resolved::Null => Value::Null,
         Resolved::Bool(value) => value.into(),
@@ -143,19 +146,29 @@ fn resolved_to_json(resolved: Resolved, text: &str) -> Result<Value> {
 /// next line.
 fn refold(text: &str) -> String {
     let is_doubled = !text.trim_start_matches('\n').starts_with(' ');
+
     let mut out = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find('\n') {
-        let line = &rest[..at];
-        let next = rest[at..].trim_start_matches('\n');
-        let mut breaks = rest.len() - at - next.len();
+    while let Some(line_end) = rest.find('\n') {
+        let line = &rest[..line_end];
+        let next = rest[line_end..].trim_start_matches('\n');
+        let mut breaks = rest.len() - line_end - next.len();
+
         if !line.is_empty() && !line.starts_with(' ') {
             let is_clipped = next.is_empty() && breaks == 1;
-            breaks += usize::from(is_doubled && !is_clipped);
-            breaks -= usize::from(!next.is_empty() && !next.starts_with(' '));
+            if is_doubled && !is_clipped {
+                breaks += 1;
+            }
+            // Reading folds one break between two unindented lines.
+            if !next.is_empty() && !next.starts_with(' ') {
+                breaks -= 1;
+            }
         }
+
         out += line;
-        out.extend((breaks == 0).then_some(' '));
+        if breaks == 0 {
+            out.push(' ');
+        }
         out += &"\n".repeat(breaks);
         rest = next;
     }

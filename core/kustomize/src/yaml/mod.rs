@@ -291,11 +291,15 @@ impl Node {
         if self.is_null() || self.kind() == expected {
             return Ok(());
         }
-        let [expected, actual] = [expected, self.kind()].map(|kind| match kind {
+
+        let go_name = |kind: Kind| match kind {
             Kind::Scalar => "ScalarNode",
             Kind::List => "SequenceNode",
             Kind::Map => "MappingNode",
-        });
+        };
+        let expected = go_name(expected);
+        let actual = go_name(self.kind());
+
         let contents = self.to_text();
         let message = format!(
             "wrong node kind: expected {expected} but got {actual}: node contents:\n{contents}"
@@ -341,6 +345,7 @@ impl Node {
         if changes.is_empty() {
             return;
         }
+
         self.for_each_scalar(&mut |scalar| {
             if let Some(change) = scalar.link.and_then(|link| changes.get(&link.id)) {
                 scalar.clone_from(change);

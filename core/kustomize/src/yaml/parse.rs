@@ -23,17 +23,18 @@ pub(crate) fn parse_documents(text: &str) -> Result<Vec<Node>> {
     let text = text.replace("\r\n", "\n");
     let mut parts = Vec::new();
     let mut rest = text.as_str();
-    while let Some(at) = rest.find("\n---")
-        && let Some((separator, after)) = rest[at + 1..].split_once('\n')
+    while let Some(newline) = rest.find("\n---")
+        && let Some((separator, after)) = rest[newline + 1..].split_once('\n')
     {
         let trailer = separator[3..].trim();
         if !trailer.is_empty() && !trailer.starts_with('#') {
             fail!("invalid document separator: {}", separator.trim());
         }
-        parts.push(&rest[..=at]);
+        parts.push(&rest[..=newline]);
         rest = after;
     }
     parts.push(rest);
+
     let mut alias_bytes = 0;
     let nodes = parts.into_iter().map(|part| parse_first(part, &mut alias_bytes));
     nodes.collect::<Result<_>>().map_err(|error| match error.cause {
@@ -49,6 +50,7 @@ fn parse_first(text: &str, alias_bytes: &mut usize) -> Result<Node> {
 fn build_tree(text: &str, alias_bytes: &mut usize) -> Result<Node> {
     let mut tree =
         Tree { open: Vec::new(), anchors: BTreeMap::new(), root: Node::null(), alias_bytes };
+
     for event in events(text) {
         let (event, _) = event.map_err(|error| {
             let message = format!("yaml: line {}: {}", error.at.line, error.message);
@@ -63,6 +65,7 @@ fn build_tree(text: &str, alias_bytes: &mut usize) -> Result<Node> {
             Event::End => tree.close()?,
         }
     }
+
     tree.root.check_depth()?;
     Ok(tree.root)
 }
@@ -72,6 +75,7 @@ fn scalar(events::Scalar { text, style, tag }: events::Scalar) -> Result<Scalar>
         let tag = if style == Style::Plain { Tag::of(&text) } else { Tag::Str };
         return Ok(Scalar { text, tag, style, link: None });
     };
+
     let quoted =
         |text: String| Scalar { style: Style::DoubleQuoted, ..Scalar::new(text, Tag::Str) };
     Ok(match tag.as_str() {
@@ -166,17 +170,19 @@ fn entries(children: Vec<Node>) -> Result<Vec<(Scalar, Node)>> {
             fail!("duplicate merge key");
         }
     }
+
     let maps = match merged {
         None => return Ok(entries),
         Some(Node::List(maps, _)) => maps,
         Some(map) => Vec::from([map]),
     };
-    let mut keys = BTreeSet::from_iter(entries.iter().map(|entry| entry.0.text.clone()));
+
+    let mut keys = BTreeSet::from_iter(entries.iter().map(|(key, _)| key.text.clone()));
     for map in maps {
-        let Node::Map(more, _) = map else {
+        let Node::Map(merged_entries, _) = map else {
             fail!("map merge requires map or sequence of maps as the value");
         };
-        entries.extend(more.into_iter().filter(|entry| keys.insert(entry.0.text.clone())));
+        entries.extend(merged_entries.into_iter().filter(|(key, _)| keys.insert(key.text.clone())));
     }
     Ok(entries)
 }
