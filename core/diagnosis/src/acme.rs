@@ -11,11 +11,12 @@ use crate::{Code, Finding, Object, Snapshot, events, text};
 /// The problem of an Ingress or a Gateway that opts in, unless a later Event supersedes it.
 pub(crate) fn problem(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let options = object.list("/spec/listeners").map(|listener| &listener["tls"]["options"]);
-    let all = Vec::from_iter(options.chain([object.at("/metadata/annotations")]));
-    if let Some(why) = all.iter().find_map(|map| invalid_opt_in(map)) {
-        return Some(Finding::new(Code::InvalidAnnotation, why));
+    let settings = Vec::from_iter(options.chain([object.at("/metadata/annotations")]));
+    if let Some(problem) = settings.iter().find_map(|map| invalid_opt_in(map)) {
+        return Some(Finding::new(Code::InvalidAnnotation, problem));
     }
-    all.iter().find(|map| map[OPT_IN] == "true")?;
+    settings.iter().find(|map| map[OPT_IN] == "true")?;
+
     let mut events = events::about(object, cluster).into_iter();
     let last = events.find(|it| [NOT_ISSUED, READY].contains(&text(it, "/reason")))?;
     let cause = Finding::detail(events::message(last));

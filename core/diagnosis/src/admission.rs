@@ -34,29 +34,32 @@ fn service(user: &str, reference: &Value, cluster: &Snapshot) -> Option<Finding>
 }
 
 pub(crate) fn webhooks(configuration: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let causes = configuration.list("/webhooks").filter_map(|webhook| {
-        let effect = match text(webhook, "/failurePolicy") {
-            "Ignore" => "is skipped (failurePolicy: Ignore)",
-            _ => "rejects every matching request (failurePolicy: Fail)",
-        };
-        let client = &webhook["clientConfig"];
-        let unreachable = service("clientConfig", &client["service"], cluster);
-        let untrusted =
-            (client["service"].is_object() && client["caBundle"].is_null()).then(|| {
-                Finding::new(
-                    Code::MissingCaBundle,
-                    "it has no caBundle to verify the Service's certificate",
-                )
-            });
-        let finding = Finding::new(
-            Code::WebhookUnavailable,
-            format!("webhook {} {effect}", text(webhook, "/name")),
-        );
-        finding.because(unreachable).because(untrusted).if_caused()
-    });
+    let causes = configuration.list("/webhooks").filter_map(|it| webhook_problem(it, cluster));
     configuration
         .finding(Code::WebhookUnavailable, "has webhooks that cannot be called")
         .because(causes)
+        .if_caused()
+}
+
+fn webhook_problem(webhook: &Value, cluster: &Snapshot) -> Option<Finding> {
+    let client = &webhook["clientConfig"];
+    let unreachable = service("clientConfig", &client["service"], cluster);
+    let lacks_ca = client["service"].is_object() && client["caBundle"].is_null();
+    let untrusted = lacks_ca.then(|| {
+        Finding::new(
+            Code::MissingCaBundle,
+            "it has no caBundle to verify the Service's certificate",
+        )
+    });
+
+    let effect = match text(webhook, "/failurePolicy") {
+        "Ignore" => "is skipped (failurePolicy: Ignore)",
+        _ => "rejects every matching request (failurePolicy: Fail)",
+    };
+    let message = format!("webhook {} {effect}", text(webhook, "/name"));
+    Finding::new(Code::WebhookUnavailable, message)
+        .because(unreachable)
+        .because(untrusted)
         .if_caused()
 }
 
@@ -66,6 +69,7 @@ pub(crate) fn policy(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
         Finding::new(Code::InvalidExpression, format!("{} has a type error", text(it, "/fieldRef")))
             .because([Finding::detail(text(it, "/warning").trim())])
     });
+
     let [_, bindings] = resources(policy);
     let is_unbound = cluster.listed(bindings, "").is_some_and(|bindings| {
         !bindings.iter().any(|binding| binding.text("/spec/policyName") == policy.name())
@@ -74,6 +78,7 @@ pub(crate) fn policy(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
         Finding::new(Code::PolicyNotBound, "no binding refers to it, so it has no effect")
             .remedy(format!("create a {}binding with this policyName", policy.kind))
     });
+
     policy
         .finding(Code::Misconfigured, "does not work as written")
         .because(warnings)

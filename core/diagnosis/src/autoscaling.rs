@@ -18,23 +18,30 @@ pub(crate) fn explain(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Fin
     for kind in ["AbleToScale", "ScalingActive"] {
         causes.extend(conditions::with_status(autoscaler, kind, "False"));
     }
+
     let limited = autoscaler.condition("ScalingLimited");
     if limited.is_some_and(|it| it["status"] == "True" && it["reason"] == "TooManyReplicas") {
         let limit = autoscaler.count("/spec/maxReplicas");
-        let why = format!("the load calls for more than its maxReplicas of {limit}");
+        let message = format!("the load calls for more than its maxReplicas of {limit}");
         let remedy = "raise maxReplicas; if the Pods are idle, raise their request or the target";
-        causes
-            .push(Finding::new(Code::AtMaxReplicas, why).because(loads(autoscaler)).remedy(remedy));
+        causes.push(
+            Finding::new(Code::AtMaxReplicas, message).because(loads(autoscaler)).remedy(remedy),
+        );
     }
+
     causes.extend(missing_adapter(autoscaler, cluster));
     causes.extend(restriction(autoscaler));
-    let key =
-        |it: &Object<'_>| ["kind", "name"].map(|at| it.at("/spec/scaleTargetRef")[at].clone());
+
+    let target_of = |it: &Object<'_>| {
+        ["kind", "name"].map(|field| it.at("/spec/scaleTargetRef")[field].clone())
+    };
     let others = cluster.objects(AUTOSCALERS, autoscaler.namespace());
-    let rivals = others.filter(|it| it.name() != autoscaler.name() && key(it) == key(autoscaler));
-    causes.extend(rivals.map(|it| {
+    let duplicates = others
+        .filter(|it| it.name() != autoscaler.name() && target_of(it) == target_of(autoscaler));
+    causes.extend(duplicates.map(|it| {
         it.finding(Code::DuplicateAutoscaler, "has the same target").remedy("delete one of them")
     }));
+
     autoscaler
         .finding(Code::NotScaling, "cannot scale its target as needed")
         .because(causes)
@@ -43,7 +50,8 @@ pub(crate) fn explain(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Fin
 
 /// Reports a scale target that is missing, or lacks the requests that utilization metrics need.
 fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
-    let [kind, name] = ["/kind", "/name"].map(|at| text(autoscaler.at("/spec/scaleTargetRef"), at));
+    let kind = autoscaler.text("/spec/scaleTargetRef/kind");
+    let name = autoscaler.text("/spec/scaleTargetRef/name");
     let namespace = autoscaler.namespace();
     let Some((_, resource)) = SCALABLE.into_iter().find(|(known, _)| *known == kind) else {
         let near = near_miss(kind, SCALABLE.map(|(known, _)| known));
@@ -56,6 +64,7 @@ fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         };
         return Vec::from_iter(near.filter(|_| is_unknown).map(hint));
     };
+
     let Some(workload) = cluster.find(resource, namespace, name) else {
         let other = SCALABLE.iter().find_map(|(_, other)| cluster.find(*other, namespace, name));
         let other =
@@ -63,42 +72,55 @@ fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         let missing = dangling("scaleTargetRef", resource, namespace, name, cluster);
         return Vec::from_iter(missing.map(|missing| missing.because(other)));
     };
+
     let version = autoscaler.text("/spec/scaleTargetRef/apiVersion");
     if !version.starts_with("apps/") && autoscaler.condition_is("AbleToScale", "False").is_some() {
-        let why = format!(
+        let message = format!(
             "scaleTargetRef has apiVersion {version:?}, but {} is in apps/v1",
             workload.id()
         );
-        return [Finding::new(Code::ObjectNotFound, why).remedy("set apiVersion: apps/v1")].into();
+        return [Finding::new(Code::ObjectNotFound, message).remedy("set apiVersion: apps/v1")]
+            .into();
     }
     if workload.at("/spec/replicas") == 0 {
-        let why = "has 0 replicas, which turns its autoscaler off";
+        let message = "has 0 replicas, which turns its autoscaler off";
         let remedy = format!("{} --replicas=1", workload.kubectl("scale"));
-        return [workload.finding(Code::ScaledToZero, why).remedy(remedy)].into();
+        return [workload.finding(Code::ScaledToZero, message).remedy(remedy)].into();
     }
-    let works = autoscaler.condition_is("ScalingActive", "True").is_some();
-    let foreign = foreign_pod(&workload, cluster).map(|it| it.suspicion_if(works));
-    if !workload.at("/spec/template/spec/resources").is_null() {
+
+    let is_active = autoscaler.condition_is("ScalingActive", "True").is_some();
+    let foreign = foreign_pod(&workload, cluster).map(|it| it.suspicion_if(is_active));
+    // A LimitRange may give the Pods the requests that the template lacks.
+    if is_active || !workload.at("/spec/template/spec/resources").is_null() {
         return Vec::from_iter(foreign);
     }
+
+    let mut findings = missing_requests(autoscaler, &workload);
+    findings.extend(foreign);
+    findings
+}
+
+/// The containers that have no request for a resource whose utilization is measured.
+fn missing_requests(autoscaler: &Object<'_>, workload: &Object<'_>) -> Vec<Finding> {
     let metrics = autoscaler.list("/spec/metrics").map(|metric| &metric["resource"]);
-    let measured = metrics.filter(|it| it["target"]["type"] == "Utilization");
-    let lacking = measured.map(|it| text(it, "/name")).flat_map(|resource| {
-        let containers = workload.list("/spec/template/spec/containers").filter(move |container| {
-            ["requests", "limits"].iter().all(|it| container["resources"][it][resource].is_null())
-        });
-        containers.map(move |container| {
-            let container = text(container, "/name");
-            let id = workload.id();
-            Finding::new(
-                Code::MissingResourceRequest,
-                format!("container {container} of {id} has no {resource} request"),
-            )
-            .remedy(format!("set resources.requests.{resource}: utilization is relative to it"))
-        })
-    });
-    // A LimitRange may give the Pods the requests that the template lacks.
-    lacking.filter(|_| !works).chain(foreign).collect()
+    let mut findings = Vec::new();
+    for metric in metrics.filter(|it| it["target"]["type"] == "Utilization") {
+        let resource = text(metric, "/name");
+        for container in workload.list("/spec/template/spec/containers") {
+            let amounts = &container["resources"];
+            if !amounts["requests"][resource].is_null() || !amounts["limits"][resource].is_null() {
+                continue;
+            }
+
+            let name = text(container, "/name");
+            let message =
+                format!("container {name} of {} has no {resource} request", workload.id());
+            let remedy =
+                format!("set resources.requests.{resource}: utilization is relative to it");
+            findings.push(Finding::new(Code::MissingResourceRequest, message).remedy(remedy));
+        }
+    }
+    findings
 }
 
 /// A Pod of another owner that the target's selector matches. The autoscaler measures it too.

@@ -86,17 +86,17 @@ impl Error {
 
     /// Fails if there are errors.
     pub fn all(errors: impl IntoIterator<Item = Self>) -> Result<()> {
-        let mut all: Vec<Self> = errors.into_iter().flat_map(Self::into_parts).collect();
-        match all.len() {
+        let mut parts: Vec<Self> = errors.into_iter().flat_map(Self::into_parts).collect();
+        match parts.len() {
             0 => Ok(()),
-            1 => Err(all.remove(0)),
-            _ => Err(Self::Many(all)),
+            1 => Err(parts.remove(0)),
+            _ => Err(Self::Many(parts)),
         }
     }
 
     /// The errors of `Many`, or else this one.
     pub fn into_parts(self) -> Vec<Self> {
-        if let Self::Many(all) = self { all } else { alloc::vec![self] }
+        if let Self::Many(errors) = self { errors } else { alloc::vec![self] }
     }
 
     /// The HTTP status code of a refusal.
@@ -141,8 +141,8 @@ impl Error {
             Self::Message(text) | Self::Verbatim(text) | Self::NoMatch(text) => text.clone(),
             Self::Connection { cause: text, .. } | Self::Exit { message: text, .. } => text.clone(),
             Self::Server(error) => error.message.clone(),
-            Self::Many(all) => {
-                format!("[{}]", all.iter().map(Self::text).collect::<Vec<_>>().join(", "))
+            Self::Many(errors) => {
+                format!("[{}]", errors.iter().map(Self::text).collect::<Vec<_>>().join(", "))
             }
         }
     }
@@ -208,7 +208,7 @@ impl From<ConfigError> for Error {
                     Self::Verbatim(format!("{PREFIX} {only}"))
                 }
                 [only] => only.as_str().into(),
-                all => Self::Verbatim(format!("{PREFIX} \n* {}", all.join("\n* "))),
+                several => Self::Verbatim(format!("{PREFIX} \n* {}", several.join("\n* "))),
             },
         }
     }
@@ -228,13 +228,13 @@ impl fmt::Display for Error {
                  host or port?"
             ),
             Self::Connection { cause, .. } => write!(f, "Unable to connect to the server: {cause}"),
-            Self::Many(all) => {
+            Self::Many(errors) => {
                 let line = |error: &Self| match error {
                     Self::Server(error) => error.line(),
                     Self::Connection { .. } => error.to_string(),
                     other => other.text(),
                 };
-                f.write_str(&all.iter().map(line).collect::<Vec<_>>().join("\n"))
+                f.write_str(&errors.iter().map(line).collect::<Vec<_>>().join("\n"))
             }
         }
     }

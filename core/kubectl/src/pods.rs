@@ -42,15 +42,17 @@ pub fn selector(object: &Value) -> Result<String> {
 pub fn sort_by_activity(pods: &mut [Value]) {
     pods.sort_by_cached_key(|pod| {
         let phases = ["Running", "Unknown"];
-        let phase = phases.iter().position(|it| pod["status"]["phase"] == *it).unwrap_or(2);
-        let ready = ready_condition(pod).map(|it| text(it, "/lastTransitionTime").to_string());
+        let phase_rank = phases.iter().position(|it| pod["status"]["phase"] == *it).unwrap_or(2);
+        let ready_since =
+            ready_condition(pod).map(|it| text(it, "/lastTransitionTime").to_string());
         let statuses = items(pod, "/status/containerStatuses");
+
         (
             text(pod, "/spec/nodeName").is_empty(),
-            phase,
-            ready.is_none(),
+            phase_rank,
+            ready_since.is_none(),
             pod["metadata"]["deletionTimestamp"].is_string(),
-            ready,
+            ready_since,
             Reverse(statuses.filter_map(|it| it["restartCount"].as_i64()).max()),
             text(pod, "/metadata/creationTimestamp").to_string(),
         )
@@ -80,8 +82,8 @@ pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
 /// The status of a container of any type.
 pub fn container_status<'a>(pod: &'a Value, container: &str) -> Option<&'a Value> {
     let lists = ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
-    let all = lists.into_iter().filter_map(|list| pod["status"][list].as_array());
-    all.flatten().find(|status| status["name"] == container)
+    let statuses = lists.into_iter().filter_map(|list| pod["status"][list].as_array());
+    statuses.flatten().find(|status| status["name"] == container)
 }
 
 fn container_names(pod: &Value) -> Vec<String> {
@@ -101,20 +103,25 @@ fn container_names(pod: &Value) -> Vec<String> {
 pub fn container<'a>(pod: &'a Value, wanted: &str, notes: &mut Vec<String>) -> Result<&'a Value> {
     let annotated = pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str();
     let wanted = if wanted.is_empty() { annotated.unwrap_or_default() } else { wanted };
-    let own = name(pod);
-    let all = container_names(pod);
+    let pod_name = name(pod);
+    let names = container_names(pod);
+
     if !wanted.is_empty() {
         return containers(pod).find(|it| it["name"] == wanted).ok_or_else(|| {
-            format!("container {wanted} is not valid for pod {own} out of: {}", all.join(", "))
-                .into()
+            format!(
+                "container {wanted} is not valid for pod {pod_name} out of: {}",
+                names.join(", ")
+            )
+            .into()
         });
     }
+
     let namespace = text(pod, "/metadata/namespace");
     let first = items(pod, "/spec/containers").next();
     let first =
-        first.ok_or_else(|| format!("pod {namespace}/{own} does not have any containers"))?;
-    if all.len() > 1 {
-        notes.push(format!("Defaulted container {:?} out of: {}", all[0], all.join(", ")));
+        first.ok_or_else(|| format!("pod {namespace}/{pod_name} does not have any containers"))?;
+    if names.len() > 1 {
+        notes.push(format!("Defaulted container {:?} out of: {}", names[0], names.join(", ")));
     }
     Ok(first)
 }
@@ -144,17 +151,22 @@ impl Forward {
     /// the Pod, its workload or a Service.
     pub fn parse(spec: &str, owner: &Value, pod: &Value) -> Result<Self> {
         Error::when(spec.matches(':').count() > 1, &format!("invalid port format '{spec}'"))?;
-        let (local, remote) = spec.split_once(':').map_or((None, spec), |it| (Some(it.0), it.1));
+        let (local, remote) = match spec.split_once(':') {
+            Some((local, remote)) => (Some(local), remote),
+            None => (None, spec),
+        };
         Error::when(remote.is_empty(), "remote port cannot be empty")?;
-        let (own, target) = match group_kind(owner) {
+
+        let (owner_port, target) = match group_kind(owner) {
             ("", "Service") => service_port(owner, pod, remote)?,
             _ => pod_port(pod, remote).map(|port| (port, port))?,
         };
         let local = match local {
-            None => port_number("local", &own.to_string())?,
+            None => port_number("local", &owner_port.to_string())?,
             Some("") => 0,
             Some(local) => port_number("local", local)?,
         };
+
         Error::when(target == 0, "remote port must be > 0")?;
         Ok(Self { local, remote: port_number("remote", &target.to_string())? })
     }
@@ -193,11 +205,12 @@ fn service_port(service: &Value, pod: &Value, spec: &str) -> Result<(i64, i64)> 
         Ok(_) => format!("Service {} does not have a service port {spec}", name(service)),
         Err(_) => format!("Service '{}' does not have a named port '{spec}'", name(service)),
     })?;
-    let own = port["port"].as_i64().unwrap_or_default();
+
+    let exposed = port["port"].as_i64().unwrap_or_default();
     let target = match &port["targetPort"] {
-        _ if service["spec"]["clusterIP"] == "None" => own,
+        _ if service["spec"]["clusterIP"] == "None" => exposed,
         Value::String(named) => pod_port(pod, named)?,
-        number => number.as_i64().filter(|it| *it != 0).unwrap_or(own),
+        number => number.as_i64().filter(|it| *it != 0).unwrap_or(exposed),
     };
-    Ok((own, target))
+    Ok((exposed, target))
 }

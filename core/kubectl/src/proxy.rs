@@ -41,7 +41,7 @@ impl Router {
     /// The routes to a server, whose URL has no trailing slash.
     pub fn new(flags: &Invocation<'_>, server: &str) -> Result<Self> {
         let patterns = |flag: &str| {
-            let compile = |it| Regex::new(it).map_err(|why| format!("invalid --{flag}: {why}"));
+            let compile = |it| Regex::new(it).map_err(|error| format!("invalid --{flag}: {error}"));
             let patterns = flags.text(flag).split(',').filter(|_| !flags.text(flag).is_empty());
             patterns.map(compile).collect::<core::result::Result<Vec<_>, _>>()
         };
@@ -51,11 +51,13 @@ impl Router {
             patterns("reject-methods")?,
             patterns("reject-paths")?,
         ];
+
         let prefix = |flag| format!("{}/", flags.text(flag).trim_end_matches('/'));
-        let origin_end = server.match_indices('/').nth(2).map_or(server.len(), |it| it.0);
+        let origin_end = server.match_indices('/').nth(2).map_or(server.len(), |(index, _)| index);
+        let server = if flags.is_on("append-server-path") { server } else { &server[..origin_end] };
+
         Ok(Self {
-            server: if flags.is_on("append-server-path") { server } else { &server[..origin_end] }
-                .to_string(),
+            server: server.to_string(),
             api_prefix: prefix("api-prefix"),
             files: flags.has("www").then(|| (prefix("www-prefix"), flags.text("www").to_string())),
             filter: (!flags.is_on("disable-filter")).then_some(filter),
@@ -69,15 +71,19 @@ impl Router {
         if canonical(encoded) != encoded {
             return Route::Redirect(canonical(encoded));
         }
-        if let Some((prefix, dir)) = self.files.as_ref().filter(|it| {
-            it.0.len() >= self.api_prefix.len() || !plain.starts_with(&self.api_prefix)
-        }) && let Some(rest) = plain.strip_prefix(prefix)
+
+        // If both prefixes match, the longer one wins.
+        if let Some((prefix, dir)) = &self.files
+            && (prefix.len() >= self.api_prefix.len() || !plain.starts_with(&self.api_prefix))
+            && let Some(rest) = plain.strip_prefix(prefix)
         {
             return Route::File(path::join(dir, rest));
         }
+
         let Some(rest) = encoded.strip_prefix(&self.api_prefix) else { return Route::NotFound };
         let is_stripped = !self.api_prefix.starts_with("/api");
         let stripped = if is_stripped { self.api_prefix.trim_end_matches('/') } else { "" };
+
         // A server may or may not resolve escaped dot segments, so both forms must pass.
         let is_allowed = [&*decoded, &*plain].into_iter().all(|path| {
             path.strip_prefix(stripped).is_some_and(|path| self.allows(method, host, path))
@@ -85,6 +91,7 @@ impl Router {
         if !is_allowed {
             return Route::Forbidden;
         }
+
         let prefix = if is_stripped { "/" } else { &self.api_prefix };
         Route::Api(format!("{}{prefix}{rest}", self.server))
     }

@@ -116,11 +116,14 @@ impl<'m> ApplySet<'m> {
 
     /// The extent that an existing parent records. It must belong to kubectl and to this set.
     pub fn recorded(&self, parent: &Value) -> Result<Extent> {
-        let own = format!(
+        let parent_name = format!(
             "{}.{}/{}",
             self.parent.resource.plural, self.parent.resource.group, self.parent.name
         );
-        let refuse = |why: String| Err(format!("ApplySet parent object {own:?} {why}").into());
+        let refuse = |problem: String| {
+            Err(format!("ApplySet parent object {parent_name:?} {problem}").into())
+        };
+
         let annotations = &parent["metadata"]["annotations"];
         let Some(tooling) = annotations[TOOLING].as_str() else {
             return refuse(format!(
@@ -133,6 +136,7 @@ impl<'m> ApplySet<'m> {
                 "already exists and is managed by tooling {tool:?} instead of \"kubectl\""
             ));
         }
+
         match parent["metadata"]["labels"][ID].as_str() {
             None => return refuse(format!("exists and does not have required label {ID}")),
             Some(id) if id != self.id => {
@@ -144,6 +148,7 @@ impl<'m> ApplySet<'m> {
         if !annotations[KINDS].is_string() {
             return refuse(format!("is missing required annotation {KINDS:?}"));
         }
+
         let words = |key: &str| {
             let words = annotations[key].as_str().unwrap_or_default().split(',');
             words.filter(|word| !word.is_empty()).map(String::from).collect()

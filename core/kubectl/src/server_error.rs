@@ -66,6 +66,7 @@ impl ServerError {
         if status["kind"] == "Status" && status["status"] != "Success" {
             return Self { code, ..Self::from_status(&status) };
         }
+
         let body = String::from_utf8_lossy(&body[..body.len().min(2048)]);
         let (reason, message) = match GENERIC.iter().find(|it| it.0 == code) {
             Some((_, reason, message)) => (*reason, message.to_string()),
@@ -79,6 +80,7 @@ impl ServerError {
                 ("", format!("the server responded with the status code {code} {rest}"))
             }
         };
+
         Self { code, reason: reason.to_string(), message, details: Value::Null }
     }
 
@@ -117,6 +119,7 @@ impl fmt::Display for ServerError {
         if self.reason != "Invalid" {
             return f.write_str(&self.line());
         }
+
         let causes = self.causes();
         match (text(&self.details, "/kind"), text(&self.details, "/name")) {
             ("", "") if causes.is_empty() && !self.message.is_empty() => {
@@ -125,10 +128,11 @@ impl fmt::Display for ServerError {
             ("", "") => f.write_str("The request is invalid"),
             (kind, name) => write!(f, "The {kind} {name:?} is invalid"),
         }?;
+
         match causes.as_slice() {
             [] => Ok(()),
             [only] => write!(f, ": {only}"),
-            all => write!(f, ": \n* {}", all.join("\n* ")),
+            several => write!(f, ": \n* {}", several.join("\n* ")),
         }
     }
 }

@@ -33,6 +33,7 @@ impl Changes {
                 _ => invalid.push(arg.as_str()),
             }
         }
+
         Error::when(
             !invalid.is_empty(),
             &format!("invalid {what} format: {}", invalid.join(", ")),
@@ -103,11 +104,12 @@ pub(crate) fn quantities(spec: &str) -> Result<Map> {
 /// A selector's query form as a `LabelSelector` object.
 pub(crate) fn selector_object(spec: &str) -> Result<Value> {
     let selector = LabelSelector::parse(spec)
-        .map_err(|why| format!("couldn't parse the selector string \"{spec}\": {why}"))?;
+        .map_err(|error| format!("couldn't parse the selector string \"{spec}\": {error}"))?;
     for (sign, name) in [(">", "gt"), ("<", "lt")] {
         Error::when(spec.contains(sign), &format!("{name:?} isn't supported in label selectors"))?;
     }
     Error::when(spec.contains("!="), "\"!=\" is not a valid label selector operator")?;
+
     let is_equality = |key: &str| {
         spec.split(',').any(|part| part.split_once('=').is_some_and(|it| it.0.trim() == key))
     };
@@ -125,6 +127,7 @@ pub(crate) fn selector_object(spec: &str) -> Result<Value> {
             }
         }
     }
+
     expressions.sort_by(|a, b| text(a, "/key").cmp(text(b, "/key")));
     Ok(json!({"matchLabels": labels, "matchExpressions": expressions}))
 }
@@ -141,9 +144,9 @@ pub(crate) fn port(text: &str) -> Result<i32> {
 
 /// Checks the name of an environment variable by upstream's strict rule.
 pub(crate) fn env_name(name: &str) -> Result<()> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let why = match name {
-        _ if !name.chars().all(fits) || !name.starts_with(|c: char| !c.is_ascii_digit()) => {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let problem = match name {
+        _ if !name.chars().all(is_allowed) || !name.starts_with(|c: char| !c.is_ascii_digit()) => {
             "a valid environment variable name must consist of alphabetic characters, digits, '_', \
              '-', or '.', and must not start with a digit (e.g. 'my.env-name',  or 'MY_ENV.NAME',  \
              or 'MyEnvName1', regex used for validation is '[-._a-zA-Z][-._a-zA-Z0-9]*')"
@@ -153,7 +156,7 @@ pub(crate) fn env_name(name: &str) -> Result<()> {
         _ if name.starts_with("..") => "must not start with '..'",
         _ => return Ok(()),
     };
-    Err(format!("{name:?} is not a valid key name: {why}").into())
+    Err(format!("{name:?} is not a valid key name: {problem}").into())
 }
 
 /// Removes duplicates, keeping the first of each.

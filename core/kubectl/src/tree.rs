@@ -56,6 +56,7 @@ pub fn typed(schema: &Schema, object: &Value) -> Result<Value> {
              \"k8s.io/kubectl/pkg/scheme/scheme.go:28\""
         )
     })?;
+
     let mut tree = schema.decode_value(id, object).map_err(|error| error.to_string())?.tree;
     schema.normalize(id, &mut tree);
     tree["apiVersion"] = version.into();

@@ -45,10 +45,12 @@ impl Condition {
 
     fn parse_field(spec: &str) -> Result<Self> {
         const EXAMPLE: &str = "--for=jsonpath='{.status.readyReplicas}'";
+
         // The `==` of a filter does not separate the value.
         let masked = spec.replace("==", "  ");
         let problem = format!("jsonpath wait format must be {EXAMPLE}=3 or {EXAMPLE}");
         Error::when(masked.matches('=').count() > 1, &problem)?;
+
         let (path, rest) = spec.split_at(masked.find('=').unwrap_or(spec.len()));
         let path = complete(path).map_err(|error| error.to_string())?;
         let value = rest.get(1..).unwrap_or_default().trim_matches(['\'', '"']);
@@ -56,6 +58,7 @@ impl Condition {
             format!("jsonpath wait has to have a value after equal sign, like {EXAMPLE}=3");
         Error::when(!rest.is_empty() && value.is_empty(), &problem)?;
         Error::when(path.is_empty(), "jsonpath expression cannot be empty")?;
+
         let path = JsonPath::parse(&path).map_err(|error| error.to_string())?;
         Ok(Self::Field(path, value.to_string()))
     }

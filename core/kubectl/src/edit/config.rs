@@ -107,14 +107,16 @@ fn contexts(flags: &Invocation<'_>, config: &Config, names: &[&str]) -> Result<S
          output format"
     );
     Error::when(is_short && output != "name", &problem)?;
+
     let missing = names.iter().filter(|name| !config.contexts.contains_key(**name));
     Error::any(missing.map(|name| format!("context {name} not found")).collect())?;
+
     let has_header = !is_short && !flags.is_on("no-headers");
     let mut text =
         String::from(if has_header { "CURRENT\tNAME\tCLUSTER\tAUTHINFO\tNAMESPACE\n" } else { "" });
-    for (name, it) in &config.contexts {
+    for (name, context) in &config.contexts {
         let mark = if *name == config.current_context { "*" } else { " " };
-        let cells = [mark, name, &it.cluster, &it.user, &it.namespace];
+        let cells = [mark, name, &context.cluster, &context.user, &context.namespace];
         if names.is_empty() || names.contains(&name.as_str()) {
             text += &format!("{}\n", if is_short { name.clone() } else { cells.join("\t") });
         }

@@ -24,16 +24,20 @@ fn assign_file(
     flag: &str,
     (path, data): (&mut String, &mut Vec<u8>),
 ) -> Result<()> {
-    (*path, *data) = match flags.given(flag) {
-        None => return Ok(()),
+    match flags.given(flag) {
+        None => {}
         // An empty value clears the path. Upstream would store the working directory.
-        Some("") => (String::new(), core::mem::take(data)),
+        Some("") => path.clear(),
         Some(file) if flags.is_on("embed-certs") => {
-            let failed = |why| format!("could not stat {flag} file {file}: stat {file}: {why}");
-            (String::new(), host.read(file).map_err(failed)?)
+            let failed = |error| format!("could not stat {flag} file {file}: stat {file}: {error}");
+            *data = host.read(file).map_err(failed)?;
+            path.clear();
         }
-        Some(file) => (host.absolute(file), Vec::new()),
-    };
+        Some(file) => {
+            *path = host.absolute(file);
+            data.clear();
+        }
+    }
     Ok(())
 }
 
@@ -50,6 +54,7 @@ pub(super) fn set_cluster(
     Error::when(is_insecure && has_ca, problem)?;
     let problem = "you must specify a --certificate-authority to embed";
     Error::when(flags.is_on("embed-certs") && !has_ca, problem)?;
+
     let cluster = config.clusters.entry(name.to_string()).or_default();
     if flags.is_set("server") {
         cluster.tls_server_name.clear();
@@ -57,6 +62,7 @@ pub(super) fn set_cluster(
     assign(flags, "server", &mut cluster.server);
     assign(flags, "tls-server-name", &mut cluster.tls_server_name);
     assign(flags, "proxy-url", &mut cluster.proxy_url);
+
     if has_ca || flags.is_set("insecure-skip-tls-verify") {
         cluster.insecure_skip_tls_verify = is_insecure;
     }
@@ -67,6 +73,7 @@ pub(super) fn set_cluster(
         data.clear();
     }
     assign_file(flags, host, "certificate-authority", (path, data))?;
+
     Ok(format!("Cluster {name:?} set."))
 }
 
@@ -84,6 +91,7 @@ pub(super) fn set_context(
         (_, true, _) => return Err("you cannot specify both a context name and --current".into()),
     };
     let outcome = if config.contexts.contains_key(&name) { "modified" } else { "created" };
+
     let context = config.contexts.entry(name.clone()).or_default();
     assign(flags, "cluster", &mut context.cluster);
     assign(flags, "user", &mut context.user);
@@ -109,18 +117,22 @@ pub(super) fn set_user(
         flags.is_on("embed-certs") && !flags.has("client-certificate") && !flags.has("client-key"),
         "you must specify a --client-certificate or --client-key to embed",
     )?;
+
     let user = config.users.entry(name.to_string()).or_default();
     let certificate = (&mut user.client_certificate, &mut user.client_certificate_data);
     assign_file(flags, host, "client-certificate", certificate)?;
     assign_file(flags, host, "client-key", (&mut user.client_key, &mut user.client_key_data))?;
+
     if has_token {
-        (user.username, user.password) = Default::default();
+        user.username.clear();
+        user.password.clear();
     } else if has_basic {
         user.token.clear();
     }
     assign(flags, "token", &mut user.token);
     assign(flags, "username", &mut user.username);
     assign(flags, "password", &mut user.password);
+
     set_provider(flags, user)?;
     set_exec(flags, user)?;
     Ok(format!("User {name:?} set."))
@@ -133,12 +145,14 @@ fn set_provider(flags: &Invocation<'_>, user: &mut User) -> Result<()> {
     {
         user.auth_provider = Some(AuthProvider { name: name.to_string(), config: None });
     }
+
     let Some(provider) = &mut user.auth_provider else {
         return Error::when(
             flags.is_set("auth-provider-arg"),
             "--auth-provider-arg needs --auth-provider",
         );
     };
+
     let settings = provider.config.get_or_insert_default();
     settings.retain(|key, _| !changes.remove.contains(key));
     settings.extend(changes.set);
@@ -150,9 +164,11 @@ fn set_exec(flags: &Invocation<'_>, user: &mut User) -> Result<()> {
     let mode = flags.given("exec-interactive-mode");
     let problem = "invalid interactive mode type, can be only IfAvailable, Never, Always";
     Error::when(!matches!(mode, None | Some("IfAvailable" | "Never" | "Always")), problem)?;
+
     if let Some(command) = flags.given("exec-command") {
         let exec = user.exec.get_or_insert_default();
-        (exec.command, exec.args) = (command.to_string(), None);
+        exec.command = command.to_string();
+        exec.args = None;
     }
     let Some(exec) = &mut user.exec else {
         let mut names = flags.command.flags.iter().map(|flag| flag.name);
@@ -161,6 +177,7 @@ fn set_exec(flags: &Invocation<'_>, user: &mut User) -> Result<()> {
             stray.map(|name| format!("--{name} needs --exec-command")),
         ));
     };
+
     assign(flags, "exec-api-version", &mut exec.api_version);
     assign(flags, "exec-interactive-mode", &mut exec.interactive_mode);
     if !flags.list("exec-arg").is_empty() {
@@ -169,12 +186,13 @@ fn set_exec(flags: &Invocation<'_>, user: &mut User) -> Result<()> {
     if flags.is_set("exec-provide-cluster-info") {
         exec.provide_cluster_info = flags.is_on("exec-provide-cluster-info");
     }
+
     if flags.is_set("exec-env") {
         let env = exec.env.get_or_insert_default();
         env.retain(|(name, _)| !changes.remove.contains(name));
         for (name, value) in changes.set {
-            match env.iter_mut().find(|old| old.0 == name) {
-                Some(old) => old.1 = value,
+            match env.iter_mut().find(|(old_name, _)| *old_name == name) {
+                Some((_, old_value)) => *old_value = value,
                 None => env.push((name, value)),
             }
         }

@@ -38,6 +38,7 @@ pub(super) fn unset(config: &mut Config, path: &str) -> Result<String> {
 
 fn apply(config: &mut Config, path: &str, change: Change<'_>) -> Result<()> {
     Error::when(path.is_empty(), "you must specify a property")?;
+
     let words: Vec<&str> = path.split('.').collect();
     match (words[0], &words[1..], change) {
         ("current-context", [], _) => assign(Slot::Text(&mut config.current_context), change),
@@ -68,11 +69,14 @@ fn entry<T: Record>(
     words: &[&str],
     change: Change<'_>,
 ) -> Result<()> {
+    // An entry's name may contain dots, so it extends to the first word that names a field.
     let fields: Vec<&str> = T::default().slots().into_iter().map(|(name, _)| name).collect();
     let is_field = |word: &&str| fields.iter().any(|field| is_named(field, word));
-    let length = words.iter().skip(1).position(is_field).map_or(words.len(), |at| at + 1);
-    let name = words[..length].join(".");
-    let rest = &words[length..];
+    let name_length =
+        words.iter().skip(1).position(is_field).map_or(words.len(), |index| index + 1);
+    let name = words[..name_length].join(".");
+    let rest = &words[name_length..];
+
     match (change, rest) {
         (Change::Unset, []) if words.is_empty() => entries.clear(),
         (Change::Unset, []) => drop(entries.remove(&name)),
@@ -99,8 +103,8 @@ fn assign(slot: Slot<'_>, change: Change<'_>) -> Result<()> {
         (slot, Change::Unset) => slot.clear(),
         (Slot::Bytes(bytes), Change::SetRaw(value)) => *bytes = value.into(),
         (Slot::Bytes(bytes), Change::Set(value)) => {
-            *bytes =
-                decode_base64(value).map_err(|why| format!("error decoding input value: {why}"))?;
+            *bytes = decode_base64(value)
+                .map_err(|error| format!("error decoding input value: {error}"))?;
         }
         (Slot::Text(text), Change::Set(value) | Change::SetRaw(value)) => *text = value.to_string(),
         (Slot::Bool(flag), Change::Set(value) | Change::SetRaw(value)) => {

@@ -26,26 +26,33 @@ pub(super) fn parse<'a>(flags: &'a Invocation<'_>, stdin: &str) -> Result<(&'a [
     let split = split_changes(&flags.args, "environment", |arg| is_change(arg) || arg == "-");
     let problem = "all resources must be specified before environment changes";
     let (objects, specs) = split.map_err(|_| format!("{problem}: [{}]", flags.args.join(" ")))?;
+
     Error::when(objects.is_empty() && !flags.has_files(), NO_OBJECTS)?;
     let problem = "--list and --output may not be specified together";
     Error::when(flags.is_on("list") && flags.has("output"), problem)?;
     let problem = "when specifying --keys, a configmap or secret must be provided with --from";
     Error::when(!flags.list("keys").is_empty() && !flags.has("from"), problem)?;
+
     let mut pairs = Vec::new();
     let mut remove = Vec::new();
     for spec in flags.list("env").iter().chain(specs) {
-        match (spec.split_once('='), spec.strip_suffix('-')) {
-            (_, Some("")) => {
-                pairs.extend(stdin.lines().filter_map(|it| it.split('#').next()?.split_once('=')));
-            }
-            (Some(pair), _) => env_name(pair.0).map(|()| pairs.push(pair))?,
-            (None, Some(name)) => remove.push(name.to_string()),
-            (None, None) => return Err(format!("unknown environment variable: {spec}").into()),
+        if spec == "-" {
+            let uncommented = stdin.lines().filter_map(|line| line.split('#').next());
+            pairs.extend(uncommented.filter_map(|line| line.split_once('=')));
+        } else if let Some((name, value)) = spec.split_once('=') {
+            env_name(name)?;
+            pairs.push((name, value));
+        } else if let Some(name) = spec.strip_suffix('-') {
+            remove.push(name.to_string());
+        } else {
+            return Err(format!("unknown environment variable: {spec}").into());
         }
     }
+
     let problem =
         "can not both modify and remove the same environment variable in the same command";
     Error::when(pairs.iter().any(|pair| remove.iter().any(|name| name == pair.0)), problem)?;
+
     let prefix = flags.text("prefix");
     let set = pairs
         .iter()
@@ -62,12 +69,13 @@ impl Env {
     ) -> Result<&'static str> {
         let pattern = flags.text("containers");
         let subject = format!("{}/{}", group_kind(object).1, name(object));
-        let found = containers(object, pattern)?;
-        if found.is_empty() {
+        let matching = containers(object, pattern)?;
+        if matching.is_empty() {
             let problem = "does not have any containers matching";
             report.warnings.push(format!("Warning: {subject} {problem} {pattern:?}"));
         }
-        for container in found {
+
+        for container in matching {
             container["env"] = self.updated(flags, container)?.into();
         }
         Ok("env updated")
@@ -76,7 +84,8 @@ impl Env {
     /// Applies the changes. Existing variables keep their order, and new ones are appended.
     fn updated(&self, flags: &Invocation<'_>, container: &Value) -> Result<Vec<Value>> {
         let mut env = Vec::new();
-        let mut covered = Vec::from_iter(self.remove.iter().map(|it| &**it));
+        let mut handled_names = Vec::from_iter(self.remove.iter().map(|it| &**it));
+
         for old in items(container, "/env") {
             let name = text(old, "/name");
             let value = text(old, "/value");
@@ -86,14 +95,16 @@ impl Env {
                     format!("'{name}' already has a value ({value}), and --overwrite is false");
                 return Err(problem.into());
             }
-            if !covered.contains(&name) {
-                covered.extend(new.map(|_| name));
+
+            if !handled_names.contains(&name) {
+                handled_names.extend(new.map(|_| name));
                 env.push(new.unwrap_or(old).clone());
             }
         }
+
         for new in &self.set {
-            if !covered.contains(&text(new, "/name")) {
-                covered.push(text(new, "/name"));
+            if !handled_names.contains(&text(new, "/name")) {
+                handled_names.push(text(new, "/name"));
                 env.push(new.clone());
             }
         }
@@ -104,24 +115,26 @@ impl Env {
 impl Edit<'_> {
     /// For `set env --from`: adds a reference to each key of the object that the flag names.
     pub fn add_env_from(&mut self, source: &Value, warnings: &mut Vec<String>) -> Result<()> {
-        let (field, Change::Env(env)) = (group_kind(source), &mut self.change) else {
-            return Ok(());
-        };
-        let field = match field {
+        let Change::Env(env) = &mut self.change else { return Ok(()) };
+        let field = match group_kind(source) {
             ("", "Secret") => "secretKeyRef",
             ("", "ConfigMap") => "configMapKeyRef",
             _ => return Err("unsupported resource specified in --from".into()),
         };
-        let wanted = self.flags.list("keys");
+
+        let wanted_keys = self.flags.list("keys");
         let prefix = self.flags.text("prefix");
         let keys = source["data"].as_object().into_iter().flat_map(|data| data.keys());
-        for key in keys.filter(|key| wanted.is_empty() || wanted.iter().any(|it| it == *key)) {
+        for key in
+            keys.filter(|key| wanted_keys.is_empty() || wanted_keys.iter().any(|it| it == *key))
+        {
             let variable = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_uppercase();
             if variable != *key {
                 warnings.push(format!("Warning: key {key} transferred to {variable}"));
             }
-            let from = json!({field: {"name": name(source), "key": key}});
-            env.set.push(json!({"name": format!("{prefix}{variable}"), "valueFrom": from}));
+
+            let value_from = json!({field: {"name": name(source), "key": key}});
+            env.set.push(json!({"name": format!("{prefix}{variable}"), "valueFrom": value_from}));
         }
         Ok(())
     }
@@ -137,18 +150,19 @@ impl Edit<'_> {
         let mut lines = String::new();
         for container in containers(&mut copy, self.flags.text("containers"))? {
             let kind = group_kind(object).1;
-            let own = text(container, "/name");
-            lines += &format!("# {kind} {}, container {own}\n", name(object));
+            let container_name = text(container, "/name");
+            lines += &format!("# {kind} {}, container {container_name}\n", name(object));
+
             for variable in items(container, "/env") {
                 let name = text(variable, "/name");
-                let from = &variable["valueFrom"];
-                let value = match from {
+                let value_from = &variable["valueFrom"];
+                let value = match value_from {
                     Value::Null => Some(text(variable, "/value").to_string()),
-                    from => resolve(container, from),
+                    value_from => resolve(container, value_from),
                 };
                 lines += &match value {
                     Some(value) => format!("{name}={value}\n"),
-                    None => format!("# {name} from {}\n", describe_reference(from)),
+                    None => format!("# {name} from {}\n", describe_reference(value_from)),
                 };
             }
         }
@@ -166,6 +180,7 @@ pub fn downward_value(object: &Value, container: &Value, from: &Value) -> Option
         };
         return value.as_str().map(String::from);
     }
+
     let reference = &from["resourceFieldRef"];
     let (list, resource) = text(reference, "/resource").split_once('.')?;
     let milli = |value: &Value| Some(value.as_str()?.parse::<Quantity>().ok()?.milli_value());
@@ -175,17 +190,20 @@ pub fn downward_value(object: &Value, container: &Value, from: &Value) -> Option
 }
 
 fn describe_reference(from: &Value) -> String {
-    let Some((kind, it)) = from.as_object().and_then(|from| from.iter().next()) else {
+    let Some((kind, reference)) = from.as_object().and_then(|from| from.iter().next()) else {
         return "invalid valueFrom".to_string();
     };
-    let name = text(it, "/name");
-    let key = text(it, "/key");
-    match (kind.as_str(), text(it, "/containerName")) {
+
+    let name = text(reference, "/name");
+    let key = text(reference, "/key");
+    match (kind.as_str(), text(reference, "/containerName")) {
         ("configMapKeyRef", _) => format!("configmap {name}, key {key}"),
         ("secretKeyRef", _) => format!("secret {name}, key {key}"),
-        ("fieldRef", _) => format!("field path {}", text(it, "/fieldPath")),
-        ("resourceFieldRef", "") => format!("resource field {}", text(it, "/resource")),
-        ("resourceFieldRef", owner) => format!("resource field {owner}/{}", text(it, "/resource")),
+        ("fieldRef", _) => format!("field path {}", text(reference, "/fieldPath")),
+        ("resourceFieldRef", "") => format!("resource field {}", text(reference, "/resource")),
+        ("resourceFieldRef", owner) => {
+            format!("resource field {owner}/{}", text(reference, "/resource"))
+        }
         _ => "invalid valueFrom".to_string(),
     }
 }

@@ -28,12 +28,13 @@ pub fn set(flags: &Invocation<'_>, old: &Value) -> Result<Value> {
     for list in ["aliases", "defaults"] {
         map_at(&mut file, "").entry(list).or_insert(Value::Null);
     }
+
     match flags.text("section") {
         section @ ("defaults" | "aliases") => set_entry(flags, &mut file, section)?,
         "credentialplugin" => set_policy(flags, &mut file)?,
         other => {
-            let known = "\"defaults\", \"aliases\", or \"credentialplugin\"";
-            return Err(format!("--section must be {known}, got: {other}").into());
+            let sections = "\"defaults\", \"aliases\", or \"credentialplugin\"";
+            return Err(format!("--section must be {sections}, got: {other}").into());
         }
     }
     Ok(file)
@@ -43,6 +44,7 @@ fn set_entry(flags: &Invocation<'_>, file: &mut Value, section: &str) -> Result<
     let is_alias = section == "aliases";
     let prepended = flags.list("prependarg");
     let appended = flags.list("appendarg");
+
     Error::when(is_alias && !flags.has("name"), "--name is required when --section=aliases")?;
     let problem = "--name should not be specified when --section=defaults";
     Error::when(!is_alias && flags.has("name"), problem)?;
@@ -50,29 +52,34 @@ fn set_entry(flags: &Invocation<'_>, file: &mut Value, section: &str) -> Result<
     Error::when(!is_alias && prepended.len() + appended.len() > 0, problem)?;
     let problem = "--command is required when --section=aliases or --section=defaults";
     Error::when(!flags.has("command"), problem)?;
+
     let options = flags.list("option").iter().map(|it| option(it)).collect::<Result<Vec<_>>>()?;
     let key = if is_alias { "name" } else { "command" };
     let mut entries = Vec::from_iter(elements(&file[section]).cloned());
     let id = flags.text(key);
-    let at = entries.iter().position(|entry| entry[key] == id);
-    let problem = match is_alias {
-        true => format!("alias {id:?} already exists, use --overwrite to replace"),
-        false => format!("defaults for command {id:?} already exist, use --overwrite to replace"),
+    let existing = entries.iter().position(|entry| entry[key] == id);
+    let problem = if is_alias {
+        format!("alias {id:?} already exists, use --overwrite to replace")
+    } else {
+        format!("defaults for command {id:?} already exist, use --overwrite to replace")
     };
-    Error::when(at.is_some() && !flags.is_on("overwrite"), &problem)?;
-    let at = at.unwrap_or_else(|| {
+    Error::when(existing.is_some() && !flags.is_on("overwrite"), &problem)?;
+
+    let index = existing.unwrap_or_else(|| {
         entries.push(if is_alias { json!({"name": id}) } else { json!({"options": null}) });
         entries.len() - 1
     });
-    entries[at]["command"] = flags.text("command").into();
+
+    entries[index]["command"] = flags.text("command").into();
     let lists = [
         ("options", json!(options)),
         ("prependArgs", json!(prepended)),
         ("appendArgs", json!(appended)),
     ];
     for (field, list) in lists.into_iter().filter(|(_, list)| elements(list).next().is_some()) {
-        entries[at][field] = list;
+        entries[index][field] = list;
     }
+
     file[section] = entries.into();
     Ok(())
 }
@@ -85,6 +92,7 @@ fn option(pair: &str) -> Result<Value> {
 
 fn set_policy(flags: &Invocation<'_>, file: &mut Value) -> Result<()> {
     const WHEN: &str = "when --section=credentialplugin";
+
     let policy = flags.text("policy");
     let entries = flags.list("allowlist-entry");
     let problem = match (policy, entries) {
@@ -100,10 +108,12 @@ fn set_policy(flags: &Invocation<'_>, file: &mut Value) -> Result<()> {
         }
     };
     Error::when(!problem.is_empty(), &problem)?;
+
     let entries = entries.iter().flat_map(|entry| entry.split(','));
     let commands = entries.map(allowed_command).collect::<Result<Vec<_>>>()?;
     // Validate before writing: an invalid file would break every later command, even this one.
     PluginPolicy::new(policy, Some(&commands[..]).filter(|it| !it.is_empty()))?;
+
     let file = map_at(file, "");
     file.insert("credentialPluginPolicy".to_string(), policy.into());
     file.remove("credentialPluginAllowlist");

@@ -44,11 +44,12 @@ fn check(
     flags: &Invocation<'_>,
     objects: &[String],
     specs: &[String],
-    (what, example): (&str, &str),
+    (noun, example): (&str, &str),
 ) -> Result<()> {
     let problem = "--list and --output may not be specified together";
     Error::when(flags.is_on("list") && flags.has("output"), problem)?;
     flags.check_selection()?;
+
     if flags.is_on("local") {
         let files = format!("-f {example}.yaml or --filename={example}.json");
         let problem = format!("can only use local files by {files} when --local=true is set");
@@ -58,8 +59,9 @@ fn check(
             &format!("one or more files must be specified as {files}"),
         )?;
     }
+
     Error::when(objects.is_empty() && !flags.has_files(), NO_OBJECTS)?;
-    let problem = format!("at least one {what} update is required");
+    let problem = format!("at least one {noun} update is required");
     Error::when(specs.is_empty() && !flags.is_on("list"), &problem)
 }
 
@@ -77,16 +79,18 @@ fn update(object: &mut Value, field: &str, changes: &Changes) -> (bool, bool) {
     if changes.set.is_empty() && object["metadata"][field].is_null() {
         return (false, false);
     }
+
     let entries = map_at(object, &format!("/metadata/{field}"));
     let mut has_set = false;
     let mut has_removed = false;
     for (key, value) in &changes.set {
-        has_set |=
-            entries.insert(key.clone(), value.as_str().into()).is_none_or(|old| old != *value);
+        let previous = entries.insert(key.clone(), value.as_str().into());
+        has_set |= previous.is_none_or(|old| old != *value);
     }
     for key in &changes.remove {
         has_removed |= entries.remove(key).is_some();
     }
+
     (has_set, has_removed)
 }
 
@@ -99,8 +103,10 @@ pub(super) fn label(
     let old = &object["metadata"]["labels"];
     let clashes = overwritten(flags, changes, old).into_iter();
     Error::any(clashes.map(|clash| format!("{clash}, and --overwrite is false")).collect())?;
+
     let missing = changes.remove.iter().filter(|key| old.get(key).is_none());
     report.notes.extend(missing.map(|key| format!("label {key:?} not found.")));
+
     Ok(match update(object, "labels", changes) {
         (true, true) => "modified",
         (true, false) => "labeled",

@@ -122,12 +122,14 @@ impl<'a> Edit<'a> {
             "rollout restart" => (args, Change::Restart(circumstances.now)),
             _ => return Err(format!("{} edits no object", flags.command.full_name()).into()),
         };
+
         flags.check_selection()?;
         let is_rollout = flags.command.path.starts_with("rollout");
         Error::when(
             is_rollout && args.is_empty() && !flags.has_files(),
             "required resource not specified",
         )?;
+
         Ok(Self { objects, flags, change })
     }
 
@@ -141,18 +143,21 @@ impl<'a> Edit<'a> {
         let is_untyped = matches!(self.change, Change::Labels(_) | Change::Annotations(_));
         let normalized =
             |object: &Value| if is_untyped { Ok(object.clone()) } else { typed(schema, object) };
+
         let mut old = normalized(object)?;
         let mut new = old.clone();
         let mut report = Report::default();
         let changed = self.change(&mut new, &mut report);
         changed.map_err(|error| self.about(resource, object, error))?;
         record_change_cause(self.flags, &mut new);
+
         if self.flags.has("resource-version") {
             // Force the resourceVersion into the patch, where it acts as a precondition.
             let version = self.flags.text("resource-version");
             map_at(&mut old, "/metadata").remove("resourceVersion");
             map_at(&mut new, "/metadata").insert("resourceVersion".to_string(), version.into());
         }
+
         let new = normalized(&new)?;
         if matches!(self.change, Change::Restart(_)) && new == old {
             return Err(format!(
@@ -162,9 +167,10 @@ impl<'a> Edit<'a> {
             )
             .into());
         }
+
         let rules = MergeRules::builtin(schema, &old).filter(|_| !is_untyped);
         let patch = Patch::between(rules, &old, &new).map_err(|error| match error {
-            DiffError::Invalid(why) => why,
+            DiffError::Invalid(message) => message,
             DiffError::Conflict { .. } => unreachable!("only three-way patches have conflicts"),
         })?;
         Ok(Edited { object: new, patch, report })
@@ -191,18 +197,20 @@ impl<'a> Edit<'a> {
 
     /// Prefixes an error with the object's name. `set` and `rollout` each have their own format.
     fn about(&self, resource: Option<&ApiResource>, object: &Value, error: Error) -> Error {
-        let Error::Message(why) = &error else { return error };
+        let Error::Message(message) = &error else { return error };
         let (group, kind) = group_kind(object);
         let name = name(object);
-        let local = || qualified(&kind.to_lowercase(), group);
+        let local_name = || qualified(&kind.to_lowercase(), group);
+
         match self.flags.command.path.split(' ').next() {
-            Some("set") if !matches!(self.change, Change::Selector(_)) => {
-                format!("{}/{name} {why}", resource.map_or_else(local, |it| it.plural.clone()))
-                    .into()
-            }
+            Some("set") if !matches!(self.change, Change::Selector(_)) => format!(
+                "{}/{name} {message}",
+                resource.map_or_else(local_name, |it| it.plural.clone())
+            )
+            .into(),
             Some("rollout") => format!(
-                "{} {name:?} {why}",
-                resource.map_or_else(local, ApiResource::qualified_name)
+                "{} {name:?} {message}",
+                resource.map_or_else(local_name, ApiResource::qualified_name)
             )
             .into(),
             _ => error,

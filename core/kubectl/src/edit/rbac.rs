@@ -49,35 +49,47 @@ pub fn reconcile(flags: &Invocation<'_>, wanted: &Value, live: Option<&Value>) -
     } else {
         ("rules", "remove-extra-permissions")
     };
+
+    // `roleRef` is immutable, so a binding to another role is recreated.
     let role = |it: &'_ Value| [&it["roleRef"]["kind"], &it["roleRef"]["name"]].map(Value::clone);
     let base = live.filter(|live| role(live) == role(wanted));
     let mut object = base.map_or_else(|| wanted.clone(), |live| with_metadata(live, wanted));
-    let own = base.map_or(&Value::Null, |live| &live[field]);
+
+    let existing = base.map_or(&Value::Null, |live| &live[field]);
     let (missing, mut extra) = match base {
         None => (elements(&wanted[field]).cloned().collect(), Vec::new()),
-        Some(_) if is_binding => (absent(own, &wanted[field]), absent(&wanted[field], own)),
-        Some(_) => (uncovered(own, &wanted[field]), uncovered(&wanted[field], own)),
+        Some(_) if is_binding => {
+            (absent(existing, &wanted[field]), absent(&wanted[field], existing))
+        }
+        Some(_) => (uncovered(existing, &wanted[field]), uncovered(&wanted[field], existing)),
     };
-    extra.retain(|_| flags.is_on(flag) && wanted["aggregationRule"].is_null());
+    let removes_extra = flags.is_on(flag) && wanted["aggregationRule"].is_null();
+    if !removes_extra {
+        extra.clear();
+    }
     if !extra.is_empty() {
         object[field] = wanted[field].clone();
     } else if !missing.is_empty() {
-        object[field] = elements(own).chain(&missing).cloned().collect();
+        object[field] = elements(existing).chain(&missing).cloned().collect();
     }
-    let (operation, word) = match (live, base) {
+
+    let (operation, verb) = match (live, base) {
         (None, _) => (Some(Operation::Create), "create"),
         (Some(_), None) => (Some(Operation::Recreate), "recreate"),
         (Some(live), _) => ((object != *live).then_some(Operation::Update), "update"),
     };
+
     const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
     let protected = live.filter(|it| it["metadata"]["annotations"][AUTOUPDATE] == "false");
     let caveat = protected.map(|_| format!(", but object opted out ({AUTOUPDATE}: false)"));
+
     let mut details = String::new();
     if operation.is_some() {
-        details += &format!("\treconciliation required {word}{}\n", caveat.unwrap_or_default());
+        details += &format!("\treconciliation required {verb}{}\n", caveat.unwrap_or_default());
         details += &listing(&format!("missing {field} added"), &missing);
         details += &listing(&format!("extra {field} removed"), &extra);
     }
+
     Reconciled { object, operation: operation.filter(|_| protected.is_none()), details }
 }
 
@@ -91,39 +103,47 @@ fn with_metadata(live: &Value, wanted: &Value) -> Value {
                 .or_insert(value.clone());
         }
     }
-    let [own, new] = [live, wanted].map(|it| &it["aggregationRule"]["clusterRoleSelectors"]);
-    let missing = elements(new).filter(|it| !elements(own).any(|own| own == *it));
-    let all: Vec<_> = elements(own).chain(missing).collect();
+
+    let existing = &live["aggregationRule"]["clusterRoleSelectors"];
+    let desired = &wanted["aggregationRule"]["clusterRoleSelectors"];
+    let missing = elements(desired).filter(|new| !elements(existing).any(|old| old == *new));
+    let selectors: Vec<_> = elements(existing).chain(missing).collect();
     if wanted["aggregationRule"].is_null() {
         map_at(&mut object, "").remove("aggregationRule");
     } else {
-        object["aggregationRule"] = json!({"clusterRoleSelectors": all});
+        object["aggregationRule"] = json!({"clusterRoleSelectors": selectors});
     }
     object
 }
 
 fn listing(title: &str, entries: &[Value]) -> String {
-    let line = |it: &Value| match it.get("kind") {
-        Some(_) => {
-            let [kind, group, name, namespace] =
-                ["/kind", "/apiGroup", "/name", "/namespace"].map(|field| text(it, field));
-            format!("\t\t{{Kind:{kind} APIGroup:{group} Name:{name} Namespace:{namespace}}}\n")
-        }
-        None => {
-            let fields =
-                RULE_FIELDS.map(|(name, key)| format!("{name}:[{}]", words(it, key).join(" ")));
-            format!("\t\t{{{}}}\n", fields.join(" "))
-        }
-    };
-    let lines: String = entries.iter().map(line).collect();
+    let lines: String = entries.iter().map(entry_line).collect();
     if lines.is_empty() { lines } else { format!("\t{title}:\n{lines}") }
 }
 
-/// The subjects of `wanted` that `own` does not have.
-fn absent(own: &Value, wanted: &Value) -> Vec<Value> {
+/// A subject or a rule, formatted as a Go struct.
+fn entry_line(entry: &Value) -> String {
+    if entry.get("kind").is_none() {
+        let fields =
+            RULE_FIELDS.map(|(name, key)| format!("{name}:[{}]", words(entry, key).join(" ")));
+        return format!("\t\t{{{}}}\n", fields.join(" "));
+    }
+
+    let kind = text(entry, "/kind");
+    let group = text(entry, "/apiGroup");
+    let name = text(entry, "/name");
+    let namespace = text(entry, "/namespace");
+    format!("\t\t{{Kind:{kind} APIGroup:{group} Name:{name} Namespace:{namespace}}}\n")
+}
+
+/// The subjects of `wanted` that `existing` does not have.
+fn absent(existing: &Value, wanted: &Value) -> Vec<Value> {
     let is_same =
         |a, b| ["/kind", "/name", "/namespace"].iter().all(|it| text(a, it) == text(b, it));
-    elements(wanted).filter(|it| !elements(own).any(|own| is_same(own, it))).cloned().collect()
+    elements(wanted)
+        .filter(|it| !elements(existing).any(|subject| is_same(subject, it)))
+        .cloned()
+        .collect()
 }
 
 pub(crate) fn words<'a>(object: &'a Value, field: &str) -> Vec<&'a str> {
@@ -135,6 +155,7 @@ pub(crate) fn break_down(rule: &Value) -> Vec<Value> {
     let mut parts = Vec::new();
     let names: Vec<_> = items(rule, "/resourceNames").map(|name| vec![name]).collect();
     let names = if names.is_empty() { vec![Vec::new()] } else { names };
+
     for group in items(rule, "/apiGroups") {
         for resource in items(rule, "/resources") {
             for verb in items(rule, "/verbs") {
@@ -147,6 +168,7 @@ pub(crate) fn break_down(rule: &Value) -> Vec<Value> {
             }
         }
     }
+
     for url in items(rule, "/nonResourceURLs") {
         parts.extend(
             items(rule, "/verbs").map(|verb| json!({"nonResourceURLs": [url], "verbs": [verb]})),
@@ -155,29 +177,35 @@ pub(crate) fn break_down(rule: &Value) -> Vec<Value> {
     parts
 }
 
-/// The parts of the rules `wanted` that no rule of `own` allows.
-fn uncovered(own: &Value, wanted: &Value) -> Vec<Value> {
+/// The parts of the rules `wanted` that no rule of `existing` allows.
+fn uncovered(existing: &Value, wanted: &Value) -> Vec<Value> {
     let parts = elements(wanted).flat_map(break_down);
-    parts.filter(|part| !elements(own).any(|rule| covers(rule, part))).collect()
+    parts.filter(|part| !elements(existing).any(|rule| covers(rule, part))).collect()
 }
 
 fn covers(rule: &Value, part: &Value) -> bool {
-    let matches = |field: &str, own: &str, wanted: &str| match field {
-        _ if own == wanted => true,
-        "resourceNames" => false,
-        "nonResourceURLs" => own.strip_suffix('*').is_some_and(|start| wanted.starts_with(start)),
-        "resources" if own.starts_with("*/") => {
-            wanted.split_once('/').is_some_and(|it| it.1 == &own[2..])
-        }
-        _ => own == "*",
-    };
     RULE_FIELDS.into_iter().all(|(_, field)| {
-        let own = words(rule, field);
+        let patterns = words(rule, field);
         let wanted = words(part, field);
         match wanted.first() {
-            _ if field == "resourceNames" && own.is_empty() => true,
+            // A rule without names applies to every name.
+            _ if field == "resourceNames" && patterns.is_empty() => true,
             None => field != "resourceNames",
-            Some(wanted) => own.iter().any(|own| matches(field, own, wanted)),
+            Some(wanted) => patterns.iter().any(|pattern| pattern_covers(field, pattern, wanted)),
         }
     })
+}
+
+fn pattern_covers(field: &str, pattern: &str, wanted: &str) -> bool {
+    match field {
+        _ if pattern == wanted => true,
+        "resourceNames" => false,
+        "nonResourceURLs" => {
+            pattern.strip_suffix('*').is_some_and(|prefix| wanted.starts_with(prefix))
+        }
+        "resources" if pattern.starts_with("*/") => {
+            wanted.split_once('/').is_some_and(|(_, subresource)| subresource == &pattern[2..])
+        }
+        _ => pattern == "*",
+    }
 }

@@ -90,15 +90,17 @@ pub fn status(object: &Value, revision: i64) -> Result<Progress> {
     let is_rolling = object["spec"]["updateStrategy"]["type"] == "RollingUpdate";
     let problem = "rollout status is only available for RollingUpdate strategy type";
     Error::when(workload != Workload::Deployment && !is_rolling, problem)?;
+
     let running = revision_of(object);
     if workload == Workload::Deployment && revision > 0 && revision != running {
         let problem = "is different from the running revision";
         return Err(format!("desired revision ({revision}) {problem} ({running})").into());
     }
+
     let observed = count(object, "observedGeneration");
     let is_stale = object["metadata"]["generation"].as_i64().unwrap_or_default() > observed;
     let waiting =
-        |what: &str| Progress::Waiting(format!("Waiting for {what} spec update to be observed..."));
+        |kind: &str| Progress::Waiting(format!("Waiting for {kind} spec update to be observed..."));
     Ok(match workload {
         Workload::Deployment if is_stale => waiting("deployment"),
         Workload::Deployment => deployment_status(object)?,
@@ -119,19 +121,24 @@ fn deployment_status(object: &Value) -> Result<Progress> {
         |it: &Value| it["type"] == "Progressing" && it["reason"] == "ProgressDeadlineExceeded";
     let problem = format!("deployment {name:?} exceeded its progress deadline");
     Error::when(items(object, "/status/conditions").any(is_late), &problem)?;
+
     let wanted = object["spec"]["replicas"].as_i64().unwrap_or_default();
-    let [all, updated, available] =
-        ["replicas", "updatedReplicas", "availableReplicas"].map(|field| count(object, field));
-    let what = if updated < wanted {
+    let total = count(object, "replicas");
+    let updated = count(object, "updatedReplicas");
+    let available = count(object, "availableReplicas");
+
+    let progress = if updated < wanted {
         format!("{updated} out of {wanted} new replicas have been updated")
-    } else if all > updated {
-        format!("{} old replicas are pending termination", all - updated)
+    } else if total > updated {
+        format!("{} old replicas are pending termination", total - updated)
     } else if available < updated {
         format!("{available} of {updated} updated replicas are available")
     } else {
         return Ok(Progress::Complete(format!("deployment {name:?} successfully rolled out")));
     };
-    Ok(Progress::Waiting(format!("Waiting for deployment {name:?} rollout to finish: {what}...")))
+    Ok(Progress::Waiting(format!(
+        "Waiting for deployment {name:?} rollout to finish: {progress}..."
+    )))
 }
 
 fn daemon_set_status(object: &Value) -> Progress {
@@ -150,12 +157,15 @@ fn daemon_set_status(object: &Value) -> Progress {
 
 fn stateful_set_status(object: &Value) -> Progress {
     let wanted = object["spec"]["replicas"].as_i64().unwrap_or_default();
-    let [ready, updated, current] =
-        ["readyReplicas", "updatedReplicas", "currentReplicas"].map(|field| count(object, field));
+    let ready = count(object, "readyReplicas");
+    let updated = count(object, "updatedReplicas");
+    let current = count(object, "currentReplicas");
+
     let rolling = &object["spec"]["updateStrategy"]["rollingUpdate"];
     let to_update = rolling["partition"].as_i64().map_or(0, |partition| wanted - partition);
     let old = text(object, "/status/currentRevision");
     let new = text(object, "/status/updateRevision");
+
     if ready < wanted {
         Progress::Waiting(format!("Waiting for {} pods to be ready...", wanted - ready))
     } else if updated < to_update {
@@ -167,8 +177,8 @@ fn stateful_set_status(object: &Value) -> Progress {
         let done = "partitioned roll out complete";
         Progress::Complete(format!("{done}: {updated} new pods have been updated..."))
     } else if old != new {
-        let what = "waiting for statefulset rolling update to complete";
-        Progress::Waiting(format!("{what} {updated} pods at revision {new}..."))
+        let waiting = "waiting for statefulset rolling update to complete";
+        Progress::Waiting(format!("{waiting} {updated} pods at revision {new}..."))
     } else {
         let done = "statefulset rolling update complete";
         Progress::Complete(format!("{done} {current} pods at revision {old}..."))
@@ -225,22 +235,25 @@ pub struct Undo {
 pub fn undo(workload: &Value, records: &[Value], to_revision: i64) -> Result<Undo> {
     let unknown = || format!("no rollbacker has been implemented for {:?}", kind_name(workload));
     let is_deployment = Workload::of(workload).ok_or_else(unknown)? == Workload::Deployment;
+
     let revisions = history(workload, records);
-    let revision =
-        match to_revision {
-            0 if is_deployment => revisions.iter().nth_back(1).ok_or_else(|| {
-                format!("no rollout history found for deployment {:?}", name(workload))
-            }),
-            0 => revisions.iter().nth_back(1).ok_or("no last revision to roll back to".to_string()),
-            _ => revisions.iter().find(|it| it.number == to_revision).ok_or_else(|| {
-                format!("unable to find specified revision {to_revision} in history")
-            }),
-        }?;
+    let revision = match to_revision {
+        0 => revisions.iter().nth_back(1),
+        _ => revisions.iter().find(|it| it.number == to_revision),
+    };
+    let revision = revision.ok_or_else(|| match to_revision {
+        0 if is_deployment => {
+            format!("no rollout history found for deployment {:?}", name(workload))
+        }
+        0 => "no last revision to roll back to".to_string(),
+        _ => format!("unable to find specified revision {to_revision} in history"),
+    })?;
     Error::when(
         is_paused(workload),
         "you cannot rollback a paused deployment; resume it first with 'kubectl rollout resume' \
          and try again",
     )?;
+
     let template = revision.template.clone();
     let wanted = comparable(&revision.template);
     if wanted == comparable(&workload["spec"]["template"]) {
@@ -248,9 +261,11 @@ pub fn undo(workload: &Value, records: &[Value], to_revision: i64) -> Result<Und
             format!("skipped rollback (current template already matches revision {to_revision})");
         return Ok(Undo { template, patch: None, outcome });
     }
-    let patch = match is_deployment {
-        true => deployment_patch(workload, revision.record, wanted),
-        false => Patch { kind: PatchType::Strategic, body: revision.record["data"].clone() },
+
+    let patch = if is_deployment {
+        deployment_patch(workload, revision.record, wanted)
+    } else {
+        Patch { kind: PatchType::Strategic, body: revision.record["data"].clone() }
     };
     Ok(Undo { template, patch: Some(patch), outcome: "rolled back".to_string() })
 }
@@ -266,10 +281,11 @@ fn comparable(template: &Value) -> Value {
 fn deployment_patch(deployment: &Value, replica_set: &Value, template: Value) -> Patch {
     let mut annotations = Map::new();
     for (object, is_kept) in [(deployment, true), (replica_set, false)] {
-        let all = object["metadata"]["annotations"].as_object().into_iter().flatten();
-        let chosen = all.filter(|(key, _)| KEPT_ANNOTATIONS.contains(&key.as_str()) == is_kept);
+        let entries = object["metadata"]["annotations"].as_object().into_iter().flatten();
+        let chosen = entries.filter(|(key, _)| KEPT_ANNOTATIONS.contains(&key.as_str()) == is_kept);
         annotations.extend(chosen.map(|(key, value)| (key.clone(), value.clone())));
     }
+
     let body = json!([
         {"op": "replace", "path": "/spec/template", "value": template},
         {"op": "replace", "path": "/metadata/annotations", "value": annotations},

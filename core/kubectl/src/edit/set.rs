@@ -19,8 +19,8 @@ pub(super) fn containers<'v>(object: &'v mut Value, pattern: &str) -> Result<Vec
     let path = pod_spec_path(object)?;
     let spec = map_at(object, path).iter_mut();
     let lists = spec.filter(|(key, _)| matches!(key.as_str(), "containers" | "initContainers"));
-    let all = lists.filter_map(|(_, list)| list.as_array_mut()).flatten();
-    Ok(all.filter(|it| it.is_object() && matches(text(it, "/name"), pattern)).collect())
+    let containers = lists.filter_map(|(_, list)| list.as_array_mut()).flatten();
+    Ok(containers.filter(|it| it.is_object() && matches(text(it, "/name"), pattern)).collect())
 }
 
 fn matches(name: &str, pattern: &str) -> bool {
@@ -32,6 +32,7 @@ fn matches(name: &str, pattern: &str) -> bool {
 pub(super) fn parse_images<'a>(flags: &'a Invocation<'_>) -> Result<(&'a [String], Change)> {
     let (objects, specs) = split_changes(&flags.args, "image", is_change)?;
     let images = Changes::parse_pairs(specs, "image")?;
+
     let problems = [
         (objects.is_empty() && !flags.has_files(), NO_OBJECTS),
         (images.is_empty(), "at least one image update is required"),
@@ -41,7 +42,9 @@ pub(super) fn parse_images<'a>(flags: &'a Invocation<'_>) -> Result<(&'a [String
              container_name=container_image pairs",
         ),
     ];
-    Error::any(problems.into_iter().filter(|it| it.0).map(|it| it.1.to_string()).collect())?;
+    let problems = problems.into_iter().filter(|(applies, _)| *applies);
+    Error::any(problems.map(|(_, message)| message.to_string()).collect())?;
+
     Ok((objects, Change::Images(images)))
 }
 
@@ -51,12 +54,12 @@ pub(super) fn images(
     report: &mut Report,
 ) -> Result<&'static str> {
     for (name, image) in images {
-        let mut found = containers(object, "*")?;
-        found.retain(|container| name == "*" || container["name"] == *name);
-        if found.is_empty() {
+        let mut matching = containers(object, "*")?;
+        matching.retain(|container| name == "*" || container["name"] == *name);
+        if matching.is_empty() {
             report.errors.push(format!("error: unable to find container named {name:?}"));
         }
-        found.into_iter().for_each(|container| container["image"] = image.as_str().into());
+        matching.into_iter().for_each(|container| container["image"] = image.as_str().into());
     }
     Ok("image updated")
 }
@@ -78,11 +81,12 @@ pub(super) fn resources(
     report: &mut Report,
 ) -> Result<&'static str> {
     let pattern = flags.text("containers");
-    let found = containers(object, pattern)?;
-    if found.is_empty() {
+    let matching = containers(object, pattern)?;
+    if matching.is_empty() {
         report.errors.push(format!("error: unable to find container named {pattern}"));
     }
-    for container in found {
+
+    for container in matching {
         for (field, amounts) in amounts {
             map_at(container, &format!("/resources/{field}")).extend(amounts.clone());
         }
@@ -143,6 +147,7 @@ pub(super) fn subjects(
             );
         }
     }
+
     let mut subjects: Vec<Value> = items(binding, "/subjects").cloned().collect();
     for subject in added {
         if !subjects.contains(subject) {

@@ -35,11 +35,12 @@ fn parse_taint(spec: &str) -> core::result::Result<Taint, String> {
         }
         _ => return Err(invalid),
     };
+
     if value.contains('=') {
         return Err(invalid);
     }
     let verdict = names::label_value(value).and_then(|()| names::qualified_name(key));
-    verdict.map_err(|why| format!("{invalid}, {}", why.replace('\n', "; ")))?;
+    verdict.map_err(|error| format!("{invalid}, {}", error.replace('\n', "; ")))?;
     Ok(Taint::new(key, value, effect))
 }
 
@@ -60,16 +61,20 @@ pub(super) fn parse<'a>(flags: &'a Invocation<'_>) -> Result<(&'a [String], Chan
         "one or more resources must be specified as <resource> <name>",
     )?;
     Error::when(specs.is_empty(), "at least one taint update is required")?;
+
     let mut taints = Taints::default();
     specs
         .iter()
         .try_for_each(|spec| taints.add_spec(spec))
-        .map_err(|why| flags.usage_error(why))?;
+        .map_err(|error| flags.usage_error(error))?;
+
     let is_added = |taint: &&Taint| taints.add.iter().any(|added| matches(taint, &to_json(added)));
-    let both = taints.remove.iter().filter(is_added).map(|it| format!("{}={}", it.key, it.effect));
-    let both = both.collect::<Vec<_>>().join(", ");
+    let conflicts =
+        taints.remove.iter().filter(is_added).map(|it| format!("{}={}", it.key, it.effect));
+    let conflicts = conflicts.collect::<Vec<_>>().join(", ");
     let problem = "can not both modify and remove the following taint(s) in the same command";
-    Error::when(!both.is_empty(), &format!("{problem}: {both}"))?;
+    Error::when(!conflicts.is_empty(), &format!("{problem}: {conflicts}"))?;
+
     let problem = match (flags.is_on("all"), flags.has("selector")) {
         (true, true) => "setting 'all' parameter with a non empty selector is prohibited",
         (false, false) if objects.len() < 2 => {
@@ -86,6 +91,7 @@ impl Taints {
             self.remove.push(parse_taint(removed)?);
             return Ok(());
         }
+
         let taint = parse_taint(spec)?;
         let Taint { key, value, effect, .. } = &taint;
         if effect.is_empty() {
@@ -94,6 +100,7 @@ impl Taints {
             let problem = "duplicated taints with the same key and effect";
             return Err(format!("{problem}: {{{key} {value} {effect} <nil>}}"));
         }
+
         self.add.push(taint);
         Ok(())
     }
@@ -103,15 +110,19 @@ impl Taints {
         let overwrite = flags.is_on("overwrite");
         let problem = format!("invalid resource type {kind}, only node types are supported");
         Error::when(kind != "node", &problem)?;
+
         let old = || items(node, "/spec/taints");
         let existing = self.add.iter().filter(|taint| old().any(|it| matches(taint, it)));
         let existing = existing.map(|taint| taint.key.as_str()).collect::<Vec<_>>().join(",");
         let problem = "taint(s) with same effect(s) and --overwrite is false";
         let problem = format!("node {} already has {existing} {problem}", name(node));
         Error::when(!existing.is_empty() && !overwrite, &problem)?;
-        let kept = old().filter(|it| !self.add.iter().any(|taint| matches(taint, it)));
-        let mut taints: Vec<Value> = self.add.iter().map(to_json).chain(kept.cloned()).collect();
+
+        let retained = old().filter(|it| !self.add.iter().any(|taint| matches(taint, it)));
+        let mut taints: Vec<Value> =
+            self.add.iter().map(to_json).chain(retained.cloned()).collect();
         let has_added = taints.len() != old().len();
+
         let mut missing = Vec::new();
         for taint in &self.remove {
             if !taints.iter().any(|it| matches(taint, it)) {
@@ -121,11 +132,15 @@ impl Taints {
             taints.retain(|it| !matches(taint, it));
         }
         Error::any(missing)?;
+
         map_at(node, "/spec").insert("taints".to_string(), taints.into());
-        Ok(match has_added {
-            _ if overwrite || has_added && !self.remove.is_empty() => "modified",
-            true => "tainted",
-            false => "untainted",
-        })
+        let has_removed = !self.remove.is_empty();
+        if overwrite || (has_added && has_removed) {
+            Ok("modified")
+        } else if has_added {
+            Ok("tainted")
+        } else {
+            Ok("untainted")
+        }
     }
 }

@@ -18,10 +18,12 @@ impl Generator<'_> {
         let resource = target.resource;
         let min = flags.integer("min");
         let max = flags.integer("max");
+
         let problem = format!("--max=MAXPODS is required and must be at least 1, max: {max}");
         Error::when(max < 1, &problem)?;
         let problem = "--max=MAXPODS must be larger or equal to --min=MINPODS";
         Error::when(max < min, &format!("{problem}, max: {max}, min: {min}"))?;
+
         let metrics = self.metrics()?;
         if !resource.subresources.iter().any(|name| name == "scale") {
             let kind = &resource.kind;
@@ -33,6 +35,7 @@ impl Generator<'_> {
             )
             .into());
         }
+
         let reference = json!({
             "apiVersion": resource.api_version(), "kind": resource.kind, "name": target.name,
         });
@@ -40,6 +43,7 @@ impl Generator<'_> {
             "scaleTargetRef": reference, "minReplicas": (min > 0).then_some(min),
             "maxReplicas": max, "metrics": metrics,
         });
+
         let name = if flags.has("name") { flags.text("name") } else { &target.name };
         self.finish(object(
             "autoscaling/v2",

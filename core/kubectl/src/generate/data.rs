@@ -29,10 +29,10 @@ struct Entries<'a> {
 impl Entries<'_> {
     fn add(&mut self, key: &str, value: Vec<u8>) -> Result<()> {
         let problem = match (names::config_key(key), self.data.get(key), self.config_map) {
-            (Err(why), _, Some(_)) => {
-                format!("{key:?} is not a valid key name for a ConfigMap: {why}")
+            (Err(error), _, Some(_)) => {
+                format!("{key:?} is not a valid key name for a ConfigMap: {error}")
             }
-            (Err(why), _, None) => format!("{key:?} is not valid key name for a Secret {why}"),
+            (Err(error), _, None) => format!("{key:?} is not valid key name for a Secret {error}"),
             (_, Some(old), Some(name)) => format!(
                 "cannot add key {key:?}, another key by that name already exists in {} for \
                  ConfigMap {name:?}",
@@ -77,8 +77,9 @@ impl Entries<'_> {
         if !self.is_directory(file)? {
             return self.add(key, self.read(file)?);
         }
+
         Error::when(source.contains('='), "cannot give a key name for a directory path")?;
-        let failed = |why| format!("error listing files in {file}: open {file}: {why}");
+        let failed = |error| format!("error listing files in {file}: open {file}: {error}");
         for (name, kind) in self.host.list(file).map_err(failed)? {
             if matches!(kind, FileKind::Regular | FileKind::Executable) {
                 self.add(&name, self.read(&path::join(file, &name))?)?;
@@ -89,13 +90,15 @@ impl Entries<'_> {
 
     /// Lines of `KEY=VALUE`, or of `KEY` for the value in this process's environment.
     fn add_env_file(&mut self, file: &str) -> Result<()> {
-        let what = if self.config_map.is_some() { "config" } else { "secret" };
-        Error::when(self.is_directory(file)?, &format!("env {what} file cannot be a directory"))?;
+        let noun = if self.config_map.is_some() { "config" } else { "secret" };
+        Error::when(self.is_directory(file)?, &format!("env {noun} file cannot be a directory"))?;
+
         let text = String::from_utf8(self.read(file)?).map_err(|error| {
             let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
             let line = valid.split(|byte| *byte == b'\n').count();
             format!("env file {file} contains invalid utf8 bytes at line {line}")
         })?;
+
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let (key, value) = match line.split_once('=') {
@@ -154,14 +157,15 @@ impl Generator<'_> {
             !self.flags.has("key") || !self.flags.has("cert"),
             "key and cert must be specified",
         )?;
+
         let mut entries = self.entries(None);
         for (key, flag) in [("tls.crt", "cert"), ("tls.key", "key")] {
             let file = self.flags.text(flag);
-            let bytes = self.host.read(file);
-            entries.add(
-                key,
-                bytes.map_err(|it| format!("Cannot read file {file}, {}", it.reading(file)))?,
-            )?;
+            let bytes = self
+                .host
+                .read(file)
+                .map_err(|error| format!("Cannot read file {file}, {}", error.reading(file)))?;
+            entries.add(key, bytes)?;
         }
         Ok(self.secret(name, "kubernetes.io/tls", entries))
     }
@@ -181,20 +185,23 @@ impl Generator<'_> {
 
     /// The keys are in the order of upstream's struct.
     fn docker_config(&self) -> Result<String> {
-        let [server, user, password, email] = ["server", "username", "password", "email"]
-            .map(|it| self.flags.text(&format!("docker-{it}")));
+        let server = self.flags.text("docker-server");
+        let user = self.flags.text("docker-username");
+        let password = self.flags.text("docker-password");
+        let email = self.flags.text("docker-email");
         Error::when(
             [server, user, password].contains(&""),
             "either --from-file or the combination of --docker-username, --docker-password and \
              --docker-server is required",
         )?;
+
         let quoted = |text: &str| go_json::encode(&text.into());
         let auth = STANDARD.encode(format!("{user}:{password}"));
         let fields =
             [("username", user), ("password", password), ("email", email), ("auth", auth.as_str())];
-        let set = fields.into_iter().filter(|(_, value)| !value.is_empty());
+        let present = fields.into_iter().filter(|(_, value)| !value.is_empty());
         let fields: Vec<_> =
-            set.map(|(key, value)| format!("\"{key}\":{}", quoted(value))).collect();
+            present.map(|(key, value)| format!("\"{key}\":{}", quoted(value))).collect();
         Ok(format!("{{\"auths\":{{{}:{{{}}}}}}}", quoted(server), fields.join(",")))
     }
 

@@ -52,12 +52,14 @@ impl Generator<'_> {
         let flags = self.flags;
         let profile = flags.text("profile");
         Error::when(!PROFILES.contains(&profile), &format!("unknown profile: {profile}"))?;
+
         let has_image = flags.has("image");
         let has_args = !flags.after_dash().is_empty();
         let is_copy = flags.has("copy-to");
         let sets_images = !flags.map("set-image").is_empty();
         let has_container = has_image || flags.has("container");
         let policy = flags.text("image-pull-policy");
+
         let rules: [(bool, &str); 12] = [
             (
                 flags.is_on("attach") && !has_container,
@@ -98,6 +100,7 @@ impl Generator<'_> {
             ),
         ];
         Error::first(&rules)?;
+
         for (name, image) in flags.map("set-image") {
             let problem = format!(
                 "invalid image name {image:?} for container {name:?}: invalid reference format"
@@ -120,12 +123,14 @@ impl Generator<'_> {
                 );
             }
         };
+
         let container = self.debug_container_name(style, &pod, &mut notes)?;
         let mut warnings = Vec::new();
         if !container.is_empty() {
             let runs_as = pod["spec"]["securityContext"]["runAsUser"].as_i64().unwrap_or_default();
             let slot = container_slot(&mut pod, style, &container);
             self.configure(slot, style)?;
+
             let context = &slot["securityContext"];
             let is_powerful =
                 context["privileged"] == true || items(context, "/capabilities/add").len() > 0;
@@ -133,25 +138,16 @@ impl Generator<'_> {
                 warnings.push(NOT_ROOT.to_string());
             }
         }
+
         self.apply_pod_profile(&mut pod, style, &container);
         let pod = typed(self.schema, &pod)?;
         let request = match style {
-            Style::Ephemeral => {
-                let added = items(&pod, "/spec/ephemeralContainers").next_back();
-                let order =
-                    items(&pod, "/spec/ephemeralContainers").map(|it| json!({"name": it["name"]}));
-                let spec = json!({
-                    "$setElementOrder/ephemeralContainers": order.collect::<Vec<_>>(),
-                    "ephemeralContainers": [added],
-                });
-                DebugRequest::Ephemeral(Patch {
-                    kind: PatchType::Strategic,
-                    body: json!({"spec": spec}),
-                })
-            }
+            Style::Ephemeral => DebugRequest::Ephemeral(ephemeral_container_patch(&pod)),
             _ => DebugRequest::Create(pod),
         };
-        notes.retain(|_| !self.flags.is_on("quiet"));
+        if self.flags.is_on("quiet") {
+            notes.clear();
+        }
         Ok(DebugPlan { request, container, notes, warnings })
     }
 
@@ -169,9 +165,9 @@ impl Generator<'_> {
         notes: &mut Vec<String>,
     ) -> Result<String> {
         let flags = self.flags;
-        let given = self.flags.text("container");
+        let requested = self.flags.text("container");
         if style == Style::Node {
-            let container = if given.is_empty() { "debugger" } else { given };
+            let container = if requested.is_empty() { "debugger" } else { requested };
             let node = text(pod, "/spec/nodeName");
             let pod = name(pod);
             notes.push(format!(
@@ -179,13 +175,16 @@ impl Generator<'_> {
             ));
             return Ok(container.to_string());
         }
-        if !flags.has("image") && !containers(pod).any(|it| it["name"] == given) {
+
+        if !flags.has("image") && !containers(pod).any(|it| it["name"] == requested) {
             let problem = "you must specify image when creating new container";
-            return Error::when(flags.map("set-image").is_empty(), problem).map(|()| String::new());
+            Error::when(flags.map("set-image").is_empty(), problem)?;
+            return Ok(String::new());
         }
-        if !given.is_empty() {
-            return Ok(given.to_string());
+        if !requested.is_empty() {
+            return Ok(requested.to_string());
         }
+
         let container = format!("debugger-{}", self.suffix());
         notes.push(format!("Defaulting debug container name to {container}."));
         Ok(container)
@@ -213,6 +212,7 @@ impl Generator<'_> {
             flags.text("copy-to"),
             json!({"metadata": metadata, "spec": pod["spec"]}),
         );
+
         let spec = map_at(&mut copy, "/spec");
         spec.remove("ephemeralContainers");
         if flags.is_set("share-processes") {
@@ -221,6 +221,7 @@ impl Generator<'_> {
         if !flags.is_on("same-node") {
             spec.remove("nodeName");
         }
+
         let images = flags.map("set-image");
         for container in
             spec.get_mut("containers").and_then(Value::as_array_mut).into_iter().flatten()
@@ -236,6 +237,7 @@ impl Generator<'_> {
     fn configure(&self, container: &mut Value, style: Style) -> Result<()> {
         let flags = self.flags;
         let args = self.flags.after_dash();
+
         if !args.is_empty() {
             container["args"] = Value::Null;
             container[if flags.is_on("arguments-only") { "args" } else { "command" }] = json!(args);
@@ -245,6 +247,7 @@ impl Generator<'_> {
                 flags.map("env").iter().map(|(name, value)| json!({"name": name, "value": value}));
             container["env"] = env.collect();
         }
+
         for (flag, field) in [
             ("image", "image"),
             ("image-pull-policy", "imagePullPolicy"),
@@ -254,13 +257,15 @@ impl Generator<'_> {
                 container[field] = flags.text(flag).into();
             }
         }
-        (container["stdin"], container["tty"]) =
-            (flags.is_on("stdin").into(), flags.is_on("tty").into());
+        container["stdin"] = flags.is_on("stdin").into();
+        container["tty"] = flags.is_on("tty").into();
+
         let profile = flags.text("profile");
         if style == Style::Node && matches!(profile, "legacy" | "general" | "sysadmin") {
             container["volumeMounts"] = json!([{"name": "host-root", "mountPath": "/host"}]);
         }
         secure(&mut container["securityContext"], profile, style);
+
         if let Some(custom) = self.custom_profile()? {
             let id =
                 self.schema.type_id("io.k8s.api.core.v1.Container").ok_or("no Container type")?;
@@ -283,6 +288,7 @@ impl Generator<'_> {
                 pod["spec"]["volumes"] = json!([{"name": "host-root", "hostPath": {"path": "/"}}]);
             }
         }
+
         if style != Style::Copy || container.is_empty() {
             return;
         }
@@ -292,11 +298,13 @@ impl Generator<'_> {
         if profile == "legacy" {
             return;
         }
+
         map_at(pod, "/metadata")
             .retain(|key, _| key != "annotations" || flags.is_on("keep-annotations"));
         let spec = map_at(pod, "/spec");
         spec.retain(|key, _| key != "initContainers" || flags.is_on("keep-init-containers"));
         spec.entry("shareProcessNamespace").or_insert(true.into());
+
         for container in
             spec.get_mut("containers").and_then(Value::as_array_mut).into_iter().flatten()
         {
@@ -318,19 +326,34 @@ impl Generator<'_> {
                 error.reading(file)
             )
         })?;
-        let custom = knarr_yaml_core::to_json(&bytes).map_err(String::from);
+
+        let invalid =
+            |cause: String| format!("{file} does not contain a valid container spec: {cause}");
         let custom =
-            custom.and_then(|it| if it.is_object() { Ok(it) } else { Err("not a map".into()) });
-        let custom = custom
-            .map_err(|why| format!("{file} does not contain a valid container spec: {why}"))?;
-        let fixed = ["name", "command", "image", "lifecycle", "volumeDevices"];
+            knarr_yaml_core::to_json(&bytes).map_err(|error| invalid(String::from(error)))?;
+        if !custom.is_object() {
+            return Err(invalid("not a map".to_string()).into());
+        }
+
+        let immutable_fields = ["name", "command", "image", "lifecycle", "volumeDevices"];
         Error::when(
-            fixed.iter().any(|field| !custom[field].is_null()),
+            immutable_fields.iter().any(|field| !custom[field].is_null()),
             "name, command, image, lifecycle and volume devices are not modifiable via \
              custom profile",
         )?;
         Ok(Some(custom))
     }
+}
+
+/// The patch that adds the last of the Pod's ephemeral containers.
+fn ephemeral_container_patch(pod: &Value) -> Patch {
+    let added = items(pod, "/spec/ephemeralContainers").next_back();
+    let order = items(pod, "/spec/ephemeralContainers").map(|it| json!({"name": it["name"]}));
+    let spec = json!({
+        "$setElementOrder/ephemeralContainers": order.collect::<Vec<_>>(),
+        "ephemeralContainers": [added],
+    });
+    Patch { kind: PatchType::Strategic, body: json!({"spec": spec}) }
 }
 
 const NOT_ROOT: &str = "Warning: Non-root user is configured for the entire target Pod, and some \
@@ -345,25 +368,28 @@ fn container_slot<'a>(pod: &'a mut Value, style: Style, name: &str) -> &'a mut V
         _ if is_init => "initContainers",
         _ => "containers",
     };
+
     let mut list: Vec<Value> = elements(&pod["spec"][field]).cloned().collect();
-    let at = list.iter().position(|it| it["name"] == name).filter(|_| style == Style::Copy);
-    let at = at.unwrap_or_else(|| {
+    let existing = list.iter().position(|it| it["name"] == name).filter(|_| style == Style::Copy);
+    let index = existing.unwrap_or_else(|| {
         list.push(json!({"name": name, "terminationMessagePolicy": "File"}));
         list.len() - 1
     });
+
     map_at(pod, "/spec").insert(field.to_string(), list.into());
-    &mut pod["spec"][field][at]
+    &mut pod["spec"][field][index]
 }
 
 fn secure(context: &mut Value, profile: &str, style: Style) {
-    let mut add = |capabilities: &[&str]| {
-        let own = items(context, "/capabilities/add").cloned();
-        let all = own.chain(capabilities.iter().map(|it| Value::from(*it))).collect();
-        map_at(context, "/capabilities").insert("add".to_string(), all);
+    let mut add_capabilities = |capabilities: &[&str]| {
+        let existing = items(context, "/capabilities/add").cloned();
+        let combined = existing.chain(capabilities.iter().map(|it| Value::from(*it))).collect();
+        map_at(context, "/capabilities").insert("add".to_string(), combined);
     };
+
     match profile {
-        "general" if style != Style::Node => add(&["SYS_PTRACE"]),
-        "netadmin" => add(&["NET_ADMIN", "NET_RAW"]),
+        "general" if style != Style::Node => add_capabilities(&["SYS_PTRACE"]),
+        "netadmin" => add_capabilities(&["NET_ADMIN", "NET_RAW"]),
         "sysadmin" => drop(map_at(context, "").insert("privileged".to_string(), true.into())),
         "baseline" => *context = Value::Null,
         "restricted" => {

@@ -23,31 +23,35 @@ impl Generator<'_> {
                 return Err(format!("cannot expose a {}", qualified(kind, group)).into());
             }
         }
+
         let selector = match flags.text("selector") {
-            "" => selector_of(source).map_err(|why| {
-                format!("couldn't retrieve selectors via --selector flag or introspection: {why}")
+            "" => selector_of(source).map_err(|error| {
+                format!("couldn't retrieve selectors via --selector flag or introspection: {error}")
             })?,
             spec => labels(spec)?,
         };
         let ports = self.exposed_ports(source)?;
         Error::when(is_empty(&selector), "selector must be specified")?;
-        let own_labels = match flags.text("labels") {
+
+        let service_labels = match flags.text("labels") {
             "" => source["metadata"]["labels"].clone(),
             spec => labels(spec)?,
         };
         let affinity = flags.text("session-affinity");
         let problem = format!("unknown session affinity: {affinity}");
         Error::when(!matches!(affinity, "" | "None" | "ClientIP"), &problem)?;
-        let is_balanced = flags.text("type") == "LoadBalancer";
+
+        let is_load_balancer = flags.text("type") == "LoadBalancer";
         let spec = json!({
             "selector": selector, "ports": ports, "type": flags.text("type"),
             "externalIPs": flags.has("external-ip").then(|| [flags.text("external-ip")]),
-            "loadBalancerIP": is_balanced.then(|| flags.text("load-balancer-ip")),
+            "loadBalancerIP": is_load_balancer.then(|| flags.text("load-balancer-ip")),
             "sessionAffinity": affinity, "clusterIP": flags.text("cluster-ip"),
         });
+
         let default_name: String = name(source).chars().take(63).collect();
         let name = if flags.has("name") { flags.text("name") } else { &default_name };
-        let fields = json!({"metadata": {"labels": own_labels}, "spec": spec});
+        let fields = json!({"metadata": {"labels": service_labels}, "spec": spec});
         self.finish(self.overridden(object("v1", "Service", name, fields))?)
     }
 
@@ -61,23 +65,28 @@ impl Generator<'_> {
             }
         } else {
             for (number, _) in &declared {
-                numbers.extend((!numbers.contains(number)).then_some(number));
+                if !numbers.contains(number) {
+                    numbers.push(*number);
+                }
             }
         }
         let problem = "couldn't find port via --port flag or introspection";
         Error::when(numbers.is_empty() && flags.text("cluster-ip") != "None", problem)?;
+
         let mut ports = Vec::new();
         for (position, number) in (1..).zip(&numbers) {
-            let own = declared.iter().filter(|port| port.0 == *number).map(|port| port.1);
-            let mut protocols: Vec<&str> = own.collect();
-            if flags.has("protocol") || protocols.is_empty() {
-                protocols =
-                    alloc::vec![if flags.has("protocol") { flags.text("protocol") } else { "TCP" }];
+            let matching = declared.iter().filter(|(port, _)| port == number);
+            let mut protocols: Vec<&str> = matching.map(|(_, protocol)| *protocol).collect();
+            if flags.has("protocol") {
+                protocols = alloc::vec![flags.text("protocol")];
+            } else if protocols.is_empty() {
+                protocols.push("TCP");
             }
             let target = match flags.text("target-port") {
                 "" => Value::from(*number),
                 target => int_or_string(target),
             };
+
             for protocol in &protocols {
                 let name = match (numbers.len(), protocols.len()) {
                     (1, 1) => String::new(),
@@ -105,12 +114,10 @@ fn selector_of(source: &Value) -> core::result::Result<Value, String> {
         "Service" | "ReplicationController" => selector,
         _ => &selector["matchLabels"],
     };
-    let expressions = elements(&selector["matchExpressions"]).map(|it| {
-        let values: Vec<_> = elements(&it["values"]).filter_map(Value::as_str).collect();
-        let [key, operator] = ["key", "operator"].map(|name| it[name].as_str().unwrap_or_default());
-        format!("{{Key:{key} Operator:{operator} Values:[{}]}}", values.join(" "))
-    });
+
+    let expressions = elements(&selector["matchExpressions"]).map(format_expression);
     let expressions = expressions.collect::<Vec<_>>().join(" ");
+
     Err(match (kind, is_empty(labels)) {
         ("Pod", true) => "the pod has no labels and cannot be exposed".to_string(),
         ("Service", true) => "the service has no pod selector set".to_string(),
@@ -122,6 +129,14 @@ fn selector_of(source: &Value) -> core::result::Result<Value, String> {
             "couldn't convert expressions - \"[{expressions}]\" to map-based selector format"
         ),
     })
+}
+
+/// A selector requirement, formatted as a Go struct.
+fn format_expression(expression: &Value) -> String {
+    let key = expression["key"].as_str().unwrap_or_default();
+    let operator = expression["operator"].as_str().unwrap_or_default();
+    let values: Vec<_> = elements(&expression["values"]).filter_map(Value::as_str).collect();
+    format!("{{Key:{key} Operator:{operator} Values:[{}]}}", values.join(" "))
 }
 
 /// The numbers and protocols of a Service's or its containers' ports.

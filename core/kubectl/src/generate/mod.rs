@@ -120,6 +120,7 @@ impl Generator<'_> {
         }
         let patch: Value = serde_json::from_str(self.flags.text("overrides"))
             .map_err(|error| format!("Invalid JSON Patch: {error}"))?;
+
         let mut object = typed(self.schema, &object)?;
         let patched = match (self.flags.text("override-type"), type_of(self.schema, &object)) {
             ("" | "merge", _) => merge_patch(&mut object, patch).map(|()| object),

@@ -20,6 +20,7 @@ impl Generator<'_> {
         } else if cluster_ip != "None" && self.flags.list("tcp").is_empty() {
             return Err("at least one tcp port specifier must be provided".into());
         }
+
         let ports = self.flags.list("tcp").iter().map(|spec| self.service_port(spec));
         let labels = json!({"app": name});
         let spec = json!({
@@ -31,12 +32,16 @@ impl Generator<'_> {
 
     /// `PORT[:TARGET_PORT]`.
     fn service_port(&self, spec: &str) -> Result<Value> {
-        let (port, target) = spec.split_once(':').map_or((spec, None), |it| (it.0, Some(it.1)));
+        let (port, target) = match spec.split_once(':') {
+            Some((port, target)) => (port, Some(target)),
+            None => (spec, None),
+        };
         let number = port.parse::<u16>().map_err(|_| {
             let is_number = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-            let why = if is_number { "value out of range" } else { "invalid syntax" };
-            format!("strconv.ParseUint: parsing {port:?}: {why}")
+            let cause = if is_number { "value out of range" } else { "invalid syntax" };
+            format!("strconv.ParseUint: parsing {port:?}: {cause}")
         })?;
+
         let target: Value = match target.map(|target| (target, target.parse::<i64>())) {
             None => number.into(),
             Some((_, Ok(target @ 1..=65535))) => target.into(),
@@ -47,6 +52,7 @@ impl Generator<'_> {
                 name.into()
             }
         };
+
         Ok(json!({
             "name": spec.replace(':', "-"), "port": number, "targetPort": target,
             "protocol": "TCP", "nodePort": self.flags.integer("node-port"),
@@ -61,8 +67,10 @@ impl Generator<'_> {
              default-backend (which catches all traffic) or a list of rules (which catch specific \
              paths)",
         )?;
+
         let rules = flags.list("rule").iter().map(|rule| Rule::parse(rule));
         let rules = rules.collect::<Result<Vec<_>>>()?;
+
         let mut annotations = Map::new();
         for pair in flags.list("annotation") {
             let problem =
@@ -70,6 +78,7 @@ impl Generator<'_> {
             let (key, value) = pair.split_once('=').ok_or_else(problem)?;
             annotations.insert(key.to_string(), value.into());
         }
+
         let mut spec = json!({"rules": host_rules(&rules), "tls": tls_entries(&rules)});
         if flags.has("class") {
             spec["ingressClassName"] = flags.text("class").into();
@@ -78,6 +87,7 @@ impl Generator<'_> {
             spec["defaultBackend"] = backend(flags.text("default-backend"))
                 .ok_or("default-backend should be in format servicename:serviceport")?;
         }
+
         let fields = json!({"metadata": {"annotations": annotations}, "spec": spec});
         Ok(object("networking.k8s.io/v1", "Ingress", name, fields))
     }
@@ -107,9 +117,11 @@ impl<'a> Rule<'a> {
         };
         let (host, rest) = route.split_at(route.find('/')?);
         let (path, service) = rest.split_once('=')?;
+
         let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
         let is_valid = host.chars().all(|c| is_word(c) || matches!(c, '*' | '.'))
             && service.split(':').all(|part| part.starts_with(is_word));
+
         let (path, kind) = path.strip_suffix('*').map_or((path, "Exact"), |it| (it, "Prefix"));
         let path = json!({"path": path, "pathType": kind, "backend": backend(service)?});
         is_valid.then_some(Self { host, path, tls })

@@ -21,10 +21,12 @@ impl Generator<'_> {
             }
             _ => return Err("one of min-available or max-unavailable must be specified".into()),
         };
+
         let amount = flags.text(flag);
         let digits = amount.strip_suffix('%').unwrap_or(amount);
         let is_valid = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
         Error::when(!is_valid, &format!("invalid format specified for {flag}"))?;
+
         let selector = selector_object(flags.text("selector"))?;
         let spec = json!({"selector": selector, field: int_or_string(amount)});
         Ok(object("policy/v1", "PodDisruptionBudget", name, json!({"spec": spec})))
@@ -52,11 +54,13 @@ impl Generator<'_> {
     pub(super) fn token_request(&self) -> Result<Value> {
         let duration = self.flags.duration("duration");
         let audiences = self.flags.list("audience");
+
         Error::when(duration.is_negative(), "--duration must be greater than or equal to 0")?;
         let problem = "--duration cannot be expressed in units less than seconds";
         Error::when(duration.subsec_nanos() != 0, problem)?;
         let problem = "--audience must not be an empty string";
         Error::when(audiences.iter().any(|audience| audience.is_empty()), problem)?;
+
         let spec = json!({
             "audiences": (!audiences.is_empty()).then_some(audiences),
             "expirationSeconds": (!duration.is_zero()).then(|| duration.as_secs()),
@@ -66,8 +70,10 @@ impl Generator<'_> {
     }
 
     fn bound_object(&self) -> Result<Value> {
-        let [kind, name, uid] =
-            ["kind", "name", "uid"].map(|part| self.flags.text(&format!("bound-object-{part}")));
+        let kind = self.flags.text("bound-object-kind");
+        let name = self.flags.text("bound-object-name");
+        let uid = self.flags.text("bound-object-uid");
+
         let problem = match (kind, name, uid) {
             ("", "", "") => return Ok(Value::Null),
             ("", "", _) => "--bound-object-uid can only be set if --bound-object-kind is provided",

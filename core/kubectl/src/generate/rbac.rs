@@ -56,12 +56,8 @@ impl Generator<'_> {
             self.flags.list("resource").is_empty(),
             "at least one resource must be specified",
         )?;
-        Ok(object(
-            API_VERSION,
-            "Role",
-            name,
-            json!({"rules": self.resource_rules(mapper, warnings)?}),
-        ))
+        let rules = self.resource_rules(mapper, warnings)?;
+        Ok(object(API_VERSION, "Role", name, json!({"rules": rules})))
     }
 
     pub(super) fn cluster_role(
@@ -81,9 +77,11 @@ impl Generator<'_> {
             let rule = json!({"clusterRoleSelectors": [{"matchLabels": labels}]});
             return Ok(object(API_VERSION, "ClusterRole", name, json!({"aggregationRule": rule})));
         }
+
         Error::when(!is_given("verb"), "at least one verb must be specified")?;
         let problem = "one of resource or nonResourceURL must be specified";
         Error::when(!is_given("resource") && !is_given("non-resource-url"), problem)?;
+
         let mut rules =
             if is_given("resource") { self.resource_rules(mapper, warnings)? } else { Vec::new() };
         if is_given("non-resource-url") {
@@ -98,6 +96,7 @@ impl Generator<'_> {
         let unusual = verbs.iter().filter(|verb| !VERBS.split(' ').any(|it| it == **verb));
         warnings
             .extend(unusual.map(|it| format!("Warning: '{it}' is not a standard resource verb")));
+
         let mut groups: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for spec in self.or_wildcard("resource") {
             let (resource, subresource) = spec.split_at(spec.find('/').unwrap_or(spec.len()));
@@ -108,6 +107,7 @@ impl Generator<'_> {
                 resources.push(entry);
             }
         }
+
         let names = self.distinct("resource-name");
         let rule = |(group, resources): (String, Vec<String>)| {
             json!({
@@ -156,14 +156,18 @@ fn resolve(
     if name == "*" {
         return Ok((name.to_string(), group.to_string()));
     }
-    let found = mapper.by_name(name, None, group, warnings);
-    let (name, group) = found.map_or((name, group), |it| (it.plural.as_str(), it.group.as_str()));
-    let mut is_known = found.is_some();
+
+    let resource = mapper.by_name(name, None, group, warnings);
+    let (name, group) =
+        resource.map_or((name, group), |it| (it.plural.as_str(), it.group.as_str()));
+
+    let mut is_known = resource.is_some();
     for (verb, allowed) in verbs.iter().filter_map(|verb| Some((verb, special_resources(verb)?))) {
         let problem = format!("can not perform '{verb}' on '{name}' in group '{group}'");
         Error::when(!allowed.contains(&qualified(name, group).as_str()), &problem)?;
         is_known = true;
     }
+
     let problem = format!("the server doesn't have a resource type {name:?}");
     match group {
         _ if is_known => Ok((name.to_string(), group.to_string())),
@@ -180,6 +184,7 @@ pub(crate) fn subjects(flags: &Invocation<'_>, default_namespace: &str) -> Resul
         let subject = |name: &String| json!({"kind": kind, "apiGroup": GROUP, "name": name});
         subjects.extend(flags.list(flag).iter().map(subject));
     }
+
     for account in flags.list("serviceaccount") {
         let (namespace, name) = account.split_once(':').unwrap_or_default();
         let namespace = if namespace.is_empty() { default_namespace } else { namespace };

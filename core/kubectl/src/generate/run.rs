@@ -23,6 +23,7 @@ impl Generator<'_> {
     /// The Pod of `run`, and with `--expose` its Service.
     pub fn run(&self) -> Result<(Value, Option<Value>)> {
         self.check_run()?;
+
         let flags = self.flags;
         let name = self.flags.args[0].as_str();
         let selector =
@@ -33,6 +34,7 @@ impl Generator<'_> {
             "" => "Always",
             policy => policy,
         };
+
         let spec = json!({
             "containers": [self.container(name)?], "dnsPolicy": "ClusterFirst",
             "restartPolicy": restart,
@@ -40,9 +42,11 @@ impl Generator<'_> {
         let metadata = json!({"labels": selector, "annotations": annotations});
         let pod = object("v1", "Pod", name, json!({"metadata": metadata, "spec": spec}));
         let pod = self.finish(self.overridden(pod)?)?;
+
         if !flags.is_on("expose") {
             return Ok((pod, None));
         }
+
         let port = port(flags.text("port"))?;
         let ports = json!([{"port": port, "protocol": "TCP", "targetPort": port}]);
         let metadata = json!({"labels": flags.has("labels").then_some(&selector)});
@@ -52,32 +56,38 @@ impl Generator<'_> {
 
     fn check_run(&self) -> Result<()> {
         let flags = self.flags;
-        let refuse = |is_wrong: bool, problem: &str| match is_wrong {
+        let refuse_if = |is_wrong: bool, problem: &str| match is_wrong {
             true => Err(flags.usage_error(problem)),
             false => Ok(()),
         };
-        refuse(flags.args.is_empty(), "NAME is required for run")?;
+
+        refuse_if(flags.args.is_empty(), "NAME is required for run")?;
         let problem = "--pod-running-timeout must be higher than zero";
-        refuse(!flags.duration("pod-running-timeout").is_positive(), problem)?;
+        refuse_if(!flags.duration("pod-running-timeout").is_positive(), problem)?;
+
         let image = flags.text("image");
         Error::when(image.is_empty(), "--image is required")?;
         let problem = format!("Invalid image name {image:?}: invalid reference format");
         Error::when(!is_image_reference(image), &problem)?;
+
         let problem = "-i/--stdin is required for containers with -t/--tty=true";
-        refuse(flags.is_on("tty") && !flags.is_on("stdin"), problem)?;
+        refuse_if(flags.is_on("tty") && !flags.is_on("stdin"), problem)?;
         let problem = "--port must be set when exposing a service";
-        refuse(flags.is_on("expose") && !flags.has("port"), problem)?;
+        refuse_if(flags.is_on("expose") && !flags.has("port"), problem)?;
+
         let policy = flags.text("restart");
         let is_known = matches!(policy, "" | "Always" | "OnFailure" | "Never");
-        refuse(!is_known, &format!("invalid restart policy: {policy}"))?;
+        refuse_if(!is_known, &format!("invalid restart policy: {policy}"))?;
+
         let problem = "--rm should only be used for attached containers";
-        refuse(flags.is_on("rm") && !flags.attaches(), problem)?;
+        refuse_if(flags.is_on("rm") && !flags.attaches(), problem)?;
         let problem = "--dry-run=[server|client] can't be used with attached containers options \
                        (--attach, --stdin, or --tty)";
-        refuse(flags.attaches() && flags.dry_run()? != DryRun::None, problem)?;
+        refuse_if(flags.attaches() && flags.dry_run()? != DryRun::None, problem)?;
+
         let policy = flags.text("image-pull-policy");
         let is_known = matches!(policy, "" | "Always" | "IfNotPresent" | "Never");
-        refuse(!is_known, &format!("invalid image pull policy: {policy}"))
+        refuse_if(!is_known, &format!("invalid image pull policy: {policy}"))
     }
 
     fn container(&self, name: &str) -> Result<Value> {
@@ -89,6 +99,7 @@ impl Generator<'_> {
             _ => Err(Error::from(format!("invalid env: {pair}"))),
         };
         let env = flags.list("env").iter().map(variable).collect::<Result<Vec<_>>>()?;
+
         let mut container = json!({
             "name": name, "image": flags.text("image"), "env": env,
             "imagePullPolicy": flags.text("image-pull-policy"),
@@ -96,6 +107,7 @@ impl Generator<'_> {
             "stdinOnce": flags.is_on("stdin") && !flags.is_on("leave-stdin-open"),
         });
         container[if flags.is_on("command") { "command" } else { "args" }] = json!(flags.args[1..]);
+
         if flags.is_on("privileged") {
             container["securityContext"] = json!({"privileged": true});
         }

@@ -23,6 +23,7 @@ impl Generator<'_> {
         let images = self.flags.list("image");
         let problem = "cannot specify multiple --image options and command";
         Error::when(images.len() > 1 && !self.command().is_empty(), problem)?;
+
         let container = |(index, image): (u64, &String)| {
             let name = container_name(image, self.seed.wrapping_add(index));
             json!({"name": name, "image": image, "command": self.command()})
@@ -31,6 +32,7 @@ impl Generator<'_> {
         if let (Some(first), port @ 0..) = (containers.first_mut(), self.flags.integer("port")) {
             first["ports"] = json!([{"containerPort": port}]);
         }
+
         let labels = json!({"app": name});
         let spec = json!({
             "replicas": self.flags.integer("replicas"), "selector": {"matchLabels": labels},
@@ -71,16 +73,18 @@ impl Generator<'_> {
         self.check_job_source()?;
         let problem = format!("unknown object type {}", go_type(cron_job));
         Error::when(group_kind(cron_job) != ("batch", "CronJob"), &problem)?;
+
         let owner = &cron_job["metadata"];
         let template = &cron_job["spec"]["jobTemplate"];
-        let owner = json!({
+        let owner_reference = json!({
             "apiVersion": "batch/v1", "kind": "CronJob", "name": owner["name"],
             "uid": owner["uid"], "controller": true,
         });
         let metadata = json!({
             "labels": template["metadata"]["labels"],
-            "annotations": template["metadata"]["annotations"], "ownerReferences": [owner],
+            "annotations": template["metadata"]["annotations"], "ownerReferences": [owner_reference],
         });
+
         let mut job = object(
             "batch/v1",
             "Job",

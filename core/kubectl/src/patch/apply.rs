@@ -47,10 +47,12 @@ pub fn apply_patch(
 ) -> Result<Patch, DiffError> {
     let applied = last_applied(live).map_or(Ok(json!({})), serde_json::from_str::<Value>);
     let applied = applied.map_err(|_| DiffError::Invalid("invalid JSON document".to_string()))?;
+
     if let Some(rules) = rules {
         let body = strategic_three_way(rules, [&applied, wanted, live], conflicts)?;
         return Ok(Patch { kind: PatchType::Strategic, body });
     }
+
     let body = merge_three_way(&applied, wanted, live);
     if ["/apiVersion", "/kind", "/metadata/name"].iter().any(|it| body.pointer(it).is_some()) {
         let problem = "At least one of apiVersion, kind and name was changed";

@@ -17,6 +17,7 @@ impl Patch {
     pub fn apply(&self, schema: &Schema, object: &Value) -> Result<Value> {
         let mut copy = object.clone();
         let body = self.body.clone();
+
         let patched = match self.kind {
             PatchType::Json => json_patch(object, &body),
             PatchType::Merge => merge_patch(&mut copy, body).map(|()| copy),

@@ -36,23 +36,29 @@ pub fn upgrade_managers(object: &Value, manager: &str) -> Option<Patch> {
             && names.contains(&text(entry, "/manager"))
             && text(entry, "/subresource").is_empty()
     };
+
     let entries = items(object, "/metadata/managedFields").cloned();
-    let (old, mut kept): (Vec<_>, Vec<_>) =
+    let (client_side, mut remaining): (Vec<_>, Vec<_>) =
         entries.partition(|it| is_entry(it, "Update", &appliers));
-    let mut first = old.first()?.clone();
-    let own = kept.iter().position(|it| is_entry(it, "Apply", &[manager])).unwrap_or_else(|| {
-        (first["manager"], first["operation"]) = (manager.into(), "Apply".into());
-        kept.push(first);
-        kept.len() - 1
-    });
-    for mut entry in old {
-        if entry["apiVersion"] == kept[own]["apiVersion"] {
-            overlay(&mut kept[own]["fieldsV1"], entry["fieldsV1"].take());
+    let mut first = client_side.first()?.clone();
+    // Without an entry of `manager`, the first client-side entry becomes it.
+    let index =
+        remaining.iter().position(|it| is_entry(it, "Apply", &[manager])).unwrap_or_else(|| {
+            first["manager"] = manager.into();
+            first["operation"] = "Apply".into();
+            remaining.push(first);
+            remaining.len() - 1
+        });
+
+    for mut entry in client_side {
+        if entry["apiVersion"] == remaining[index]["apiVersion"] {
+            overlay(&mut remaining[index]["fieldsV1"], entry["fieldsV1"].take());
         }
     }
+
     let version = &object["metadata"]["resourceVersion"];
     let body = json!([
-        {"op": "replace", "path": "/metadata/managedFields", "value": kept},
+        {"op": "replace", "path": "/metadata/managedFields", "value": remaining},
         {"op": "replace", "path": "/metadata/resourceVersion", "value": version},
     ]);
     Some(Patch { kind: PatchType::Json, body })

@@ -32,7 +32,7 @@ pub(super) struct FieldRules<'a> {
 impl FieldRules<'_> {
     /// Whether the field has the strategy `merge`, `replace` or `retainKeys`.
     pub(super) fn has(&self, strategy: &str) -> bool {
-        self.strategies.split(',').any(|own| own == strategy)
+        self.strategies.split(',').any(|listed| listed == strategy)
     }
 }
 
@@ -50,17 +50,20 @@ impl<'a> MergeRules<'a> {
     pub fn from_openapi(document: &'a Value, object: &Value) -> Option<Self> {
         const GVK: &str = "/x-kubernetes-group-version-kind";
         let (group, version) = split_api_version(text(object, "/apiVersion"));
-        let is_own = |gvk: &Value| {
+        let is_object_kind = |gvk: &Value| {
             text(gvk, "/group") == group
                 && gvk["version"] == version
                 && gvk["kind"] == object["kind"]
         };
+
         let mut patches = document["paths"].as_object()?.values().map(|path| &path["patch"]);
-        let patch = patches.find(|patch| patch.pointer(GVK).is_some_and(is_own))?;
+        let patch = patches.find(|patch| patch.pointer(GVK).is_some_and(is_object_kind))?;
         patch["requestBody"]["content"].get(PatchType::Strategic.media_type())?;
-        let all = &document["components"]["schemas"];
-        let own = all.as_object()?.values().find(|schema| items(schema, GVK).any(is_own))?;
-        Some(Self(Source::OpenApi(all, own)))
+
+        let schemas = &document["components"]["schemas"];
+        let kind_schema =
+            schemas.as_object()?.values().find(|schema| items(schema, GVK).any(is_object_kind))?;
+        Some(Self(Source::OpenApi(schemas, kind_schema)))
     }
 
     pub(super) fn field(self, name: &str) -> FieldRules<'a> {
@@ -73,10 +76,11 @@ impl<'a> MergeRules<'a> {
                 ),
                 None => (Source::Unknown, "", ""),
             },
-            Source::OpenApi(all, own) => {
-                let field = own["properties"].get(name).unwrap_or(&own["additionalProperties"]);
+            Source::OpenApi(schemas, parent) => {
+                let field =
+                    parent["properties"].get(name).unwrap_or(&parent["additionalProperties"]);
                 (
-                    Source::OpenApi(all, resolve(all, field.get("items").unwrap_or(field))),
+                    Source::OpenApi(schemas, resolve(schemas, field.get("items").unwrap_or(field))),
                     text(field, "/x-kubernetes-patch-merge-key"),
                     text(field, "/x-kubernetes-patch-strategy"),
                 )
@@ -96,7 +100,7 @@ fn builtin_source<'a>(schema: &'a Schema, shape: &Shape) -> Source<'a> {
 }
 
 /// Follows a `$ref`, which upstream wraps in `allOf` where a field has attributes of its own.
-fn resolve<'a>(all: &'a Value, schema: &'a Value) -> &'a Value {
+fn resolve<'a>(schemas: &'a Value, schema: &'a Value) -> &'a Value {
     let reference = schema["$ref"].as_str().or(schema["allOf"][0]["$ref"].as_str());
-    reference.and_then(|it| all.get(it.rsplit('/').next()?)).unwrap_or(schema)
+    reference.and_then(|it| schemas.get(it.rsplit('/').next()?)).unwrap_or(schema)
 }

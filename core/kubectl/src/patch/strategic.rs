@@ -42,9 +42,11 @@ pub fn strategic_three_way(
     let applied = object(applied)?;
     let wanted = object(wanted)?;
     let live = object(live)?;
+
     let changes = Diff::new(Scope::Changes).maps(rules, live, wanted)?;
     let mut patch = Diff::new(Scope::Deletions).maps(rules, applied, wanted)?;
     join(rules, &mut patch, changes);
+
     if conflicts == Conflicts::Refuse {
         let changes = Diff::new(Scope::Everything).maps(rules, applied, live)?;
         if maps_conflict(rules, &patch, &changes) {
@@ -95,14 +97,16 @@ impl Diff {
         for (key, value) in new {
             self.field(rules.field(key), key, (old.get(key), value), &mut patch)?;
         }
+
         let removed = || old.iter().filter(|(key, _)| !new.contains_key(key));
         if self.has_deletions {
             patch.extend(removed().map(|(key, _)| (key.clone(), Value::Null)));
         }
+
         if self.retains_keys && (!patch.is_empty() || removed().any(|(_, it)| !it.is_null())) {
-            let kept =
+            let retained =
                 new.iter().filter(|(_, value)| !value.is_null()).map(|(key, _)| key.as_str());
-            insert_list(&mut patch, "$retainKeys".to_string(), kept.map(Value::from).collect());
+            insert_list(&mut patch, "$retainKeys".to_string(), retained.map(Value::from).collect());
         }
         Ok(patch)
     }
@@ -137,13 +141,13 @@ impl Diff {
     }
 
     fn lists(self, rules: FieldRules<'_>, old: &[Value], new: &[Value]) -> Result<ListPatch> {
-        let all = || old.iter().chain(new);
+        let both_lists = || old.iter().chain(new);
         if old.is_empty() {
             let elements = if self.has_changes { new.to_vec() } else { Vec::new() };
             Ok(ListPatch { elements, ..ListPatch::default() })
-        } else if all().all(Value::is_object) {
+        } else if both_lists().all(Value::is_object) {
             self.lists_of_maps(rules, old, new)
-        } else if all().all(|element| !element.is_object() && !element.is_array()) {
+        } else if both_lists().all(|element| !element.is_object() && !element.is_array()) {
             Ok(self.lists_of_scalars(old, new))
         } else {
             let lists = go_fmt(&json!([old, new]));
@@ -156,14 +160,16 @@ impl Diff {
         for pair in pair_up(old, new, go_fmt) {
             match pair {
                 (None, Some(added)) if self.has_changes => patch.elements.push(added.clone()),
-                (Some(gone), None) if self.has_deletions => {
-                    patch.deleted_scalars.push(gone.clone())
+                (Some(removed), None) if self.has_deletions => {
+                    patch.deleted_scalars.push(removed.clone())
                 }
                 _ => {}
             }
         }
+
         patch.deleted_scalars.dedup();
         sort_like(&mut patch.elements, new, |element| Some(element));
+
         // Upstream compares the wanted order with the sorted old list.
         let mut sorted = old.to_vec();
         sorted.sort_by_cached_key(go_fmt);
@@ -185,6 +191,7 @@ impl Diff {
                 format!("map: {} does not contain declared merge key: {key}", go_fmt(keyless));
             return Err(DiffError::Invalid(problem));
         }
+
         let mut patch = ListPatch::default();
         let mut deleted = Vec::new();
         for pair in pair_up(old, new, |element| go_fmt(&element[key])) {
@@ -197,14 +204,16 @@ impl Diff {
                     }
                 }
                 (None, Some(added)) if self.has_changes => patch.elements.push(added.clone()),
-                (Some(gone), None) if self.has_deletions => {
-                    deleted.push(json!({key: gone[key], "$patch": "delete"}));
+                (Some(removed), None) if self.has_deletions => {
+                    deleted.push(json!({key: removed[key], "$patch": "delete"}));
                 }
                 _ => {}
             }
         }
+
         sort_like(&mut patch.elements, new, |element| element.get(key));
         patch.elements.extend(deleted);
+
         let is_reordered = !old.iter().map(|it| &it[key]).eq(new.iter().map(|it| &it[key]));
         if !patch.elements.is_empty() || self.has_changes && is_reordered {
             patch.order = new.iter().map(|element| json!({key: element[key]})).collect();
@@ -250,37 +259,44 @@ fn pair_up<'v>(
         keyed.sort_by(|a, b| a.0.cmp(&b.0));
         keyed.into_iter().peekable()
     };
+
     let mut old = sorted(old);
     let mut new = sorted(new);
     let mut pairs = Vec::new();
+
     loop {
         let order = match (old.peek(), new.peek()) {
-            (Some(a), Some(b)) => a.0.cmp(&b.0),
+            (Some((old_key, _)), Some((new_key, _))) => old_key.cmp(new_key),
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
             (None, None) => return pairs,
         };
-        let left = old.next_if(|_| order.is_le()).map(|it| it.1);
-        pairs.push((left, new.next_if(|_| order.is_ge()).map(|it| it.1)));
+
+        let old_element = old.next_if(|_| order.is_le()).map(|(_, element)| element);
+        let new_element = new.next_if(|_| order.is_ge()).map(|(_, element)| element);
+        pairs.push((old_element, new_element));
     }
 }
 
 /// Adds the changes to a patch of deletions.
 fn join(rules: MergeRules<'_>, patch: &mut Object, changes: Object) {
-    let mut lists = Vec::new();
+    let mut joined_lists = Vec::new();
     for (key, change) in changes {
         let field = rules.field(&key);
         match (patch.get_mut(&key), change) {
-            (Some(Value::Object(own)), Value::Object(change)) => join(field.inner, own, change),
-            (Some(Value::Array(own)), Value::Array(change)) if field.has("merge") => {
-                join_lists(field, own, change);
-                lists.push((key, field.merge_key));
+            (Some(Value::Object(deletions)), Value::Object(change)) => {
+                join(field.inner, deletions, change)
+            }
+            (Some(Value::Array(deletions)), Value::Array(change)) if field.has("merge") => {
+                join_lists(field, deletions, change);
+                joined_lists.push((key, field.merge_key));
             }
             (_, change) => drop(patch.insert(key, change)),
         }
     }
+
     // The server rejects a patch whose element order contradicts `$setElementOrder`.
-    for (key, merge_key) in lists {
+    for (key, merge_key) in joined_lists {
         let order =
             patch.get(&format!("$setElementOrder/{key}")).and_then(Value::as_array).cloned();
         if let (Some(order), Some(Value::Array(list))) = (order, patch.get_mut(&key)) {
@@ -293,13 +309,14 @@ fn is_deletion(element: &Value) -> bool {
     element["$patch"] == "delete"
 }
 
-fn join_lists(rules: FieldRules<'_>, own: &mut Vec<Value>, changes: Vec<Value>) {
+fn join_lists(rules: FieldRules<'_>, list: &mut Vec<Value>, changes: Vec<Value>) {
     let key = rules.merge_key;
-    let mut unjoined = positions(own, |it| (!is_deletion(it)).then(|| &it[key]));
-    let mut deletions: Vec<_> = own.drain(..).map(Some).collect();
+    let mut unjoined = positions(list, |it| (!is_deletion(it)).then(|| &it[key]));
+    let mut deletions: Vec<_> = list.drain(..).map(Some).collect();
+
     for change in changes {
-        let same = unjoined.get_mut(&change[key].to_string()).and_then(VecDeque::pop_front);
-        own.push(match (same.and_then(|at| deletions[at].take()), change) {
+        let position = unjoined.get_mut(&change[key].to_string()).and_then(VecDeque::pop_front);
+        list.push(match (position.and_then(|index| deletions[index].take()), change) {
             (Some(Value::Object(mut joined)), Value::Object(change)) => {
                 join(rules.inner, &mut joined, change);
                 joined.into()
@@ -307,7 +324,8 @@ fn join_lists(rules: FieldRules<'_>, own: &mut Vec<Value>, changes: Vec<Value>) 
             (_, change) => change,
         });
     }
-    own.extend(deletions.into_iter().flatten());
+
+    list.extend(deletions.into_iter().flatten());
 }
 
 /// Whether two patches give a field different values. Directives for order never conflict.
@@ -325,9 +343,9 @@ fn conflict(rules: FieldRules<'_>, a: &Value, b: &Value) -> bool {
         (Value::Array(a), Value::Array(b)) if rules.has("merge") => {
             let key = rules.merge_key;
             let in_b = positions(b, |it| Some(&it[key]));
-            a.iter().filter(|x| x.is_object()).any(|x| {
-                let mut same = in_b.get(&x[key].to_string()).into_iter().flatten();
-                same.any(|at| conflict(rules, x, &b[*at]))
+            a.iter().filter(|element| element.is_object()).any(|element| {
+                let mut same_key = in_b.get(&element[key].to_string()).into_iter().flatten();
+                same_key.any(|index| conflict(rules, element, &b[*index]))
             })
         }
         _ => a != b,

@@ -32,9 +32,11 @@ pub fn review_spec(
         return Err(format!("{}.", flags.usage_error(problem).text()).into());
     };
     Error::when(flags.is_on("no-headers"), "--no-headers cannot be set without --list specified")?;
+
     let mut warn = |text: String| warnings.push(format!("Warning: {text}\n"));
     let is_known = |verbs: &str| verbs.split_whitespace().any(|it| it == verb);
     let unknown_verb = format!("verb '{verb}' is not a known verb");
+
     if target.starts_with('/') {
         Error::when(flags.has("subresource"), "--subresource can not be used with NonResourceURL")?;
         if !is_known(URL_VERBS) {
@@ -42,14 +44,16 @@ pub fn review_spec(
         }
         return Ok(json!({"nonResourceAttributes": {"verb": verb, "path": target}}));
     }
+
     let (kind, name) = target.split_once('/').unwrap_or((target, ""));
     let kind = kind.to_lowercase();
     let namespace = if flags.is_on("all-namespaces") { "" } else { namespace };
+
     let (resource, group) = match mapper.by_argument(&kind, &mut Vec::new()) {
-        Ok(found) => {
-            let plural = found.plural.as_str();
-            let group = found.group.as_str();
-            if !found.is_namespaced && !namespace.is_empty() {
+        Ok(api_resource) => {
+            let plural = api_resource.plural.as_str();
+            let group = api_resource.group.as_str();
+            if !api_resource.is_namespaced && !namespace.is_empty() {
                 warn(format!("resource '{plural}' is not namespace scoped{}", in_group(group)));
             }
             (plural, group)
@@ -65,9 +69,11 @@ pub fn review_spec(
             (kind.as_str(), "")
         }
     };
+
     if !is_known(RESOURCE_VERBS) {
         warn(unknown_verb);
     }
+
     let attributes = json!({
         "namespace": namespace, "verb": verb, "group": group, "resource": resource,
         "subresource": flags.text("subresource"), "name": name,
@@ -81,36 +87,46 @@ fn in_group(group: &str) -> String {
 
 /// The table of `can-i --list`, from the status of a SelfSubjectRulesReview.
 pub fn rules(flags: &Invocation<'_>, status: &Value) -> String {
-    let all = items(status, "/resourceRules").chain(items(status, "/nonResourceRules"));
-    let mut rules: Vec<Value> = Vec::new();
-    for part in all.flat_map(break_down) {
-        let is_same = |it: &&mut Value| {
-            let fields = ["apiGroups", "resources", "resourceNames"];
-            part["resources"].is_array() && fields.iter().all(|field| it[field] == part[field])
-        };
-        match rules.iter_mut().find(is_same).and_then(|it| it["verbs"].as_array_mut()) {
-            Some(verbs) if verbs.contains(&part["verbs"][0]) => {}
-            Some(verbs) => verbs.push(part["verbs"][0].clone()),
-            None => rules.push(part),
-        }
-    }
+    let mut rules = merged_rules(status);
+
     // Upstream sorts by the Go form of a rule, which lists the fields in this order.
     rules.sort_by_cached_key(|rule| {
         let fields = ["verbs", "apiGroups", "resources", "resourceNames", "nonResourceURLs"];
         fields.map(|field| format!("{}],", words(rule, field).join(" "))).concat()
     });
+
     let header = "Resources\tNon-Resource URLs\tResource Names\tVerbs\n";
     let mut table = String::from(if flags.is_on("no-headers") { "" } else { header });
     for rule in &rules {
         let resource = words(rule, "resources").concat();
         let group = words(rule, "apiGroups").concat();
         let (base, subresource) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-        let [urls, names, verbs] =
-            ["nonResourceURLs", "resourceNames", "verbs"].map(|it| words(rule, it).join(" "));
+        let urls = words(rule, "nonResourceURLs").join(" ");
+        let names = words(rule, "resourceNames").join(" ");
+        let verbs = words(rule, "verbs").join(" ");
         table +=
             &format!("{}{subresource}\t[{urls}]\t[{names}]\t[{verbs}]\n", qualified(base, &group));
     }
     align(&table)
+}
+
+/// One rule per group, resource and name with all its verbs, and one per URL and verb.
+fn merged_rules(status: &Value) -> Vec<Value> {
+    let granted = items(status, "/resourceRules").chain(items(status, "/nonResourceRules"));
+    let mut rules: Vec<Value> = Vec::new();
+    for part in granted.flat_map(break_down) {
+        let has_same_target = |rule: &&mut Value| {
+            let fields = ["apiGroups", "resources", "resourceNames"];
+            part["resources"].is_array() && fields.iter().all(|field| rule[field] == part[field])
+        };
+
+        match rules.iter_mut().find(has_same_target).and_then(|it| it["verbs"].as_array_mut()) {
+            Some(verbs) if verbs.contains(&part["verbs"][0]) => {}
+            Some(verbs) => verbs.push(part["verbs"][0].clone()),
+            None => rules.push(part),
+        }
+    }
+    rules
 }
 
 /// The table of `whoami`.
@@ -118,6 +134,7 @@ pub fn user(info: &Value) -> String {
     let list = |it: &Value| {
         format!("[{}]", elements(it).filter_map(Value::as_str).collect::<Vec<_>>().join(" "))
     };
+
     let mut rows = vec![
         ("ATTRIBUTE".to_string(), "VALUE".to_string()),
         ("Username".to_string(), text(info, "/username").to_string()),
@@ -125,6 +142,7 @@ pub fn user(info: &Value) -> String {
         ("Groups".to_string(), list(&info["groups"])),
     ];
     rows.retain(|row| !matches!(row.1.as_str(), "" | "[]"));
+
     let extra = info["extra"].as_object().into_iter().flatten();
     rows.extend(extra.map(|(key, values)| (format!("Extra: {key}"), list(values))));
     align(&rows.iter().map(|(name, value)| format!("{name}\t{value}\n")).collect::<String>())

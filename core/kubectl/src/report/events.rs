@@ -21,20 +21,25 @@ pub fn last_seen(event: &Value) -> Option<Timestamp> {
 
 /// The cells under [`HEADER`].
 pub fn row(event: &Value, now: Timestamp) -> String {
-    let first = if event["eventTime"].is_string() { "eventTime" } else { "firstTimestamp" };
-    let first = age(&event[first], now);
+    let first_field = if event["eventTime"].is_string() { "eventTime" } else { "firstTimestamp" };
+    let first_age = age(&event[first_field], now);
     let series = &event["series"];
-    let seen = match event["count"].as_i64() {
+    let last_seen = match event["count"].as_i64() {
         _ if series.is_object() => {
-            format!("{} (x{} over {first})", age(&series["lastObservedTime"], now), series["count"])
+            format!(
+                "{} (x{} over {first_age})",
+                age(&series["lastObservedTime"], now),
+                series["count"]
+            )
         }
         Some(count @ 2..) => {
-            format!("{} (x{count} over {first})", age(&event["lastTimestamp"], now))
+            format!("{} (x{count} over {first_age})", age(&event["lastTimestamp"], now))
         }
-        _ => first,
+        _ => first_age,
     };
+
     let fields = ["/type", "/reason", "/involvedObject/kind", "/involvedObject/name", "/message"];
     let [level, reason, kind, name, message] =
         fields.map(|field| escape(text(event, field).trim()));
-    format!("{seen}\t{level}\t{reason}\t{kind}/{name}\t{message}\n")
+    format!("{last_seen}\t{level}\t{reason}\t{kind}/{name}\t{message}\n")
 }

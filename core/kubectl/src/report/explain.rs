@@ -41,18 +41,22 @@ pub fn explain(
 ) -> Result<String> {
     let ApiResource { group, version, kind, plural, .. } = resource;
     let mut page = Page { schemas: &document["components"]["schemas"], depth, out: String::new() };
-    let is_own = |it: &Value| {
+
+    let is_resource_kind = |it: &Value| {
         text(it, "/group") == group && it["version"] == *version && it["kind"] == *kind
     };
-    let mut all = page.schemas.as_object().into_iter().flat_map(|it| it.values());
-    let root = all.find(|schema| items(schema, "/x-kubernetes-group-version-kind").any(is_own));
+    let mut schemas = page.schemas.as_object().into_iter().flat_map(|it| it.values());
+    let root = schemas
+        .find(|schema| items(schema, "/x-kubernetes-group-version-kind").any(is_resource_kind));
     let mut schema = root.ok_or_else(|| {
         format!("GVR ({group}/{version}, Resource={plural}) not found in OpenAPI schema")
     })?;
+
     for name in path {
         let field = page.layers(schema).into_iter().find_map(|it| it["properties"].get(name));
         schema = field.ok_or_else(|| format!("field {:?} does not exist", path[path.len() - 1]))?;
     }
+
     if !group.is_empty() {
         page.out += &format!("GROUP:      {group}\n");
     }
@@ -116,26 +120,28 @@ impl<'a> Page<'a> {
         }
     }
 
-    /// `above` holds the schemas that are being listed, so that a recursive type ends.
-    fn fields(&mut self, schema: &'a Value, level: usize, above: &mut Vec<&'a Value>) {
+    /// `ancestors` holds the schemas that are being listed, so that a recursive type ends.
+    fn fields(&mut self, schema: &'a Value, level: usize, ancestors: &mut Vec<&'a Value>) {
         for layer in self.layers(schema) {
-            if above.iter().any(|it| core::ptr::eq(*it, layer)) || level > MAX_DEPTH {
+            if ancestors.iter().any(|it| core::ptr::eq(*it, layer)) || level > MAX_DEPTH {
                 continue;
             }
-            above.push(layer);
+
+            ancestors.push(layer);
             for (name, field) in layer["properties"].as_object().into_iter().flatten() {
                 let is_required = items(layer, "/required").any(|it| it == name);
                 self.field(name, if is_required { " -required-" } else { "" }, field, 2 * level);
                 if self.depth == Depth::Recursive {
-                    self.fields(field, level + 1, above);
+                    self.fields(field, level + 1, ancestors);
                 }
             }
-            above.pop();
+            ancestors.pop();
         }
     }
 
     fn field(&mut self, name: &str, note: &str, schema: &'a Value, margin: usize) {
         self.out += &format!("{}\t<{}>{note}\n", indent(margin, name), self.type_name(schema));
+
         let mut values: Vec<_> = enum_values(schema).collect();
         if values.len() > ENUM_LIMIT {
             values.splice(ENUM_LIMIT.., ["....".to_string()]);
@@ -143,6 +149,7 @@ impl<'a> Page<'a> {
         if !values.is_empty() {
             self.out += &format!("{}{}\n", indent(margin, "enum: "), values.join(", "));
         }
+
         if self.depth == Depth::Children {
             let description = schema["description"].as_str().filter(|it| !it.is_empty());
             let description = wrap(78 - margin, description.unwrap_or("<no description>"));
@@ -162,10 +169,12 @@ impl<'a> Page<'a> {
         {
             return self.type_name(only);
         }
-        match (text(self.resolve(schema), "/type"), text(schema, "/$ref").rsplit(['.', '/']).next())
-        {
-            ("" | "object", Some("") | None) => "Object".to_string(),
-            ("" | "object", Some(name)) | (name, _) => name.to_string(),
+        let json_type = text(self.resolve(schema), "/type");
+        let definition = text(schema, "/$ref").rsplit(['.', '/']).next().unwrap_or_default();
+        match json_type {
+            "" | "object" if definition.is_empty() => "Object".to_string(),
+            "" | "object" => definition.to_string(),
+            _ => json_type.to_string(),
         }
     }
 }
@@ -182,24 +191,28 @@ fn indent(amount: usize, text: &str) -> String {
 
 /// Breaks lines at spaces. Words are not split.
 fn wrap(width: usize, text: &str) -> String {
+    text.split('\n').map(|line| wrap_line(width, line)).collect::<Vec<_>>().join("\n")
+}
+
+fn wrap_line(width: usize, mut rest: &str) -> String {
     let is_space = |c: char| c.is_whitespace() && c != '\u{a0}';
-    let wrap_line = |mut rest: &str| {
-        let mut out = String::new();
-        let mut column = 0;
-        while !rest.is_empty() {
-            let (space, after) = rest.split_at(rest.find(|c| !is_space(c)).unwrap_or(rest.len()));
-            let (word, after) = after.split_at(after.find(is_space).unwrap_or(after.len()));
-            let gap = space.chars().count();
-            let length = word.chars().count();
-            // As upstream, at most `width - 1` characters of a word count towards the break.
-            if column + gap + length.min(width - 1) <= width {
-                (column, out) = (column + gap + length, out + space + word);
-            } else if length > 0 {
-                (column, out) = (length, out + "\n" + word);
-            }
-            rest = after;
+    let mut out = String::new();
+    let mut column = 0;
+    while !rest.is_empty() {
+        let (space, after) = rest.split_at(rest.find(|c| !is_space(c)).unwrap_or(rest.len()));
+        let (word, after) = after.split_at(after.find(is_space).unwrap_or(after.len()));
+        let gap = space.chars().count();
+        let length = word.chars().count();
+
+        // As upstream, at most `width - 1` characters of a word count towards the break.
+        if column + gap + length.min(width - 1) <= width {
+            out.extend([space, word]);
+            column += gap + length;
+        } else if length > 0 {
+            out.extend(["\n", word]);
+            column = length;
         }
-        out
-    };
-    text.split('\n').map(wrap_line).collect::<Vec<_>>().join("\n")
+        rest = after;
+    }
+    out
 }

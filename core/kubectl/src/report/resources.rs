@@ -13,9 +13,11 @@ use crate::resource::{ApiResource, Mapper};
 /// The preferred version of each resource that the flags select, in their order.
 pub fn select<'m>(flags: &Invocation<'_>, mapper: &'m Mapper) -> Vec<&'m ApiResource> {
     let mut seen = BTreeSet::new();
-    let has_all = |own: &[String], flag: &str| flags.list(flag).iter().all(|it| own.contains(it));
+    let has_all =
+        |offered: &[String], flag: &str| flags.list(flag).iter().all(|it| offered.contains(it));
     let mut resources: Vec<_> =
         mapper.resources().iter().filter(|it| seen.insert(it.qualified_name())).collect();
+
     resources.retain(|it| {
         !it.verbs.is_empty()
             && flags.given("api-group").is_none_or(|group| it.group == group)
@@ -23,6 +25,7 @@ pub fn select<'m>(flags: &Invocation<'_>, mapper: &'m Mapper) -> Vec<&'m ApiReso
             && has_all(&it.verbs, "verbs")
             && has_all(&it.categories, "categories")
     });
+
     resources.sort_by_key(|it| match flags.text("sort-by") {
         "name" => (&it.plural, &it.plural),
         "kind" => (&it.kind, &it.plural),
@@ -33,33 +36,28 @@ pub fn select<'m>(flags: &Invocation<'_>, mapper: &'m Mapper) -> Vec<&'m ApiReso
 
 /// The default, `wide` and `name` formats.
 pub fn table(flags: &Invocation<'_>, resources: &[&ApiResource]) -> String {
-    let width = match flags.text("output") {
+    let column_count = match flags.text("output") {
         "name" => return resources.iter().map(|it| it.qualified_name() + "\n").collect(),
         "wide" => 7,
         _ => 5,
     };
+
     let header = ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "VERBS", "CATEGORIES"];
     let header = (!flags.is_on("no-headers")).then(|| header.map(String::from));
-    let rows = resources.iter().map(|it| {
-        let [short, verbs, categories] =
-            [&it.short_names, &it.verbs, &it.categories].map(|it| it.join(","));
+    let rows = resources.iter().map(|resource| {
         [
-            it.plural.clone(),
-            short,
-            it.api_version(),
-            it.is_namespaced.to_string(),
-            it.kind.clone(),
-            verbs,
-            categories,
+            resource.plural.clone(),
+            resource.short_names.join(","),
+            resource.api_version(),
+            resource.is_namespaced.to_string(),
+            resource.kind.clone(),
+            resource.verbs.join(","),
+            resource.categories.join(","),
         ]
     });
-    align(
-        &header
-            .into_iter()
-            .chain(rows)
-            .map(|row| row[..width].join("\t") + "\n")
-            .collect::<String>(),
-    )
+
+    let lines = header.into_iter().chain(rows).map(|row| row[..column_count].join("\t") + "\n");
+    align(&lines.collect::<String>())
 }
 
 /// The `APIResourceList` of the other formats.

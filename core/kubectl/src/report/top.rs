@@ -73,60 +73,73 @@ pub fn nodes(flags: &Invocation<'_>, metrics: &mut [Value], nodes: &[Value]) -> 
     let amounts = ["CPU(cores)\tCPU(%)", "MEMORY(bytes)\tMEMORY(%)", "SWAP(bytes)\tSWAP(%)"];
     let mut table = header(flags, "", amounts);
     for entry in metrics.iter() {
-        let status = nodes
-            .iter()
-            .find(|it| name(it) == name(entry))
-            .map_or(&Value::Null, |it| &it["status"]);
-        let field = if flags.is_on("show-capacity") { "capacity" } else { "allocatable" };
-        let used = Usage::sum([&entry["usage"]]);
-        let Usage([cpu, memory, _]) = Usage::sum([&status[field]]);
-        let available = [Some(cpu), Some(memory), status["nodeInfo"]["swap"]["capacity"].as_i64()];
-        table += &format!("{}\t", name(entry));
-        for (column, available) in available.into_iter().enumerate().take(columns(flags)) {
-            let share =
-                |all: i64| (i128::from(used.0[column]) * 100).checked_div(all.into()).unwrap_or(0);
-            table += &available.map_or(UNKNOWN.to_string(), |all| {
-                format!("{}{}%\t", used.cell(column), share(all))
-            });
-        }
-        table += "\n";
+        let node = nodes.iter().find(|node| name(node) == name(entry));
+        let status = node.map_or(&Value::Null, |node| &node["status"]);
+        table += &format!("{}\t{}\n", name(entry), node_cells(flags, &entry["usage"], status));
     }
+
     for node in nodes.iter().filter(|node| metrics.iter().all(|it| name(it) != name(node))) {
         table += &format!("{}\t{}\n", name(node), UNKNOWN.repeat(columns(flags)));
     }
     align(&table)
 }
 
+/// The amount and the percentage of each resource that a node uses.
+fn node_cells(flags: &Invocation<'_>, usage: &Value, status: &Value) -> String {
+    let used = Usage::sum([usage]);
+    let field = if flags.is_on("show-capacity") { "capacity" } else { "allocatable" };
+    let Usage([cpu, memory, _]) = Usage::sum([&status[field]]);
+    let totals = [Some(cpu), Some(memory), status["nodeInfo"]["swap"]["capacity"].as_i64()];
+
+    let mut cells = String::new();
+    for (column, total) in totals.into_iter().enumerate().take(columns(flags)) {
+        let Some(total) = total else {
+            cells += UNKNOWN;
+            continue;
+        };
+        let percent = (i128::from(used.0[column]) * 100).checked_div(total.into()).unwrap_or(0);
+        cells += &format!("{}{percent}%\t", used.cell(column));
+    }
+    cells
+}
+
 /// The table of `top pod`, from PodMetrics.
 pub fn pods(flags: &Invocation<'_>, metrics: &mut [Value]) -> String {
-    let namespace = |pod: &Value| match flags.is_on("all-namespaces") {
+    let namespace_cell = |pod: &Value| match flags.is_on("all-namespaces") {
         true => format!("{}\t", text(pod, "/metadata/namespace")),
         false => String::new(),
     };
     metrics.sort_by_cached_key(|it| {
-        (Usage::of_pods([it]).rank(flags), namespace(it), name(it).to_string())
+        (Usage::of_pods([it]).rank(flags), namespace_cell(it), name(it).to_string())
     });
-    let first = [("all-namespaces", "NAMESPACE\t"), ("containers", "POD\t")];
-    let first: String = first.iter().filter(|it| flags.is_on(it.0)).map(|it| it.1).collect();
-    let mut table = header(flags, &first, ["CPU(cores)", "MEMORY(bytes)", "SWAP(bytes)"]);
+
+    let mut leading_headers = String::new();
+    if flags.is_on("all-namespaces") {
+        leading_headers += "NAMESPACE\t";
+    }
+    if flags.is_on("containers") {
+        leading_headers += "POD\t";
+    }
+    let mut table = header(flags, &leading_headers, ["CPU(cores)", "MEMORY(bytes)", "SWAP(bytes)"]);
+
     for pod in metrics.iter() {
-        let start = format!("{}{}\t", namespace(pod), name(pod));
+        let leading_cells = format!("{}{}\t", namespace_cell(pod), name(pod));
         if !flags.is_on("containers") {
-            table += &format!("{start}{}\n", Usage::of_pods([pod]).cells(flags));
+            table += &format!("{leading_cells}{}\n", Usage::of_pods([pod]).cells(flags));
             continue;
         }
+
         let mut containers: Vec<_> = items(pod, "/containers")
             .map(|it| (text(it, "/name"), Usage::sum([&it["usage"]])))
             .collect();
         containers.sort_by_key(|(name, usage)| (usage.rank(flags), *name));
-        table.extend(
-            containers
-                .iter()
-                .map(|(name, usage)| format!("{start}{name}\t{}\n", usage.cells(flags))),
-        );
+        for (name, usage) in &containers {
+            table += &format!("{leading_cells}{name}\t{}\n", usage.cells(flags));
+        }
     }
+
     if flags.is_on("sum") {
-        let indent = "\t".repeat(1 + first.matches('\t').count());
+        let indent = "\t".repeat(1 + leading_headers.matches('\t').count());
         let rule = "________\t".repeat(columns(flags));
         let total = Usage::of_pods(metrics.iter());
         table += &format!("{indent}{rule}\n{indent}{}\n", total.cells(flags));

@@ -12,10 +12,11 @@ use knarr_yaml_core::{decode_text, to_json};
 pub fn documents(bytes: &[u8]) -> Vec<Result<Value, String>> {
     let mut text = match decode_text(bytes) {
         Ok(text) => text,
-        Err(why) => {
-            return with_invalid_comments(bytes).unwrap_or_else(|| vec![Err(why.to_string())]);
+        Err(error) => {
+            return with_invalid_comments(bytes).unwrap_or_else(|| vec![Err(error.to_string())]);
         }
     };
+
     let mut documents = Vec::new();
     if text.trim_start().starts_with('{') {
         for document in serde_json::Deserializer::from_str(&text).into_iter::<Value>() {
@@ -27,17 +28,19 @@ pub fn documents(bytes: &[u8]) -> Vec<Result<Value, String>> {
         }
         documents.clear();
     }
+
     // Upstream terminates every line, so a final block scalar always ends with a line feed.
     if !text.ends_with('\n') {
         text.to_mut().push('\n');
     }
+
     for part in split_yaml(&text) {
-        let failed = |why| format!("error converting YAML to JSON: yaml: {why}");
+        let failed = |error| format!("error converting YAML to JSON: yaml: {error}");
         match part.and_then(|part| to_json(part.as_bytes()).map_err(failed)) {
             Ok(Value::Null) => {}
             Ok(document) => documents.push(Ok(document)),
-            Err(why) => {
-                documents.push(Err(why));
+            Err(error) => {
+                documents.push(Err(error));
                 break;
             }
         }
@@ -75,6 +78,7 @@ fn split_yaml(text: &str) -> Vec<Result<&str, String>> {
         }
         end += line.len();
     }
+
     parts.push(Ok(&text[start..]));
     parts
 }

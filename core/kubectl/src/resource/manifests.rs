@@ -42,9 +42,11 @@ pub fn inputs(host: &dyn Host, invocation: &Invocation<'_>) -> Result<Vec<Input>
         Error::when(is_recursive, "the -k flag can't be used with -f or -R")?;
         return Ok(alloc::vec![Input::Kustomization(kustomization.to_string())]);
     }
+
     let mut walk = Walk { host, is_recursive, inputs: Vec::new() };
     let errors = names.iter().filter_map(|name| walk.add(name).err()).collect();
     Error::any(errors)?;
+
     if walk.inputs.is_empty() && !names.is_empty() {
         let names = names.join(" ");
         let extensions = EXTENSIONS.join(" ");
@@ -70,23 +72,28 @@ impl Walk<'_> {
         } else if name.starts_with("http://") || name.starts_with("https://") {
             self.inputs.push(Input::Url(name.to_string()));
         } else {
-            let files = match self.host.kind(name) {
-                Ok(_) => alloc::vec![name.to_string()],
-                Err(FileError::NotFound) => self.glob(name),
-                Err(why) => {
-                    return Err(format!(
-                        "the path {name:?} cannot be accessed: stat {name}: {why}"
-                    ));
-                }
-            };
-            if files.is_empty() {
-                return Err(format!("the path {name:?} does not exist"));
+            self.add_path(name)?;
+        }
+        Ok(())
+    }
+
+    /// Adds a file, a directory, or the matches of a pattern.
+    fn add_path(&mut self, name: &str) -> core::result::Result<(), String> {
+        let files = match self.host.kind(name) {
+            Ok(_) => alloc::vec![name.to_string()],
+            Err(FileError::NotFound) => self.glob(name),
+            Err(error) => {
+                return Err(format!("the path {name:?} cannot be accessed: stat {name}: {error}"));
             }
-            for file in files {
-                match self.host.kind(&file) {
-                    Ok(FileKind::Directory) => self.add_directory(&file)?,
-                    _ => self.inputs.push(Input::File(file)),
-                }
+        };
+        if files.is_empty() {
+            return Err(format!("the path {name:?} does not exist"));
+        }
+
+        for file in files {
+            match self.host.kind(&file) {
+                Ok(FileKind::Directory) => self.add_directory(&file)?,
+                _ => self.inputs.push(Input::File(file)),
             }
         }
         Ok(())
@@ -111,6 +118,7 @@ impl Walk<'_> {
         if !pattern.contains(['*', '?', '[']) {
             return Vec::from_iter(self.host.kind(pattern).ok().map(|_| pattern.to_string()));
         }
+
         let source = regex::escape(path::base(pattern));
         let wildcards = [
             ("\\*", ".*"),
@@ -122,13 +130,15 @@ impl Walk<'_> {
         ];
         let source =
             wildcards.into_iter().fold(source, |source, (from, to)| source.replace(from, to));
-        let Ok(last) = regex::Regex::new(&format!("^{source}$")) else { return Vec::new() };
-        let mut found = Vec::new();
+        let Ok(name_regex) = regex::Regex::new(&format!("^{source}$")) else { return Vec::new() };
+
+        let mut paths = Vec::new();
         for dir in self.glob(&path::dir(pattern)) {
             let names = self.host.list(&dir).unwrap_or_default().into_iter().map(|entry| entry.0);
-            found.extend(names.filter(|it| last.is_match(it)).map(|it| path::join(&dir, &it)));
+            paths
+                .extend(names.filter(|it| name_regex.is_match(it)).map(|it| path::join(&dir, &it)));
         }
-        found
+        paths
     }
 }
 
@@ -150,11 +160,13 @@ impl Manifest {
         selector: &str,
     ) -> Result<Vec<Self>> {
         let selector = LabelSelector::parse(selector)
-            .map_err(|why| format!("the provided selector {selector:?} is not valid: {why}"))?;
+            .map_err(|error| format!("the provided selector {selector:?} is not valid: {error}"))?;
+
         drop_zero_fractions(&mut document);
         let mut objects = Vec::new();
         flatten(source, document, &mut objects)?;
         objects.iter().try_for_each(|object| check_metadata(schema, source, object))?;
+
         objects.retain(|object| selector.matches(&object["metadata"]["labels"]));
         Ok(objects.into_iter().map(|object| Self { source: source.to_string(), object }).collect())
     }
@@ -164,29 +176,32 @@ impl Manifest {
         let object = &mut self.object;
         let source = &self.source;
         let name = name(object).to_string();
-        let own = text(object, "/metadata/namespace").to_string();
+        let declared = text(object, "/metadata/namespace").to_string();
+
         let resource = mapper.by_kind(text(object, "/apiVersion"), text(object, "/kind"));
         let resource = resource.map_err(|error| match error {
-            Error::NoMatch(why) => Error::NoMatch(format!(
-                "resource mapping not found for name: {name:?} namespace: {own:?} from \
-                 {source:?}: {why}\nensure CRDs are installed first"
+            Error::NoMatch(cause) => Error::NoMatch(format!(
+                "resource mapping not found for name: {name:?} namespace: {declared:?} from \
+                 {source:?}: {cause}\nensure CRDs are installed first"
             )),
             other => other,
         })?;
+
         let metadata = map_at(object, "/metadata");
         if !resource.is_namespaced {
             metadata.remove("namespace");
             return Ok(Target { resource, namespace: String::new(), name });
         }
-        if namespace.is_explicit && !own.is_empty() && own != namespace.name {
+
+        if namespace.is_explicit && !declared.is_empty() && declared != namespace.name {
             return Err(format!(
-                "the namespace from the provided object {own:?} does not match the namespace \
-                 {:?}. You must pass '--namespace={own}' to perform this operation.",
+                "the namespace from the provided object {declared:?} does not match the namespace \
+                 {:?}. You must pass '--namespace={declared}' to perform this operation.",
                 namespace.name
             )
             .into());
         }
-        let namespace = if own.is_empty() { namespace.name.clone() } else { own };
+        let namespace = if declared.is_empty() { namespace.name.clone() } else { declared };
         metadata.insert("namespace".to_string(), namespace.as_str().into());
         Ok(Target { resource, namespace, name })
     }
@@ -209,16 +224,20 @@ fn flatten(source: &str, mut document: Value, objects: &mut Vec<Value>) -> Resul
         let problem = format!("Object 'Kind' is missing in '{document}'");
         return Err(format!("unable to decode {source:?}: {problem}").into());
     }
+
     let is_list = |it: &&mut Value| it.is_array() || it.is_null();
     let Some(list) = document.get_mut("items").filter(is_list).map(Value::take) else {
         objects.push(document);
         return Ok(());
     };
+
     let kind = text(&document, "/kind").trim_end_matches("List");
-    for mut item in if let Value::Array(items) = list { items } else { Vec::new() } {
+    let Value::Array(items) = list else { return Ok(()) };
+    for mut item in items {
         // The items of a typed list, such as a PodList, need not repeat their type.
         if item.is_object() && item.get("kind").is_none() && item.get("apiVersion").is_none() {
-            (item["kind"], item["apiVersion"]) = (kind.into(), document["apiVersion"].clone());
+            item["kind"] = kind.into();
+            item["apiVersion"] = document["apiVersion"].clone();
         }
         flatten(source, item, objects)?;
     }

@@ -39,8 +39,10 @@ pub struct ApiResource {
 impl ApiResource {
     /// The fields that both discovery formats name alike.
     fn new(group: &str, version: &str, entry: &Value, [plural, singular, kind]: [&str; 3]) -> Self {
-        let texts =
-            |at: &str| items(entry, at).filter_map(Value::as_str).map(String::from).collect();
+        let texts = |pointer: &str| {
+            items(entry, pointer).filter_map(Value::as_str).map(String::from).collect()
+        };
+
         Self {
             group: group.to_string(),
             version: version.to_string(),
@@ -96,19 +98,22 @@ impl Mapper {
     pub fn add_aggregated(&mut self, document: &Value) {
         for group in items(document, "/items") {
             for version in items(group, "/versions") {
-                let names = (text(group, "/metadata/name"), text(version, "/version"));
+                let group_name = text(group, "/metadata/name");
+                let version_name = text(version, "/version");
                 if version["freshness"] == "Stale" {
-                    self.stale.push(format!("{}/{}", names.0, names.1));
+                    self.stale.push(format!("{group_name}/{version_name}"));
                     continue;
                 }
+
                 for entry in items(version, "/resources") {
                     let fields = ["/resource", "/singularResource", "/responseKind/kind"];
-                    let mut resource = ApiResource::new(names.0, names.1, entry, fields);
-                    let subresources = items(entry, "/subresources");
-                    resource
-                        .subresources
-                        .extend(subresources.map(|it| text(it, "/subresource").to_string()));
-                    self.resources.extend(Some(resource).filter(|it| !it.kind.is_empty()));
+                    let mut resource = ApiResource::new(group_name, version_name, entry, fields);
+                    for subresource in items(entry, "/subresources") {
+                        resource.subresources.push(text(subresource, "/subresource").to_string());
+                    }
+                    if !resource.kind.is_empty() {
+                        self.resources.push(resource);
+                    }
                 }
             }
         }
@@ -186,6 +191,7 @@ impl Mapper {
             Some(long) => (long.plural.clone(), long.group.as_str()),
             None => (name.to_lowercase(), group),
         };
+
         self.resources.iter().filter(|it| it.is_named(&name)).find(|it| match version {
             Some(version) => it.version == version && (group.is_empty() || it.group == group),
             None => it.group.starts_with(group),
@@ -203,11 +209,13 @@ impl Mapper {
         if self.resources.iter().filter(is_in_group).any(|it| it.is_named(name)) {
             return None;
         }
+
         let matches =
             || self.resources.iter().filter(|it| it.short_names.iter().any(|s| s == name));
         let Some(first) = matches().find(is_in_group) else {
             return matches().find(|it| it.group.starts_with(group));
         };
+
         let others = matches().filter(is_in_group).map(ApiResource::qualified_name);
         for other in others.filter(|other| *other != first.qualified_name()) {
             let warning = format!(

@@ -96,6 +96,7 @@ impl<'a> Query<'a> {
         // The --selector of `expose` is the new Service's.
         let selector =
             if invocation.command.path == "expose" { "" } else { invocation.text("selector") };
+
         Self {
             args,
             namespace: if invocation.is_on("all-namespaces") { "" } else { namespace },
@@ -108,8 +109,9 @@ impl<'a> Query<'a> {
 
     /// The query string of a list request, without a leading `?`.
     pub fn selectors(&self) -> String {
-        let all = [("fieldSelector", self.field_selector), ("labelSelector", self.label_selector)];
-        let set = all.into_iter().filter(|(_, selector)| !selector.is_empty());
+        let selectors =
+            [("fieldSelector", self.field_selector), ("labelSelector", self.label_selector)];
+        let set = selectors.into_iter().filter(|(_, selector)| !selector.is_empty());
         set.map(|(name, it)| format!("{name}={}", encoded(it))).collect::<Vec<_>>().join("&")
     }
 
@@ -122,6 +124,7 @@ impl<'a> Query<'a> {
         let words = Words::parse(self.args)?;
         let flags = self.invocation;
         let has_selector = !self.label_selector.is_empty() || !self.field_selector.is_empty();
+
         if flags.is_on("local") && !self.args.is_empty() {
             let problem = "you must specify resources by --filename when --local is set.";
             return Err(format!("{problem}\n{EXAMPLES}").into());
@@ -131,11 +134,13 @@ impl<'a> Query<'a> {
             Error::when(!self.args.is_empty() || flags.has_files(), problem)?;
             return Ok(Targets::Lists(self.all_kinds(mapper)));
         }
-        let all = flags.is_on("all");
+
+        let selects_all = flags.is_on("all");
         Error::when(
-            all && has_selector,
+            selects_all && has_selector,
             "setting 'all' parameter but found a non empty selector. ",
         )?;
+
         if flags.has_files() {
             let problem = "when paths, URLs, or stdin is provided as input, you may not specify \
                            resource arguments as well";
@@ -143,10 +148,12 @@ impl<'a> Query<'a> {
             let problem = "resource/name arguments cannot be provided when a path is specified";
             return Error::when(words.has_slashes, problem).map(|()| Targets::Files);
         }
+
         let is_type_alone = words.named.is_empty() && !words.types.is_empty();
-        if all || has_selector || is_type_alone && self.no_name == NoName::SelectsAll {
+        if selects_all || has_selector || is_type_alone && self.no_name == NoName::SelectsAll {
             return self.lists(mapper, &words, warnings).map(Targets::Lists);
         }
+
         let resources = expand(mapper, &words.types, warnings)?;
         Error::when(is_type_alone, "resource(s) were provided, but no name was specified")?;
         Error::when(resources.len() > 1, "you must specify only one resource")?;
@@ -156,6 +163,7 @@ impl<'a> Query<'a> {
                 format!("{problem}\n{EXAMPLES}\n   '<resource> <name>'\n   '<resource>'").into()
             );
         }
+
         let target = |(kind, name): &(&str, &str)| match resources.first() {
             Some(resource) => self.target(resource, name),
             None => self.target(mapper.by_argument(kind, warnings)?, name),
@@ -179,9 +187,9 @@ impl<'a> Query<'a> {
         if self.invocation.command.path != "get" || !self.namespace.contains(',') {
             return Ok(alloc::vec![self.namespace]);
         }
-        let all = distinct(self.namespace.split(','));
-        Error::when(all.contains(&""), &format!("invalid namespaces {:?}", self.namespace))?;
-        Ok(all)
+        let namespaces = distinct(self.namespace.split(','));
+        Error::when(namespaces.contains(&""), &format!("invalid namespaces {:?}", self.namespace))?;
+        Ok(namespaces)
     }
 
     fn lists<'m>(
@@ -241,18 +249,20 @@ impl<'a> Words<'a> {
         let Some((first, names)) = args.split_first() else {
             return Ok(Self { types: Vec::new(), named: Vec::new(), has_slashes: false });
         };
+
         let types = distinct(first.split(','));
-        let slashes = args.iter().filter(|arg| arg.contains('/')).count();
-        if slashes == args.len() {
+        let slash_count = args.iter().filter(|arg| arg.contains('/')).count();
+        if slash_count == args.len() {
             let named = args.iter().map(|arg| split_slash(arg)).collect::<Result<_>>()?;
             return Ok(Self { types: Vec::new(), named, has_slashes: true });
         }
         Error::when(
-            slashes > 0,
+            slash_count > 0,
             "there is no need to specify a resource type as a separate argument when passing \
              arguments in resource/name form (e.g. 'kubectl get resource/<resource_name>' instead \
              of 'kubectl get resource resource/<resource_name>'",
         )?;
+
         let pairs =
             |kind: &&'a str| names.iter().map(|name| (*kind, name.as_str())).collect::<Vec<_>>();
         let named: Vec<_> = types.iter().flat_map(pairs).collect();
