@@ -21,13 +21,15 @@ pub(crate) fn is_ready(object: &Value) -> bool {
 
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let selection = Selection { namespace: at.namespace(), ..Selection::default() };
-    let survey = selection.survey(LIMITS, cluster).map_err(|why| Problem::refused(&why))?;
+    let survey = selection.survey(LIMITS, cluster).map_err(|error| Problem::refused(&error))?;
+
     let groups = survey.groups();
     let checked = html! { p { "Checked " (counted(survey.checked, "object")) "." } };
     let (state, title) = match survey.unchecked.is_empty() {
         true => (State::Good, "No known problems"),
         false => (State::Unknown, "No problems in what was checked"),
     };
+
     Ok(html! {
         @if groups.is_empty() {
             (notice(state, title, &checked))
@@ -40,8 +42,9 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
 }
 
 fn unchecked(survey: &Survey, at: &Location) -> Markup {
-    let [unchecked, warned] =
-        [&survey.unchecked, &survey.warned].map(|it| Vec::from_iter(it.iter().cloned()).join(", "));
+    let unchecked = Vec::from_iter(survey.unchecked.iter().cloned()).join(", ");
+    let warned = Vec::from_iter(survey.warned.iter().cloned()).join(", ");
+
     html! {
         @if !unchecked.is_empty() {
             p.muted.footnote {
@@ -63,6 +66,7 @@ fn group(group: &Group<'_>, at: &Location) -> Markup {
     let first = &group.cases[0].sorted()[0].object;
     let others = group.size() - 1;
     let is_one_namespace = group.cases.iter().all(|it| it.namespace() == first.namespace);
+
     html! {
         li.cause {
             details id=(format!("{kind}-{}", group.code.name())) {
@@ -85,9 +89,13 @@ fn tag(namespace: &str) -> Markup {
 fn case(case: &Case, is_one_namespace: bool, at: &Location) -> Markup {
     let mut shown = case.sorted();
     // Keep a link to a Pod, for its logs.
-    let pod = shown.iter().position(|it| it.object.kind == "pod").filter(|at| *at >= MAX_LINKS);
-    pod.into_iter().for_each(|at| shown.swap(at, MAX_LINKS - 1));
+    if let Some(index) = shown.iter().position(|it| it.object.kind == "pod")
+        && index >= MAX_LINKS
+    {
+        shown.swap(index, MAX_LINKS - 1);
+    }
     shown.truncate(MAX_LINKS);
+
     html! {
         div.case {
             p.line {

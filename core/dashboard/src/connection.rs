@@ -18,10 +18,12 @@ pub(crate) fn path(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem>
             forbidden => forbidden,
         }
     })?;
+
     let (state, verdict) = match trace.end() {
         Some(_) => (State::Unknown, "Not reached"),
         None => (State::Good, "Reached"),
     };
+
     Ok(html! {
         ol.path {
             li { (State::Good.icon()) span.layer { "From" } strong { (from) } }
@@ -46,6 +48,7 @@ pub(crate) fn breakage(at: &Location, breakage: Option<&Breakage>) -> Markup {
         let body = html! { p { "The history does not record whether a process listens." } };
         return notice(State::Good, "Nothing blocks this connection", &body);
     };
+
     let number = breakage.revision.number;
     let has_before = !matches!(breakage.before, None | Some(Outcome::Gone));
     let links = html! {
@@ -54,6 +57,7 @@ pub(crate) fn breakage(at: &Location, breakage: Option<&Breakage>) -> Markup {
             a href=(at.with("at", number)) { "Trace at this revision" }
         }
     };
+
     html! {
         (notice(State::Bad, &breakage.summary(), &links))
         @for revision in breakage.origin.iter().chain([&breakage.revision]) { (changes(revision)) }

@@ -28,16 +28,19 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
     let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
     let object = masked(&kind.name, tree);
     let now = cluster.now().to_zoned(TimeZone::UTC);
-    let all = outline(&object, &answers(&object, cluster)?, &now).map_err(|error| match error {
-        knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
-            Problem::refused(&status.into())
-        }
-        other => Problem::Failed(format!("{other}")),
-    })?;
-    let lines = &all[..all.len().min(MAX_LINES)];
+    let full =
+        outline(&object, &answers(&object, cluster)?, &now).map_err(|error| match error {
+            knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
+                Problem::refused(&status.into())
+            }
+            other => Problem::Failed(format!("{other}")),
+        })?;
+
+    let lines = &full[..full.len().min(MAX_LINES)];
     // The data of a ConfigMap follows the first empty line. Its tabs are not cells.
-    let data = lines.iter().position(|line| kind.name == "ConfigMap" && line.text.is_empty());
-    let (mut rest, data) = lines.split_at(data.unwrap_or(lines.len()));
+    let data_start = lines.iter().position(|line| kind.name == "ConfigMap" && line.text.is_empty());
+    let (mut rest, data) = lines.split_at(data_start.unwrap_or(lines.len()));
+
     let layout = Layout { at, cluster, namespace: text(tree, "/metadata/namespace") };
     let mut blocks = Vec::new();
     while !rest.is_empty() {
@@ -45,13 +48,14 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         blocks.push(block);
         rest = &rest[length..];
     }
+
     Ok(html! {
         div.description { @for block in blocks { (block) } }
         @if let [_, data @ ..] = data {
             pre.data tabindex="0" { @for line in data { (line.text) "\n" } }
         }
-        @if all.len() > lines.len() {
-            p.muted.footnote { (all.len() - lines.len()) " more lines are not shown." }
+        @if full.len() > lines.len() {
+            p.muted.footnote { (full.len() - lines.len()) " more lines are not shown." }
         }
     })
 }

@@ -128,30 +128,33 @@ fn foreign_pod(workload: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let pods: Vec<_> = cluster.objects(PODS, workload.namespace()).filter(pod::is_active).collect();
     let sets = (workload.kind == "deployment").then(|| cluster.owned(workload, REPLICA_SETS));
     let owners = sets.unwrap_or_else(|| [*workload].into());
-    let is_own = |pod: &Object<'_>| {
+    let is_owned = |pod: &Object<'_>| {
         owners.iter().any(|it| pod.controller()["uid"] == *it.at("/metadata/uid"))
     };
+
     let selected = labels::selected(workload.at("/spec/selector"), &pods);
-    let other = selected.iter().find(|pod| !is_own(pod)).filter(|_| selected.iter().any(is_own))?;
-    let why = format!(
+    if !selected.iter().any(is_owned) {
+        return None;
+    }
+    let other = selected.iter().find(|pod| !is_owned(pod))?;
+
+    let message = format!(
         "has another owner, but matches the selector of {}, so its metrics and requests count too",
         workload.id()
     );
-    Some(
-        other
-            .finding(Code::SelectorTooBroad, &why)
-            .remedy("give the workloads labels and selectors that do not overlap"),
-    )
+    let remedy = "give the workloads labels and selectors that do not overlap";
+    Some(other.finding(Code::SelectorTooBroad, &message).remedy(remedy))
 }
 
 /// The current value and the target of each resource metric.
 fn loads(autoscaler: &Object<'_>) -> Vec<Finding> {
     let metrics = autoscaler.list("/spec/metrics").zip(autoscaler.list("/status/currentMetrics"));
-    let loads = metrics.filter_map(|(wanted, metric)| {
-        let name = metric["resource"]["name"].as_str()?;
-        let current = &metric["resource"]["current"];
+    let loads = metrics.filter_map(|(spec, status)| {
+        let name = status["resource"]["name"].as_str()?;
+        let current = &status["resource"]["current"];
         let used = text(current, "/averageValue");
-        let target = &wanted["resource"]["target"];
+        let target = &spec["resource"]["target"];
+
         Some(Finding::detail(match target["averageUtilization"].as_u64() {
             Some(share) => format!(
                 "a Pod uses {used} of {name}, which is {} % of its request, not of its \
@@ -190,12 +193,14 @@ fn missing_adapter(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Findin
             "External" => Some("external.metrics.k8s.io"),
             _ => None,
         });
+
     let is_absent =
         |group: &&str| cluster.read(&format!("/apis/{group}")) == Some(&crate::Answer::Absent);
     let group = groups.into_iter().find(is_absent)?;
-    let why = format!("it has a metric of {group}, but no adapter serves that API");
+
+    let message = format!("it has a metric of {group}, but no adapter serves that API");
     Some(
-        Finding::new(Code::MetricsUnavailable, why)
+        Finding::new(Code::MetricsUnavailable, message)
             .remedy("install a metrics adapter, such as prometheus-adapter or KEDA"),
     )
 }

@@ -93,6 +93,7 @@ fn shown(kind: &str, object: &Value, other: &Value, suffix: &str) -> Value {
     if kind != "Secret" {
         return object;
     }
+
     for pointer in ["/data", "/stringData", "/metadata/annotations"] {
         let members = object.pointer_mut(pointer).and_then(Value::as_object_mut);
         for (key, value) in members.into_iter().flatten() {
@@ -112,27 +113,20 @@ fn shown(kind: &str, object: &Value, other: &Value, suffix: &str) -> Value {
 impl Change {
     /// Compares two versions of an object. The one that does not exist is null.
     pub fn new(kind: &str, old: &Value, new: &Value) -> Self {
-        let yaml = |own: &Value, other, suffix| {
-            let mut own = shown(kind, own, other, suffix);
-            for (parent, noise) in NOISE {
-                own.pointer_mut(parent).and_then(Value::as_object_mut).map(|it| it.remove(noise));
-            }
-            if let Some(metadata) = own.get_mut("metadata").and_then(Value::as_object_mut) {
-                metadata.retain(|_, value| *value != json!({}));
-            }
-            if own.is_null() { String::new() } else { knarr_yaml_core::to_string(&own) }
-        };
         let (verb, object) = match (old, new) {
             (Value::Null, _) => ("created", new),
             (_, Value::Null) => ("deleted", old),
             _ => ("changed", new),
         };
+        let old_yaml = comparable_yaml(shown(kind, old, new, " (before)"));
+        let new_yaml = comparable_yaml(shown(kind, new, old, " (after)"));
+
         Self {
             object: format!("{}/{}", kind.to_lowercase(), text(object, "/metadata/name")),
             namespace: text(object, "/metadata/namespace").into(),
             verb,
             manager: manager(old, new).unwrap_or_default().into(),
-            lines: diff(&yaml(old, new, " (before)"), &yaml(new, old, " (after)")),
+            lines: diff(&old_yaml, &new_yaml),
             is_status_only: without_status(old) == without_status(new),
         }
     }
@@ -149,6 +143,20 @@ impl Change {
     }
 }
 
+/// The object as YAML, without the fields in `NOISE`. Null gives an empty string.
+fn comparable_yaml(mut object: Value) -> String {
+    for (parent, noise) in NOISE {
+        if let Some(fields) = object.pointer_mut(parent).and_then(Value::as_object_mut) {
+            fields.remove(noise);
+        }
+    }
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.retain(|_, value| *value != json!({}));
+    }
+
+    if object.is_null() { String::new() } else { knarr_yaml_core::to_string(&object) }
+}
+
 /// The newest entry of `managedFields` that the old version does not have.
 fn manager<'a>(old: &Value, new: &'a Value) -> Option<&'a str> {
     let entries = |object| crate::items(object, "/metadata/managedFields");
@@ -158,13 +166,17 @@ fn manager<'a>(old: &Value, new: &'a Value) -> Option<&'a str> {
 }
 
 fn diff(old: &str, new: &str) -> Vec<Line> {
-    let [old, new] = [old, new].map(|yaml| yaml.lines().collect::<Vec<_>>());
+    let old: Vec<&str> = old.lines().collect();
+    let new: Vec<&str> = new.lines().collect();
     if old.len().max(new.len()) > MAX_LINES {
         return [Line::Same(format!("# over {MAX_LINES} lines: too large to compare"))].into();
     }
+
     let mut lines = Vec::new();
     for hunk in group_diff_ops(capture_diff_slices(Algorithm::Myers, &old, &new), CONTEXT) {
-        lines.extend((!lines.is_empty()).then_some(Line::Gap));
+        if !lines.is_empty() {
+            lines.push(Line::Gap);
+        }
         let changes = hunk.iter().flat_map(|operation| operation.iter_changes(&old, &new));
         lines.extend(changes.map(|change| match change.tag() {
             ChangeTag::Equal => Line::Same(change.value().to_string()),

@@ -34,13 +34,17 @@ fn between(
     namespace: &str,
     cluster: &Snapshot,
 ) -> Result<Finding, Unknown> {
-    let [from, to] = ends.map(|word| pod(word, namespace, cluster));
+    // Look up both Pods before failing, so that both paths are recorded as missing.
+    let [from, to] = ends.map(|name| pod(name, namespace, cluster));
     let from = from?;
     let to = to?;
-    let [own, other] = [&from, &to].map(addresses);
+
+    let sources = addresses(&from);
+    let destinations = addresses(&to);
     let no_address = || format!("pod/{} and pod/{} have no addresses yet", from.name(), to.name());
-    let (own, other) = pair(&own, &other).ok_or_else(no_address)?;
-    let connection = Connection { from: own, to: other, protocol: Protocol::Tcp, port };
+    let (source, destination) = pair(&sources, &destinations).ok_or_else(no_address)?;
+    let connection = Connection { from: source, to: destination, protocol: Protocol::Tcp, port };
+
     let mut causes = Vec::new();
     let mut unread = Vec::new();
     for (pod, direction) in [(&from, Direction::Egress), (&to, Direction::Ingress)] {
@@ -50,19 +54,18 @@ fn between(
             _ => unread = finding.causes,
         }
     }
-    let whom = format!("TCP port {port} of pod/{}", to.name());
-
-    if let Some(blocked) = node_paths::between_pods([&from, &to], Family::of(other), cluster) {
-        let finding = from.finding(Code::ConnectionDenied, &format!("cannot connect to {whom}"));
+    let target = format!("TCP port {port} of pod/{}", to.name());
+    if let Some(blocked) = node_paths::between_pods([&from, &to], Family::of(destination), cluster)
+    {
+        let finding = from.finding(Code::ConnectionDenied, &format!("cannot connect to {target}"));
         return Ok(finding.because(causes).because([blocked]));
     }
-    Ok(match causes.is_empty() {
-        true => {
-            let free = format!("can connect to {whom}: no network policy denies it");
-            from.finding(Code::Passed, &free).because(unread)
-        }
-        false => from
-            .finding(Code::ConnectionDenied, &format!("is not allowed to connect to {whom}"))
-            .because(causes),
-    })
+
+    if causes.is_empty() {
+        let message = format!("can connect to {target}: no network policy denies it");
+        Ok(from.finding(Code::Passed, &message).because(unread))
+    } else {
+        let message = format!("is not allowed to connect to {target}");
+        Ok(from.finding(Code::ConnectionDenied, &message).because(causes))
+    }
 }

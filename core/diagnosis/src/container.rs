@@ -107,8 +107,9 @@ impl<'a> Container<'a> {
     /// Its state and the causes, if it does not work. `has_pod_facts` says whether the Pod's failed
     /// lookups and dropped connections count as its own.
     pub(crate) fn explain(&self, has_pod_facts: bool, cluster: &Snapshot) -> Option<Finding> {
-        let [reason, message] =
-            ["reason", "message"].map(|at| text(self.status, &format!("/state/waiting/{at}")));
+        let reason = text(self.status, "/state/waiting/reason");
+        let message = text(self.status, "/state/waiting/message");
+
         let (symptom, output) = match reason {
             "ErrImagePull" | "ImagePullBackOff" | "InvalidImageName" | "ErrImageNeverPull" => {
                 return Some(image::explain(self, reason, message, cluster));
@@ -122,10 +123,11 @@ impl<'a> Container<'a> {
             "" | "CrashLoopBackOff" => self.exit(Run::Current, cluster),
             _ => {
                 let message = logs::redacted(&self.pod, message, cluster);
-                let why = format!("{}: {reason}: {message}", self.title());
-                (Finding::new(Code::ContainerNotCreated, why), message)
+                let summary = format!("{}: {reason}: {message}", self.title());
+                (Finding::new(Code::ContainerNotCreated, summary), message)
             }
         };
+
         Some(inspection::of_failing(self, symptom, &output, has_pod_facts, cluster))
     }
 
@@ -134,37 +136,40 @@ impl<'a> Container<'a> {
         let title = self.title();
         let restarts = self.restarts();
         let state = self.last_exit();
-        let again = if restarts > 0 { format!(" (restarted {restarts} times)") } else { "".into() };
+        let restart_note =
+            if restarts > 0 { format!(" (restarted {restarts} times)") } else { "".into() };
         if state["reason"] == "OOMKilled" {
-            return (inspection::out_of_memory(self, &again, cluster), String::new());
+            return (inspection::out_of_memory(self, &restart_note, cluster), String::new());
         }
+
         let message = text(state, "/message").trim();
         if state["reason"] == "StartError" {
             let message = logs::redacted(&self.pod, message, cluster);
-            let why = format!("{title} could not be started{again}");
-            let finding = Finding::new(Code::ContainerNotCreated, why);
+            let summary = format!("{title} could not be started{restart_note}");
+            let finding = Finding::new(Code::ContainerNotCreated, summary);
             return (finding.because([Finding::detail(&message)]), message);
         }
+
         let log = logs::tail(self, run, cluster);
         if let Some(probe) = probes::fatal(self, cluster) {
-            let why = format!("{title} was killed because its {probe} probe failed{again}");
-            let finding = Finding::new(Code::ProbeKilledContainer, why);
+            let summary =
+                format!("{title} was killed because its {probe} probe failed{restart_note}");
+            let finding = Finding::new(Code::ProbeKilledContainer, summary);
             return self.with_probe(finding, probe, &log, cluster);
         }
+
         let code = state["exitCode"].as_i64().unwrap_or_default();
         let meaning = EXIT_CODES.iter().find(|(known, _)| *known == code);
         let message = logs::termination_message(&self.pod, message, cluster);
-        let finding =
-            Finding::new(Code::ContainerExited, format!("{title} exited with code {code}{again}"))
-                .because(meaning.map(|(_, meaning)| Finding::detail(*meaning)))
-                .because(if message.is_empty() {
-                    logs::finding(&log)
-                } else {
-                    Some(Finding::detail(&message))
-                })
-                .because(
-                    self.failed_hook(cluster).or_else(|| (code == 0).then(|| self.completion())),
-                );
+        let output =
+            if message.is_empty() { logs::finding(&log) } else { Some(Finding::detail(&message)) };
+        let cause = self.failed_hook(cluster).or_else(|| (code == 0).then(|| self.completion()));
+
+        let summary = format!("{title} exited with code {code}{restart_note}");
+        let finding = Finding::new(Code::ContainerExited, summary)
+            .because(meaning.map(|(_, meaning)| Finding::detail(*meaning)))
+            .because(output)
+            .because(cause);
         (finding.remedy(self.logs_command(run)), format!("{log}\n{message}"))
     }
 
@@ -205,6 +210,7 @@ impl<'a> Container<'a> {
         let title = self.title();
         let log = logs::tail(self, Run::Current, cluster);
         let probe = if self.status["started"] == true { "readiness" } else { "startup" };
+
         if self.is_init && !self.always_restarts() {
             let finding =
                 Finding::new(Code::InitContainerRunning, format!("{title} is still running"));
@@ -213,8 +219,9 @@ impl<'a> Container<'a> {
                 log,
             );
         }
-        let why = format!("{title}: its {probe} probe has not succeeded");
-        self.with_probe(Finding::new(Code::ProbeFailing, why), probe, &log, cluster)
+
+        let message = format!("{title}: its {probe} probe has not succeeded");
+        self.with_probe(Finding::new(Code::ProbeFailing, message), probe, &log, cluster)
     }
 
     /// Adds the result of a probe and the log. The output of a probe's command counts as output.

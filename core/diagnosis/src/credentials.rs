@@ -32,11 +32,13 @@ pub(crate) fn secret(secret: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
 
 /// Why a Secret is unusable as the TLS certificate for `hosts`, if it is.
 pub(crate) fn key_pair(secret: &Object<'_>, hosts: &[&str], cluster: &Snapshot) -> Option<Finding> {
-    let [chain, key] = ["/data/tls.crt", "/data/tls.key"].map(|at| decoded(secret.text(at)));
-    let invalid = |why: &str| {
+    let chain = decoded(secret.text("/data/tls.crt"));
+    let key = decoded(secret.text("/data/tls.key"));
+    let invalid = |problem: &str| {
         let remedy = "replace it: kubectl create secret tls NAME --cert=FILE --key=FILE";
-        Some(secret.finding(Code::InvalidCertificate, why).remedy(remedy))
+        Some(secret.finding(Code::InvalidCertificate, problem).remedy(remedy))
     };
+
     let blocks = pem::blocks(&chain);
     let first = blocks.iter().find(|block| block.label == pem::CERTIFICATE);
     let Some(certificate) = first.and_then(|block| Certificate::from_der(&block.der)) else {
@@ -45,6 +47,7 @@ pub(crate) fn key_pair(secret: &Object<'_>, hosts: &[&str], cluster: &Snapshot) 
     if !pem::blocks(&key).iter().any(|block| block.label.ends_with("PRIVATE KEY")) {
         return invalid("has no valid PEM private key in the key tls.key");
     }
+
     let Certificate { not_before, not_after, dns_names, .. } = &certificate;
     let now = cluster.now.to_string();
     if now > *not_after {
@@ -53,6 +56,7 @@ pub(crate) fn key_pair(secret: &Object<'_>, hosts: &[&str], cluster: &Snapshot) 
     if not_before.parse().is_ok_and(|start: jiff::Timestamp| cluster.now < start) {
         return invalid(&format!("has a certificate that is not valid before {not_before}"));
     }
+
     let host = hosts.iter().find(|host| !dns_names.iter().any(|name| covers(name, host)))?;
     let names = if dns_names.is_empty() { "no DNS name".into() } else { some(dns_names.iter()) };
     invalid(&format!("has a certificate for {names}, which does not match the host {host}"))
@@ -66,8 +70,8 @@ pub(crate) fn covers(name: &str, host: &str) -> bool {
 }
 
 /// The unusable `imagePullSecrets` at a JSON pointer of a Pod or ServiceAccount.
-pub(crate) fn pull_secrets(object: &Object<'_>, at: &str, cluster: &Snapshot) -> Vec<Finding> {
-    let names = object.list(&format!("{at}/imagePullSecrets")).map(|it| text(it, "/name"));
+pub(crate) fn pull_secrets(object: &Object<'_>, pointer: &str, cluster: &Snapshot) -> Vec<Finding> {
+    let names = object.list(&format!("{pointer}/imagePullSecrets")).map(|it| text(it, "/name"));
     let check = |name: &str| match cluster.find(SECRETS, object.namespace(), name) {
         None => dangling("imagePullSecrets", SECRETS, object.namespace(), name, cluster),
         Some(secret) if secret.text("/type").starts_with("kubernetes.io/docker") => None,
@@ -94,23 +98,22 @@ pub(crate) fn signing_request(request: &Object<'_>, _: &Snapshot) -> Option<Find
     if !request.text("/status/certificate").is_empty() {
         return None;
     }
+
     let refused = ["Denied", "Failed"].map(|kind| conditions::with_status(request, kind, "True"));
-    let cause = refused.into_iter().flatten().next().unwrap_or_else(|| {
-        match request.condition_is("Approved", "True") {
-            None => Finding::new(Code::ApprovalPending, "it is pending: nobody has approved it")
-                .remedy(format!(
-                    "review it, and then: kubectl certificate approve {}",
-                    quoted(request.name())
-                )),
-            Some(_) => {
-                let signer = request.text("/spec/signerName");
-                Finding::new(
-                    Code::ControllerMissing,
-                    format!("it is approved, but the signer {signer} has not issued it"),
-                )
-                .remedy("check signerName, and that its controller is running")
-            }
-        }
-    });
+    let cause = refused.into_iter().flatten().next().unwrap_or_else(|| pending_cause(request));
     Some(request.finding(Code::NotReady, "has no certificate").because([cause]))
+}
+
+/// What a signing request that was not refused is waiting for.
+fn pending_cause(request: &Object<'_>) -> Finding {
+    if request.condition_is("Approved", "True").is_none() {
+        let name = quoted(request.name());
+        return Finding::new(Code::ApprovalPending, "it is pending: nobody has approved it")
+            .remedy(format!("review it, and then: kubectl certificate approve {name}"));
+    }
+
+    let signer = request.text("/spec/signerName");
+    let message = format!("it is approved, but the signer {signer} has not issued it");
+    Finding::new(Code::ControllerMissing, message)
+        .remedy("check signerName, and that its controller is running")
 }

@@ -22,42 +22,49 @@ const FINALIZERS: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn explain(object: &Object<'_>, cluster: &Snapshot) -> Finding {
-    let end = object.text("/metadata/deletionTimestamp");
+    let timestamp = object.text("/metadata/deletionTimestamp");
     let mut causes: Vec<Finding> = object
         .list("/metadata/finalizers")
         .filter_map(Value::as_str)
         .map(|finalizer| held_by(object, finalizer, cluster))
         .collect();
     causes.extend(namespace(object));
+
     if object.kind == "pod" {
         causes.extend(running(object, cluster));
         let failure = events::newest(object, &["FailedKillPod"], cluster);
-        causes.extend(failure.map(|why| {
-            Finding::new(Code::ContainerNotStopped, format!("failed to stop it: {why}"))
+        causes.extend(failure.map(|error| {
+            Finding::new(Code::ContainerNotStopped, format!("failed to stop it: {error}"))
         }));
     }
+
     object
-        .finding(Code::Terminating, &format!("is being deleted; its deletion timestamp is {end}"))
+        .finding(
+            Code::Terminating,
+            &format!("is being deleted; its deletion timestamp is {timestamp}"),
+        )
         .because(causes)
 }
 
 fn held_by(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding {
-    let known = FINALIZERS.iter().find(|(name, _)| *name == finalizer);
-    if let Some((_, why)) = known {
-        let finding = Finding::new(Code::FinalizerPending, format!("finalizer {finalizer}: {why}"));
+    let built_in = FINALIZERS.iter().find(|(name, _)| *name == finalizer);
+    if let Some((_, meaning)) = built_in {
+        let finding =
+            Finding::new(Code::FinalizerPending, format!("finalizer {finalizer}: {meaning}"));
         return match finalizer {
             "kubernetes.io/pvc-protection" => finding.because(users(object, cluster)),
             _ => finding,
         };
     }
-    let whose = match writer(object, finalizer) {
+
+    let message = match writer(object, finalizer) {
         Some(manager) => format!("finalizer {finalizer}, set by {manager}, which has to remove it"),
         None => format!("finalizer {finalizer}: its controller has to remove it"),
     };
     let kind = quoted(object.kind);
     let name = quoted(object.name());
     let flag = object.flag();
-    Finding::new(Code::FinalizerPending, whose)
+    Finding::new(Code::FinalizerPending, message)
         .remedy("check that the controller is running, and read its logs")
         .remedy(format!(
             "only if the controller is gone for good (this skips its cleanup): kubectl patch \
@@ -98,16 +105,18 @@ fn namespace(object: &Object<'_>) -> impl Iterator<Item = Finding> {
 fn running(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let node = pod.text("/spec/nodeName");
     let tree = cluster.object(NODES, &ObjectKey::new("", node)).filter(|_| !node.is_empty());
-    let unheard = tree.and_then(|tree| Object::new("node", tree).condition_is("Ready", "Unknown"));
-    if unheard.is_some() {
+    let unreachable =
+        tree.and_then(|tree| Object::new("node", tree).condition_is("Ready", "Unknown"));
+    if unreachable.is_some() {
         let name = pod.name();
         let flag = pod.flag();
-        let why =
+        let message =
             format!("node/{node} is unreachable, and only its kubelet can stop the containers");
-        return Some(Finding::new(Code::NodeUnreachable, why).remedy(format!(
+        return Some(Finding::new(Code::NodeUnreachable, message).remedy(format!(
             "only if that machine is permanently off: kubectl delete pod {name}{flag} --force"
         )));
     }
+
     let seconds = pod.count("/metadata/deletionGracePeriodSeconds");
     let mut statuses = pod.list("/status/containerStatuses");
     let running = statuses.find(|status| status.pointer("/state/running").is_some())?;

@@ -66,17 +66,20 @@ fn quota(message: &str, _: &Snapshot) -> Option<Finding> {
     let used = amounts(between(message, "used: ", ", limited:")?);
     let (_, limited) = message.split_once("limited: ")?;
     let limited = amounts(limited.lines().next().unwrap_or_default());
-    let over = requested.iter().filter_map(|(resource, wanted)| {
+
+    let exceeded = requested.iter().filter_map(|(resource, wanted)| {
         let total = wanted + used.get(resource)?;
-        let missing = &total - limited.get(resource)?;
-        (missing.signum() > 0).then(|| (resource, missing.to_string()))
+        let excess = &total - limited.get(resource)?;
+        (excess.signum() > 0).then(|| (resource, excess.to_string()))
     });
-    let over: Vec<_> = over.collect();
-    let causes = over
+    let exceeded: Vec<_> = exceeded.collect();
+
+    let causes = exceeded
         .iter()
-        .map(|(resource, missing)| Finding::detail(format!("{resource}: exceeded by {missing}")));
-    let remedy = over.iter().map(|(resource, missing)| format!("{missing} of {resource}"));
+        .map(|(resource, excess)| Finding::detail(format!("{resource}: exceeded by {excess}")));
+    let remedy = exceeded.iter().map(|(resource, excess)| format!("{excess} of {resource}"));
     let remedy = remedy.collect::<Vec<_>>().join(" and ");
+
     let finding =
         Finding::new(Code::QuotaExceeded, format!("resourcequota/{name} would be exceeded"))
             .because(causes);
@@ -98,16 +101,19 @@ fn unspecified(message: &str, _: &Snapshot) -> Option<Finding> {
 fn pod_security(message: &str, _: &Snapshot) -> Option<Finding> {
     let level = between(message, "violates PodSecurity \"", "\"")?;
     let (_, violations) = message.split_once(&format!("\"{level}\": "))?;
+
+    // Split at the commas outside parentheses.
     let mut depth = 0;
-    let parts = violations.split(|mark| {
-        depth += match mark {
+    let parts = violations.split(|character| {
+        depth += match character {
             '(' => 1,
             ')' => -1,
             _ => 0,
         };
-        mark == ',' && depth == 0
+        character == ',' && depth == 0
     });
     let causes = parts.map(|part| Finding::detail(part.trim()));
+
     let finding = Finding::new(
         Code::PodSecurityViolation,
         format!("the namespace enforces Pod Security level {level}"),
@@ -119,39 +125,43 @@ fn pod_security(message: &str, _: &Snapshot) -> Option<Finding> {
 
 fn webhook(message: &str, cluster: &Snapshot) -> Option<Finding> {
     let name = between(message, "webhook \"", "\"")?;
-    let failed = message.contains("failed calling webhook");
+    let has_failed = message.contains("failed calling webhook");
+    let outcome =
+        if has_failed { "could not be called and fails closed" } else { "denied the request" };
+
+    let reason = message.split_once(&format!("\"{name}\"")).map_or("", |(_, rest)| rest);
+    let reason = reason.trim_start_matches(" denied the request").trim_start_matches(':').trim();
+    let reason = (!reason.is_empty()).then(|| Finding::detail(reason));
+
     let configurations = WEBHOOKS.iter().flat_map(|(kind, resource)| {
         cluster.list(*resource, "").map(move |tree| Object::new(kind, tree))
     });
-    let hooks = configurations.flat_map(|configuration| {
-        let hooks = configuration.list("/webhooks").filter(|hook| text(hook, "/name") == name);
-        hooks.map(move |hook| (configuration, hook))
-    });
-    let hooks: Vec<(Object<'_>, &Value)> = hooks.collect();
-    let whose = |(configuration, hook): &(Object<'_>, &Value)| {
-        let [namespace, service] =
-            ["/clientConfig/service/namespace", "/clientConfig/service/name"]
-                .map(|at| text(hook, at));
-        let by = match service {
-            "" => format!("sends requests to {}", text(hook, "/clientConfig/url")),
-            _ => format!("sends requests to service/{service} in namespace {namespace}"),
-        };
-        let asked = configuration.detail(&by);
-        match failed && !service.is_empty() {
-            true => asked.remedy(format!(
-                "knarr why service/{} -n {}",
-                quoted(service),
-                quoted(namespace)
-            )),
-            false => asked,
+    let mut backends = Vec::new();
+    for configuration in configurations {
+        for hook in configuration.list("/webhooks").filter(|hook| text(hook, "/name") == name) {
+            backends.push(webhook_backend(&configuration, hook, has_failed));
         }
-    };
-    let what = if failed { "could not be called and fails closed" } else { "denied the request" };
-    let told = message.split_once(&format!("\"{name}\"")).map_or("", |(_, told)| told);
-    let told = told.trim_start_matches(" denied the request").trim_start_matches(':').trim();
-    let told = (!told.is_empty()).then(|| Finding::detail(told));
-    let finding = Finding::new(Code::WebhookDenied, format!("webhook {name} {what}")).because(told);
-    Some(finding.because(hooks.iter().map(whose)))
+    }
+
+    let finding = Finding::new(Code::WebhookDenied, format!("webhook {name} {outcome}"));
+    Some(finding.because(reason).because(backends))
+}
+
+/// Names the URL or the Service that a webhook calls.
+fn webhook_backend(configuration: &Object<'_>, hook: &Value, has_failed: bool) -> Finding {
+    let namespace = text(hook, "/clientConfig/service/namespace");
+    let service = text(hook, "/clientConfig/service/name");
+    if service.is_empty() {
+        let url = text(hook, "/clientConfig/url");
+        return configuration.detail(&format!("sends requests to {url}"));
+    }
+
+    let message = format!("sends requests to service/{service} in namespace {namespace}");
+    let backend = configuration.detail(&message);
+    if !has_failed {
+        return backend;
+    }
+    backend.remedy(format!("knarr why service/{} -n {}", quoted(service), quoted(namespace)))
 }
 
 fn policy(message: &str, cluster: &Snapshot) -> Option<Finding> {

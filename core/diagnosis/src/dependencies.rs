@@ -42,41 +42,46 @@ impl<'a> Source<'a> {
                 cluster,
             ));
         };
-        let known = pairs(object.at("/data")).chain(pairs(object.at("/binaryData")));
-        let known: Vec<&str> = known.map(|(key, _)| key).collect();
+
+        let entries = pairs(object.at("/data")).chain(pairs(object.at("/binaryData")));
+        let keys: Vec<&str> = entries.map(|(key, _)| key).collect();
         let wanted = items(self.reference, "/items").chain([self.reference]);
-        let lacking = wanted.filter_map(|it| it["key"].as_str()).filter(|key| !known.contains(key));
+        let missing_keys =
+            wanted.filter_map(|it| it["key"].as_str()).filter(|key| !keys.contains(key));
+
         let explain = |key: &str| {
             Finding::new(
                 Code::KeyNotFound,
                 format!("{} needs the key {key:?}, which {} lacks", self.user, object.id()),
             )
             .about(object.reference())
-            .because(alternatives(key, &known, "its keys are"))
+            .because(alternatives(key, &keys, "its keys are"))
             .remedy(format!("correct the key, or add it to {}", object.id()))
         };
-        lacking.map(explain).collect()
+        missing_keys.map(explain).collect()
     }
 }
 
 /// The ConfigMaps and Secrets in the volumes and environment of a Pod spec.
 fn sources(spec: &Value) -> Vec<Source<'_>> {
-    let mut found = Vec::new();
+    let mut sources = Vec::new();
     let mut add = |user: String, tree, [config_map, secret]: [&str; 2]| {
         for (resource, pointer) in [(CONFIG_MAPS, config_map), (SECRETS, secret)] {
             let reference = Value::pointer(tree, pointer);
-            found.extend(reference.map(|reference| Source {
+            sources.extend(reference.map(|reference| Source {
                 user: user.clone(),
                 resource,
                 reference,
             }));
         }
     };
+
     for volume in items(spec, "/volumes") {
         for source in items(volume, "/projected/sources").chain([volume]) {
             add(format!("volume {:?}", text(volume, "/name")), source, ["/configMap", "/secret"]);
         }
     }
+
     for container in containers(spec) {
         let name = text(container, "/name");
         for source in items(container, "/envFrom") {
@@ -87,7 +92,8 @@ fn sources(spec: &Value) -> Vec<Source<'_>> {
             add(user, variable, ["/valueFrom/configMapKeyRef", "/valueFrom/secretKeyRef"]);
         }
     }
-    found
+
+    sources
 }
 
 /// The resource and name of each ConfigMap and Secret.
@@ -140,9 +146,10 @@ pub(crate) fn of_template(spec: &Value, namespace: &str, cluster: &Snapshot) -> 
             cluster,
         )
     });
-    let mut found = quantities::of_pod(spec);
-    found.extend(of_admission(spec, namespace, cluster));
-    found.extend(of_containers(spec, namespace, cluster));
-    found.extend(claims);
-    found
+
+    let mut findings = quantities::of_pod(spec);
+    findings.extend(of_admission(spec, namespace, cluster));
+    findings.extend(of_containers(spec, namespace, cluster));
+    findings.extend(claims);
+    findings
 }

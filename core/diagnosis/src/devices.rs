@@ -35,26 +35,28 @@ pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     if claim.at("/status/allocation").is_object() {
         return None;
     }
+
     let finding = claim
         .finding(Code::ClaimNotAllocated, "is not allocated")
         .because(requests(claim.at("/spec"), cluster));
     if !finding.causes.is_empty() {
         return Some(finding);
     }
-    let uses = |pod: &Object<'_>| {
-        let all = pod.list("/spec/resourceClaims").chain(pod.list("/status/resourceClaimStatuses"));
-        all.into_iter().any(|it| it["resourceClaimName"] == claim.name())
+
+    let uses_claim = |pod: &Object<'_>| {
+        let claims =
+            pod.list("/spec/resourceClaims").chain(pod.list("/status/resourceClaimStatuses"));
+        claims.into_iter().any(|it| it["resourceClaimName"] == claim.name())
     };
-    let waiting = cluster.objects(PODS, claim.namespace()).filter(uses).find_map(|pod| {
+    let waiting = cluster.objects(PODS, claim.namespace()).filter(uses_claim).find_map(|pod| {
         let message = pod.condition_is("PodScheduled", "False")?;
         Some(
             pod.finding(Code::PodNotScheduled, "is not scheduled")
                 .because([Finding::detail(message)]),
         )
     });
-    Some(
-        finding.because([waiting.unwrap_or(Finding::detail("it is allocated once a Pod uses it"))]),
-    )
+    let cause = waiting.unwrap_or(Finding::detail("it is allocated once a Pod uses it"));
+    Some(finding.because([cause]))
 }
 
 pub(crate) fn template(template: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
@@ -71,16 +73,18 @@ pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         ("/resourceClaimName", CLAIMS, "/spec"),
         ("/resourceClaimTemplateName", TEMPLATES, "/spec/spec"),
     ];
-    let all = pod.list("/spec/resourceClaims").flat_map(|claim| kinds.map(|kind| (claim, kind)));
-    let check = |(claim, (field, resource, spec)): (&Value, (&str, Resource, &str))| {
-        let name = text(claim, field);
-        let Some(found) = cluster.find(resource, pod.namespace(), name) else {
-            return dangling("resourceClaims", resource, pod.namespace(), name, cluster);
-        };
-        found
-            .finding(Code::ClaimNotAllocated, "cannot be allocated")
-            .because(requests(found.at(spec), cluster))
-            .if_caused()
-    };
-    all.filter_map(check).collect()
+    let mut findings = Vec::new();
+    for claim in pod.list("/spec/resourceClaims") {
+        for (field, resource, spec) in kinds {
+            let name = text(claim, field);
+            findings.extend(match cluster.find(resource, pod.namespace(), name) {
+                Some(object) => object
+                    .finding(Code::ClaimNotAllocated, "cannot be allocated")
+                    .because(requests(object.at(spec), cluster))
+                    .if_caused(),
+                None => dangling("resourceClaims", resource, pod.namespace(), name, cluster),
+            });
+        }
+    }
+    findings
 }

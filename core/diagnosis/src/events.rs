@@ -72,13 +72,14 @@ fn warnings_where(
     cluster: &Snapshot,
     is_wanted: impl Fn(&Value) -> bool,
 ) -> Vec<Finding> {
-    let mut reasons = BTreeSet::new();
+    let mut seen_reasons = BTreeSet::new();
     let events = about(object, cluster).into_iter().filter(|&event| {
         event["type"] == "Warning"
             && cluster.is_recent(time(event), RECENT_MINUTES)
             && is_wanted(event)
-            && reasons.insert(text(event, "/reason"))
+            && seen_reasons.insert(text(event, "/reason"))
     });
+
     let describe = |event: &Value| {
         Finding::new(
             Code::WarningEvent,

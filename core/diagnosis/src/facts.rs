@@ -19,8 +19,9 @@ pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> PodFacts {
     if pod.text("/spec/nodeName").is_empty() {
         return PodFacts::default();
     }
+
     let path = PODS.object_path(&ObjectKey::new(pod.namespace(), pod.name()), SUBRESOURCE);
-    let why = match cluster.has_nodes.then(|| cluster.peek(&format!("{FACTS}{path}"))) {
+    let reason = match cluster.has_nodes.then(|| cluster.peek(&format!("{FACTS}{path}"))) {
         None => "only `knarr why` in the present reads them from the node",
         Some(None) => return PodFacts::default(),
         Some(Some(Answer::Absent)) => "only knarr's current nodes report them",
@@ -36,13 +37,14 @@ pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> PodFacts {
             Err(_) => "the node's response cannot be decoded",
         },
     };
-    cluster.missing_facts.borrow_mut().insert(format!("{SUBJECT}: {why}"));
+
+    cluster.missing_facts.borrow_mut().insert(format!("{SUBJECT}: {reason}"));
     PodFacts::default()
 }
 
 pub(crate) fn of_container(container: &Container<'_>, cluster: &Snapshot) -> ContainerFacts {
-    let mut all = of_pod(&container.pod, cluster).containers.into_iter();
-    all.find(|it| it.name == container.name()).unwrap_or_default()
+    let mut containers = of_pod(&container.pod, cluster).containers.into_iter();
+    containers.find(|it| it.name == container.name()).unwrap_or_default()
 }
 
 /// Takes the notes on the facts that were missing since the last call.

@@ -4,6 +4,7 @@
 use alloc::format;
 use alloc::vec::Vec;
 
+use knarr_json_core::Value;
 use knarr_api_core::Resource;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
 
@@ -20,24 +21,28 @@ const GATEWAYS: Resource = Resource::new(API, "gateways");
 
 pub(crate) fn gateway(gateway: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let class = gateway.text("/spec/gatewayClassName");
-    let class = dangling("gatewayClassName", CLASSES, "", class, cluster);
-    let certificates = gateway.list("/spec/listeners").flat_map(|listener| {
+    let missing_class = dangling("gatewayClassName", CLASSES, "", class, cluster);
+
+    let mut certificates = Vec::new();
+    for listener in gateway.list("/spec/listeners") {
+        let user = format!("listener {}", text(listener, "/name"));
         let references = items(listener, "/tls/certificateRefs");
-        let secrets = references.filter(|it| field_or(it, "/kind", "Secret") == "Secret");
-        secrets.filter_map(move |reference| {
+        for reference in references.filter(|it| field_or(it, "/kind", "Secret") == "Secret") {
             let namespace = field_or(reference, "/namespace", gateway.namespace());
-            let user = format!("listener {}", text(listener, "/name"));
             let name = text(reference, "/name");
-            match cluster.find(SECRETS, namespace, name) {
+            certificates.extend(match cluster.find(SECRETS, namespace, name) {
                 Some(secret) => credentials::key_pair(&secret, &[], cluster),
                 None => dangling(&user, SECRETS, namespace, name, cluster).map(|missing| {
                     crate::acme::unissued(&listener["tls"]["options"], name).unwrap_or(missing)
                 }),
-            }
-        })
-    });
-    let finding =
-        gateway.finding(Code::NotReady, "is not ready").because(class).because(certificates);
+            });
+        }
+    }
+
+    let finding = gateway
+        .finding(Code::NotReady, "is not ready")
+        .because(missing_class)
+        .because(certificates);
     finding
         .because(crate::acme::problem(gateway, cluster))
         .because(conditions::unmet(gateway))
@@ -81,26 +86,24 @@ pub(crate) fn route(route: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 fn parents(route: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let parents = route.list("/spec/parentRefs");
     let gateways = parents.filter(|it| field_or(it, "/kind", "Gateway") == "Gateway");
-    let causes = gateways.filter_map(|parent| {
-        let namespace = field_or(parent, "/namespace", route.namespace());
-        let name = text(parent, "/name");
-        let Some(found) = cluster.find(GATEWAYS, namespace, name) else {
-            return dangling("parentRefs", GATEWAYS, namespace, name, cluster);
-        };
-        let listeners: Vec<&str> =
-            found.list("/spec/listeners").map(|it| text(it, "/name")).collect();
-        match text(parent, "/sectionName") {
-            section if !section.is_empty() && !listeners.contains(&section) => Some(
-                found
-                    .finding(
-                        Code::ListenerNotFound,
-                        &format!("has no listener for sectionName {section:?}"),
-                    )
-                    .because(alternatives(section, &listeners, "its listeners are")),
-            ),
-            _ if found.condition_is("Programmed", "True").is_none() => gateway(&found, cluster),
-            _ => None,
-        }
-    });
-    causes.collect()
+    gateways.filter_map(|reference| parent_problem(route, reference, cluster)).collect()
+}
+
+fn parent_problem(route: &Object<'_>, reference: &Value, cluster: &Snapshot) -> Option<Finding> {
+    let namespace = field_or(reference, "/namespace", route.namespace());
+    let name = text(reference, "/name");
+    let Some(parent) = cluster.find(GATEWAYS, namespace, name) else {
+        return dangling("parentRefs", GATEWAYS, namespace, name, cluster);
+    };
+
+    let listeners: Vec<&str> = parent.list("/spec/listeners").map(|it| text(it, "/name")).collect();
+    let section = text(reference, "/sectionName");
+    if !section.is_empty() && !listeners.contains(&section) {
+        let message = format!("has no listener for sectionName {section:?}");
+        let hint = alternatives(section, &listeners, "its listeners are");
+        return Some(parent.finding(Code::ListenerNotFound, &message).because(hint));
+    }
+
+    let is_programmed = parent.condition_is("Programmed", "True").is_some();
+    if is_programmed { None } else { gateway(&parent, cluster) }
 }

@@ -44,19 +44,20 @@ impl<'a> Request<'a> {
         })
     }
 
-    /// The GET request for the first API path in a script. A variable stands for `own` namespace.
-    pub(crate) fn of_url(script: &'a str, user: &'a str, own: &'a str) -> Option<Self> {
+    /// The GET request for the first API path in a script. A variable stands for `pod_namespace`.
+    pub(crate) fn of_url(script: &'a str, user: &'a str, pod_namespace: &'a str) -> Option<Self> {
         let start = script.find("/api/v1/").or(script.find("/apis/"))?;
         let path = script[start + 1..].split([' ', '"', '\'', '?', ';', '\n']).next()?;
         let segments: Vec<&str> = path.trim_end_matches('/').split('/').collect();
+
         let (group, rest) = match segments[..] {
             ["api", _, ref rest @ ..] => ("", rest),
             ["apis", group, _, ref rest @ ..] => (group, rest),
             _ => return None,
         };
         let (namespace, rest) = match *rest {
-            ["namespaces", it, ref rest @ ..] if !rest.is_empty() => {
-                (Some(if it.contains('$') { own } else { it }), rest)
+            ["namespaces", segment, ref rest @ ..] if !rest.is_empty() => {
+                (Some(if segment.contains('$') { pod_namespace } else { segment }), rest)
             }
             _ => (None, rest),
         };
@@ -66,6 +67,7 @@ impl<'a> Request<'a> {
             ["pods", name, "log"] => ("get", "pods/log", Some(name)),
             _ => return None,
         };
+
         Some(Self { user, verb, resource, group, name, namespace })
     }
 
@@ -82,9 +84,9 @@ impl<'a> Request<'a> {
 
     /// The ServiceAccounts that a binding names.
     fn accounts<'b>(binding: &Object<'b>) -> impl Iterator<Item = (&'b str, &'b str)> + use<'b> {
-        let own = binding.namespace();
+        let namespace = binding.namespace();
         let accounts = binding.list("/subjects").filter(|it| it["kind"] == "ServiceAccount");
-        accounts.map(move |it| (field_or(it, "/namespace", own), text(it, "/name")))
+        accounts.map(move |it| (field_or(it, "/namespace", namespace), text(it, "/name")))
     }
 
     fn is_named_by(&self, binding: &Object<'_>) -> bool {
@@ -93,25 +95,30 @@ impl<'a> Request<'a> {
     }
 
     fn is_in_group_of(&self, binding: &Object<'_>) -> bool {
-        let own = self.service_account().map(|(it, _)| format!("system:serviceaccounts:{it}"));
+        let namespace_group =
+            self.service_account().map(|(it, _)| format!("system:serviceaccounts:{it}"));
         let mut groups = binding
             .list("/subjects")
             .filter(|it| it["kind"] == "Group")
             .map(|it| text(it, "/name"));
+
         groups.any(|it| {
             matches!(it, "system:authenticated" | "system:serviceaccounts")
-                || Some(it) == own.as_deref()
+                || Some(it) == namespace_group.as_deref()
         })
     }
 
     /// The bindings that apply to the request, and those in the user's own namespace.
     fn bindings<'b>(&self, cluster: &'b Snapshot) -> Vec<Object<'b>> {
-        let own = self
+        let user_namespace = self
             .service_account()
             .map(|(namespace, _)| namespace)
             .filter(|it| Some(*it) != self.namespace);
-        let local =
-            self.namespace.into_iter().chain(own).flat_map(|it| cluster.objects(ROLE_BINDINGS, it));
+        let local = self
+            .namespace
+            .into_iter()
+            .chain(user_namespace)
+            .flat_map(|it| cluster.objects(ROLE_BINDINGS, it));
         local.chain(cluster.objects(CLUSTER_ROLE_BINDINGS, "")).collect()
     }
 
@@ -127,6 +134,7 @@ impl<'a> Request<'a> {
         };
         let is_named = rule["resourceNames"][0].is_null()
             || self.name.is_some_and(|it| has("resourceNames", it));
+
         let fields = [
             ("verbs", has("verbs", self.verb)),
             ("apiGroups", has("apiGroups", self.group)),
@@ -148,28 +156,30 @@ impl<'a> Request<'a> {
             let from = format!("the roleRef of {}", binding.id());
             return dangling(&from, resource, namespace, binding.text("/roleRef/name"), cluster);
         };
+
         if !self.is_in_scope(binding) && self.is_allowed_by(binding, cluster) {
-            let why = format!("allows it only in namespace {}", binding.namespace());
-            return Some(
-                binding.finding(Code::InvalidRule, &why).remedy(match self.namespace {
-                    Some(namespace) => format!("bind the role in namespace {namespace}"),
-                    None => "make the program use its own namespace, or use a ClusterRole with a \
-                    ClusterRoleBinding"
-                        .into(),
-                }),
-            );
+            let message = format!("allows it only in namespace {}", binding.namespace());
+            let remedy = match self.namespace {
+                Some(namespace) => format!("bind the role in namespace {namespace}"),
+                None => "make the program use its own namespace, or use a ClusterRole with a \
+                                     ClusterRoleBinding"
+                    .into(),
+            };
+            return Some(binding.finding(Code::InvalidRule, &message).remedy(remedy));
         }
+
         let base = self.resource.split('/').next()?;
         let is_related = |rule: &Value| {
             strings(rule, "/resources").any(|it| base.starts_with(it.trim_end_matches('s')))
         };
-        let near = role.list("/rules").filter_map(|rule| match self.mismatches(rule)[..] {
+        let near_misses = role.list("/rules").filter_map(|rule| match self.mismatches(rule)[..] {
             [field] if field != "resources" || is_related(rule) => Some((rule, field)),
             _ => None,
         });
         // Another rule may grant other verbs on purpose.
         let (rule, field) =
-            near.min_by_key(|(_, field)| (*field != "resourceNames", *field == "verbs"))?;
+            near_misses.min_by_key(|(_, field)| (*field != "resourceNames", *field == "verbs"))?;
+
         let wanted = match field {
             "verbs" => Some(self.verb),
             "apiGroups" => Some(self.group),
@@ -178,51 +188,52 @@ impl<'a> Request<'a> {
         };
         let wanted =
             wanted.map_or("and the request has no name".into(), |it| format!("not {it:?}"));
-        let own = some(strings(rule, &format!("/{field}")).map(|it| format!("{it:?}")));
-        let why = format!("has a rule for it, but its {field} are {own}, {wanted}");
-        Some(role.finding(Code::InvalidRule, &why).remedy(format!("correct {field} in that rule")))
+        let listed = some(strings(rule, &format!("/{field}")).map(|it| format!("{it:?}")));
+        let message = format!("has a rule for it, but its {field} are {listed}, {wanted}");
+        Some(
+            role.finding(Code::InvalidRule, &message)
+                .remedy(format!("correct {field} in that rule")),
+        )
     }
 
     /// A binding that would allow the request, but names a similar ServiceAccount.
     fn other_account(&self, binding: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         let (namespace, name) = self.service_account().filter(|_| !rbac::is_default(binding))?;
-        let is_similar = |(place, own): &(&str, &str)| {
-            let is_near = || {
-                [name, own].contains(&"default")
-                    || crate::references::near_miss(own, [name]).is_some()
-            };
-            if *place == namespace {
-                is_near()
+        let is_similar = |&(bound_namespace, bound_name): &(&str, &str)| {
+            if bound_namespace == namespace {
+                [name, bound_name].contains(&"default")
+                    || crate::references::near_miss(bound_name, [name]).is_some()
             } else {
-                *own == name && (name != "default" || binding.namespace() == namespace)
+                bound_name == name && (name != "default" || binding.namespace() == namespace)
             }
         };
-        let (place, own) = Self::accounts(binding).find(is_similar)?;
-        (self.is_in_scope(binding) && self.is_allowed_by(binding, cluster)).then(|| {
-            let why = format!(
-                "would allow it, but is for serviceaccount/{own} in namespace \
-                {place}"
-            );
-            binding.finding(Code::WrongServiceAccount, &why).remedy(
-                match (place == namespace, name) {
-                    (true, "default") => {
-                        format!("set serviceAccountName: {own} in the Pod, which now uses default")
-                    }
-                    _ => format!(
-                        "if it is meant for this user, change its subject to {name} in \
-                    namespace {namespace}"
-                    ),
-                },
+
+        let (bound_namespace, bound_name) = Self::accounts(binding).find(is_similar)?;
+        if !self.is_in_scope(binding) || !self.is_allowed_by(binding, cluster) {
+            return None;
+        }
+
+        let message = format!(
+            "would allow it, but is for serviceaccount/{bound_name} in namespace {bound_namespace}"
+        );
+        let remedy = if bound_namespace == namespace && name == "default" {
+            format!("set serviceAccountName: {bound_name} in the Pod, which now uses default")
+        } else {
+            format!(
+                "if it is meant for this user, change its subject to {name} in namespace \
+                         {namespace}"
             )
-        })
+        };
+        Some(binding.finding(Code::WrongServiceAccount, &message).remedy(remedy))
     }
 
     /// The commands that grant exactly this request.
     fn grant(&self) -> String {
         let verb = self.verb;
-        let what = self.what();
-        let name = format!("{verb}-{}", what.trim_start_matches('/').replace(['/', '.'], "-"));
-        let target = if what.starts_with('/') { "non-resource-url" } else { "resource" };
+        let resource = self.what();
+        let name = format!("{verb}-{}", resource.trim_start_matches('/').replace(['/', '.'], "-"));
+        let target = if resource.starts_with('/') { "non-resource-url" } else { "resource" };
+
         let (scope, flag) = match self.namespace {
             Some(namespace) => ("", format!(" -n {}", quoted(namespace))),
             None => ("cluster", String::new()),
@@ -231,7 +242,8 @@ impl<'a> Request<'a> {
             Some((namespace, name)) => format!("--serviceaccount={namespace}:{name}"),
             None => format!("--user={}", self.user),
         };
-        let words = [name, format!("--verb={verb}"), format!("--{target}={what}"), subject];
+
+        let words = [name, format!("--verb={verb}"), format!("--{target}={resource}"), subject];
         let [name, verb, target, subject] = words.map(|word| quoted(&word));
         format!(
             "kubectl create {scope}role {name} {verb} {target}{flag} && kubectl create \
@@ -241,24 +253,27 @@ impl<'a> Request<'a> {
 
     /// Explains the denial. Its remedy is a new role, unless an existing one is nearly right.
     pub(crate) fn explain(&self, cluster: &Snapshot) -> Finding {
-        let place =
+        let scope =
             self.namespace.map_or("at the cluster scope".into(), |it| format!("in namespace {it}"));
-        let why =
-            format!("no RBAC rule allows {} to {} {} {place}", self.user, self.verb, self.what());
-        let (own, others): (Vec<_>, Vec<_>) =
+        let message =
+            format!("no RBAC rule allows {} to {} {} {scope}", self.user, self.verb, self.what());
+
+        let (user_bindings, others): (Vec<_>, Vec<_>) =
             self.bindings(cluster).into_iter().partition(|it| self.is_named_by(it));
-        let held = own.iter().filter(|it| self.is_in_scope(it)).map(|binding| {
-            let [kind, role] = ["/roleRef/kind", "/roleRef/name"].map(|at| binding.text(at));
-            Finding::detail(format!(
-                "the user has {}/{role} through the binding {}",
-                kind.to_lowercase(),
-                binding.name()
-            ))
+        let held_roles = user_bindings.iter().filter(|it| self.is_in_scope(it)).map(|binding| {
+            let kind = binding.text("/roleRef/kind").to_lowercase();
+            let role = binding.text("/roleRef/name");
+            let name = binding.name();
+            Finding::detail(format!("the user has {kind}/{role} through the binding {name}"))
         });
-        let near = own.iter().take(MAX_BINDINGS).find_map(|it| self.near_grant(it, cluster));
-        let near = near.or_else(|| others.iter().find_map(|it| self.other_account(it, cluster)));
-        let is_misdirected = near.as_ref().is_some_and(|it| it.code == Code::WrongServiceAccount);
-        let finding = Finding::new(Code::Forbidden, why).because(held).because(near);
+
+        let near_miss =
+            user_bindings.iter().take(MAX_BINDINGS).find_map(|it| self.near_grant(it, cluster));
+        let near_miss =
+            near_miss.or_else(|| others.iter().find_map(|it| self.other_account(it, cluster)));
+        let is_misdirected =
+            near_miss.as_ref().is_some_and(|it| it.code == Code::WrongServiceAccount);
+        let finding = Finding::new(Code::Forbidden, message).because(held_roles).because(near_miss);
         if is_misdirected { finding } else { finding.remedy(self.grant()) }
     }
 
@@ -268,8 +283,11 @@ impl<'a> Request<'a> {
         let applies = |it: &Object<'_>| {
             self.is_in_scope(it) && (self.is_named_by(it) || self.is_in_group_of(it))
         };
-        let mut own = self.bindings(cluster).into_iter().filter(applies).take(MAX_BINDINGS);
-        (!own.any(|binding| self.is_allowed_by(&binding, cluster))).then_some(())?;
+        let mut bindings = self.bindings(cluster).into_iter().filter(applies).take(MAX_BINDINGS);
+        if bindings.any(|binding| self.is_allowed_by(&binding, cluster)) {
+            return None;
+        }
+
         let mut finding = self.explain(cluster);
         let kind = if self.namespace.is_some() { "Role" } else { "ClusterRole" };
         let remedy = format!(

@@ -9,15 +9,16 @@ const JOBS: Resource = Resource::new("batch/v1", "jobs");
 
 pub(crate) fn chart(chart: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let job = cluster.find(JOBS, chart.namespace(), chart.text("/status/jobName"));
-    let of_job = job.and_then(|job| job_problem(&job, cluster));
-    let failure = chart.condition_is("Failed", "True").filter(|_| of_job.is_none());
+    let job_cause = job.and_then(|job| job_problem(&job, cluster));
+    let failure = chart.condition_is("Failed", "True").filter(|_| job_cause.is_none());
     let finding = chart
         .finding(Code::NotReady, "is not applied")
         .because(failure.map(|it| Finding::new(Code::Condition, it)))
-        .because(of_job);
+        .because(job_cause);
     if chart.condition_is("JobCreated", "True").is_some() {
         return finding.if_caused();
     }
+
     let finding = finding.because(events::current_warnings(chart, &[], cluster));
     finding.if_caused().or_else(|| {
         let cause = Finding::new(Code::ControllerMissing, "no Job has been created for it");

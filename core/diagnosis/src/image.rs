@@ -76,27 +76,23 @@ pub(crate) fn explain(
         Code::ImageUnavailable,
         format!("{title}: image {image} is unavailable: {message}"),
     );
+
     let on_node =
         cluster.find(NODES, "", node).into_iter().flat_map(|it| it.list("/status/images"));
     let present = on_node.flat_map(|it| strings(it, "/names")).filter(|it| !it.contains('@'));
     let present: Vec<&str> = present.map(short).collect();
     let (repository, tag) = split(short(image));
     if present.iter().any(|it| split(it) == (repository, tag)) && reason != "ErrImageNeverPull" {
-        let why = format!("node/{node} has the image, but imagePullPolicy is Always");
+        let explanation = format!("node/{node} has the image, but imagePullPolicy is Always");
         return finding
-            .because([Finding::new(Code::ImagePullPolicyAlways, why)])
+            .because([Finding::new(Code::ImagePullPolicyAlways, explanation)])
             .remedy("set imagePullPolicy: IfNotPresent");
     }
-    let near = near_miss(base_name(repository), present.iter().map(|it| base_name(split(it).0)));
-    let is_similar =
-        |own: &str| [near, Some(base_name(repository))].contains(&Some(base_name(own)));
-    let similar = present.iter().filter(|it| is_similar(split(it).0));
-    let similar = some(similar);
-    let similar = (!similar.is_empty())
-        .then(|| Finding::new(Code::Hint, format!("node/{node} has {similar}")));
-    let finding = finding.because(similar);
+    let finding = finding.because(similar_images(repository, &present, node));
+
     let secrets = credentials::pull_secrets(pod, "/spec", cluster);
-    let cause = |(_, code, why, remedy): &Row| Finding::new(*code, *why).remedy(*remedy);
+    let cause =
+        |(_, code, explanation, remedy): &Row| Finding::new(*code, *explanation).remedy(*remedy);
     match (reason, FAILURES.iter().find(|(phrases, ..)| logs::mentions(message, phrases))) {
         ("ErrImageNeverPull", _) => finding.remedy(format!(
             "import it on node/{node} (knarr images import FILE), or change imagePullPolicy: Never"
@@ -107,11 +103,24 @@ pub(crate) fn explain(
         ),
         (_, Some((_, Code::RegistryDenied, ..))) if !secrets.is_empty() => finding.because(secrets),
         (_, Some((_, Code::RegistryDenied, ..))) => finding.because([denied(pod, image, cluster)]),
-        (_, Some(row)) => finding.because([cause(row)]).because(secrets),
+        (_, Some(failure)) => finding.because([cause(failure)]).because(secrets),
         _ => finding
             .because(secrets)
             .remedy("check the image name and tag, and that the node can reach the registry"),
     }
+}
+
+/// A hint that lists the images on a node whose names resemble `repository`.
+fn similar_images(repository: &str, present: &[&str], node: &str) -> Option<Finding> {
+    let wanted = base_name(repository);
+    let near = near_miss(wanted, present.iter().map(|it| base_name(split(it).0)));
+    let similar = present.iter().filter(|image| {
+        let name = base_name(split(image).0);
+        name == wanted || Some(name) == near
+    });
+
+    let similar = some(similar);
+    (!similar.is_empty()).then(|| Finding::new(Code::Hint, format!("node/{node} has {similar}")))
 }
 
 /// The host of an image's registry.
@@ -127,7 +136,8 @@ fn registries(secret: &Object<'_>) -> Vec<String> {
         serde_json::from_str::<Value>(&config).ok()
     };
     let auths = parsed(".dockerconfigjson").map(|it| it["auths"].clone()).or(parsed(".dockercfg"));
-    let keys = auths.iter().filter_map(Value::as_object).flat_map(|all| all.keys());
+
+    let keys = auths.iter().filter_map(Value::as_object).flat_map(|auths| auths.keys());
     let hosts =
         keys.filter_map(|key| key.rsplit("://").next()?.split('/').next()?.rsplit('@').next());
     hosts.map(|host| host.replace("index.docker.io", "docker.io")).collect()
@@ -137,36 +147,41 @@ fn registries(secret: &Object<'_>) -> Vec<String> {
 fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
     let registry = registry(image);
     let namespace = pod.namespace();
-    let fits = |secret: &Object<'_>| {
-        let is_own = |host: &String| {
+    let has_credentials = |secret: &Object<'_>| {
+        let matches_registry = |host: &String| {
             host.strip_prefix('*').map_or(host == registry, |end| registry.ends_with(end))
         };
-        registries(secret).iter().any(is_own)
+        registries(secret).iter().any(matches_registry)
     };
+
     let names: Vec<&str> = pod.list("/spec/imagePullSecrets").map(|it| text(it, "/name")).collect();
-    let own: Vec<_> =
+    let secrets: Vec<_> =
         names.iter().filter_map(|name| cluster.find(SECRETS, namespace, name)).collect();
-    let finding = |why: String| Finding::new(Code::RegistryDenied, why);
-    if own.iter().any(fits) || own.len() < names.len() {
-        let why = format!(
+    let finding = |message: String| Finding::new(Code::RegistryDenied, message);
+    if secrets.iter().any(has_credentials) || secrets.len() < names.len() {
+        let message = format!(
             "{registry} rejects the credentials in imagePullSecrets, or has no such repository"
         );
-        return finding(why).remedy("check the name of the image, and renew the password or token");
+        return finding(message)
+            .remedy("check the name of the image, and renew the password or token");
     }
-    if let Some(secret) = own.first() {
-        let has = Some(some(registries(secret).iter())).filter(|all| !all.is_empty());
-        let has = has
-            .map_or("no registry under \"auths\"".into(), |all| format!("credentials for {all}"));
-        let why = format!("has {has}, but the image is from {registry}");
+
+    if let Some(secret) = secrets.first() {
+        let contents = Some(some(registries(secret).iter())).filter(|hosts| !hosts.is_empty());
+        let contents = contents.map_or("no registry under \"auths\"".into(), |hosts| {
+            format!("credentials for {hosts}")
+        });
+        let message = format!("has {contents}, but the image is from {registry}");
         return secret
-            .finding(Code::RegistryDenied, &why)
+            .finding(Code::RegistryDenied, &message)
             .remedy(format!("recreate it with --docker-server={registry}"));
     }
+
     let path = format!(
         "{}?fieldSelector=type%3Dkubernetes.io%2Fdockerconfigjson",
         SECRETS.path(namespace)
     );
-    let unused = cluster.items(&path).map(|tree| Object::of(SECRETS, tree)).find(fits);
+    let unused = cluster.items(&path).map(|tree| Object::of(SECRETS, tree)).find(has_credentials);
     let name = pod.text("/spec/serviceAccountName");
     let unused = unused.map(|it| {
         it.finding(
@@ -177,6 +192,7 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
             ),
         )
     });
+
     finding(format!(
         "{registry} needs credentials or has no such repository, and the Pod has no \
          imagePullSecrets"

@@ -42,65 +42,81 @@ enum Controller {
 }
 
 pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let review = Review::of(ingress.tree);
     let controller = controller(ingress, cluster)?;
     let proxy = if matches!(controller, Controller::Knarr) { Proxy::Knarr } else { Proxy::Other };
     let mut causes = ingress_backends::all(ingress, proxy, cluster);
     causes.extend(secrets(ingress, cluster));
+
     match controller {
         Controller::Other => {
             ingress.finding(Code::RequestsNotServed, "has problems").because(causes).if_caused()
         }
         Controller::Missing(cause) => {
-            let refusal =
-                review.refusal().map(|why| format!("knarr's gateway would reject it: {why}"));
-            let finding =
-                ingress.finding(Code::RequestsNotServed, "is not served by knarr").because([cause]);
-            Some(
-                finding
-                    .because(refusal.map(|it| Finding::new(Code::InvalidAnnotation, it)))
-                    .because(causes),
-            )
+            let refusal = Review::of(ingress.tree).refusal().map(|reason| {
+                let message = format!("knarr's gateway would reject it: {reason}");
+                Finding::new(Code::InvalidAnnotation, message)
+            });
+            let finding = ingress.finding(Code::RequestsNotServed, "is not served by knarr");
+            Some(finding.because([cause]).because(refusal).because(causes))
         }
         Controller::Knarr => {
-            causes.extend(gateway_service::outages(cluster));
-            causes.extend(crate::acme::problem(ingress, cluster));
-            causes.extend(taken_hosts(ingress, cluster));
-            causes.extend(paths(ingress, cluster));
-            causes.extend(ingress_backends::mismatches(ingress, cluster));
-            let warnings = events::current_warnings(ingress, CHECKED, cluster).into_iter();
-            causes.extend(warnings.filter(|it| !is_outdated_refusal(it, ingress, cluster)));
-            causes.extend(ingress_backends::reached_limits(ingress, cluster));
-            causes.extend(self_signed(ingress, cluster));
-            let refusal = gateway_refusal(ingress, cluster).filter(|_| !review.is_refused());
-            causes.extend(refusal.map(|it| Finding::new(Code::InvalidAnnotation, it)));
-            if causes.iter().all(|it| it.is_suspicion)
-                && !review.is_refused()
-                && !has_address(ingress)
-            {
-                let remedy =
-                    "check that the gateway is enabled, and that ports 80 and 443 are free";
-                causes.push(
-                    Finding::new(Code::AddressPending, "the gateway has not given it an address")
-                        .remedy(remedy),
-                );
-            }
-            let lost = lost_protections(ingress, cluster);
-            let summary = match (review.is_refused() || refusal.is_some(), causes.is_empty()) {
-                (true, _) => "is not served",
-                (false, true) if !lost.is_empty() => "is served without some protections",
-                (false, true) => "is served without some of its annotations",
-                (false, false) => "does not serve all of its requests",
-            };
-            let annotations = review.refusal().into_iter().chain(review.warning());
-            ingress
-                .finding(Code::RequestsNotServed, summary)
-                .because(annotations.map(|it| Finding::new(Code::InvalidAnnotation, it)))
-                .because(causes)
-                .because(lost)
-                .if_caused()
+            causes.extend(gateway_problems(ingress, cluster));
+            summarize(ingress, causes, cluster)
         }
     }
+}
+
+/// The checks that apply only to an Ingress of knarr's gateway.
+fn gateway_problems(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let mut causes = Vec::new();
+    causes.extend(gateway_service::outages(cluster));
+    causes.extend(crate::acme::problem(ingress, cluster));
+    causes.extend(taken_hosts(ingress, cluster));
+    causes.extend(paths(ingress, cluster));
+    causes.extend(ingress_backends::mismatches(ingress, cluster));
+
+    let warnings = events::current_warnings(ingress, CHECKED, cluster).into_iter();
+    causes.extend(warnings.filter(|it| !is_outdated_refusal(it, ingress, cluster)));
+    causes.extend(ingress_backends::reached_limits(ingress, cluster));
+    causes.extend(self_signed(ingress, cluster));
+    causes
+}
+
+/// Says how much of an Ingress knarr's gateway serves, given its annotations and other `causes`.
+fn summarize(
+    ingress: &Object<'_>,
+    mut causes: Vec<Finding>,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    let review = Review::of(ingress.tree);
+    let refusal = gateway_refusal(ingress, cluster).filter(|_| !review.is_refused());
+    causes.extend(refusal.map(|it| Finding::new(Code::InvalidAnnotation, it)));
+
+    let is_unexplained = causes.iter().all(|it| it.is_suspicion) && !review.is_refused();
+    if is_unexplained && !has_address(ingress) {
+        let message = "the gateway has not given it an address";
+        let remedy = "check that the gateway is enabled, and that ports 80 and 443 are free";
+        causes.push(Finding::new(Code::AddressPending, message).remedy(remedy));
+    }
+
+    let lost = lost_protections(ingress, cluster);
+    let summary = if review.is_refused() || refusal.is_some() {
+        "is not served"
+    } else if !causes.is_empty() {
+        "does not serve all of its requests"
+    } else if !lost.is_empty() {
+        "is served without some protections"
+    } else {
+        "is served without some of its annotations"
+    };
+
+    let annotations = review.refusal().into_iter().chain(review.warning());
+    ingress
+        .finding(Code::RequestsNotServed, summary)
+        .because(annotations.map(|it| Finding::new(Code::InvalidAnnotation, it)))
+        .because(causes)
+        .because(lost)
+        .if_caused()
 }
 
 /// The gateway's Event about a rejected `auth-url` or Middleware, which only the gateway can
@@ -116,6 +132,7 @@ fn gateway_refusal<'a>(ingress: &Object<'_>, cluster: &'a Snapshot) -> Option<&'
 fn self_signed(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let message = events::newest(ingress, &["SelfSignedCertificate"], cluster)?;
     let host = message.strip_prefix("Self-signed certificate: ")?.split(' ').next()?;
+
     let has_host =
         |it: &Object<'_>| it.list("/spec/rules").any(|it| covers(text(it, "/host"), host));
     let names_secret = |it: &Object<'_>| {
@@ -125,11 +142,12 @@ fn self_signed(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
                 && (hosts.peek().is_none() || hosts.any(|name| covers(name, host)))
         })
     };
-    let mut all = cluster.objects(INGRESSES, ingress.namespace()).filter(has_host);
+
+    let mut with_host = cluster.objects(INGRESSES, ingress.namespace()).filter(has_host);
     let gateway = cluster.object(SERVICES, &ObjectKey::new("kube-system", "gateway"));
     let has_default =
         gateway.is_some_and(|it| it["metadata"]["annotations"][DEFAULT_CERTIFICATE] == "true");
-    (has_host(ingress) && !has_default && !all.any(|it| names_secret(&it)))
+    (has_host(ingress) && !has_default && !with_host.any(|it| names_secret(&it)))
         .then(|| Finding::new(Code::SelfSignedCertificate, message))
 }
 
@@ -138,9 +156,10 @@ fn lost_protections(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let namespaces = ["ingress-nginx", "kube-system"].into_iter();
     let namespaces = namespaces.filter(|_| class(ingress.tree) == "nginx");
     let maps = namespaces.filter_map(|namespace| cluster.find(CONFIG_MAPS, namespace, CONFIG_MAP));
-    let all = maps.flat_map(|map| unhonoured_settings(map.tree));
+    let settings = maps.flat_map(|map| unhonoured_settings(map.tree));
     // The gateway's HSTS policy is the stricter one.
-    all.filter(|message| !message.contains("hsts"))
+    settings
+        .filter(|message| !message.contains("hsts"))
         .map(|it| Finding::new(Code::SettingIgnored, it))
         .collect()
 }
@@ -161,6 +180,7 @@ fn controller(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Controller> {
         "" => &Answer::Absent,
         _ => cluster.get(INGRESS_CLASSES, &ObjectKey::new("", name))?,
     };
+
     let cause = match answer {
         Answer::Absent => {
             let hints = missing(INGRESS_CLASSES, "", name, cluster).unwrap_or_default();
@@ -181,11 +201,12 @@ fn controller(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Controller> {
         // Users of one namespace usually cannot read classes.
         Answer::Refused(_) if name == "knarr" => return Some(Controller::Knarr),
         Answer::Refused(_) if has_address(ingress) => return Some(Controller::Other),
-        Answer::Refused(why) => Finding::new(
+        Answer::Refused(error) => Finding::new(
             Code::AddressPending,
-            format!("it has no address, and its class is unknown: {why}"),
+            format!("it has no address, and its class is unknown: {error}"),
         ),
     };
+
     let field = match ingress.at("/metadata/annotations")[CLASS].is_string() {
         true => format!("the annotation {CLASS}"),
         false => "spec.ingressClassName".into(),
@@ -214,25 +235,22 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
                 crate::acme::unissued(ingress.at("/metadata/annotations"), name).unwrap_or(missing)
             }),
         });
+
         let is_used = |name: &&str| served.iter().any(|it| covers(name, it) || covers(it, name));
-        if !(hosts.is_empty()
-            || served.is_empty()
-            || served.contains("")
-            || hosts.iter().any(is_used))
-        {
+        let serves_any_host = served.is_empty() || served.contains("");
+        if !hosts.is_empty() && !serves_any_host && !hosts.iter().any(is_used) {
             let hosts = some(hosts.iter());
             let served = some(served.iter());
-            let why = format!("spec.tls is for {hosts}, but the rules are for {served}");
-            causes.push(
-                Finding::new(Code::TlsHostMismatch, why)
-                    .remedy("list the hosts of the rules in spec.tls"),
-            );
+            let message = format!("spec.tls is for {hosts}, but the rules are for {served}");
+            let remedy = "list the hosts of the rules in spec.tls";
+            causes.push(Finding::new(Code::TlsHostMismatch, message).remedy(remedy));
         }
     }
+
     for key in ["auth-secret", "auth-tls-secret"].map(|name| format!("{NGINX}/{name}")) {
         let value = ingress.at("/metadata/annotations")[&key].as_str().unwrap_or_default();
-        let (place, name) = value.split_once('/').unwrap_or((namespace, value));
-        if place == namespace {
+        let (secret_namespace, name) = value.split_once('/').unwrap_or((namespace, value));
+        if secret_namespace == namespace {
             causes.extend(dangling(&key, SECRETS, namespace, name, cluster));
         }
     }
@@ -242,29 +260,30 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
 /// Hosts that belong to another namespace, by the gateway's record of claims.
 fn taken_hosts(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let hosts: BTreeSet<&str> = ingress.list("/spec/rules").map(|it| text(it, "/host")).collect();
-    let taken = hosts.into_iter().filter(|host| !host.is_empty()).filter_map(|host| {
-        let record = cluster.find(CONFIG_MAPS, "kube-system", "gateway-hostnames")?;
-        let mut claims = record.text("/data/claims").lines().filter_map(|it| it.split_once(' '));
-        // A wildcard for a top-level domain, such as `*.com`, claims no host.
-        let is_above = |name: &str| {
-            name.strip_prefix('*')
-                .is_some_and(|it| it.matches('.').count() > 1 && host.ends_with(it))
-        };
-        let (_, owner) = claims.find(|(name, _)| *name == host || is_above(name))?;
-        let own = ingress.namespace();
-        (owner != own && !shared_hosts(cluster).namespaces(host, owner).contains(own)).then(|| {
-            Finding::new(
-                Code::HostClaimed,
-                format!("host {host} belongs to namespace {owner}, which claimed it first"),
-            )
-            .remedy("use another host, or move the Ingress to that namespace")
-            .remedy(format!(
-                "to share the host, add {host}={owner},{own} to the annotation {SHARED_HOSTS} of \
-                 namespace kube-system"
-            ))
-        })
-    });
-    taken.collect()
+    let hosts = hosts.into_iter().filter(|host| !host.is_empty());
+    hosts.filter_map(|host| foreign_claim(host, ingress.namespace(), cluster)).collect()
+}
+
+fn foreign_claim(host: &str, namespace: &str, cluster: &Snapshot) -> Option<Finding> {
+    let record = cluster.find(CONFIG_MAPS, "kube-system", "gateway-hostnames")?;
+    let mut claims = record.text("/data/claims").lines().filter_map(|it| it.split_once(' '));
+    // A wildcard for a top-level domain, such as `*.com`, claims no host.
+    let is_wildcard_match = |name: &str| {
+        name.strip_prefix('*').is_some_and(|it| it.matches('.').count() > 1 && host.ends_with(it))
+    };
+
+    let (_, owner) = claims.find(|(name, _)| *name == host || is_wildcard_match(name))?;
+    if owner == namespace || shared_hosts(cluster).namespaces(host, owner).contains(namespace) {
+        return None;
+    }
+
+    let message = format!("host {host} belongs to namespace {owner}, which claimed it first");
+    let finding = Finding::new(Code::HostClaimed, message)
+        .remedy("use another host, or move the Ingress to that namespace");
+    Some(finding.remedy(format!(
+        "to share the host, add {host}={owner},{namespace} to the annotation {SHARED_HOSTS} of \
+         namespace kube-system"
+    )))
 }
 
 fn shared_hosts(cluster: &Snapshot) -> SharedHosts {
@@ -282,8 +301,6 @@ fn is_outdated_refusal(event: &Finding, ingress: &Object<'_>, cluster: &Snapshot
 
 /// Paths that another Ingress also has, or that are written as patterns but matched literally.
 fn paths(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
-    let is_canary =
-        |it: &Object<'_>| it.at("/metadata/annotations")[format!("{NGINX}/canary")] == "true";
     let others = cluster
         .objects(INGRESSES, ingress.namespace())
         .filter(|other| other.name() != ingress.name() && class(other.tree) == class(ingress.tree));
@@ -292,44 +309,61 @@ fn paths(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         let mut keys = pairs(it.at("/metadata/annotations")).map(|(key, _)| key);
         keys.any(|key| key.ends_with("/use-regex") || key.ends_with("/rewrite-target"))
     });
-    let age = |it: &Object<'_>| format!("{} {}", it.text("/metadata/creationTimestamp"), it.name());
     let check = |(host, path): (&str, &Value)| {
-        let written = text(path, "/path");
-        let is_same = |(other_host, other): (&str, &Value)| {
-            (other_host, &other["path"], &other["pathType"])
-                == (host, &path["path"], &path["pathType"])
-                && other["backend"] != path["backend"]
-        };
-        let mut rivals = others.iter().filter(|it| !is_canary(it) && !is_canary(ingress));
-        if let Some(rival) = rivals.find(|it| age(it) < age(ingress) && routes(it).any(is_same)) {
-            let why = format!("has the same host and path {host}{written}, and takes precedence");
-            return Some(
-                rival.finding(Code::DuplicatePath, &why).remedy("remove the path from one of them"),
-            );
-        }
-        (!has_patterns && written.contains(['*', '(', '$'])).then(|| {
-            Finding::new(
-                Code::LiteralPath,
-                format!("path {written} is matched literally, not as a pattern"),
-            )
-            .remedy(format!("use a plain path with pathType: Prefix, or set {NGINX}/use-regex"))
-        })
+        let duplicate = duplicate_path(ingress, host, path, &others);
+        if has_patterns { duplicate } else { duplicate.or_else(|| literal_pattern(path)) }
     };
     routes(ingress).take(MAX_ROUTES).filter_map(check).collect()
+}
+
+/// An older Ingress that sends the same host and path to another backend.
+fn duplicate_path(
+    ingress: &Object<'_>,
+    host: &str,
+    path: &Value,
+    others: &[Object<'_>],
+) -> Option<Finding> {
+    let is_canary =
+        |it: &Object<'_>| it.at("/metadata/annotations")[format!("{NGINX}/canary")] == "true";
+    let rank =
+        |it: &Object<'_>| format!("{} {}", it.text("/metadata/creationTimestamp"), it.name());
+    let conflicts = |(other_host, other): (&str, &Value)| {
+        other_host == host
+            && other["path"] == path["path"]
+            && other["pathType"] == path["pathType"]
+            && other["backend"] != path["backend"]
+    };
+
+    let mut candidates = others.iter().filter(|it| !is_canary(it) && !is_canary(ingress));
+    let older = candidates.find(|it| rank(it) < rank(ingress) && routes(it).any(conflicts))?;
+
+    let path = text(path, "/path");
+    let message = format!("has the same host and path {host}{path}, and takes precedence");
+    Some(older.finding(Code::DuplicatePath, &message).remedy("remove the path from one of them"))
+}
+
+fn literal_pattern(path: &Value) -> Option<Finding> {
+    let path = text(path, "/path");
+    if !path.contains(['*', '(', '$']) {
+        return None;
+    }
+
+    let message = format!("path {path} is matched literally, not as a pattern");
+    let remedy = format!("use a plain path with pathType: Prefix, or set {NGINX}/use-regex");
+    Some(Finding::new(Code::LiteralPath, message).remedy(remedy))
 }
 
 /// Reports an IngressClass of another controller whose Ingresses get no address.
 pub(crate) fn ingress_class(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let controller = (!is_served(object.tree)).then(|| object.text("/spec/controller"))?;
-    let own = cluster.objects(INGRESSES, "").filter(|it| class(it.tree) == object.name());
-    let waiting = some(own.filter(|it| !has_address(it)).map(|it| it.id()));
-    (!waiting.is_empty()).then(|| {
-        let why = format!("its controller {controller} has given no address to {waiting}");
-        let remedy = "run that controller, or delete the class and use --ingress-classes";
-        object.finding(Code::RequestsNotServed, "is not served").because([Finding::new(
-            Code::ControllerMissing,
-            why,
-        )
-        .remedy(remedy)])
-    })
+    let ingresses = cluster.objects(INGRESSES, "").filter(|it| class(it.tree) == object.name());
+    let waiting = some(ingresses.filter(|it| !has_address(it)).map(|it| it.id()));
+    if waiting.is_empty() {
+        return None;
+    }
+
+    let message = format!("its controller {controller} has given no address to {waiting}");
+    let remedy = "run that controller, or delete the class and use --ingress-classes";
+    let cause = Finding::new(Code::ControllerMissing, message).remedy(remedy);
+    Some(object.finding(Code::RequestsNotServed, "is not served").because([cause]))
 }

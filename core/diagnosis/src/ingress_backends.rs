@@ -45,12 +45,13 @@ fn target(backend: &Value) -> (&str, &Value) {
 
 /// The problems of an Ingress's backends.
 pub(crate) fn all(ingress: &Object<'_>, proxy: Proxy, cluster: &Snapshot) -> Vec<Finding> {
-    let of_paths = routes(ingress)
+    let path_backends = routes(ingress)
         .map(|(host, path)| (format!("path {host}{}", text(path, "/path")), &path["backend"]));
     let default = (String::from("defaultBackend"), ingress.at("/spec/defaultBackend"));
+
     let mut seen = BTreeSet::new();
     let mut causes = Vec::new();
-    for (user, backend) in of_paths.chain([default]) {
+    for (user, backend) in path_backends.chain([default]) {
         if !seen.insert(backend.to_string()) {
             continue;
         }
@@ -58,6 +59,7 @@ pub(crate) fn all(ingress: &Object<'_>, proxy: Proxy, cluster: &Snapshot) -> Vec
             causes.push(Finding::detail(format!("only {MAX_ROUTES} of its backends were checked")));
             break;
         }
+
         let (name, port) = target(backend);
         causes.extend(service(&user, (ingress.namespace(), name), port, proxy, cluster));
     }
@@ -86,17 +88,21 @@ fn ready_pod<'a>(service: &Object<'_>, cluster: &'a Snapshot) -> Option<Object<'
 /// The network policies that deny knarr's gateway.
 fn blocked(service: &Object<'_>, port: &Value, cluster: &Snapshot) -> Option<Finding> {
     let server = ready_pod(service, cluster).filter(|pod| !pod.is("/spec/hostNetwork"))?;
+    // There is nothing to check without a network policy or without the gateway.
     cluster
         .objects(knarr_network_api_core::network_policy::NETWORK_POLICIES, service.namespace())
         .next()?;
     cluster.find(SERVICES, "kube-system", "gateway")?;
+
     let port = ports::number(&server, ports::target(traffic::port_of(service, port)?))?;
     let (from, to) = pair(&node::addresses(&node::server(cluster).ok()?), &addresses(&server))?;
     let connection = Connection { from, to, protocol: Protocol::Tcp, port: port.try_into().ok()? };
+
     let gateway = network_policy::gateway_pod();
     let gateway = Object::of(PODS, &gateway);
     let mut finding =
         network_policy::denial(&server, Direction::Ingress, Some(&gateway), &connection, cluster)?;
+
     finding.text.push_str(", which denies the gateway");
     finding.remedies =
         [format!("allow port {port} for Pods with k8s-app=knarr-gateway in namespace kube-system")]
@@ -122,11 +128,12 @@ pub(crate) fn mismatches(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Findin
 fn apparent_protocol(port: &Value, pod: &Object<'_>, cluster: &Snapshot) -> Option<&'static str> {
     let number = ports::number(pod, ports::target(port))?;
     let mut probes =
-        containers(pod.at("/spec")).flat_map(|it| ports::PROBES.map(|at| &it[at]["httpGet"]));
+        containers(pod.at("/spec")).flat_map(|it| ports::PROBES.map(|probe| &it[probe]["httpGet"]));
     if let Some(probe) = probes.find(|it| ports::number(pod, &it["port"]) == Some(number)) {
         return Some(if probe["scheme"] == "HTTPS" { "HTTPS" } else { "HTTP" });
     }
-    let declared = ports::declared(pod.at("/spec")).find(|own| own["containerPort"] == number);
+
+    let declared = ports::declared(pod.at("/spec")).find(|port| port["containerPort"] == number);
     let names = [&port["appProtocol"], &declared.unwrap_or(&Value::Null)["name"], &port["name"]];
     let named = names.into_iter().find_map(|name| match name.as_str()?.split('-').next()? {
         "https" | "tls" | "ssl" => Some("HTTPS"),
@@ -134,12 +141,14 @@ fn apparent_protocol(port: &Value, pod: &Object<'_>, cluster: &Snapshot) -> Opti
         "grpc" => Some("GRPC"),
         _ => None,
     });
+
     let serves_tls = || {
         let names = pod.list("/spec/volumes").map(|it| text(it, "/secret/secretName"));
         let mut secrets = names.filter_map(|name| cluster.find(SECRETS, pod.namespace(), name));
         let has_one_port = Listeners::of(pod, cluster).is_some_and(|it| it.open_ports().len() == 1);
         has_one_port && secrets.any(|it| it.text("/type") == "kubernetes.io/tls")
     };
+
     match (named, number) {
         (Some("GRPC"), _) => named,
         (_, 443 | 8443) => Some("HTTPS"),
@@ -152,41 +161,47 @@ fn protocol(ingress: &Object<'_>, path: &Value, cluster: &Snapshot) -> Option<Fi
     let (name, port) = target(&path["backend"]);
     let service = cluster.find(SERVICES, ingress.namespace(), name)?;
     let port = traffic::port_of(&service, port)?;
-    let own = apparent_protocol(port, &ready_pod(&service, cluster)?, cluster)?;
+    let apparent = apparent_protocol(port, &ready_pod(&service, cluster)?, cluster)?;
+
     let used =
         Some(annotation(ingress, "backend-protocol").to_uppercase()).filter(|it| !it.is_empty());
     let used = used.unwrap_or("HTTP".into());
-    let is_wrong = match own {
+    let is_wrong = match apparent {
         "HTTPS" => !used.ends_with('S') && annotation(ingress, "ssl-passthrough") != "true",
         "GRPC" => !used.starts_with("GRPC") && port["appProtocol"] != "kubernetes.io/h2c",
         _ => used.ends_with('S') && port["name"] != "https",
     };
-    is_wrong.then(|| {
-        let why = format!(
-            "looks like {own} on port {}, but the gateway speaks {used} to it",
-            ports::list(&[port])
-        );
-        let remedy =
-            format!("set the annotation {NGINX}/backend-protocol: {own}, or use another port");
-        service.finding(Code::BackendProtocolMismatch, &why).remedy(remedy)
-    })
+    if !is_wrong {
+        return None;
+    }
+
+    let port = ports::list(&[port]);
+    let message =
+        format!("looks like {apparent} on port {port}, but the gateway speaks {used} to it");
+    let remedy =
+        format!("set the annotation {NGINX}/backend-protocol: {apparent}, or use another port");
+    Some(service.finding(Code::BackendProtocolMismatch, &message).remedy(remedy))
 }
 
 fn rewrite(ingress: &Object<'_>, path: &Value, _: &Snapshot) -> Option<Finding> {
     let target = annotation(ingress, "rewrite-target");
     let written = text(path, "/path");
-    (target.starts_with('/') && target != written && path["pathType"] != "Exact").then_some(())?;
-    let used = target
+    if !target.starts_with('/') || target == written || path["pathType"] == "Exact" {
+        return None;
+    }
+
+    let used_groups = target
         .split('$')
         .skip(1)
         .filter_map(|it| it.trim_start_matches('{').chars().next()?.to_digit(10));
-    let groups = written.matches('(').count() - written.matches("(?").count();
-    let why = match used.max() {
+    let group_count = written.matches('(').count() - written.matches("(?").count();
+
+    let message = match used_groups.max() {
         None if !target.contains('$') => format!(
             "rewrite-target replaces the whole path, so every request under {written} reaches the \
              backend as {target}"
         ),
-        Some(group) if group as usize > groups => format!(
+        Some(group) if group as usize > group_count => format!(
             "rewrite-target is {target}, but path {written} has no group {group}, so the rest of \
              the path is lost"
         ),
@@ -194,7 +209,7 @@ fn rewrite(ingress: &Object<'_>, path: &Value, _: &Snapshot) -> Option<Finding> 
     };
     let remedy =
         "remove the annotation, or use a path such as /app(/|$)(.*) with rewrite-target: /$2";
-    Some(Finding::new(Code::RewriteDropsPath, why).remedy(remedy))
+    Some(Finding::new(Code::RewriteDropsPath, message).remedy(remedy))
 }
 
 fn exact_root(ingress: &Object<'_>, path: &Value, _: &Snapshot) -> Option<Finding> {
@@ -214,23 +229,28 @@ fn exact_root(ingress: &Object<'_>, path: &Value, _: &Snapshot) -> Option<Findin
 
 /// A backend whose log shows that it answers the path's prefix with 404.
 fn unserved_path(ingress: &Object<'_>, path: &Value, cluster: &Snapshot) -> Option<Finding> {
-    let prefix = Some(text(path, "/path").trim_end_matches('/')).filter(|it| !it.is_empty())?;
-    annotation(ingress, "rewrite-target").is_empty().then_some(())?;
+    let prefix = text(path, "/path").trim_end_matches('/');
+    if prefix.is_empty() || !annotation(ingress, "rewrite-target").is_empty() {
+        return None;
+    }
+
     let service = cluster.find(SERVICES, ingress.namespace(), target(&path["backend"]).0)?;
     let pod = ready_pod(&service, cluster)?;
     let log: Vec<String> =
         container::all(&pod).map(|it| logs::tail(&it, Run::Recent, cluster)).collect();
+
     let lines = log.iter().flat_map(|log| log.lines()).filter(|line| line.contains(prefix));
-    let (missed, served): (Vec<_>, Vec<_>) =
+    let (not_found, served): (Vec<_>, Vec<_>) =
         lines.partition(|line| logs::mentions(line, &[" 404", "no such file", "not found"]));
-    let line = missed.last().filter(|_| !served.iter().any(|line| line.contains(" 200")))?;
-    let why =
+    let line = not_found.last().filter(|_| !served.iter().any(|line| line.contains(" 200")))?;
+
+    let message =
         format!("the prefix {prefix} is passed on unchanged, but {} does not serve it", pod.id());
     let remedy = format!(
         "strip it with the path {prefix}(/|$)(.*) and {NGINX}/rewrite-target: /$2, or set the \
          program's base path"
     );
-    Some(Finding::new(Code::PathNotRewritten, why).because(logs::finding(line)).remedy(remedy))
+    Some(Finding::new(Code::PathNotRewritten, message).because(logs::finding(line)).remedy(remedy))
 }
 
 /// The limits at which the gateway has recently ended requests. That may be their purpose.
@@ -239,15 +259,17 @@ pub(crate) fn reached_limits(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Fi
         ("RequestTooLarge", "413, because its body was larger than", "proxy-body-size"),
         ("BackendTimeout", "504, because the backend was slower than", "proxy-read-timeout"),
     ];
+
     let warnings = events::current_warnings(ingress, &[], cluster);
     let reached = limits
         .into_iter()
         .filter(|(reason, ..)| warnings.iter().any(|it| it.text.contains(reason)));
-    let findings = reached.map(|(_, what, name)| {
+
+    let findings = reached.map(|(_, status, name)| {
         let limit = Some(annotation(ingress, name)).filter(|it| !it.is_empty());
         let limit = limit.map_or("a timeout".into(), |value| format!("{name}: {value}"));
-        let why = format!("the gateway has answered a request with {what} {limit}");
-        Finding::new(Code::GatewayLimitReached, why)
+        let message = format!("the gateway has answered a request with {status} {limit}");
+        Finding::new(Code::GatewayLimitReached, message)
             .suspicion()
             .remedy(format!("raise {NGINX}/{name}"))
     });
@@ -258,17 +280,19 @@ pub(crate) fn reached_limits(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Fi
 pub(crate) fn unchecked(ingress: &Object<'_>) -> Option<String> {
     let limits =
         [("whitelist-source-range", 403), ("allowlist-source-range", 403), ("limit-rps", 503)];
-    let set = limits.into_iter().filter(|(name, _)| !annotation(ingress, name).is_empty());
-    let set = set.map(|(name, status)| {
+    let configured = limits.into_iter().filter(|(name, _)| !annotation(ingress, name).is_empty());
+    let configured = configured.map(|(name, status)| {
         format!(
             "whether requests meet {name}: {} (else status {status})",
             annotation(ingress, name)
         )
     });
+
     let mut prefixes =
         routes(ingress).map(|(_, path)| text(path, "/path")).filter(|it| it.len() > 1);
     let prefix = prefixes.next().filter(|_| annotation(ingress, "rewrite-target").is_empty());
     let prefix =
         prefix.map(|it| format!("whether the backend serves {it}, which it gets unchanged"));
-    Some(Vec::from_iter(set.chain(prefix)).join("; ")).filter(|all| !all.is_empty())
+
+    Some(Vec::from_iter(configured.chain(prefix)).join("; ")).filter(|text| !text.is_empty())
 }

@@ -30,6 +30,7 @@ pub(crate) fn job_problem(job: &Object<'_>, cluster: &Snapshot) -> Option<Findin
     if let Some(finding) = failed(job, cluster).or_else(|| suspended(job)) {
         return Some(finding);
     }
+
     let stopped = (*job.at("/spec/parallelism") == 0).then(|| {
         Finding::new(Code::Suspended, "its parallelism is 0").remedy("raise spec.parallelism")
     });
@@ -42,6 +43,7 @@ pub(crate) fn job_problem(job: &Object<'_>, cluster: &Snapshot) -> Option<Findin
 fn failed(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let mut conditions = ["Failed", "FailureTarget"].into_iter().filter_map(|it| job.condition(it));
     let condition = conditions.find(|condition| condition["status"] == "True")?;
+
     let mut cause = Finding::new(Code::Condition, text(condition, "/message"));
     let reason = text(condition, "/reason");
     if reason == "DeadlineExceeded" {
@@ -49,15 +51,17 @@ fn failed(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         cause = Finding { code: Code::DeadlineExceeded, ..cause }
             .remedy(format!("raise activeDeadlineSeconds, which is {seconds}"));
     }
+
     let pods = cluster.owned(job, PODS).into_iter();
     let pods = pods.filter(|pod| pod.text("/status/phase") == "Failed");
     let last = pods.max_by_key(|pod| pod.text("/metadata/creationTimestamp"));
+
     let spec = job.at("/spec/template/spec");
     let details = match last.and_then(|pod| pod::explain(&pod, cluster)) {
         Some(pod) => [pod].into(),
         None if reason == "BackoffLimitExceeded" && spec["restartPolicy"] == "OnFailure" => {
-            let why = "its container kept failing, and the Pod was deleted with its logs";
-            [Finding::detail(why).remedy("use restartPolicy: Never to keep failed Pods")].into()
+            let message = "its container kept failing, and the Pod was deleted with its logs";
+            [Finding::detail(message).remedy("use restartPolicy: Never to keep failed Pods")].into()
         }
         None => dependencies::of_template(spec, job.namespace(), cluster),
     };
@@ -68,24 +72,27 @@ pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     if let Some(finding) = suspended(cron) {
         return Some(finding);
     }
+
     let mut jobs = cluster.owned(cron, JOBS);
     jobs.sort_by_key(|job| core::cmp::Reverse(job.text("/metadata/creationTimestamp")));
     // A Job that is still running does not clear the failure of the previous one.
-    let finished = jobs.iter().position(is_finished).map_or(jobs.len(), |at| at + 1);
-    let last = jobs[..finished].iter().find_map(|job| job_problem(job, cluster));
+    let relevant_count = jobs.iter().position(is_finished).map_or(jobs.len(), |index| index + 1);
+    let last = jobs[..relevant_count].iter().find_map(|job| job_problem(job, cluster));
     let suspected = last.clone().filter(|it| it.is_suspicion);
     let last = last.filter(|it| !it.is_suspicion);
     if let Some(last) = last {
         let finding = cron.finding(Code::JobFailed, "has not completed its last Job");
         return Some(finding.because([last]).because(blocking_job(cron, &jobs)));
     }
+
     let spec = cron.at("/spec/jobTemplate/spec/template/spec");
     let mut causes: Vec<Finding> = schedule(cron, &jobs, cluster).into_iter().collect();
-    let slips = quantities::of_pod(spec);
+    let quantity_typos = quantities::of_pod(spec);
     let mut template = dependencies::of_template(spec, cron.namespace(), cluster);
     // An unusual quantity is not a typo if a Job has finished with it.
-    template.retain(|it| !(jobs.iter().any(is_finished) && slips.contains(it)));
+    template.retain(|it| !(jobs.iter().any(is_finished) && quantity_typos.contains(it)));
     causes.extend(template);
+
     causes.extend(
         mistaken_schedule(cron).into_iter().chain(overlap(cron, &jobs, cluster)).chain(suspected),
     );
@@ -108,18 +115,20 @@ fn schedule(cron: &Object<'_>, jobs: &[Object<'_>], cluster: &Snapshot) -> Optio
     let schedule = Schedule::parse(written).ok()?;
     let zone = time_zone(cron.text("/spec/timeZone"))?;
     if schedule.next_after(cluster.now, &zone).is_none() {
-        let why = format!("its schedule {written:?} never occurs");
+        let message = format!("its schedule {written:?} never occurs");
         return Some(
-            Finding::new(Code::ScheduleNeverOccurs, why)
+            Finding::new(Code::ScheduleNeverOccurs, message)
                 .remedy("the fields are minute, hour, day, month, weekday"),
         );
     }
+
     let times = ["/status/lastScheduleTime", "/metadata/creationTimestamp"];
-    let since = times.iter().find_map(|at| cron.text(at).parse().ok())?;
+    let since = times.iter().find_map(|pointer| cron.text(pointer).parse().ok())?;
     let due = schedule.next_after(since, &zone)?;
     if cluster.now.duration_since(due).as_secs() < 10 {
         return None;
     }
+
     let finding = Finding::new(Code::RunOverdue, format!("the run due at {due} has not started"));
     let running = blocking_job(cron, jobs);
     let deadline = cron.at("/spec/startingDeadlineSeconds").as_i64();
@@ -133,6 +142,7 @@ fn mistaken_schedule(cron: &Object<'_>) -> Option<Finding> {
     let [minute, hour, day, _, weekday] = written.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
     };
+
     let step = |field: &str| field.strip_prefix("*/").and_then(|step| step.parse::<u32>().ok());
     let is_any = |field: &str| matches!(field, "*" | "?");
     let (meaning, remedy) = if is_any(minute) && !is_any(hour) && !hour.contains('-') {
@@ -150,21 +160,23 @@ fn mistaken_schedule(cron: &Object<'_>) -> Option<Finding> {
     } else {
         return None;
     };
-    let why = format!("its schedule {written:?} runs {meaning}");
-    Some(Finding::new(Code::ScheduleMistaken, why).suspicion().remedy(remedy))
+
+    let message = format!("its schedule {written:?} runs {meaning}");
+    Some(Finding::new(Code::ScheduleMistaken, message).suspicion().remedy(remedy))
 }
 
 /// Runs that last longer than the schedule's interval.
 fn overlap(cron: &Object<'_>, jobs: &[Object<'_>], cluster: &Snapshot) -> Option<Finding> {
     let running = jobs.iter().filter(|job| !is_finished(job)).count();
     let was_replaced = || {
-        let deletions =
+        let has_deletions =
             events::about(cron, cluster).into_iter().any(|it| it["reason"] == "SuccessfulDelete");
-        deletions
+        has_deletions
             && !jobs.iter().any(is_finished)
             && cron.at("/status/lastSuccessfulTime").is_null()
     };
-    let (why, remedy) = match cron.text("/spec/concurrencyPolicy") {
+
+    let (message, remedy) = match cron.text("/spec/concurrencyPolicy") {
         "Replace" if was_replaced() => (
             "concurrencyPolicy is Replace, and each Job is deleted by the next before it completes"
                 .into(),
@@ -179,5 +191,5 @@ fn overlap(cron: &Object<'_>, jobs: &[Object<'_>], cluster: &Snapshot) -> Option
         ),
         _ => return None,
     };
-    Some(Finding::new(Code::JobsOverlap, why).suspicion().remedy(remedy))
+    Some(Finding::new(Code::JobsOverlap, message).suspicion().remedy(remedy))
 }

@@ -48,33 +48,46 @@ pub(crate) fn required(selector: &Value) -> Vec<(&str, &str)> {
 /// anything in common with them.
 pub(crate) fn closest(wanted: &[(&str, &str)], objects: &[Object<'_>]) -> Option<Finding> {
     let compared = objects.iter().map(|object| {
-        let each = wanted.iter().map(|(key, value)| {
-            // A label that is wanted itself is no misspelling of another.
-            let mut own = object.labels().clone();
-            own.as_object_mut().into_iter().for_each(|all| {
-                all.retain(|it, _| it == key || wanted.iter().all(|(other, _)| it != other));
-            });
-            compare(key, value, &own)
-        });
-        let (scores, differences): (Vec<u32>, Vec<Option<String>>) = each.unzip();
-        (scores.iter().sum::<u32>(), object, differences.into_iter().flatten().collect::<Vec<_>>())
+        let (score, differences) = compare_all(wanted, object.labels());
+        (score, object, differences)
     });
     let similar = compared.filter(|(score, _, differences)| *score > 0 && !differences.is_empty());
     let (_, object, differences) = similar.min_by_key(|(score, ..)| core::cmp::Reverse(*score))?;
     Some(object.finding(Code::Hint, &format!("has {}", differences.join("; "))))
 }
 
+/// The total similarity of some labels to the wanted ones, and their differences.
+fn compare_all(wanted: &[(&str, &str)], labels: &Value) -> (u32, Vec<String>) {
+    let mut total = 0;
+    let mut differences = Vec::new();
+    for (key, value) in wanted {
+        // A label that is wanted itself is no misspelling of another.
+        let mut candidates = labels.clone();
+        if let Some(entries) = candidates.as_object_mut() {
+            entries.retain(|it, _| it == key || wanted.iter().all(|(other, _)| it != other));
+        }
+
+        let (score, difference) = compare(key, value, &candidates);
+        total += score;
+        differences.extend(difference);
+    }
+    (total, differences)
+}
+
 /// How similar some labels are to a wanted one, and how they differ.
 fn compare(key: &str, value: &str, labels: &Value) -> (u32, Option<String>) {
-    let instead = |own_key: &str, own: &str| Some(format!("{own_key}={own}, not {key}={value}"));
+    let instead =
+        |actual_key: &str, actual: &str| Some(format!("{actual_key}={actual}, not {key}={value}"));
     match labels[key].as_str() {
-        Some(own) if own == value => (4, None),
-        Some(own) if near_miss(value, [own]).is_some() => (3, instead(key, own)),
-        Some(own) => (1, instead(key, own)),
+        Some(actual) if actual == value => (4, None),
+        Some(actual) if near_miss(value, [actual]).is_some() => (3, instead(key, actual)),
+        Some(actual) => (1, instead(key, actual)),
         None => {
-            let same_value = pairs(labels).find(|(_, own)| *own == value).map(|(key, _)| key);
+            let same_value = pairs(labels).find(|(_, actual)| *actual == value).map(|(key, _)| key);
             match same_value.or_else(|| near_miss(key, pairs(labels).map(|(key, _)| key))) {
-                Some(own) => (2, instead(own, labels[own].as_str().unwrap_or_default())),
+                Some(similar_key) => {
+                    (2, instead(similar_key, labels[similar_key].as_str().unwrap_or_default()))
+                }
                 None => (0, Some(format!("no label {key}"))),
             }
         }

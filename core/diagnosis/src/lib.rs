@@ -189,16 +189,18 @@ fn row(resource: &str) -> Option<&'static (&'static str, Explainer, &'static str
 pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisError> {
     cluster.take_refusals();
     cluster.missing_facts.take();
-    let mut found = problem(target, cluster)?;
+
+    let mut diagnosis = problem(target, cluster)?;
     let tree = cluster.known(&target.path).unwrap_or(&knarr_json_core::Value::Null);
     let object = Object::new(&target.kind, tree);
-    if found.as_ref().is_none_or(|finding| finding.is_suspicion) {
-        let suspected = found.unwrap_or_else(|| object.detail(""));
-        found = suspected.because(traffic::of_workload(&object, cluster)).if_caused();
+    if diagnosis.as_ref().is_none_or(|finding| finding.is_suspicion) {
+        let suspected = diagnosis.unwrap_or_else(|| object.detail(""));
+        diagnosis = suspected.because(traffic::of_workload(&object, cluster)).if_caused();
     }
+
     let facts = facts::unchecked(cluster);
     let healthy = format!("{}/{} has no known problems", target.kind, target.name);
-    let finding = match found {
+    let finding = match diagnosis {
         Some(problem) if !problem.is_suspicion => {
             let unchecked = facts.into_iter().chain(cluster.take_refusals()).collect();
             return Ok(Finding { unchecked, ..problem });
@@ -208,11 +210,17 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
         }
         None => Finding::new(Code::Healthy, healthy).about(target.reference()),
     };
+
     let limit = row(&target.resource).map_or(GENERIC, |(.., limit)| limit);
     let limit = (!limit.is_empty()).then(|| limit.into());
-    let limits = (target.kind == "ingress").then(|| ingress_backends::unchecked(&object)).flatten();
-    let unchecked =
-        limit.into_iter().chain(limits).chain(facts).chain(cluster.take_refusals()).collect();
+    let ingress_limits =
+        (target.kind == "ingress").then(|| ingress_backends::unchecked(&object)).flatten();
+    let unchecked = limit
+        .into_iter()
+        .chain(ingress_limits)
+        .chain(facts)
+        .chain(cluster.take_refusals())
+        .collect();
     Ok(Finding { unchecked, is_healthy: true, ..finding })
 }
 
@@ -256,6 +264,7 @@ pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -
             .because(warnings)
             .if_caused();
     };
+
     // A Pod that has completed is not Ready, and most conditions of a healthy Node are false.
     let unmet =
         if matches!(resource, "pods" | "nodes") { [].into() } else { conditions::unmet(object) };
@@ -264,6 +273,6 @@ pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -
         (Some(suspected), Some(unready)) if suspected.is_suspicion => {
             Some(unready.because(suspected.causes))
         }
-        (found, unready) => found.or(unready),
+        (finding, unready) => finding.or(unready),
     }
 }

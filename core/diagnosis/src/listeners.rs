@@ -44,8 +44,10 @@ impl<'a> Listeners<'a> {
     }
 
     fn is_reachable(&self, socket: &Listener) -> bool {
-        let own = addresses(&self.pod);
-        let has_family = |is_ipv4| own.is_empty() || own.iter().any(|it| it.is_ipv4() == is_ipv4);
+        let pod_addresses = addresses(&self.pod);
+        let has_family = |is_ipv4| {
+            pod_addresses.is_empty() || pod_addresses.iter().any(|it| it.is_ipv4() == is_ipv4)
+        };
         match address(socket) {
             Some(any) if any.is_unspecified() => {
                 has_family(any.is_ipv4()) || any.is_ipv6() && !socket.ipv6_only
@@ -62,10 +64,10 @@ impl<'a> Listeners<'a> {
     /// Whether connections from inside the Pod to a loopback address reach a process.
     pub(crate) fn accepts_locally(&self, port: u64, to: Option<IpAddr>) -> bool {
         let fits = |socket: &Listener| match (address(socket), to) {
-            (Some(own), Some(to)) if own.is_ipv4() != to.is_ipv4() => {
-                own.is_unspecified() && own.is_ipv6() && !socket.ipv6_only
+            (Some(bound), Some(to)) if bound.is_ipv4() != to.is_ipv4() => {
+                bound.is_unspecified() && bound.is_ipv6() && !socket.ipv6_only
             }
-            (Some(own), _) => own.is_unspecified() || own.is_loopback(),
+            (Some(bound), _) => bound.is_unspecified() || bound.is_loopback(),
             (None, _) => true,
         };
         self.on(port).any(fits)
@@ -83,7 +85,7 @@ impl<'a> Listeners<'a> {
 
     /// `it listens on 8080, 127.0.0.1:9090`.
     pub(crate) fn summary(&self) -> String {
-        let shown = self.sockets.iter().map(|socket| {
+        let endpoints = self.sockets.iter().map(|socket| {
             let Listener { address, port, protocol, .. } = socket;
             let suffix = if protocol == "TCP" { String::new() } else { format!("/{protocol}") };
             match self.is_reachable(socket) {
@@ -92,37 +94,43 @@ impl<'a> Listeners<'a> {
                 false => format!("{address}:{port}{suffix}"),
             }
         });
-        let shown: Vec<String> = BTreeSet::from_iter(shown).into_iter().take(MAX_SHOWN).collect();
-        match shown.is_empty() {
+
+        let endpoints: Vec<String> =
+            BTreeSet::from_iter(endpoints).into_iter().take(MAX_SHOWN).collect();
+        match endpoints.is_empty() {
             true => "it listens on no port".into(),
-            false => format!("it listens on {}", shown.join(", ")),
+            false => format!("it listens on {}", endpoints.join(", ")),
         }
     }
 
     /// The reason that connections to a port reach no process, if they do not.
     pub(crate) fn problem(&self, port: u64, protocol: &str) -> Option<Finding> {
         // The node does not report SCTP sockets.
-        (protocol != "SCTP" && !self.accepts(port, protocol)).then_some(())?;
+        if protocol == "SCTP" || self.accepts(port, protocol) {
+            return None;
+        }
+
         let finding = |code, text: String| self.pod.finding(code, &text);
         let Some(socket) = self.on(port).min_by_key(|socket| socket.protocol != protocol) else {
-            let why = format!("has no process that listens on port {port}: {}", self.summary());
-            return Some(finding(Code::NotListening, why));
+            let message = format!("has no process that listens on port {port}: {}", self.summary());
+            return Some(finding(Code::NotListening, message));
         };
-        let Listener { address, protocol: own, .. } = socket;
-        Some(if own != protocol {
+
+        let Listener { address, protocol: actual, .. } = socket;
+        Some(if actual != protocol {
             finding(
                 Code::ProtocolMismatch,
-                format!("listens on port {port} with {own}, not {protocol}"),
+                format!("listens on port {port} with {actual}, not {protocol}"),
             )
-            .remedy(format!("set protocol: {own}"))
+            .remedy(format!("set protocol: {actual}"))
         } else if is_loopback(socket) {
-            let why = format!("listens on port {port} only at {address}, a loopback address");
-            finding(Code::ListensOnLoopback, why)
+            let message = format!("listens on port {port} only at {address}, a loopback address");
+            finding(Code::ListensOnLoopback, message)
                 .remedy("listen on 0.0.0.0: Services and probes connect to the Pod's address")
         } else {
-            let why =
+            let message =
                 format!("listens on port {port} only at {address}, in an IP family that it lacks");
-            finding(Code::IpFamilyMismatch, why).remedy("listen on both 0.0.0.0 and ::")
+            finding(Code::IpFamilyMismatch, message).remedy("listen on both 0.0.0.0 and ::")
         })
     }
 }
@@ -136,22 +144,25 @@ pub(crate) fn loopback_in_command(port: &Value, pod: &Object<'_>) -> Option<Find
     if ports::probed(pod).into_iter().any(|it| ports::number(pod, it) == Some(number)) {
         return None;
     }
-    let declares = |it: &&Value| items(it, "/ports").any(|own| ports::is(own, target));
+
+    let declares = |it: &&Value| items(it, "/ports").any(|declared| ports::is(declared, target));
     let container = containers(pod.at("/spec")).find(declares)?;
     let words = strings(container, "/command").chain(strings(container, "/args"));
     let words: Vec<&str> = words.flat_map(|it| it.split([' ', '\n', '=', ';'])).collect();
     if words.iter().any(|word| word.contains("0.0.0.0") || word.contains("[::]")) {
         return None;
     }
+
     let has_one_port = items(container, "/ports").count() == 1;
     let host = LOOPBACK.into_iter().find(|host| {
         let is_bound = |pair: &[&str]| BIND_FLAGS.contains(&pair[0]) && pair[1] == *host;
         words.contains(&format!("{host}:{number}").as_str())
             || has_one_port && words.windows(2).any(is_bound)
     })?;
-    let why = format!("has a command that binds port {number} to {host}, a loopback address");
+
+    let message = format!("has a command that binds port {number} to {host}, a loopback address");
     Some(
-        pod.finding(Code::ListensOnLoopback, &why)
+        pod.finding(Code::ListensOnLoopback, &message)
             .remedy("listen on 0.0.0.0: Services connect to the Pod's address"),
     )
 }

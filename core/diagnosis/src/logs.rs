@@ -61,15 +61,17 @@ pub(crate) fn tail(container: &Container<'_>, run: Run, cluster: &Snapshot) -> S
     if !cluster.has_nodes {
         return String::new();
     }
-    let unread = |why: &str| {
-        cluster.missing_facts.borrow_mut().insert(format!("the logs of containers: {why}"));
+
+    let report_unread = |reason: &str| {
+        cluster.missing_facts.borrow_mut().insert(format!("the logs of containers: {reason}"));
         String::new()
     };
     let values = match secret_values(pod, cluster) {
         (values, Ok(())) => values,
         (_, Err(Unknown::NotRead)) => return String::new(),
-        (_, Err(Unknown::Because(error))) => return unread(error.message()),
+        (_, Err(Unknown::Because(error))) => return report_unread(error.message()),
     };
+
     let path = PODS.object_path(&ObjectKey::new(pod.namespace(), pod.name()), "log");
     let range = match run {
         Run::Recent => format!("sinceSeconds={RECENT_SECONDS}"),
@@ -79,9 +81,10 @@ pub(crate) fn tail(container: &Container<'_>, run: Run, cluster: &Snapshot) -> S
     let log = match cluster.peek(&format!("{LOG}{path}?container={name}&{range}&tailLines={LINES}"))
     {
         Some(Answer::Found(log)) => cleaned(log.as_str().unwrap_or_default(), &values),
-        Some(Answer::Refused(error)) => return unread(error.message()),
+        Some(Answer::Refused(error)) => return report_unread(error.message()),
         _ => return String::new(),
     };
+
     let lines = log.lines().map(str::trim_end).filter(|line| !line.is_empty());
     lines.map(|line| shortened(line, MAX_LINE)).collect::<Vec<_>>().join("\n")
 }
@@ -153,24 +156,30 @@ pub(crate) fn termination_message(pod: &Object<'_>, message: &str, cluster: &Sna
 fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(), Unknown>) {
     let mut versions = Vec::new();
     let mut result = Ok(());
+
     let states = container::all(pod).flat_map(|it| {
         ["/state/running", "/state/terminated", "/lastState/terminated"]
-            .map(|at| text(it.status, &format!("{at}/startedAt")))
+            .map(|state| text(it.status, &format!("{state}/startedAt")))
     });
     let starts: BTreeSet<Timestamp> = states.filter_map(|time| time.parse().ok()).collect();
-    let unreadable = |why: &str| Err(Unknown::from(format!("{why}, so they cannot be redacted")));
+
+    let unreadable =
+        |reason: &str| Err(Unknown::from(format!("{reason}, so they cannot be redacted")));
     for name in dependencies::secret_names(pod.at("/spec")) {
-        let secret =
-            match cluster.peek(&SECRETS.object_path(&ObjectKey::new(pod.namespace(), name), "")) {
-                Some(Answer::Found(secret)) => Object::of(SECRETS, secret),
-                Some(Answer::Absent) => continue,
-                answer => {
-                    result = answer.map_or(Err(Unknown::NotRead), |_| {
-                        unreadable("you may not read their Secrets")
-                    });
-                    continue;
-                }
-            };
+        let path = SECRETS.object_path(&ObjectKey::new(pod.namespace(), name), "");
+        let secret = match cluster.peek(&path) {
+            Some(Answer::Found(secret)) => Object::of(SECRETS, secret),
+            Some(Answer::Absent) => continue,
+            Some(Answer::Refused(_)) => {
+                result = unreadable("you may not read their Secrets");
+                continue;
+            }
+            None => {
+                result = Err(Unknown::NotRead);
+                continue;
+            }
+        };
+
         versions.push(secret.tree);
         for past in starts.iter().map(|start| cluster.at_start(SECRETS, &secret, *start)) {
             match past {
@@ -180,12 +189,14 @@ fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(
             }
         }
     }
+
     let mut values = Vec::new();
     for (_, value) in versions.into_iter().flat_map(|secret| pairs(&secret["data"])) {
         let plain = decoded(value);
         let lines = plain.lines().map(str::trim).chain([value]);
         values.extend(lines.filter(|line| !line.is_empty()).map(ToString::to_string));
     }
+
     values.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
     values.dedup();
     (values, result)
@@ -195,19 +206,21 @@ fn redact(output: &str, values: &[String]) -> String {
     if output.len().saturating_mul(values.len()) > MAX_COMPARISONS {
         return REDACTED.into();
     }
+
     let mut result = String::new();
     let mut rest = output;
     while let Some(next) = rest.chars().next() {
         let starts_word = !result.ends_with(char::is_alphanumeric);
-        let is_here = |value: &&String| {
+        let starts_here = |value: &&String| {
             rest.strip_prefix(value.as_str()).is_some_and(|after| {
                 value.len() >= SHORT || starts_word && !after.starts_with(char::is_alphanumeric)
             })
         };
         // A ServiceAccount token is a JWT, which starts with `{"` in Base64.
-        let token = (starts_word && rest.starts_with("eyJ"))
+        let token_length = (starts_word && rest.starts_with("eyJ"))
             .then(|| rest.find(char::is_whitespace).unwrap_or(rest.len()));
-        match values.iter().find(is_here).map(String::len).max(token) {
+
+        match values.iter().find(starts_here).map(String::len).max(token_length) {
             Some(length) => {
                 result.push_str(REDACTED);
                 rest = &rest[length..];

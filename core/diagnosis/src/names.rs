@@ -41,16 +41,19 @@ fn domain(cluster: &Snapshot) -> Option<&str> {
 }
 
 /// The readings of the labels before `.svc`, the most likely first.
-fn readings<'a>(labels: &[&'a str], own: &'a str) -> Vec<Reading<'a>> {
+fn readings<'a>(labels: &[&'a str], client_namespace: &'a str) -> Vec<Reading<'a>> {
     let reading = |hostname, service, namespace| Reading { hostname, service, namespace };
-    let mut all: Vec<Reading<'_>> = match *labels {
-        [service] => [reading(None, service, own)].into(),
-        [first, second] => [reading(None, first, second), reading(Some(first), second, own)].into(),
+    let mut readings: Vec<Reading<'_>> = match *labels {
+        [service] => [reading(None, service, client_namespace)].into(),
+        [first, second] => {
+            [reading(None, first, second), reading(Some(first), second, client_namespace)].into()
+        }
         [hostname, service, namespace] => [reading(Some(hostname), service, namespace)].into(),
         _ => Vec::new(),
     };
-    all.retain(|it| dns1123_label(it.namespace).is_ok());
-    all
+
+    readings.retain(|it| dns1123_label(it.namespace).is_ok());
+    readings
 }
 
 /// Resolves a host as `client` would. `has_failed` says that a lookup is known to have failed.
@@ -66,42 +69,67 @@ pub(crate) fn resolve<'a>(
     {
         return Resolution::Elsewhere;
     }
-    let all: Vec<&str> = host.trim_end_matches('.').split('.').collect();
-    let end = all.iter().skip(1).position(|label| matches!(*label, "svc" | "cluster"));
-    let (labels, suffix) = all.split_at(end.map_or(all.len(), |at| at + 1));
+
+    let host_labels: Vec<&str> = host.trim_end_matches('.').split('.').collect();
+    let end = host_labels.iter().skip(1).position(|label| matches!(*label, "svc" | "cluster"));
+    let (labels, suffix) = host_labels.split_at(end.map_or(host_labels.len(), |index| index + 1));
     let is_usual =
         matches!(suffix, [] | ["svc"] | ["svc", "cluster", "local"] | ["cluster", "local"]);
-    let is_own = || domain(cluster).is_some_and(|own| suffix.join(".") == format!("svc.{own}"));
-    if !has_failed && !is_usual && !is_own() {
+    let is_cluster_domain = || {
+        domain(cluster)
+            .is_some_and(|cluster_domain| suffix.join(".") == format!("svc.{cluster_domain}"))
+    };
+    if !has_failed && !is_usual && !is_cluster_domain() {
         return Resolution::Elsewhere;
     }
+
     let readings = readings(labels, client.namespace());
     // The owner of a name in another namespace is looked up only if the name suggests one.
-    let find = |it: &Reading<'_>| match cluster
-        .peek(&SERVICES.object_path(&ObjectKey::new(it.namespace, it.service), ""))
-    {
-        Some(Answer::Found(tree)) if !it.service.is_empty() => Some(Object::of(SERVICES, tree)),
-        _ => None,
+    let find = |reading: &Reading<'_>| {
+        let path = SERVICES.object_path(&ObjectKey::new(reading.namespace, reading.service), "");
+        match cluster.peek(&path) {
+            Some(Answer::Found(tree)) if !reading.service.is_empty() => {
+                Some(Object::of(SERVICES, tree))
+            }
+            _ => None,
+        }
     };
     let Some((reading, service)) = readings.iter().find_map(|it| Some((*it, find(it)?))) else {
         let is_internal = !suffix.is_empty() || labels.len() == 1;
-        let cause = readings.first().and_then(|first| match is_internal {
-            true => no_service(client, *first, cluster),
-            false => has_failed.then(|| dotted(client, &readings, cluster))?,
-        });
-        let cause = cause.map(|cause| match readings.first().filter(|_| has_failed) {
-            Some(first) if cause.causes.is_empty() => cause.because(other_names(*first, cluster)),
-            _ => cause,
-        });
+        let cause = unknown_host(client, &readings, is_internal, has_failed, cluster);
         // Other search domains may have the name.
         let is_sure = has_failed || client.at("/spec/dnsConfig/searches").is_null();
         return cause.filter(|_| is_sure).map_or(Resolution::Elsewhere, Resolution::Fails);
     };
+
     let cause = other_resolver(client)
         .or_else(|| wrong_suffix(host, labels, suffix, reading, cluster))
         .or_else(|| no_record(reading, &service, cluster))
         .or_else(|| has_failed.then(|| no_search_path(client))?);
     cause.map_or(Resolution::Service(service), Resolution::Fails)
+}
+
+/// Explains a host for which no reading names a Service.
+fn unknown_host(
+    client: &Object<'_>,
+    readings: &[Reading<'_>],
+    is_internal: bool,
+    has_failed: bool,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    let first = *readings.first()?;
+    let cause = if is_internal {
+        no_service(client, first, cluster)?
+    } else if has_failed {
+        dotted(client, readings, cluster)?
+    } else {
+        return None;
+    };
+
+    if has_failed && cause.causes.is_empty() {
+        return Some(cause.because(other_names(first, cluster)));
+    }
+    Some(cause)
 }
 
 fn other_resolver(pod: &Object<'_>) -> Option<Finding> {
@@ -119,7 +147,8 @@ fn other_resolver(pod: &Object<'_>) -> Option<Finding> {
 fn no_search_path(pod: &Object<'_>) -> Option<Finding> {
     let mut options = pod.list("/spec/dnsConfig/options");
     let ndots = options.find(|it| it["name"] == "ndots").map(|it| text(it, "/value"));
-    let (why, remedy) = match (pod.text("/spec/dnsPolicy"), ndots) {
+
+    let (message, remedy) = match (pod.text("/spec/dnsPolicy"), ndots) {
         ("None", _) => (
             "has dnsPolicy: None, so it uses only the servers and search domains of its dnsConfig"
                 .into(),
@@ -134,7 +163,7 @@ fn no_search_path(pod: &Object<'_>) -> Option<Finding> {
         ),
         _ => return None,
     };
-    Some(pod.finding(Code::ClusterDnsNotUsed, &why).remedy(remedy))
+    Some(pod.finding(Code::ClusterDnsNotUsed, &message).remedy(remedy))
 }
 
 fn wrong_suffix(
@@ -145,27 +174,33 @@ fn wrong_suffix(
     cluster: &Snapshot,
 ) -> Option<Finding> {
     let has_namespace = labels.len() == 2 + usize::from(reading.hostname.is_some());
-    let own = if suffix.len() > 1 { domain(cluster) } else { None };
+    let cluster_domain = if suffix.len() > 1 { domain(cluster) } else { None };
     let is_right = match suffix {
         [] => !host.ends_with('.'),
         ["svc"] => has_namespace && !host.ends_with('.'),
-        ["svc", rest @ ..] => has_namespace && own.is_none_or(|own| own == rest.join(".")),
+        ["svc", rest @ ..] => {
+            has_namespace && cluster_domain.is_none_or(|domain| domain == rest.join("."))
+        }
         _ => false,
     };
-    (!is_right).then(|| {
-        let hostname = reading.hostname.map(|it| format!("{it}.")).unwrap_or_default();
-        let Reading { service, namespace, .. } = reading;
-        let full =
-            format!("{hostname}{service}.{namespace}.svc.{}", own.unwrap_or("cluster.local"));
+    if is_right {
+        return None;
+    }
+
+    let hostname = reading.hostname.map(|it| format!("{it}.")).unwrap_or_default();
+    let Reading { service, namespace, .. } = reading;
+    let cluster_domain = cluster_domain.unwrap_or("cluster.local");
+    let full = format!("{hostname}{service}.{namespace}.svc.{cluster_domain}");
+    Some(
         Finding::new(Code::NameNotResolved, format!("the full name is {full}"))
-            .remedy(format!("use {full}"))
-    })
+            .remedy(format!("use {full}")),
+    )
 }
 
 /// The reason that an existing Service has no record for a name.
 fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let finding =
-        |why: String| Finding::new(Code::PodRecordMissing, why).about(service.reference());
+        |message: String| Finding::new(Code::PodRecordMissing, message).about(service.reference());
     let id = service.id();
     let is_headless = service.text("/spec/clusterIP") == "None";
     if let Some(cause) = traffic::external_name(service, cluster) {
@@ -173,48 +208,52 @@ fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> 
             Finding::new(Code::NameNotResolved, "its Service is an alias").because([cause]),
         );
     }
+
     let pods = traffic::selected(service, cluster)
         .filter(|_| is_headless || reading.hostname.is_some())?;
     let is_published =
         |pod: &Object<'_>| pod::is_ready(pod) || service.is("/spec/publishNotReadyAddresses");
-    let publish = format!(
+    let publish_remedy = format!(
         "if the Pods need their names to become Ready, set publishNotReadyAddresses: true in {id}"
     );
+
     let Some(hostname) = reading.hostname else {
-        let cause = pods
-            .is_empty()
-            .then(|| cluster.nested(|| traffic::no_endpoints(service, cluster)))
-            .flatten();
-        let why = format!("{id} is headless, and has a record only while it has Ready Pods");
-        let finding = finding(why).because(cause);
-        return (!pods.iter().any(is_published))
-            .then(|| if pods.is_empty() { finding } else { finding.remedy(publish) });
+        let message = format!("{id} is headless, and has a record only while it has Ready Pods");
+        if pods.is_empty() {
+            let cause = cluster.nested(|| traffic::no_endpoints(service, cluster));
+            return Some(finding(message).because(cause));
+        }
+        return (!pods.iter().any(is_published)).then(|| finding(message).remedy(publish_remedy));
     };
+
     let is_named =
         |pod: &Object<'_>| pod.name() == hostname || pod.text("/spec/hostname") == hostname;
     let Some(named) = cluster.listed(PODS, service.namespace())?.into_iter().find(is_named) else {
         let is_address = hostname.starts_with(|c: char| c.is_ascii_digit());
-        let why = format!(
+        let message = format!(
             "no Pod has the hostname {hostname}; with podManagementPolicy OrderedReady, a \
              StatefulSet creates it only after the Pods before it are Ready"
         );
-        return (!is_address).then(|| finding(why));
+        return (!is_address).then(|| finding(message));
     };
+
     let pod = named.id();
     let name = service.name();
     Some(match named.text("/spec/subdomain") {
-        own if own != name || named.text("/spec/hostname").is_empty() => finding(format!(
-            "{pod} needs a hostname and the subdomain {name:?} for that name, but its \
-                 subdomain is {own:?}"
-        ))
-        .remedy(format!(
-            "set serviceName: {name} in its StatefulSet, or hostname and subdomain in the Pod"
-        )),
+        subdomain if subdomain != name || named.text("/spec/hostname").is_empty() => {
+            finding(format!(
+                "{pod} needs a hostname and the subdomain {name:?} for that name, but its \
+                 subdomain is {subdomain:?}"
+            ))
+            .remedy(format!(
+                "set serviceName: {name} in its StatefulSet, or hostname and subdomain in the Pod"
+            ))
+        }
         _ if !traffic::selects(service, &named) => {
             finding(format!("{id} does not select {pod}")).remedy("correct its selector")
         }
         _ if !is_published(&named) => {
-            finding(format!("{pod} has no DNS record until it is Ready")).remedy(publish)
+            finding(format!("{pod} has no DNS record until it is Ready")).remedy(publish_remedy)
         }
         _ if !is_headless => {
             finding(format!("{id} is not headless")).suspicion().remedy("set clusterIP: None")
@@ -238,18 +277,18 @@ fn dotted(client: &Object<'_>, readings: &[Reading<'_>], cluster: &Snapshot) -> 
 /// The Service with name and namespace swapped, or else those of the namespace.
 fn other_names(reading: Reading<'_>, cluster: &Snapshot) -> Option<Finding> {
     let Reading { service, namespace, .. } = reading;
-    let swapped = dns1123_label(service)
-        .is_ok()
-        .then(|| cluster.peek(&SERVICES.object_path(&ObjectKey::new(service, namespace), "")));
-    let text = match swapped.flatten() {
-        Some(Answer::Found(_)) => {
-            format!("did you mean {namespace}.{service}? The Service comes before the namespace")
+    if dns1123_label(service).is_ok() {
+        let swapped = SERVICES.object_path(&ObjectKey::new(service, namespace), "");
+        if let Some(Answer::Found(_)) = cluster.peek(&swapped) {
+            let text = format!(
+                "did you mean {namespace}.{service}? The Service comes before the namespace"
+            );
+            return Some(Finding::new(Code::Hint, text));
         }
-        _ => Some(some(cluster.objects(SERVICES, namespace).map(|it| it.name())))
-            .filter(|all| !all.is_empty())
-            .map(|all| format!("its Services are {all}"))?,
-    };
-    Some(Finding::new(Code::Hint, text))
+    }
+
+    let names = some(cluster.objects(SERVICES, namespace).map(|it| it.name()));
+    (!names.is_empty()).then(|| Finding::new(Code::Hint, format!("its Services are {names}")))
 }
 
 fn use_service(service: Option<Object<'_>>) -> String {
@@ -262,28 +301,30 @@ fn no_service(client: &Object<'_>, reading: Reading<'_>, cluster: &Snapshot) -> 
     let text = format!("namespace {namespace} has no service/{name}");
     let finding = Finding { code: Code::HostNotFound, text, ..absent };
     let hint = |text: String| [Finding::new(Code::Hint, text)];
-    if containers(client.at("/spec")).any(|it| it["name"] == name) && finding.causes.is_empty() {
-        let is_other = client.list("/spec/containers").count() > 1;
-        let own =
+    let is_container = containers(client.at("/spec")).any(|it| it["name"] == name);
+    let has_several_containers = client.list("/spec/containers").count() > 1;
+    if is_container && has_several_containers && finding.causes.is_empty() {
+        let cause =
             hint(format!("{name} is a container of this Pod, and containers have no names in DNS"));
-        if is_other {
-            return Some(finding.because(own).remedy("use localhost"));
-        }
+        return Some(finding.because(cause).remedy("use localhost"));
     }
+
     let mut owners = [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS, PODS].into_iter();
     if let Some(owner) = owners.find_map(|resource| cluster.find(resource, namespace, name)) {
         let labels = owner.tree.pointer("/spec/template/metadata/labels").unwrap_or(owner.labels());
         let mut services = cluster.objects(SERVICES, namespace);
         let service = services.find(|it| traffic::selects_labels(it, labels));
-        let own = hint(format!("{} exists, but only Services have names in DNS", owner.id()));
-        return Some(finding.because(own).remedy(use_service(service)));
+        let cause = hint(format!("{} exists, but only Services have names in DNS", owner.id()));
+        return Some(finding.because(cause).remedy(use_service(service)));
     }
+
     let mut pods = cluster.objects(PODS, namespace);
     if let Some(pod) = pods.find(|pod| pod.text("/spec/hostname") == name) {
         let service = cluster.objects(SERVICES, namespace).find(|it| traffic::selects(it, &pod));
-        let own = hint(format!("it is the hostname of {}, which is not a name in DNS", pod.id()));
-        return Some(finding.because(own).remedy(use_service(service)));
+        let cause = hint(format!("it is the hostname of {}, which is not a name in DNS", pod.id()));
+        return Some(finding.because(cause).remedy(use_service(service)));
     }
+
     let names = cluster.objects(SERVICES, namespace).map(|it| it.name()).collect::<Vec<_>>();
     let is_related =
         |it: &&str| it.ends_with(&format!("-{name}")) || name.ends_with(&format!("-{it}"));

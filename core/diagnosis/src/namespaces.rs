@@ -37,6 +37,7 @@ pub(crate) fn explain(namespace: &Object<'_>, cluster: &Snapshot) -> Option<Find
             _ => crate::explain(&resource.to_string(), &object, cluster),
         })
     });
+
     let mut causes = Vec::new();
     let mut suspicions = Vec::new();
     for finding in contents {
@@ -49,6 +50,7 @@ pub(crate) fn explain(namespace: &Object<'_>, cluster: &Snapshot) -> Option<Find
             break;
         }
     }
+
     causes.extend(suspicions.into_iter().take(MAX_PROBLEMS));
     namespace.finding(Code::HasProblems, "has objects with problems").because(causes).if_caused()
 }
@@ -83,12 +85,13 @@ pub(crate) fn quota(quota: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
             .remedy(format!("free {resource} in the namespace, or raise the quota"))
         })
     });
-    let parts = [',', ':'].map(|end| format!("quota: {}{end}", quota.name()));
+
+    let message_parts = [',', ':'].map(|end| format!("quota: {}{end}", quota.name()));
     quota
         .finding(Code::PodsRejected, "rejects new objects")
         .because(quantities::of_sizes("hard", quota.at("/spec/hard")))
         .because(exhausted)
-        .because(parts.iter().flat_map(|part| rejected(quota.namespace(), part, cluster)))
+        .because(message_parts.iter().flat_map(|part| rejected(quota.namespace(), part, cluster)))
         .if_caused()
 }
 
@@ -110,20 +113,29 @@ pub(crate) fn low_default_limits(
     for range in cluster.objects(LIMIT_RANGES, namespace) {
         let limits = range.list("/spec/limits").filter(|limit| limit["type"] == "Container");
         for (resource, default) in limits.flat_map(|limit| pairs(&limit["default"])) {
-            causes.extend(containers(spec).filter_map(|container| {
-                let name = text(container, "/name");
-                let own = &container["resources"];
-                let request = quantities::parse(&own["requests"][resource])?;
-                (own["limits"][resource].is_null() && request > default.parse().ok()?).then(|| {
-                    let why = format!(
-                        "sets a default {resource} limit of {default}, but container {name} \
-                         requests {request}"
-                    );
-                    let remedy = format!("set resources.limits.{resource} of container {name}");
-                    range.finding(Code::LimitRangeViolation, &why).remedy(remedy)
-                })
-            }));
+            let check = |container| low_default_limit(&range, resource, default, container);
+            causes.extend(containers(spec).filter_map(check));
         }
     }
     causes
+}
+
+fn low_default_limit(
+    range: &Object<'_>,
+    resource: &str,
+    default: &str,
+    container: &Value,
+) -> Option<Finding> {
+    let amounts = &container["resources"];
+    let request = quantities::parse(&amounts["requests"][resource])?;
+    if !amounts["limits"][resource].is_null() || request <= default.parse().ok()? {
+        return None;
+    }
+
+    let name = text(container, "/name");
+    let message = format!(
+        "sets a default {resource} limit of {default}, but container {name} requests {request}"
+    );
+    let remedy = format!("set resources.limits.{resource} of container {name}");
+    Some(range.finding(Code::LimitRangeViolation, &message).remedy(remedy))
 }

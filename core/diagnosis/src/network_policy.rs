@@ -18,25 +18,28 @@ use crate::{
 
 pub(crate) fn explain(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let namespace = policy.namespace();
-    let mut all = cluster.listed(PODS, namespace)?;
-    all.retain(pod::is_active);
+    let mut active_pods = cluster.listed(PODS, namespace)?;
+    active_pods.retain(pod::is_active);
     let selector = policy.at("/spec/podSelector");
-    if let Some(cause) = labels::unmatched("its podSelector", selector, "Pod", &all) {
+    if let Some(cause) = labels::unmatched("its podSelector", selector, "Pod", &active_pods) {
         return Some(policy.finding(Code::Misconfigured, "applies to no Pods").because([cause]));
     }
-    let pods = labels::selected(selector, &all);
+
+    let pods = labels::selected(selector, &active_pods);
     let mut causes = Vec::new();
     for (rules, field) in [("/spec/ingress", "/from"), ("/spec/egress", "/to")] {
         let peers = policy.list(rules).flat_map(|rule| items(rule, field));
         causes.extend(peers.filter_map(|peer| empty_peer(peer, namespace, cluster)));
     }
+
     if restricts(policy, "Egress") {
         let first = pods.iter().find(|pod| !addresses(pod).is_empty());
         causes.extend(first.and_then(|pod| blocked_dns(pod, cluster)));
     }
+
     for service in cluster.objects(SERVICES, namespace).filter(|_| restricts(policy, "Ingress")) {
-        let own = traffic::selected(&service, cluster).unwrap_or_default();
-        if !labels::selected(selector, &own).is_empty() {
+        let backends = traffic::selected(&service, cluster).unwrap_or_default();
+        if !labels::selected(selector, &backends).is_empty() {
             let blocked = blocked_ports(&service, cluster);
             causes.extend(
                 service.finding(Code::ServiceBlocked, "is blocked").because(blocked).if_caused(),
@@ -44,6 +47,7 @@ pub(crate) fn explain(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding
         }
     }
     causes.extend(events::current_warnings(policy, &[], cluster));
+
     if causes.is_empty() {
         return policy
             .finding(Code::Misconfigured, "may allow more than intended")
@@ -55,30 +59,30 @@ pub(crate) fn explain(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding
 
 /// Rules that have no effect, or that probably lack an "and".
 fn too_broad(policy: &Object<'_>) -> Option<Finding> {
-    [("Ingress", "/spec/ingress", "/from"), ("Egress", "/spec/egress", "/to")].into_iter().find_map(
-        |(kind, rules, field)| {
-            let has_only = |rule: &Value, one: &str, other: &str| {
-                items(rule, field)
-                    .any(|peer| peer[one]["matchLabels"].is_object() && peer[other].is_null())
-            };
-            let is_split = |rule: &Value| {
-                has_only(rule, "namespaceSelector", "podSelector")
-                    && has_only(rule, "podSelector", "namespaceSelector")
-            };
-            let (why, remedy) = if policy.list(rules).next().is_some() && !restricts(policy, kind) {
-                (
-                    format!("policyTypes lacks {kind}, so those rules are ignored"),
-                    format!("add {kind} to policyTypes"),
-                )
-            } else {
-                policy.list(rules).find(|rule| is_split(rule))?;
-                let why = "namespaceSelector and podSelector are separate items, so a Pod needs to \
-                match only one";
-                (why.into(), "to require both, put them in one item: remove the second dash".into())
-            };
-            Some(Finding::new(Code::PolicyTooBroad, why).suspicion().remedy(remedy))
-        },
-    )
+    let directions = [("Ingress", "/spec/ingress", "/from"), ("Egress", "/spec/egress", "/to")];
+    for (kind, rules, field) in directions {
+        if policy.list(rules).next().is_some() && !restricts(policy, kind) {
+            let message = format!("policyTypes lacks {kind}, so those rules are ignored");
+            let remedy = format!("add {kind} to policyTypes");
+            return Some(Finding::new(Code::PolicyTooBroad, message).suspicion().remedy(remedy));
+        }
+
+        if policy.list(rules).any(|rule| has_split_selectors(rule, field)) {
+            let message = "namespaceSelector and podSelector are separate items, so a Pod needs to \
+                               match only one";
+            let remedy = "to require both, put them in one item: remove the second dash";
+            return Some(Finding::new(Code::PolicyTooBroad, message).suspicion().remedy(remedy));
+        }
+    }
+    None
+}
+
+/// Whether one peer of a rule has only a namespaceSelector, and another only a podSelector.
+fn has_split_selectors(rule: &Value, field: &str) -> bool {
+    let has_only = |set: &str, unset: &str| {
+        items(rule, field).any(|peer| peer[set]["matchLabels"].is_object() && peer[unset].is_null())
+    };
+    has_only("namespaceSelector", "podSelector") && has_only("podSelector", "namespaceSelector")
 }
 
 pub(crate) fn restricts(policy: &Object<'_>, direction: &str) -> bool {
@@ -89,12 +93,15 @@ pub(crate) fn restricts(policy: &Object<'_>, direction: &str) -> bool {
 fn empty_peer(peer: &Value, namespace: &str, cluster: &Snapshot) -> Option<Finding> {
     let mut namespaces: Vec<&str> = [namespace].into();
     if let Some(selector) = peer.get("namespaceSelector") {
-        let all = cluster.listed(NAMESPACES, "")?;
-        if let Some(cause) = labels::unmatched("namespaceSelector", selector, "namespace", &all) {
+        let candidates = cluster.listed(NAMESPACES, "")?;
+        if let Some(cause) =
+            labels::unmatched("namespaceSelector", selector, "namespace", &candidates)
+        {
             return Some(cause.remedy("every namespace has the label kubernetes.io/metadata.name"));
         }
-        namespaces = labels::selected(selector, &all).iter().map(Object::name).collect();
+        namespaces = labels::selected(selector, &candidates).iter().map(Object::name).collect();
     }
+
     let selector = peer.get("podSelector")?;
     let gateway = gateway_pod();
     let mut pods = match namespaces[..] {
@@ -107,32 +114,46 @@ fn empty_peer(peer: &Value, namespace: &str, cluster: &Snapshot) -> Option<Findi
         pods.extend(cluster.find(SERVICES, "kube-system", "kube-dns"));
         pods.push(Object::of(PODS, &gateway));
     }
-    let what = format!("Pod in namespace {}", some(namespaces.iter()));
-    labels::unmatched("the peer's podSelector", selector, &what, &pods)
+
+    let description = format!("Pod in namespace {}", some(namespaces.iter()));
+    labels::unmatched("the peer's podSelector", selector, &description, &pods)
 }
 
 /// The policies that keep a Pod from querying cluster DNS.
 pub(crate) fn blocked_dns(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let mut policies = cluster.objects(NETWORK_POLICIES, pod.namespace());
-    let asks = !matches!(pod.text("/spec/dnsPolicy"), "None" | "Default");
-    if !asks || pod.is("/spec/hostNetwork") || !policies.any(|it| restricts(&it, "Egress")) {
+    let uses_cluster_dns = !matches!(pod.text("/spec/dnsPolicy"), "None" | "Default");
+    if !uses_cluster_dns
+        || pod.is("/spec/hostNetwork")
+        || !policies.any(|it| restricts(&it, "Egress"))
+    {
         return None;
     }
+
     let dns = cluster.find(SERVICES, "kube-system", "kube-dns")?;
     // Only the built-in DNS is checked here. `knarr trace` handles DNS servers that run as Pods.
-    dns.at("/spec/selector").is_null().then_some(())?;
+    if !dns.at("/spec/selector").is_null() {
+        return None;
+    }
+
     let servers: Vec<_> =
         strings(dns.tree, "/spec/clusterIPs").filter_map(|it| it.parse().ok()).collect();
     let (from, to) = pair(&addresses(pod), &servers)?;
     let query = Connection { from, to, protocol: Protocol::Udp, port: 53 };
-    let (access, why) = judge(pod, Direction::Egress, &query, cluster).ok()?;
+    let (access, cause) = judge(pod, Direction::Egress, &query, cluster).ok()?;
+
     let finding =
         pod.finding(Code::DnsBlocked, "is not allowed to query cluster DNS (UDP port 53)");
-    let why =
-        why.because(policy_rules::mismatches(pod, Direction::Egress, Some(&dns), &query, cluster));
+    let cause = cause.because(policy_rules::mismatches(
+        pod,
+        Direction::Egress,
+        Some(&dns),
+        &query,
+        cluster,
+    ));
     let remedy = "allow egress to UDP and TCP port 53";
     (access == Access::Denied)
-        .then(|| finding.because([Finding { code: Code::Detail, ..why }]).remedy(remedy))
+        .then(|| finding.because([Finding { code: Code::Detail, ..cause }]).remedy(remedy))
 }
 
 /// The policies that block a Pod from a Service's TCP port, judged by the Service's first Pod.
@@ -143,34 +164,36 @@ pub(crate) fn blocked_client(
     cluster: &Snapshot,
 ) -> Vec<Finding> {
     let pods = traffic::selected(service, cluster).unwrap_or_default();
-    let ends = pods.iter().find_map(|server| {
+    let first_connection = pods.iter().find_map(|server| {
         let (from, to) = pair(&addresses(client), &addresses(server))?;
         let number = u16::try_from(ports::number(server, ports::target(port))?).ok()?;
         Some((server, Connection { from, to, protocol: Protocol::Tcp, port: number }))
     });
-    let Some((server, connection)) = ends.filter(|_| ports::protocol(port) == "TCP") else {
+    let Some((server, connection)) = first_connection.filter(|_| ports::protocol(port) == "TCP")
+    else {
         return Vec::new();
     };
     if server.is("/spec/hostNetwork") || client.is("/spec/hostNetwork") {
         return Vec::new();
     }
+
     let ends = [(client, server, Direction::Egress), (server, client, Direction::Ingress)];
     let denials =
-        ends.map(|(own, peer, direction)| denial(own, direction, Some(peer), &connection, cluster));
+        ends.map(|(pod, peer, direction)| denial(pod, direction, Some(peer), &connection, cluster));
     denials.into_iter().flatten().collect()
 }
 
 /// The policies that deny a connection at one end, and why their rules do not match.
 pub(crate) fn denial(
-    own: &Object<'_>,
+    pod: &Object<'_>,
     direction: Direction,
     peer: Option<&Object<'_>>,
     connection: &Connection,
     cluster: &Snapshot,
 ) -> Option<Finding> {
-    let (access, why) = judge(own, direction, connection, cluster).ok()?;
-    let details = || policy_rules::mismatches(own, direction, peer, connection, cluster);
-    (access == Access::Denied).then(|| why.because(details()))
+    let (access, cause) = judge(pod, direction, connection, cluster).ok()?;
+    let details = || policy_rules::mismatches(pod, direction, peer, connection, cluster);
+    (access == Access::Denied).then(|| cause.because(details()))
 }
 
 /// Explains connections that a Pod's node has dropped, unless the policies allow them now.
@@ -184,48 +207,59 @@ pub(crate) fn dropped(
     if drop.outbound && port == 53 && blocked_dns(pod, cluster).is_some() {
         return None;
     }
+
     // The node had no rules for a new Service yet, so the policy saw the Service's address.
     let mut services = cluster.objects(SERVICES, pod.namespace());
-    if services.any(|it| strings(it.tree, "/spec/clusterIPs").any(|own| own == drop.peer)) {
+    if services
+        .any(|it| strings(it.tree, "/spec/clusterIPs").any(|cluster_ip| cluster_ip == drop.peer))
+    {
         return None;
     }
     if !drop.outbound && drop.peer.is_empty() && admits_other_namespace(pod, drop, cluster) {
         return None;
     }
+
     let address = drop.peer.parse().ok();
     let has_address =
         |it: &Object<'_>| address.is_some_and(|address| addresses(it).contains(&address));
     let peer = cluster
         .objects(PODS, pod.namespace())
         .find(|it| has_address(it) && !it.is("/spec/hostNetwork"));
-    let own = *addresses(pod)
+
+    let local = *addresses(pod)
         .iter()
-        .find(|own| address.is_none_or(|it| it.is_ipv4() == own.is_ipv4()))?;
+        .find(|local| address.is_none_or(|it| it.is_ipv4() == local.is_ipv4()))?;
     // An address that no Pod has stands for the hidden one.
-    let other = address.unwrap_or(if own.is_ipv4() { [0; 4].into() } else { [0_u8; 16].into() });
-    let (direction, from, to, words) = match drop.outbound {
-        true => (Direction::Egress, own, other, "its connections to"),
-        false => (Direction::Ingress, other, own, "connections to it from"),
+    let remote = address.unwrap_or(if local.is_ipv4() { [0; 4].into() } else { [0_u8; 16].into() });
+    let (direction, from, to, traffic) = match drop.outbound {
+        true => (Direction::Egress, local, remote, "its connections to"),
+        false => (Direction::Ingress, remote, local, "connections to it from"),
     };
     let cause =
         denial(pod, direction, peer.as_ref(), &Connection { from, to, protocol, port }, cluster)?;
-    let whom = match (peer, address) {
+
+    let peer_name = match (peer, address) {
         (Some(peer), _) => peer.id(),
         (None, Some(address)) => format!("{address}"),
         (None, None) => "another namespace".into(),
     };
-    let why =
-        format!("a network policy has dropped {words} {whom} on {} port {port}", drop.protocol);
-    Some(Finding::new(Code::PolicyDenies, why).because([Finding { code: Code::Detail, ..cause }]))
+    let message = format!(
+        "a network policy has dropped {traffic} {peer_name} on {} port {port}",
+        drop.protocol
+    );
+    Some(
+        Finding::new(Code::PolicyDenies, message)
+            .because([Finding { code: Code::Detail, ..cause }]),
+    )
 }
 
 /// Whether some Pods of another namespace may connect to a port. A new one among them is dropped
 /// until the node has its address.
 fn admits_other_namespace(pod: &Object<'_>, drop: &DroppedConnection, cluster: &Snapshot) -> bool {
     let policies = cluster.objects(NETWORK_POLICIES, pod.namespace());
-    let own =
+    let applicable =
         policies.filter(|it| !labels::selected(it.at("/spec/podSelector"), &[*pod]).is_empty());
-    let rules = own.flat_map(|policy| policy.list("/spec/ingress"));
+    let rules = applicable.flat_map(|policy| policy.list("/spec/ingress"));
     let open =
         rules.filter(|rule| policy_rules::opens(rule, pod, drop.port.into(), &drop.protocol));
     let mut peers = open.flat_map(|rule| items(rule, "/from"));
@@ -246,38 +280,51 @@ pub(crate) fn blocked_ports(service: &Object<'_>, cluster: &Snapshot) -> Vec<Fin
     let Some(pod) = pods.first().filter(|pod| !pod.is("/spec/hostNetwork")) else {
         return Vec::new();
     };
+
     let policies = cluster.objects(NETWORK_POLICIES, service.namespace()).filter(|policy| {
         restricts(policy, "Ingress")
             && !labels::selected(policy.at("/spec/podSelector"), &[*pod]).is_empty()
     });
     let policies: Vec<Object<'_>> = policies.collect();
-    let rules: Vec<&Value> = policies.iter().flat_map(|it| it.list("/spec/ingress")).collect();
-    let check = |port: &Value| {
-        let number = ports::number(pod, ports::target(port)).filter(|_| !policies.is_empty())?;
-        let open = rules
-            .iter()
-            .filter(|rule| policy_rules::opens(rule, pod, number, ports::protocol(port)));
-        let mut causes = Vec::new();
-        for rule in open {
-            // A rule without peers admits all sources.
-            items(rule, "/from").next()?;
-            for peer in items(rule, "/from") {
-                causes.push(empty_peer(peer, service.namespace(), cluster)?);
-            }
-        }
-        let allowed = rules.iter().flat_map(|rule| items(rule, "/ports"));
-        let allowed = some(
-            allowed.map(|it| format!("{}/{}", ports::shown(&it["port"]), ports::protocol(it))),
-        );
-        if causes.is_empty() && !allowed.is_empty() {
-            causes.push(Finding::detail(format!("the rules allow only port {allowed}")));
-        }
-        let names = some(policies.iter().map(Object::id));
-        let why = format!("{names} denies all ingress to port {number} of {}", pod.id());
-        let remedy = format!("allow the clients to reach port {number}, the Service's targetPort");
-        Some(Finding::new(Code::PolicyDenies, why).because(causes).remedy(remedy)).map(|finding| {
-            policies.iter().fold(finding, |finding, policy| finding.about(policy.reference()))
-        })
-    };
+    if policies.is_empty() {
+        return Vec::new();
+    }
+
+    let check = |port| blocked_port(port, pod, &policies, service.namespace(), cluster);
     service.list("/spec/ports").filter_map(check).collect()
+}
+
+/// Reports a Service port if none of the Pod's ingress `policies` admits a client to it.
+fn blocked_port(
+    port: &Value,
+    pod: &Object<'_>,
+    policies: &[Object<'_>],
+    namespace: &str,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    let number = ports::number(pod, ports::target(port))?;
+    let protocol = ports::protocol(port);
+    let rules = || policies.iter().flat_map(|policy| policy.list("/spec/ingress"));
+
+    let mut causes = Vec::new();
+    for rule in rules().filter(|rule| policy_rules::opens(rule, pod, number, protocol)) {
+        // A rule without peers admits all sources.
+        items(rule, "/from").next()?;
+        for peer in items(rule, "/from") {
+            causes.push(empty_peer(peer, namespace, cluster)?);
+        }
+    }
+
+    let allowed = rules().flat_map(|rule| items(rule, "/ports"));
+    let allowed =
+        some(allowed.map(|it| format!("{}/{}", ports::shown(&it["port"]), ports::protocol(it))));
+    if causes.is_empty() && !allowed.is_empty() {
+        causes.push(Finding::detail(format!("the rules allow only port {allowed}")));
+    }
+
+    let names = some(policies.iter().map(Object::id));
+    let message = format!("{names} denies all ingress to port {number} of {}", pod.id());
+    let remedy = format!("allow the clients to reach port {number}, the Service's targetPort");
+    let finding = Finding::new(Code::PolicyDenies, message).because(causes).remedy(remedy);
+    Some(policies.iter().map(Object::reference).fold(finding, Finding::about))
 }

@@ -30,20 +30,21 @@ pub(crate) fn addresses(node: &Object<'_>) -> Vec<IpAddr> {
 
 /// Why a node takes no Pods, or is unreachable.
 pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let check = "check that the machine is up, reaches the API server, and runs `knarr agent`";
+    let remedy = "check that the machine is up, reaches the API server, and runs `knarr agent`";
     let ready = match node.condition("Ready") {
         None => Some(
-            Finding::new(Code::NodeUnreachable, "no kubelet has posted its status").remedy(check),
+            Finding::new(Code::NodeUnreachable, "no kubelet has posted its status").remedy(remedy),
         ),
         Some(ready) if ready["status"] == "Unknown" => {
             let since = text(ready, "/lastTransitionTime");
-            let why = format!("its kubelet stopped posting status; unreachable since {since}");
-            Some(Finding::new(Code::NodeUnreachable, why).remedy(check))
+            let message = format!("its kubelet stopped posting status; unreachable since {since}");
+            Some(Finding::new(Code::NodeUnreachable, message).remedy(remedy))
         }
         Some(_) => {
             node.condition_is("Ready", "False").map(|it| Finding::new(Code::NodeNotReady, it))
         }
     };
+
     // Upstream's other conditions and those of node-problem-detector are problems when true.
     let problems = node.list("/status/conditions").filter(|it| {
         let kind = text(it, "/type");
@@ -52,10 +53,12 @@ pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> 
     let pressure = problems.map(|it| {
         Finding::new(Code::NodePressure, format!("{}: {}", text(it, "/type"), text(it, "/message")))
     });
+
     let cordoned = node.is("/spec/unschedulable").then(|| {
         Finding::new(Code::NodeCordoned, "it is cordoned: new Pods are not scheduled to it")
             .remedy(format!("kubectl uncordon {}", node.name()))
     });
+
     let finding = node.finding(Code::NodeUnavailable, "is not fully available for Pods");
     let blocked = node_paths::of_node(node, cluster);
     finding.because(ready).because(pressure).because(blocked).because(cordoned).if_caused()
@@ -66,12 +69,14 @@ pub(crate) fn runtime_class(class: &Object<'_>, cluster: &Snapshot) -> Option<Fi
     let wanted = LabelSelector::from_map(selector);
     let mut nodes = cluster.listed(NODES, "")?;
     nodes.retain(|node| wanted.matches(node.labels()));
+
     let handlers = nodes.iter().flat_map(|node| node.list("/status/runtimeHandlers"));
     let mut handlers: Vec<&str> = handlers.map(|handler| text(handler, "/name")).collect();
     let is_reported = !handlers.is_empty();
     handlers.retain(|name| !name.is_empty());
     handlers.sort_unstable();
     handlers.dedup();
+
     let handler = class.text("/handler");
     let cause = if nodes.is_empty() && !wanted.is_empty() {
         Finding::new(

@@ -56,11 +56,12 @@ fn problem(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
             }
         },
     };
-    let slips = quantities::of_pod(pod.at("/spec"));
-    if !slips.is_empty() {
+
+    let quantity_typos = quantities::of_pod(pod.at("/spec"));
+    if !quantity_typos.is_empty() {
         // A mistyped quantity is the real cause, so the remedies for the symptom would mislead.
         finding.remedies.clear();
-        finding.causes.splice(..0, slips);
+        finding.causes.splice(..0, quantity_typos);
     }
     Some(finding)
 }
@@ -105,6 +106,7 @@ fn impaired(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     causes.extend(network_policy::blocked_dns(pod, cluster));
     causes.extend(disruptions(pod));
     causes.extend(inspection::of_pod(pod, cluster));
+
     let summary = if containers.iter().any(|it| it.has_restarted(cluster)) {
         "is Ready, but has restarted recently"
     } else if causes.iter().all(|it| it.is_suspicion) {
@@ -118,8 +120,10 @@ fn impaired(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 /// Why a Pod has failed: by the node's decision, or by its containers.
 fn failed(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
     let finding = pod.finding(Code::PodFailed, "has failed");
-    let [reason, message] = ["/status/reason", "/status/message"].map(|at| pod.text(at));
+    let reason = pod.text("/status/reason");
+    let message = pod.text("/status/message");
     let cause = |code| Finding::new(code, format!("{reason}: {message}"));
+
     finding.because(match reason {
         "" => {
             let ended: Vec<_> = container::all(pod).filter(|it| !it.has_completed()).collect();
@@ -161,11 +165,13 @@ fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         true => dependencies::of_containers(pod.at("/spec"), pod.namespace(), cluster),
         false => Vec::new(),
     };
+
     // The kubelet's message about a missing object says less than the causes above.
     let is_explained = !causes.is_empty();
     containers.retain(|it| !(is_explained && it.is_misconfigured()));
     causes.extend(of_containers(&containers, cluster));
     causes.extend(outlived(pod, &containers));
+
     if containers.iter().any(Container::has_run) {
         causes.extend(environment_problems(pod, cluster));
     }
@@ -173,6 +179,7 @@ fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         causes.extend(volumes::of_pod(pod, cluster));
         causes.extend(starting(pod, cluster));
     }
+
     let gates = pod.list("/spec/readinessGates").map(|gate| text(gate, "/conditionType"));
     let unmet = gates.filter(|gate| pod.condition_is(gate, "True").is_none());
     causes.extend(unmet.map(|gate| {
@@ -181,6 +188,7 @@ fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
             format!("its readiness gate {gate:?} is not met: the gate's controller has to set it"),
         )
     }));
+
     if causes.is_empty() {
         causes.extend(conditions::with_status(pod, "Ready", "False"));
     }
@@ -191,6 +199,7 @@ fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
 fn environment_problems(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let mut causes = Vec::from_iter(network_policy::blocked_dns(pod, cluster));
     causes.extend(inspection::of_pod(pod, cluster));
+
     let name = pod.text("/spec/serviceAccountName");
     if let Some(account) = cluster.find(SERVICE_ACCOUNTS, pod.namespace(), name) {
         let bindings = rbac::bindings_of(&account, cluster);
@@ -211,6 +220,7 @@ fn starting(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         SETUP_FAILURES.contains(&reason) || ["Pulling", "PullProgress", "Pulled"].contains(&reason)
     };
     let last = events::about(pod, cluster).into_iter().find(is_step);
+
     match last.map(|event| (text(event, "/reason"), text(event, "/message"))) {
         Some(("Pulling" | "PullProgress", message)) => {
             let pull = Finding::new(Code::ImagePulling, "an image is still being pulled")

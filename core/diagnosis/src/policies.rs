@@ -32,14 +32,14 @@ pub(crate) fn addresses(pod: &Object<'_>) -> Vec<IpAddr> {
     if ["Succeeded", "Failed"].contains(&pod.text("/status/phase")) {
         return Vec::new();
     }
-    let all = pod.list("/status/podIPs").map(|one| text(one, "/ip"));
-    all.filter_map(|address| address.parse().ok()).collect()
+    let addresses = pod.list("/status/podIPs").map(|entry| text(entry, "/ip"));
+    addresses.filter_map(|address| address.parse().ok()).collect()
 }
 
 /// The first pair of a client address and a destination of the same family.
 pub(crate) fn pair(client: &[IpAddr], to: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
-    let own = |to: &IpAddr| client.iter().find(|own| own.is_ipv4() == to.is_ipv4()).copied();
-    to.iter().find_map(|to| Some((own(to)?, *to)))
+    let source_for = |to: &IpAddr| client.iter().find(|it| it.is_ipv4() == to.is_ipv4()).copied();
+    to.iter().find_map(|to| Some((source_for(to)?, *to)))
 }
 
 /// One end of a connection, with the network policy state of its node.
@@ -77,32 +77,35 @@ impl End<'_> {
 
 /// The verdict of the policies at one end of a connection, and a finding that names them.
 pub(crate) fn judge(
-    own: &Object<'_>,
+    subject: &Object<'_>,
     direction: Direction,
     connection: &Connection,
     cluster: &Snapshot,
 ) -> Result<(Access, Finding), Unknown> {
-    let (of_cluster, unread) = match cluster.all(CLUSTER_NETWORK_POLICIES, "") {
+    let (cluster_policies, unread) = match cluster.all(CLUSTER_NETWORK_POLICIES, "") {
         // A user who may not read ClusterNetworkPolicies still gets the verdict of NetworkPolicies.
-        Err(Unknown::Because(why)) => (Vec::new(), Some(why.to_string())),
-        known => (known?, None),
+        Err(Unknown::Because(error)) => (Vec::new(), Some(error.to_string())),
+        result => (result?, None),
     };
-    let policies = cluster.all(NETWORK_POLICIES, own.namespace())?;
-    let mut peers = cluster.all(Services::SLICES, own.namespace())?;
+    let policies = cluster.all(NETWORK_POLICIES, subject.namespace())?;
+
+    let mut peers = cluster.all(Services::SLICES, subject.namespace())?;
     let mut namespaces = Vec::new();
-    if !of_cluster.is_empty() {
+    if !cluster_policies.is_empty() {
         namespaces = cluster.all(Policies::NAMESPACES, "")?;
         peers.extend(cluster.all(Services::SLICES, SLICES_IN)?);
     }
     peers.retain(|slice| slice["metadata"]["labels"][PEERS].is_string());
-    let pod = LocalPod::of(&typed(own)?);
+
+    let pod = LocalPod::of(&typed(subject)?);
     let end = End { pod, namespaces, peers, direction, connection };
     let side = match direction {
         Direction::Ingress => "ingress",
         Direction::Egress => "egress",
     };
-    let (access, finding) = decided(&end, own, side, &of_cluster, &policies);
-    let unread = unread.map(|why| format!("cannot read ClusterNetworkPolicies: {why}"));
+    let (access, finding) = decided(&end, subject, side, &cluster_policies, &policies);
+
+    let unread = unread.map(|error| format!("cannot read ClusterNetworkPolicies: {error}"));
     Ok((access, finding.because(unread.map(Finding::detail))))
 }
 
@@ -116,43 +119,51 @@ fn in_order<'a>(policies: &[&'a Value], tier: &str) -> Vec<(Resource, &'a Value)
 
 fn decided(
     end: &End<'_>,
-    own: &Object<'_>,
+    pod: &Object<'_>,
     side: &str,
-    of_cluster: &[&Value],
+    cluster_policies: &[&Value],
     policies: &[&Value],
 ) -> (Access, Finding) {
     let restricted =
-        |by: &str| own.finding(Code::PolicyDenies, &format!("has its {side} restricted by {by}"));
-    let by_cluster = |(access, by): (Access, &str), remedy: &str, why: &str| {
+        |by: &str| pod.finding(Code::PolicyDenies, &format!("has its {side} restricted by {by}"));
+    let cluster_verdict = |(access, by): (Access, &str), remedy: &str, suffix: &str| {
         let policy = Reference::new("clusternetworkpolicy", "", by);
         let by = policy.to_string();
         match access {
             Access::Denied => {
-                (access, restricted(&by).about(policy).remedy(format!("{remedy} {by}{why}")))
+                (access, restricted(&by).about(policy).remedy(format!("{remedy} {by}{suffix}")))
             }
             _ => (access, Finding::new(Code::Passed, format!("{by} accepts it"))),
         }
     };
-    let [before, behind] = ["Admin", "Baseline"].map(|tier| in_order(of_cluster, tier));
+
+    let admin = in_order(cluster_policies, "Admin");
+    let baseline = in_order(cluster_policies, "Baseline");
     let policies: Vec<_> = policies.iter().map(|policy| (NETWORK_POLICIES, *policy)).collect();
-    if end.access(&[&before[..], &policies, &behind].concat()) == Access::NotIsolated {
-        let nobody = format!("no network policy restricts the {side} of pod/{}", own.name());
-        return (Access::NotIsolated, Finding::new(Code::Passed, nobody));
+    if end.access(&[&admin[..], &policies, &baseline].concat()) == Access::NotIsolated {
+        let message = format!("no network policy restricts the {side} of pod/{}", pod.name());
+        return (Access::NotIsolated, Finding::new(Code::Passed, message));
     }
-    if let Some(first) = end.first(&before) {
-        return by_cluster(first, "change", ", which takes precedence over all network policies");
+
+    if let Some(first) = end.first(&admin) {
+        return cluster_verdict(
+            first,
+            "change",
+            ", which takes precedence over all network policies",
+        );
     }
-    let isolating = policies.iter().filter(|one| end.access(&[**one]) != Access::NotIsolated);
+
+    let isolating = policies.iter().filter(|policy| end.access(&[**policy]) != Access::NotIsolated);
     let isolating: Vec<(Resource, &Value)> = isolating.copied().collect();
     let names: Vec<&str> = isolating.iter().map(|(_, it)| text(it, "/metadata/name")).collect();
     match end.access(&isolating) {
         Access::NotIsolated => {
-            let first = end.first(&behind).unwrap_or((Access::NotIsolated, ""));
-            by_cluster(first, "allow it in a network policy, which takes precedence over", "")
+            let first = end.first(&baseline).unwrap_or((Access::NotIsolated, ""));
+            cluster_verdict(first, "allow it in a network policy, which takes precedence over", "")
         }
         Access::Allowed => {
-            let by = isolating.iter().position(|one| end.access(&[*one]) == Access::Allowed);
-            let by = by.map_or_else(|| names.join(", "), |at| names[at].to_string());
+            let by = isolating.iter().position(|policy| end.access(&[*policy]) == Access::Allowed);
+            let by = by.map_or_else(|| names.join(", "), |index| names[index].to_string());
             (Access::Allowed, Finding::new(Code::Passed, format!("networkpolicy/{by} allows it")))
         }
         Access::Denied => {
@@ -160,7 +171,7 @@ fn decided(
             let first: String = names.first().map(ToString::to_string).unwrap_or_default();
             let remedy = format!("allow it in networkpolicy/{first}, or in a new policy");
             let policies =
-                names.iter().map(|it| Reference::new("networkpolicy", own.namespace(), it));
+                names.iter().map(|it| Reference::new("networkpolicy", pod.namespace(), it));
             (Access::Denied, policies.fold(finding, Finding::about).remedy(remedy))
         }
     }

@@ -17,73 +17,105 @@ use crate::{
 const MAX_RULES: usize = 3;
 const POD_PORT: &str = "policies apply to the Pod's port, not the Service's";
 
-/// A hint for each rule of the policies at `own`, the closest first. `peer` is the other end, if it
+/// A hint for each rule of the policies at `pod`, the closest first. `peer` is the other end, if it
 /// is a Pod that is known.
 pub(crate) fn mismatches(
-    own: &Object<'_>,
+    pod: &Object<'_>,
     direction: Direction,
     peer: Option<&Object<'_>>,
     connection: &Connection,
     cluster: &Snapshot,
 ) -> Vec<Finding> {
     let (kind, list, field, server) = match direction {
-        Direction::Ingress => ("Ingress", "/spec/ingress", "from", own),
-        Direction::Egress => ("Egress", "/spec/egress", "to", peer.unwrap_or(own)),
+        Direction::Ingress => ("Ingress", "/spec/ingress", "from", pod),
+        Direction::Egress => ("Egress", "/spec/egress", "to", peer.unwrap_or(pod)),
     };
-    let policies = cluster.objects(NETWORK_POLICIES, own.namespace()).filter(|policy| {
+    let policies = cluster.objects(NETWORK_POLICIES, pod.namespace()).filter(|policy| {
         restricts(policy, kind)
-            && !labels::selected(policy.at("/spec/podSelector"), &[*own]).is_empty()
+            && !labels::selected(policy.at("/spec/podSelector"), &[*pod]).is_empty()
     });
     let policies: Vec<Object<'_>> = policies.collect();
-    let port = connection.port;
-    let protocol = connection.protocol.name().to_uppercase();
-    let rules =
-        policies.iter().flat_map(|policy| policy.list(list).map(move |rule| (policy, rule)));
-    let opens_service_port = |rule: &Value| {
-        let services =
-            cluster.objects(SERVICES, server.namespace()).filter(|it| traffic::selects(it, server));
-        let mut numbers =
-            services.flat_map(|it| it.list("/spec/ports")).filter_map(|it| it["port"].as_u64());
-        numbers.any(|number| opens(rule, server, number, &protocol))
-    };
-    let hints = rules.map(|(policy, rule)| {
-        let peers: Vec<&Value> = items(rule, &format!("/{field}")).collect();
-        let reasons = peers.iter().map(|it| peer_mismatch(it, own.namespace(), peer, cluster));
-        let reasons: Option<Vec<String>> = reasons.collect();
-        let is_open = opens(rule, server, port.into(), &protocol);
-        let ports = allowed_ports(rule);
-        let (rank, why) = match reasons.filter(|_| !peers.is_empty()).map(|it| it.join("; or ")) {
-            None if !opens_service_port(rule) => (2, format!("has a rule only for port {ports}")),
-            None => {
-                (0, format!("has a rule only for port {ports}, not {port}/{protocol}: {POD_PORT}"))
-            }
-            Some(peers) if is_open => (1, format!("has a rule for that port only {field} {peers}")),
-            Some(peers) => (2, format!("has a rule only for port {ports} {field} {peers}")),
-        };
-        (rank, policy.finding(Code::Hint, &why))
-    });
-    let mut hints: Vec<(u8, Finding)> = hints.collect();
-    let has_block = |policy: &&Object<'_>| {
-        policy
-            .list("/spec/egress")
-            .flat_map(|rule| items(rule, "/to"))
-            .any(|it| it["ipBlock"].is_object())
-    };
-    let blocks = policies.iter().find(has_block).filter(|_| direction == Direction::Egress);
-    let why =
-        format!("sees the address {} of the destination, never that of its Service", connection.to);
-    let blocks =
-        blocks.filter(|_| !connection.to.is_unspecified()).map(|it| it.finding(Code::Hint, &why));
+    let mut hints: Vec<(u8, Finding)> = Vec::new();
+    for policy in &policies {
+        for rule in policy.list(list) {
+            let peers = other_peers(rule, field, pod.namespace(), peer, cluster);
+            let (rank, message) = rule_mismatch(rule, peers, server, connection, cluster);
+            hints.push((rank, policy.finding(Code::Hint, &message)));
+        }
+    }
     hints.sort();
     hints.dedup();
-    let empty = policies.first().filter(|_| hints.is_empty());
-    let empty = empty.map(|it| {
-        it.finding(
-            Code::Hint,
-            &format!("has the policyType {kind} without rules, which denies all"),
-        )
-    });
-    hints.into_iter().take(MAX_RULES).map(|(_, hint)| hint).chain(empty).chain(blocks).collect()
+    let mut hints: Vec<Finding> = hints.into_iter().take(MAX_RULES).map(|(_, hint)| hint).collect();
+
+    if hints.is_empty()
+        && let Some(policy) = policies.first()
+    {
+        let message = format!("has the policyType {kind} without rules, which denies all");
+        hints.push(policy.finding(Code::Hint, &message));
+    }
+
+    let to = connection.to;
+    if direction == Direction::Egress
+        && !to.is_unspecified()
+        && let Some(policy) = policies.iter().find(|policy| has_egress_ip_block(policy))
+    {
+        let message =
+            format!("sees the address {to} of the destination, never that of its Service");
+        hints.push(policy.finding(Code::Hint, &message));
+    }
+    hints
+}
+
+fn has_egress_ip_block(policy: &Object<'_>) -> bool {
+    let mut peers = policy.list("/spec/egress").flat_map(|rule| items(rule, "/to"));
+    peers.any(|peer| peer["ipBlock"].is_object())
+}
+
+/// Describes the peers of a rule, as `from …` or `to …`; `None` if the rule admits `peer`.
+fn other_peers(
+    rule: &Value,
+    field: &str,
+    namespace: &str,
+    peer: Option<&Object<'_>>,
+    cluster: &Snapshot,
+) -> Option<String> {
+    let mut reasons = Vec::new();
+    for allowed in items(rule, &format!("/{field}")) {
+        reasons.push(peer_mismatch(allowed, namespace, peer, cluster)?);
+    }
+    (!reasons.is_empty()).then(|| format!("{field} {}", reasons.join("; or ")))
+}
+
+/// How a rule misses a connection. A lower rank is a closer miss.
+fn rule_mismatch(
+    rule: &Value,
+    other_peers: Option<String>,
+    server: &Object<'_>,
+    connection: &Connection,
+    cluster: &Snapshot,
+) -> (u8, String) {
+    let port = connection.port;
+    let protocol = connection.protocol.name().to_uppercase();
+    let is_open = |number: u64| opens(rule, server, number, &protocol);
+    let opens_service_port = || {
+        let services = cluster.objects(SERVICES, server.namespace());
+        let ports = services
+            .filter(|it| traffic::selects(it, server))
+            .flat_map(|it| it.list("/spec/ports"));
+        ports.filter_map(|it| it["port"].as_u64()).any(is_open)
+    };
+
+    let ports = allowed_ports(rule);
+    match other_peers {
+        None if opens_service_port() => {
+            (0, format!("has a rule only for port {ports}, not {port}/{protocol}: {POD_PORT}"))
+        }
+        None => (2, format!("has a rule only for port {ports}")),
+        Some(peers) if is_open(port.into()) => {
+            (1, format!("has a rule for that port only {peers}"))
+        }
+        Some(peers) => (2, format!("has a rule only for port {ports} {peers}")),
+    }
 }
 
 fn allowed_ports(rule: &Value) -> String {
@@ -103,31 +135,38 @@ fn peer_mismatch(
     if let Some(block) = peer.get("ipBlock") {
         return Some(text(block, "/cidr").into());
     }
-    let described = |what: &str, selector: &Value| match labels::of_selector(selector) {
-        shown if shown.is_empty() => format!("all {what}"),
-        shown => format!("{what} with {shown}"),
+
+    let described = |plural: &str, selector: &Value| match labels::of_selector(selector) {
+        shown if shown.is_empty() => format!("all {plural}"),
+        shown => format!("{plural} with {shown}"),
     };
-    let pods = &peer["podSelector"];
-    let places = peer.get("namespaceSelector");
-    let place = places.map_or("its own namespace".into(), |it| described("namespaces", it));
-    let summary = format!("{} in {place}", described("Pods", pods));
+    let pod_selector = &peer["podSelector"];
+    let namespace_selector = peer.get("namespaceSelector");
+    let scope =
+        namespace_selector.map_or("its own namespace".into(), |it| described("namespaces", it));
+    let summary = format!("{} in {scope}", described("Pods", pod_selector));
+
     let Some(other) = other else {
-        let is_empty = |it: &Value| {
-            cluster.listed(NAMESPACES, "").is_some_and(|all| labels::selected(it, &all).is_empty())
+        let matches_nothing = |it: &Value| {
+            cluster
+                .listed(NAMESPACES, "")
+                .is_some_and(|namespaces| labels::selected(it, &namespaces).is_empty())
         };
-        return Some(if places.is_some_and(is_empty) {
+        return Some(if namespace_selector.is_some_and(matches_nothing) {
             summary + ", which no namespace has"
         } else {
             summary
         });
     };
-    let lacks = |object: &Object<'_>, selector: &Value| {
+
+    let label_mismatch = |object: &Object<'_>, selector: &Value| {
         (selector.is_object() && labels::selected(selector, &[*object]).is_empty()).then(|| {
-            let own = Some(labels::of_map(object.labels())).filter(|own| !own.is_empty());
-            format!("{} has {}", object.id(), own.unwrap_or("no labels".into()))
+            let actual = Some(labels::of_map(object.labels())).filter(|actual| !actual.is_empty());
+            format!("{} has {}", object.id(), actual.unwrap_or("no labels".into()))
         })
     };
-    let outside = match places {
+
+    let namespace_mismatch = match namespace_selector {
         None => (other.namespace() != namespace).then(|| {
             format!(
                 "{} is in namespace {}, which needs a namespaceSelector",
@@ -136,11 +175,14 @@ fn peer_mismatch(
             )
         }),
         Some(selector) => match cluster.find(NAMESPACES, "", other.namespace()) {
-            Some(place) => lacks(&place, selector),
+            Some(other_namespace) => label_mismatch(&other_namespace, selector),
             None => return Some(summary),
         },
     };
-    Some(format!("{summary}, but {}", outside.or_else(|| lacks(other, pods))?))
+    Some(format!(
+        "{summary}, but {}",
+        namespace_mismatch.or_else(|| label_mismatch(other, pod_selector))?
+    ))
 }
 
 /// Whether a rule covers a port of a Pod.

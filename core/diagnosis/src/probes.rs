@@ -99,6 +99,7 @@ pub(crate) fn explain(
     let field = format!("{kind}Probe");
     let probe = Probe { container, spec: &container.spec[&field], field, result };
     let finding = finding.because(probe.evidence());
+
     let cause = probe.wrong_host().or_else(|| probe.rejection());
     match cause.or_else(|| probe.wrong_port(cluster)).or_else(|| probe.timeout()) {
         Some(cause) if cause.is_suspicion => finding.because([cause]).because(probe.too_early()),
@@ -147,23 +148,27 @@ impl Probe<'_> {
 
     fn rejection(&self) -> Option<Finding> {
         ports::of_probe(self.spec)?;
-        let row = RESULTS.iter().find(|(phrases, ..)| logs::mentions(&self.result, phrases));
-        let (_, code, why, remedy) = row?;
+        let entry = RESULTS.iter().find(|(phrases, ..)| logs::mentions(&self.result, phrases));
+        let (_, code, message, remedy) = entry?;
+
         let path = text(self.spec, "/httpGet/path");
         let filled = |template: &str| template.replace("FIELD", &self.field).replace("PATH", path);
-        Some(Finding::new(*code, filled(why)).remedy(filled(remedy)))
+        Some(Finding::new(*code, filled(message)).remedy(filled(remedy)))
     }
 
     fn wrong_port(&self, cluster: &Snapshot) -> Option<Finding> {
         let port = ports::of_probe(self.spec)?;
         let field = &self.field;
         let declared: Vec<&Value> = items(self.container.spec, "/ports").collect();
-        let own = declared.iter().find(|own| ports::is(own, port));
-        let wrong = |why: String| {
-            let why = format!("{field} uses port {}, {why}", ports::shown(port));
-            Finding::new(Code::ProbeWrongPort, why).remedy(format!("correct the port of {field}"))
+        let declaration = declared.iter().find(|declaration| ports::is(declaration, port));
+
+        let wrong = |problem: String| {
+            let message = format!("{field} uses port {}, {problem}", ports::shown(port));
+            Finding::new(Code::ProbeWrongPort, message)
+                .remedy(format!("correct the port of {field}"))
         };
-        let number = port.as_u64().or_else(|| own?["containerPort"].as_u64());
+
+        let number = port.as_u64().or_else(|| declaration?["containerPort"].as_u64());
         let listeners = Listeners::of(&self.container.pod, cluster);
         if let Some((listeners, number)) = listeners.zip(number) {
             let problem = listeners.problem(number, "TCP")?;
@@ -176,11 +181,12 @@ impl Probe<'_> {
             let others: Vec<_> = others.filter_map(|it| it["containerPort"].as_u64()).collect();
             if listeners.open_ports().iter().any(|open| !others.contains(open)) {
                 // A server that is still starting may have opened only some of its ports.
-                let why = format!("on which nothing listens: {}", listeners.summary());
-                return Some(wrong(why).suspicion_if(own.is_some()));
+                let problem = format!("on which nothing listens: {}", listeners.summary());
+                return Some(wrong(problem).suspicion_if(declaration.is_some()));
             }
         }
-        (own.is_none() && (port.is_string() || !declared.is_empty())).then(|| {
+
+        (declaration.is_none() && (port.is_string() || !declared.is_empty())).then(|| {
             wrong(format!("which the container does not declare: {}", ports::summary(&declared)))
         })
     }
@@ -205,12 +211,14 @@ impl Probe<'_> {
             "startupProbe" => "raise failureThreshold",
             _ => return None,
         };
-        let tries =
+
+        let probing_seconds =
             self.number("failureThreshold", 3).saturating_mul(self.number("periodSeconds", 10));
-        let seconds = tries.saturating_add(self.number("initialDelaySeconds", 0));
-        let why =
+        let seconds = probing_seconds.saturating_add(self.number("initialDelaySeconds", 0));
+
+        let message =
             format!("{} gives it at most {seconds} s to start, which may be too short", self.field);
-        let finding = Finding::new(Code::ProbeTooEarly, why).suspicion();
+        let finding = Finding::new(Code::ProbeTooEarly, message).suspicion();
         Some(finding.remedy(format!("if it is slow to start, {remedy}")))
     }
 

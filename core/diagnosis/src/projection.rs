@@ -57,8 +57,9 @@ pub enum Projection {
 impl Projection {
     /// Splits a pseudo-path into its projection and its API path.
     pub fn of(path: &str) -> (Self, &str) {
-        let mut all = PREFIXES.iter();
-        all.find_map(|(prefix, projection)| Some((*projection, path.strip_prefix(prefix)?)))
+        let mut prefixes = PREFIXES.iter();
+        prefixes
+            .find_map(|(prefix, projection)| Some((*projection, path.strip_prefix(prefix)?)))
             .unwrap_or((All, path))
     }
 
@@ -107,11 +108,11 @@ impl<'de> Visitor<'de> for Projection {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Value, A::Error> {
-        let mut all = Vec::new();
+        let mut values = Vec::new();
         while let Some(element) = elements.next_element_seed(self)? {
-            all.push(element);
+            values.push(element);
         }
-        Ok(all.into())
+        Ok(values.into())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Value, A::Error> {

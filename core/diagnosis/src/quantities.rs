@@ -24,17 +24,21 @@ pub(crate) fn parse(value: &Value) -> Option<Quantity> {
 pub(crate) fn of_pod(spec: &Value) -> Vec<Finding> {
     let named = containers(spec).map(|it| (format!("container {}: ", text(it, "/name")), it));
     let owners = named.chain([(String::new(), spec)]);
-    let each = owners.flat_map(|(owner, tree)| {
-        let [limits, requests] = ["limits", "requests"].map(|field| &tree["resources"][field]);
-        // Requests default to limits.
-        let requests = pairs(requests).filter(move |(name, amount)| limits[*name] != *amount);
-        let limits = pairs(limits).map(|pair| ("limits", pair));
-        let all = limits.chain(requests.map(|pair| ("requests", pair)));
-        all.filter_map(move |(field, (name, amount))| {
-            unit_mistake(&format!("{owner}resources.{field}.{name}"), name, amount)
-        })
-    });
-    each.collect()
+    let mut findings = Vec::new();
+    for (owner, tree) in owners {
+        let limits = &tree["resources"]["limits"];
+        for field in ["limits", "requests"] {
+            for (name, amount) in pairs(&tree["resources"][field]) {
+                // Requests default to limits.
+                if field == "requests" && limits[name] == amount {
+                    continue;
+                }
+                let path = format!("{owner}resources.{field}.{name}");
+                findings.extend(unit_mistake(&path, name, amount));
+            }
+        }
+    }
+    findings
 }
 
 /// Finds quantities with a probably wrong unit in a map of sizes, such as a quota's `hard`.
@@ -51,6 +55,7 @@ fn unit_mistake(field: &str, resource: &str, amount: &str) -> Option<Finding> {
     let milli = quantity.milli_value();
     let unit = if resource.ends_with("memory") { "Mi" } else { "Gi" };
     let is_size = resource.ends_with("memory") || resource.ends_with("storage");
+
     let (meaning, meant) = match amount.strip_suffix(['M', 'G']).or(amount.strip_suffix("Mi")) {
         Some(number) if resource == "cpu" => (format!("{whole} cores"), format!("{number}m")),
         _ if resource == "cpu" && whole >= MANY_CORES => {
@@ -65,6 +70,7 @@ fn unit_mistake(field: &str, resource: &str, amount: &str) -> Option<Finding> {
         _ if whole >= 64 => (format!("{whole} bytes"), format!("{whole}Mi")),
         _ => (format!("{whole} bytes"), format!("{whole}{}", if whole < 16 { "Gi" } else { unit })),
     };
+
     let finding =
         Finding::new(Code::WrongUnit, format!("{field} is {amount}, which means {meaning}"));
     Some(finding.remedy(format!("write {meant}, if that is what was meant")))

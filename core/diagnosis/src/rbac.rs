@@ -55,6 +55,7 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
     let (name, _) = name.split_once('/').unwrap_or((name, ""));
     let groups: Vec<&str> = strings(rule, "/apiGroups").collect();
     let is_listed = |group: &str| groups.contains(&group) || groups.contains(&"*");
+
     if let Some(kind) = catalog.kinds().find(|it| it.plural == name && is_listed(&it.group)) {
         // Two common harmless cases: a Role may grant access to its own Namespace, and
         // ingress-nginx's Role repeats a rule of its ClusterRole.
@@ -68,12 +69,14 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
             .remedy("use a ClusterRole with a ClusterRoleBinding")
         });
     }
+
     // Custom groups have a dot, and may have resources of any name.
     let is_built_in =
         |group: &&str| !group.contains('.') || catalog.kinds().any(|it| it.group == *group);
     let kind = target::built_in(catalog, name).filter(|_| groups.iter().all(is_built_in))?;
     let plural = &kind.plural;
     let group = &kind.group;
+
     // Charts keep a rule for the group that a resource had in old versions.
     let has = |rule, list, word: &str| strings(rule, list).any(|it| it == word);
     if role.list("/rules").any(|it| has(it, "/apiGroups", group) && has(it, "/resources", name))
@@ -81,26 +84,29 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
     {
         return None;
     }
-    Some(match plural == name {
-        true => Finding::new(
-            Code::InvalidRule,
+    let (message, remedy) = if plural == name {
+        (
             format!("{name} are in the API group {group:?}, not in {groups:?}"),
+            format!("add {group:?} to apiGroups"),
         )
-        .remedy(format!("add {group:?} to apiGroups")),
-        false => Finding::new(
-            Code::InvalidRule,
+    } else {
+        (
             format!("{name:?} is not a resource name: rules need the plural"),
+            format!("use {plural:?}"),
         )
-        .remedy(format!("use {plural:?}")),
-    })
+    };
+    Some(Finding::new(Code::InvalidRule, message).remedy(remedy))
 }
 
 pub(crate) fn binding(binding: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    (!is_default(binding)).then_some(())?;
+    if is_default(binding) {
+        return None;
+    }
+
     let name = binding.text("/roleRef/name");
     let (resource, namespace) = role_place(binding);
-    let granted = match cluster.find(resource, namespace, name) {
-        Some(found) => role(&found, cluster),
+    let role_problem = match cluster.find(resource, namespace, name) {
+        Some(bound_role) => role(&bound_role, cluster),
         None => dangling("roleRef", resource, namespace, name, cluster).map(|missing| {
             let local = cluster.find(ROLES, binding.namespace(), name);
             missing.because(
@@ -108,18 +114,20 @@ pub(crate) fn binding(binding: &Object<'_>, cluster: &Snapshot) -> Option<Findin
             )
         }),
     };
+
     let accounts = binding.list("/subjects").filter(|it| it["kind"] == "ServiceAccount");
     let accounts = accounts.filter_map(|subject| {
         let namespace = field_or(subject, "/namespace", binding.namespace());
         dangling("a subject", SERVICE_ACCOUNTS, namespace, text(subject, "/name"), cluster)
     });
-    let nobody = binding
+    let no_subjects = binding
         .list("/subjects")
         .next()
         .is_none()
         .then(|| Finding::new(Code::NoSubjects, "it has no subjects"));
+
     let finding = binding.finding(Code::Misconfigured, "has an invalid role or subject");
-    finding.because(granted).because(accounts).because(nobody).if_caused()
+    finding.because(role_problem).because(accounts).because(no_subjects).if_caused()
 }
 
 /// The problems of the bindings that name a ServiceAccount, or a misspelling of it.
@@ -127,16 +135,17 @@ pub(crate) fn bindings_of(account: &Object<'_>, cluster: &Snapshot) -> Vec<Findi
     let name = account.name();
     let namespace = account.namespace();
     let local = cluster.objects(ROLE_BINDINGS, namespace);
-    let all = local.chain(cluster.objects(CLUSTER_ROLE_BINDINGS, ""));
-    let meant = all.filter(|binding| {
+    let bindings = local.chain(cluster.objects(CLUSTER_ROLE_BINDINGS, ""));
+
+    let relevant = bindings.filter(|binding| {
         binding.list("/subjects").filter(|it| it["kind"] == "ServiceAccount").any(|subject| {
-            let own = text(subject, "/name");
-            let place = field_or(subject, "/namespace", namespace);
-            let is_local = place == namespace || binding.namespace() == namespace;
-            is_local && (own == name || near_miss(own, [name]).is_some())
+            let subject_name = text(subject, "/name");
+            let subject_namespace = field_or(subject, "/namespace", namespace);
+            let is_local = subject_namespace == namespace || binding.namespace() == namespace;
+            is_local && (subject_name == name || near_miss(subject_name, [name]).is_some())
         })
     });
-    meant.filter_map(|it| binding(&it, cluster)).collect()
+    relevant.filter_map(|it| binding(&it, cluster)).collect()
 }
 
 /// The resource and namespace of the role that a binding refers to.

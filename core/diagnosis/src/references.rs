@@ -23,14 +23,17 @@ pub(crate) fn near_miss<'a>(
     known: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
     let known: Vec<&str> = known.into_iter().filter(|known| *known != name).collect();
-    let sorted = |word: &str| {
+    let sorted_letters = |word: &str| {
         let mut bytes = Vec::from(word);
         bytes.sort_unstable();
         bytes
     };
     let extends = |long: &str, short: &str| short.len() >= 2 && long.starts_with(short);
+
     spelling::nearest(name, known.iter().copied())
-        .or_else(|| known.iter().copied().find(|known| sorted(known) == sorted(name)))
+        .or_else(|| {
+            known.iter().copied().find(|known| sorted_letters(known) == sorted_letters(name))
+        })
         .or_else(|| known.iter().copied().find(|it| extends(it, name) || extends(name, it)))
 }
 
@@ -69,20 +72,22 @@ pub(crate) fn missing(
     if name.is_empty() || !cluster.is_absent(resource, &ObjectKey::new(namespace, name)) {
         return None;
     }
+
     let kind = singular(resource);
-    let mut found = hints(kind, &resource.path(namespace), name, cluster);
-    if let Some((_, other)) = CONFUSED.iter().find(|(own, _)| *own == resource) {
+    let mut suggestions = hints(kind, &resource.path(namespace), name, cluster);
+    if let Some((_, other)) = CONFUSED.iter().find(|(requested, _)| *requested == resource) {
         let namespace = if *other == CLUSTER_ROLES { "" } else { namespace };
         let other = cluster.find(*other, namespace, name);
-        found.extend(other.map(|other| format!("did you mean {}?", other.id())));
+        suggestions.extend(other.map(|other| format!("did you mean {}?", other.id())));
     }
-    if found.is_empty() && resource.plural.ends_with("classes") {
+    if suggestions.is_empty() && resource.plural.ends_with("classes") {
         let classes = some(cluster.objects(resource, "").map(|class| class.name()));
-        found.extend((!classes.is_empty()).then(|| format!("the cluster has {classes}")));
+        suggestions.extend((!classes.is_empty()).then(|| format!("the cluster has {classes}")));
     }
+
     let finding = Finding::new(Code::ObjectNotFound, format!("{kind}/{name} does not exist"));
     let finding = finding.about(Reference::new(kind, namespace, name));
-    Some(finding.because(found.into_iter().map(|it| Finding::new(Code::Hint, it))))
+    Some(finding.because(suggestions.into_iter().map(|it| Finding::new(Code::Hint, it))))
 }
 
 /// As [`missing`], for a reference in the field or part `from`, and with a remedy.
@@ -94,6 +99,7 @@ pub(crate) fn dangling(
     cluster: &Snapshot,
 ) -> Option<Finding> {
     let finding = missing(resource, namespace, name, cluster)?;
+
     let kind = singular(resource);
     let text = format!("{from} refers to {kind}/{name}, which does not exist");
     let remedy = match namespace {

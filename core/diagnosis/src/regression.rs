@@ -20,7 +20,7 @@ const MAX_LINES: usize = 20;
 /// ConfigMaps and Secrets in place of the Pod.
 pub fn suspects(finding: &Finding, cluster: &Snapshot) -> Vec<Target> {
     let named = finding.flattened().into_iter().flat_map(|it| &it.objects);
-    let all = named.flat_map(|object| match &*object.kind {
+    let objects = named.flat_map(|object| match &*object.kind {
         "pod" => cluster
             .find(PODS, &object.namespace, &object.name)
             .map(|it| of_pod(&it, cluster))
@@ -28,8 +28,10 @@ pub fn suspects(finding: &Finding, cluster: &Snapshot) -> Vec<Target> {
         "replicaset" | "job" if finding.objects.first() != Some(object) => Vec::new(),
         _ => [object.clone()].into(),
     });
+
     let mut targets = Vec::new();
-    for target in all.filter_map(|it| Target::find(&it.kind, &it.namespace, &it.name, cluster)) {
+    for target in objects.filter_map(|it| Target::find(&it.kind, &it.namespace, &it.name, cluster))
+    {
         if !targets.contains(&target) && targets.len() < MAX_SUSPECTS {
             targets.push(target);
         }
@@ -69,29 +71,31 @@ pub fn configuration(object: &Value) -> Value {
     let mut object = object.clone();
     let Some(fields) = object.as_object_mut() else { return object };
     fields.remove("status");
+
     // A restart only shows the effect of an earlier edit.
     if let Some(metadata) =
         object.pointer_mut("/spec/template/metadata").and_then(Value::as_object_mut)
     {
-        let annotations = metadata.get_mut("annotations").and_then(Value::as_object_mut);
-        annotations
-            .into_iter()
-            .for_each(|all| drop(all.remove("kubectl.kubernetes.io/restartedAt")));
+        if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
+            annotations.remove("kubectl.kubernetes.io/restartedAt");
+        }
         metadata.retain(|_, it| *it != json!({}));
     }
+
     let mut annotations = object["metadata"]["annotations"].take();
-    if let Some(all) = annotations.as_object_mut() {
-        all.retain(|key, _| {
+    if let Some(entries) = annotations.as_object_mut() {
+        entries.retain(|key, _| {
             !key.starts_with("deployment.kubernetes.io/") && !key.starts_with("pv.kubernetes.io/")
         });
     }
+
     let metadata = &object["metadata"];
-    let mut kept = json!({"name": metadata["name"], "namespace": metadata["namespace"],
+    let mut retained = json!({"name": metadata["name"], "namespace": metadata["namespace"],
         "labels": metadata["labels"], "annotations": annotations});
-    kept.as_object_mut()
-        .into_iter()
-        .for_each(|it| it.retain(|_, it| !it.is_null() && *it != json!({})));
-    object["metadata"] = kept;
+    if let Some(fields) = retained.as_object_mut() {
+        fields.retain(|_, value| !value.is_null() && *value != json!({}));
+    }
+    object["metadata"] = retained;
     object
 }
 
@@ -118,18 +122,23 @@ impl Edit {
     /// Adds it to a finding. `is_proven` says that the problem began with it.
     pub fn add_to(&self, finding: &mut Finding, target: &Target, is_proven: bool) {
         let change = self.change();
-        let at = self.revision.title();
+        let revision = self.revision.title();
         let start = match is_proven {
             true => "it had no known problem until",
             false => "the last change to these objects was",
         };
+
         let lines = change.lines.iter().take(MAX_LINES).map(ToString::to_string);
-        let cut = (change.lines.len() > MAX_LINES).then(|| "  …".to_string());
-        let diff = Finding::detail(lines.chain(cut).collect::<Vec<_>>().join("\n"));
-        let cause =
-            Finding::new(Code::LastChange, format!("{start} {at}, when {}:", change.summary()));
+        let ellipsis = (change.lines.len() > MAX_LINES).then(|| "  …".to_string());
+        let diff = Finding::detail(lines.chain(ellipsis).collect::<Vec<_>>().join("\n"));
+
+        let cause = Finding::new(
+            Code::LastChange,
+            format!("{start} {revision}, when {}:", change.summary()),
+        );
         let diff = (!self.new.is_null()).then_some(diff);
         let mut cause = cause.about(target.reference()).because(diff).suspicion_if(!is_proven);
+        // No diff follows, so drop the colon.
         if cause.causes.is_empty() {
             cause.text.pop();
         }

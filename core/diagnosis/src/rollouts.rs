@@ -78,9 +78,9 @@ pub(crate) fn over_quota(
     if let Some(quota) = quota
         && let Some((_, old)) = kept_pods(set, cluster)
     {
-        let why = "counts against the quota until a new Pod is Ready: a rolling update needs room \
+        let message = "counts against the quota until a new Pod is Ready: a rolling update needs room \
             for one more";
-        quota.causes.push(old[0].finding(Code::RolloutBlockedByOldPods, why));
+        quota.causes.push(old[0].finding(Code::RolloutBlockedByOldPods, message));
         quota
             .remedies
             .push("or use the strategy Recreate, or maxSurge: 0 with maxUnavailable: 1".into());

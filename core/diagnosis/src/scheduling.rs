@@ -27,35 +27,39 @@ pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
     let gates: Vec<&str> =
         pod.list("/spec/schedulingGates").map(|gate| text(gate, "/name")).collect();
     if !gates.is_empty() {
-        let why = format!("is held back by scheduling gates: {}", gates.join(", "));
+        let message = format!("is held back by scheduling gates: {}", gates.join(", "));
         return pod
-            .finding(Code::SchedulingGated, &why)
+            .finding(Code::SchedulingGated, &message)
             .remedy("wait for the controller that set each gate to remove it");
     }
+
     let finding = pod.finding(Code::PodNotScheduled, "is not scheduled");
     let scheduler = pod.text("/spec/schedulerName");
     if !matches!(scheduler, "" | DEFAULT_SCHEDULER) && pod.condition("PodScheduled").is_none() {
-        let why =
+        let message =
             format!("it is waiting for the scheduler {scheduler:?}, which has not processed it");
         let remedy = "run that scheduler, or remove schedulerName";
-        return finding.because([Finding::new(Code::ControllerMissing, why)]).remedy(remedy);
+        return finding.because([Finding::new(Code::ControllerMissing, message)]).remedy(remedy);
     }
+
     let mut claims = volumes::of_pod(pod, cluster);
     claims.extend(devices::of_pod(pod, cluster));
     if !claims.is_empty() {
         return finding.because(claims);
     }
+
     rollouts::unschedulable(pod, by_nodes(pod, finding, cluster), cluster)
 }
 
 /// Whether a Pod, or another of its controller, would fit a node if an old one were gone.
 pub(crate) fn fits_without(pod: &Object<'_>, old: &Object<'_>, cluster: &Snapshot) -> bool {
     let owner = text(pod.controller(), "/uid");
-    let known = cluster.rollouts.borrow().get(owner).copied();
-    let fits = known.or_else(|| {
+    let cached = cluster.rollouts.borrow().get(owner).copied();
+    let fits = cached.or_else(|| {
         let nodes = scheduler_of(&[*old], cluster)?.objections(pod.tree.to_string().as_bytes());
-        Some(nodes.is_ok_and(|all| all.iter().any(|it| it.objections.is_empty())))
+        Some(nodes.is_ok_and(|nodes| nodes.iter().any(|it| it.objections.is_empty())))
     });
+
     cluster.rollouts.borrow_mut().extend(fits.map(|fits| (owner.into(), fits)));
     fits == Some(true)
 }
@@ -64,14 +68,16 @@ pub(crate) fn fits_without(pod: &Object<'_>, old: &Object<'_>, cluster: &Snapsho
 pub(crate) fn by_nodes(pod: &Object<'_>, finding: Finding, cluster: &Snapshot) -> Finding {
     // Without access to all nodes and Pods, use the scheduler's message.
     let Some(mut model) = cluster.scheduler.take().or_else(|| scheduler_of(&[], cluster)) else {
-        let told =
+        let message =
             pod.condition_is("PodScheduled", "False").unwrap_or("no scheduler has processed it");
-        return finding.because([Finding::detail(told)]);
+        return finding.because([Finding::detail(message)]);
     };
+
     let objections = model.objections(pod.tree.to_string().as_bytes());
     cluster.scheduler.replace(Some(model));
+
     match objections {
-        Err(why) => finding.because([Finding::detail(why)]),
+        Err(error) => finding.because([Finding::detail(error)]),
         Ok(nodes) if nodes.is_empty() => {
             finding.because([Finding::new(Code::NoNodes, "there are no nodes")])
         }
@@ -84,16 +90,18 @@ fn scheduler_of(without: &[Object<'_>], cluster: &Snapshot) -> Option<Scheduler>
     // Read Pods first: that list is the most likely to be forbidden, making the others useless.
     cluster.known(&PODS.path("")).ok()?;
     let lists = Kind::ALL.map(|kind| cluster.read(&kind.resource().path("")));
-    lists.iter().all(|list| matches!(list, Some(Answer::Found(_)))).then_some(())?;
+    if !lists.iter().all(|list| matches!(list, Some(Answer::Found(_)))) {
+        return None;
+    }
+
     let mut model = Scheduler::new(Configuration::default(), 0);
     for kind in Kind::ALL {
         let path = kind.resource().path("");
-        cluster
-            .items(&path)
-            .filter(|tree| {
-                without.iter().all(|it| it.at("/metadata/uid") != &tree["metadata"]["uid"])
-            })
-            .for_each(|tree| model.handle_put(kind, tree.to_string().as_bytes(), 0));
+        for tree in cluster.items(&path) {
+            if without.iter().all(|it| it.at("/metadata/uid") != &tree["metadata"]["uid"]) {
+                model.handle_put(kind, tree.to_string().as_bytes(), 0);
+            }
+        }
     }
     Some(model)
 }
@@ -105,9 +113,10 @@ fn grouped(
     cluster: &Snapshot,
 ) -> Finding {
     if let Some(free) = nodes.iter().find(|node| node.objections.is_empty()) {
-        let why = format!("it fits node/{} now and should be scheduled soon", free.node);
-        return finding.because([Finding::detail(why)]);
+        let message = format!("it fits node/{} now and should be scheduled soon", free.node);
+        return finding.because([Finding::detail(message)]);
     }
+
     let mut groups: BTreeMap<&[Objection], Vec<&str>> = BTreeMap::new();
     for node in nodes {
         groups.entry(&node.objections).or_default().push(&node.node);
@@ -115,21 +124,22 @@ fn grouped(
     let mut groups: Vec<_> = groups.into_iter().collect();
     // Put the nodes with the fewest objections first: they need the smallest change.
     groups.sort_by_key(|(objections, nodes)| (objections.len(), core::cmp::Reverse(nodes.len())));
-    let remedies: Vec<String> =
-        groups[0].0.iter().map(|objection| remedy(pod, objection, groups[0].1[0])).collect();
-    let causes = groups.iter().enumerate().map(|(at, (objections, nodes))| {
-        let who = match nodes[..] {
-            [one] => format!("node/{one}"),
+
+    let causes = groups.iter().enumerate().map(|(index, (objections, nodes))| {
+        let subject = match nodes[..] {
+            [only] => format!("node/{only}"),
             _ => format!("{} nodes", nodes.len()),
         };
-        let why: Vec<String> = objections.iter().map(|it| sentence(pod, it)).collect();
-        let code = if at == 0 { code(&objections[0]) } else { Code::Detail };
-        Finding::new(code, format!("{who}: {}", why.join("; ")))
+        let reasons: Vec<String> = objections.iter().map(|it| sentence(pod, it)).collect();
+        let code = if index == 0 { code(&objections[0]) } else { Code::Detail };
+        Finding::new(code, format!("{subject}: {}", reasons.join("; ")))
     });
+
     let (objections, nodes) = &groups[0];
     let details = objections.iter().flat_map(|it| details(pod, it, nodes[0], cluster));
     let details = details.map(|detail| Finding { code: Code::Hint, ..detail });
-    remedies.into_iter().fold(finding.because(causes).because(details), Finding::remedy)
+    let remedies = objections.iter().map(|objection| remedy(pod, objection, nodes[0]));
+    remedies.fold(finding.because(causes).because(details), Finding::remedy)
 }
 
 /// The fields and objects behind an objection of `node`.
@@ -140,7 +150,7 @@ fn details(
     cluster: &Snapshot,
 ) -> Vec<Finding> {
     let nodes: Vec<Object<'_>> = cluster.objects(NODES, "").collect();
-    let found = match objection {
+    let detail = match objection {
         Objection::Insufficient { resource, .. } => {
             capacity(resource, &nodes).or_else(|| largest_request(pod, resource, node, &nodes))
         }
@@ -163,7 +173,7 @@ fn details(
         }
         Objection::Rejection { .. } => None,
     };
-    found.into_iter().collect()
+    detail.into_iter().collect()
 }
 
 /// A resource that no node has at all.
@@ -190,15 +200,17 @@ fn largest_request(
     let largest = containers(pod.at("/spec")).max_by_key(|it| request(it))?;
     let name = text(largest, "/name");
     let amount = request(largest)?;
-    let size =
+
+    let allocatable =
         nodes.iter().find(|it| it.name() == node)?.at("/status/allocatable")[resource].as_str()?;
     let is_limit =
         largest["resources"]["limits"][resource] == largest["resources"]["requests"][resource];
     let note = if is_limit { ", as much as its limit, which is the default" } else { "" };
+
     Some(Finding::new(
         Code::Hint,
         format!(
-            "container {name} requests {amount}{note}; node/{node} has {size} for the requests of \
+            "container {name} requests {amount}{note}; node/{node} has {allocatable} for the requests of \
              all Pods, whatever they use"
         ),
     ))
@@ -207,10 +219,12 @@ fn largest_request(
 /// A toleration that was probably meant for a taint, given as `KEY=VALUE:EFFECT`.
 fn near_toleration(pod: &Object<'_>, taint: &str) -> Option<Finding> {
     let key = taint.split(['=', ':']).next().filter(|key| !key.starts_with(CONDITION_TAINTS))?;
-    let is_near =
-        |own: &str| own == key || knarr_gostd_core::spelling::nearest(key, [own]).is_some();
+    let is_near = |tolerated: &str| {
+        tolerated == key || knarr_gostd_core::spelling::nearest(key, [tolerated]).is_some()
+    };
     let toleration = pod.list("/spec/tolerations").find(|it| is_near(text(it, "/key")))?;
-    let [key, value, effect] = ["/key", "/value", "/effect"].map(|at| text(toleration, at));
+
+    let [key, value, effect] = ["/key", "/value", "/effect"].map(|field| text(toleration, field));
     Some(Finding::new(
         Code::Hint,
         format!("its toleration {key}={value}:{effect} does not match {taint}"),
@@ -235,18 +249,21 @@ fn pod_affinity(pod: &Object<'_>, nodes: &[Object<'_>], cluster: &Snapshot) -> V
     let mut others: Vec<Object<'_>> = cluster.objects(PODS, "").filter(pod::is_active).collect();
     others.retain(|it| it.namespace() == pod.namespace() && !it.text("/spec/nodeName").is_empty());
     let terms = |field: &str| pod.list(&format!("/spec/affinity/{field}/{REQUIRED}"));
+
     let wanted = terms("podAffinity").filter_map(|term| {
         let is_local = term["namespaces"].is_null() && term["namespaceSelector"].is_null();
         let unmatched = labels::unmatched("podAffinity", &term["labelSelector"], "Pod", &others);
         unknown_topology(term, nodes).or(unmatched.filter(|_| is_local))
     });
+
     let avoided = terms("podAntiAffinity").filter_map(|term| {
         let names = some(labels::selected(&term["labelSelector"], &others).iter().map(Object::id));
         let key = text(term, "/topologyKey");
-        let why = format!("its required podAntiAffinity excludes the {key} of {names}");
+        let message = format!("its required podAntiAffinity excludes the {key} of {names}");
         let remedy = "add nodes, run fewer replicas, or make the rule preferred";
-        (!names.is_empty()).then(|| Finding::detail(why).remedy(remedy))
+        (!names.is_empty()).then(|| Finding::detail(message).remedy(remedy))
     });
+
     wanted.chain(avoided).collect()
 }
 

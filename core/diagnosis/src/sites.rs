@@ -10,17 +10,19 @@ use knarr_json_core::Value;
 
 /// Renders the JSON report as the tables of `knarr sites`.
 pub fn text(tree: &Value) -> String {
-    let word = |tree: &Value, name: &str| tree[name].as_str().unwrap_or_default().to_owned();
+    let field = |tree: &Value, name: &str| tree[name].as_str().unwrap_or_default().to_owned();
     let list = |name: &str| tree[name].as_array().cloned().unwrap_or_default();
+
     let members = list("members").into_iter().map(|member| {
-        let [site, name, role, id] = ["site", "name", "role", "id"].map(|it| word(&member, it));
+        let [site, name, role, id] = ["site", "name", "role", "id"].map(|it| field(&member, it));
         [site, name, role, state(&member), id, address(&member)]
     });
     let members = table(["SITE", "MEMBER", "ROLE", "STATE", "ID", "ADDRESS"], members);
     if tree["leader"].is_null() {
         return format!("{members}\n{}", notes(tree));
     }
-    let sites = list("sites").into_iter().map(|site| [word(&site, "site"), cost(&site)]);
+
+    let sites = list("sites").into_iter().map(|site| [field(&site, "site"), cost(&site)]);
     let sites = table(["SITE", "IMPACT IF LOST NOW"], sites);
     format!("{members}\n{sites}\n{}", notes(tree))
 }
@@ -71,14 +73,15 @@ fn warnings(tree: &Value) -> String {
             ),
         })
     });
+
     let outsiders = list("outsiders").map(|outsider| {
         let urls = outsider["urls"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let what = match outsider["otherCluster"].as_bool() {
+        let problem = match outsider["otherCluster"].as_bool() {
             Some(true) => "belongs to ANOTHER CLUSTER, such as the one from before a restore",
             _ => "is not in this group, and may serve old data",
         };
         format!(
-            "\nWARNING: {} connects to this member but {what}. Stop it; to use it here, move its \
+            "\nWARNING: {} connects to this member but {problem}. Stop it; to use it here, move its \
              DATA_DIR/store away and add it.",
             urls.collect::<Vec<_>>().join(",")
         )
@@ -89,15 +92,16 @@ fn warnings(tree: &Value) -> String {
 /// Names the members that block an upgrade of the Raft group's version.
 fn waits_with_version(tree: &Value) -> String {
     let members: Vec<&Value> = tree["members"].as_array().into_iter().flatten().collect();
-    let known = |member: &Value| member["newestVersion"].as_u64();
-    let newest = members.iter().filter_map(|member| known(member)).max().unwrap_or(0);
-    let late = members.iter().filter(|member| known(member) != Some(newest));
-    let late: Vec<&str> = late.filter_map(|member| member["name"].as_str()).collect();
+    let newest_version_of = |member: &Value| member["newestVersion"].as_u64();
+    let newest = members.iter().filter_map(|member| newest_version_of(member)).max().unwrap_or(0);
+    let outdated = members.iter().filter(|member| newest_version_of(member) != Some(newest));
+    let outdated: Vec<&str> = outdated.filter_map(|member| member["name"].as_str()).collect();
+
     match tree["version"].as_u64() {
-        Some(version) if version < newest && !late.is_empty() => {
+        Some(version) if version < newest && !outdated.is_empty() => {
             format!(
                 "\nThe group uses version {version}; version {newest} requires upgrading {}.",
-                late.join(", ")
+                outdated.join(", ")
             )
         }
         _ => String::new(),
@@ -176,9 +180,11 @@ fn duration(millis: u64) -> String {
 /// Renders rows as aligned columns.
 fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
-    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let line = |row: &[String; N]| {
-        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:<0$}", width(at)));
+        let cells =
+            row.iter().enumerate().map(|(column, cell)| format!("{cell:<0$}", width(column)));
         cells.collect::<Vec<_>>().join("   ").trim_end().to_owned() + "\n"
     };
     rows.iter().map(line).collect()

@@ -64,11 +64,11 @@ impl From<String> for Unknown {
 }
 
 /// Turns `NotRead` into a default value. The caller fetches the missing paths and calls again.
-pub(crate) fn or_nothing<T: Default>(told: Result<T, Unknown>) -> Result<T, DiagnosisError> {
-    match told {
-        Ok(told) => Ok(told),
+pub(crate) fn or_nothing<T: Default>(result: Result<T, Unknown>) -> Result<T, DiagnosisError> {
+    match result {
+        Ok(value) => Ok(value),
         Err(Unknown::NotRead) => Ok(T::default()),
-        Err(Unknown::Because(why)) => Err(why),
+        Err(Unknown::Because(error)) => Err(error),
     }
 }
 
@@ -193,19 +193,16 @@ impl Snapshot {
         else {
             return Ok(None);
         };
+
         let moment =
             start.checked_add(SignedDuration::from_millis(999)).unwrap_or(start).min(self.now);
         let path = resource.object_path(&ObjectKey::new(object.namespace(), object.name()), "");
-        match self
-            .peek(&format!("/at/{}{path}", encoded(&moment.to_string())))
-            .ok_or(Unknown::NotRead)?
-        {
+        let past = self.peek(&format!("/at/{}{path}", encoded(&moment.to_string())));
+
+        let is_unedited = object.text("/metadata/creationTimestamp") == object.edited();
+        match past.ok_or(Unknown::NotRead)? {
             Answer::Found(old) => Ok(Some(old)),
-            _ if edited == start
-                || object.text("/metadata/creationTimestamp") == object.edited() =>
-            {
-                Ok(None)
-            }
+            _ if edited == start || is_unedited => Ok(None),
             _ => Err(Unknown::Because("its earlier version is not known".into())),
         }
     }
@@ -259,8 +256,8 @@ impl Snapshot {
     /// The objects of a collection; `None` if it is unknown. Use this, not [`Self::objects`],
     /// before reporting an object as missing.
     pub(crate) fn listed(&self, resource: Resource, namespace: &str) -> Option<Vec<Object<'_>>> {
-        let all = self.all(resource, namespace).ok()?;
-        Some(all.into_iter().map(|tree| Object::of(resource, tree)).collect())
+        let trees = self.all(resource, namespace).ok()?;
+        Some(trees.into_iter().map(|tree| Object::of(resource, tree)).collect())
     }
 
     /// The objects of a collection; none if it is unknown.
@@ -276,7 +273,7 @@ impl Snapshot {
     pub(crate) fn owned(&self, owner: &Object<'_>, resource: Resource) -> Vec<Object<'_>> {
         let uid = owner.text("/metadata/uid");
         let is_owned = |object: &Object<'_>| {
-            object.list("/metadata/ownerReferences").any(|row| text(row, "/uid") == uid)
+            object.list("/metadata/ownerReferences").any(|reference| text(reference, "/uid") == uid)
         };
         self.objects(resource, owner.namespace()).filter(is_owned).collect()
     }

@@ -43,30 +43,8 @@ pub fn store_keys(
         Some(kind) => Some(Location { prefix: kind.prefix(), is_namespaced: kind.namespaced() }),
         None => definitions().iter().find_map(|definition| custom(word, definition)),
     };
-    let resolve = |argument: &String| {
-        let (first, rest) = argument.split_once('/').unwrap_or((argument, ""));
-        let literal = format!("{REGISTRY}{argument}");
-        let folder = format!("{REGISTRY}{first}/");
-        let is_stored =
-            |prefix: String| prefix.starts_with(&folder) && literal.starts_with(&prefix);
-        let known = |key| StoreKey { key, unknown_kind: None };
-        if argument.starts_with('/') {
-            return known(argument.clone());
-        }
-        // The key prefix `services/` holds both Services and Endpoints.
-        let is_shared = argument == "services/";
-        if is_shared || first == "services" && catalog.kinds().any(|it| is_stored(it.prefix())) {
-            return known(literal);
-        }
-        if let Some(location) = locate(first) {
-            // `pods/` is a key prefix, and so covers all namespaces.
-            return known(location.key(rest, namespace.filter(|_| literal != folder)));
-        }
-        let is_folder = catalog.kinds().any(|kind| kind.prefix().starts_with(&folder));
-        let group = first.split_once('.').map_or("", |(_, group)| group);
-        let is_unknown = !is_folder && matches!(group, "" | "apps" | "batch" | "networking.k8s.io");
-        StoreKey { key: literal, unknown_kind: is_unknown.then(|| first.to_string()) }
-    };
+    let resolve = |argument: &String| resolve_argument(argument, namespace, &catalog, &locate);
+
     match arguments {
         // kubectl's `KIND NAME…`.
         [kind, names @ ..]
@@ -78,6 +56,39 @@ pub fn store_keys(
         }
         _ => arguments.iter().map(resolve).collect(),
     }
+}
+
+fn resolve_argument(
+    argument: &str,
+    namespace: Option<&str>,
+    catalog: &Catalog,
+    locate: &dyn Fn(&str) -> Option<Location>,
+) -> StoreKey {
+    let known = |key| StoreKey { key, unknown_kind: None };
+    if argument.starts_with('/') {
+        return known(argument.to_string());
+    }
+
+    let (first, rest) = argument.split_once('/').unwrap_or((argument, ""));
+    let literal = format!("{REGISTRY}{argument}");
+    let folder = format!("{REGISTRY}{first}/");
+
+    // The key prefix `services/` holds both Services and Endpoints.
+    let is_shared = argument == "services/";
+    let is_stored = |prefix: String| prefix.starts_with(&folder) && literal.starts_with(&prefix);
+    if is_shared || (first == "services" && catalog.kinds().any(|it| is_stored(it.prefix()))) {
+        return known(literal);
+    }
+
+    if let Some(location) = locate(first) {
+        // `pods/` is a key prefix, and so covers all namespaces.
+        return known(location.key(rest, namespace.filter(|_| literal != folder)));
+    }
+
+    let is_folder = catalog.kinds().any(|kind| kind.prefix().starts_with(&folder));
+    let group = first.split_once('.').map_or("", |(_, group)| group);
+    let is_unknown = !is_folder && matches!(group, "" | "apps" | "batch" | "networking.k8s.io");
+    StoreKey { key: literal, unknown_kind: is_unknown.then(|| first.to_string()) }
 }
 
 impl Location {

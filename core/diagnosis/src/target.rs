@@ -145,6 +145,7 @@ pub(crate) fn is_kind<'a>(
         Some(parts) => parts == (version, group),
         None => (rest, "") == (version, group),
     };
+
     (has_version || group.starts_with(rest))
         && names.into_iter().any(|known| known.eq_ignore_ascii_case(name))
 }
@@ -164,14 +165,16 @@ pub(crate) fn built_in<'a>(catalog: &'a Catalog, word: &str) -> Option<&'a Kind>
 fn discovered(word: &str, namespace: &str, name: &str, cluster: &Snapshot) -> Option<Target> {
     let groups = items(cluster.known("/apis").ok()?, "/groups");
     let mut versions = groups.flat_map(|group| items(group, "/versions"));
+
     versions.find_map(|version| {
         let api_version = text(version, "/groupVersion");
         let (group, version) = api_version.split_once('/')?;
         let resources = items(cluster.known(&format!("/apis/{api_version}")).ok()?, "/resources");
         let resource = resources.filter(|it| !text(it, "/name").contains('/')).find(|it| {
-            let names = ["/name", "/singularName", "/kind"].map(|at| text(it, at));
+            let names = ["/name", "/singularName", "/kind"].map(|field| text(it, field));
             is_kind(word, names.into_iter().chain(strings(it, "/shortNames")), version, group)
         })?;
+
         let plural = text(resource, "/name");
         let namespace = if resource["namespaced"] == true { namespace } else { "" };
         let kind = references::field_or(resource, "/singularName", text(resource, "/kind"));
@@ -262,6 +265,7 @@ pub(crate) fn pod<'a>(
     let Some(resource) = one_of(first, &[&[PODS], &WITH_PODS[..]].concat()) else {
         return pod_in(first, rest, cluster);
     };
+
     // A namespace may be named like a kind: `jobs/cleanup`.
     if first != "pod"
         && !rest.contains('/')
@@ -269,18 +273,21 @@ pub(crate) fn pod<'a>(
     {
         return Ok(pod);
     }
+
     let (namespace, name) = rest.split_once('/').unwrap_or((namespace, rest));
     let owner = object(resource, namespace, name, cluster)?;
     if resource == PODS {
         return Ok(owner);
     }
+
     let selector: Value = match owner.at("/spec/selector") {
         map if resource.group().is_empty() && map.is_object() => json!({"matchLabels": map}),
         selector => selector.clone(),
     };
-    let all = cluster.all(PODS, namespace)?.into_iter().map(|tree| Object::of(PODS, tree));
-    let pods = labels::selected(&selector, &all.collect::<Vec<_>>()).into_iter();
+    let candidates = cluster.all(PODS, namespace)?.into_iter().map(|tree| Object::of(PODS, tree));
+    let pods = labels::selected(&selector, &candidates.collect::<Vec<_>>()).into_iter();
     let best = pods.min_by_key(|pod| (pod.is_deleting(), !crate::pod::is_ready(pod)));
+
     let id = owner.id();
     best.ok_or_else(|| format!("{id} has no Pods; see knarr why {id}{}", owner.flag()).into())
 }

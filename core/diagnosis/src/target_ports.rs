@@ -27,6 +27,8 @@ pub(crate) fn check(
     sorted.sort_by_key(|pod| !pod::is_ready(pod));
     let mut sample = pod::sample(&sorted, 1);
     sample.truncate(MAX_WORKLOADS);
+
+    // `None` if the Pod's sockets are unknown, and `Some(None)` if it serves the port.
     let observe = |pod: &Object<'_>| {
         let number = ports::number(pod, ports::target(port))?;
         let problem = Listeners::of(pod, cluster)?.problem(number, ports::protocol(port));
@@ -35,16 +37,18 @@ pub(crate) fn check(
     };
     let observed: Vec<Option<Option<Finding>>> = sample.iter().map(observe).collect();
     let working = observed.iter().position(|it| matches!(it, Some(None)));
-    let failing = observed.iter().enumerate().find_map(|(at, it)| Some((sample[at], it.clone()??)));
+    let failing =
+        observed.iter().enumerate().find_map(|(index, it)| Some((sample[index], it.clone()??)));
+
     match (failing, working) {
         // A headless Service often only gives names to the Pods of several workloads.
         (Some(_), Some(_)) if service.text("/spec/clusterIP") == "None" => None,
-        (Some((_, problem)), Some(at)) => {
-            let why = format!(
+        (Some((_, problem)), Some(index)) => {
+            let message = format!(
                 "its selector matches {}, but also Pods that do not serve its port",
-                sample[at].id()
+                sample[index].id()
             );
-            Some(too_broad(why).because([Finding { code: Code::Detail, ..problem }]))
+            Some(too_broad(message).because([Finding { code: Code::Detail, ..problem }]))
         }
         (Some((pod, problem)), None) => not_served(service, port, &pod, problem, cluster),
         _ if observed.iter().all(Option::is_some) => {
@@ -69,20 +73,22 @@ fn not_served(
     problem: Finding,
     cluster: &Snapshot,
 ) -> Option<Finding> {
-    let has_both = service
+    let shares_target = service
         .list("/spec/ports")
         .any(|it| it != port && ports::target(it) == ports::target(port));
     match problem.code {
         Code::NotListening => {}
-        Code::ProtocolMismatch if has_both => return None,
+        Code::ProtocolMismatch if shares_target => return None,
         _ => return Some(problem),
     }
+
     let open = Listeners::of(pod, cluster)?.open_ports();
     let targets =
         service.list("/spec/ports").filter_map(|it| ports::number(pod, ports::target(it)));
     let targets: Vec<u64> = targets.collect();
     let is_optional =
         service.text("/spec/clusterIP") == "None" || targets.iter().any(|it| open.contains(it));
+
     // An open port of a sidecar is no sign that an optional one is wrong.
     let has_sidecar = pod.list("/spec/containers").count() > 1 && is_optional;
     let unused = some(open.iter().filter(|open| !has_sidecar && !targets.contains(open)));
@@ -91,8 +97,9 @@ fn not_served(
             "check that the server has started, and its port; a readinessProbe would detect this";
         return (!is_optional).then(|| problem.remedy(remedy));
     }
-    let why = format!("port {} has targetPort {}", port["port"], ports::target(port));
-    let finding = Finding::new(Code::WrongTargetPort, why).suspicion_if(is_optional);
+
+    let message = format!("port {} has targetPort {}", port["port"], ports::target(port));
+    let finding = Finding::new(Code::WrongTargetPort, message).suspicion_if(is_optional);
     let remedy = format!(
         "set targetPort to {unused}; containerPort does not change where a program listens"
     );
@@ -106,8 +113,10 @@ fn unrelated(sample: &[Object<'_>]) -> Option<Finding> {
         let labels = APPLICATION_LABELS.map(|key| pod.labels()[key].as_str().unwrap_or_default());
         format!("{} {image} {labels:?}", pod.text("/spec/containers/0/name"))
     };
+
     let first = sample.first()?;
     let other = sample.iter().find(|pod| program(pod) != program(first))?;
+
     let first = first.id();
     let other = other.id();
     Some(
@@ -122,16 +131,17 @@ fn unrelated(sample: &[Object<'_>]) -> Option<Finding> {
 /// Pods of several workloads, of which only some declare the target port.
 fn partly_declared(port: &Value, sample: &[Object<'_>]) -> Option<Finding> {
     let declares = |pod: &&Object<'_>| {
-        ports::declared(pod.at("/spec")).any(|own| ports::is(own, ports::target(port)))
+        ports::declared(pod.at("/spec")).any(|declared| ports::is(declared, ports::target(port)))
     };
-    let with = sample.iter().find(declares)?;
-    let without = sample.iter().find(|pod| !declares(pod))?;
-    let why = format!(
+    let declaring = sample.iter().find(declares)?;
+    let lacking = sample.iter().find(|pod| !declares(pod))?;
+
+    let message = format!(
         "its selector matches {}, which declares its port, but also {}, which does not",
-        with.id(),
-        without.id()
+        declaring.id(),
+        lacking.id()
     );
-    Some(too_broad(why).suspicion())
+    Some(too_broad(message).suspicion())
 }
 
 /// A port of a headless Service that differs from its target: no proxy translates it.
@@ -156,55 +166,64 @@ pub(crate) fn unmapped(service: &Object<'_>, pod: &Object<'_>) -> Option<Finding
 pub(crate) fn undeclared(port: &Value, pods: &[Object<'_>]) -> Option<Finding> {
     let target = ports::target(port);
     let protocol = ports::protocol(port);
-    let lacks = |pod: &&Object<'_>| {
-        let mut declared = ports::declared(pod.at("/spec")).peekable();
-        let probed = if target.is_number() { ports::probed(pod) } else { Vec::new() };
-        let is_known = target.is_string() || declared.peek().is_some() || !probed.is_empty();
-        is_known
-            && !declared.any(|own| ports::is(own, target) && ports::protocol(own) == protocol)
-            && !(protocol == "TCP" && probed.contains(&target))
-    };
-    let lacking: Vec<&Object<'_>> = pods.iter().filter(lacks).collect();
+    let lacking: Vec<&Object<'_>> = pods.iter().filter(|pod| lacks_target(pod, port)).collect();
     let first = lacking.first()?;
+
     let declared: Vec<&Value> = ports::declared(first.at("/spec")).collect();
-    let has = match declared.is_empty() {
+    let evidence = match declared.is_empty() {
         true => format!(
             "is probed on port {}",
             some(ports::probed(first).into_iter().map(ports::shown))
         ),
         false => format!("declares {}", ports::list(&declared)),
     };
-    let has = (!declared.is_empty() || target.is_number()).then(|| first.detail(&has));
+    let evidence = (!declared.is_empty() || target.is_number()).then(|| first.detail(&evidence));
+
     if lacking.len() < pods.len() {
         let names = some(lacking.iter().map(|pod| pod.id()));
-        let why = format!("its selector also matches Pods without targetPort {target}: {names}");
+        let message =
+            format!("its selector also matches Pods without targetPort {target}: {names}");
         return Some(
-            Finding::new(Code::SelectorTooBroad, why)
-                .because(has)
+            Finding::new(Code::SelectorTooBroad, message)
+                .because(evidence)
                 .remedy("make spec.selector more specific"),
         );
     }
-    if let Some(own) = declared.iter().find(|own| ports::is(own, target)) {
+
+    if let Some(it) = declared.iter().find(|it| ports::is(it, target)) {
         let number = &port["port"];
-        let own = ports::protocol(own);
-        let why = format!("port {number} has protocol {protocol}, but its Pods declare {own}");
+        let actual = ports::protocol(it);
+        let message =
+            format!("port {number} has protocol {protocol}, but its Pods declare {actual}");
         return Some(
-            Finding::new(Code::ProtocolMismatch, why).remedy(format!("set protocol: {own}")),
+            Finding::new(Code::ProtocolMismatch, message).remedy(format!("set protocol: {actual}")),
         );
     }
-    let finding = Finding::new(
-        Code::WrongTargetPort,
-        match target {
-            Value::String(name) => format!("targetPort {name:?} matches no named port of its Pods"),
-            _ => {
-                format!(
-                    "port {} has targetPort {target}, which its Pods do not declare",
-                    port["port"]
-                )
-            }
-        },
-    );
-    let names: Vec<&str> = declared.iter().filter_map(|own| own["name"].as_str()).collect();
+
+    let number = &port["port"];
+    let message = match target {
+        Value::String(name) => format!("targetPort {name:?} matches no named port of its Pods"),
+        _ => format!("port {number} has targetPort {target}, which its Pods do not declare"),
+    };
+    let finding = Finding::new(Code::WrongTargetPort, message);
+    let names: Vec<&str> = declared.iter().filter_map(|it| it["name"].as_str()).collect();
     let near = target.as_str().and_then(|name| alternatives(name, &names, "their port names are"));
-    Some(finding.because(near.or(has)).remedy("set targetPort to the port that the Pods listen on"))
+    Some(
+        finding
+            .because(near.or(evidence))
+            .remedy("set targetPort to the port that the Pods listen on"),
+    )
+}
+
+/// Whether a Pod is known to neither declare nor probe the target of a Service port.
+fn lacks_target(pod: &Object<'_>, port: &Value) -> bool {
+    let target = ports::target(port);
+    let protocol = ports::protocol(port);
+    let mut declared = ports::declared(pod.at("/spec")).peekable();
+    let probed = if target.is_number() { ports::probed(pod) } else { Vec::new() };
+
+    let is_known = target.is_string() || declared.peek().is_some() || !probed.is_empty();
+    let is_declared = declared.any(|it| ports::is(it, target) && ports::protocol(it) == protocol);
+    let is_probed = protocol == "TCP" && probed.contains(&target);
+    is_known && !is_declared && !is_probed
 }

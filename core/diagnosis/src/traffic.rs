@@ -36,10 +36,12 @@ pub(crate) fn service(service: &Object<'_>, cluster: &Snapshot) -> Option<Findin
     let restricted = service.finding(Code::Misconfigured, "does not work for all clients");
     let restricted = restricted.because(restrictions(service, cluster));
     let delivery = delivery(service, &Value::Null, Explained::All, cluster);
-    let all = [exposure(service, cluster), delivery, blocked.if_caused(), restricted.if_caused()];
-    let mut all: Vec<Finding> = all.into_iter().flatten().collect();
-    all.sort_by_key(|finding| finding.is_suspicion);
-    all.into_iter().reduce(|first, other| match first.code {
+
+    let findings =
+        [exposure(service, cluster), delivery, blocked.if_caused(), restricted.if_caused()];
+    let mut findings: Vec<Finding> = findings.into_iter().flatten().collect();
+    findings.sort_by_key(|finding| finding.is_suspicion);
+    findings.into_iter().reduce(|first, other| match first.code {
         Code::ServiceNotExposed if !other.is_suspicion => first.because([other]),
         _ => first.because(other.causes),
     })
@@ -47,18 +49,26 @@ pub(crate) fn service(service: &Object<'_>, cluster: &Snapshot) -> Option<Findin
 
 /// Why clients outside the cluster do not reach it.
 fn exposure(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let is_balanced = service.text("/spec/type") == "LoadBalancer";
-    let is_exposed = is_balanced
+    let is_load_balancer = service.text("/spec/type") == "LoadBalancer";
+    let is_exposed = is_load_balancer
         || service.text("/spec/type") == "NodePort"
         || service.list("/spec/externalIPs").next().is_some();
-    let listed = is_exposed.then(|| cluster.object(SERVICES, &reserved_ports::key()))?;
+
+    if !is_exposed {
+        return None;
+    }
+
+    let listed = cluster.object(SERVICES, &reserved_ports::key());
     let reserved = ReservedPorts::of_service(listed.unwrap_or(&Value::Null));
     let causes = reserved.service_problems(service.tree, |_| false);
     let causes = causes
         .chain(source_ranges::problem(service.tree))
         .map(|it| Finding::new(Code::InvalidExposure, it));
-    let is_pending = is_balanced && service.list("/status/loadBalancer/ingress").next().is_none();
+
+    let is_pending =
+        is_load_balancer && service.list("/status/loadBalancer/ingress").next().is_none();
     let pending = is_pending.then(|| pending(service, cluster));
+
     service
         .finding(Code::ServiceNotExposed, "is not exposed as specified")
         .because(causes)
@@ -71,6 +81,7 @@ fn pending(service: &Object<'_>, cluster: &Snapshot) -> Finding {
     if let Some(message) = events::newest(service, &["SyncLoadBalancerFailed"], cluster) {
         return finding.because([Finding::detail(message)]);
     }
+
     match service.text("/spec/loadBalancerClass") {
         "" => finding.because(events::warnings(service, cluster)).remedy(
             "check that a node is Ready, and that knarr's load balancer or another one is running",
@@ -126,20 +137,23 @@ fn delivery(
     if pairs(service.at("/spec/selector")).next().is_none() {
         return without_selector(service, cluster);
     }
+
     let pods = selected(service, cluster)?;
     let wanted = service.list("/spec/ports").filter(|port| only.is_null() || *port == only);
-    let mut wrong =
+    let mut port_problems =
         Vec::from_iter(wanted.filter_map(|it| target_ports::check(service, it, &pods, cluster)));
-    wrong.dedup();
+    port_problems.dedup();
+
     let ready: Vec<_> = pods.iter().copied().filter(pod::is_ready).collect();
     let summary = match (ready.len(), pods.len()) {
         (0, _) => "has no ready endpoints".into(),
-        _ if wrong.iter().any(|it| !it.is_suspicion) => {
+        _ if port_problems.iter().any(|it| !it.is_suspicion) => {
             "has a port that does not match its Pods".into()
         }
-        (ready, all) => format!("has {ready} of {all} Pods ready"),
+        (ready, total) => format!("has {ready} of {total} Pods ready"),
     };
-    let finding = service.finding(Code::ServiceUnavailable, &summary).because(wrong);
+    let finding = service.finding(Code::ServiceUnavailable, &summary).because(port_problems);
+
     let explained = match explained {
         _ if pods.is_empty() => return Some(finding.because([no_pods(service, cluster)])),
         Explained::Ready if !ready.is_empty() => &ready[..],
@@ -158,17 +172,22 @@ pub(crate) fn for_client(
 ) -> Option<Finding> {
     let mut pods = selected(service, cluster).unwrap_or_default();
     pods.retain(pod::is_ready);
+
     let node = client.text("/spec/nodeName");
     let is_local = service.text("/spec/internalTrafficPolicy") == "Local";
     if is_local && !pods.is_empty() && pods.iter().all(|pod| pod.text("/spec/nodeName") != node) {
-        let why = format!("has internalTrafficPolicy: Local, and no Ready Pod on node/{node}");
-        return Some(service.finding(Code::LocalTrafficPolicy, &why).remedy("set it to Cluster"));
+        let message = format!("has internalTrafficPolicy: Local, and no Ready Pod on node/{node}");
+        return Some(
+            service.finding(Code::LocalTrafficPolicy, &message).remedy("set it to Cluster"),
+        );
     }
+
     let unmapped = pods.first().and_then(|pod| target_ports::unmapped(service, pod));
     // A Service without Ready Pods would be explained by the client itself.
     let is_circular = pods.is_empty() && selects(service, client);
-    let found = (!is_circular).then(|| delivery(service, port, Explained::None, cluster)).flatten();
-    found.filter(|it| !it.is_suspicion).or(unmapped.filter(|_| !port.is_null()))
+    let problem =
+        (!is_circular).then(|| delivery(service, port, Explained::None, cluster)).flatten();
+    problem.filter(|it| !it.is_suspicion).or(unmapped.filter(|_| !port.is_null()))
 }
 
 /// The ports on which a healthy Pod or workload is not reached, through its Services or its node.
@@ -185,45 +204,51 @@ pub(crate) fn of_workload(object: &Object<'_>, cluster: &Snapshot) -> Vec<Findin
         return Vec::new();
     };
     let Some(listeners) = Listeners::of(&pod, cluster) else { return Vec::new() };
+
     let services =
         cluster.objects(SERVICES, pod.namespace()).filter(|service| selects(service, &pod));
     let unreached = services.filter_map(|service| {
-        let wrong = service
+        let problem = service
             .list("/spec/ports")
             .find_map(|port| target_ports::check(&service, port, &[pod], cluster));
-        let wrong = wrong.filter(|it| !it.is_suspicion)?.suspicion();
+        let problem = problem.filter(|it| !it.is_suspicion)?.suspicion();
         service
             .finding(Code::ServiceUnavailable, "selects it, but does not reach it")
-            .because([wrong])
+            .because([problem])
             .if_caused()
     });
-    let mut on_node = ports::declared(pod.at("/spec"))
+
+    let mut host_ports = ports::declared(pod.at("/spec"))
         .filter(|it| it["hostPort"].is_u64() && !pod.is("/spec/hostNetwork"));
-    let on_node = on_node
+    let host_port_problem = host_ports
         .find_map(|it| listeners.problem(it["containerPort"].as_u64()?, ports::protocol(it)));
-    unreached.take(1).chain(on_node.map(Finding::suspicion)).collect()
+    unreached.take(1).chain(host_port_problem.map(Finding::suspicion)).collect()
 }
 
 /// Settings with which a Service works only for some clients.
 fn restrictions(service: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let pods = selected(service, cluster).unwrap_or_default();
     let Some(first) = pods.first() else { return Vec::new() };
+
     let is_external = service.text("/spec/type") == "NodePort";
     let fields = [("externalTrafficPolicy", is_external), ("internalTrafficPolicy", true)];
     let local = fields
         .into_iter()
         .filter(|(field, applies)| *applies && service.at("/spec")[field] == "Local");
+
     let local = local.filter_map(|(field, _)| {
         let nodes = cluster.items(NODE_SUMMARIES).map(|node| text(node, "/metadata/name"));
-        let empty =
+        let empty_nodes =
             some(nodes.filter(|node| pods.iter().all(|it| it.text("/spec/nodeName") != *node)));
-        let why = format!(
-            "{field} is Local, so connections through node {empty} are dropped: it \
+        let message = format!(
+            "{field} is Local, so connections through node {empty_nodes} are dropped: it \
             has none of the Pods"
         );
         let remedy = "set it to Cluster, or run a Pod on every node";
-        (!empty.is_empty()).then(|| Finding::new(Code::LocalTrafficPolicy, why).remedy(remedy))
+        (!empty_nodes.is_empty())
+            .then(|| Finding::new(Code::LocalTrafficPolicy, message).remedy(remedy))
     });
+
     local.chain(target_ports::unmapped(service, first)).map(Finding::suspicion).collect()
 }
 
@@ -247,26 +272,31 @@ fn no_pods(service: &Object<'_>, cluster: &Snapshot) -> Finding {
         Code::SelectorMatchesNothing,
         format!("no Pod in the namespace has the labels {shown}"),
     );
+
     let wanted = LabelSelector::from_map(selector);
     for resource in [DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS] {
-        let mut all = cluster.objects(resource, namespace);
-        if let Some(owner) = all.find(|it| wanted.matches(it.at("/spec/template/metadata/labels")))
+        let mut workloads = cluster.objects(resource, namespace);
+        if let Some(owner) =
+            workloads.find(|it| wanted.matches(it.at("/spec/template/metadata/labels")))
         {
             return finding.because(crate::explain(&format!("{resource}"), &owner, cluster));
         }
     }
+
     let pods: Vec<_> = cluster.objects(PODS, namespace).filter(pod::is_active).collect();
     let closest = labels::closest(&pairs(selector).collect::<Vec<_>>(), &pods);
+
     let query = knarr_api_core::encoded(&shown);
     let mut others = cluster.items(&format!("{}?labelSelector={query}&limit=10", PODS.path("")));
     let other = others.find(|pod| text(pod, "/metadata/namespace") != namespace).map(|tree| {
         let pod = Object::of(PODS, tree);
-        let place = pod.namespace();
+        let other_namespace = pod.namespace();
         pod.finding(
             Code::Hint,
-            &format!("has them, but a Service cannot select Pods in namespace {place}"),
+            &format!("has them, but a Service cannot select Pods in namespace {other_namespace}"),
         )
     });
+
     finding
         .because(closest)
         .because(other)
@@ -280,6 +310,7 @@ fn without_selector(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     if service.namespace() == "kube-system" && BUILT_IN.contains(&service.name()) {
         return None;
     }
+
     let mut slices = cluster.listed(Services::SLICES, service.namespace())?;
     slices.retain(|slice| slice.text(SERVICE_NAME) == service.name() && has_ready(slice));
     if slices.is_empty() && (service.namespace(), service.name()) == ("default", "kubernetes") {
@@ -296,6 +327,7 @@ fn without_selector(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
             "set spec.selector, or add an EndpointSlice with the label kubernetes.io/service-name",
         ));
     }
+
     let names = slices.iter().flat_map(|slice| slice.list("/ports")).map(|it| text(it, "/name"));
     let names: Vec<&str> = names.collect();
     let unmatched =
@@ -309,6 +341,7 @@ fn without_selector(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
         )
         .remedy("give the ports the same name")
     });
+
     service.finding(Code::NoEndpoints, "has a port without endpoints").because(causes).if_caused()
 }
 
@@ -317,7 +350,10 @@ fn has_ready(slice: &Object<'_>) -> bool {
 }
 
 pub(crate) fn external_name(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    (service.text("/spec/type") == "ExternalName").then_some(())?;
+    if service.text("/spec/type") != "ExternalName" {
+        return None;
+    }
+
     let host = service.text("/spec/externalName");
     let cause = match host.split('.').collect::<Vec<_>>()[..] {
         _ if host.parse::<core::net::IpAddr>().is_ok() => Some(
@@ -339,6 +375,7 @@ pub(crate) fn external_name(service: &Object<'_>, cluster: &Snapshot) -> Option<
         ),
         _ => None,
     };
+
     service.finding(Code::ServiceUnavailable, "does not resolve").because(cause).if_caused()
 }
 
@@ -353,17 +390,18 @@ pub(crate) fn backend(
     let Some(service) = cluster.find(SERVICES, namespace, name) else {
         return dangling(user, SERVICES, namespace, name, cluster);
     };
-    let found = port_of(&service, port);
-    if found.is_some() || port.is_null() || service.text("/spec/type") == "ExternalName" {
-        return delivery(&service, found.unwrap_or(&Value::Null), explained, cluster);
+    let matching = port_of(&service, port);
+    if matching.is_some() || port.is_null() || service.text("/spec/type") == "ExternalName" {
+        return delivery(&service, matching.unwrap_or(&Value::Null), explained, cluster);
     }
-    let all: Vec<&Value> = service.list("/spec/ports").collect();
+
+    let service_ports: Vec<&Value> = service.list("/spec/ports").collect();
     let shown = ports::shown(port);
     let id = service.id();
-    let known = ports::summary(&all);
-    let why = format!("{user} refers to port {shown}, which {id} lacks: {known}");
-    let finding = Finding::new(Code::ServicePortNotFound, why).about(service.reference());
-    Some(finding.remedy(port_remedy(&all, port)))
+    let summary = ports::summary(&service_ports);
+    let message = format!("{user} refers to port {shown}, which {id} lacks: {summary}");
+    let finding = Finding::new(Code::ServicePortNotFound, message).about(service.reference());
+    Some(finding.remedy(port_remedy(&service_ports, port)))
 }
 
 /// The port of a Service with this number or name.
@@ -374,8 +412,8 @@ pub(crate) fn port_of<'a>(service: &Object<'a>, port: &Value) -> Option<&'a Valu
 }
 
 /// The remedy for a reference to a port that is not among those of a Service.
-pub(crate) fn port_remedy(all: &[&Value], port: &Value) -> String {
-    match all.iter().find(|it| it["targetPort"] == *port) {
+pub(crate) fn port_remedy(service_ports: &[&Value], port: &Value) -> String {
+    match service_ports.iter().find(|it| it["targetPort"] == *port) {
         Some(meant) => format!("use the Service's port {}, not its targetPort", meant["port"]),
         None => "use one of the Service's ports".into(),
     }
@@ -402,11 +440,12 @@ fn of_service(
     cluster: &Snapshot,
 ) -> Option<Finding> {
     let cause = backend("it", (object.namespace(), name), &Value::Null, Explained::None, cluster);
-    match has_ready {
-        true => object
+    if has_ready {
+        object
             .finding(Code::ServiceUnavailable, "belongs to a Service with problems")
             .because(cause)
-            .if_caused(),
-        false => Some(object.finding(Code::NoEndpoints, "has no ready addresses").because(cause)),
+            .if_caused()
+    } else {
+        Some(object.finding(Code::NoEndpoints, "has no ready addresses").because(cause))
     }
 }

@@ -28,14 +28,18 @@ const FAILURES: &[&str] = &["ProvisioningFailed", "FailedBinding", "VolumeMismat
 const MAX_VOLUMES: usize = 3;
 
 pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let slips = quantities::of_sizes("resources.requests", claim.at("/spec/resources/requests"));
+    let quantity_typos =
+        quantities::of_sizes("resources.requests", claim.at("/spec/resources/requests"));
     let name = claim.text("/spec/volumeName");
+
     match claim.text("/status/phase") {
         "Bound" => {
-            let bound = cluster.find(VOLUMES, "", name).and_then(|it| volume(&it, cluster));
-            let finding =
-                claim.finding(Code::ClaimImpaired, "is bound, but has problems").because(slips);
-            let finding = finding.because(expansion(claim, cluster)).because(bound);
+            let volume_problem =
+                cluster.find(VOLUMES, "", name).and_then(|it| volume(&it, cluster));
+            let finding = claim
+                .finding(Code::ClaimImpaired, "is bound, but has problems")
+                .because(quantity_typos);
+            let finding = finding.because(expansion(claim, cluster)).because(volume_problem);
             finding.because(not_shared(claim, cluster)).if_caused()
         }
         "Lost" => Some(claim.finding(
@@ -44,7 +48,12 @@ pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         )),
         _ => {
             let cause = obstacle(claim, cluster).unwrap_or_else(|| consumer(claim, cluster));
-            Some(claim.finding(Code::ClaimNotBound, "is not bound").because(slips).because([cause]))
+            Some(
+                claim
+                    .finding(Code::ClaimNotBound, "is not bound")
+                    .because(quantity_typos)
+                    .because([cause]),
+            )
         }
     }
 }
@@ -58,15 +67,14 @@ fn not_shared(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
             .peek("/api/v1/nodes?limit=2")
             .is_some_and(|it| matches!(it, Answer::Found(list) if list["items"][1].is_object()))
     };
-    (volume.at("/spec/local").is_object() && has_other_node()).then(|| {
-        let id = volume.id();
-        Finding::new(
-            Code::VolumeNotShared,
-            format!("it requests {mode}, but {id} is local: only one node can mount it"),
-        )
-        .suspicion()
-        .remedy("use a StorageClass with shared storage, such as NFS, or ReadWriteOnce")
-    })
+    if !volume.at("/spec/local").is_object() || !has_other_node() {
+        return None;
+    }
+
+    let id = volume.id();
+    let message = format!("it requests {mode}, but {id} is local: only one node can mount it");
+    let remedy = "use a StorageClass with shared storage, such as NFS, or ReadWriteOnce";
+    Some(Finding::new(Code::VolumeNotShared, message).suspicion().remedy(remedy))
 }
 
 /// A bound claim that requests more than its volume has.
@@ -84,28 +92,30 @@ fn expansion(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 /// Why a pending claim is not bound; `None` if it only waits for a Pod to be scheduled.
 fn obstacle(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let name = claim.text("/spec/storageClassName");
-    let named = claim.text("/spec/volumeName");
-    if !named.is_empty() {
-        let Some(volume) = cluster.find(VOLUMES, "", named) else {
+    let volume_name = claim.text("/spec/volumeName");
+    if !volume_name.is_empty() {
+        let Some(volume) = cluster.find(VOLUMES, "", volume_name) else {
             let failure = || {
                 events::newest(claim, FAILURES, cluster)
                     .map(|it| Finding::new(Code::ProvisioningFailed, it))
             };
-            return dangling("volumeName", VOLUMES, "", named, cluster).or_else(failure);
+            return dangling("volumeName", VOLUMES, "", volume_name, cluster).or_else(failure);
         };
         return mismatch(claim, &volume);
     }
+
     if name.is_empty() {
         let remedy =
             "create such a volume, or recreate the claim with a class: kubectl get storageclass";
-        let why = match claim.at("/spec/storageClassName").is_string() {
+        let reason = match claim.at("/spec/storageClassName").is_string() {
             true => {
                 "its storageClassName is \"\", which turns off provisioning and the default class"
             }
             false => "it has no StorageClass",
         };
-        return no_volume(claim, why, cluster).map(|it| it.remedy(remedy));
+        return no_volume(claim, reason, cluster).map(|it| it.remedy(remedy));
     }
+
     if let Some(missing) = missing(CLASSES, "", name, cluster) {
         // Static volumes can have a class that does not exist as an object.
         if cluster.objects(VOLUMES, "").any(|it| it.text("/spec/storageClassName") == name) {
@@ -119,22 +129,26 @@ fn obstacle(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
             "create that class, or recreate the claim with another: its class cannot be changed",
         ));
     }
+
     let class = cluster.find(CLASSES, "", name);
     let provisioner = class.map_or("", |class| class.text("/provisioner"));
     if provisioner == NO_PROVISIONER {
-        let why = format!("storageclass/{name} provisions no volumes");
-        return no_volume(claim, &why, cluster).map(|it| it.remedy("create such a volume"));
+        let reason = format!("storageclass/{name} provisions no volumes");
+        return no_volume(claim, &reason, cluster).map(|it| it.remedy("create such a volume"));
     }
+
     if let Some(message) = events::newest(claim, FAILURES, cluster) {
         return Some(Finding::new(Code::ProvisioningFailed, message));
     }
-    let waits = class.is_none_or(|it| it.text("/volumeBindingMode") == "WaitForFirstConsumer");
-    if waits && claim.at("/metadata/annotations")[SELECTED_NODE].is_null() {
+    let waits_for_consumer =
+        class.is_none_or(|it| it.text("/volumeBindingMode") == "WaitForFirstConsumer");
+    if waits_for_consumer && claim.at("/metadata/annotations")[SELECTED_NODE].is_null() {
         return None;
     }
-    let why =
+
+    let reason =
         format!("the provisioner {provisioner:?} of storageclass/{name} has created no volume");
-    Some(Finding::new(Code::ControllerMissing, why).remedy(match provisioner {
+    Some(Finding::new(Code::ControllerMissing, reason).remedy(match provisioner {
         LOCAL_PATH_PROVISIONER => "wait, or check that local storage is not disabled".into(),
         _ => format!(
             "check that it is installed and running; knarr's own is {LOCAL_PATH_PROVISIONER}"
@@ -148,15 +162,17 @@ fn consumer(claim: &Object<'_>, cluster: &Snapshot) -> Finding {
     let Some(pod) = pods.find(|pod| uses(pod.tree, claim.name())) else {
         return Finding::detail("it is bound once a Pod uses it (WaitForFirstConsumer)");
     };
+
     if pod.text("/spec/nodeName").is_empty() {
-        let why = format!("it is bound once {} is scheduled (WaitForFirstConsumer)", pod.id());
+        let summary = format!("it is bound once {} is scheduled (WaitForFirstConsumer)", pod.id());
         let message = pod.condition_is("PodScheduled", "False").map(Finding::detail);
-        return Finding::detail(why).because(message).remedy(format!(
+        return Finding::detail(summary).because(message).remedy(format!(
             "knarr why {}{}",
             pod.id(),
             pod.flag()
         ));
     }
+
     pod.finding(
         Code::SchedulerBypassed,
         "has spec.nodeName, which bypasses the scheduler, so no node is selected for the claim",
@@ -165,21 +181,25 @@ fn consumer(claim: &Object<'_>, cluster: &Snapshot) -> Finding {
 }
 
 /// Why no existing volume can be bound to a claim; `None` if one can.
-fn no_volume(claim: &Object<'_>, why: &str, cluster: &Snapshot) -> Option<Finding> {
+fn no_volume(claim: &Object<'_>, reason: &str, cluster: &Snapshot) -> Option<Finding> {
     let class = claim.text("/spec/storageClassName");
     let Some(mut volumes) = cluster.listed(VOLUMES, "") else {
-        return Some(Finding::detail(format!("{why}, and the PersistentVolumes cannot be read")));
+        return Some(Finding::detail(format!(
+            "{reason}, and the PersistentVolumes cannot be read"
+        )));
     };
-    let is_same = |volume: &Object<'_>| volume.text("/spec/storageClassName") == class;
-    volumes.retain(|volume| is_same(volume) || volume.text("/status/phase") == "Available");
-    if volumes.iter().any(is_same) {
-        volumes.retain(is_same);
+
+    let has_class = |volume: &Object<'_>| volume.text("/spec/storageClassName") == class;
+    volumes.retain(|volume| has_class(volume) || volume.text("/status/phase") == "Available");
+    if volumes.iter().any(has_class) {
+        volumes.retain(has_class);
     }
+
     let mismatches: Option<Vec<Finding>> = volumes.iter().map(|it| mismatch(claim, it)).collect();
     let size = claim.text("/spec/resources/requests/storage");
     let finding = Finding::new(
         Code::NoMatchingVolume,
-        format!("{why}, and no available PersistentVolume of {size} matches"),
+        format!("{reason}, and no available PersistentVolume of {size} matches"),
     );
     Some(finding.because(mismatches?.into_iter().take(MAX_VOLUMES)))
 }
@@ -188,6 +208,7 @@ fn no_volume(claim: &Object<'_>, why: &str, cluster: &Snapshot) -> Option<Findin
 fn mismatch(claim: &Object<'_>, volume: &Object<'_>) -> Option<Finding> {
     let wanted: PersistentVolumeClaim = knarr_json_core::from_value(claim.tree.clone()).ok()?;
     let offered: PersistentVolume = knarr_json_core::from_value(volume.tree.clone()).ok()?;
+
     let holder = offered.claim.as_ref().filter(|it| {
         !it.means(&knarr_api_core::ObjectKey::new(claim.namespace(), claim.name()), &wanted.uid)
     });
@@ -195,15 +216,17 @@ fn mismatch(claim: &Object<'_>, volume: &Object<'_>) -> Option<Finding> {
         let phase = &offered.phase;
         let namespace = &holder.namespace;
         let name = &holder.name;
-        let why = format!("is {phase}, and its claimRef is {namespace}/{name}");
+        let message = format!("is {phase}, and its claimRef is {namespace}/{name}");
         return Some(match volume.text("/status/phase") {
-            "Released" => volume.finding(Code::VolumeReleased, &why).remedy(release(volume)),
-            _ => volume.finding(Code::VolumeClaimed, &why),
+            "Released" => volume.finding(Code::VolumeReleased, &message).remedy(release(volume)),
+            _ => volume.finding(Code::VolumeClaimed, &message),
         });
     }
+
     let Some(objection) = wanted.objection(&offered) else {
         return labels::unmatched("the selector", claim.at("/spec/selector"), "volume", &[*volume]);
     };
+
     let terms = |object: &Object<'_>, size: &str| {
         let modes = some(strings(object.tree, "/spec/accessModes"));
         let size = object.text(size);
@@ -231,29 +254,32 @@ pub(crate) fn uses(pod: &Value, claim: &str) -> bool {
 pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let names = pod.list("/spec/volumes").filter_map(|volume| volume_claim(pod.tree, volume));
     let findings = names.filter_map(|name| {
-        let Some(found) = cluster.find(CLAIMS, pod.namespace(), &name) else {
+        let Some(object) = cluster.find(CLAIMS, pod.namespace(), &name) else {
             let remedy = "correct claimName, or create the claim";
             return missing(CLAIMS, pod.namespace(), &name, cluster).map(|it| it.remedy(remedy));
         };
-        match found.text("/status/phase") {
-            "Bound" => volume(&cluster.find(VOLUMES, "", found.text("/spec/volumeName"))?, cluster),
-            "Pending" if pod.text("/spec/nodeName").is_empty() => {
-                obstacle(&found, cluster).and_then(|_| claim(&found, cluster))
+        match object.text("/status/phase") {
+            "Bound" => {
+                volume(&cluster.find(VOLUMES, "", object.text("/spec/volumeName"))?, cluster)
             }
-            _ => claim(&found, cluster),
+            "Pending" if pod.text("/spec/nodeName").is_empty() => {
+                obstacle(&object, cluster).and_then(|_| claim(&object, cluster))
+            }
+            _ => claim(&object, cluster),
         }
     });
     findings.collect()
 }
 
 pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let [namespace, name] = ["/namespace", "/name"].map(|at| text(volume.at("/spec/claimRef"), at));
-    let phase = match volume.text("/status/phase") {
+    let namespace = volume.text("/spec/claimRef/namespace");
+    let name = volume.text("/spec/claimRef/name");
+    let phase_problem = match volume.text("/status/phase") {
         "Released" => {
-            let why =
+            let message =
                 format!("it is Released: claimRef names the deleted claim {namespace}/{name}");
-            let finding =
-                Finding::new(Code::VolumeReleased, why).because(events::warnings(volume, cluster));
+            let finding = Finding::new(Code::VolumeReleased, message)
+                .because(events::warnings(volume, cluster));
             Some(finding.remedy(release(volume)))
         }
         "Failed" => Some(Finding::new(
@@ -262,8 +288,10 @@ pub(crate) fn volume(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
         )),
         _ => None,
     };
+
     let driver = unregistered(volume.text("/spec/csi/driver"), cluster);
-    let finding = volume.finding(Code::NotReady, "is not usable").because(phase).because(driver);
+    let finding =
+        volume.finding(Code::NotReady, "is not usable").because(phase_problem).because(driver);
     finding.because(no_node(volume, cluster)).if_caused()
 }
 
@@ -280,13 +308,13 @@ fn no_node(volume: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let fits = |term: NodeSelectorTerm| {
         nodes.iter().any(|node| term.matches(node.name(), |key| node.labels()[key].as_str()))
     };
-    (!terms.iter().filter_map(|term| NodeSelectorTerm::read(term)).any(fits)).then(|| {
-        Finding::new(
-            Code::SelectorMatchesNothing,
-            format!("its nodeAffinity {} matches no node", labels::of_selector(first)),
-        )
-        .because(labels::closest(&labels::required(first), &nodes))
-    })
+    if terms.iter().filter_map(|term| NodeSelectorTerm::read(term)).any(fits) {
+        return None;
+    }
+
+    let message = format!("its nodeAffinity {} matches no node", labels::of_selector(first));
+    let hint = labels::closest(&labels::required(first), &nodes);
+    Some(Finding::new(Code::SelectorMatchesNothing, message).because(hint))
 }
 
 /// A CSI driver that no node has registered.
@@ -319,6 +347,7 @@ pub(crate) fn class(class: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         }
         _ => None,
     };
+
     let claims = cluster.objects(CLAIMS, "").filter(|claim| {
         claim.text("/spec/storageClassName") == class.name()
             && claim.text("/status/phase") == "Pending"
@@ -327,6 +356,7 @@ pub(crate) fn class(class: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         let summary = format!("in namespace {} is not bound", claim.namespace());
         Some(claim.finding(Code::ClaimNotBound, &summary).because([obstacle(&claim, cluster)?]))
     });
+
     let finding = class
         .finding(Code::Misconfigured, "does not provide volumes")
         .because(unusable.map(|it| Finding::new(Code::UnusableStorageClass, it)));
@@ -335,16 +365,18 @@ pub(crate) fn class(class: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 
 pub(crate) fn attachment(attachment: &Object<'_>, _: &Snapshot) -> Option<Finding> {
     let errors = ["/status/attachError/message", "/status/detachError/message"];
-    let error = errors.map(|at| attachment.text(at)).into_iter().find(|it| !it.is_empty());
+    let error =
+        errors.map(|pointer| attachment.text(pointer)).into_iter().find(|it| !it.is_empty());
     if error.is_none() && attachment.is("/status/attached") {
         return None;
     }
+
     let attacher = attachment.text("/spec/attacher");
-    let why =
+    let message =
         error.map_or(format!("the CSI driver {attacher} has not attached it yet"), Into::into);
     Some(
         attachment
             .finding(Code::NotReady, "is not attached as requested")
-            .because([Finding::new(Code::AttachFailed, why)]),
+            .because([Finding::new(Code::AttachFailed, message)]),
     )
 }

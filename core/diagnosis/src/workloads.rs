@@ -31,6 +31,7 @@ pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<
     if wanted == 0 {
         return Some(scaled_to_zero(deployment));
     }
+
     let available = deployment.count("/status/availableReplicas");
     let state = match deployment.count("/status/replicas") - updated {
         old @ 1.. => {
@@ -42,6 +43,7 @@ pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<
         Finding::new(Code::RolloutPaused, "its rollout is paused")
             .remedy(deployment.kubectl("rollout resume"))
     });
+
     // Old Pods can make up the count while the new ones fail, so the ReplicaSets are always read.
     let sets = cluster.owned(deployment, REPLICA_SETS);
     let sets = sets.iter().filter(|set| replicas_of(set) > 0);
@@ -51,19 +53,22 @@ pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<
         .because(conditions::with_status(deployment, "Progressing", "False"))
         .because(sets.filter_map(|set| replicas(set, cluster)))
         .because(unobserved(deployment));
-    let is_short = available < wanted || updated < wanted;
+
+    let lacks_replicas = available < wanted || updated < wanted;
     let delay = deployment.count("/spec/minReadySeconds");
-    if is_short && finding.causes.is_empty() && delay > 0 {
-        let why = format!("a Ready Pod is available only after minReadySeconds, which is {delay}");
-        finding.causes.push(Finding::detail(why));
+    if lacks_replicas && finding.causes.is_empty() && delay > 0 {
+        let message =
+            format!("a Ready Pod is available only after minReadySeconds, which is {delay}");
+        finding.causes.push(Finding::detail(message));
     }
-    if !is_short
+    if !lacks_replicas
         && deployment.count("/status/replicas") <= updated
         && finding.causes.iter().any(|it| !it.is_suspicion)
     {
         finding.text.push_str(", but has problems");
     }
-    if is_short { Some(finding) } else { finding.if_caused() }
+
+    if lacks_replicas { Some(finding) } else { finding.if_caused() }
 }
 
 pub(crate) fn replicas_of(object: &Object<'_>) -> i64 {
@@ -114,38 +119,44 @@ pub(crate) fn stateful_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Findi
     if wanted == 0 {
         return Some(scaled_to_zero(set));
     }
+    let ready = set.count("/status/readyReplicas");
+    let causes = service_name_problem(set, cluster).into_iter().chain(held_update(set, cluster));
+    counted(set, ready, wanted, causes.collect(), cluster)
+}
+
+/// A StatefulSet's `serviceName` that names no headless Service.
+fn service_name_problem(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let name = set.text("/spec/serviceName");
-    let namespace = set.namespace();
-    let no_names = "its Pods get DNS names only from a headless Service (clusterIP: None)";
-    let missing = dangling("serviceName", SERVICES, namespace, name, cluster);
-    let service = cluster.find(SERVICES, namespace, name);
-    let service = service.filter(|service| service.text("/spec/clusterIP") != "None");
-    let service = service.map(|it| {
+    let missing = dangling("serviceName", SERVICES, set.namespace(), name, cluster);
+    let service = cluster.find(SERVICES, set.namespace(), name);
+    let unready = cluster.owned(set, PODS).into_iter().find(|pod| !pod::is_ready(pod));
+
+    let not_headless = service.filter(|it| it.text("/spec/clusterIP") != "None").map(|it| {
         Finding::new(Code::ServiceNotHeadless, format!("serviceName: {} is not headless", it.id()))
     });
-    let service = missing.or(service).map(|it| it.because([Finding::detail(no_names)]));
-    let ready = set.count("/status/readyReplicas");
+    let effect = "its Pods get DNS names only from a headless Service (clusterIP: None)";
+    let finding = missing.or(not_headless)?.because([Finding::detail(effect)]);
+
     // Charts often name a Service that they do not need. Report it only if Pods fail their probes,
     // or if another Service was probably meant.
-    let is_waiting = |pod: &Object<'_>| {
-        pod::explain(pod, cluster).is_some_and(|it| it.cause().code == Code::ProbeFailing)
-    };
-    let mut unready =
-        cluster.owned(set, PODS).into_iter().filter(|pod| !pod::is_ready(pod)).take(1);
-    let service = service.and_then(|it| match other_headless_service(set, cluster) {
-        _ if it.causes.len() > 1 => Some(it),
-        _ if unready.any(|pod| is_waiting(&pod)) => Some(it.suspicion()),
-        hint => Some(it.because([hint?]).suspicion()),
-    });
-    let other = service.into_iter().chain(held_update(set, cluster)).collect();
-    counted(set, ready, wanted, other, cluster)
+    let other_service = other_headless_service(set, cluster);
+    let has_hint = finding.causes.len() > 1;
+    if has_hint {
+        return Some(finding);
+    }
+
+    let pod_problem = unready.and_then(|pod| pod::explain(&pod, cluster));
+    if pod_problem.is_some_and(|it| it.cause().code == Code::ProbeFailing) {
+        return Some(finding.suspicion());
+    }
+    Some(finding.because([other_service?]).suspicion())
 }
 
 fn other_headless_service(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let labels = set.at("/spec/template/metadata/labels");
-    let mut all = cluster.objects(SERVICES, set.namespace());
-    let service =
-        all.find(|it| it.text("/spec/clusterIP") == "None" && traffic::selects_labels(it, labels))?;
+    let mut services = cluster.objects(SERVICES, set.namespace());
+    let service = services
+        .find(|it| it.text("/spec/clusterIP") == "None" && traffic::selects_labels(it, labels))?;
     Some(
         service.finding(Code::Hint, "is headless and selects its Pods, but is not its serviceName"),
     )
@@ -157,8 +168,9 @@ fn held_update(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let mut old = cluster.owned(set, PODS);
     old.retain(|pod| pod.labels()["controller-revision-hash"] != revision && !pod.is_deleting());
     let first = old.iter().min_by_key(|pod| pod::is_ready(pod))?;
+
     let partition = set.count("/spec/updateStrategy/rollingUpdate/partition");
-    let (why, remedy) = if set.text("/spec/updateStrategy/type") == "OnDelete" {
+    let (reason, remedy) = if set.text("/spec/updateStrategy/type") == "OnDelete" {
         ("updateStrategy is OnDelete".into(), first.kubectl("delete"))
     } else if partition > 0 {
         (format!("updateStrategy has partition {partition}"), "lower the partition".into())
@@ -167,7 +179,7 @@ fn held_update(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     } else {
         return Some(first.detail("has an old revision: the rolling update is not complete"));
     };
-    Some(first.finding(Code::UpdateHeld, &format!("has an old revision: {why}")).remedy(remedy))
+    Some(first.finding(Code::UpdateHeld, &format!("has an old revision: {reason}")).remedy(remedy))
 }
 
 pub(crate) fn daemon_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
@@ -181,6 +193,7 @@ pub(crate) fn daemon_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding
             .because(unobserved(set));
         return Some(scheduling::by_nodes(&Object::new("pod", &pod), finding, cluster));
     }
+
     let outdated = wanted - set.count("/status/updatedNumberScheduled");
     let is_held = outdated > 0 && set.text("/spec/updateStrategy/type") == "OnDelete";
     let held = is_held.then(|| {
@@ -197,15 +210,17 @@ pub(crate) fn daemon_set(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding
 pub(crate) fn of_pods(owner: &Object<'_>, wanted: i64, cluster: &Snapshot) -> Vec<Finding> {
     let mut pods = cluster.owned(owner, PODS);
     let active = pods.iter().filter(|pod| pod::is_active(pod)).count();
-    let lacks = i64::try_from(active).is_ok_and(|count| count < wanted);
+    let lacks_pods = i64::try_from(active).is_ok_and(|count| count < wanted);
+
     // Failed and terminating Pods matter only until they are replaced. A Job's failures count.
     let is_evicted = |pod: &Object<'_>| {
         let times = pod.list("/status/conditions").map(|it| text(it, "/lastTransitionTime"));
         pod.text("/status/reason") == "Evicted"
             && times.max().is_some_and(|it| cluster.is_recent(it, RESTART_MINUTES))
     };
-    pods.retain(|pod| lacks || owner.kind == "job" || pod::is_active(pod) || is_evicted(pod));
-    let causes = if lacks { not_created(owner, cluster) } else { Vec::new() };
+    pods.retain(|pod| lacks_pods || owner.kind == "job" || pod::is_active(pod) || is_evicted(pod));
+
+    let causes = if lacks_pods { not_created(owner, cluster) } else { Vec::new() };
     let mut causes = rollouts::over_quota(owner, causes, cluster);
     causes.extend(grouped(&pods, cluster));
     causes
@@ -217,6 +232,7 @@ fn not_created(owner: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let Some(message) = message.or(owner.condition_is("ReplicaFailure", "True")) else {
         return Vec::new();
     };
+
     let spec = owner.at("/spec/template/spec");
     let mut causes = dependencies::of_admission(spec, owner.namespace(), cluster);
     causes.extend(namespaces::low_default_limits(spec, owner.namespace(), cluster));
@@ -236,11 +252,11 @@ pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
         true => Some(deletion::explain(pod, cluster)),
         false => pod::explain(pod, cluster),
     };
-    let mut groups: Vec<(Vec<String>, Finding, usize)> = Vec::new();
     let (healthy, mut pods): (Vec<_>, Vec<_>) =
         pods.iter().partition(|it| pod::looks_healthy(it, cluster));
     let replicas = if cluster.skips_healthy_pods.get() { 0 } else { HEALTHY_REPLICAS };
     pods.extend(pod::sample(&healthy, replicas).into_iter().take(MAX_PODS));
+    let mut groups: Vec<(Vec<String>, Finding, usize)> = Vec::new();
     let mut rest = pods.iter();
     for finding in rest.by_ref().filter_map(explain).take(MAX_PODS) {
         let causes = finding.causes.iter().filter_map(|it| it.text.split(" (restarted ").next());
@@ -251,12 +267,14 @@ pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
             None => groups.push((key, finding, 0)),
         }
     }
+
     let findings = groups.into_iter().map(|(_, mut first, others)| {
         if others > 0 {
             first.text.push_str(&format!(", and {others} more like it"));
         }
         first
     });
+
     let skipped = rest.len();
     let skipped =
         (skipped > 0).then(|| Finding::detail(format!("{skipped} more Pods were not checked")));

@@ -118,10 +118,14 @@ impl Address {
     pub(crate) fn of_url(url: &str) -> Option<Self> {
         let (scheme, rest) = url.split_once("://")?;
         let scheme = scheme.rsplit(|c: char| !c.is_ascii_alphanumeric()).next()?;
-        (!NOT_HOSTS.contains(&scheme)).then_some(())?;
+        if NOT_HOSTS.contains(&scheme) {
+            return None;
+        }
+
         let authority = rest.rsplit('@').next()?.split(['/', '?', '#']).next()?;
         let address = Self::parse(authority, true)?;
-        let default = DEFAULT_PORTS.iter().find(|(known, _)| *known == scheme).map(|row| row.1);
+
+        let default = DEFAULT_PORTS.iter().find(|(name, _)| *name == scheme).map(|(_, port)| *port);
         Some(Self {
             port: address.port.or(default.filter(|_| !authority.contains(':'))),
             ..address
@@ -137,23 +141,30 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 /// The URLs in a text, and what looks like `HOST:PORT`, `HOST PORT` or `-h HOST`.
 pub(super) fn of_text(text: &str) -> Vec<Address> {
     let words: Vec<&str> = words(text).collect();
-    let number = |at: usize| words.get(at)?.parse().ok().filter(|port| *port >= MIN_BARE_PORT);
-    let address = |(at, word): (usize, &&str)| {
-        if word.contains("://") {
-            return Address::of_url(word);
-        }
-        let address = Address::parse(word.split('/').next()?, false)?;
-        let is_flagged = at > 0 && ["-h", "--host", "nslookup"].contains(&words[at - 1]);
-        let has_port = words[at.saturating_sub(5)..at].contains(&"nc")
-            || at > 0 && mentions(words[at - 1], &["replicaof", "slaveof"]);
-        let port = match words.get(at + 1).copied() {
-            Some("port" | "-p" | "--port") => number(at + 2),
-            _ => number(at + 1).filter(|_| has_port),
-        };
-        let port = address.port.filter(|port| *port >= MIN_BARE_PORT).or(port);
-        (port.is_some() || is_flagged).then_some(Address { port, ..address })
+    (0..words.len()).filter_map(|index| address_at(&words, index)).collect()
+}
+
+/// The word at `index` as an address, if its form or its neighbours show that it is one.
+fn address_at(words: &[&str], index: usize) -> Option<Address> {
+    let word = words[index];
+    if word.contains("://") {
+        return Address::of_url(word);
+    }
+    let address = Address::parse(word.split('/').next()?, false)?;
+
+    let previous = words[..index].last().copied().unwrap_or_default();
+    let follows_host_flag = ["-h", "--host", "nslookup"].contains(&previous);
+    let takes_bare_port = words[index.saturating_sub(5)..index].contains(&"nc")
+        || mentions(previous, &["replicaof", "slaveof"]);
+
+    let port_at =
+        |index: usize| words.get(index)?.parse().ok().filter(|port| *port >= MIN_BARE_PORT);
+    let port = match words.get(index + 1).copied() {
+        Some("port" | "-p" | "--port") => port_at(index + 2),
+        _ => port_at(index + 1).filter(|_| takes_bare_port),
     };
-    words.iter().enumerate().filter_map(address).collect()
+    let port = address.port.filter(|port| *port >= MIN_BARE_PORT).or(port);
+    (port.is_some() || follows_host_flag).then_some(Address { port, ..address })
 }
 
 pub(super) fn is_failure(line: &str) -> bool {
@@ -165,17 +176,19 @@ pub(super) fn of_failure(line: &str) -> Vec<Address> {
     // nginx's lines end with the client's request, and Go's name the DNS server.
     let (message, request) = line.split_once(", client: ").unwrap_or((line, ""));
     let upstream = request.split_once("upstream: ").and_then(|(_, it)| words(it).next());
-    let mut found = of_text(message);
-    found.extend(upstream.and_then(Address::of_url));
-    found.retain(|address| address.port != Some(53));
+
+    let mut addresses = of_text(message);
+    addresses.extend(upstream.and_then(Address::of_url));
+    addresses.retain(|address| address.port != Some(53));
+
     let lower = message.to_lowercase();
     if mentions(message, &LOOKUP_FAILURES) {
         let marked =
             HOST_MARKERS.iter().find_map(|marker| words(lower.split_once(marker)?.1).next());
-        found.extend(marked.and_then(|host| Address::parse(host, true)));
-    } else if found.is_empty() {
+        addresses.extend(marked.and_then(|host| Address::parse(host, true)));
+    } else if addresses.is_empty() {
         let hosts = words(&lower).filter_map(|word| Address::parse(word, false));
-        found.extend(hosts.filter(|it| it.ip().is_some() || it.is_loopback()));
+        addresses.extend(hosts.filter(|it| it.ip().is_some() || it.is_loopback()));
     }
-    found
+    addresses
 }

@@ -14,36 +14,48 @@ use crate::{CONFIG_MAPS, Code, Finding, Object, SECRETS, items, text};
 /// The age up to which an edit is reported if the program may have seen it, or not need it.
 const UNCERTAIN_MINUTES: i64 = 60;
 
-pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
-    let started = text(it.container.status, "/state/running/startedAt").parse();
+pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let started = text(inspection.container.status, "/state/running/startedAt").parse();
     let Ok(started) = started else { return Vec::new() };
-    let mut found = Vec::from_iter(image(it));
+    let mut findings = Vec::from_iter(image(inspection));
+    findings.extend(changed_variables(inspection, started));
+    findings.extend(changed_mount(inspection, started));
+    findings.into_iter().map(|cause| cause.suspicion().remedy(restart(inspection.pod))).collect()
+}
+
+/// The sources of environment variables that changed after `started`.
+fn changed_variables(inspection: &Inspection<'_>, started: Timestamp) -> Vec<Finding> {
+    let keys = || inspection.environment.variables.iter().filter_map(|variable| variable.key);
+    let effect = "environment variables are set only at the start";
+
+    let mut findings = Vec::new();
     let mut seen = BTreeSet::new();
-    for object in it.environment.variables.iter().filter_map(|it| it.key).map(|key| key.object) {
-        let is_used = |key: &str| {
-            let mut used = it.environment.variables.iter().filter_map(|it| it.key);
-            used.any(|used| used.name == key && used.object.tree == object.tree)
-        };
-        let effect = "environment variables are set only at the start";
-        found.extend(
-            seen.insert(object.id())
-                .then(|| changed(it, object, started, is_used, effect))
-                .flatten(),
-        );
+    for object in keys().map(|key| key.object) {
+        let is_used =
+            |name: &str| keys().any(|key| key.name == name && key.object.tree == object.tree);
+        if seen.insert(object.id()) {
+            findings.extend(changed(inspection, object, started, is_used, effect));
+        }
     }
-    found.extend(it.environment.mounts.iter().find_map(|mount| {
+    findings
+}
+
+/// The first mounted ConfigMap or Secret whose change the program may have missed.
+fn changed_mount(inspection: &Inspection<'_>, started: Timestamp) -> Option<Finding> {
+    inspection.environment.mounts.iter().find_map(|mount| {
         let object = mount.source?;
         let file = text(mount.spec, "/subPath");
-        let is_renamed = items(&mount.volume[mount.kind()], "/items").next().is_some();
         let effect = match file {
-            "" if object.kind == "secret" || has_reloader(it) => return None,
-            "" if !it.cluster.is_recent(object.edited(), UNCERTAIN_MINUTES) => return None,
+            "" if object.kind == "secret" || has_reloader(inspection) => return None,
+            "" if !inspection.cluster.is_recent(object.edited(), UNCERTAIN_MINUTES) => return None,
             "" => "the mounted files are updated, but many programs read them only at the start",
             _ => "a file that is mounted with subPath is never updated",
         };
-        changed(it, object, started, |key| file.is_empty() || is_renamed || key == file, effect)
-    }));
-    found.into_iter().map(|cause| cause.suspicion().remedy(restart(it.pod))).collect()
+
+        let is_renamed = items(&mount.volume[mount.kind()], "/items").next().is_some();
+        let is_used = |key: &str| file.is_empty() || is_renamed || key == file;
+        changed(inspection, object, started, is_used, effect)
+    })
 }
 
 fn has_reloader(it: &Inspection<'_>) -> bool {
@@ -75,7 +87,7 @@ fn image(it: &Inspection<'_>) -> Option<Finding> {
 
 /// A ConfigMap or Secret in which a used key changed after `started`.
 fn changed(
-    it: &Inspection<'_>,
+    inspection: &Inspection<'_>,
     object: Object<'_>,
     started: Timestamp,
     is_used: impl Fn(&str) -> bool,
@@ -83,7 +95,7 @@ fn changed(
 ) -> Option<Finding> {
     let resource = if object.kind == "secret" { SECRETS } else { CONFIG_MAPS };
     let edited = object.edited();
-    let what = match it.cluster.at_start(resource, &object, started) {
+    let change = match inspection.cluster.at_start(resource, &object, started) {
         Ok(old) => {
             let old = &old?["data"];
             let differs = |(key, value): &(&str, &str)| is_used(key) && old[key] != *value;
@@ -91,8 +103,11 @@ fn changed(
             (!keys.is_empty()).then(|| format!("had its key {keys} changed"))?
         }
         // The edit may have been of its labels only.
-        Err(_) => it.cluster.is_recent(edited, UNCERTAIN_MINUTES).then(|| "was edited".into())?,
+        Err(_) => {
+            inspection.cluster.is_recent(edited, UNCERTAIN_MINUTES).then(|| "was edited".into())?
+        }
     };
-    let why = format!("{what} at {edited}, after the container started: {effect}");
-    Some(object.finding(Code::ConfigurationChanged, &why))
+
+    let message = format!("{change} at {edited}, after the container started: {effect}");
+    Some(object.finding(Code::ConfigurationChanged, &message))
 }

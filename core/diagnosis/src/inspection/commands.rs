@@ -57,69 +57,77 @@ fn script_index(words: &[&str]) -> Option<usize> {
     options.iter().any(|word| is_script_flag(word)).then_some(shell + 1 + options.len())
 }
 
-pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
-    let spec = it.container.spec;
-    let own = Command { field: "command", words: words(spec), it };
+pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let spec = inspection.container.spec;
+    let main = Command { field: "command", words: words(spec), it: inspection };
     // The image's entrypoint, which may be a shell, gets `args` if there is no `command`.
-    let is_whole = spec["command"].is_array();
-    let mut found = Vec::from_iter(replaced_entrypoint(it));
-    found.extend(own.whole_line().filter(|_| is_whole || it.line_with(&["exec: "]).is_some()));
-    found.extend(own.flag_with_value().or_else(|| own.quoted_value()));
-    let handlers = HANDLERS.iter().map(|(field, at)| Command {
+    let has_command = spec["command"].is_array();
+
+    let mut findings = Vec::from_iter(replaced_entrypoint(inspection));
+    findings.extend(
+        main.whole_line().filter(|_| has_command || inspection.line_with(&["exec: "]).is_some()),
+    );
+    findings.extend(main.flag_with_value().or_else(|| main.quoted_value()));
+
+    let handlers = HANDLERS.iter().map(|(field, pointer)| Command {
         field,
-        words: strings(spec, at).collect(),
-        it,
+        words: strings(spec, pointer).collect(),
+        it: inspection,
     });
     for command in handlers.filter(|command| !command.words.is_empty()) {
-        found.extend(command.whole_line().or_else(|| command.without_shell()));
-        found.extend(ignored(command.field, &command.words));
+        findings.extend(command.whole_line().or_else(|| command.without_shell()));
+        findings.extend(ignored(command.field, &command.words));
     }
-    let has_no_shell = is_whole || it.is_failing && !is_shell(&it.facts.image_entrypoint);
-    found.extend(own.without_shell().filter(|_| has_no_shell));
-    found.extend(own.missing_script_flag());
-    found.extend(ignored("command", &own.words));
-    found.extend(endless(it).or_else(|| early_end(it)));
-    found
+
+    let has_no_shell =
+        has_command || inspection.is_failing && !is_shell(&inspection.facts.image_entrypoint);
+    findings.extend(main.without_shell().filter(|_| has_no_shell));
+    findings.extend(main.missing_script_flag());
+    findings.extend(ignored("command", &main.words));
+    findings.extend(endless(inspection).or_else(|| early_end(inspection)));
+    findings
 }
 
 /// A `command` or `args` that takes the place of the program that the image runs.
-fn replaced_entrypoint(it: &Inspection<'_>) -> Option<Finding> {
-    let spec = it.container.spec;
-    let facts = &it.facts;
+fn replaced_entrypoint(inspection: &Inspection<'_>) -> Option<Finding> {
+    let spec = inspection.container.spec;
+    let facts = &inspection.facts;
     let (field, first) = match text(spec, "/command/0") {
         "" => ("args", text(spec, "/args/0")),
         program => ("command", program),
     };
-    let is_missing = !first.is_empty() && it.line_with(&["executable file not found"]).is_some();
+    let is_missing =
+        !first.is_empty() && inspection.line_with(&["executable file not found"]).is_some();
+
     let entrypoint = &facts.image_entrypoint;
     let cmd = &facts.image_cmd;
-    let (why, remedy) = match field {
-        _ if !it.is_failing => return None,
-        "args"
-            if is_missing
-                && !first.contains(' ')
-                && (first.starts_with('-') || !cmd.is_empty()) =>
-        {
-            (
-                format!("the image has no ENTRYPOINT, and args replaces its CMD {cmd}"),
-                "set command to the program",
-            )
-        }
-        "command" if is_missing && first.starts_with('-') => (
+    let is_flag = first.starts_with('-');
+    let replaces_cmd = !first.contains(' ') && (is_flag || !cmd.is_empty());
+    let (message, remedy) = match field {
+        _ if !inspection.is_failing => return None,
+        "args" if is_missing && replaces_cmd => (
+            format!("the image has no ENTRYPOINT, and args replaces its CMD {cmd}"),
+            "set command to the program",
+        ),
+        "command" if is_missing && is_flag => (
             format!("command replaces the image's ENTRYPOINT {entrypoint}"),
             "use args in place of command",
         ),
-        _ => return skipped_entrypoint(it, field, first),
+        _ => return skipped_entrypoint(inspection, field, first),
     };
-    let why = format!("{}, so {first:?} is run as the program", why.trim_end());
-    Some(Finding::new(Code::EntrypointReplaced, why).remedy(remedy))
+
+    let message = format!("{}, so {first:?} is run as the program", message.trim_end());
+    Some(Finding::new(Code::EntrypointReplaced, message).remedy(remedy))
 }
 
 /// An entrypoint that `command` skips, or that gets a whole command line as its `args`.
-fn skipped_entrypoint(it: &Inspection<'_>, field: &str, first: &str) -> Option<Finding> {
-    let entrypoint = Some(it.facts.image_entrypoint.as_str()).filter(|it| !it.is_empty())?;
-    let is_named = words(it.container.spec).iter().any(|it| it.contains(base_name(entrypoint)));
-    let (why, remedy) = match field {
+fn skipped_entrypoint(inspection: &Inspection<'_>, field: &str, first: &str) -> Option<Finding> {
+    let entrypoint =
+        Some(inspection.facts.image_entrypoint.as_str()).filter(|it| !it.is_empty())?;
+    let is_named =
+        words(inspection.container.spec).iter().any(|it| it.contains(base_name(entrypoint)));
+
+    let (message, remedy) = match field {
         "command" if !is_named && !first.is_empty() => (
             format!(
                 "command replaces the image's ENTRYPOINT {entrypoint}, which runs only if the \
@@ -135,7 +143,7 @@ fn skipped_entrypoint(it: &Inspection<'_>, field: &str, first: &str) -> Option<F
         ),
         _ => return None,
     };
-    Some(Finding::new(Code::EntrypointReplaced, why).suspicion().remedy(remedy))
+    Some(Finding::new(Code::EntrypointReplaced, message).suspicion().remedy(remedy))
 }
 
 pub(super) fn ignored_arguments(container: &Value) -> Option<Finding> {
@@ -158,56 +166,64 @@ fn ignored(field: &str, words: &[&str]) -> Option<Finding> {
 }
 
 /// An init container or the only container of a Job that serves, and so never ends.
-fn endless(it: &Inspection<'_>) -> Option<Finding> {
-    let container = it.container;
-    let is_job =
-        it.pod.controller()["kind"] == "Job" && it.pod.list("/spec/containers").count() == 1;
-    ((container.is_init || is_job) && container.is_running() && !container.always_restarts())
-        .then_some(())?;
-    let sidecars = crate::container::all(it.pod).filter(|other| other.is_running()).count() > 1;
-    let listeners = Listeners::of(it.pod, it.cluster).filter(|all| !sidecars && !all.is_empty());
+fn endless(inspection: &Inspection<'_>) -> Option<Finding> {
+    let container = inspection.container;
+    let is_job = inspection.pod.controller()["kind"] == "Job"
+        && inspection.pod.list("/spec/containers").count() == 1;
+    let should_end = (container.is_init || is_job) && !container.always_restarts();
+    if !should_end || !container.is_running() {
+        return None;
+    }
+
+    let has_sidecars =
+        crate::container::all(inspection.pod).filter(|other| other.is_running()).count() > 1;
+    let listeners = Listeners::of(inspection.pod, inspection.cluster)
+        .filter(|listeners| !has_sidecars && !listeners.is_empty());
     let is_endless = |word: &&str| {
         logs::mentions(word, &["while true", "while :", "infinity", "tail -f"])
             && !logs::mentions(word, &["break", "exit"])
     };
     let endless =
         words(container.spec).iter().any(is_endless).then(|| "its command never ends".into());
-    let evidence: String = listeners.map(|all| all.summary()).or(endless)?;
-    Some(
-        match container.is_init {
-            true => Finding::new(
-                Code::SidecarBlocksStart,
-                format!("{evidence}, but the other containers start only after it has ended"),
-            )
-            .remedy("if it is a sidecar, set restartPolicy: Always on it"),
-            false => Finding::new(
-                Code::JobNeverCompletes,
-                format!("{evidence}, but a Job completes only when its command ends"),
-            )
-            .remedy("set a command that ends, or use a Deployment"),
-        }
-        .suspicion_if(!container.is_init),
-    )
+    let evidence: String = listeners.map(|listeners| listeners.summary()).or(endless)?;
+
+    let finding = if container.is_init {
+        let message = format!("{evidence}, but the other containers start only after it has ended");
+        Finding::new(Code::SidecarBlocksStart, message)
+            .remedy("if it is a sidecar, set restartPolicy: Always on it")
+    } else {
+        let message = format!("{evidence}, but a Job completes only when its command ends");
+        Finding::new(Code::JobNeverCompletes, message)
+            .remedy("set a command that ends, or use a Deployment")
+    };
+    Some(finding.suspicion_if(!container.is_init))
 }
 
 /// The part of a command that makes it end at once with code 0.
-fn early_end(it: &Inspection<'_>) -> Option<Finding> {
-    let container = it.container;
-    (it.is_failing && container.always_restarts() && container.last_exit()["exitCode"] == 0)
-        .then_some(())?;
+fn early_end(inspection: &Inspection<'_>) -> Option<Finding> {
+    let container = inspection.container;
+    let has_succeeded = container.last_exit()["exitCode"] == 0;
+    if !inspection.is_failing || !container.always_restarts() || !has_succeeded {
+        return None;
+    }
+
     let mut line = words(container.spec);
     // The node reports only the first words of the image's command, so output means more of them.
-    if line.is_empty() && it.output.trim().is_empty() {
-        line.extend([&it.facts.image_entrypoint, &it.facts.image_cmd].map(String::as_str));
+    if line.is_empty() && inspection.output.trim().is_empty() {
+        line.extend(
+            [&inspection.facts.image_entrypoint, &inspection.facts.image_cmd].map(String::as_str),
+        );
         line.retain(|word| !word.is_empty());
     }
+
     let text = line.join(" ");
     let is_daemon = logs::mentions(
         &text,
         &["daemonize yes", "--daemon", "--fork", "service ", "/etc/init.d/", "ctl start"],
     ) || text.trim_end().ends_with('&')
         || line.last().is_some_and(|it| it.trim_end().ends_with("nginx"));
-    let (why, remedy) = match line[..] {
+
+    let (message, remedy) = match line[..] {
         [only] if is_shell(only) || ["python", "python3", "node"].contains(&base_name(only)) => (
             format!("its command is only {only}, which ends at once without a terminal"),
             "give it a command that keeps running, such as sleep infinity, or set stdin: true and \
@@ -221,7 +237,7 @@ fn early_end(it: &Inspection<'_>) -> Option<Finding> {
         ),
         _ => return None,
     };
-    Some(Finding::new(Code::CommandCompleted, why).remedy(remedy))
+    Some(Finding::new(Code::CommandCompleted, message).remedy(remedy))
 }
 
 /// A `preStop` hook that sleeps for the whole grace period.
@@ -233,12 +249,13 @@ pub(super) fn long_pre_stop(pod: &Object<'_>) -> Option<Finding> {
         let after = command.split_once("sleep ").map_or("", |(_, rest)| rest);
         let slept = after.split([' ', ';', 's']).next()?.parse().ok();
         let seconds = hook["sleep"]["seconds"].as_u64().or(slept).filter(|it| *it >= grace)?;
+
         let name = text(container, "/name");
-        let why = format!(
+        let message = format!(
             "the preStop hook of container {name} sleeps {seconds} s, but the grace period of \
              {grace} s includes the hook, so the container is killed before it can shut down"
         );
-        let finding = Finding::new(Code::GracePeriodTooShort, why).suspicion();
+        let finding = Finding::new(Code::GracePeriodTooShort, message).suspicion();
         Some(finding.remedy("raise terminationGracePeriodSeconds"))
     })
 }
@@ -298,28 +315,36 @@ impl Command<'_> {
 
     /// Syntax that only a shell would interpret.
     fn without_shell(&self) -> Option<Finding> {
-        (!self.words.iter().any(|word| is_shell(word))).then_some(())?;
+        if self.words.iter().any(|word| is_shell(word)) {
+            return None;
+        }
+
         let remedy = "run it with a shell: [sh, -c, \"…\"]";
         let is_operator = |word: &&str| OPERATORS.contains(word);
         let is_glob =
             |word: &&str| word.starts_with('/') && word.contains('*') && self.it.is_failing;
         if let Some(word) = self.words.iter().copied().find(|it| is_operator(it) || is_glob(it)) {
-            let why = "which no shell interprets: the program gets it as an argument";
-            return Some(self.mistake(Code::ShellSyntax, word, why).remedy(remedy));
+            let effect = "which no shell interprets: the program gets it as an argument";
+            return Some(self.mistake(Code::ShellSyntax, word, effect).remedy(remedy));
         }
+
         // In probes and hooks, the kubelet expands only variables with a literal value.
-        let is_missed = |written: &str, name: &str| match self.it.environment.get(name) {
+        let is_unexpanded = |written: &str, name: &str| match self.it.environment.get(name) {
             Some(it) if written.starts_with("$(") => {
                 self.field != "command" && (it.key.is_some() || it.value.is_none())
             }
-            found => found.is_some() || self.it.is_failing && self.it.output.contains(written),
+            variable => {
+                variable.is_some() || self.it.is_failing && self.it.output.contains(written)
+            }
         };
-        let mut all = self.literal().flat_map(references);
-        let found = all.find(|it| is_missed(it.written, it.name))?;
+        let mut candidates = self.literal().flat_map(references);
+        let reference = candidates.find(|it| is_unexpanded(it.written, it.name))?;
+
         let finding =
-            self.mistake(Code::VariableNotExpanded, found.written, "which no shell expands");
-        let own = (self.field == "command").then(|| format!("write $({}), or ", found.name));
-        Some(finding.remedy(own.unwrap_or_default() + remedy))
+            self.mistake(Code::VariableNotExpanded, reference.written, "which no shell expands");
+        let alternative =
+            (self.field == "command").then(|| format!("write $({}), or ", reference.name));
+        Some(finding.remedy(alternative.unwrap_or_default() + remedy))
     }
 
     /// `sh SCRIPT`, which takes the script for a file name.

@@ -55,21 +55,28 @@ impl Use {
     }
 }
 
-pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
-    let uses = uses(it);
-    let mut found: Vec<Finding> = uses.iter().filter_map(|used| follow(it, used)).collect();
-    found.dedup_by(|a, b| a.code == b.code && a.objects == b.objects && a.causes == b.causes);
-    if it.has_pod_facts && !found.iter().any(|cause| cause.has(&[Code::PolicyDenies])) {
-        let drops = drops(it.pod, it.cluster).into_iter().filter(|drop| drop.outbound);
+pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let uses = uses(inspection);
+    let mut findings: Vec<Finding> =
+        uses.iter().filter_map(|used| follow(inspection, used)).collect();
+    findings.dedup_by(|a, b| a.code == b.code && a.objects == b.objects && a.causes == b.causes);
+
+    if inspection.has_pod_facts && !findings.iter().any(|cause| cause.has(&[Code::PolicyDenies])) {
+        let drops =
+            drops(inspection.pod, inspection.cluster).into_iter().filter(|drop| drop.outbound);
         // A working program may send telemetry that a policy blocks on purpose.
-        let is_harmless = !it.is_failing && it.line_where(addresses::is_failure).is_none();
+        let is_harmless =
+            !inspection.is_failing && inspection.line_where(addresses::is_failure).is_none();
         // A hidden peer cannot be judged again, and may have been dropped only while it started.
         let drops = drops.filter(|drop| !(is_harmless && drop.peer.is_empty()));
-        let causes = drops.filter_map(|drop| network_policy::dropped(it.pod, &drop, it.cluster));
-        found.extend(causes.take(2).map(|cause| cause.suspicion_if(is_harmless)));
-        found.extend((!is_harmless).then(|| dropped_at_server(it)).flatten());
+        let causes = drops
+            .filter_map(|drop| network_policy::dropped(inspection.pod, &drop, inspection.cluster));
+        findings.extend(causes.take(2).map(|cause| cause.suspicion_if(is_harmless)));
+        if !is_harmless {
+            findings.extend(dropped_at_server(inspection));
+        }
     }
-    found
+    findings
 }
 
 fn drops(pod: &Object<'_>, cluster: &Snapshot) -> Vec<DroppedConnection> {
@@ -77,25 +84,31 @@ fn drops(pod: &Object<'_>, cluster: &Snapshot) -> Vec<DroppedConnection> {
 }
 
 /// A connection of the container that a policy dropped at another Pod of its namespace.
-fn dropped_at_server(it: &Inspection<'_>) -> Option<Finding> {
-    let namespace = it.pod.namespace();
-    let own = policies::addresses(it.pod);
-    let pods: Vec<_> = it.cluster.objects(PODS, namespace).filter(pod::is_active).collect();
-    let policies = it.cluster.objects(NETWORK_POLICIES, namespace);
+fn dropped_at_server(inspection: &Inspection<'_>) -> Option<Finding> {
+    let namespace = inspection.pod.namespace();
+    let client_addresses = policies::addresses(inspection.pod);
+    let pods: Vec<_> = inspection.cluster.objects(PODS, namespace).filter(pod::is_active).collect();
+
+    let policies = inspection.cluster.objects(NETWORK_POLICIES, namespace);
     let policies = policies.filter(|policy| network_policy::restricts(policy, "Ingress"));
     let isolated: Vec<_> =
         policies.flat_map(|it| labels::selected(it.at("/spec/podSelector"), &pods)).collect();
+
     pod::sample(&isolated, 1).iter().take(MAX_ADDRESSES).find_map(|server| {
-        let is_own = |drop: &DroppedConnection| {
-            !drop.outbound && drop.peer.parse().is_ok_and(|it| own.contains(&it))
+        let is_from_client = |drop: &DroppedConnection| {
+            !drop.outbound && drop.peer.parse().is_ok_and(|it| client_addresses.contains(&it))
         };
-        let drop = drops(server, it.cluster).into_iter().find(is_own)?;
-        let why = format!(
+        let drop = drops(server, inspection.cluster).into_iter().find(is_from_client)?;
+
+        let message = format!(
             "a network policy has dropped its connections to port {} of {}",
             drop.port,
             server.id()
         );
-        Some(Finding { text: why, ..network_policy::dropped(server, &drop, it.cluster)? })
+        Some(Finding {
+            text: message,
+            ..network_policy::dropped(server, &drop, inspection.cluster)?
+        })
     })
 }
 
@@ -105,11 +118,12 @@ pub(crate) fn dropped_clients(pod: &Object<'_>, cluster: &Snapshot) -> Option<Fi
     drops.find_map(|drop| network_policy::dropped(pod, &drop, cluster)).map(Finding::suspicion)
 }
 
-fn of_variable(it: &Inspection<'_>, variable: &Variable<'_>) -> Vec<Address> {
+fn of_variable(inspection: &Inspection<'_>, variable: &Variable<'_>) -> Vec<Address> {
     let name = variable.name.to_uppercase();
     let is_listener = ["LISTEN", "BIND", "IMAGE", "NO_PROXY"].iter().any(|it| name.contains(it));
     let Some(value) = variable.public().filter(|_| !is_listener) else { return Vec::new() };
-    let value = it.environment.expand(value);
+    let value = inspection.environment.expand(value);
+
     let prefix = HOST_VARIABLES.iter().find_map(|ending| name.strip_suffix(ending));
     // `HOST` is usually the server's own name, and `VHOST` is none.
     let prefix = prefix.filter(|prefix| prefix.ends_with('_') || *prefix == "PG");
@@ -118,129 +132,178 @@ fn of_variable(it: &Inspection<'_>, variable: &Variable<'_>) -> Vec<Address> {
     else {
         return addresses::of_text(&value);
     };
-    let port =
-        it.environment.get(&format!("{prefix}PORT")).and_then(|it| it.public()?.parse().ok());
+
+    let port = inspection
+        .environment
+        .get(&format!("{prefix}PORT"))
+        .and_then(|it| it.public()?.parse().ok());
     [Address { port: address.port.or(port), ..address }].into()
 }
 
-fn configured(it: &Inspection<'_>) -> Vec<(Address, String)> {
-    let mut found = Vec::new();
-    let mut add = |all: Vec<Address>, source: String| {
-        found.extend(all.into_iter().take(MAX_ADDRESSES).map(|address| (address, source.clone())));
+fn configured(inspection: &Inspection<'_>) -> Vec<(Address, String)> {
+    let mut configured = Vec::new();
+    let mut add = |addresses: Vec<Address>, source: String| {
+        configured.extend(
+            addresses.into_iter().take(MAX_ADDRESSES).map(|address| (address, source.clone())),
+        );
     };
-    it.environment.variables.iter().for_each(|own| add(of_variable(it, own), own.title()));
-    let command = it.environment.expand(&commands::words(it.container.spec).join(" "));
+
+    inspection
+        .environment
+        .variables
+        .iter()
+        .for_each(|variable| add(of_variable(inspection, variable), variable.title()));
+    let command =
+        inspection.environment.expand(&commands::words(inspection.container.spec).join(" "));
     add(addresses::of_text(&command), "its command".into());
-    for map in
-        it.environment.mounts.iter().filter_map(|it| it.source).filter(|it| it.kind != "secret")
-    {
+    let sources = inspection.environment.mounts.iter().filter_map(|mount| mount.source);
+    for map in sources.filter(|source| source.kind != "secret") {
         for (_, file) in pairs(map.at("/data")).filter(|(_, file)| file.len() <= MAX_FILE) {
             let lines = file.lines().filter(|line| !line.trim_start().starts_with('#'));
             add(lines.flat_map(addresses::of_text).collect(), map.id());
         }
     }
-    found
+    configured
 }
 
 /// The addresses to follow, the failed ones first.
-fn uses(it: &Inspection<'_>) -> Vec<Use> {
-    // A working container may have failed only while its servers started.
-    let is_current = |line: &&str| {
-        let own = addresses::of_failure(line);
-        it.is_failing
-            || it
-                .line_where(|it| addresses::is_failure(it) && addresses::of_failure(it) == own)
-                .is_some()
-    };
-    let failures =
-        it.output.lines().rev().filter(|it| addresses::is_failure(it)).take(MAX_ADDRESSES);
-    let failures: Vec<&str> = failures.filter(is_current).collect();
-    let logged = failures.iter().flat_map(|line| {
-        let is_lookup = logs::mentions(line, &LOOKUP_FAILURES);
-        addresses::of_failure(line).into_iter().map(move |address| (address, is_lookup))
-    });
-    let lookups = facts::of_pod(it.pod, it.cluster).unresolved.into_iter().flatten();
-    let lookups =
-        lookups.filter_map(|lookup| Address::parse(lookup.name.trim_end_matches('.'), true));
-    let failed = logged.chain(lookups.filter(|_| it.has_pod_facts).map(|address| (address, true)));
+fn uses(inspection: &Inspection<'_>) -> Vec<Use> {
     let mut uses: Vec<Use> = Vec::new();
-    for (address, source) in configured(it) {
+    for (address, source) in configured(inspection) {
         let is_known =
             |old: &Use| old.address.host == address.host && old.address.port == address.port;
-        if !uses.iter().any(is_known) && uses.len() < 10 * MAX_ADDRESSES {
+        if !uses.iter().any(is_known) && uses.len() < MAX_CANDIDATES {
             uses.push(Use { address, source, has_failed: false, is_unresolved: false });
         }
     }
-    for (address, is_lookup) in failed.take(10 * MAX_ADDRESSES) {
-        let is_same = |old: &Use| {
-            let own = &old.address;
-            let ports = [old.address.port, address.port];
-            (own.host == address.host || own.is_loopback() && address.is_loopback())
-                && (is_lookup || ports[0] == ports[1] || ports.contains(&None))
-        };
-        let at = uses.iter().position(is_same).unwrap_or_else(|| {
-            uses.push(Use {
-                address: address.clone(),
-                source: String::new(),
-                has_failed: true,
-                is_unresolved: false,
-            });
-            uses.len() - 1
-        });
-        let used = &mut uses[at];
-        used.address.port = used.address.port.or(address.port);
-        used.is_unresolved |= is_lookup && (address.is_explicit || !used.source.is_empty());
-        used.has_failed = true;
+
+    for (address, is_lookup) in failed_addresses(inspection) {
+        record_failure(&mut uses, &address, is_lookup);
     }
+
     uses.sort_by_key(|used| (!used.has_failed, used.is_in_file()));
     uses.truncate(MAX_ADDRESSES);
     uses
 }
 
-fn follow(it: &Inspection<'_>, used: &Use) -> Option<Finding> {
+/// The number of configured addresses, and of failed ones, that are considered.
+const MAX_CANDIDATES: usize = 10 * MAX_ADDRESSES;
+
+/// The addresses that the log or the node reports as failed, and whether it was a DNS lookup.
+fn failed_addresses(inspection: &Inspection<'_>) -> Vec<(Address, bool)> {
+    // A working container may have failed only while its servers started.
+    let is_current = |line: &&str| {
+        let failed = addresses::of_failure(line);
+        let repeats = |it: &str| addresses::is_failure(it) && addresses::of_failure(it) == failed;
+        inspection.is_failing || inspection.line_where(repeats).is_some()
+    };
+    let failures = inspection.output.lines().rev().filter(|line| addresses::is_failure(line));
+    let failures: Vec<&str> = failures.take(MAX_ADDRESSES).filter(is_current).collect();
+    let logged = failures.iter().flat_map(|line| {
+        let is_lookup = logs::mentions(line, &LOOKUP_FAILURES);
+        addresses::of_failure(line).into_iter().map(move |address| (address, is_lookup))
+    });
+
+    let lookups =
+        facts::of_pod(inspection.pod, inspection.cluster).unresolved.into_iter().flatten();
+    let unresolved = lookups
+        .filter(|_| inspection.has_pod_facts)
+        .filter_map(|lookup| Address::parse(lookup.name.trim_end_matches('.'), true))
+        .map(|address| (address, true));
+
+    logged.chain(unresolved).take(MAX_CANDIDATES).collect()
+}
+
+/// Marks the use of `address` as failed, and adds one if the address is not configured.
+fn record_failure(uses: &mut Vec<Use>, address: &Address, is_lookup: bool) {
+    let is_same = |used: &Use| {
+        let old = &used.address;
+        let is_same_host = old.host == address.host || (old.is_loopback() && address.is_loopback());
+        let is_same_port = old.port == address.port || old.port.is_none() || address.port.is_none();
+        is_same_host && (is_lookup || is_same_port)
+    };
+    let index = uses.iter().position(is_same).unwrap_or_else(|| {
+        uses.push(Use {
+            address: address.clone(),
+            source: String::new(),
+            has_failed: true,
+            is_unresolved: false,
+        });
+        uses.len() - 1
+    });
+
+    let used = &mut uses[index];
+    used.address.port = used.address.port.or(address.port);
+    used.is_unresolved |= is_lookup && (address.is_explicit || !used.source.is_empty());
+    used.has_failed = true;
+}
+
+fn follow(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
     if used.address.is_loopback() {
-        return loopback(it, used);
+        return loopback(inspection, used);
     }
     if used.address.ip().is_some() {
-        return by_ip(it, used);
+        return by_ip(inspection, used);
     }
+
     let host = &used.address.host;
-    let is_marked = used.address.is_explicit && !used.is_in_file();
-    match names::resolve(it.pod, host, used.is_unresolved, it.cluster) {
-        Resolution::Elsewhere if used.is_unresolved && it.pod.text("/spec/dnsPolicy") == "None" => {
-            let why = format!(
+    let has_custom_dns = inspection.pod.text("/spec/dnsPolicy") == "None";
+    match names::resolve(inspection.pod, host, used.is_unresolved, inspection.cluster) {
+        Resolution::Elsewhere if used.is_unresolved && has_custom_dns => {
+            let message = format!(
                 "it cannot resolve {host}: with dnsPolicy: None it asks only the servers of its \
-                 dnsConfig"
+                     dnsConfig"
             );
-            Some(Finding::new(Code::ClusterDnsNotUsed, why).remedy("set dnsPolicy: ClusterFirst"))
+            Some(
+                Finding::new(Code::ClusterDnsNotUsed, message)
+                    .remedy("set dnsPolicy: ClusterFirst"),
+            )
         }
         Resolution::Elsewhere => None,
         Resolution::Service(service) => {
-            to_service(it, used, &service).or_else(|| proxied(it, used))
+            to_service(inspection, used, &service).or_else(|| proxied(inspection, used))
         }
         Resolution::Fails(cause) if used.is_unresolved => {
-            let is_stray =
-                used.source.is_empty() && !it.is_failing && it.line_with(&[host]).is_none();
-            let source = Some(&used.source).filter(|source| !source.is_empty());
-            let source = source.map(|source| format!(" from {source}")).unwrap_or_default();
-            let text = format!("it cannot resolve {host}{source}: {}", cause.text);
-            Some(Finding { text, ..cause }.suspicion_if(is_stray))
+            Some(failed_lookup(inspection, used, cause))
         }
-        // Any text may look like a host name, so a missing Service needs a similar one.
-        Resolution::Fails(cause) => {
-            let is_variable = used.source.ends_with("SERVER") && !it.is_failing;
-            let is_likely = host.contains(".svc")
-                || !cause.causes.is_empty() && !is_variable
-                || cause.code != Code::HostNotFound;
-            let is_passing = cause.code == Code::PodRecordMissing && !it.is_failing;
-            let text = format!("{}, but {}", used.subject(), cause.text);
-            let is_seen = is_marked || it.is_failing && it.output.contains(host);
-            let is_certain =
-                it.is_failing || host.contains(".svc") || it.line_with(&LOOKUP_FAILURES).is_some();
-            (is_likely && is_seen && !is_passing)
-                .then(|| Finding { text, ..cause }.suspicion_if(!is_certain))
-        }
+        Resolution::Fails(cause) => unresolvable_host(inspection, used, cause),
     }
+}
+
+/// A host that the container has failed to resolve.
+fn failed_lookup(inspection: &Inspection<'_>, used: &Use, cause: Finding) -> Finding {
+    let host = &used.address.host;
+    let is_stray =
+        used.source.is_empty() && !inspection.is_failing && inspection.line_with(&[host]).is_none();
+
+    let source =
+        if used.source.is_empty() { String::new() } else { format!(" from {}", used.source) };
+    let text = format!("it cannot resolve {host}{source}: {}", cause.text);
+    Finding { text, ..cause }.suspicion_if(is_stray)
+}
+
+/// A host that would not resolve, although no failed lookup of it was seen.
+fn unresolvable_host(inspection: &Inspection<'_>, used: &Use, cause: Finding) -> Option<Finding> {
+    let host = &used.address.host;
+    let is_failing = inspection.is_failing;
+    let is_service_name = host.contains(".svc");
+
+    // Any text may look like a host name, so a missing Service needs a similar one.
+    let is_server_variable = used.source.ends_with("SERVER") && !is_failing;
+    let has_similar = !cause.causes.is_empty() && !is_server_variable;
+    let is_likely = is_service_name || has_similar || cause.code != Code::HostNotFound;
+
+    let is_explicit = used.address.is_explicit && !used.is_in_file();
+    let is_used = is_explicit || (is_failing && inspection.output.contains(host));
+    let is_transient = cause.code == Code::PodRecordMissing && !is_failing;
+    let is_certain =
+        is_failing || is_service_name || inspection.line_with(&LOOKUP_FAILURES).is_some();
+    if !is_likely || !is_used || is_transient {
+        return None;
+    }
+
+    let text = format!("{}, but {}", used.subject(), cause.text);
+    Some(Finding { text, ..cause }.suspicion_if(!is_certain))
 }
 
 /// Whether the container reports failed connections, without naming another address.
@@ -252,81 +315,106 @@ fn may_have_failed(it: &Inspection<'_>, used: &Use) -> bool {
     used.has_failed || it.line_where(is_unnamed).is_some()
 }
 
-fn to_service(it: &Inspection<'_>, used: &Use, service: &Object<'_>) -> Option<Finding> {
-    let known: Vec<&Value> = service.list("/spec/ports").collect();
-    let port = match (used.address.port, &known[..]) {
+fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> Option<Finding> {
+    let service_ports: Vec<&Value> = service.list("/spec/ports").collect();
+    let port = match (used.address.port, &service_ports[..]) {
         (None, [only]) => Some(*only),
         (number, _) => {
-            known.iter().copied().find(|it| it["port"].as_u64() == number.map(u64::from))
+            service_ports.iter().copied().find(|it| it["port"].as_u64() == number.map(u64::from))
         }
     };
-    let has_failed = may_have_failed(it, used);
+
+    let has_failed = may_have_failed(inspection, used);
     let is_guess = !used.has_failed && (used.is_in_file() || !used.address.is_explicit);
-    let finding = |code, why: &str| {
-        let text = format!("{}, but {why}", used.subject());
+    let finding = |code, problem: &str| {
+        let text = format!("{}, but {problem}", used.subject());
         Finding::new(code, text).about(service.reference()).suspicion_if(is_guess)
     };
+
     let is_proxied = !matches!(service.text("/spec/clusterIP"), "" | "None");
     if let (None, Some(number), true) = (port, used.address.port, is_proxied) {
-        let why = format!("{} has no port {number}: {}", service.id(), ports::summary(&known));
-        let remedy = traffic::port_remedy(&known, &number.into());
-        return Some(finding(Code::ServicePortNotFound, &why).remedy(remedy));
+        let problem =
+            format!("{} has no port {number}: {}", service.id(), ports::summary(&service_ports));
+        let remedy = traffic::port_remedy(&service_ports, &number.into());
+        return Some(finding(Code::ServicePortNotFound, &problem).remedy(remedy));
     }
-    let denials =
-        port.map(|port| network_policy::blocked_client(it.pod, service, port, it.cluster));
+
+    let denials = port.map(|port| {
+        network_policy::blocked_client(inspection.pod, service, port, inspection.cluster)
+    });
     if let Some(denials) = denials.filter(|denials| !denials.is_empty()) {
         return Some(
             finding(Code::PolicyDenies, "network policies deny the connection").because(denials),
         );
     }
-    (has_failed || it.is_failing && !traffic::selects(service, it.pod)).then_some(())?;
+
+    let is_suspect =
+        has_failed || (inspection.is_failing && !traffic::selects(service, inspection.pod));
+    if !is_suspect {
+        return None;
+    }
     let port = port.unwrap_or(&Value::Null);
-    let Some(cause) = it.cluster.nested(|| traffic::for_client(service, port, it.pod, it.cluster))
+    let Some(cause) = inspection
+        .cluster
+        .nested(|| traffic::for_client(service, port, inspection.pod, inspection.cluster))
     else {
-        return late_server(it, service).filter(|_| has_failed);
+        return late_server(inspection, service).filter(|_| has_failed);
     };
+
     let finding = finding(Code::DependencyUnavailable, "that Service does not work");
-    Some(finding.suspicion_if(!(used.has_failed || has_failed && it.is_failing)).because([cause]))
+    let is_certain = used.has_failed || (has_failed && inspection.is_failing);
+    Some(finding.suspicion_if(!is_certain).because([cause]))
 }
 
-fn by_ip(it: &Inspection<'_>, used: &Use) -> Option<Finding> {
-    let ip = used.address.ip().filter(|ip| !ip.is_unspecified() && may_have_failed(it, used))?;
-    let has = |service: &Object<'_>| {
-        strings(service.tree, "/spec/clusterIPs").any(|own| own.parse() == Ok(ip))
+fn by_ip(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
+    let ip =
+        used.address.ip().filter(|ip| !ip.is_unspecified() && may_have_failed(inspection, used))?;
+    let has_ip = |service: &Object<'_>| {
+        strings(service.tree, "/spec/clusterIPs").any(|address| address.parse() == Ok(ip))
     };
-    let own = it.cluster.listed(SERVICES, it.pod.namespace())?;
-    if let Some(service) = own.into_iter().find(has) {
-        return to_service(it, used, &service);
+
+    let services = inspection.cluster.listed(SERVICES, inspection.pod.namespace())?;
+    if let Some(service) = services.into_iter().find(has_ip) {
+        return to_service(inspection, used, &service);
     }
-    let mut pods = it.cluster.listed(PODS, it.pod.namespace())?.into_iter();
+    let mut pods = inspection.cluster.listed(PODS, inspection.pod.namespace())?.into_iter();
     if let Some(server) = pods.find(|pod| policies::addresses(pod).contains(&ip)) {
-        return to_pod(it, used, &server);
+        return to_pod(inspection, used, &server);
     }
+
     // Only an address in the same /16 as a Service or as the Pod counts as one of the cluster.
     let network = |address: &str| address.rsplitn(3, '.').nth(2).map(ToString::to_string);
-    let own = network(&used.address.host)?;
-    let api = it
+    let target_network = network(&used.address.host)?;
+    let api_address = inspection
         .cluster
         .find(SERVICES, "default", "kubernetes")
         .map_or("", |it| it.text("/spec/clusterIP"));
-    if network(api).as_ref() == Some(&own) {
-        if let Some(service) = it.cluster.listed(SERVICES, "")?.into_iter().find(has) {
-            return to_service(it, used, &service);
+    if network(api_address).as_ref() == Some(&target_network) {
+        if let Some(service) = inspection.cluster.listed(SERVICES, "")?.into_iter().find(has_ip) {
+            return to_service(inspection, used, &service);
         }
     } else {
+        let is_in_pod_network = network(inspection.pod.text("/status/podIP"))
+            == Some(target_network)
+            && !inspection.pod.is("/spec/hostNetwork");
+        if !is_in_pod_network {
+            return None;
+        }
+
         let selector = knarr_api_core::encoded(&format!("status.podIP={ip}"));
-        let is_inside =
-            network(it.pod.text("/status/podIP")) == Some(own) && !it.pod.is("/spec/hostNetwork");
-        let list = is_inside
-            .then(|| it.cluster.known(&format!("{}?fieldSelector={selector}", PODS.path(""))))?;
-        list.ok().filter(|list| list["items"][0].is_null())?;
+        let path = format!("{}?fieldSelector={selector}", PODS.path(""));
+        let holders = inspection.cluster.known(&path).ok()?;
+        if !holders["items"][0].is_null() {
+            return None;
+        }
     }
-    let why = format!("{}, but no Service or Pod has that address now", used.subject());
+
+    let message = format!("{}, but no Service or Pod has that address now", used.subject());
     let remedy = "use a Service's name: addresses change when Pods and Services are recreated, \
         and some programs resolve a name only at their start";
     Some(
-        Finding::new(Code::AddressNotAssigned, why)
-            .suspicion_if(!it.is_failing && used.source.is_empty())
+        Finding::new(Code::AddressNotAssigned, message)
+            .suspicion_if(!inspection.is_failing && used.source.is_empty())
             .remedy(remedy),
     )
 }
@@ -345,54 +433,63 @@ fn to_pod(it: &Inspection<'_>, used: &Use, server: &Object<'_>) -> Option<Findin
 
 /// A connection to another container of the Pod that did not listen yet.
 fn start_order(
-    it: &Inspection<'_>,
+    inspection: &Inspection<'_>,
     used: &Use,
     port: u64,
     listeners: Option<&Listeners<'_>>,
 ) -> Option<Finding> {
-    let mut others = it
+    let mut others = inspection
         .pod
         .list("/spec/containers")
-        .filter(|other| *other != it.container.spec && it.is_failing);
+        .filter(|other| *other != inspection.container.spec && inspection.is_failing);
     let serves = |other: &&Value| {
-        items(other, "/ports").any(|own| own["containerPort"] == port)
+        items(other, "/ports").any(|declared| declared["containerPort"] == port)
             || commands::words(other)
                 .iter()
                 .any(|word| word.contains(&port.to_string()) && !word.contains("://"))
-            || listeners.is_some_and(|all| all.accepts_locally(port, None))
+            || listeners.is_some_and(|listeners| listeners.accepts_locally(port, None))
     };
     let name = text(others.find(serves)?, "/name");
-    let why = match it.container.is_init {
+
+    let problem = match inspection.container.is_init {
         true => "starts only after all init containers have ended",
         false => "may not have been listening yet: the containers of a Pod start together",
     };
-    let finding =
-        Finding::new(Code::StartOrder, format!("{}, but container {name} {why}", used.subject()));
+    let finding = Finding::new(
+        Code::StartOrder,
+        format!("{}, but container {name} {problem}", used.subject()),
+    );
     let remedy = format!(
         "make {name} a sidecar: the first of initContainers, with restartPolicy: Always and a \
          startupProbe"
     );
-    Some(finding.suspicion_if(!it.container.is_init).remedy(remedy))
+    Some(finding.suspicion_if(!inspection.container.is_init).remedy(remedy))
 }
 
 /// A URL on loopback, such as a sidecar's upstream, that no container of a Ready Pod serves.
 fn unserved_upstream(
-    it: &Inspection<'_>,
+    inspection: &Inspection<'_>,
     used: &Use,
     listeners: &Listeners<'_>,
 ) -> Option<Finding> {
-    let port = used.address.port.filter(|_| used.address.is_explicit && pod::is_ready(it.pod))?;
-    let mut others = it.pod.list("/spec/containers").filter(|other| *other != it.container.spec);
-    let serves = others.any(|other| other["ports"].is_array());
-    (serves && !it.pod.is("/spec/hostNetwork") && !listeners.accepts_locally(port.into(), None))
-        .then(|| {
-            let why = format!(
-                "{}, where no container of the Pod listens: {}",
-                used.subject(),
-                listeners.summary()
-            );
-            Finding::new(Code::ConnectsToLoopback, why).suspicion().remedy("correct the port")
-        })
+    let port =
+        used.address.port.filter(|_| used.address.is_explicit && pod::is_ready(inspection.pod))?;
+    let mut others =
+        inspection.pod.list("/spec/containers").filter(|other| *other != inspection.container.spec);
+    let has_other_server = others.any(|other| other["ports"].is_array());
+    if !has_other_server
+        || inspection.pod.is("/spec/hostNetwork")
+        || listeners.accepts_locally(port.into(), None)
+    {
+        return None;
+    }
+
+    let message = format!(
+        "{}, where no container of the Pod listens: {}",
+        used.subject(),
+        listeners.summary()
+    );
+    Some(Finding::new(Code::ConnectsToLoopback, message).suspicion().remedy("correct the port"))
 }
 
 /// A Service whose first Pod became Ready only after the container had failed.
@@ -411,95 +508,117 @@ fn late_server(it: &Inspection<'_>, service: &Object<'_>) -> Option<Finding> {
 }
 
 /// A proxy variable that also applies to a Service.
-fn proxied(it: &Inspection<'_>, used: &Use) -> Option<Finding> {
-    let value = |names: &[&str]| {
-        names
-            .iter()
-            .find_map(|name| it.environment.get(name).filter(|it| it.value.as_deref() != Some("")))
+fn proxied(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
+    let first_set = |names: &[&str]| {
+        names.iter().find_map(|name| {
+            inspection.environment.get(name).filter(|it| it.value.as_deref() != Some(""))
+        })
     };
-    let proxy = value(&["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY"])?;
+    let proxy = first_set(&["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY"])?;
+
     let host = &used.address.host;
-    let has_errors = it.is_failing || it.line_where(logs::is_error).is_some();
-    (has_errors && !used.source.to_lowercase().contains("_proxy") && !used.source.is_empty())
-        .then_some(())?;
-    let exceptions = value(&["no_proxy", "NO_PROXY"]).map_or(Some(""), |it| it.value.as_deref())?;
+    let has_errors = inspection.is_failing || inspection.line_where(logs::is_error).is_some();
+    if !has_errors || used.source.is_empty() || used.source.to_lowercase().contains("_proxy") {
+        return None;
+    }
+
+    let exceptions =
+        first_set(&["no_proxy", "NO_PROXY"]).map_or(Some(""), |it| it.value.as_deref())?;
     let mut exceptions = exceptions.split(',').map(|it| it.trim().trim_start_matches(['*', '.']));
-    (!exceptions.any(|it| it == host || !it.is_empty() && host.ends_with(&format!(".{it}")))).then(
-        || {
-            let why = format!(
-                "{}, but {} sends HTTP requests for it to a proxy: NO_PROXY does not list it",
-                used.subject(),
-                proxy.name
-            );
-            Finding::new(Code::ProxyUsedInCluster, why)
-                .suspicion()
-                .remedy(format!("add {host}, .svc and .cluster.local to NO_PROXY and no_proxy"))
-        },
-    )
+    if exceptions.any(|it| it == host || (!it.is_empty() && host.ends_with(&format!(".{it}")))) {
+        return None;
+    }
+
+    let message = format!(
+        "{}, but {} sends HTTP requests for it to a proxy: NO_PROXY does not list it",
+        used.subject(),
+        proxy.name
+    );
+    let remedy = format!("add {host}, .svc and .cluster.local to NO_PROXY and no_proxy");
+    Some(Finding::new(Code::ProxyUsedInCluster, message).suspicion().remedy(remedy))
 }
 
 /// A connection to the Pod itself, on a port that none of its containers serves.
-fn loopback(it: &Inspection<'_>, used: &Use) -> Option<Finding> {
+fn loopback(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
     let is_variable = used.source.starts_with("env ") && used.address.is_explicit;
     // A probe's command connects to its own container.
-    let lines = it.output.lines().skip_while(|line| !line.contains(" probe failed"));
+    let lines = inspection.output.lines().skip_while(|line| !line.contains(" probe failed"));
     if used.source.is_empty() && lines.into_iter().any(addresses::is_failure) {
         return None;
     }
+
     let port = used.address.port.map(u64::from);
-    let listeners = Listeners::of(it.pod, it.cluster);
-    if !(used.has_failed || is_variable && may_have_failed(it, used)) {
-        return unserved_upstream(it, used, &listeners?);
+    let listeners = Listeners::of(inspection.pod, inspection.cluster);
+    if !(used.has_failed || is_variable && may_have_failed(inspection, used)) {
+        return unserved_upstream(inspection, used, &listeners?);
     }
-    if let Some(cause) = port.and_then(|port| start_order(it, used, port, listeners.as_ref())) {
+    if let Some(cause) =
+        port.and_then(|port| start_order(inspection, used, port, listeners.as_ref()))
+    {
         return Some(cause);
     }
-    let declares =
-        |port: u64| items(it.container.spec, "/ports").any(|own| own["containerPort"] == port);
+
+    let declares = |port: u64| {
+        items(inspection.container.spec, "/ports").any(|declared| declared["containerPort"] == port)
+    };
     match (port, &listeners) {
-        (Some(port), Some(all)) if all.accepts_locally(port, used.address.ip()) => return None,
-        (Some(port), Some(all)) if all.accepts_locally(port, None) => {
-            let why = format!(
+        (Some(port), Some(sockets)) if sockets.accepts_locally(port, used.address.ip()) => {
+            return None;
+        }
+        (Some(port), Some(sockets)) if sockets.accepts_locally(port, None) => {
+            let message = format!(
                 "{}, but the server uses the other IP family: {}",
                 used.subject(),
-                all.summary()
+                sockets.summary()
             );
             return Some(
-                Finding::new(Code::IpFamilyMismatch, why)
+                Finding::new(Code::IpFamilyMismatch, message)
                     .remedy("connect to the server's own loopback address"),
             );
         }
-        (Some(port), _) if declares(port) && it.is_failing => return None,
-        (_, None) if !it.is_failing => return None,
-        (None, Some(all)) if !all.is_empty() && !it.is_failing => return None,
+        (Some(port), _) if declares(port) && inspection.is_failing => return None,
+        (_, None) if !inspection.is_failing => return None,
+        (None, Some(sockets)) if !sockets.is_empty() && !inspection.is_failing => return None,
         _ => {}
     }
-    let services = it
-        .cluster
-        .objects(SERVICES, it.pod.namespace())
-        .filter(|own| !traffic::selects(own, it.pod));
-    let offers = |service: &Object<'_>| {
-        service.list("/spec/ports").any(|own| port.is_none_or(|it| own["port"] == it))
-    };
-    let services: BTreeMap<_, _> = services.filter(offers).map(|it| (it.name(), it)).collect();
-    let mut variables = it.environment.variables.iter().filter(|_| used.source.is_empty());
-    let unused = variables.find_map(|variable| {
-        let service = of_variable(it, variable)
-            .into_iter()
-            .find_map(|it| services.get(it.host.split('.').next()?))?;
-        let why = format!(
-            "is in {}, which the program does not use: it may read a variable of another name",
-            variable.title()
-        );
-        Some(service.finding(Code::Hint, &why))
-    });
-    let any =
-        || Some(services.values().next()?.finding(Code::Hint, "may be the server that is meant"));
-    let hint = unused.or_else(any);
-    let state = listeners.map_or("no container there serves it".into(), |all| all.summary());
-    let why = format!("{}, which is the Pod itself, and {state}", used.subject());
+    let hint = intended_service(inspection, used);
+    let state =
+        listeners.map_or("no container there serves it".into(), |sockets| sockets.summary());
+    let message = format!("{}, which is the Pod itself, and {state}", used.subject());
     let remedy =
         "use the name of the server's Service; for a sidecar, correct the port or start it first";
-    let finding = Finding::new(Code::ConnectsToLoopback, why).because(hint).remedy(remedy);
-    (!it.pod.is("/spec/hostNetwork")).then(|| finding.suspicion_if(!used.has_failed))
+    let finding = Finding::new(Code::ConnectsToLoopback, message).because(hint).remedy(remedy);
+    (!inspection.pod.is("/spec/hostNetwork")).then(|| finding.suspicion_if(!used.has_failed))
+}
+
+/// A hint at the Service that a connection to loopback may be meant for.
+fn intended_service(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
+    let port = used.address.port.map(u64::from);
+    let offers_port = |service: &Object<'_>| {
+        service.list("/spec/ports").any(|it| port.is_none_or(|port| it["port"] == port))
+    };
+    let services: BTreeMap<_, _> = inspection
+        .cluster
+        .objects(SERVICES, inspection.pod.namespace())
+        .filter(|service| !traffic::selects(service, inspection.pod) && offers_port(service))
+        .map(|service| (service.name(), service))
+        .collect();
+
+    if used.source.is_empty() {
+        for variable in &inspection.environment.variables {
+            let mut addresses = of_variable(inspection, variable).into_iter();
+            if let Some(service) = addresses.find_map(|it| services.get(it.host.split('.').next()?))
+            {
+                let message = format!(
+                    "is in {}, which the program does not use: it may read a variable of another \
+                     name",
+                    variable.title()
+                );
+                return Some(service.finding(Code::Hint, &message));
+            }
+        }
+    }
+
+    let service = services.values().next()?;
+    Some(service.finding(Code::Hint, "may be the server that is meant"))
 }

@@ -84,8 +84,8 @@ impl<'a> Mount<'a> {
     pub(super) fn files(&self) -> Vec<&'a str> {
         let listed = items(&self.volume[self.kind()], "/items").map(|item| text(item, "/path"));
         let listed: Vec<&str> = listed.collect();
-        let all = self.source.into_iter().flat_map(|it| [it.at("/data"), it.at("/binaryData")]);
-        if listed.is_empty() { all.flat_map(pairs).map(|(key, _)| key).collect() } else { listed }
+        let maps = self.source.into_iter().flat_map(|it| [it.at("/data"), it.at("/binaryData")]);
+        if listed.is_empty() { maps.flat_map(pairs).map(|(key, _)| key).collect() } else { listed }
     }
 }
 
@@ -109,42 +109,47 @@ impl<'a> Environment<'a> {
     pub(super) fn of(container: &Container<'a>, cluster: &'a Snapshot) -> Self {
         let pod = container.pod;
         let spec = container.spec;
-        let source = |tree: &Value, [config_map, secret]: [&str; 2]| {
-            let find = |resource, at| cluster.find(resource, pod.namespace(), text(tree, at));
+        let find_source = |tree: &Value, [config_map, secret]: [&str; 2]| {
+            let find =
+                |resource, pointer| cluster.find(resource, pod.namespace(), text(tree, pointer));
             find(CONFIG_MAPS, config_map).or_else(|| find(SECRETS, secret))
         };
+
         let mut variables = Vec::new();
         let mut is_complete = true;
         for item in items(spec, "/envFrom").take(MAX_SOURCES) {
-            let found = source(item, ["/configMapRef/name", "/secretRef/name"]);
-            is_complete &= found.is_some();
-            let keys =
-                found.into_iter().flat_map(|it| pairs(it.at("/data")).map(move |key| (it, key.0)));
+            let Some(object) = find_source(item, ["/configMapRef/name", "/secretRef/name"]) else {
+                is_complete = false;
+                continue;
+            };
             let prefix = text(item, "/prefix");
-            let keys = keys.take((MAX_ITEMS + 1).saturating_sub(variables.len()));
-            variables
-                .extend(keys.filter_map(|(it, key)| variable(format!("{prefix}{key}"), it, key)));
+            let room = (MAX_ITEMS + 1).saturating_sub(variables.len());
+            for (key, _) in pairs(object.at("/data")).take(room) {
+                variables.extend(variable(format!("{prefix}{key}"), object, key));
+            }
         }
-        variables.extend(items(spec, "/env").take(MAX_ITEMS + 1).filter_map(|item| {
+        for item in items(spec, "/env").take(MAX_ITEMS + 1) {
             let name = text(item, "/name").to_string();
             let from = &item["valueFrom"];
             let reference = from.get("configMapKeyRef").unwrap_or(&from["secretKeyRef"]);
-            match source(from, ["/configMapKeyRef/name", "/secretKeyRef/name"]) {
-                Some(object) => variable(name, object, text(reference, "/key")),
-                None if reference["optional"] == true => None,
+            match find_source(from, ["/configMapKeyRef/name", "/secretKeyRef/name"]) {
+                Some(object) => variables.extend(variable(name, object, text(reference, "/key"))),
+                None if reference["optional"] == true => {}
                 None => {
-                    let value = Some(text(item, "/value"))
-                        .filter(|it| from.is_null() && it.len() <= MAX_TEXT)
-                        .map(String::from);
-                    Some(Variable { name, value, key: None })
+                    let literal = text(item, "/value");
+                    let is_known = from.is_null() && literal.len() <= MAX_TEXT;
+                    let value = is_known.then(|| String::from(literal));
+                    variables.push(Variable { name, value, key: None });
                 }
             }
-        }));
+        }
+
         is_complete &= variables.len() <= MAX_ITEMS;
         variables.truncate(MAX_ITEMS);
+
         let mounts = items(spec, "/volumeMounts").take(MAX_ITEMS).filter_map(|spec| {
             let volume = pod.list("/spec/volumes").find(|it| it["name"] == spec["name"])?;
-            let source = source(volume, ["/configMap/name", "/secret/secretName"]);
+            let source = find_source(volume, ["/configMap/name", "/secret/secretName"]);
             Some(Mount { spec, volume, source })
         });
         Self { variables, mounts: mounts.collect(), is_complete }
@@ -186,17 +191,22 @@ pub(super) struct Reference<'a> {
 pub(super) fn references(text: &str) -> impl Iterator<Item = Reference<'_>> {
     text.match_indices('$')
         .take(MAX_SOURCES)
-        .filter(|(at, _)| !text[..*at].ends_with('$'))
-        .filter_map(|(at, _)| {
-            let rest = &text[at + 1..];
-            let close =
-                [("(", ")"), ("{", "}")].into_iter().find(|(open, _)| rest.starts_with(open));
-            let (open, close) = close.unwrap_or_default();
-            let rest = &rest[open.len()..];
-            let name = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next()?;
-            let is_name = name.starts_with(|c: char| !c.is_ascii_digit());
-            let end = at + 1 + open.len() + name.len() + close.len();
-            (is_name && rest[name.len()..].starts_with(close))
-                .then(|| Reference { written: &text[at..end], name })
-        })
+        .filter(|(start, _)| !text[..*start].ends_with('$'))
+        .filter_map(|(start, _)| leading_reference(&text[start..]))
+}
+
+/// Parses `$NAME`, `$(NAME)` or `${NAME}` at the start of a text.
+fn leading_reference(text: &str) -> Option<Reference<'_>> {
+    let rest = text.strip_prefix('$')?;
+    let brackets = [("(", ")"), ("{", "}")].into_iter().find(|(open, _)| rest.starts_with(open));
+    let (open, close) = brackets.unwrap_or_default();
+
+    let rest = &rest[open.len()..];
+    let name = rest.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next()?;
+    if !name.starts_with(|c: char| !c.is_ascii_digit()) {
+        return None;
+    }
+
+    let after = rest[name.len()..].strip_prefix(close)?;
+    Some(Reference { written: &text[..text.len() - after.len()], name })
 }

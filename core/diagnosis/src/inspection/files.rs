@@ -79,6 +79,7 @@ impl<'a> File<'a> {
         if is_needed && self.facts.exists {
             return None;
         }
+
         if self.has_error(&READ_ONLY) {
             return Some(self.read_only());
         }
@@ -88,6 +89,7 @@ impl<'a> File<'a> {
         if self.has_error(&DIRECTORY) {
             return self.directory();
         }
+
         let is_wanted = is_needed && self.it.is_failing || self.has_error(&MISSING);
         let is_directory = self.facts.inode.as_ref().is_some_and(|inode| inode.directory);
         match (self.facts.exists, self.facts.hidden) {
@@ -104,7 +106,7 @@ impl<'a> File<'a> {
 
     fn not_executed(&self, error: &ExecError) -> Option<Finding> {
         let path = self.path;
-        let (code, why, remedy): (_, String, String) = match error {
+        let (code, problem, remedy): (_, String, String) = match error {
             ExecError::Other => return None,
             ExecError::Directory => return self.directory(),
             ExecError::NotExecutable => {
@@ -154,7 +156,8 @@ impl<'a> File<'a> {
                 format!("build the image and the program for linux/{node}"),
             ),
         };
-        Some(Finding::new(code, format!("{path} {why}")).remedy(remedy))
+
+        Some(Finding::new(code, format!("{path} {problem}")).remedy(remedy))
     }
 
     fn mount_title(&self) -> String {
@@ -177,7 +180,8 @@ impl<'a> File<'a> {
         let is_expected = self.it.is_failing
             || elsewhere.is_some()
             || self.mount.is_some_and(Mount::is_projected);
-        let (why, remedy) = match self.mount.filter(|_| is_expected) {
+
+        let (message, remedy) = match self.mount.filter(|_| is_expected) {
             None if is_program => return Some(self.missing_program()),
             None if !is_expected => return None,
             None => (
@@ -198,8 +202,9 @@ impl<'a> File<'a> {
                 },
             ),
         };
+
         let hint = elsewhere.or_else(|| self.mounted_files()).or_else(|| self.other_container());
-        Some(Finding::new(Code::FileNotFound, why).because(hint).remedy(remedy))
+        Some(Finding::new(Code::FileNotFound, message).because(hint).remedy(remedy))
     }
 
     fn name(&self) -> &str {
@@ -223,42 +228,47 @@ impl<'a> File<'a> {
         let name = self.name();
         let pod = self.it.pod;
         let has_key = |object: &Object<'_>| object.at("/data")[name].is_string();
+
         let sources = dependencies::source_names(pod.at("/spec")).into_iter();
-        let mut own = sources
+        let mut referenced = sources
             .filter_map(|(resource, it)| self.it.cluster.find(resource, pod.namespace(), it));
-        let others = || self.it.cluster.objects(CONFIG_MAPS, pod.namespace()).find(has_key);
-        let object = own.find(has_key).or_else(|| self.it.is_failing.then(others)?)?;
-        let is_mounted = self
-            .it
-            .environment
-            .mounts
-            .iter()
-            .any(|it| it.source.is_some_and(|it| it.tree == object.tree));
-        let why = if is_mounted {
+        let object = match referenced.find(has_key) {
+            Some(object) => object,
+            None if self.it.is_failing => {
+                self.it.cluster.objects(CONFIG_MAPS, pod.namespace()).find(has_key)?
+            }
+            None => return None,
+        };
+
+        let mut mounted = self.it.environment.mounts.iter().filter_map(|mount| mount.source);
+        let is_mounted = mounted.any(|source| source.tree == object.tree);
+        let problem = if is_mounted {
             "the volume's items do not list it under that name"
         } else {
             "this container does not mount it"
         };
-        Some(object.finding(Code::Hint, &format!("has the key {name}, but {why}")))
+        Some(object.finding(Code::Hint, &format!("has the key {name}, but {problem}")))
     }
 
     /// Another container of the Pod whose command names the file.
     fn other_container(&self) -> Option<Finding> {
-        let own = self.it.container.spec;
-        let mut others = containers(self.it.pod.at("/spec")).filter(|other| *other != own);
+        let spec = self.it.container.spec;
+        let mut others = containers(self.it.pod.at("/spec")).filter(|other| *other != spec);
         let other = others
             .find(|other| commands::words(other).iter().any(|it| it.contains(self.name())))?;
+
         let mounts = items(other, "/volumeMounts")
             .filter(|it| !text(it, "/name").starts_with("kube-api-access"));
         let mounts =
             some(mounts.map(|it| format!("{:?} at {}", text(it, "/name"), text(it, "/mountPath"))));
-        let why = format!(
+
+        let message = format!(
             "container {} uses that name, but containers share only the volumes that both mount; \
              it mounts {}",
             text(other, "/name"),
             if mounts.is_empty() { "none" } else { &mounts },
         );
-        Some(Finding::new(Code::Hint, why))
+        Some(Finding::new(Code::Hint, message))
     }
 
     fn missing_program(&self) -> Finding {
@@ -267,31 +277,36 @@ impl<'a> File<'a> {
             PathSource::Probe => "the program of a probe or hook",
             _ => "its program",
         };
-        let own_path = self.it.environment.get("PATH").filter(|_| !path.contains('/'));
-        let (place, remedy) = match own_path {
+
+        let path_variable = self.it.environment.get("PATH").filter(|_| !path.contains('/'));
+        let (location, remedy) = match path_variable {
             Some(_) => {
                 ("the PATH that env sets, which replaces the image's", "correct or remove PATH")
             }
             None => ("the image", "correct the command, or use an image that has the program"),
         };
         let finding =
-            Finding::new(Code::ProgramNotFound, format!("{user}, {path}, is not in {place}"));
+            Finding::new(Code::ProgramNotFound, format!("{user}, {path}, is not in {location}"));
+
         let image = [&self.it.facts.image_entrypoint, &self.it.facts.image_cmd];
-        let own = image.into_iter().find(|it| !it.is_empty() && *it != path);
-        let own = own.filter(|_| self.facts.source == PathSource::Program);
-        let hint =
-            own.map(|own| Finding::new(Code::Hint, format!("the image's own command is {own}")));
+        let image_command = image.into_iter().find(|it| !it.is_empty() && *it != path);
+        let image_command = image_command.filter(|_| self.facts.source == PathSource::Program);
+        let hint = image_command.map(|image_command| {
+            Finding::new(Code::Hint, format!("the image's own command is {image_command}"))
+        });
         finding.because(self.same_name()).because(hint).remedy(remedy)
     }
 
     fn directory(&self) -> Option<Finding> {
         self.facts.inode.as_ref().filter(|inode| inode.directory && self.facts.exists)?;
         let path = self.path;
+
         let Some(mount) = self.mount.filter(|mount| mount.path() == path) else {
-            let why = format!("{path} is a directory, not a file");
-            return Some(Finding::new(Code::NotExecutable, why).remedy("correct the path"));
+            let message = format!("{path} is a directory, not a file");
+            return Some(Finding::new(Code::NotExecutable, message).remedy("correct the path"));
         };
-        let (why, remedy) = match (text(mount.spec, "/subPath"), mount.kind()) {
+
+        let (cause, remedy) = match (text(mount.spec, "/subPath"), mount.kind()) {
             ("", "hostPath") => (
                 "the node has a directory at its path".into(),
                 "set type: File, and check the path",
@@ -305,12 +320,16 @@ impl<'a> File<'a> {
                 "correct subPath",
             ),
         };
-        let why = format!("{} is a directory, not a file: {why}", mount.title());
-        Some(Finding::new(Code::MountIsDirectory, why).because(self.mounted_files()).remedy(remedy))
+        let message = format!("{} is a directory, not a file: {cause}", mount.title());
+        Some(
+            Finding::new(Code::MountIsDirectory, message)
+                .because(self.mounted_files())
+                .remedy(remedy),
+        )
     }
 
     fn read_only(&self) -> Finding {
-        let (place, remedy) = match self.mount {
+        let (location, remedy) = match self.mount {
             Some(mount) if mount.is_projected() => (
                 format!("{}, and such volumes are always read-only", mount.title()),
                 "write elsewhere, or copy the files to an emptyDir in an init container",
@@ -328,7 +347,8 @@ impl<'a> File<'a> {
                 "write elsewhere; for /proc/sys, set securityContext.sysctls",
             ),
         };
-        Finding::new(Code::ReadOnlyFileSystem, format!("it writes to {}, in {place}", self.path))
+
+        Finding::new(Code::ReadOnlyFileSystem, format!("it writes to {}, in {location}", self.path))
             .remedy(remedy)
     }
 
@@ -343,10 +363,12 @@ impl<'a> File<'a> {
                 format!("the process runs as user {user}, in the groups {:?}", self.it.facts.groups)
             }
         };
-        let place = self.mount.map_or("the image".into(), Mount::title);
-        let why = format!(
-            "{path}, in {place}, belongs to {uid}:{gid} with mode {mode:04o}, but {process}"
+
+        let location = self.mount.map_or("the image".into(), Mount::title);
+        let message = format!(
+            "{path}, in {location}, belongs to {uid}:{gid} with mode {mode:04o}, but {process}"
         );
+
         let has_group = !self.it.security("fsGroup").is_null();
         let remedy = match self.mount.map(Mount::kind) {
             None if self.path.starts_with("/.") => {
@@ -367,6 +389,6 @@ impl<'a> File<'a> {
                 "set the Pod's securityContext.fsGroup, or change its owner in an init container"
             }
         };
-        Some(Finding::new(Code::PermissionDenied, why).remedy(remedy))
+        Some(Finding::new(Code::PermissionDenied, message).remedy(remedy))
     }
 }

@@ -298,35 +298,41 @@ const RULES: [fn(&Inspection<'_>) -> Option<Finding>; 10] = [
     file_error,
 ];
 
-pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
-    let plain = PLAIN.iter().filter(|(phrases, ..)| it.line_with(phrases).is_some());
-    let plain = plain.map(|(_, code, why, remedy)| Finding::new(*code, *why).remedy(*remedy));
-    let all = RULES.iter().filter_map(|rule| rule(it)).chain(plain);
-    all.map(|cause| cause.suspicion_if(!it.is_failing)).collect()
+pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let plain = PLAIN.iter().filter(|(phrases, ..)| inspection.line_with(phrases).is_some());
+    let plain =
+        plain.map(|(_, code, message, remedy)| Finding::new(*code, *message).remedy(*remedy));
+    let causes = RULES.iter().filter_map(|rule| rule(inspection)).chain(plain);
+    causes.map(|cause| cause.suspicion_if(!inspection.is_failing)).collect()
 }
 
-fn token(it: &Inspection<'_>) -> Option<Finding> {
+fn token(inspection: &Inspection<'_>) -> Option<Finding> {
     let phrases = [
         "kubernetes.io/serviceaccount",
         "service token file does not exist",
         "localhost:8080",
         "system:anonymous",
     ];
-    it.line_with(&phrases).filter(|line| {
+    inspection.line_with(&phrases).filter(|line| {
         !line.contains("localhost") || line.contains("server") || line.contains("/api")
     })?;
-    let is_mounted = it.environment.mounts.iter().any(|mount| mount.path() == TOKEN_DIRECTORY);
-    (!is_mounted).then(|| {
-        let place = match it.pod.at("/spec/automountServiceAccountToken") == false {
-            true => "the Pod".into(),
-            false => format!("serviceaccount/{}", it.pod.text("/spec/serviceAccountName")),
-        };
-        let why = format!(
-            "no ServiceAccount token is mounted: {place} has automountServiceAccountToken: false"
-        );
-        Finding::new(Code::TokenNotMounted, why)
-            .remedy("set automountServiceAccountToken: true in the Pod")
-    })
+
+    let is_mounted =
+        inspection.environment.mounts.iter().any(|mount| mount.path() == TOKEN_DIRECTORY);
+    if is_mounted {
+        return None;
+    }
+
+    let source = if inspection.pod.at("/spec/automountServiceAccountToken") == false {
+        "the Pod".into()
+    } else {
+        format!("serviceaccount/{}", inspection.pod.text("/spec/serviceAccountName"))
+    };
+    let message = format!(
+        "no ServiceAccount token is mounted: {source} has automountServiceAccountToken: false"
+    );
+    let remedy = "set automountServiceAccountToken: true in the Pod";
+    Some(Finding::new(Code::TokenNotMounted, message).remedy(remedy))
 }
 
 fn privileged_port(it: &Inspection<'_>) -> Option<Finding> {
@@ -353,7 +359,7 @@ fn port_in_use(it: &Inspection<'_>) -> Option<Finding> {
     Some(Finding::new(Code::PortInUse, why).remedy("give each server a port of its own"))
 }
 
-fn capability(it: &Inspection<'_>) -> Option<Finding> {
+fn capability(inspection: &Inspection<'_>) -> Option<Finding> {
     let phrases = [
         "operation not permitted",
         "eperm",
@@ -361,11 +367,12 @@ fn capability(it: &Inspection<'_>) -> Option<Finding> {
         "are you root",
         "must be superuser",
     ];
-    let line = it.line_with(&phrases)?;
+    let line = inspection.line_with(&phrases)?;
     let needed = CAPABILITIES.iter().find(|(words, _)| logs::mentions(line, words));
     let needed = needed.map_or("a capability".into(), |(_, name)| format!("the capability {name}"));
-    let dropped = some(strings(it.security("capabilities"), "/drop"));
-    let (state, remedy) = match it.uid() {
+
+    let dropped = some(strings(inspection.security("capabilities"), "/drop"));
+    let (state, remedy) = match inspection.uid() {
         Some(uid @ 1..) => (
             format!("it runs as user {uid}, and only root has capabilities"),
             "run that step as root or in an init container, or use an image for non-root users",
@@ -379,33 +386,40 @@ fn capability(it: &Inspection<'_>) -> Option<Finding> {
             "add it in securityContext.capabilities.add, or use an image for non-root users",
         ),
     };
+
     Some(
         Finding::new(Code::MissingCapability, format!("the operation needs {needed}, but {state}"))
             .remedy(remedy),
     )
 }
 
-fn no_space(it: &Inspection<'_>) -> Option<Finding> {
-    let line =
-        it.line_with(&["no space left", "enospc", "bus error", "insufficient shared memory"])?;
-    let is_shared = logs::mentions(line, &["shm", "shared memory", "bus error"]);
-    let mounts = || it.environment.mounts.iter().filter(|mount| !mount.is_projected());
+fn no_space(inspection: &Inspection<'_>) -> Option<Finding> {
+    let line = inspection.line_with(&[
+        "no space left",
+        "enospc",
+        "bus error",
+        "insufficient shared memory",
+    ])?;
+    let is_shared_memory = logs::mentions(line, &["shm", "shared memory", "bus error"]);
+
+    let mounts = || inspection.environment.mounts.iter().filter(|mount| !mount.is_projected());
     let mount = mounts()
         .find(|mount| line.contains(mount.path()))
-        .or(mounts().next().filter(|_| !is_shared));
-    let node = || it.cluster.find(NODES, "", it.pod.text("/spec/nodeName"));
+        .or(mounts().next().filter(|_| !is_shared_memory));
+    let node = || inspection.cluster.find(NODES, "", inspection.pod.text("/spec/nodeName"));
     let has_free_disk = || {
         !line.contains('/')
             && node().is_some_and(|it| it.condition_is("DiskPressure", "False").is_some())
     };
-    let (why, remedy) = match mount {
+
+    let (message, remedy) = match mount {
         Some(mount) => {
             let limit = mount.volume["emptyDir"]["sizeLimit"].as_str();
             let limit =
                 limit.map(|limit| format!(": its sizeLimit is {limit}")).unwrap_or_default();
             (format!("{} is full{limit}", mount.title()), "enlarge the volume, or write less")
         }
-        None if is_shared => (
+        None if is_shared_memory => (
             "/dev/shm is full: it has 64Mi by default".into(),
             "mount an emptyDir with medium: Memory at /dev/shm",
         ),
@@ -418,40 +432,44 @@ fn no_space(it: &Inspection<'_>) -> Option<Finding> {
             "check /dev/shm, which has 64Mi, and the node's disk",
         ),
     };
-    Some(Finding::new(Code::NoSpaceLeft, why).remedy(remedy))
+    Some(Finding::new(Code::NoSpaceLeft, message).remedy(remedy))
 }
 
 /// A lock on a volume that another running Pod also mounts.
-fn locked_volume(it: &Inspection<'_>) -> Option<Finding> {
+fn locked_volume(inspection: &Inspection<'_>) -> Option<Finding> {
     let is_held = |line: &str| {
         logs::is_error(line)
             || logs::mentions(line, &["locked", "already", "in use", "unavailable"])
     };
-    it.line_where(|line| {
+    inspection.line_where(|line| {
         logs::mentions(line, &["lock", "flock", "another process", "another instance"])
             && is_held(line)
     })?;
-    let claims = it
+
+    let claims = inspection
         .environment
         .mounts
         .iter()
         .map(|mount| text(mount.volume, "/persistentVolumeClaim/claimName"));
-    claims.filter(|claim| !claim.is_empty() && it.is_failing).find_map(|claim| {
-        let mut others = it.cluster.objects(PODS, it.pod.namespace()).filter(pod::is_active);
-        let other = others
-            .find(|other| other.name() != it.pod.name() && volumes::uses(other.tree, claim))?;
-        let why = format!(
+    claims.filter(|claim| !claim.is_empty() && inspection.is_failing).find_map(|claim| {
+        let mut others =
+            inspection.cluster.objects(PODS, inspection.pod.namespace()).filter(pod::is_active);
+        let other = others.find(|other| {
+            other.name() != inspection.pod.name() && volumes::uses(other.tree, claim)
+        })?;
+
+        let message = format!(
             "also uses persistentvolumeclaim/{claim}, and holds the program's lock \
             in it"
         );
         let remedy = "run one replica with the strategy Recreate, or give each its own claim with \
             a StatefulSet";
-        Some(other.finding(Code::VolumeLocked, &why).remedy(remedy))
+        Some(other.finding(Code::VolumeLocked, &message).remedy(remedy))
     })
 }
 
 /// A syntax error in a mounted file.
-fn configuration(it: &Inspection<'_>) -> Option<Finding> {
+fn configuration(inspection: &Inspection<'_>) -> Option<Finding> {
     let phrases = [
         "unknown directive",
         "not allowed here",
@@ -470,14 +488,17 @@ fn configuration(it: &Inspection<'_>) -> Option<Finding> {
         "scannererror",
         "invalid parameter",
     ];
-    it.line_with(&phrases)?;
-    let mounts = || it.environment.mounts.iter().filter(|mount| mount.source.is_some());
-    let mount = mounts().find(|mount| it.output.contains(mount.path())).or(mounts().next())?;
-    let why = format!("has a file that the program cannot parse, in {}", mount.title());
+    inspection.line_with(&phrases)?;
+
+    let mounts = || inspection.environment.mounts.iter().filter(|mount| mount.source.is_some());
+    let mount =
+        mounts().find(|mount| inspection.output.contains(mount.path())).or(mounts().next())?;
+
+    let message = format!("has a file that the program cannot parse, in {}", mount.title());
     let remedy = "correct the line that the log names, and check that the file is mounted at the \
         right place";
-    let finding = mount.source?.finding(Code::InvalidConfiguration, &why).remedy(remedy);
-    Some(finding.suspicion_if(!it.output.contains(mount.path())))
+    let finding = mount.source?.finding(Code::InvalidConfiguration, &message).remedy(remedy);
+    Some(finding.suspicion_if(!inspection.output.contains(mount.path())))
 }
 
 /// nginx's message for a directory without an index file.
@@ -494,62 +515,68 @@ fn missing_index(it: &Inspection<'_>) -> Option<Finding> {
     )
 }
 
-fn missing_program(it: &Inspection<'_>) -> Option<Finding> {
+fn missing_program(inspection: &Inspection<'_>) -> Option<Finding> {
     let is_missing =
         |line: &str| line.ends_with(": not found") || line.ends_with("command not found");
-    let is_fatal = it.container.last_exit()["exitCode"] != Value::Null
-        || !it.is_failing
-        || it.container.is_init;
-    let script =
-        it.line_where(is_missing).filter(|_| is_fatal).and_then(|line| line.rsplit(": ").nth(1));
-    let why = match script {
+    let is_fatal = inspection.container.last_exit()["exitCode"] != Value::Null
+        || !inspection.is_failing
+        || inspection.container.is_init;
+    let script = inspection
+        .line_where(is_missing)
+        .filter(|_| is_fatal)
+        .and_then(|line| line.rsplit(": ").nth(1));
+    let message = match script {
         Some(program) => {
             format!("a script runs {program}, which is not in the image or not in PATH")
         }
-        None => it
-            .line_with(&["executable file not found"])
-            .map(|_| "its program is not in the image")?
-            .into(),
+        None if inspection.line_with(&["executable file not found"]).is_some() => {
+            "its program is not in the image".into()
+        }
+        None => return None,
     };
-    let has_path = items(it.container.spec, "/env").any(|variable| variable["name"] == "PATH");
-    let path = has_path.then(|| Finding::new(Code::Hint, "env replaces the image's PATH"));
+
+    let has_path =
+        items(inspection.container.spec, "/env").any(|variable| variable["name"] == "PATH");
+    let path_hint = has_path.then(|| Finding::new(Code::Hint, "env replaces the image's PATH"));
     let remedy = "correct the command, or use an image that has the program";
-    Some(Finding::new(Code::ProgramNotFound, why).because(path).remedy(remedy))
+    Some(Finding::new(Code::ProgramNotFound, message).because(path_hint).remedy(remedy))
 }
 
 /// Errors about files, if the node reports none.
-fn file_error(it: &Inspection<'_>) -> Option<Finding> {
-    let (code, why, remedy) = if it.line_with(&["exec format error"]).is_some()
-        && it.facts.files.is_empty()
-    {
-        let why = "its program is built for another architecture, or is a script without a #! line";
-        (Code::WrongArchitecture, why, "use an image that was built for the node's architecture")
-    } else if it.line_with(&READ_ONLY).is_some() {
-        let (why, remedy) = match *it.security("readOnlyRootFilesystem") == true {
-            true => (
+fn file_error(inspection: &Inspection<'_>) -> Option<Finding> {
+    if inspection.line_with(&["exec format error"]).is_some() && inspection.facts.files.is_empty() {
+        let message =
+            "its program is built for another architecture, or is a script without a #! line";
+        let remedy = "use an image that was built for the node's architecture";
+        return Some(Finding::new(Code::WrongArchitecture, message).remedy(remedy));
+    }
+
+    if inspection.line_with(&READ_ONLY).is_some() {
+        let (message, remedy) = if *inspection.security("readOnlyRootFilesystem") == true {
+            (
                 "it writes a file, and readOnlyRootFilesystem is true",
                 "mount an emptyDir where it writes, or unset readOnlyRootFilesystem",
-            ),
-            false => (
+            )
+        } else {
+            (
                 "it writes to a read-only mount",
                 "write elsewhere: ConfigMap, Secret and readOnly mounts cannot be written",
-            ),
+            )
         };
-        (Code::ReadOnlyFileSystem, why, remedy)
-    } else {
-        it.line_where(|line| {
-            logs::mentions(line, &DENIED)
-                && line.contains('/')
-                && !logs::mentions(line, &["bind", "listen"])
-        })?;
-        it.uid().filter(|uid| *uid != 0)?;
-        let remedy = "give the user of securityContext.runAsUser access (fsGroup, an emptyDir), \
-            or change it";
-        (
-            Code::PermissionDenied,
-            "it does not run as root, and its user may not use that file",
-            remedy,
-        )
+        return Some(Finding::new(Code::ReadOnlyFileSystem, message).remedy(remedy));
+    }
+
+    let is_file_denied = |line: &str| {
+        logs::mentions(line, &DENIED)
+            && line.contains('/')
+            && !logs::mentions(line, &["bind", "listen"])
     };
-    Some(Finding::new(code, why).remedy(remedy))
+    if inspection.line_where(is_file_denied).is_none() || inspection.uid()? == 0 {
+        return None;
+    }
+
+    let message = "it does not run as root, and its user may not use that file";
+    let remedy =
+        "give the user of securityContext.runAsUser access (fsGroup, an emptyDir), or change it";
+    Some(Finding::new(Code::PermissionDenied, message).remedy(remedy))
 }

@@ -63,6 +63,7 @@ impl<'a> Inspection<'a> {
         let pod = &container.pod;
         let facts = facts::of_container(container, cluster);
         let environment = Environment::of(container, cluster);
+
         Self {
             container,
             pod,
@@ -106,8 +107,8 @@ impl<'a> Inspection<'a> {
 
     /// A field of the container's `securityContext`, or else of the Pod's.
     fn security(&self, field: &str) -> &'a Value {
-        let own = self.container.spec["securityContext"].get(field);
-        own.unwrap_or(&self.pod.at("/spec/securityContext")[field])
+        let of_container = self.container.spec["securityContext"].get(field);
+        of_container.unwrap_or(&self.pod.at("/spec/securityContext")[field])
     }
 
     fn uid(&self) -> Option<u64> {
@@ -138,20 +139,25 @@ pub(crate) fn of_failing(
 ) -> Finding {
     let inspection = Inspection::new(container, output, cluster);
     let causes = Inspection { is_failing: true, has_pod_facts, ..inspection }.causes();
+
     if causes.iter().any(|cause| !cause.is_suspicion) {
         // General advice would mislead beside a known cause.
         symptom.remedies.retain(|remedy| remedy.starts_with("kubectl logs"));
-        symptom
-            .causes
-            .retain(|own| !own.is_suspicion && causes.iter().all(|it| it.code != own.code));
+        symptom.causes.retain(|general| {
+            !general.is_suspicion && causes.iter().all(|it| it.code != general.code)
+        });
+
         // A server that waits for another fails its probe for that reason.
-        let waits = [Code::PodRecordMissing, Code::HostNotFound, Code::DependencyUnavailable];
-        if causes.iter().any(|it| !it.is_suspicion && waits.contains(&it.code)) {
-            symptom.causes.retain(|own| own.code != Code::ProbeRejected);
+        let dependency_codes =
+            [Code::PodRecordMissing, Code::HostNotFound, Code::DependencyUnavailable];
+        if causes.iter().any(|it| !it.is_suspicion && dependency_codes.contains(&it.code)) {
+            symptom.causes.retain(|general| general.code != Code::ProbeRejected);
         }
+
         let details = symptom.causes.iter_mut().filter(|it| it.code.role() == Role::Detail);
         details.for_each(Finding::clear_remedies);
     }
+
     symptom.because(causes)
 }
 

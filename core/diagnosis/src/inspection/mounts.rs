@@ -35,58 +35,66 @@ pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
 }
 
 /// A data directory that is not in the persistent volume that the container mounts.
-fn data_outside(it: &Inspection<'_>) -> Option<Finding> {
+fn data_outside(inspection: &Inspection<'_>) -> Option<Finding> {
+    let environment = &inspection.environment;
+    let claim = environment.mounts.iter().find(|mount| mount.kind() == "persistentVolumeClaim")?;
+    let path = data_directory(inspection)?;
+
     let is_persistent =
-        |mount: &&Mount<'_>| matches!(mount.kind(), "persistentVolumeClaim" | "hostPath");
-    let claim =
-        it.environment.mounts.iter().find(|mount| mount.kind() == "persistentVolumeClaim")?;
-    let words = commands::words(it.container.spec);
-    let words: Vec<&str> = words.iter().flat_map(|word| word.split([' ', '='])).collect();
+        |mount: &Mount<'_>| matches!(mount.kind(), "persistentVolumeClaim" | "hostPath");
+    let is_in_volume = environment.mount_of(path).is_some_and(is_persistent);
+    let has_volume_below =
+        environment.mounts.iter().any(|it| is_persistent(it) && it.path().starts_with(path));
+    if is_in_volume || has_volume_below {
+        return None;
+    }
+
+    let message = format!(
+        "the program keeps its data in {path}, not in {}, so a restart loses it",
+        claim.title()
+    );
+    let remedy = format!("mount the volume at {path}");
+    Some(Finding::new(Code::DataOutsideVolume, message).suspicion().remedy(remedy))
+}
+
+/// The program's data directory: from a flag, a variable, or the default of a well-known image.
+fn data_directory<'a>(inspection: &'a Inspection<'_>) -> Option<&'a str> {
+    let spec = inspection.container.spec;
+    let environment = &inspection.environment;
+
+    let words = commands::words(spec).into_iter();
+    let words: Vec<&str> = words.flat_map(|word| word.split([' ', '='])).collect();
     let flag = words.windows(2).find(|pair| DATA_FLAGS.contains(&pair[0])).map(|pair| pair[1]);
+
     let is_data = |name: &str| {
         name == "PGDATA" || ["DATA_DIR", "DATADIR", "DATA_PATH"].iter().any(|it| name.ends_with(it))
     };
     let variable =
-        it.environment.variables.iter().find(|it| is_data(&it.name)).and_then(|it| it.public());
-    let image = crate::image::split(text(it.container.spec, "/image")).0;
-    let default = DATA_DIRECTORIES.iter().find(|(name, _)| *name == image);
+        environment.variables.iter().find(|it| is_data(&it.name)).and_then(|it| it.public());
+
+    let (image, _) = crate::image::split(text(spec, "/image"));
+    let default = DATA_DIRECTORIES.iter().find(|(name, _)| *name == image).map(|(_, path)| *path);
     // A mounted configuration file may name another directory.
-    let default = default.filter(|_| it.environment.mounts.iter().all(|it| it.source.is_none()));
-    let path = flag
-        .or(variable)
-        .or(default.map(|row| row.1))
-        .filter(|it| it.starts_with('/') && !it.contains('$'))?;
-    let holds = |mount: &&Mount<'_>| is_persistent(mount) && mount.path().starts_with(path);
-    let is_stored = it.environment.mount_of(path).filter(is_persistent).or(it
-        .environment
-        .mounts
-        .iter()
-        .find(holds));
-    is_stored.is_none().then(|| {
-        let why = format!(
-            "the program keeps its data in {path}, not in {}, so a restart loses it",
-            claim.title()
-        );
-        Finding::new(Code::DataOutsideVolume, why)
-            .suspicion()
-            .remedy(format!("mount the volume at {path}"))
-    })
+    let default = default.filter(|_| environment.mounts.iter().all(|it| it.source.is_none()));
+
+    flag.or(variable).or(default).filter(|path| path.starts_with('/') && !path.contains('$'))
 }
 
 fn missing_sub_path(mount: &Mount<'_>) -> Option<Finding> {
     let source = mount.source?;
     let files = mount.files();
-    let wanted = Some(text(mount.spec, "/subPath")).filter(|it| !matches!(*it, "" | "."))?;
-    let name = wanted.trim_start_matches("./").trim_end_matches('/');
-    let is_there = |file: &&str| *file == name || file.starts_with(&format!("{name}/"));
-    (!files.iter().any(is_there)).then(|| {
-        let why = format!(
-            "has no file for subPath {wanted:?}, so {} is an empty directory",
-            mount.path()
-        );
-        let finding = source.finding(Code::MountIsDirectory, &why).suspicion();
-        finding.because(alternatives(name, &files, "its keys are")).remedy("correct subPath")
-    })
+
+    let sub_path = Some(text(mount.spec, "/subPath")).filter(|it| !matches!(*it, "" | "."))?;
+    let name = sub_path.trim_start_matches("./").trim_end_matches('/');
+    let is_match = |file: &&str| *file == name || file.starts_with(&format!("{name}/"));
+    if files.iter().any(is_match) {
+        return None;
+    }
+
+    let message =
+        format!("has no file for subPath {sub_path:?}, so {} is an empty directory", mount.path());
+    let finding = source.finding(Code::MountIsDirectory, &message).suspicion();
+    Some(finding.because(alternatives(name, &files, "its keys are")).remedy("correct subPath"))
 }
 
 fn file_as_directory(mount: &Mount<'_>) -> Option<Finding> {
@@ -112,13 +120,15 @@ fn decimal_mode(mount: &Mount<'_>) -> Option<Finding> {
 
 /// A claim that no container of the Pod mounts.
 pub(super) fn unmounted(pod: &Object<'_>) -> Option<Finding> {
-    let all = containers(pod.at("/spec"));
-    let used = all.flat_map(|it| items(it, "/volumeMounts").chain(items(it, "/volumeDevices")));
+    let specs = containers(pod.at("/spec"));
+    let used = specs.flat_map(|it| items(it, "/volumeMounts").chain(items(it, "/volumeDevices")));
     let used: Vec<&str> = used.map(|mount| text(mount, "/name")).collect();
+
     let mut claims = pod.list("/spec/volumes").filter(|it| it["persistentVolumeClaim"].is_object());
     let name = text(claims.find(|it| !used.contains(&text(it, "/name")))?, "/name");
-    let why =
+
+    let message =
         format!("no container mounts the persistent volume {name:?}, so no data is stored in it");
     let remedy = format!("add a volumeMounts item with the name {name}");
-    Some(Finding::new(Code::VolumeNotMounted, why).suspicion().remedy(remedy))
+    Some(Finding::new(Code::VolumeNotMounted, message).suspicion().remedy(remedy))
 }

@@ -10,23 +10,27 @@ use crate::{Finding, logs};
 
 /// The output is a tenant's text, so only a request of the Pod's own ServiceAccount counts, and
 /// only while RBAC still denies it.
-pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
-    let namespace = it.pod.namespace();
-    let account = it.pod.text("/spec/serviceAccountName");
+pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let namespace = inspection.pod.namespace();
+    let account = inspection.pod.text("/spec/serviceAccountName");
     let user = format!("system:serviceaccount:{namespace}:{account}");
-    let lines = it.output.lines().rev().filter(|line| line.contains(" cannot "));
+
+    let lines = inspection.output.lines().rev().filter(|line| line.contains(" cannot "));
     let lines: Vec<String> = lines.map(|line| line.replace('\\', "")).collect();
-    let quoted = lines.iter().filter_map(|line| Request::read(line)).find(|it| it.user == user);
-    let words = commands::all_words(it.container.spec).join(" ");
-    let script = it.environment.expand(&words);
+    let logged = lines.iter().filter_map(|line| Request::read(line)).find(|it| it.user == user);
+
+    let words = commands::all_words(inspection.container.spec).join(" ");
+    let script = inspection.environment.expand(&words);
     let is_denied =
         |line: &str| line.contains("403") && logs::mentions(line, &["forbidden", "error"]);
+
     // A working program may have asked once for an optional permission.
-    let is_certain = quoted.is_some() && it.line_with(&[" cannot "]).is_some();
-    let request = quoted.or_else(|| {
-        it.output.lines().find(|line| is_denied(line))?;
+    let is_certain = logged.is_some() && inspection.line_with(&[" cannot "]).is_some();
+    let request = logged.or_else(|| {
+        inspection.output.lines().find(|line| is_denied(line))?;
         Request::of_url(&script, &user, namespace)
     });
-    let finding = request.and_then(|request| request.explain_for_pod(it.cluster));
+
+    let finding = request.and_then(|request| request.explain_for_pod(inspection.cluster));
     Vec::from_iter(finding.map(|finding| finding.suspicion_if(!is_certain)))
 }

@@ -26,23 +26,29 @@ pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
     throttled(it).into_iter().chain(killed_process(it)).collect()
 }
 
-fn throttled(it: &Inspection<'_>) -> Option<Finding> {
-    let Throttling { periods, throttled_periods } = it.facts.throttling?;
-    let started = text(it.container.status, "/state/running/startedAt").parse().ok()?;
-    let lifetime = u64::try_from(it.cluster.now.duration_since(started).as_millis() / 100).ok()?;
-    let share = |of: u64| throttled_periods.saturating_mul(100) / of.max(throttled_periods).max(1);
-    let is_heavy = share(lifetime) >= THROTTLED_PERCENT[usize::from(it.is_failing)];
-    (is_heavy && share(periods) >= 50 && throttled_periods >= MIN_THROTTLED).then(|| {
-        let limit = text(it.container.spec, "/resources/limits/cpu");
-        let share = share(periods);
-        let why = format!(
-            "its CPU limit of {limit} has throttled it in {share} % of the periods in which it ran"
-        );
-        Finding::new(Code::CpuThrottled, why)
-            .suspicion()
-            .remedy("raise or remove resources.limits.cpu")
-    })
+fn throttled(inspection: &Inspection<'_>) -> Option<Finding> {
+    let Throttling { periods, throttled_periods } = inspection.facts.throttling?;
+    let started = text(inspection.container.status, "/state/running/startedAt").parse().ok()?;
+    let age = inspection.cluster.now.duration_since(started);
+    let lifetime_periods = u64::try_from(age.as_millis() / CFS_PERIOD_MILLIS).ok()?;
+
+    let percent_of =
+        |total: u64| throttled_periods.saturating_mul(100) / total.max(throttled_periods).max(1);
+    let threshold = THROTTLED_PERCENT[usize::from(inspection.is_failing)];
+    let share = percent_of(periods);
+    if percent_of(lifetime_periods) < threshold || share < 50 || throttled_periods < MIN_THROTTLED {
+        return None;
+    }
+
+    let limit = text(inspection.container.spec, "/resources/limits/cpu");
+    let message = format!(
+        "its CPU limit of {limit} has throttled it in {share} % of the periods in which it ran"
+    );
+    let remedy = "raise or remove resources.limits.cpu";
+    Some(Finding::new(Code::CpuThrottled, message).suspicion().remedy(remedy))
 }
+
+const CFS_PERIOD_MILLIS: i128 = 100;
 
 /// A kill that the container's status does not show, because it was of a child process.
 fn killed_process(it: &Inspection<'_>) -> Option<Finding> {
@@ -68,24 +74,33 @@ fn usage(kill: &OomKill) -> Option<Finding> {
     Some(Finding::detail(format!("at the kill it had used up to {}{note}", mebibytes(peak))))
 }
 
-/// Explains a container that was OOMKilled. `again` is the note on its restarts.
-pub(crate) fn out_of_memory(container: &Container<'_>, again: &str, cluster: &Snapshot) -> Finding {
-    let it = Inspection::new(container, "", cluster);
-    let why = match text(container.spec, "/resources/limits/memory") {
+/// Explains a container that was OOMKilled. `restart_note` is the note on its restarts.
+pub(crate) fn out_of_memory(
+    container: &Container<'_>,
+    restart_note: &str,
+    cluster: &Snapshot,
+) -> Finding {
+    let inspection = Inspection::new(container, "", cluster);
+    let cause = match text(container.spec, "/resources/limits/memory") {
         "" => "its Pod or node ran out of memory".into(),
         limit => format!("it exceeded its memory limit of {limit}"),
     };
-    let mounts =
-        it.environment.mounts.iter().filter(|it| it.volume["emptyDir"]["medium"] == "Memory");
+
+    let mounts = inspection
+        .environment
+        .mounts
+        .iter()
+        .filter(|it| it.volume["emptyDir"]["medium"] == "Memory");
     let in_memory = mounts.take(1).map(|it| {
         Finding::detail(format!("files in {} count as memory: its medium is Memory", it.title()))
     });
+
     let finding = Finding::new(
         Code::OutOfMemory,
-        format!("{} was OOMKilled: {why}{again}", container.title()),
+        format!("{} was OOMKilled: {cause}{restart_note}", container.title()),
     )
-    .because(it.facts.oom_kill.as_ref().and_then(usage))
-    .because(large_heap(&it))
+    .because(inspection.facts.oom_kill.as_ref().and_then(usage))
+    .because(large_heap(&inspection))
     .because(in_memory);
     match quantities::of_pod(container.pod.at("/spec")).is_empty() {
         true => finding.remedy("raise resources.limits.memory, or use less"),
@@ -94,22 +109,30 @@ pub(crate) fn out_of_memory(container: &Container<'_>, again: &str, cluster: &Sn
 }
 
 /// A heap size that leaves too little of the memory limit.
-fn large_heap(it: &Inspection<'_>) -> Option<Finding> {
-    let limit = quantities::parse(&it.container.spec["resources"]["limits"]["memory"])?.value();
-    let values = it.environment.variables.iter().filter_map(|variable| variable.public());
-    let words = commands::words(it.container.spec).into_iter().chain(values);
-    words.flat_map(str::split_whitespace).find_map(|word| {
-        let (size, unit) =
-            HEAP_OPTIONS.iter().find_map(|(name, unit)| Some((word.strip_prefix(name)?, *unit)))?;
-        let unit = ["kK", "mM", "gG"]
-            .iter()
-            .position(|it| size.ends_with(|c| it.contains(c)))
-            .map_or(unit, |at| 1024 << (10 * at));
-        let bytes =
-            size.trim_end_matches(char::is_alphabetic).parse::<u64>().ok()?.checked_mul(unit)?;
-        (bytes >= u64::try_from(limit).ok()? / 10 * 9).then(|| {
-            let why = format!("{word} allows a heap that does not fit in that limit");
-            Finding::detail(why).remedy("lower the heap size to about three quarters of the limit")
-        })
-    })
+fn large_heap(inspection: &Inspection<'_>) -> Option<Finding> {
+    let limit =
+        quantities::parse(&inspection.container.spec["resources"]["limits"]["memory"])?.value();
+    let values = inspection.environment.variables.iter().filter_map(|variable| variable.public());
+    let words = commands::words(inspection.container.spec).into_iter().chain(values);
+    let threshold = u64::try_from(limit).ok()? / 10 * 9;
+    let mut options = words.flat_map(str::split_whitespace);
+    let option = options.find(|it| heap_bytes(it).is_some_and(|bytes| bytes >= threshold))?;
+
+    let message = format!("{option} allows a heap that does not fit in that limit");
+    Some(
+        Finding::detail(message).remedy("lower the heap size to about three quarters of the limit"),
+    )
+}
+
+/// The size that one of `HEAP_OPTIONS` sets.
+fn heap_bytes(option: &str) -> Option<u64> {
+    let (size, default_unit) =
+        HEAP_OPTIONS.iter().find_map(|(name, unit)| Some((option.strip_prefix(name)?, *unit)))?;
+    let unit = match size.chars().next_back() {
+        Some('k' | 'K') => 1 << 10,
+        Some('m' | 'M') => 1 << 20,
+        Some('g' | 'G') => 1 << 30,
+        _ => default_unit,
+    };
+    size.trim_end_matches(char::is_alphabetic).parse::<u64>().ok()?.checked_mul(unit)
 }

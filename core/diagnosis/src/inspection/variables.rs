@@ -33,46 +33,59 @@ const UNSET: [&str; 16] = [
     "could not resolve placeholder",
 ];
 
-pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
-    let variables = &it.environment.variables;
-    let mut found = Vec::from_iter(service_link(it).or_else(|| unset(it)));
-    found.extend((0..variables.len()).find_map(|at| unexpanded(it, at)));
-    found.extend(variables.iter().find_map(|variable| malformed(it, variable)));
-    found.extend(duplicate(it));
-    let optional = dependencies::optional(it.pod.at("/spec"), it.pod.namespace(), it.cluster);
+pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let variables = &inspection.environment.variables;
+    let mut findings = Vec::from_iter(service_link(inspection).or_else(|| unset(inspection)));
+    findings.extend((0..variables.len()).find_map(|index| unexpanded(inspection, index)));
+    findings.extend(variables.iter().find_map(|variable| malformed(inspection, variable)));
+    findings.extend(duplicate(inspection));
+
+    let optional = dependencies::optional(
+        inspection.pod.at("/spec"),
+        inspection.pod.namespace(),
+        inspection.cluster,
+    );
     // Without a similar name, an optional object is probably absent on purpose.
-    let is_misspelt = |cause: &Finding| {
-        let wanted = cause.text.split('"').nth_back(1).filter(|_| cause.code == Code::KeyNotFound);
-        let wanted =
-            wanted.or(cause.objects.first().map(|it| it.name.as_str())).unwrap_or_default();
-        let near = cause.causes.iter().filter_map(|it| it.text.strip_prefix("did you mean "));
-        let near = near.filter_map(|it| it.trim_matches(['"', '?']).rsplit('/').next());
-        spelling::nearest(wanted, near).is_some()
-    };
-    let is_likely = |cause: &Finding| it.is_failing || is_misspelt(cause);
-    found.extend(optional.into_iter().filter(is_likely).take(1).map(Finding::suspicion));
-    found
+    let is_likely = |cause: &Finding| inspection.is_failing || is_misspelt(cause);
+    findings.extend(optional.into_iter().filter(is_likely).take(1).map(Finding::suspicion));
+    findings
+}
+
+/// Whether a finding about a missing key or object suggests a similar name.
+fn is_misspelt(cause: &Finding) -> bool {
+    let key = cause.text.split('"').nth_back(1).filter(|_| cause.code == Code::KeyNotFound);
+    let wanted = key.or(cause.objects.first().map(|it| it.name.as_str())).unwrap_or_default();
+
+    let hints = cause.causes.iter().filter_map(|it| it.text.strip_prefix("did you mean "));
+    let suggestions = hints.filter_map(|it| it.trim_matches(['"', '?']).rsplit('/').next());
+    spelling::nearest(wanted, suggestions).is_some()
 }
 
 /// A variable that the kubelet sets for a Service, and the program reads as its own setting.
-fn service_link(it: &Inspection<'_>) -> Option<Finding> {
-    (it.pod.at("/spec/enableServiceLinks") != false).then_some(())?;
-    it.line_with(&["tcp://", "udp://", "_port", "port is deprecated"])?;
+fn service_link(inspection: &Inspection<'_>) -> Option<Finding> {
+    if inspection.pod.at("/spec/enableServiceLinks") == false {
+        return None;
+    }
+    inspection.line_with(&["tcp://", "udp://", "_port", "port is deprecated"])?;
+
     let variable = |name: &str| format!("{}_PORT", name.to_uppercase().replace('-', "_"));
-    let service = it.cluster.objects(SERVICES, it.pod.namespace()).find(|service| {
-        let name = variable(service.name());
-        let address = service.text("/spec/clusterIP");
-        let is_about = |line: &str| {
-            line.contains(&format!("://{address}:")) || line.contains(&name) && logs::is_error(line)
-        };
-        !matches!(address, "" | "None")
-            && it.environment.get(&name).is_none()
-            && it.line_where(is_about).is_some()
-    })?;
+    let service =
+        inspection.cluster.objects(SERVICES, inspection.pod.namespace()).find(|service| {
+            let name = variable(service.name());
+            let address = service.text("/spec/clusterIP");
+            let is_about = |line: &str| {
+                line.contains(&format!("://{address}:"))
+                    || line.contains(&name) && logs::is_error(line)
+            };
+            !matches!(address, "" | "None")
+                && inspection.environment.get(&name).is_none()
+                && inspection.line_where(is_about).is_some()
+        })?;
+
     let name = variable(service.name());
     let address = service.text("/spec/clusterIP");
     let port = service.count("/spec/ports/0/port");
-    let why = format!(
+    let message = format!(
         "makes the kubelet set {name}=tcp://{address}:{port}, which the program reads as its own \
          setting"
     );
@@ -81,8 +94,8 @@ fn service_link(it: &Inspection<'_>) -> Option<Finding> {
     );
     Some(
         service
-            .finding(Code::ServiceLinkCollision, &why)
-            .suspicion_if(!it.is_failing)
+            .finding(Code::ServiceLinkCollision, &message)
+            .suspicion_if(!inspection.is_failing)
             .remedy(remedy),
     )
 }
@@ -102,96 +115,103 @@ fn names(line: &str) -> impl Iterator<Item = &str> {
 }
 
 /// A variable that the output reports as missing.
-fn unset(it: &Inspection<'_>) -> Option<Finding> {
-    let is_unset =
-        |name: &&str| it.environment.get(name).is_none_or(|it| it.value.as_deref() == Some(""));
-    let line =
-        it.line_where(|line| logs::mentions(line, &UNSET) && names(line).any(|it| is_unset(&it)))?;
+fn unset(inspection: &Inspection<'_>) -> Option<Finding> {
+    let is_unset = |name: &&str| {
+        inspection.environment.get(name).is_none_or(|it| it.value.as_deref() == Some(""))
+    };
+    let line = inspection
+        .line_where(|line| logs::mentions(line, &UNSET) && names(line).any(|it| is_unset(&it)))?;
     let name = names(line).find(is_unset)?;
-    let hint = meant(it, name);
+    let hint = meant(inspection, name);
     // Error codes are in upper case too.
-    let is_sure = hint.is_some()
-        || logs::mentions(
-            line,
-            &["env", "keyerror", "not set", "variable", "specify", "placeholder"],
-        );
-    let is_code = name.starts_with("ERR_") || line.contains(&format!("[{name}]"));
-    (!is_code && (it.is_failing || hint.is_some())).then_some(())?;
-    let is_sure = is_sure && it.is_failing && it.environment.is_complete;
-    let state = if it.environment.get(name).is_some() { "is empty" } else { "is not set" };
-    let finding = Finding::new(
-        Code::VariableNotSet,
-        format!("the program needs the variable {name}, which {state}"),
-    );
-    let finding = finding.because(hint.map(|hint| Finding::new(Code::Hint, hint)));
-    Some(
-        finding
-            .suspicion_if(!is_sure)
-            .remedy(format!("set {name} in the env of {}", it.container.title())),
-    )
+    let is_error_code = name.starts_with("ERR_") || line.contains(&format!("[{name}]"));
+    if is_error_code || (!inspection.is_failing && hint.is_none()) {
+        return None;
+    }
+
+    let phrases = ["env", "keyerror", "not set", "variable", "specify", "placeholder"];
+    let is_variable = hint.is_some() || logs::mentions(line, &phrases);
+    let is_certain = is_variable && inspection.is_failing && inspection.environment.is_complete;
+
+    let state = if inspection.environment.get(name).is_some() { "is empty" } else { "is not set" };
+    let message = format!("the program needs the variable {name}, which {state}");
+    let finding = Finding::new(Code::VariableNotSet, message)
+        .because(hint.map(|hint| Finding::new(Code::Hint, hint)))
+        .suspicion_if(!is_certain)
+        .remedy(format!("set {name} in the env of {}", inspection.container.title()));
+    Some(finding)
 }
 
 /// The place where the user probably meant to set a variable.
-fn meant(it: &Inspection<'_>, name: &str) -> Option<String> {
-    let variables = &it.environment.variables;
-    let holds = |value: &str| {
+fn meant(inspection: &Inspection<'_>, name: &str) -> Option<String> {
+    let variables = &inspection.environment.variables;
+    let defines_it = |value: &str| {
         value.lines().any(|line| line.trim().trim_start_matches("export ").starts_with(name))
     };
-    if let Some(file) = variables.iter().find(|it| it.value.as_deref().is_some_and(holds)) {
+    if let Some(file) = variables.iter().find(|it| it.value.as_deref().is_some_and(defines_it)) {
         return Some(format!(
             "it is a line in the value of {}: each variable needs a key of its own",
             file.title()
         ));
     }
+
     let known = || variables.iter().map(|it| it.name.as_str()).filter(|known| *known != name);
     let near = near_miss(name, known())
         .or_else(|| known().find(|it| it.ends_with(name) || name.ends_with(it)));
-    if let Some(near) = near.and_then(|near| it.environment.get(near)) {
+    if let Some(near) = near.and_then(|near| inspection.environment.get(near)) {
         return Some(format!("it has {}", near.title()));
     }
-    if let Some(mount) = it.environment.mounts.iter().find(|mount| mount.files().contains(&name)) {
+
+    if let Some(mount) =
+        inspection.environment.mounts.iter().find(|mount| mount.files().contains(&name))
+    {
         return Some(format!(
             "it is a file in {}; envFrom would make it a variable",
             mount.title()
         ));
     }
-    let mut others = containers(it.pod.at("/spec")).filter(|other| *other != it.container.spec);
+
+    let mut others =
+        containers(inspection.pod.at("/spec")).filter(|other| *other != inspection.container.spec);
     let other = others.find(|other| items(other, "/env").any(|item| item["name"] == name))?;
     Some(format!("only container {} has it", text(other, "/name")))
 }
 
 /// A reference in a variable's value that the kubelet leaves as it is.
-fn unexpanded(it: &Inspection<'_>, at: usize) -> Option<Finding> {
-    let variables = &it.environment.variables;
-    let variable = &variables[at];
+fn unexpanded(inspection: &Inspection<'_>, index: usize) -> Option<Finding> {
+    let variables = &inspection.environment.variables;
+    let variable = &variables[index];
     let value = variable.public().filter(|value| !value.contains('\n'))?;
+
     references(value).find_map(|reference| {
         let written = reference.written;
         let name = reference.name;
-        let is_shown = it.line_where(|line| line.contains(written)).is_some();
+        let is_logged = inspection.line_where(|line| line.contains(written)).is_some();
         let position = variables.iter().position(|it| it.name == name);
         let is_known = position.is_some() || ["PATH", "HOME", "HOSTNAME"].contains(&name);
-        let is_link = name.contains("_SERVICE_") || name.contains("_PORT");
-        let (why, remedy) = match (written.starts_with("$("), position) {
-            _ if variable.key.is_some() && (is_known || is_shown) => {
+        let is_service_link = name.contains("_SERVICE_") || name.contains("_PORT");
+
+        let (cause, remedy) = match (written.starts_with("$("), position) {
+            _ if variable.key.is_some() && (is_known || is_logged) => {
                 ("values from a ConfigMap are not expanded", "move the value to env")
             }
-            (true, Some(position)) if position > at => {
+            (true, Some(position)) if position > index => {
                 ("only variables earlier in the list are expanded", "reorder env")
             }
-            (true, None) if is_shown || it.environment.is_complete && !is_link => (
+            (true, None) if is_logged || inspection.environment.is_complete && !is_service_link => (
                 "only variables in the container's env and envFrom are expanded, not the image's",
                 "define that variable before it, or write out the value",
             ),
-            (false, _) if is_known || is_shown => (
+            (false, _) if is_known || is_logged => (
                 "Kubernetes expands only $(NAME), for variables earlier in env",
                 "write $(NAME) after that variable, or write out the value",
             ),
             _ => return None,
         };
-        let why = format!("{} keeps the text {written}: {why}", variable.title());
-        let is_certain = it.is_failing && (is_shown || variable.name == "PATH");
-        Some(Finding::new(Code::VariableNotExpanded, why).suspicion_if(!is_certain).remedy(remedy))
+
+        let message = format!("{} keeps the text {written}: {cause}", variable.title());
+        let is_certain = inspection.is_failing && (is_logged || variable.name == "PATH");
+        Some(Finding::new(Code::VariableNotExpanded, message).suspicion_if(!is_certain).remedy(remedy))
     })
 }
 
@@ -209,14 +229,16 @@ fn is_encoded(value: &str) -> bool {
 }
 
 /// A value with characters that its author probably did not mean. The value is not shown.
-fn malformed(it: &Inspection<'_>, variable: &Variable<'_>) -> Option<Finding> {
+fn malformed(inspection: &Inspection<'_>, variable: &Variable<'_>) -> Option<Finding> {
     let value = variable.value.as_deref()?;
-    let is_troubled = it.is_failing || it.line_with(messages::AUTHENTICATION).is_some();
+    let is_troubled =
+        inspection.is_failing || inspection.line_with(messages::AUTHENTICATION).is_some();
     let is_one_line = !value.trim().is_empty() && !value.trim().contains('\n');
     let is_word = is_one_line && !value.trim().contains([' ', '{']);
     let is_file =
         variable.key.is_some_and(|key| key.name == variable.name && key.name.contains('.'));
-    let (why, remedy) =
+
+    let (problem, remedy) =
         if is_file && value.lines().any(|line| line.contains(['=', ':'])) && value.contains('\n') {
             (
                 "is a whole file: envFrom makes one variable of each key",
@@ -236,27 +258,32 @@ fn malformed(it: &Inspection<'_>, variable: &Variable<'_>) -> Option<Finding> {
         } else {
             return None;
         };
+
     let finding =
-        Finding::new(Code::StrayCharacters, format!("the value of {} {why}", variable.title()));
+        Finding::new(Code::StrayCharacters, format!("the value of {} {problem}", variable.title()));
     Some(finding.suspicion().remedy(remedy))
 }
 
 /// A variable with two different values.
-fn duplicate(it: &Inspection<'_>) -> Option<Finding> {
-    let listed =
-        |name: &str| items(it.container.spec, "/env").filter(|it| it["name"] == name).count();
-    let used = commands::all_words(it.container.spec).concat();
-    it.environment.variables.iter().find_map(|first| {
-        let last = it.environment.get(&first.name).filter(|last| last.value != first.value)?;
+fn duplicate(inspection: &Inspection<'_>) -> Option<Finding> {
+    let count_in_env = |name: &str| {
+        items(inspection.container.spec, "/env").filter(|it| it["name"] == name).count()
+    };
+    let command_text = commands::all_words(inspection.container.spec).concat();
+
+    inspection.environment.variables.iter().find_map(|first| {
+        let last =
+            inspection.environment.get(&first.name).filter(|last| last.value != first.value)?;
         let extends =
             last.public().is_some_and(|value| value.contains(&format!("$({})", last.name)));
         // Overriding a value of `envFrom` is a common intention.
-        let is_relevant = it.is_failing
-            && (used.contains(&last.name)
-                || last.public().is_some_and(|own| it.output.contains(own)));
-        (!extends && (listed(&first.name) > 1 || is_relevant)).then(|| {
-            let why = format!("{} is replaced by the later {}", first.title(), last.title());
-            Finding::new(Code::VariableOverridden, why).suspicion().remedy("remove one of them")
+        let is_relevant = inspection.is_failing
+            && (command_text.contains(&last.name)
+                || last.public().is_some_and(|value| inspection.output.contains(value)));
+
+        (!extends && (count_in_env(&first.name) > 1 || is_relevant)).then(|| {
+            let message = format!("{} is replaced by the later {}", first.title(), last.title());
+            Finding::new(Code::VariableOverridden, message).suspicion().remedy("remove one of them")
         })
     })
 }

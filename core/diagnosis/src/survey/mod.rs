@@ -52,9 +52,9 @@ impl Case {
 
     /// The affected objects, with Pods last: a workload or Service says more than further Pods.
     pub fn sorted(&self) -> Vec<&Affected> {
-        let mut all: Vec<&Affected> = self.affected.iter().collect();
-        all.sort_by_key(|it| it.object.kind == "pod");
-        all
+        let mut affected: Vec<&Affected> = self.affected.iter().collect();
+        affected.sort_by_key(|it| it.object.kind == "pod");
+        affected
     }
 }
 
@@ -101,6 +101,7 @@ fn branches(finding: &Finding) -> Vec<Finding> {
     if finding.code.role() != Role::Symptom || !is_explained {
         return [finding.clone()].into();
     }
+
     let placed = causes.into_iter().flat_map(branches).map(|branch| {
         if branch.code.role() == Role::Symptom && !branch.objects.is_empty() {
             return branch;
@@ -149,6 +150,7 @@ impl Survey {
             );
             let case =
                 self.cases.entry(key).or_insert(Case { finding: branch, affected: Vec::new() });
+
             if !case.affected.iter().any(|it| it.object == objects[0]) {
                 let affected =
                     |it: &Reference| Affected { resource: resource.into(), object: it.clone() };
@@ -167,6 +169,7 @@ impl Survey {
                 None => groups.push(Group { code, is_suspicion, cases: [case].into() }),
             }
         }
+
         groups.iter_mut().for_each(|it| it.cases.sort_by_key(|case| Reverse(case.affected.len())));
         groups.sort_by_cached_key(|it| {
             let is_local = it.cases.iter().all(|case| !case.namespace().is_empty());
@@ -220,14 +223,15 @@ impl fmt::Display for Survey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.total())?;
         self.unchecked.iter().try_for_each(|it| writeln!(f, "  not checked: {}", visible(it)))?;
+
         for group in self.groups() {
             let label = if group.is_suspicion { "Suspicion: " } else { "" };
             writeln!(f, "\n{label}{} ({})", group.code.title(), group.code.name())?;
             for case in group.cases {
                 let objects = some(case.sorted().into_iter().map(|it| &it.object));
-                let place = Some(case.namespace()).filter(|it| !it.is_empty());
-                let place = place.map(|it| format!(" in namespace {it}")).unwrap_or_default();
-                writeln!(f, "  {}", visible(&format!("{objects}{place}")))?;
+                let scope = Some(case.namespace()).filter(|it| !it.is_empty());
+                let scope = scope.map(|it| format!(" in namespace {it}")).unwrap_or_default();
+                writeln!(f, "  {}", visible(&format!("{objects}{scope}")))?;
                 case.finding.write(f, 2)?;
             }
         }

@@ -60,10 +60,11 @@ pub(super) fn of<'a>(
     if !(sample.is_partial && is_namespaced && namespace.is_empty()) {
         return Ok(sample);
     }
+
     for namespace in warned_namespaces(cluster) {
-        let Ok(more) = page(&resource.path(namespace), query, cluster) else { continue };
+        let Ok(extra_page) = page(&resource.path(namespace), query, cluster) else { continue };
         sample.objects.retain(|it| namespace_of(it) != namespace);
-        sample.objects.extend(more.objects);
+        sample.objects.extend(extra_page.objects);
         sample.warned.push(namespace);
     }
     Ok(sample)

@@ -100,9 +100,12 @@ fn symptom(pod: &Value) -> String {
         // On an unreachable node, the containers of a Pod that is not Ready stay ready.
         (text(it, "/state/waiting/reason"), code, it["ready"] == true)
     });
+
     let scheduled = items(pod, "/status/conditions").find(|it| it["type"] == "PodScheduled");
     let scheduled = scheduled.map(|it| text(it, "/message"));
-    let [namespace, phase] = ["/metadata/namespace", "/status/phase"].map(|it| text(pod, it));
+
+    let namespace = text(pod, "/metadata/namespace");
+    let phase = text(pod, "/status/phase");
     let states = Vec::from_iter(states);
     let is_alive = pod["metadata"]["deletionTimestamp"].is_null();
     format!("{:?}", (namespace, phase, is_alive, is_ready(pod), scheduled, states, template(pod)))
@@ -122,6 +125,7 @@ impl<'a> Scan<'a> {
     /// The Pods cannot be listed.
     pub(super) fn run(mut self) -> Result<Survey, DiagnosisError> {
         let has_all_pods = self.add_pods()?;
+
         self.cluster.skips_healthy_pods.set(true);
         let kinds = KINDS
             .into_iter()
@@ -129,12 +133,13 @@ impl<'a> Scan<'a> {
         for (resource, suspect) in kinds.collect::<Vec<_>>() {
             if suspect.is_none() && !has_all_pods {
                 self.survey.unchecked.insert(resource.plural.into());
-            } else if let Err(why) = self.add_kind(resource, suspect) {
-                let is_forbidden = matches!(why, DiagnosisError::Forbidden(_));
-                let why = if is_forbidden { "forbidden" } else { why.message() };
-                self.survey.unchecked.insert(format!("{} ({why})", resource.plural));
+            } else if let Err(error) = self.add_kind(resource, suspect) {
+                let is_forbidden = matches!(error, DiagnosisError::Forbidden(_));
+                let reason = if is_forbidden { "forbidden" } else { error.message() };
+                self.survey.unchecked.insert(format!("{} ({reason})", resource.plural));
             }
         }
+
         self.cluster.skips_healthy_pods.set(false);
         Ok(self.survey)
     }
@@ -150,13 +155,15 @@ impl<'a> Scan<'a> {
         let selectors = selectors.iter().filter(|(_, it)| !it.is_empty());
         let query: String =
             selectors.map(|(name, it)| format!("{name}={}&", encoded(it))).collect();
+
         let namespace = self.namespace;
         let limit = self.limits.listed;
         let list = sample::of(resource, namespace, &format!("{query}limit={limit}"), self.cluster)?;
+
         self.survey.warned.extend(list.warned.into_iter().map(String::from));
-        self.survey
-            .unchecked
-            .extend(list.is_partial.then(|| format!("{what} beyond the first {limit}")));
+        if list.is_partial {
+            self.survey.unchecked.insert(format!("{what} beyond the first {limit}"));
+        }
         self.survey.checked += list.objects.len();
         Ok((list.objects, !list.is_partial))
     }
@@ -177,6 +184,7 @@ impl<'a> Scan<'a> {
         let lists = ["Pending", "Running", "Failed"].map(|phase| {
             self.list(PODS, &format!("status.phase={phase}"), &format!("{phase} Pods"))
         });
+
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         let mut has_all = true;
         for list in lists {
@@ -187,11 +195,12 @@ impl<'a> Scan<'a> {
                 groups.entry((looks_healthy, symptom(pod))).or_default().push(pod);
             }
         }
+
         for (is_healthy, what) in [(false, "Pods"), (true, "Ready Pods")] {
-            let own = groups.iter().filter(|((it, _), _)| *it == is_healthy);
-            let mut own: Vec<Vec<&Value>> = own.map(|(_, same)| same.clone()).collect();
-            own.sort_by_key(|same| (is_ready(same[0]), core::cmp::Reverse(same.len())));
-            self.add_groups(PODS, &own, self.limits.explained, what);
+            let selected = groups.iter().filter(|((it, _), _)| *it == is_healthy);
+            let mut selected: Vec<Vec<&Value>> = selected.map(|(_, pods)| pods.clone()).collect();
+            selected.sort_by_key(|pods| (is_ready(pods[0]), core::cmp::Reverse(pods.len())));
+            self.add_groups(PODS, &selected, self.limits.explained, what);
         }
         Ok(has_all)
     }

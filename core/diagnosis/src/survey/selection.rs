@@ -35,16 +35,18 @@ impl Selection<'_> {
     pub fn survey(&self, limits: Limits, cluster: &Snapshot) -> Result<Survey, DiagnosisError> {
         let Self { namespace, selector, .. } = *self;
         let wanted =
-            LabelSelector::parse(selector).map_err(|why| format!("invalid selector: {why}"))?;
+            LabelSelector::parse(selector).map_err(|error| format!("invalid selector: {error}"))?;
         let targets = self.targets(&wanted, cluster)?;
+
         let mut survey = Survey::default();
-        let own = NAMESPACES.object_path(&ObjectKey::new("", namespace), "");
+        let namespace_path = NAMESPACES.object_path(&ObjectKey::new("", namespace), "");
         if !namespace.is_empty()
             && self.manifests.is_empty()
-            && cluster.peek(&own) == Some(&Answer::Absent)
+            && cluster.peek(&namespace_path) == Some(&Answer::Absent)
         {
             return Err(format!("namespace {namespace} does not exist").into());
         }
+
         if self.words.is_empty() && self.manifests.is_empty() {
             survey = Scan { namespace, selector, limits, cluster, survey }.run()?;
         }
@@ -54,9 +56,11 @@ impl Selection<'_> {
                 false => add_object(&mut survey, &target, self.words.is_empty(), cluster)?,
             }
         }
+
         if survey.checked == 0 && !selector.is_empty() {
             return Err(format!("no object matches the selector {selector}").into());
         }
+
         // A scan names the kinds that it may not read.
         let is_scan = self.words.is_empty() && self.manifests.is_empty();
         survey.unchecked.extend(cluster.take_refusals().into_iter().filter(|_| !is_scan));
@@ -85,6 +89,7 @@ impl Selection<'_> {
                 .flat_map(|kind| names.iter().map(move |name| (kind, name.as_str())))
                 .collect(),
         };
+
         match pairs.iter().any(|(_, name)| !name.is_empty()) {
             true if !self.selector.is_empty() => Err("give names or a selector, not both".into()),
             true if self.namespace.is_empty() => {
@@ -101,6 +106,7 @@ impl Selection<'_> {
     ) -> Result<Vec<Target>, DiagnosisError> {
         let named =
             self.names()?.into_iter().map(|(kind, name)| (kind.to_string(), self.namespace, name));
+
         let manifests =
             self.manifests.iter().filter(|it| wanted.matches(&it["metadata"]["labels"]));
         let listed = manifests.map(|it| {
@@ -108,11 +114,12 @@ impl Selection<'_> {
             let namespace = field_or(it, "/metadata/namespace", self.namespace);
             (format!("{}.{group}", text(it, "/kind")), namespace, text(it, "/metadata/name"))
         });
-        let found = named.chain(listed).map(|(kind, namespace, name)| {
+
+        let targets = named.chain(listed).map(|(kind, namespace, name)| {
             Target::find(&kind, namespace, name, cluster)
                 .ok_or_else(|| TargetError::Kind(kind).to_string().into())
         });
-        found.collect()
+        targets.collect()
     }
 
     fn add_kind(
@@ -128,14 +135,16 @@ impl Selection<'_> {
         let limit = 4 * limits.explained;
         let path = format!("{}?{selector}limit={limit}", kind.path.trim_end_matches('/'));
         let list = or_nothing(cluster.known(&path).map(Some))?.unwrap_or(&Value::Null);
+
         for tree in items(list, "/items") {
             survey.checked += 1;
             survey.add((&kind.resource, &kind.kind), &[tree], cluster);
         }
+
         let is_partial = !text(list, "/metadata/continue").is_empty();
-        survey
-            .unchecked
-            .extend(is_partial.then(|| format!("{} beyond the first {limit}", kind.resource)));
+        if is_partial {
+            survey.unchecked.insert(format!("{} beyond the first {limit}", kind.resource));
+        }
         Ok(())
     }
 }
@@ -152,7 +161,7 @@ fn add_object(
         // The objects in a file's Namespace have their own entries.
         Some(Answer::Found(_)) if is_manifest && target.resource == "namespaces" => {}
         Some(Answer::Found(tree)) => survey.add((&target.resource, &target.kind), &[tree], cluster),
-        Some(Answer::Refused(why)) => return Err(why.clone()),
+        Some(Answer::Refused(error)) => return Err(error.clone()),
         Some(Answer::Absent) => {
             let finding = Finding::new(Code::ObjectNotFound, target.absent(cluster));
             let object = target.reference();

@@ -94,19 +94,20 @@ pub struct Breakage {
 impl Breakage {
     /// The result in a sentence.
     pub fn summary(&self) -> String {
-        let at = self.revision.title();
-        let other = format!("The connection has failed in this way since {at}. Before that,");
+        let when = self.revision.title();
+        let intro = format!("The connection has failed in this way since {when}. Before that,");
+
         match &self.before {
             _ if self.never_worked => {
                 "The connection has never worked in the history that was searched.".into()
             }
-            Some(Outcome::Works) => format!("The connection broke at {at}."),
-            Some(Outcome::Fails(layer)) => format!("{other} it failed at the step \"{layer}\"."),
-            Some(Outcome::Invalid(why)) => format!("{other} it could not be traced: {why}."),
+            Some(Outcome::Works) => format!("The connection broke at {when}."),
+            Some(Outcome::Fails(layer)) => format!("{intro} it failed at the step \"{layer}\"."),
+            Some(Outcome::Invalid(error)) => format!("{intro} it could not be traced: {error}."),
             Some(Outcome::Gone) => {
-                format!("The connection already failed at {at}, where the history begins.")
+                format!("The connection already failed at {when}, where the history begins.")
             }
-            None => format!("The connection already failed at {at}, where the search begins."),
+            None => format!("The connection already failed at {when}, where the search begins."),
         }
     }
 
@@ -132,8 +133,9 @@ impl fmt::Display for Breakage {
 fn objects(answer: &Answer) -> BTreeMap<&str, (&str, &Value)> {
     let Answer::Found(tree) = answer else { return BTreeMap::new() };
     let kind = text(tree, "/kind").trim_end_matches("List");
-    let all = items(tree, "/items").chain([tree]).map(|it| (text(it, "/metadata/uid"), (kind, it)));
-    all.filter(|(uid, _)| !uid.is_empty()).collect()
+    let by_uid =
+        items(tree, "/items").chain([tree]).map(|it| (text(it, "/metadata/uid"), (kind, it)));
+    by_uid.filter(|(uid, _)| !uid.is_empty()).collect()
 }
 
 fn version(object: &Value) -> u64 {

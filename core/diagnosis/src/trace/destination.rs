@@ -36,20 +36,9 @@ impl Wanted {
     pub(super) fn parse(text: &str, namespace: &str, cluster: &Snapshot) -> Result<Self, Unknown> {
         let malformed = || Unknown::Because(FORM.into());
         if let Some((scheme, rest)) = text.split_once("://") {
-            let (authority, target) =
-                rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-            let scheme = scheme.to_lowercase();
-            let Address { host, port, .. } =
-                Address::of_url(&format!("{scheme}://{authority}")).ok_or_else(malformed)?;
-            let port = port.ok_or_else(|| String::from("give a valid port in the URL"))?;
-            let path = target.split('#').next().unwrap_or_default().into();
-            return Ok(Self {
-                destination: Destination::Host(host),
-                port,
-                protocol: Protocol::Tcp,
-                path,
-            });
+            return Self::from_url(scheme, rest);
         }
+
         let (host, port) = text.rsplit_once(':').unwrap_or((text, ""));
         let (port, protocol) = match port.split_once('/') {
             Some((port, name)) => {
@@ -57,6 +46,7 @@ impl Wanted {
             }
             None => (port, None),
         };
+
         let destination = match host.split_once('/') {
             None if host.is_empty() => return Err(malformed()),
             None => {
@@ -68,6 +58,7 @@ impl Wanted {
             }
             Some(_) => Destination::Pod(host.to_string()),
         };
+
         if let Ok(port) = port.parse() {
             return Ok(Self {
                 destination,
@@ -76,6 +67,7 @@ impl Wanted {
                 protocol: protocol.unwrap_or(Protocol::Tcp),
             });
         }
+
         let (object, ports): (_, Vec<&Value>) = match &destination {
             Destination::Host(_) => return Err(malformed()),
             Destination::Pod(word) => {
@@ -90,6 +82,17 @@ impl Wanted {
         let (port, protocol) = only_port(&object, &ports, port, protocol)?;
         Ok(Self { destination, port, path: String::new(), protocol })
     }
+
+    /// `rest` is the part of the URL after `://`.
+    fn from_url(scheme: &str, rest: &str) -> Result<Self, Unknown> {
+        let (authority, target) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        let address = Address::of_url(&format!("{}://{authority}", scheme.to_lowercase()));
+        let Address { host, port, .. } = address.ok_or_else(|| Unknown::Because(FORM.into()))?;
+
+        let port = port.ok_or_else(|| String::from("give a valid port in the URL"))?;
+        let path = target.split('#').next().unwrap_or_default().into();
+        Ok(Self { destination: Destination::Host(host), port, protocol: Protocol::Tcp, path })
+    }
 }
 
 /// The only port of a Service or Pod that matches `name` and `protocol`. Both are optional.
@@ -103,10 +106,12 @@ fn only_port(
         let number = port.get("port").or(port.get("containerPort"))?.as_u64()?;
         Some((u16::try_from(number).ok()?, Protocol::parse(ports::protocol(port))?))
     };
+
     let named = ports.iter().filter(|port| name.is_empty() || port["name"] == name);
-    let found = named.filter_map(|port| parse(port));
-    let found: Vec<_> = found.filter(|(_, own)| protocol.is_none_or(|it| it == *own)).collect();
-    match found[..] {
+    let matching = named.filter_map(|port| parse(port));
+    let matching: Vec<_> =
+        matching.filter(|(_, actual)| protocol.is_none_or(|it| it == *actual)).collect();
+    match matching[..] {
         [only] => Ok(only),
         _ => Err(format!("give a port of {}: {}", object.id(), ports::summary(ports))),
     }

@@ -65,6 +65,7 @@ impl Client<'_> {
             ..Config::default()
         };
         let mut model = Model::new(config, |_, _| Ok(()), |_| true);
+
         let lists = KINDS.map(|(kind, is_namespaced)| {
             (kind, self.cluster.all(kind.resource(), if is_namespaced { namespace } else { "" }))
         });
@@ -73,9 +74,11 @@ impl Client<'_> {
                 let mut tree = tree.clone();
                 let annotations =
                     tree.pointer_mut("/metadata/annotations").filter(|_| kind == Kind::Ingress);
-                if let Some(all) = annotations.and_then(Value::as_object_mut) {
-                    all.retain(|key, _| key == CLASS || ROUTING.iter().any(|it| key.contains(it)));
+                if let Some(entries) = annotations.and_then(Value::as_object_mut) {
+                    entries
+                        .retain(|key, _| key == CLASS || ROUTING.iter().any(|it| key.contains(it)));
                 }
+
                 // The gateway also skips the objects that it cannot decode.
                 for secret in self.certificates(&tree) {
                     let _ = model.apply(Kind::Secret, &put(secret.tree));
@@ -83,14 +86,15 @@ impl Client<'_> {
                 let _ = model.apply(kind, &put(&tree));
             }
         }
+
         Ok(model.router())
     }
 
     /// The Secrets of a Gateway's listeners, which are not served without them.
     fn certificates(&self, gateway: &Value) -> Vec<Object<'_>> {
-        let all =
+        let certificate_refs =
             items(gateway, "/spec/listeners").flat_map(|it| items(it, "/tls/certificateRefs"));
-        let secrets = all.filter_map(|it| {
+        let secrets = certificate_refs.filter_map(|it| {
             let namespace =
                 references::field_or(it, "/namespace", text(gateway, "/metadata/namespace"));
             self.cluster.find(SECRETS, namespace, text(it, "/name"))
@@ -118,16 +122,18 @@ impl Client<'_> {
     ) -> Result<bool, Unknown> {
         let router = self.router(namespace)?;
         let number = self.listener(request.port);
-        let Some(port) = router.ports().into_iter().find(|(_, (own, protocol))| {
-            *own == number && matches!(protocol, Protocol::Http | Protocol::Tls)
+        let Some(port) = router.ports().into_iter().find(|(_, (listening, protocol))| {
+            *listening == number && matches!(protocol, Protocol::Http | Protocol::Tls)
         }) else {
             return Ok(false);
         };
+
         let (path, query) = request.path.split_once('?').unwrap_or((request.path, ""));
         let path = normalised_path(if path.is_empty() { "/" } else { path })
             .ok_or(String::from("invalid path"))?;
         let host = request.host.replace('*', "any");
-        let is_https = port.1.1 == Protocol::Tls;
+        let (_, (_, protocol)) = port;
+        let is_https = protocol == Protocol::Tls;
         let head = RequestHead {
             client: self.addresses[0],
             is_https,
@@ -137,8 +143,9 @@ impl Client<'_> {
             method: "GET",
             header: &|_| None,
         };
-        let mut all = self.cluster.objects(INGRESSES, namespace);
-        let has_host = |it: &Object<'_>| routes(it).any(|(own, _)| own == request.host);
+
+        let mut ingresses = self.cluster.objects(INGRESSES, namespace);
+        let has_host = |it: &Object<'_>| routes(it).any(|(rule_host, _)| rule_host == request.host);
         match router.route(port, &head) {
             Ok(decision) => {
                 let (step, endpoints) = self.forward(&router, &decision, &head);
@@ -147,45 +154,47 @@ impl Client<'_> {
                 self.is_gateway.set(true);
                 self.trace_endpoints(&endpoints, None, steps)?;
             }
-            Err(_) => match all.find(|it| has_host(it) && ingress::is_foreign(it, self.cluster)) {
-                Some(ingress) => return Err(foreign(&ingress)),
-                None => steps.push(Step::end("gateway", self.no_rule(&head, namespace))),
-            },
+            Err(_) => {
+                match ingresses.find(|it| has_host(it) && ingress::is_foreign(it, self.cluster)) {
+                    Some(ingress) => return Err(foreign(&ingress)),
+                    None => steps.push(Step::end("gateway", self.no_rule(&head, namespace))),
+                }
+            }
         }
         Ok(true)
     }
 
     fn no_rule(&self, head: &RequestHead<'_>, namespace: &str) -> Finding {
-        let why = format!(
+        let message = format!(
             "no Ingress or route matches {}{}, so the gateway answers 404",
             head.host, head.path
         );
-        let all: Vec<Object<'_>> = self.cluster.objects(INGRESSES, namespace).collect();
-        let own = all.iter().filter(|it| routes(it).any(|(host, _)| host == head.host));
-        let hints = own.map(|ingress| match ingress::has_address(ingress) {
-            false => ingress::explain(ingress, self.cluster).unwrap_or_default(),
-            true => {
-                let paths = routes(ingress).filter(|(host, _)| *host == head.host);
-                let paths =
-                    some(paths.map(|(_, it)| {
-                        format!("{} ({})", text(it, "/path"), text(it, "/pathType"))
-                    }));
-                ingress.finding(Code::Hint, &format!("has that host with the paths {paths}"))
+
+        let ingresses: Vec<Object<'_>> = self.cluster.objects(INGRESSES, namespace).collect();
+        let with_host = ingresses.iter().filter(|it| routes(it).any(|(host, _)| host == head.host));
+        let hints = with_host.map(|ingress| {
+            if !ingress::has_address(ingress) {
+                return ingress::explain(ingress, self.cluster).unwrap_or_default();
             }
+            let paths = routes(ingress).filter(|(host, _)| *host == head.host);
+            let paths =
+                paths.map(|(_, it)| format!("{} ({})", text(it, "/path"), text(it, "/pathType")));
+            ingress.finding(Code::Hint, &format!("has that host with the paths {}", some(paths)))
         });
-        let hosts: Vec<&str> = all.iter().flat_map(routes).map(|(host, _)| host).collect();
-        let other = references::alternatives(head.host, &hosts, "Ingresses have the hosts");
-        Finding::new(Code::NoRoute, why)
+
+        let hosts: Vec<&str> = ingresses.iter().flat_map(routes).map(|(host, _)| host).collect();
+        let similar_hosts = references::alternatives(head.host, &hosts, "Ingresses have the hosts");
+        Finding::new(Code::NoRoute, message)
             .because(hints.take(3))
-            .because(other.filter(|_| !hosts.contains(&head.host)))
+            .because(similar_hosts.filter(|_| !hosts.contains(&head.host)))
     }
 
     /// The Ingress or HTTPRoute of a rule.
     fn object_of(&self, rule: &Rule) -> Option<(Resource, Object<'_>)> {
         let name = rule.route.as_ref()?;
         let resource = if name.kind == "Ingress" { INGRESSES } else { Kind::HttpRoute.resource() };
-        let mut all = self.cluster.objects(resource, &name.namespace);
-        Some((resource, all.find(|it| it.name() == &*name.name)?))
+        let mut objects = self.cluster.objects(resource, &name.namespace);
+        Some((resource, objects.find(|it| it.name() == &*name.name)?))
     }
 
     /// The gateway's step for a request that matches a rule, and the endpoints that get it.
@@ -198,44 +207,51 @@ impl Client<'_> {
         let rule = &decision.rule;
         let request = format!("{}{}", head.host, head.path);
         let route = self.object_of(rule);
-        let say = |code, text: String| match &route {
+        let route_finding = |code, text: String| match &route {
             Some((_, object)) => object.finding(code, &text),
             None => Finding::new(code, format!("the gateway {text}")),
         };
+
         let ingress = route.filter(|(resource, _)| *resource == INGRESSES);
-        if let Some(why) = ingress.and_then(|(_, it)| Review::of(it.tree).refusal()) {
-            let finding = say(Code::InvalidAnnotation, format!("is not served: {why}"));
+        if let Some(reason) = ingress.and_then(|(_, it)| Review::of(it.tree).refusal()) {
+            let finding =
+                route_finding(Code::InvalidAnnotation, format!("is not served: {reason}"));
             return (Step::end("gateway", finding), Vec::new());
         }
+
         let redirects = rule.filters.as_ref().is_some_and(|it| it.redirect.is_some());
         // A share of the requests fails if any backend with a weight has no endpoints.
-        let has_none = |name: &str| router.backend(name).is_none_or(|it| it.endpoints.is_empty());
-        let mut used = rule.backends.iter().filter(|it| it.weight > 0 && it.external.is_none());
+        let lacks_endpoints =
+            |name: &str| router.backend(name).is_none_or(|it| it.endpoints.is_empty());
+        let mut weighted = rule.backends.iter().filter(|it| it.weight > 0 && it.external.is_none());
         let chosen = rule.backends.get(decision.backend.or(rule.backend(0)).unwrap_or_default());
-        let backend = used.find(|it| has_none(&it.name)).or(chosen);
+        let backend = weighted.find(|it| lacks_endpoints(&it.name)).or(chosen);
         let Some(backend) = backend.filter(|it| !redirects && it.external.is_none()) else {
             let text = format!(
                 "redirects {request} or sends it out of the cluster; the rest is \
                 not traced"
             );
-            return (Step::passed("gateway", say(Code::Passed, text)), Vec::new());
+            return (Step::passed("gateway", route_finding(Code::Passed, text)), Vec::new());
         };
-        let Some(found) = router.backend(&backend.name).filter(|it| !it.endpoints.is_empty())
+
+        let Some(resolved) = router.backend(&backend.name).filter(|it| !it.endpoints.is_empty())
         else {
             let problem = route.and_then(|(resource, it)| {
                 crate::explain(&resource.to_string(), &it, self.cluster)
             });
             let text = format!("matches {request}, but a backend is missing or not ready");
-            let finding = say(Code::NoEndpoints, text).because(problem.unwrap_or_default().causes);
+            let finding =
+                route_finding(Code::NoEndpoints, text).because(problem.unwrap_or_default().causes);
             return (Step::end("gateway", finding), Vec::new());
         };
+
         let filters = backend.filters.as_ref().or(rule.filters.as_ref());
-        let sent = rewritten(filters, decision.prefix, head).filter(|new| new != head.path);
-        let sent = sent.map(|new| format!(", as {new}")).unwrap_or_default();
-        let text = format!("forwards {request} to service/{}{sent}", backend.name);
+        let new_path = rewritten(filters, decision.prefix, head).filter(|new| new != head.path);
+        let rewrite_note = new_path.map(|new| format!(", as {new}")).unwrap_or_default();
+        let text = format!("forwards {request} to service/{}{rewrite_note}", backend.name);
         let suspicions = ingress.into_iter().flat_map(|(_, it)| mismatches(&it, self.cluster));
-        let finding = say(Code::Passed, text).because(suspicions);
-        (Step::passed("gateway", finding), found.endpoints.clone())
+        let finding = route_finding(Code::Passed, text).because(suspicions);
+        (Step::passed("gateway", finding), resolved.endpoints.clone())
     }
 }
 

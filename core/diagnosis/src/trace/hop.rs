@@ -55,41 +55,46 @@ enum Place<'a> {
 }
 
 impl Client<'_> {
-    /// Traces connections to endpoints. `known` is the destination Pod, if the user named one.
+    /// Traces connections to endpoints. `named_pod` is the destination Pod, if the user named one.
     /// Endpoints with the same outcome share their steps.
     pub(super) fn trace_endpoints(
         &self,
         endpoints: &[(IpAddr, u16)],
-        known: Option<Object<'_>>,
+        named_pod: Option<Object<'_>>,
         steps: &mut Vec<Step>,
     ) -> Result<(), Unknown> {
-        let mut alike: BTreeMap<_, (Vec<String>, Vec<Step>)> = BTreeMap::new();
+        let mut by_outcome: BTreeMap<_, (Vec<String>, Vec<Step>)> = BTreeMap::new();
         let targets = self.targets();
-        let follow = |(at, &(address, port)): (usize, &(IpAddr, u16))| {
-            let place = match known.filter(|pod| !in_host_network(pod)) {
+        let follow = |(index, &(address, port)): (usize, &(IpAddr, u16))| {
+            let place = match named_pod.filter(|pod| !in_host_network(pod)) {
                 Some(pod) => Place::Pod(pod),
                 None => self.place(address, targets.get(&address).copied())?,
             };
-            let mut hop = self.hop(&place, address, port)?;
-            if let (Place::Pod(pod), false) = (&place, hop.1.iter().any(|step| step.ends)) {
-                hop.1.push(self.destination_state(pod, port, at < MAX_INSPECTED));
+            let (kind, mut hop) = self.hop(&place, address, port)?;
+            if let Place::Pod(pod) = &place
+                && !hop.iter().any(|step| step.ends)
+            {
+                hop.push(self.destination_state(pod, port, index < MAX_INSPECTED));
             }
-            Ok((place, hop))
+            Ok((place, kind, hop))
         };
+
         // Collected first, so that the objects of all endpoints are requested in one round.
         let hops: Vec<Result<_, Unknown>> = endpoints.iter().enumerate().map(follow).collect();
         for ((address, port), hop) in endpoints.iter().zip(hops) {
-            let (place, (way, hop)) = hop?;
-            let at = endpoint(*address, *port);
+            let (place, kind, hop) = hop?;
+            let socket = endpoint(*address, *port);
             let name = match &place {
-                Place::Pod(pod) => format!("pod/{} at {at}", pod.name()),
-                Place::Node(node) => format!("{at} on node/{node} itself"),
-                Place::Outside => format!("{at} outside the cluster"),
+                Place::Pod(pod) => format!("pod/{} at {socket}", pod.name()),
+                Place::Node(node) => format!("{socket} on node/{node} itself"),
+                Place::Outside => format!("{socket} outside the cluster"),
             };
             let end = hop.iter().find(|step| step.ends).map(|step| step.layer);
-            alike.entry((end, way)).or_insert_with(|| (Vec::new(), hop)).0.push(name);
+            let (names, _) = by_outcome.entry((end, kind)).or_insert_with(|| (Vec::new(), hop));
+            names.push(name);
         }
-        for (names, hop) in alike.into_values() {
+
+        for (names, hop) in by_outcome.into_values() {
             steps.push(Step::passed(
                 "endpoint",
                 Finding::new(Code::Passed, some(names.into_iter())),
@@ -112,6 +117,7 @@ impl Client<'_> {
         if names::servers(&self.zone).contains(&address) {
             return Ok(Place::Node(node_of(&self.pod).to_string()));
         }
+
         let is_pod = |it: &&Target| it.kind == "Pod" && !it.name.is_empty();
         if let Some(Target { namespace, name, .. }) = target.filter(is_pod) {
             self.cluster.get(PODS, &ObjectKey::new(namespace, name)).ok_or(Unknown::NotRead)?;
@@ -122,19 +128,22 @@ impl Client<'_> {
                 None => {}
             }
         }
+
         let nodes = match &self.few_nodes {
             Some((list, _)) => list,
             None => self.cluster.known(NODE_SUMMARIES)?,
         };
-        let has = |node: &&Value| {
-            let mut all = items(node, "/status/addresses").map(|it| text(it, "/address"));
-            all.any(|it| it.parse() == Ok(address))
+        let has_address = |node: &&Value| {
+            let mut node_addresses =
+                items(node, "/status/addresses").map(|it| text(it, "/address"));
+            node_addresses.any(|it| it.parse() == Ok(address))
         };
-        if let Some(node) = items(nodes, "/items").find(has) {
+        if let Some(node) = items(nodes, "/items").find(has_address) {
             return Ok(Place::Node(text(node, "/metadata/name").to_string()));
         }
-        let wanted = encoded(&format!("status.podIP={address}"));
-        let path = format!("{}?fieldSelector={wanted}", PODS.path(""));
+
+        let selector = encoded(&format!("status.podIP={address}"));
+        let path = format!("{}?fieldSelector={selector}", PODS.path(""));
         let pods = items(self.cluster.known(&path)?, "/items").map(|tree| Object::new("pod", tree));
         let mut pods = pods.filter(|pod| !addresses(pod).is_empty());
         Ok(pods.next().map_or(Place::Outside, Place::Pod))
@@ -143,13 +152,15 @@ impl Client<'_> {
     /// Traces the steps to one address until the connection fails or arrives. Also returns the kind
     /// of route between the nodes.
     fn hop(&self, place: &Place<'_>, to: IpAddr, port: u16) -> Result<(Kind, Vec<Step>), Unknown> {
-        let from = pair(&self.addresses, &[to]).map_or(to, |(own, _)| own);
+        let from = pair(&self.addresses, &[to]).map_or(to, |(source, _)| source);
         let connection = Connection { from, to, protocol: self.protocol, port };
+
         let egress = (!self.is_host()).then(|| self.judge("egress", &self.pod, place, &connection));
         let mut steps = Vec::from_iter(egress.transpose()?);
         if steps.iter().any(|step| step.ends) {
             return Ok((Kind::Nowhere, steps));
         }
+
         let (kind, route) = self.route(place, to)?;
         if kind == Kind::Nowhere {
             let remedy = "start all nodes with --wireguard, or none";
@@ -164,22 +175,22 @@ impl Client<'_> {
             return Ok((kind, steps));
         }
         steps.push(Step::passed("route", Finding::new(Code::Passed, route)));
+
         let Place::Pod(pod) = place else { return Ok((kind, steps)) };
         let is_local = in_host_network(&self.pod) && node_of(pod) == node_of(&self.pod);
-        steps.push(match is_local && !self.is_gateway.get() && !self.is_forwarded.get() {
-            true => Step::passed(
-                "ingress",
-                Finding::new(Code::Passed, "a node always reaches its own Pods"),
-            ),
-            false => self.judge("ingress", pod, place, &connection)?,
-        });
+        if is_local && !self.is_gateway.get() && !self.is_forwarded.get() {
+            let finding = Finding::new(Code::Passed, "a node always reaches its own Pods");
+            steps.push(Step::passed("ingress", finding));
+        } else {
+            steps.push(self.judge("ingress", pod, place, &connection)?);
+        }
         Ok((kind, steps))
     }
 
     fn judge(
         &self,
         layer: &'static str,
-        own: &Object<'_>,
+        subject: &Object<'_>,
         place: &Place<'_>,
         connection: &Connection,
     ) -> Result<Step, Unknown> {
@@ -190,64 +201,73 @@ impl Client<'_> {
             _ if self.is_gateway.get() => (Direction::Ingress, Some(Object::of(PODS, &gateway))),
             _ => (Direction::Ingress, Some(self.pod).filter(|pod| !in_host_network(pod))),
         };
-        let (access, finding) = judge(own, direction, connection, self.cluster)?;
+
+        let (access, finding) = judge(subject, direction, connection, self.cluster)?;
         let ends = access == Access::Denied;
         let hints = ends.then(|| {
-            policy_rules::mismatches(own, direction, peer.as_ref(), connection, self.cluster)
+            policy_rules::mismatches(subject, direction, peer.as_ref(), connection, self.cluster)
         });
         Ok(Step { layer, finding: finding.because(hints.into_iter().flatten()), ends })
     }
 
     /// The route to a node.
     fn route(&self, place: &Place<'_>, to: IpAddr) -> Result<(Kind, String), Unknown> {
-        let own = node_of(&self.pod);
+        let source = node_of(&self.pod);
         let node = match place {
             Place::Outside if self.is_host() => {
                 return Ok((Kind::Own, "leaves the cluster".into()));
             }
             Place::Outside => {
-                return Ok((Kind::Own, format!("leaves the cluster, masqueraded as node/{own}")));
+                return Ok((
+                    Kind::Own,
+                    format!("leaves the cluster, masqueraded as node/{source}"),
+                ));
             }
             Place::Pod(pod) => node_of(pod),
             Place::Node(node) => node,
         };
-        if node == own {
-            return Ok((Kind::Own, format!("within node/{own}")));
+
+        if node == source {
+            return Ok((Kind::Own, format!("within node/{source}")));
         }
-        let ends = format!("from node/{own} to node/{node}");
+        let ends = format!("from node/{source} to node/{node}");
         if let Place::Node(_) = place {
             return Ok((Kind::Own, format!("{ends}, over the host network")));
         }
-        let nodes = self.nodes([own, node])?;
+
+        let nodes = self.nodes([source, node])?;
         let encrypts = |node| nodes.wireguard_key(node).flatten().is_some();
-        if encrypts(own) != encrypts(node) {
-            let (with, without) = if encrypts(own) { (own, node) } else { (node, own) };
-            let why = format!("node/{with} requires WireGuard between nodes");
-            return Ok((Kind::Nowhere, format!("{ends}: {why}, and node/{without} does not")));
+        if encrypts(source) != encrypts(node) {
+            let (with, without) = if encrypts(source) { (source, node) } else { (node, source) };
+            let problem = format!("node/{with} requires WireGuard between nodes");
+            return Ok((Kind::Nowhere, format!("{ends}: {problem}, and node/{without} does not")));
         }
-        let links = self.links(own)?;
-        let plan = nodes.routes(own, links.as_deref().unwrap_or_default());
+
+        let links = self.links(source)?;
+        let plan = nodes.routes(source, links.as_deref().unwrap_or_default());
         let route = plan.routes.iter().find(|route| route.pods.contains(to));
-        let routers = nodes.pod_routers(own).unwrap_or_default();
+        let routers = nodes.pod_routers(source).unwrap_or_default();
 
         if let Some(path) = plan.paths.iter().find(|path| path.pods.contains(to)) {
-            let state = PathState::between([self.node(own)?, self.node(node)?], Family::of(to));
-            let (kind, how) = describe_path(path, state);
-            return Ok((kind, format!("{ends}, {how}")));
+            let state = PathState::between([self.node(source)?, self.node(node)?], Family::of(to));
+            let (kind, description) = describe_path(path, state);
+            return Ok((kind, format!("{ends}, {description}")));
         }
 
         Ok(match route.map(|route| route.way) {
-            Some(Way::Gateway(at)) if routers.contains(&at) => {
-                (Kind::Router, format!("{ends}, via the BGP router {at}"))
+            Some(Way::Gateway(next_hop)) if routers.contains(&next_hop) => {
+                (Kind::Router, format!("{ends}, via the BGP router {next_hop}"))
             }
-            Some(Way::Gateway(at)) => (Kind::Gateway, format!("{ends}, directly via {at}")),
-            Some(Way::Tunnel(at)) if links.is_some() => {
-                let how = format!("tunnelled to UDP port {TUNNEL_PORT} of {at}");
-                (Kind::Tunnel, format!("{ends}, on another subnet: {how}"))
+            Some(Way::Gateway(next_hop)) => {
+                (Kind::Gateway, format!("{ends}, directly via {next_hop}"))
             }
-            Some(Way::Tunnel(at)) => {
-                let unsaid = format!("node/{own} has not reported its local subnets");
-                (Kind::Tunnel, format!("{ends} at {at}; {unsaid}"))
+            Some(Way::Tunnel(next_hop)) if links.is_some() => {
+                let description = format!("tunnelled to UDP port {TUNNEL_PORT} of {next_hop}");
+                (Kind::Tunnel, format!("{ends}, on another subnet: {description}"))
+            }
+            Some(Way::Tunnel(next_hop)) => {
+                let caveat = format!("node/{source} has not reported its local subnets");
+                (Kind::Tunnel, format!("{ends} at {next_hop}; {caveat}"))
             }
             Some(Way::WireGuard) => (
                 Kind::Tunnel,
@@ -270,20 +290,22 @@ impl Client<'_> {
     /// The state of the destination Pod. Its node is asked only if `is_inspected`.
     fn destination_state(&self, to: &Object<'_>, port: u16, is_inspected: bool) -> Step {
         let mut statuses = to.list("/status/containerStatuses");
-        let runs = statuses.any(|status| status["state"]["running"].is_object());
+        let is_running = statuses.any(|status| status["state"]["running"].is_object());
         let is_explained = is_inspected && !pod::looks_healthy(to, self.cluster);
         let unready = is_explained.then(|| pod::explain(to, self.cluster)).flatten();
-        if !runs {
-            let why = unready
+        if !is_running {
+            let cause = unready
                 .unwrap_or_else(|| to.finding(Code::PodNotReady, "has no running container"));
-            return Step::end("pod", why);
+            return Step::end("pod", cause);
         }
+
         let Some(listeners) = is_inspected.then(|| Listeners::of(to, self.cluster)).flatten()
         else {
             let text = format!("is running; whether a process listens on port {port} is unknown");
             let finding = to.finding(Code::Passed, &text).because(other_ports(to, port));
             return Step::passed("pod", finding.because(unready));
         };
+
         match listeners.problem(port.into(), &self.protocol.name().to_uppercase()) {
             Some(problem) => Step::end("pod", problem.because(unready)),
             None => Step::passed(
@@ -295,24 +317,26 @@ impl Client<'_> {
 
     /// A connection to a loopback address, which stays in the Pod's network namespace.
     pub(super) fn loopback(&self, host: &str, port: u16) -> Step {
-        let own = if in_host_network(&self.pod) {
+        let client = if in_host_network(&self.pod) {
             format!("node/{}", node_of(&self.pod))
         } else {
             self.pod.id()
         };
-        let say = |code, rest: String| {
-            Finding::new(code, format!("{host} is {own} itself; {rest}"))
+        let loopback_finding = |code, rest: String| {
+            Finding::new(code, format!("{host} is {client} itself; {rest}"))
                 .about(self.pod.reference())
         };
+
         let to = host.parse().ok().filter(|it: &IpAddr| it.is_loopback());
         match Listeners::of(&self.pod, self.cluster) {
-            Some(all) if all.accepts_locally(port.into(), to) => {
-                Step::passed("loopback", say(Code::Passed, format!("it listens on port {port}")))
-            }
-            Some(all) if !in_host_network(&self.pod) => {
-                let finding = say(
+            Some(listeners) if listeners.accepts_locally(port.into(), to) => Step::passed(
+                "loopback",
+                loopback_finding(Code::Passed, format!("it listens on port {port}")),
+            ),
+            Some(listeners) if !in_host_network(&self.pod) => {
+                let finding = loopback_finding(
                     Code::ConnectsToLoopback,
-                    format!("no process listens there on port {port}: {}", all.summary()),
+                    format!("no process listens there on port {port}: {}", listeners.summary()),
                 );
                 Step::end(
                     "loopback",
@@ -320,7 +344,7 @@ impl Client<'_> {
                 )
             }
             _ => {
-                let finding = say(
+                let finding = loopback_finding(
                     Code::Passed,
                     format!("whether a process listens there on port {port} is unknown"),
                 );

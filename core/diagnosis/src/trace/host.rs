@@ -35,29 +35,33 @@ impl Client<'_> {
         steps: &mut Vec<Step>,
     ) -> Result<(), Unknown> {
         let Some(address) = self.resolve_on_host(host, steps)? else { return Ok(()) };
+
         let nodes = self.cluster.known(NODE_SUMMARIES)?["items"].as_array().into_iter().flatten();
         let mut nodes = nodes.map(|tree| Object::of(NODES, tree));
-        let entry = nodes.find(|it| node::addresses(it).contains(&address)).map(|it| it.name());
-        let entry = entry.or(address.is_loopback().then(|| self.pod.name()));
-        let is_node = entry.is_some();
+        let entry_node =
+            nodes.find(|it| node::addresses(it).contains(&address)).map(|it| it.name());
+        let entry_node = entry_node.or(address.is_loopback().then(|| self.pod.name()));
+        let is_node = entry_node.is_some();
+
         let services =
             self.cluster.all(SERVICES, "")?.into_iter().map(|it| Object::of(SERVICES, it));
-        let exposed = services.filter_map(|service| {
+        let mut exposed = services.filter_map(|service| {
             Some((service, self.exposed_port(&service, address, is_node, wanted.port)?))
         });
-        if let Some((service, port)) = exposed
-            .into_iter()
-            .find(|(it, _)| it.at("/spec/selector").is_object() || it.name() != "gateway")
-        {
-            if let Some(refusal) = self.refusal(&service, entry, address, wanted.port) {
+        let is_ordinary =
+            |it: &Object<'_>| it.at("/spec/selector").is_object() || it.name() != "gateway";
+        if let Some((service, port)) = exposed.find(|(service, _)| is_ordinary(service)) {
+            if let Some(refusal) = self.refusal(&service, entry_node, address, wanted.port) {
                 steps.push(Step::end("host", refusal));
                 return Ok(());
             }
-            self.is_forwarded.set(entry.is_some_and(|node| node != self.pod.name()));
-            let why = format!("is exposed at port {} of {address}", wanted.port);
-            steps.push(Step::passed("host", service.finding(Code::Passed, &why)));
+
+            self.is_forwarded.set(entry_node.is_some_and(|node| node != self.pod.name()));
+            let message = format!("is exposed at port {} of {address}", wanted.port);
+            steps.push(Step::passed("host", service.finding(Code::Passed, &message)));
             return self.to_service(&Key::new(service.namespace(), service.name()), port, steps);
         }
+
         let request = Request { host, port: wanted.port, path: &wanted.path };
         let is_gateway = self
             .cluster
@@ -69,14 +73,15 @@ impl Client<'_> {
         if !is_node {
             return self.by_name(&format!("{address}"), wanted.port, steps);
         }
-        let why = format!(
+
+        let message = format!(
             "no Service or gateway has port {} of {address}; whether a hostPort or another \
              program does is unknown",
             wanted.port
         );
         steps.push(Step::end(
             "host",
-            Finding::new(Code::NotListening, why)
+            Finding::new(Code::NotListening, message)
                 .remedy("use a NodePort or LoadBalancer Service, or an Ingress"),
         ));
         Ok(())
@@ -93,22 +98,23 @@ impl Client<'_> {
         let is_node_port = service.list("/spec/ports").any(|it| it["nodePort"] == port);
         let ranges = strings(service.tree, "/spec/loadBalancerSourceRanges");
         let ranges: Vec<Cidr> = ranges.filter_map(|it| it.trim().parse().ok()).collect();
-        let is_listed = self.addresses.iter().any(|own| ranges.iter().any(|it| it.contains(*own)));
+        let is_listed =
+            self.addresses.iter().any(|source| ranges.iter().any(|it| it.contains(*source)));
         if !(is_node_port || to.is_loopback() || ranges.is_empty() || is_listed) {
-            let why = "has loadBalancerSourceRanges, which lack the host's address";
-            return Some(service.finding(Code::InvalidExposure, why));
+            let message = "has loadBalancerSourceRanges, which lack the host's address";
+            return Some(service.finding(Code::InvalidExposure, message));
         }
+
         // A node's own connections may use all endpoints.
         let node = node.filter(|node| *node != self.pod.name())?;
         let pods = traffic::selected(service, self.cluster)?;
-        let is_there = |it: &Object<'_>| pod::is_ready(it) && it.text("/spec/nodeName") == node;
-        (service.text("/spec/externalTrafficPolicy") == "Local" && !pods.iter().any(is_there)).then(
-            || {
-                let why =
-                    format!("has externalTrafficPolicy: Local, and no Ready Pod on node/{node}");
-                service.finding(Code::LocalTrafficPolicy, &why)
-            },
-        )
+        let is_local = |it: &Object<'_>| pod::is_ready(it) && it.text("/spec/nodeName") == node;
+        if service.text("/spec/externalTrafficPolicy") != "Local" || pods.iter().any(is_local) {
+            return None;
+        }
+
+        let message = format!("has externalTrafficPolicy: Local, and no Ready Pod on node/{node}");
+        Some(service.finding(Code::LocalTrafficPolicy, &message))
     }
 
     fn resolve_on_host(
@@ -119,24 +125,25 @@ impl Client<'_> {
         if let Ok(address) = host.parse() {
             return Ok(Some(address));
         }
-        let found = match host == "localhost" || host.ends_with(".localhost") {
+
+        let resolved = match host == "localhost" || host.ends_with(".localhost") {
             true => [[127, 0, 0, 1].into()].into(),
             false => names::outside(host, self.cluster)?,
         };
-        steps.push(match found.is_empty() {
-            false => Step::passed(
+
+        if resolved.is_empty() {
+            let message =
+                format!("{host} does not resolve on this machine, which does not use cluster DNS");
+            let remedy = "add a DNS record, or trace from ingress/NAME or to service/NAME";
+            steps.push(Step::end(
                 "name",
-                Finding::new(Code::Passed, format!("{host} resolves to {}", some(found.iter()))),
-            ),
-            true => {
-                let why = format!(
-                    "{host} does not resolve on this machine, which does not use cluster DNS"
-                );
-                let remedy = "add a DNS record, or trace from ingress/NAME or to service/NAME";
-                Step::end("name", Finding::new(Code::NameNotResolved, why).remedy(remedy))
-            }
-        });
-        Ok(self.pair(&found).or(found.first().copied()))
+                Finding::new(Code::NameNotResolved, message).remedy(remedy),
+            ));
+        } else {
+            let message = format!("{host} resolves to {}", some(resolved.iter()));
+            steps.push(Step::passed("name", Finding::new(Code::Passed, message)));
+        }
+        Ok(self.pair(&resolved).or(resolved.first().copied()))
     }
 
     /// The port of a Service that an address and port outside the cluster lead to.
@@ -147,14 +154,15 @@ impl Client<'_> {
         is_node: bool,
         port: u16,
     ) -> Option<u16> {
-        let is_balanced = has_address(service, address)
+        let is_load_balancer = has_address(service, address)
             || address.is_loopback()
                 && service.text("/spec/type") == "LoadBalancer"
                 && !self.is_gateway_port(port);
-        let fits = |own: &&Value| {
-            ports::protocol(own).eq_ignore_ascii_case(self.protocol.name())
-                && (is_node && own["nodePort"] == port || is_balanced && own["port"] == port)
+        let fits = |spec: &&Value| {
+            ports::protocol(spec).eq_ignore_ascii_case(self.protocol.name())
+                && (is_node && spec["nodePort"] == port || is_load_balancer && spec["port"] == port)
         };
+
         service.list("/spec/ports").find(fits)?["port"].as_u64()?.try_into().ok()
     }
 

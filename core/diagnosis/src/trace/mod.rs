@@ -140,6 +140,7 @@ pub fn trace(
 fn start(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Trace, Unknown> {
     let (kind, name) = from.split_once('/').unwrap_or((from, ""));
     let resource = target::one_of(kind, &[INGRESSES, NODES]).filter(|_| !name.is_empty());
+
     // These are also the forms `NAME` and `NAMESPACE/NAME` of a Pod, which comes first.
     let key =
         if name.is_empty() { ObjectKey::new(namespace, from) } else { ObjectKey::new(kind, name) };
@@ -149,6 +150,7 @@ fn start(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Tr
         let wanted = Wanted::parse(to, namespace, cluster)?;
         return follow(target::pod(from, namespace, cluster)?, &wanted, namespace, cluster);
     }
+
     let node = match resource {
         Some(NODES) => target::object(NODES, "", name, cluster)?,
         _ => node::server(cluster)?,
@@ -158,6 +160,7 @@ fn start(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Tr
     if addresses(&host).is_empty() {
         return Err(format!("{} has no address", node.id()).into());
     }
+
     if resource != Some(INGRESSES) {
         return follow(host, &Wanted::parse(to, namespace, cluster)?, namespace, cluster);
     }
@@ -176,6 +179,7 @@ fn from_ingress(
     if crate::ingress::is_foreign(ingress, cluster) {
         return Err(gateway::foreign(ingress));
     }
+
     let client = Client::new(host, Protocol::Tcp, zone([namespace].into(), cluster)?, cluster)?;
     let is_path = to.is_empty() || to.starts_with('/');
     let wanted = (!is_path).then(|| Wanted::parse(to, namespace, cluster)).transpose()?;
@@ -190,10 +194,11 @@ fn from_ingress(
             return Ok(Trace { steps });
         }
     };
+
     if !client.through_gateway(&request, namespace, &mut steps)? {
-        let why = format!("is not served on port {}", request.port);
+        let message = format!("is not served on port {}", request.port);
         let causes = crate::ingress::explain(ingress, cluster).into_iter().flat_map(|it| it.causes);
-        steps.push(Step::end("gateway", ingress.finding(Code::NoRoute, &why).because(causes)));
+        steps.push(Step::end("gateway", ingress.finding(Code::NoRoute, &message).because(causes)));
     }
     Ok(Trace { steps })
 }
@@ -207,6 +212,7 @@ fn follow(
     if addresses(&from).is_empty() {
         return Ok(Trace { steps: [not_running(&from, cluster)].into() });
     }
+
     let zone = match &wanted.destination {
         Destination::Pod(_) => Zone::new("", Vec::new()),
         Destination::Host(host) if is_loopback(host) && from.kind == "pod" => {
@@ -217,6 +223,7 @@ fn follow(
         }
         _ => zone([""].into(), cluster)?,
     };
+
     let mut steps = Vec::new();
     Client::new(from, wanted.protocol, zone, cluster)?.follow(wanted, namespace, &mut steps)?;
     Ok(Trace { steps })
@@ -249,8 +256,10 @@ fn zone(namespaces: BTreeSet<&str>, cluster: &Snapshot) -> Result<Zone, Unknown>
     let config = cluster.known(&CONFIG_MAPS.object_path(&config, ""))?;
     let domain = config["data"]["clusterDomain"].as_str().filter(|domain| !domain.is_empty());
     let mut zone = Zone::new(domain.unwrap_or("cluster.local"), Vec::new());
+
     let resources = [Services::SERVICES, Services::SLICES].into_iter();
-    let lists = resources.flat_map(|it| namespaces.iter().map(move |at| (it, cluster.all(it, at))));
+    let lists = resources
+        .flat_map(|it| namespaces.iter().map(move |namespace| (it, cluster.all(it, namespace))));
     // Collected first, so that all lists are requested in one round.
     for (resource, list) in lists.collect::<Vec<_>>() {
         for object in list? {
@@ -283,6 +292,7 @@ impl<'a> Client<'a> {
             }
             _ => None,
         };
+
         let addresses = addresses(&pod);
         let (is_gateway, is_forwarded) = Default::default();
         Ok(Self { cluster, pod, is_gateway, is_forwarded, addresses, protocol, few_nodes, zone })
@@ -354,26 +364,33 @@ impl<'a> Client<'a> {
             steps.push(self.loopback(host, port));
             return Ok(());
         }
-        let found = match host.parse() {
+
+        let resolved = match host.parse() {
             Ok(address) => [address].into(),
             Err(_) => self.resolve(host, steps)?,
         };
-        let Some(first) = self.pair(&found) else {
-            if !found.is_empty() {
+        let Some(first) = self.pair(&resolved) else {
+            if !resolved.is_empty() {
                 let text =
                     format!("pod/{} has no address in the IP family of {host}", self.pod.name());
                 steps.push(Step::end("name", Finding::new(Code::IpFamilyMismatch, text)));
             }
             return Ok(());
         };
+
         if first.is_loopback() {
             steps.push(self.loopback(&first.to_string(), port));
             return Ok(());
         }
+
         if let Some(backends) = self.translate(first, port, steps)? {
             return self.trace_endpoints(&backends, None, steps);
         }
-        let same = found.iter().filter(|address| address.is_ipv4() == first.is_ipv4());
-        self.trace_endpoints(&same.map(|address| (*address, port)).collect::<Vec<_>>(), None, steps)
+        let same_family = resolved.iter().filter(|address| address.is_ipv4() == first.is_ipv4());
+        self.trace_endpoints(
+            &same_family.map(|address| (*address, port)).collect::<Vec<_>>(),
+            None,
+            steps,
+        )
     }
 }

@@ -43,34 +43,39 @@ impl Client<'_> {
         let servers = dns.into_iter().flat_map(|dns| &dns.cluster_ips).map(ToString::to_string);
         let dns = ClusterDns { servers: servers.collect(), domain: zone.domain().to_string() };
         let config = resolv_conf(&typed(&self.pod)?, &dns, Default::default());
-        let asks = |server: &String| config.lines().any(|it| it == format!("nameserver {server}"));
-        let asks_cluster = dns.servers.iter().any(asks);
-        if asks_cluster && let Some(refused) = self.dns_policy_denial()? {
-            steps.push(Step::end("name", refused));
+
+        let is_nameserver =
+            |server: &String| config.lines().any(|it| it == format!("nameserver {server}"));
+        let uses_cluster_dns = dns.servers.iter().any(is_nameserver);
+        if uses_cluster_dns && let Some(denial) = self.dns_policy_denial()? {
+            steps.push(Step::end("name", denial));
             return Ok(Vec::new());
         }
-        let is_built_in = asks_cluster && !self::servers(zone).is_empty();
+
+        let is_built_in = uses_cluster_dns && !self::servers(zone).is_empty();
         let custom = custom(is_built_in, self.cluster)?;
         let names = candidates(host, &config);
-        let known = match asks_cluster {
+        let answer = match uses_cluster_dns {
             true => first(names.clone(), |name| self.addresses_of(name, &custom, MAX_ALIASES))?,
             false => first([host.to_string()].into(), |name| outside(name, self.cluster))?,
         };
-        let Some((name, found)) = known else {
+
+        let Some((name, resolved)) = answer else {
             steps.push(match HostName::of(host.trim_end_matches('.')) {
                 Some(_) if is_built_in => Step::passed("name", the_host(host)),
                 _ => {
                     let cause = names.iter().find_map(|name| self.custom_cause(name, &custom));
-                    Step::end("name", self.unknown(host, asks_cluster)?.because(cause))
+                    Step::end("name", self.unknown(host, uses_cluster_dns)?.because(cause))
                 }
             });
             return Ok(Vec::new());
         };
-        let texts: Vec<String> = found.iter().map(ToString::to_string).collect();
+
+        let texts: Vec<String> = resolved.iter().map(ToString::to_string).collect();
         let full = if name == host { String::new() } else { format!(" ({name})") };
         let text = format!("{host}{full} resolves to {}", texts.join(", "));
         steps.push(Step::passed("name", Finding::new(Code::Passed, text)));
-        Ok(found)
+        Ok(resolved)
     }
 
     fn decide(&self, name: &str, kind: u16, custom: &Custom) -> Option<Decision> {
@@ -88,6 +93,7 @@ impl Client<'_> {
         let Some(Decision { rewritten, action }) = self.decide(name, kind::A, custom) else {
             return addresses(&self.zone, name, self.cluster);
         };
+
         let mut records = match action {
             Action::Answer(_, records) => records,
             Action::Forward(_) => {
@@ -97,14 +103,16 @@ impl Client<'_> {
                 return addresses(&self.zone, rewritten.as_deref().unwrap_or(name), self.cluster);
             }
         };
+
         if let Some(alias) = records.iter().find_map(|it| it.alias.as_ref().filter(|_| aliases > 0))
         {
             return self.addresses_of(alias, custom, aliases - 1);
         }
-        if let Some(Action::Answer(_, more)) =
+
+        if let Some(Action::Answer(_, ipv6_records)) =
             self.decide(name, kind::AAAA, custom).map(|it| it.action)
         {
-            records.extend(more);
+            records.extend(ipv6_records);
         }
         Ok(records.iter().filter_map(custom::Record::ip).collect())
     }
@@ -135,26 +143,28 @@ impl Client<'_> {
     }
 
     /// Why a name has no address.
-    fn unknown(&self, host: &str, asks_cluster: bool) -> Result<Finding, Unknown> {
+    fn unknown(&self, host: &str, uses_cluster_dns: bool) -> Result<Finding, Unknown> {
         let finding = Finding::new(Code::NameNotResolved, format!("{host} does not resolve"));
         if self.zone.services().get(&Key::new("kube-system", "kube-dns")).is_none() {
-            let why = Finding::new(
+            let cause = Finding::new(
                 Code::DnsServiceMissing,
                 "kube-system has no service/kube-dns, so no cluster DNS is known",
             );
             let remedy = "if cluster DNS has another Service, trace to a Pod or an IP address";
-            return Ok(finding.because([why.remedy(remedy)]));
+            return Ok(finding.because([cause.remedy(remedy)]));
         }
-        if !asks_cluster {
-            let why = self
+
+        if !uses_cluster_dns {
+            let cause = self
                 .pod
                 .finding(Code::ClusterDnsNotUsed, "uses its node's name servers, not cluster DNS");
             let policy = match self.pod.tree["spec"]["hostNetwork"] == true {
                 true => "ClusterFirstWithHostNet",
                 false => "ClusterFirst",
             };
-            return Ok(finding.because([why.remedy(format!("set dnsPolicy: {policy}"))]));
+            return Ok(finding.because([cause.remedy(format!("set dnsPolicy: {policy}"))]));
         }
+
         Ok(match names::resolve(&self.pod, host, true, self.cluster) {
             Resolution::Fails(cause) => finding.because([cause]),
             Resolution::Service(service) => {
@@ -203,18 +213,20 @@ fn first(
 
 /// The names that a resolver tries, in order.
 fn candidates(host: &str, config: &str) -> Vec<String> {
-    if let Some(whole) = host.strip_suffix('.') {
-        return [whole.to_string()].into();
+    if let Some(absolute) = host.strip_suffix('.') {
+        return [absolute.to_string()].into();
     }
+
     let words = |key: &str| {
         let line = config.lines().find_map(|line| line.strip_prefix(key));
         line.unwrap_or_default().split_whitespace().map(ToString::to_string).collect::<Vec<_>>()
     };
-    let dots = words("options ").iter().find_map(|word| word.strip_prefix("ndots:")?.parse().ok());
+    let ndots = words("options ").iter().find_map(|word| word.strip_prefix("ndots:")?.parse().ok());
+
     let mut names: Vec<String> =
         words("search ").iter().map(|domain| format!("{host}.{domain}")).collect();
-    let is_whole = host.matches('.').count() >= dots.unwrap_or(1);
-    names.insert(if is_whole { 0 } else { names.len() }, host.to_string());
+    let tries_absolute_first = host.matches('.').count() >= ndots.unwrap_or(1);
+    names.insert(if tries_absolute_first { 0 } else { names.len() }, host.to_string());
     names
 }
 
@@ -226,6 +238,7 @@ fn addresses(zone: &Zone, name: &str, cluster: &Snapshot) -> Result<Vec<IpAddr>,
             Found::Nothing => return Ok(Vec::new()),
             Found::Name { records, .. } => records,
         };
+
         let alias = records.iter().find_map(|record| match record {
             Record::Alias(alias) => Some(alias.clone()),
             _ => None,

@@ -26,21 +26,23 @@ impl Client<'_> {
         steps: &mut Vec<Step>,
     ) -> Result<Option<Vec<(IpAddr, u16)>>, Unknown> {
         let services = self.zone.services();
-        let has = |list: &[IpAddr]| list.contains(&to);
-        let outer = |it: &Service| {
-            (has(&it.external_ips) || has(&it.ingress_ips))
-                && it.ports.iter().any(|own| own.port == port)
+        let has_address = |list: &[IpAddr]| list.contains(&to);
+        let is_external = |it: &Service| {
+            (has_address(&it.external_ips) || has_address(&it.ingress_ips))
+                && it.ports.iter().any(|declared| declared.port == port)
         };
-        if let Some((key, _)) = services.iter().find(|(_, service)| outer(service)) {
+        if let Some((key, _)) = services.iter().find(|(_, service)| is_external(service)) {
             let Key { namespace, name } = key;
-            let why = format!(
+            let message = format!(
                 "{to} is an external address of service/{name}: from a Pod, trace \
                  service/{namespace}/{name}:{port}"
             );
-            return Err(why.into());
+            return Err(message.into());
         }
-        let mut all = services.iter().filter(|(_, service)| has(&service.cluster_ips));
-        let Some((key, service)) = all.next().filter(|_| !names::servers(&self.zone).contains(&to))
+
+        let mut owners = services.iter().filter(|(_, service)| has_address(&service.cluster_ips));
+        let Some((key, service)) =
+            owners.next().filter(|_| !names::servers(&self.zone).contains(&to))
         else {
             return Ok(None);
         };
@@ -53,59 +55,61 @@ impl Client<'_> {
         if !service.is_proxied() {
             return Err(format!("service/{} is handled by another service proxy", key.name).into());
         }
+
         let fits = |it: &&ServicePort| it.port == port && it.protocol == self.protocol;
-        let Some(found) = service.ports.iter().find(fits) else {
+        let Some(service_port) = service.ports.iter().find(fits) else {
             steps.push(Step::end("service", self.no_port(key, service, port)));
             return Ok(Some(Vec::new()));
         };
+
         let node = self.pod.text("/spec/nodeName");
-        let place = self.nodes([node])?.seen_from(node).place;
-        let chosen = services.chosen(key, found, Family::of(to), &place);
-        let others = others(services, key, found, Family::of(to), &chosen);
-        steps.push(match chosen.is_empty() {
-            true => Step::end("service", self.no_endpoints(key, service)?.because(others)),
-            false => {
-                let all = chosen.iter().map(|(ip, port)| endpoint(*ip, *port));
-                let text = format!("port {port} of service/{} forwards to {}", key.name, some(all));
-                let hint = gateway.map(|_| Finding::detail(GATEWAY_HINT));
-                Step::passed(
-                    "service",
-                    Finding::new(Code::Passed, text).because(others).because(hint),
-                )
-            }
-        });
+        let topology = self.nodes([node])?.seen_from(node).place;
+        let chosen = services.chosen(key, service_port, Family::of(to), &topology);
+        let others = others(services, key, service_port, Family::of(to), &chosen);
+        if chosen.is_empty() {
+            steps.push(Step::end("service", self.no_endpoints(key, service)?.because(others)));
+        } else {
+            let endpoints = some(chosen.iter().map(|(ip, port)| endpoint(*ip, *port)));
+            let text = format!("port {port} of service/{} forwards to {endpoints}", key.name);
+            let hint = gateway.map(|_| Finding::detail(GATEWAY_HINT));
+            let finding = Finding::new(Code::Passed, text).because(others).because(hint);
+            steps.push(Step::passed("service", finding));
+        }
         Ok(Some(chosen))
     }
 
     fn no_port(&self, key: &Key, service: &Service, port: u16) -> Finding {
         let protocol = |it: &ServicePort| it.protocol.name().to_uppercase();
-        let all = service.ports.iter().map(|it| format!("{} {}", protocol(it), it.port));
+        let ports = service.ports.iter().map(|it| format!("{} {}", protocol(it), it.port));
         let name = &key.name;
         let wanted = self.protocol.name().to_uppercase();
-        let all = all.collect::<Vec<_>>().join(", ");
+        let ports = ports.collect::<Vec<_>>().join(", ");
+
         Finding::new(
             Code::ServicePortNotFound,
-            format!("service/{name} has no {wanted} port {port}; its ports are {all}"),
+            format!("service/{name} has no {wanted} port {port}; its ports are {ports}"),
         )
     }
 
     /// Why a Service has no ready endpoints.
     fn no_endpoints(&self, key: &Key, service: &Service) -> Result<Finding, Unknown> {
         let object = self.service_object(key)?;
-        let why = object.as_ref().and_then(|object| match gateway_service::is_gateway(object) {
+        let cause = object.as_ref().and_then(|object| match gateway_service::is_gateway(object) {
             true => gateway_service::explain(object, self.cluster),
             false => traffic::no_endpoints(object, self.cluster),
         });
-        Ok(why.unwrap_or_else(|| {
-            let why = match (service.selects, service.internal_policy) {
-                (_, Policy::Local) => {
-                    "has no ready endpoints on the Pod's node, and internalTrafficPolicy: Local"
-                }
-                (false, _) => "has no selector, and no EndpointSlice lists ready endpoints for it",
-                (true, _) => "has no ready endpoints in its EndpointSlices",
-            };
-            Finding::new(Code::NoEndpoints, format!("service/{} {why}", key.name))
-        }))
+        if let Some(cause) = cause {
+            return Ok(cause);
+        }
+
+        let problem = match (service.selects, service.internal_policy) {
+            (_, Policy::Local) => {
+                "has no ready endpoints on the Pod's node, and internalTrafficPolicy: Local"
+            }
+            (false, _) => "has no selector, and no EndpointSlice lists ready endpoints for it",
+            (true, _) => "has no ready endpoints in its EndpointSlices",
+        };
+        Ok(Finding::new(Code::NoEndpoints, format!("service/{} {problem}", key.name)))
     }
 
     /// The Service, if it is the gateway's.
@@ -117,9 +121,9 @@ impl Client<'_> {
     }
 
     fn service_object(&self, key: &Key) -> Result<Option<Object<'_>>, Unknown> {
-        let all = self.cluster.all(Services::SERVICES, &key.namespace)?;
-        let mut all = all.into_iter().map(|tree| Object::new("service", tree));
-        Ok(all.find(|it| it.name() == key.name))
+        let services = self.cluster.all(Services::SERVICES, &key.namespace)?;
+        let mut services = services.into_iter().map(|tree| Object::new("service", tree));
+        Ok(services.find(|it| it.name() == key.name))
     }
 }
 
@@ -131,18 +135,22 @@ fn others(
     family: Family,
     chosen: &[(IpAddr, u16)],
 ) -> Vec<Finding> {
-    let all = services.endpoints(key, (&port.name, port.protocol), family);
+    let endpoints = services.endpoints(key, (&port.name, port.protocol), family);
     let name = |((ip, port), it): (&(IpAddr, u16), &&Endpoint)| match &it.target {
         Some(target) => format!("{}/{}", target.kind.to_lowercase(), target.name),
         None => endpoint(*ip, *port),
     };
-    let of = |ready: bool, why: &str| {
-        let rest = all.iter().filter(|(at, it)| !chosen.contains(at) && it.ready == ready);
+
+    let list_unused = |ready: bool, reason: &str| {
+        let rest =
+            endpoints.iter().filter(|(address, it)| !chosen.contains(address) && it.ready == ready);
         let names: Vec<String> = rest.map(name).collect();
-        (!names.is_empty()).then(|| Finding::detail(format!("{why}: {}", some(names.into_iter()))))
+        (!names.is_empty())
+            .then(|| Finding::detail(format!("{reason}: {}", some(names.into_iter()))))
     };
-    let unready = of(false, "not ready");
-    unready.into_iter().chain(of(true, "ready, but not used from this node")).collect()
+
+    let unready = list_unused(false, "not ready");
+    unready.into_iter().chain(list_unused(true, "ready, but not used from this node")).collect()
 }
 
 pub(super) fn endpoint(address: IpAddr, port: u16) -> String {
