@@ -77,19 +77,21 @@ fn masked(kind: &str, object: &Value) -> Value {
 fn answers(object: &Value, cluster: &Snapshot) -> Result<Answers, Problem> {
     let answer = |request: Request| {
         let prefix = if matches!(request, Request::List { .. }) { BRIEF } else { "" };
-        let refusal = |reason, why: &str| Err(ClientError::Refused(Status::new(reason, why)));
+        let refusal =
+            |reason, message: &str| Err(ClientError::Refused(Status::new(reason, message)));
         let answer = match read(cluster, &format!("{prefix}{}", request.target())) {
             Ok(tree) => Ok(tree.clone()),
             Err(Problem::NotRead) => return None,
             Err(Problem::Missing(_)) => refusal(Reason::NotFound, "not found"),
-            Err(Problem::Forbidden(why)) => refusal(Reason::Forbidden, &why),
+            Err(Problem::Forbidden(message)) => refusal(Reason::Forbidden, &message),
             Err(problem) => refusal(Reason::Unknown, problem.message()),
         };
         Some((request, answer))
     };
+
     // Look up every request before giving up, so that all are fetched in one round.
-    let all = Vec::from_iter(requests(object, Events::Hide).into_iter().map(answer));
-    all.into_iter().collect::<Option<_>>().ok_or(Problem::NotRead)
+    let answers = Vec::from_iter(requests(object, Events::Hide).into_iter().map(answer));
+    answers.into_iter().collect::<Option<_>>().ok_or(Problem::NotRead)
 }
 
 fn indentation(line: &Line) -> usize {
@@ -169,11 +171,13 @@ impl Layout<'_> {
         });
         let mut links: Vec<(usize, &str, String)> = links.collect();
         links.sort_unstable();
-        let mut next = 0;
+
+        let mut next_cell_start = 0;
         let cells = line.text.split('\t').map(|cell| {
-            let mut start = next + cell.len() - cell.trim_start().len();
+            let mut start = next_cell_start + cell.len() - cell.trim_start().len();
             let end = start + cell.trim().len();
-            next += cell.len() + 1;
+            next_cell_start += cell.len() + 1;
+
             let mut pieces = Vec::new();
             for (offset, name, target) in &links {
                 if start <= *offset && offset + name.len() <= end {

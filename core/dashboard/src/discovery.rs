@@ -51,10 +51,13 @@ fn of_group(name: &str, cluster: &Snapshot) -> Result<Vec<Kind>, Problem> {
     }
     let mut groups = items(read(cluster, "/apis")?, "/groups");
     let Some(group) = groups.find(|it| it["name"] == name) else { return Ok(Vec::new()) };
+
     let versions = [&group["preferredVersion"]].into_iter().chain(items(group, "/versions"));
-    let all: Vec<_> = versions.map(|it| of_version(text(it, "/groupVersion"), cluster)).collect();
-    let first_problem = all.iter().find_map(|it| it.as_ref().err()).cloned();
-    let mut kinds: Vec<Kind> = all.into_iter().flatten().flatten().collect();
+    let by_version: Vec<_> =
+        versions.map(|it| of_version(text(it, "/groupVersion"), cluster)).collect();
+    let first_problem = by_version.iter().find_map(|it| it.as_ref().err()).cloned();
+
+    let mut kinds: Vec<Kind> = by_version.into_iter().flatten().flatten().collect();
     kinds.sort_by(|a, b| a.name.cmp(&b.name));
     kinds.dedup_by(|a, b| a.plural == b.plural);
     first_problem.filter(|_| kinds.is_empty()).map_or(Ok(kinds), Err)
@@ -145,6 +148,8 @@ pub(crate) fn kinds(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem
 /// Suggestions for the namespace control. Any name can be typed, so a failed list is not an error.
 pub(crate) fn namespaces(_: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let list = read(cluster, "/api/v1/namespaces?limit=500").ok();
-    let all = list.into_iter().flat_map(|list| items(list, "/items"));
-    Ok(html! { @for namespace in all { option value=(text(namespace, "/metadata/name")) {} } })
+    let namespaces = list.into_iter().flat_map(|list| items(list, "/items"));
+    Ok(
+        html! { @for namespace in namespaces { option value=(text(namespace, "/metadata/name")) {} } },
+    )
 }

@@ -153,6 +153,7 @@ fn navigation(at: &Location, server: &str) -> Markup {
         let target = at.to(view).with("sort", if *title == "Events" { "Last Seen" } else { "" });
         html! { a href=(target) aria-current=[is_current] data-key={ "g " (key) } { (title) } }
     };
+
     html! {
         nav.sidebar aria-label="Views" {
             div.brand {
@@ -202,6 +203,7 @@ fn time_control(at: &Location, time: &Time, now: Timestamp) -> Markup {
         let moment = if shown == now { format!("{seconds}s") } else { format!("{time:.0}") };
         (time < now).then(|| (title, at.with("at", moment)))
     });
+
     html! {
         form.time action=(at.with("page", "")) {
             label for="at" { "Time" }
@@ -307,7 +309,8 @@ fn object_tabs(at: &Location, object: &ObjectName) -> Markup {
     let logs = logs::has_logs(&object.resource).then_some(("logs", "Logs", 'l'));
     let tabs = [("", "Summary", 'd'), ("yaml", "YAML", 'y'), ("revisions", "Revisions", 'r')];
     let tabs = || tabs.into_iter().chain(logs);
-    let current = tabs().find(|it| it.0 == at.get("tab")).map_or("", |it| it.0);
+    let current = tabs().map(|(tab, ..)| tab).find(|tab| *tab == at.get("tab")).unwrap_or("");
+
     html! {
         nav.tabs aria-label="Object" {
             @for (tab, title, key) in tabs() {
@@ -349,6 +352,7 @@ fn log(at: &Location) -> Markup {
             label { input #(name) name=(name) type="checkbox" checked[is_on] data-instant; (title) }
         }
     };
+
     html! {
         div.line.tools {
             input #find name="find" value=(at.get("find")) placeholder="Find in the log"
@@ -373,6 +377,7 @@ fn trace(at: &Location, time: &Time) -> Markup {
             "that broke it."
         }
     };
+
     html! {
         form.filters action=(at.to_string()) {
             (field(at, "from", "From", "deploy/web or pod/web-0"))

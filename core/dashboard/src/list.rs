@@ -84,24 +84,29 @@ impl<'a> List<'a> {
     fn read(at: &'a Location, cluster: &'a Snapshot) -> Result<Self, Problem> {
         let View::List(resource) = &at.view else { return Err(Problem::NotRead) };
         let kind = Kind::of_resource(resource, cluster)?;
-        let wanted = at.get("q").to_lowercase();
+
+        let filter = at.get("q").to_lowercase();
         let is_sorted = !at.get("sort").is_empty();
-        let is_scan = is_sorted || !wanted.is_empty();
+        let is_scan = is_sorted || !filter.is_empty();
         let (pages, limit) = if is_scan { (SCAN_PAGES, SCAN_PAGE) } else { (1, PAGE) };
-        let [labels, fields] = ["labels", "fields"].map(|name| encoded(at.get(name)));
+
+        let labels = encoded(at.get("labels"));
+        let fields = encoded(at.get("fields"));
         let path = kind.collection(at.namespace());
         let target = format!("{path}?limit={limit}&labelSelector={labels}&fieldSelector={fields}");
+
         let mut table = Table { next: at.get("page"), ..Table::default() };
         let mut scanned = 0;
         for _ in 0..pages {
             let before = table.rows.len();
             table.read_page(&target, cluster)?;
             scanned += table.rows.len() - before;
-            table.rows.retain(|row| matches(row, &wanted));
+            table.rows.retain(|row| matches(row, &filter));
             if table.next.is_empty() || (!is_sorted && table.rows.len() >= PAGE) {
                 break;
             }
         }
+
         if is_metered(at) {
             table.columns.extend(METERS.map(|it| Column { name: it.title, is_wide: false }));
         }
@@ -118,6 +123,7 @@ impl<'a> List<'a> {
         if namespaces.len() > MAX_METERED_NAMESPACES {
             self.unmetered = Some(format!("only {MAX_METERED_NAMESPACES} namespaces are read"));
         }
+
         let mut usage = BTreeMap::new();
         for namespace in namespaces.into_iter().take(MAX_METERED_NAMESPACES) {
             let path = match self.kind.is_namespaced {
@@ -132,11 +138,13 @@ impl<'a> List<'a> {
                 Err(problem) => self.unmetered = Some(problem.message().into()),
             }
         }
+
         for row in &mut self.table.rows {
             row.cells.resize(self.table.columns.len() - METERS.len(), String::new());
             let metrics = usage.get(&[row.namespace, row.name]);
-            row.cells
-                .extend(metrics.into_iter().flat_map(|it| METERS.map(|m| m.format(m.used(it)))));
+            if let Some(metrics) = metrics {
+                row.cells.extend(METERS.map(|meter| meter.format(meter.used(metrics))));
+            }
         }
     }
 
@@ -150,6 +158,7 @@ impl<'a> List<'a> {
             "Namespace" => sort(&mut self.table.rows, |row| row.namespace, direction),
             _ => sort(&mut self.table.rows, |row| row.cell(index), direction),
         }
+
         let count = self.table.rows.len();
         let start = at.get("skip").parse().unwrap_or(0).min(count);
         let end = count.min(start + PAGE);
@@ -165,6 +174,7 @@ impl<'a> List<'a> {
         let next = self.table.next;
         let is_part = [next, at.get("page")] != [""; 2];
         let is_wide = !at.get("wide").is_empty();
+
         html! {
             footer.pager {
                 span.muted {
@@ -195,6 +205,7 @@ impl<'a> List<'a> {
     fn empty(&self) -> Markup {
         let at = self.at;
         let is_filtered = ["q", "labels", "fields"].iter().any(|name| !at.get(name).is_empty());
+
         let body = html! {
             @if is_filtered {
                 p { a href=(at.to(at.view.clone())) { "Clear the filters" } }
@@ -206,6 +217,7 @@ impl<'a> List<'a> {
                 }
             }
         };
+
         let matching = if is_filtered { "matching " } else { "" };
         notice(State::Unknown, &format!("No {matching}{} objects", self.kind.name), &body)
     }
@@ -227,6 +239,7 @@ impl<'a> List<'a> {
     fn rows(&self, rows: &[Row<'_>]) -> Markup {
         let at = self.at;
         let kind = &self.kind;
+
         // The name of an Event says nothing, so its row is headed by its object.
         let object = self.table.column("Object").filter(|_| kind.name == "Event");
         let title = object.map_or("Name", |_| "Object");
@@ -236,6 +249,7 @@ impl<'a> List<'a> {
         });
         let columns: Vec<(usize, &str)> = columns.map(|(index, it)| (index, it.name)).collect();
         let has_namespaces = kind.is_namespaced && at.namespace().is_empty();
+
         html! {
             div.scroll { table.list {
                 thead { tr {
@@ -259,8 +273,9 @@ impl<'a> List<'a> {
     fn cell(&self, row: &Row<'_>, column: &str, value: &str) -> Markup {
         let is_short = || {
             let has_ended = row.cell(self.table.column("Status")) == "Completed";
-            !has_ended && value.split_once('/').is_some_and(|(ready, all)| ready != all)
+            !has_ended && value.split_once('/').is_some_and(|(ready, total)| ready != total)
         };
+
         html! {
             @match column {
                 _ if value == "<none>" => span.muted { (value) },

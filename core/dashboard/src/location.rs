@@ -66,16 +66,18 @@ impl Location {
         let pairs = pairs.map(|(key, value)| [key, value].map(percent::decode_query));
         let pairs = pairs.map(|[key, value]| (key.to_string(), value.trim().to_string()));
         let query: BTreeMap<_, _> = pairs.filter(|(_, value)| !value.is_empty()).collect();
-        let words: Vec<_> =
+
+        let segments: Vec<_> =
             path.split('/').filter(|it| !it.is_empty()).map(percent::decode).collect();
-        let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
+        let segments: Vec<&str> = segments.iter().map(AsRef::as_ref).collect();
         let object = |resource: &str, namespace: &str, name: &str| {
             let [resource, namespace, name] = [resource, namespace, name].map(String::from);
             View::Object(ObjectName { resource, namespace, name })
         };
+
         let namespace = query.get("namespace").map(String::as_str);
-        let view = match words[..] {
-            _ if !words.iter().copied().chain(namespace).all(is_segment) => View::Unknown,
+        let view = match segments[..] {
+            _ if !segments.iter().copied().chain(namespace).all(is_segment) => View::Unknown,
             [] => View::Overview,
             ["objects"] => View::Kinds,
             ["objects", resource] => View::List(resource.into()),
@@ -101,8 +103,8 @@ impl Location {
 
     /// The namespace of the object that is shown, else the selected one, else `default`.
     pub fn nearest_namespace(&self) -> &str {
-        let own = self.object().map_or("", |object| &object.namespace);
-        [own, self.namespace()].into_iter().find(|it| !it.is_empty()).unwrap_or("default")
+        let of_object = self.object().map_or("", |object| &object.namespace);
+        [of_object, self.namespace()].into_iter().find(|it| !it.is_empty()).unwrap_or("default")
     }
 
     /// The object that is shown.
@@ -149,7 +151,7 @@ impl Location {
 /// The path and query. They never begin with `//`, so a link cannot leave the dashboard.
 impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words: Vec<&str> = match &self.view {
+        let segments: Vec<&str> = match &self.view {
             View::Overview | View::Unknown => Vec::new(),
             View::Kinds => ["objects"].into(),
             View::List(resource) => ["objects", resource].into(),
@@ -158,10 +160,12 @@ impl fmt::Display for Location {
             View::Trace => ["trace"].into(),
             View::Sites => ["sites"].into(),
         };
-        let words: Vec<_> = words.into_iter().filter(|it| !it.is_empty()).map(encoded).collect();
+
+        let segments: Vec<_> =
+            segments.into_iter().filter(|it| !it.is_empty()).map(encoded).collect();
         let pairs = self.query.iter().map(|(key, it)| format!("{}={}", encoded(key), encoded(it)));
         let query = pairs.collect::<Vec<_>>().join("&");
-        write!(f, "/{}{}{query}", words.join("/"), if query.is_empty() { "" } else { "?" })
+        write!(f, "/{}{}{query}", segments.join("/"), if query.is_empty() { "" } else { "?" })
     }
 }
 

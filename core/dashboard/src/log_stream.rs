@@ -55,6 +55,7 @@ impl LogStream {
         if self.format != LogFormat::Html {
             return [heading.as_bytes(), bytes].concat();
         }
+
         let mut output = String::new();
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             let content = piece.strip_suffix(b"\n");
@@ -91,11 +92,13 @@ impl LogStream {
     fn take_line(&mut self) -> String {
         let bytes = core::mem::take(&mut self.line);
         let line = String::from_utf8_lossy(&bytes);
+
         let stamped =
             line.split_once(' ').and_then(|(time, text)| Some((time.parse().ok()?, text)));
         // The kubelet's own errors have no timestamp.
         let (time, text) = stamped.unwrap_or((self.time, &line));
         self.time = time;
+
         let colour = 1 + self.label.bytes().map(usize::from).sum::<usize>() % 6;
         let element = html! {
             div data-time=(format!("{time:.9}")) data-source=(self.label) {

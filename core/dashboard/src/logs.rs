@@ -87,6 +87,7 @@ impl<'a> Selection<'a> {
                 "Only Pods have logs, and the objects that select Pods.".into(),
             ));
         }
+
         let Found { kind, tree, .. } = Found::at(at, cluster)?;
         let selector = match &*kind.resource() {
             "cronjobs.batch" => pods::selector_of_jobs(tree, cluster)?,
@@ -96,12 +97,15 @@ impl<'a> Selection<'a> {
         let mut pods = Vec::from_iter(list.into_iter().flat_map(|list| items(list, "/items")));
         pods.extend((kind.name == "Pod").then_some(tree));
         pods.sort_by_key(|pod| core::cmp::Reverse(text(pod, "/metadata/creationTimestamp")));
+
         let mut chosen = Vec::from_iter(pods.into_iter().flat_map(containers));
         let mut names = Vec::from_iter(chosen.iter().map(|it| it.name));
         names.sort_unstable();
         names.dedup();
+
         let wanted = names.iter().find(|name| **name == at.get("container"));
         chosen.retain(|it| wanted.is_none_or(|name| it.name == *name));
+
         let selected = chosen.len();
         chosen.retain(if is_previous(at) {
             Container::has_previous_run
@@ -134,16 +138,19 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         let body = html! { p { a href=(at.with("at", "")) { "Show the current logs" } } };
         return Ok(notice(State::Unknown, "Logs are not part of the history", &body));
     }
+
     let selection = Selection::at(at, cluster)?;
     let runs = selection
         .read()
         .iter()
         .map(|it| format!("{}/{}", text(it.status, "/containerID"), it.status["restartCount"]));
     let chosen = selection.names.iter().find(|it| **it == at.get("container")).unwrap_or(&"");
+
     let choice = |key, value: &str, title: &str, is_current: bool| {
         let current = is_current.then_some("true");
         html! { a href=(at.with(key, value)) aria-current=[current] { (title) } }
     };
+
     Ok(html! {
         div.line data-streams=(Vec::from_iter(runs).join(" ")) {
             span.steps {
@@ -162,6 +169,7 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
 pub(crate) fn streams(at: &Location, cluster: &Snapshot) -> Result<Vec<LogStream>, Problem> {
     let selection = Selection::at(at, cluster)?;
     let count = selection.read().len().max(1);
+
     let (format, mut query) = match at.get("download") {
         "" => (LogFormat::Html, format!("tailLines={}", TAIL_LINES.min(TOTAL_TAIL_LINES / count))),
         _ => {
@@ -175,6 +183,7 @@ pub(crate) fn streams(at: &Location, cluster: &Snapshot) -> Result<Vec<LogStream
     ] {
         query += if is_set { parameter } else { "" };
     }
+
     let is_pod = at.object().is_some_and(|it| it.resource == "pods");
     let streams = selection.read().iter().map(|container| {
         let pod = text(container.pod, "/metadata/name");

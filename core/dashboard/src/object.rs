@@ -60,6 +60,7 @@ fn events_of<'a>(
     let namespace = Some(&*object.namespace).filter(|it| !it.is_empty()).unwrap_or("default");
     let path = Resource::new("v1", "events").path(namespace);
     let list = read(cluster, &format!("{path}?limit=500&fieldSelector={}", encoded(&selector)))?;
+
     let mut events: Vec<&Value> = items(list, "/items").collect();
     let version = |it: &Value| text(it, "/metadata/resourceVersion").parse::<u64>().ok();
     events.sort_by_key(|it| core::cmp::Reverse((event_time(it), version(it))));
@@ -70,17 +71,19 @@ fn events_of<'a>(
 fn absent(at: &Location, kind: &Kind, path: &str, cluster: &Snapshot) -> Markup {
     let events = events_of(at, kind, cluster).unwrap_or_default();
     let revisions = events.iter().take(5).map(|it| text(it, "/metadata/resourceVersion"));
-    let found = revisions.chain(EARLIER).filter_map(|moment| {
+    let versions = revisions.chain(EARLIER).filter_map(|moment| {
         match cluster.read(&format!("/at/{}{path}", encoded(moment)))? {
             Answer::Found(tree) => Some((moment, tree)),
             _ => None,
         }
     });
+
     // Prefer a version from before the deletion began, which shows the original problem.
-    let last = found.max_by_key(|(_, it)| {
+    let last = versions.max_by_key(|(_, it)| {
         let version = text(it, "/metadata/resourceVersion").parse::<u64>().ok();
         (it["metadata"]["deletionTimestamp"].is_null(), version)
     });
+
     let body = html! {
         p {
             @if let Some((moment, _)) = last {
@@ -123,17 +126,19 @@ pub(crate) fn reference(at: &Location, reference: &Value, cluster: &Snapshot) ->
 
 /// The links to the views that are about an object.
 fn related(at: &Location, resource: &str, object: &Value) -> Vec<(&'static str, Location)> {
-    let [namespace, name] = ["/namespace", "/name"].map(|it| text(&object["metadata"], it));
-    let view = |view, namespace| at.to(view).with("namespace", namespace);
-    let pods = |namespace| view(View::List("pods".into()), namespace);
-    let trace = |end, kind| view(View::Trace, namespace).with(end, format!("{kind}/{name}"));
+    let namespace = text(object, "/metadata/namespace");
+    let name = text(object, "/metadata/name");
+    let link_to = |link_to, namespace| at.to(link_to).with("namespace", namespace);
+    let pods = |namespace| link_to(View::List("pods".into()), namespace);
+    let trace = |end, kind| link_to(View::Trace, namespace).with(end, format!("{kind}/{name}"));
+
     let selected = pods::selector(resource, object).map(|it| pods(namespace).with("labels", it));
     let others = match resource {
         "pods" => [("Trace from this Pod", trace("from", "pod"))].into(),
         "services" => [("Trace to this Service", trace("to", "service"))].into(),
         "nodes" => [("Its Pods", pods("").with("fields", format!("spec.nodeName={name}")))].into(),
         "namespaces" => {
-            [("Its Pods", pods(name)), ("Its overview", view(View::Overview, name))].into()
+            [("Its Pods", pods(name)), ("Its overview", link_to(View::Overview, name))].into()
         }
         _ => Vec::new(),
     };
@@ -145,8 +150,10 @@ pub(crate) fn details(at: &Location, cluster: &Snapshot) -> Result<Markup, Probl
     let labels = tree["metadata"]["labels"].as_object().into_iter().flatten();
     let labels = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
     let labels: Vec<String> = labels.collect();
+
     let list = at.to(View::List(kind.resource()));
     let related = related(at, &kind.resource(), tree);
+
     Ok(html! {
         dl {
             dt { "Kind" } dd { (kind.name) " " span.muted { (text(tree, "/apiVersion")) } }

@@ -66,14 +66,18 @@ pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
     let usage = usage.and_then(Result::ok).filter(|list| items(list, "/items").len() > 0);
     let list = read(cluster, NODE_SUMMARIES)?;
     let mut nodes: Vec<&Value> = items(list, "/items").collect();
+
     if nodes.is_empty() {
         let body = html! { p { "Join one with " code { "knarr agent" } "." } };
         return Ok(notice(State::Warning, "No nodes", &body));
     }
+
     nodes.sort_by_cached_key(|node| is_ready(node));
     let ready = nodes.iter().filter(|node| is_ready(node)).count();
     let unknown = [("use", usage.is_none()), ("requests", pods.is_none())];
-    let unknown: Vec<&str> = unknown.iter().filter(|it| it.1).map(|it| it.0).collect();
+    let unknown: Vec<&str> =
+        unknown.into_iter().filter_map(|(name, is_unknown)| is_unknown.then_some(name)).collect();
+
     Ok(html! {
         p.figure { strong { (ready) } " of " (counted(nodes.len(), "node")) " Ready" }
         ul.nodes {
@@ -117,18 +121,21 @@ fn amount(number: f64) -> String {
 }
 
 pub(crate) fn warnings(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let events = sample::warnings(at.namespace(), cluster).map_err(|why| Problem::refused(&why))?;
+    let events =
+        sample::warnings(at.namespace(), cluster).map_err(|error| Problem::refused(&error))?;
+
     // The newest Event of each reason and message, and the objects that have such an Event.
     let mut distinct: Vec<(&Value, BTreeSet<[&str; 3]>)> = Vec::new();
     for &event in &events.objects {
         let is_same = |other: &Value| ["reason", "message"].iter().all(|it| other[it] == event[it]);
         let object = ["/kind", "/namespace", "/name"].map(|it| text(&event["involvedObject"], it));
         match distinct.iter().position(|(other, _)| is_same(other)) {
-            Some(at) => _ = distinct[at].1.insert(object),
+            Some(index) => _ = distinct[index].1.insert(object),
             None if distinct.len() < MAX_WARNINGS => distinct.push((event, [object].into())),
             None => {}
         }
     }
+
     let subject = |event: &Value, more: usize| {
         html! {
             p {
@@ -137,6 +144,7 @@ pub(crate) fn warnings(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
             }
         }
     };
+
     Ok(html! {
         @if distinct.is_empty() {
             p.muted { "No Warning Events." }

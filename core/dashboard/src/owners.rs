@@ -53,6 +53,7 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
     let Found { mut kind, tree: mut object, .. } = Found::or_unavailable(at, cluster)?;
     let tree = Tree { at, cluster, current: text(object, "/metadata/uid") };
     let mut markup = tree.item(&kind, object, &tree.dependents(&kind, object, 1));
+
     for _ in 0..MAX_DEPTH {
         let owners = items(object, "/metadata/ownerReferences");
         let Some(owner) = owners.min_by_key(|it| it["controller"] != true) else { break };
@@ -68,6 +69,7 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         }
         markup = tree.item(&kind, object, &markup);
     }
+
     Ok(html! { ul.tree { (markup) } })
 }
 
@@ -84,6 +86,7 @@ pub(crate) fn find_owner<'a>(
 ) -> Result<(Kind, &'a Value), &'static str> {
     let [version, kind, name] = ["/apiVersion", "/kind", "/name"].map(|it| text(owner, it));
     let kind = Kind::named(version, kind, cluster).ok_or("Unknown kind")?;
+
     // Use a field selector: the name in an owner reference is not validated as a path segment.
     let selector = encoded(&format!("metadata.name={}", FieldSelector::escape(name)));
     let path = format!("{}?fieldSelector={selector}", kind.collection(namespace));
@@ -91,8 +94,9 @@ pub(crate) fn find_owner<'a>(
         Problem::Forbidden(_) => "Forbidden",
         _ => "Unreadable",
     })?;
-    let found = items(list, "/items").find(|it| it["metadata"]["uid"] == owner["uid"]);
-    Ok((kind, found.ok_or("Deleted")?))
+
+    let object = items(list, "/items").find(|it| it["metadata"]["uid"] == owner["uid"]);
+    Ok((kind, object.ok_or("Deleted")?))
 }
 
 /// The severity of an object's problem and its summary, such as `is not Ready`.
@@ -102,6 +106,7 @@ pub(crate) fn problem(kind: &Kind, object: &Value, cluster: &Snapshot) -> Option
     if finding.is_suspicion {
         return Some((State::Warning, format!("Suspicion: {}", finding.cause().code.title())));
     }
+
     let id = format!("{singular}/{}", text(object, "/metadata/name"));
     let ready = &object["status"]["readyReplicas"];
     let wanted = &object["spec"]["replicas"];
@@ -118,6 +123,7 @@ impl Tree<'_> {
         let [namespace, name, uid] =
             ["/namespace", "/name", "/uid"].map(|it| text(&object["metadata"], it));
         let id = format!("{}/{name}", kind.name.to_lowercase());
+
         html! {
             li {
                 div.line {
@@ -137,15 +143,20 @@ impl Tree<'_> {
 
     fn dependents(&self, kind: &Kind, owner: &Value, depth: usize) -> Markup {
         let resource = kind.resource();
-        let known = DEPENDENTS.iter().find(|(own, _)| *own == resource).map(|(_, it)| *it);
+        let built_in = DEPENDENTS
+            .iter()
+            .find(|(owner_resource, _)| *owner_resource == resource)
+            .map(|(_, it)| *it);
         // The dependents of a cluster-scoped object could be in any namespace.
         let is_custom = kind.is_namespaced
             && resource.matches('.').count() > 1
             && !resource.ends_with(".k8s.io");
-        let resources = known.or(is_custom.then_some(&OF_CUSTOM[..])).filter(|_| depth < MAX_DEPTH);
+
+        let resources =
+            built_in.or(is_custom.then_some(&OF_CUSTOM[..])).filter(|_| depth < MAX_DEPTH);
         let kinds = resources.into_iter().flatten();
         let kinds = kinds.filter_map(|it| Kind::of_resource(it, self.cluster).ok());
-        let selector = known.map(|_| selector(owner)).unwrap_or_default();
+        let selector = built_in.map(|_| selector(owner)).unwrap_or_default();
         html! { @for kind in kinds { (self.owned(&kind, owner, &selector, depth)) } }
     }
 
@@ -158,6 +169,7 @@ impl Tree<'_> {
                 return html! { li.muted { (kind.resource()) ": " (problem.message()) } };
             }
         };
+
         let is_owned = |it: &&Value| {
             let mut owners = items(it, "/metadata/ownerReferences");
             // A Deployment keeps its old revisions without replicas.
@@ -166,6 +178,7 @@ impl Tree<'_> {
         };
         let mut owned: Vec<&Value> = items(list, "/items").filter(is_owned).collect();
         owned.sort_by_key(|it| is_ready(it));
+
         html! {
             @for object in owned.iter().take(MAX_CHILDREN) {
                 (self.item(kind, object, &self.dependents(kind, object, depth + 1)))

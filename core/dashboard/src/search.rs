@@ -52,12 +52,14 @@ impl<'a> Results<'a> {
         let mut table = Table::default();
         let target = format!("{}?limit={MAX_ROWS}", kind.collection(at.namespace()));
         table.read_page(&target, cluster)?;
+
         if !core::mem::take(&mut table.next).is_empty() {
             self.partial.push(kind.resource());
             table.rows.retain(|row| row.name != name);
             let selector = encoded(&format!("metadata.name={}", FieldSelector::escape(name)));
             table.read_page(&format!("{target}&fieldSelector={selector}"), cluster)?;
         }
+
         let wanted = name.to_lowercase();
         let column = table.column("Status");
         let rows = table.rows.iter().filter(|row| row.name.to_lowercase().contains(&wanted));
@@ -97,15 +99,17 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
             html! { p { "Type a part of an object's name, or a kind such as cm or cronjob." } };
         return Ok(notice(State::Unknown, "Search all kinds", &body));
     }
+
     let mut kinds = Vec::new();
     let mut unread = Vec::new();
-    for (group, found) in groups(cluster)? {
-        match found {
-            Ok(found) => kinds.extend(found),
+    for (group, of_group) in groups(cluster)? {
+        match of_group {
+            Ok(of_group) => kinds.extend(of_group),
             Err(_) => unread.push(group.into()),
         }
     }
     kinds.sort_by_cached_key(|kind| rank(&kind.resource()));
+
     let mut results = Results { unread, ..Results::default() };
     for (index, kind) in kinds.iter().filter(|it| !SKIPPED.contains(&&*it.resource())).enumerate() {
         match (index < MAX_KINDS).then(|| results.add(kind, at, cluster)) {
@@ -115,10 +119,12 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         }
     }
     results.hits.sort_by_cached_key(|hit| hit.name.to_lowercase() != wanted);
+
     let mut named = Vec::from_iter(kinds.iter().filter(|kind| kind.has_name_starting(&wanted)));
     named.sort_by_key(|kind| !kind.short_names.contains(&wanted));
     named.truncate(MAX_LISTED_KINDS);
     let count = results.hits.len();
+
     Ok(html! {
         @if named.is_empty() && count == 0 {
             (notice(State::Unknown, "No object has this in its name", &html! {}))

@@ -42,6 +42,7 @@ impl Style {
         // The colon form `38:2::R:G:B` has an empty colour space.
         let parameters = parameters.replace("::", ":");
         let mut codes = parameters.split([';', ':']).map(|code| code.parse().unwrap_or(0));
+
         while let Some(code) = codes.next() {
             match code {
                 0 => *self = Self::default(),
@@ -67,11 +68,13 @@ impl Style {
             }
             return rest.strip_prefix(is_final).unwrap_or(rest);
         }
+
         if let Some(command) = text.strip_prefix(']') {
             // An operating system command, such as a hyperlink, ends at BEL or at the next ESC.
             let end = command.find(['\x07', ESCAPE]);
             return end.map_or(command, |end| command[end..].trim_start_matches('\x07'));
         }
+
         let rest = text.trim_start_matches(|c| (' '..='/').contains(&c));
         rest.strip_prefix(|c| ('0'..='~').contains(&c)).unwrap_or(rest)
     }

@@ -18,9 +18,10 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         let body = html! { p { a href=(at.with("at", "")) { "Show the sites now" } } };
         return Err(card(notice(State::Unknown, "Replication is not part of the history", &body)));
     }
+
     let report = read(cluster, "/sites").and_then(|report| match report["refused"].as_str() {
         // A server without a group answers with success, and with the reason instead of a report.
-        Some(why) => Err(Problem::Missing(why.into())),
+        Some(reason) => Err(Problem::Missing(reason.into())),
         None => Ok(report),
     });
     let report = report.map_err(|problem| match problem {
@@ -36,11 +37,13 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         }
         problem => card(problem.render(at)),
     })?;
+
     let mut names = Vec::from_iter(items(report, "/members").map(|it| text(it, "/site")));
     names.sort_unstable();
     names.dedup();
     let notes = sites::notes(report);
     let notes = html! { @for line in notes.lines() { p { (line) } } };
+
     Ok(html! {
         div.card {
             @match report["leader"].as_str() {
@@ -78,6 +81,7 @@ fn site(name: &str, report: &Value) -> Markup {
         Some(site) => (State::Bad, sites::cost(site)),
         None => (State::Unknown, "unknown without a leader".into()),
     };
+
     html! {
         section.card.site {
             h2 { (name) }

@@ -53,6 +53,7 @@ pub(crate) fn sort<T>(rows: &mut [T], cell: impl Fn(&T) -> &str, direction: Dire
     let present = Vec::from_iter(rows.iter().map(&cell).filter(|it| !is_missing(it)));
     let parsers: [fn(&str) -> Option<f64>; 2] = [duration, quantity];
     let parse = parsers.into_iter().find(|parse| present.iter().all(|it| parse(it).is_some()));
+
     rows.sort_by(|a, b| {
         let a = cell(a);
         let b = cell(b);
@@ -86,6 +87,7 @@ mod tests {
             sort(&mut cells, |it| it, Direction::Ascending);
             assert_eq!(cells, expected);
         }
+
         let mut cells = ["", "5m", "250m"];
         sort(&mut cells, |it| it, Direction::Descending);
         assert_eq!(cells, ["250m", "5m", ""]);

@@ -65,11 +65,13 @@ impl<'a> Table<'a> {
     pub(crate) fn read_page(&mut self, target: &str, cluster: &'a Snapshot) -> Result<(), Problem> {
         let next = encoded(unpinned(self.next).as_deref().unwrap_or(self.next));
         let page = read(cluster, &format!("{TABLE}{target}&continue={next}"))?;
+
         let columns = items(page, "/columnDefinitions").map(|it| Column {
             name: text(it, "/name"),
             is_wide: it["priority"].as_u64().unwrap_or(0) > 0,
         });
         self.columns = columns.collect();
+
         self.rows.extend(items(page, "/rows").map(|row| {
             Row::new(&row["object"]["metadata"], items(row, "/cells").map(cell).collect())
         }));

@@ -64,6 +64,7 @@ fn shop(pods: usize) -> Server {
     let path = |path, name| json!({"path": path, "backend": {"service": {"name": name}}});
     let rules =
         json!([{"host": "shop", "http": {"paths": [path("/", "web"), path("/x", "gone")]}}]);
+
     let mut objects = Vec::from([
         object("Deployment", "web", workload.clone()),
         owned(object("ReplicaSet", "web-1", workload), "Deployment", "web"),
@@ -90,6 +91,7 @@ impl Server {
             let version = json!({"groupVersion": format!("{name}/v1")});
             json!({"name": name, "preferredVersion": version})
         };
+
         let version = path.strip_prefix("/api/").or(path.strip_prefix("/apis/"));
         let kinds = KINDS.iter().filter(|it| Some(it[0]) == version).map(|[_, plural, kind]| {
             json!({"name": plural, "kind": kind, "namespaced": true, "verbs": ["list"]})
@@ -105,39 +107,45 @@ impl Server {
         let url = Projection::of(target).1;
         let path = url.split('?').next()?;
         let at = location(url);
+
         let mut words = path.rsplit('/');
         let kind = |plural| KINDS.iter().find(|it| it[1] == plural).map(|it| it[2]);
         let last = words.next()?;
         let Some(kind) = kind(last).filter(|_| !path.contains("metrics")) else {
             let kind = words.next().and_then(kind);
-            let is_it = |it: &&Value| it["kind"].as_str() == kind && it["metadata"]["name"] == last;
-            return Self::discovery(path).or(self.objects.iter().find(is_it).cloned());
+            let is_named =
+                |it: &&Value| it["kind"].as_str() == kind && it["metadata"]["name"] == last;
+            return Self::discovery(path).or(self.objects.iter().find(is_named).cloned());
         };
+
         let selector = LabelSelector::parse(at.get("labelSelector")).unwrap_or_default();
-        let all = self.objects.iter().filter(|it| it["kind"] == kind);
-        let all = Vec::from_iter(all.filter(|it| selector.matches(&it["metadata"]["labels"])));
-        let rows = all.iter().map(|it| json!({"object": it, "cells": [text(it, "/status/phase")]}));
+        let objects = self.objects.iter().filter(|it| it["kind"] == kind);
+        let objects =
+            Vec::from_iter(objects.filter(|it| selector.matches(&it["metadata"]["labels"])));
+        let rows =
+            objects.iter().map(|it| json!({"object": it, "cells": [text(it, "/status/phase")]}));
         Some(match target.starts_with(TABLE) {
             true => {
                 json!({"columnDefinitions": [{"name": "Status"}], "rows": Vec::from_iter(rows)})
             }
-            false => json!({"items": all}),
+            false => json!({"items": objects}),
         })
     }
 
     fn ask<T>(&self, question: impl Fn(&Snapshot) -> T) -> T {
-        let mut known = Snapshot::new(Timestamp::UNIX_EPOCH);
+        let mut snapshot = Snapshot::new(Timestamp::UNIX_EPOCH);
         loop {
-            let result = question(&known);
-            let missing = known.take_missing();
+            let result = question(&snapshot);
+            let missing = snapshot.take_missing();
             if missing.is_empty() {
                 return result;
             }
+
             for path in missing {
-                let set = self.overrides.iter().find(|it| path.contains(it.0));
+                let overridden = self.overrides.iter().find(|it| path.contains(it.0));
                 let served = || self.get(&path).map_or(Answer::Absent, Answer::Found);
-                let answer = set.map_or_else(served, |it| it.1.clone());
-                known.insert(path, answer);
+                let answer = overridden.map_or_else(served, |it| it.1.clone());
+                snapshot.insert(path, answer);
             }
         }
     }
@@ -287,6 +295,7 @@ fn runs_of_status_updates_are_collapsed() {
         time: None,
         changes: [Change::new("Pod", &pair[1], &pair[0])].into(),
     });
+
     let html = crate::revisions(&location("/"), &Vec::from_iter(revisions), None);
     let order =
         ["Revision 4", "<details", "2 status updates", "Revision 2", "</details", "created"];

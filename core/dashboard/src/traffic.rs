@@ -41,11 +41,13 @@ struct Diagram<'a> {
 
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
+    // All three lookups run before any error is returned.
     let [services, ingresses, pods] =
         ["services", INGRESSES, "pods"].map(|resource| Kind::of_resource(resource, cluster));
     let services = services?;
     let ingresses = ingresses?;
     let pods = pods?;
+
     let namespace = text(tree, "/metadata/namespace");
     let diagram = Diagram { at, cluster, current: tree, namespace, services, ingresses, pods };
     match &*kind.resource() {
@@ -94,11 +96,11 @@ fn lane(ingresses: &Markup, service: &Markup, branches: &Markup) -> Markup {
 }
 
 /// Renders the first few of some items, and counts the rest.
-fn some<T>(all: &[T], noun: &str, render: impl Fn(&T) -> Markup) -> Markup {
+fn some<T>(entries: &[T], noun: &str, render: impl Fn(&T) -> Markup) -> Markup {
     html! {
-        @for item in all.iter().take(MAX_SHOWN) { (render(item)) }
-        @if all.len() > MAX_SHOWN {
-            p.muted { "and " (counted(all.len() - MAX_SHOWN, &format!("more {noun}"))) }
+        @for item in entries.iter().take(MAX_SHOWN) { (render(item)) }
+        @if entries.len() > MAX_SHOWN {
+            p.muted { "and " (counted(entries.len() - MAX_SHOWN, &format!("more {noun}"))) }
         }
     }
 }
@@ -118,6 +120,7 @@ impl<'a> Diagram<'a> {
         let mut names = Vec::from_iter(routes(self.current).into_iter().map(|(name, _)| name));
         names.sort_unstable();
         names.dedup();
+
         let lanes = some(&names, "Service", |name| {
             let routes = routes_to(self.current, name).join("\n");
             let ingress = self.hop(&self.ingresses, self.current, &routes);
@@ -127,6 +130,7 @@ impl<'a> Diagram<'a> {
                 None => lane(&ingress, &missing(), &html! {}),
             }
         });
+
         Ok(html! { (lanes) @if names.is_empty() { p.muted { "No rule names a Service." } } })
     }
 
@@ -145,14 +149,15 @@ impl<'a> Diagram<'a> {
 
     fn lane(&self, service: &Value) -> Markup {
         let name = text(service, "/metadata/name");
-        let ingresses = self.list(&self.ingresses).map(|all| {
-            let all = all.into_iter().map(|ingress| (ingress, routes_to(ingress, name)));
-            Vec::from_iter(all.filter(|(_, routes)| !routes.is_empty()))
+        let ingresses = self.list(&self.ingresses).map(|entries| {
+            let entries = entries.into_iter().map(|ingress| (ingress, routes_to(ingress, name)));
+            Vec::from_iter(entries.filter(|(_, routes)| !routes.is_empty()))
         });
+
         let ingresses = match ingresses {
-            Ok(all) if all.is_empty() => gap(State::Unknown, "No Ingress"),
-            Ok(all) => {
-                some(&all, "Ingress", |it| self.hop(&self.ingresses, it.0, &it.1.join("\n")))
+            Ok(entries) if entries.is_empty() => gap(State::Unknown, "No Ingress"),
+            Ok(entries) => {
+                some(&entries, "Ingress", |it| self.hop(&self.ingresses, it.0, &it.1.join("\n")))
             }
             Err(problem) => gap(State::Unknown, problem.message()),
         };
@@ -175,30 +180,32 @@ impl<'a> Diagram<'a> {
             Ok(list) => list,
             Err(problem) => return stage(&gap(State::Unknown, problem.message())),
         };
+
         let mut groups: BTreeMap<&str, (_, Vec<&Value>)> = BTreeMap::new();
         let mut workloads = BTreeMap::new();
         for pod in items(list, "/items") {
             let owner = controller(pod).map_or("", |owner| text(owner, "/uid"));
             let workload = workloads.entry(owner).or_insert_with(|| self.workload(pod));
             let uid = workload.as_ref().map_or("", |(_, it)| text(it, "/metadata/uid"));
-            groups.entry(uid).or_insert_with(|| (workload.clone(), Vec::new())).1.push(pod);
+            let (_, members) = groups.entry(uid).or_insert_with(|| (workload.clone(), Vec::new()));
+            members.push(pod);
         }
+
         let mut groups = Vec::from_iter(groups.into_values());
         groups.sort_by_key(|(workload, pods)| {
-            !workload
-                .iter()
-                .map(|it| it.1)
-                .chain(pods.iter().copied())
-                .any(|it| self.is_current(it))
+            let is_current = workload.as_ref().is_some_and(|(_, object)| self.is_current(object))
+                || pods.iter().any(|pod| self.is_current(pod));
+            !is_current
         });
-        let all = self.at.to(View::List("pods".into())).with("namespace", self.namespace);
+
+        let pod_list = self.at.to(View::List("pods".into())).with("namespace", self.namespace);
         html! {
             @if groups.is_empty() { (stage(&gap(State::Bad, &format!("No Pod has {selector}")))) }
             (some(&groups, "workload", |(workload, pods)| self.branch(workload.as_ref(), pods)))
             @if is_partial(list) {
                 p.muted {
                     "Of the first " (pods::MAX_PODS) " Pods. "
-                    a href=(all.with("labels", selector)) { "List all" }
+                    a href=(pod_list.with("labels", selector)) { "List all" }
                 }
             }
         }
@@ -216,15 +223,17 @@ impl<'a> Diagram<'a> {
     fn branch(&self, workload: Option<&(Kind, &Value)>, pods: &[&Value]) -> Markup {
         let mut pods = pods.to_vec();
         pods.sort_by_key(|pod| (!self.is_current(pod), is_ready(pod)));
+
         let ready = pods.iter().filter(|pod| is_ready(pod)).count();
         let ready = format!("{ready} of {} Ready", counted(pods.len(), "Pod"));
         let workload = match workload {
             Some((kind, object)) => self.hop(kind, object, &ready),
             None => gap(State::Unknown, "No known workload"),
         };
+
         let pods = some(&pods, "Pod", |pod| {
-            let place = ["/status/podIP", "/spec/nodeName"].map(|field| text(pod, field));
-            self.hop(&self.pods, pod, place.join(" on ").trim_start_matches(" on "))
+            let placement = ["/status/podIP", "/spec/nodeName"].map(|field| text(pod, field));
+            self.hop(&self.pods, pod, placement.join(" on ").trim_start_matches(" on "))
         });
         html! { div.branch { (stage(&workload)) (stage(&pods)) } }
     }
@@ -234,6 +243,7 @@ impl<'a> Diagram<'a> {
         let id = format!("{}/{name}", kind.name.to_lowercase());
         let problem = problem(kind, object, self.cluster);
         let state = problem.as_ref().map_or(State::Good, |(state, _)| *state);
+
         html! {
             div.hop.(state.class()) {
                 (state.icon())

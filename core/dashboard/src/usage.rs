@@ -34,10 +34,10 @@ pub(crate) struct Meter {
 impl Meter {
     /// The use in a NodeMetrics, a PodMetrics or a list of either, in cores or bytes.
     pub(crate) fn used(self, metrics: &Value) -> f64 {
-        let own = metrics["usage"][self.resource].as_str().and_then(|it| it.parse().ok());
-        let own = own.map_or(0.0, |amount: Quantity| amount.as_approximate_float());
+        let direct = metrics["usage"][self.resource].as_str().and_then(|it| it.parse().ok());
+        let direct = direct.map_or(0.0, |amount: Quantity| amount.as_approximate_float());
         let parts = items(metrics, "/items").chain(items(metrics, "/containers"));
-        parts.fold(own, |sum, part| sum + self.used(part))
+        parts.fold(direct, |sum, part| sum + self.used(part))
     }
 
     /// `250m` or `64Mi`.
@@ -67,6 +67,7 @@ impl Meter {
             ("limit", of_pod(Requirement::Limits)),
             ("allocatable", allocatable.and_then(|it| it.parse().ok())),
         ];
+
         html! {
             @for (title, amount) in bounds {
                 @if let Some(it) = amount {
@@ -87,6 +88,7 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
     let object = at.object().map(|_| Found::or_unavailable(at, cluster)).transpose()?;
     let (resource, object) =
         object.map_or((String::new(), &Value::Null), |it| (it.kind.resource(), it.tree));
+
     let pods = POD_METRICS.path(at.nearest_namespace());
     let name = encoded(text(object, "/metadata/name"));
     let path = match (&*resource, pods::selector(&resource, object)) {
@@ -95,12 +97,17 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         (_, Some(selector)) => format!("{pods}?labelSelector={}", encoded(&selector)),
         (_, None) => pods,
     };
-    let none = || html! { p.muted { "No metrics. They need a running Pod and the metrics API." } };
+
+    let no_metrics =
+        || html! { p.muted { "No metrics. They need a running Pod and the metrics API." } };
     let metrics = match read(cluster, &path) {
-        Ok(list) if list["items"].as_array().is_some_and(|it| it.is_empty()) => return Ok(none()),
-        Err(Problem::Missing(_)) => return Ok(none()),
+        Ok(list) if list["items"].as_array().is_some_and(|it| it.is_empty()) => {
+            return Ok(no_metrics());
+        }
+        Err(Problem::Missing(_)) => return Ok(no_metrics()),
         metrics => metrics?,
     };
+
     Ok(html! {
         @for meter in METERS {
             @let used = meter.used(metrics);

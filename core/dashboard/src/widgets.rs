@@ -150,6 +150,7 @@ pub(crate) fn ago(time: &str, now: Timestamp) -> Markup {
 pub(crate) fn event(event: &Value, subject: &Markup, now: Timestamp) -> Markup {
     let is_warning = event["type"] == "Warning";
     let count = event["count"].as_u64().or(event["series"]["count"].as_u64()).unwrap_or(1);
+
     html! {
         li {
             div.line {

@@ -79,6 +79,7 @@ impl Authenticator {
         if let Some(valid) = cached.as_ref().filter(|it| it.is_valid()) {
             return Ok(valid.clone());
         }
+
         let previous = cached.as_ref().unwrap_or(&self.fixed).clone();
         // The task owns the lock, so a cancelled request does not start a second plugin.
         let renew = move || -> Result<Arc<Credentials>, CredentialError> {
@@ -89,6 +90,7 @@ impl Authenticator {
             *cached = Some(renewed.clone());
             Ok(renewed)
         };
+
         let renewed = tokio::task::spawn_blocking(renew)
             .await
             .map_err(|error| CredentialError::Failed(error.to_string()))?;
@@ -117,6 +119,7 @@ fn run(plugin: &Plugin) -> Result<Credentials, CredentialError> {
     let stdin = if std::io::stdin().is_terminal() { Stdin::Terminal } else { Stdin::Other };
     let request = plugin.request(stdin)?;
     let program = plugin.program(&System)?;
+
     let output = Command::new(&program)
         .args(plugin.exec.args.iter().flatten())
         .envs(plugin.exec.env.iter().flatten().cloned())
@@ -130,6 +133,7 @@ fn run(plugin: &Plugin) -> Result<Credentials, CredentialError> {
     if !output.status.success() {
         return Err(plugin.failure(output.status.code()));
     }
+
     let credential = plugin.response(&output.stdout)?;
     Ok(Credentials {
         authorization: credential.token.as_deref().map(bearer),

@@ -132,12 +132,14 @@ impl Kubeconfig {
             let key = knarr_pki::to_sec1(&client.key).unwrap_or_else(|| client.key.clone());
             user.client_key_data = key.into_bytes();
         }
+
         let cluster = Cluster {
             server: self.server.clone(),
             certificate_authority_data: self.ca.clone().into_bytes(),
             ..Cluster::default()
         };
         let context = Context { cluster: name.into(), user: name.into(), ..Context::default() };
+
         let config = Config {
             current_context: name.to_owned(),
             clusters: [(name.to_owned(), cluster)].into(),

@@ -110,20 +110,22 @@ fn is_special(file: &Path) -> bool {
 }
 
 fn write_next(file: &Path, next: &Path, bytes: &[u8], mode: Mode) -> io::Result<()> {
-    let mut written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(next)?;
+    let mut output = OpenOptions::new().write(true).create_new(true).mode(0o600).open(next)?;
+
     let old = fs::metadata(file).or_else(|_| fs::metadata(file.parent().unwrap_or(file)))?;
-    let new = written.metadata()?;
+    let new = output.metadata()?;
     if (new.uid(), new.gid()) != (old.uid(), old.gid()) {
-        let changed = fchown(&written, Some(old.uid()), Some(old.gid()));
+        let changed = fchown(&output, Some(old.uid()), Some(old.gid()));
         // An ordinary user cannot chown a new file, such as one in /tmp.
         if old.is_file() {
             changed?;
         }
     }
     if mode == Mode::Keep && old.is_file() {
-        written.set_permissions(old.permissions())?;
+        output.set_permissions(old.permissions())?;
     }
-    written.write_all(bytes)
+
+    output.write_all(bytes)
 }
 
 /// Locks the files, lets `edit` change their merged configuration, and writes the affected ones in
@@ -137,39 +139,51 @@ pub fn modify<T>(
     render: impl Fn(&Value) -> String,
     edit: impl FnOnce(&mut Config) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let failed = |file: &Path, error: io::Error| {
-        Error::Other(file_error(error).reading(&file.to_string_lossy()))
-    };
-    let mut locks = Vec::new();
-    for file in BTreeSet::from_iter(sources.files().iter().map(Path::new)) {
-        if !is_special(file) {
-            let dir = file.parent().unwrap_or(Path::new(""));
-            fs::create_dir_all(dir).map_err(|error| failed(dir, error))?;
-            locks.push(Lock::take(file).map_err(|error| failed(&Lock::path(file), error))?);
-        }
-    }
-    // Lock the symlink's target too, as `knarr up` does. A file in a read-only directory needs no
-    // lock.
-    let files = sources.files().iter().map(Path::new);
-    let targets = |links| {
-        let files = files.clone().filter(|file| file.is_symlink() == links && !is_special(file));
-        BTreeSet::from_iter(files.filter_map(|file| target(file).ok()))
-    };
-    for file in targets(true).difference(&targets(false)) {
-        match Lock::take(file) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                return Err(failed(&Lock::path(file), error));
-            }
-            lock => locks.extend(lock),
-        }
-    }
+    let locks = lock_all(sources)?;
+
     let mut config = sources.load_for_editing(&System)?;
     let outcome = edit(&mut config)?;
     for (file, config) in plan_writes(&System, sources, &config, paths)? {
         let file = Path::new(&file);
         let text = render(&config.to_tree());
-        update(file, text.as_bytes()).map_err(|error| failed(file, error))?;
+        update(file, text.as_bytes()).map_err(|error| io_failure(file, error))?;
     }
+
     drop(locks);
     Ok(outcome)
+}
+
+fn io_failure(file: &Path, error: io::Error) -> Error {
+    Error::Other(file_error(error).reading(&file.to_string_lossy()))
+}
+
+fn lock_all(sources: &Sources) -> Result<Vec<Lock>, Error> {
+    let files = sources.files().iter().map(Path::new);
+    let mut locks = Vec::new();
+    for file in BTreeSet::from_iter(files.clone()) {
+        if !is_special(file) {
+            let dir = file.parent().unwrap_or(Path::new(""));
+            fs::create_dir_all(dir).map_err(|error| io_failure(dir, error))?;
+            locks.push(Lock::take(file).map_err(|error| io_failure(&Lock::path(file), error))?);
+        }
+    }
+
+    // Lock the symlink's target too, as `knarr up` does. A file in a read-only directory needs no
+    // lock.
+    let targets = |is_symlink| {
+        let files =
+            files.clone().filter(|file| file.is_symlink() == is_symlink && !is_special(file));
+        BTreeSet::from_iter(files.filter_map(|file| target(file).ok()))
+    };
+    let link_targets = targets(true);
+    let locked = targets(false);
+    for file in link_targets.difference(&locked) {
+        match Lock::take(file) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                return Err(io_failure(&Lock::path(file), error));
+            }
+            lock => locks.extend(lock),
+        }
+    }
+    Ok(locks)
 }

@@ -159,8 +159,10 @@ pub(crate) struct Api {
 impl Api {
     pub(crate) fn new(mut config: Kubeconfig, agent: String, verbosity: i64) -> Result<Arc<Self>> {
         let server = config.server.trim_end_matches('/').to_owned();
-        let uri: Uri = server.parse().map_err(|why| format!("invalid URL {server:?}: {why}"))?;
+        let uri: Uri =
+            server.parse().map_err(|error| format!("invalid URL {server:?}: {error}"))?;
         use_environment_proxy(&mut config, &uri);
+
         Ok(Arc::new(Self {
             host: uri.authority().map(ToString::to_string).unwrap_or_default(),
             session: Session::new(&config, pools).map_err(|error| error.to_string())?,
@@ -217,6 +219,7 @@ impl Api {
             let status = response.status();
             let headers = response.headers();
             headers.get_all(header::WARNING).iter().for_each(|it| self.warn(it.as_bytes()));
+
             let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
             let is_busy = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
             let delay =
@@ -224,6 +227,7 @@ impl Api {
             let is_moved = status.is_redirection() && request.method == Method::GET;
             let location = text(header::LOCATION)
                 .filter(|it| is_moved && it.starts_with('/') && !it.starts_with("//"));
+
             request.attempts -= 1;
             match (delay, location) {
                 _ if request.attempts == 0 => return Ok(response),
@@ -237,6 +241,7 @@ impl Api {
     fn attempt(&self, request: &Request) -> Result<Response> {
         let method = &request.method;
         let url = format!("{}{}", self.server, request.target);
+
         let mut builder = http::Request::builder().method(method).uri(&url);
         for (name, value) in &request.headers {
             builder = builder.header(name, value);
@@ -247,7 +252,8 @@ impl Api {
             builder = builder.extension(LongRunning);
         }
         let built = builder.body(Full::new(request.body.clone()));
-        let built = built.map_err(|why| format!("invalid request for {url:?}: {why}"))?;
+        let built = built.map_err(|error| format!("invalid request for {url:?}: {error}"))?;
+
         self.log(7, || {
             format!("\"Request\" verb=\"{method}\" url={url:?} headers={:?}", request.headers)
         });
@@ -256,6 +262,7 @@ impl Api {
                 format!("\"Request Body\" body={:?}", String::from_utf8_lossy(&request.body))
             });
         }
+
         let start = Instant::now();
         let response = block_until(request.deadline, self.forward(built)).flatten();
         self.log(6, || {
@@ -268,6 +275,7 @@ impl Api {
             let time = start.elapsed().as_millis();
             format!("\"Response\"{request} status={status:?} milliseconds={time}")
         });
+
         response.map_err(|cause| Error::Connection { host: self.host.clone(), cause })
     }
 
@@ -279,17 +287,19 @@ impl Api {
         if let Ok(agent) = self.agent.parse() {
             request.headers_mut().entry(header::USER_AGENT).or_insert(agent);
         }
+
         // A client of `kubectl proxy` that sends a token acts as that token's user.
-        let own = request.headers().get(header::AUTHORIZATION).cloned();
+        let client_authorization = request.headers().get(header::AUTHORIZATION).cloned();
         let authorized = self.session.authorize(request.headers_mut()).await;
         let (pools, credentials) = authorized.map_err(|error| error.to_string())?;
-        if let Some(own) = &own {
-            request.headers_mut().insert(header::AUTHORIZATION, own.clone());
+        if let Some(client_authorization) = &client_authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, client_authorization.clone());
         }
+
         let is_long_running = request.extensions().get::<LongRunning>().is_some();
         let pool = if is_long_running { &pools.long_running } else { &pools.http1 };
         let response = pool.request(request).await.map_err(|error| root_cause(&error))?;
-        if response.status() == StatusCode::UNAUTHORIZED && own.is_none() {
+        if response.status() == StatusCode::UNAUTHORIZED && client_authorization.is_none() {
             credentials.reject();
         }
         Ok(response)
@@ -434,23 +444,25 @@ impl Body {
 
     /// The whole body, decompressed.
     pub(crate) fn at_most(mut self, limit: usize) -> Result<Vec<u8>> {
-        let check = |bytes: &[u8]| match bytes.len() > limit {
+        let check_size = |bytes: &[u8]| match bytes.len() > limit {
             true => Err(format!("the response is larger than {limit} bytes")),
             false => Ok(()),
         };
+
         let mut bytes = Vec::new();
         while let Some(chunk) = self.chunk()? {
             bytes.extend_from_slice(&chunk);
-            check(&bytes)?;
+            check_size(&bytes)?;
         }
         if !self.is_gzip {
             return Ok(bytes);
         }
+
         let mut plain = Vec::new();
         let decoder = flate2::read::GzDecoder::new(&bytes[..]);
         let read = decoder.take((limit as u64).saturating_add(1)).read_to_end(&mut plain);
-        read.map_err(|why| format!("failed to decompress the response: {why}"))?;
-        check(&plain)?;
+        read.map_err(|error| format!("failed to decompress the response: {error}"))?;
+        check_size(&plain)?;
         Ok(plain)
     }
 }

@@ -46,6 +46,7 @@ fn append(archive: &mut Builder<impl Write>, local: &Path, name: &Path) -> io::R
         let shrank = || io::Error::other(format!("{local:?} shrank while it was being copied"));
         return if content.limit() == 0 { Ok(()) } else { Err(shrank()) };
     }
+
     let children = metadata.is_dir().then(|| fs::read_dir(local)).transpose()?;
     let mut children = children.into_iter().flatten().peekable();
     if children.peek().is_none() {
