@@ -52,10 +52,12 @@ impl Cluster {
                 .await
                 .unwrap_or_else(late));
         }
+
         let accept = if path.starts_with(TABLE) { AS_TABLE } else { JSON };
         let (projection, path) = Projection::of(path);
         let moment = self.moment.as_ref().filter(|_| path.starts_with("/api"));
         let target = moment.map_or(path.into(), |it| format!("/at/{}{path}", encoded(&it.at)));
+
         Ok(match self.bounded(&target, accept, projection).await? {
             Ok((tree, _)) => Answer::Found(tree),
             Err(status) if status.code == 404 => Answer::Absent,
@@ -104,6 +106,7 @@ impl Cluster {
         let Some(max) = self.max_items.filter(|_| !is_paged) else {
             return self.read(target, accept, projection).await;
         };
+
         let separator = if target.contains('?') { '&' } else { '?' };
         let mut resource = String::new();
         for limit in [FIRST_PAGE, max] {
@@ -112,12 +115,14 @@ impl Cluster {
                 Ok((list, _)) if !text(&list, "/metadata/continue").is_empty() => list,
                 complete => return Ok(complete),
             };
+
             resource = text(&list, "/kind").trim_end_matches("List").into();
             let remaining = list["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
             if remaining + limit as u64 > max as u64 {
                 break;
             }
         }
+
         Ok(Err(Status::bad_request(format!("more than {max} {resource} objects are not read"))))
     }
 
@@ -137,16 +142,18 @@ impl Cluster {
         };
         let time = response.headers().get("knarr-time").and_then(|it| it.to_str().ok());
         let time = time.and_then(|time| time.parse().ok());
+
         let max = self.max_items.map_or(MAX_BODY, |_| MAX_BOUNDED_BODY);
         let body = Limited::new(response.into_body(), max).collect();
         let body = tokio::time::timeout(BODY_TIMEOUT, body).await;
         let body = match body.map_err(|_| self.unreachable("incomplete response"))? {
             Err(error) if error.is::<LengthLimitError>() => {
-                let why = format!("a response of more than {} MiB is not read", max >> 20);
-                return Ok(Err(Status::bad_request(why)));
+                let message = format!("a response of more than {} MiB is not read", max >> 20);
+                return Ok(Err(Status::bad_request(message)));
             }
             body => body.map_err(|error| self.unreachable(error))?.to_bytes(),
         };
+
         let invalid = |error| Status::internal(format!("invalid JSON from {target}: {error}"));
         Ok(projection.decode(&body).map(|tree| (tree, time)).map_err(invalid))
     }

@@ -87,17 +87,20 @@ impl Cluster {
         &self,
         question: impl Fn(&Snapshot) -> Result<T, DiagnosisError>,
     ) -> Result<Result<T, DiagnosisError>, Error> {
-        let (why, moment) = match (self.ask(&question).await?, &self.moment) {
-            (Err(why), Some(moment)) => (why, moment),
+        let (error, moment) = match (self.ask(&question).await?, &self.moment) {
+            (Err(error), Some(moment)) => (error, moment),
             (answer, _) => return Ok(answer),
         };
-        let mut unread = Snapshot::new(knarr_os::clock::now());
-        if question(&unread).is_err() && unread.take_missing().is_empty() {
-            return Ok(Err(why));
+
+        // An error that needs no data does not depend on the moment.
+        let mut empty = Snapshot::new(knarr_os::clock::now());
+        if question(&empty).is_err() && empty.take_missing().is_empty() {
+            return Ok(Err(error));
         }
+
         let present = Self { moment: None, ..self.clone() }.ask(&question).await?;
         let remedy = present.map_or("", |_| "; that has changed since, so try a later --at");
-        Ok(Err(why.with_message(format!("at {moment}: {why}{remedy}"))))
+        Ok(Err(error.with_message(format!("at {moment}: {error}{remedy}"))))
     }
 
     /// Checks that the server has a history. Other servers answer 404 under `/at/`, which would
@@ -129,14 +132,16 @@ impl Cluster {
         let prefix = self.moment.as_ref().map(|it| format!("/at/{}", encoded(&it.at)));
         let start = self.get(&(prefix.unwrap_or_default() + path)).await?;
         let mut object = start.map_err(refused)?.0;
+
         let mut history = History::default();
         while let Some(number) = version(&object) {
             if history.revisions.len() == count {
                 history.older = Some(number);
                 break;
             }
-            let own = self.get(&format!("/at/{number}{path}")).await?;
-            let time = own.ok().and_then(|(_, time)| time);
+
+            let current = self.get(&format!("/at/{number}{path}")).await?;
+            let time = current.ok().and_then(|(_, time)| time);
             let previous = number.saturating_sub(1).max(1);
             let old = match self.get(&format!("/at/{previous}{path}")).await? {
                 Ok((old, _)) => Some(old).filter(|old| version(old) < Some(number)),
@@ -144,6 +149,7 @@ impl Cluster {
                 Err(status) if status.code == 410 => None,
                 Err(status) => return Err(refused(status)),
             };
+
             let change = old.as_ref().map(|old| Change::new(text(&object, "/kind"), old, &object));
             history.revisions.push(Revision { number, time, changes: Vec::from_iter(change) });
             object = old.unwrap_or_default();
@@ -163,6 +169,7 @@ impl Cluster {
     ) -> Result<Option<Breakage>, Error> {
         let namespace = connection.namespace;
         self.check_history().await?;
+
         let floor = match since {
             Some(since) => match self.at(since, namespace).await {
                 Err(Error::Gone(_)) => 1,
@@ -174,23 +181,27 @@ impl Cluster {
         if floor > newest {
             return Err(Error::Refused("the start of the search is after its end".into()));
         }
+
         let failure = self.trace_at(newest, connection).await?.0;
         if failure == Outcome::Works {
             return Ok(None);
         }
+
         let (first, before) = self.first_with(&failure, newest, floor, connection).await?;
         // A connection that was never traceable has invalid arguments.
-        if let (Outcome::Invalid(why), None | Some(Outcome::Gone | Outcome::Invalid(_))) =
+        if let (Outcome::Invalid(error), None | Some(Outcome::Gone | Outcome::Invalid(_))) =
             (failure, &before)
         {
-            return Err(Error::Refused(why.into()));
+            return Err(Error::Refused(error.into()));
         }
+
         // If the search begins within the failure, nothing is known about the time before it.
         let never_worked =
             before.is_some() && self.never_worked(first, before.clone(), floor, connection).await?;
         if never_worked && let Some(revision) = self.policy_edit(newest, connection).await? {
             return Ok(Some(Breakage { revision, before, origin: None, never_worked }));
         }
+
         let (mut revision, owner) = self.changes_at(first, connection).await?;
         if before.is_none() {
             revision.changes.clear();
@@ -242,6 +253,7 @@ impl Cluster {
                 }
             }
         }
+
         Ok(false)
     }
 
@@ -252,11 +264,12 @@ impl Cluster {
         connection: Connection<'_>,
     ) -> Result<Option<Revision>, Error> {
         let past = self.at(&revision.to_string(), connection.namespace).await?;
-        let policy = past.ask(|known| {
-            let all = suspects(&connection.trace(known).ok()?.end()?.finding, known);
-            all.into_iter().find(|it| it.kind.ends_with("networkpolicy"))
+        let policy = past.ask(|snapshot| {
+            let candidates = suspects(&connection.trace(snapshot).ok()?.end()?.finding, snapshot);
+            candidates.into_iter().find(|it| it.kind.ends_with("networkpolicy"))
         });
         let Some(policy) = policy.await? else { return Ok(None) };
+
         let edit = self.last_edit(&policy.path, revision).await?;
         Ok(edit.map(|edit| Revision { changes: vec![edit.change()], ..edit.revision }))
     }

@@ -116,23 +116,25 @@ impl Cluster {
         &self,
         question: impl Fn(&Snapshot) -> T,
     ) -> Result<(T, Snapshot), Error> {
-        let mut known = match &self.moment {
+        let mut snapshot = match &self.moment {
             Some(moment) => Snapshot::new(moment.time.unwrap_or_else(knarr_os::clock::now)),
             None => Snapshot::new(knarr_os::clock::now()).with_nodes(),
         };
+
         loop {
             let missing = {
-                let answer = question(&known);
-                let missing = Vec::from_iter(known.take_missing());
+                let answer = question(&snapshot);
+                let missing = Vec::from_iter(snapshot.take_missing());
                 if missing.is_empty() {
-                    return Ok((answer, known));
+                    return Ok((answer, snapshot));
                 }
                 missing
             };
+
             for paths in missing.chunks(CONCURRENCY) {
                 let requests: Vec<_> = paths.iter().map(|path| self.fetch(path)).collect();
                 for (path, answer) in paths.iter().zip(try_join_all(requests).await?) {
-                    known.insert(path.clone(), answer);
+                    snapshot.insert(path.clone(), answer);
                 }
             }
         }
@@ -163,9 +165,10 @@ impl Cluster {
             }
             Err(error) => error,
         };
+
         match error {
             ClientError::Refused(status) => Ok(Err(status)),
-            ClientError::Unknown(why) => Err(self.unreachable(why)),
+            ClientError::Unknown(cause) => Err(self.unreachable(cause)),
         }
     }
 

@@ -99,6 +99,7 @@ fn extract_entry(
         console::note(format!("warning: file {name:?} is outside target destination, skipping"));
         return Ok(());
     };
+
     match entry.header().entry_type() {
         EntryType::Directory => fs::create_dir_all(&file).map_err(failed("mkdir", &file))?,
         EntryType::Regular | EntryType::GNUSparse => {
@@ -144,6 +145,7 @@ mod tests {
                 header.set_entry_type(EntryType::Symlink);
                 header.set_link_name(target).unwrap();
             }
+
             header.set_size(0);
             header.set_cksum();
             archive.append(&header, io::empty()).unwrap();
@@ -158,6 +160,7 @@ mod tests {
         let outside = dir.path().join("outside");
         [&local, &outside].iter().for_each(|dir| fs::create_dir(dir).unwrap());
         std::os::unix::fs::symlink(&outside, local.join("old")).unwrap();
+
         let entries = archive(&[
             (b"data/link", Some(&outside)),
             (b"data/link/a", None),
@@ -166,6 +169,7 @@ mod tests {
             (b"data/sub/e", None),
             (b"database/d", None),
         ]);
+
         let error = extract(&entries[..], REMOTE, &local).unwrap_err();
         assert_eq!(error.text(), "tar contents corrupted");
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);

@@ -80,6 +80,7 @@ impl<'a> Context<'a> {
         let overrides = self.flags.overrides(&System)?;
         let mut config = knarr_kubeconfig_core::resolve(&System, self.config()?, &overrides)?;
         config.warnings.iter().for_each(|warning| console::note(format!("Warning: {warning}")));
+
         if let Some(plugin) = &mut config.auth.plugin {
             plugin.policy = self.flags.plugin_policy.clone();
             let reader = "used by stdin resource manifest reader";
@@ -89,6 +90,7 @@ impl<'a> Context<'a> {
             let moment = percent::encode(self.flags.text("at"), ":+");
             config.server = format!("{}{PAST}{moment}", config.server.trim_end_matches('/'));
         }
+
         let agent = format!("kubectl/{} ({}) knarr", self.version, platform());
         let is_in_cluster = config.is_in_cluster;
         let api = Api::new(config.into(), agent, self.flags.integer("v"))?;
@@ -98,6 +100,7 @@ impl<'a> Context<'a> {
             }
             api.log(4, || "Using in-cluster configuration".to_owned());
         }
+
         if self.flags.is_on("match-server-version") {
             let answer = api.get("/version")?;
             let server = text(&answer, "/gitVersion");
@@ -150,6 +153,7 @@ pub(crate) fn parallel<T: Sync, R: Send>(
     if items.len() < 2 || limit < 2 {
         return items.iter().map(work).collect();
     }
+
     std::thread::scope(|scope| {
         let shares = items.chunks(items.len().div_ceil(limit));
         let threads: Vec<_> = shares

@@ -41,15 +41,16 @@ impl Context<'_> {
         mut find: impl FnMut(&'s Mapper, &mut Vec<String>) -> Result<T>,
     ) -> Result<T> {
         let mut warnings = Vec::new();
-        let found = match find(self.mapper()?, &mut warnings) {
+        let result = match find(self.mapper()?, &mut warnings) {
             Err(Error::NoMatch(_)) if self.discovery.fresh.get().is_none() => {
                 warnings.clear();
                 find(self.fresh_mapper()?, &mut warnings)
             }
-            found => found,
+            result => result,
         };
+
         console::notes(warnings);
-        found
+        result
     }
 
     pub(crate) fn resource(&self, argument: &str) -> Result<&ApiResource> {
@@ -68,6 +69,7 @@ impl Context<'_> {
         if self.discovery.fresh.get().is_some() || self.flags.has("at") {
             return Ok(());
         }
+
         // The group of a CRD has a dot. Testing that first avoids loading the schema.
         let mut custom = resources.into_iter().filter(|it| {
             it.group.contains('.') && SCHEMA.kind_type(&it.group, &it.version, &it.kind).is_none()
@@ -137,14 +139,16 @@ fn discover(api: &Api, root: &str) -> Result<Vec<Value>> {
     if index["kind"] == "APIGroupDiscoveryList" {
         return Ok(vec![index]);
     }
+
     let mut versions: Vec<&str> = items(&index, "/versions").filter_map(Value::as_str).collect();
     for group in items(&index, "/groups") {
         let preferred = text(group, "/preferredVersion/groupVersion");
-        let mut own: Vec<_> =
+        let mut of_group: Vec<_> =
             items(group, "/versions").map(|it| text(it, "/groupVersion")).collect();
-        own.sort_by_key(|version| *version != preferred);
-        versions.extend(own);
+        of_group.sort_by_key(|version| *version != preferred);
+        versions.extend(of_group);
     }
+
     Ok(parallel(&versions, CONCURRENCY, |version| {
         api.get(format!("{root}/{version}")).unwrap_or_else(|_| {
             let (group, version) = version.split_once('/').unwrap_or(("", version));

@@ -52,10 +52,11 @@ pub(crate) fn download(url: &str) -> Result<(StatusCode, Vec<u8>)> {
 }
 
 fn get(url: &str) -> Result<Response<Incoming>> {
-    let invalid = |why: &dyn std::error::Error| format!("the URL is not valid: {why}");
-    let uri: Uri = url.parse().map_err(|why| invalid(&why))?;
+    let invalid = |error: &dyn std::error::Error| format!("the URL is not valid: {error}");
+    let uri: Uri = url.parse().map_err(|error| invalid(&error))?;
     let authority = uri.authority().ok_or("the URL has no host")?.as_str();
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+
     let scheme = uri.scheme_str().unwrap_or_default();
     let path = uri.path_and_query();
     let mut request =
@@ -67,12 +68,14 @@ fn get(url: &str) -> Result<Response<Incoming>> {
         let secret = STANDARD.encode(format!("{}{colon}", percent::decode(user)));
         request = request.header(header::AUTHORIZATION, format!("Basic {secret}"));
     }
+
     let proxy = proxy(&uri)?;
     if let Some(credentials) = proxy.authorization(&uri) {
         request = request.header(header::PROXY_AUTHORIZATION, credentials);
     }
-    let request = request.body(Full::default()).map_err(|why| invalid(&why))?;
-    let tls = knarr_pki::client_config(Trust::System, None).map_err(|why| why.to_string())?;
+    let request = request.body(Full::default()).map_err(|error| invalid(&error))?;
+
+    let tls = knarr_pki::client_config(Trust::System, None).map_err(|error| error.to_string())?;
     let options = Options { connect_timeout: Some(CONNECT_TIMEOUT), proxy, ..Options::default() };
     let response =
         RUNTIME.block_on(async { Connector::new(tls, options).into_pool().request(request).await });
@@ -103,6 +106,7 @@ mod tests {
     fn serve() -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
+
         std::thread::spawn(move || {
             for (count, mut client) in listener.incoming().flatten().enumerate() {
                 let lines = BufReader::new(&client).lines().map(std::io::Result::unwrap);
@@ -115,6 +119,7 @@ mod tests {
                     _ = write!(client, "HTTP/1.0 503 Busy\r\n\r\n");
                     continue;
                 }
+
                 _ = write!(client, "HTTP/1.0 200 OK\r\n\r\n{head}");
                 while head.starts_with("GET /endless") && client.write_all(&[0; 1 << 16]).is_ok() {}
             }

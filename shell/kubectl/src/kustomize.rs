@@ -38,8 +38,10 @@ pub(crate) fn run(cx: &Context<'_>) -> Result<()> {
         );
     }
     Error::when(flags.args.len() > 1, "specify one path to kustomization.yaml")?;
+
     let target = flags.args.first().map_or(".", String::as_str);
     let output = build(target, flags.text("helm-command"), &options(flags)?)?;
+
     match Path::new(flags.text("output")) {
         _ if !flags.has("output") => console::print(&output.to_yaml()),
         dir if dir.is_dir() => {
@@ -67,6 +69,7 @@ fn options(flags: &Invocation<'_>) -> Result<Options> {
             .into());
         }
     };
+
     let helm = flags.is_on("enable-helm").then(|| HelmOptions {
         api_versions: flags.list("helm-api-versions").to_vec(),
         kube_version: flags.text("helm-kube-version").to_owned(),
@@ -83,6 +86,7 @@ fn options(flags: &Invocation<'_>) -> Result<Options> {
             .into());
         }
     };
+
     let managed_by_label = flags.is_on("enable-managedby-label")
         || std::env::var("KUSTOMIZE_ENABLE_MANAGEDBY_LABEL").is_ok_and(|it| it == "on");
     Ok(Options { load_restrictor, helm, managed_by_label, reorder })
@@ -167,30 +171,33 @@ impl Host for Machine<'_> {
         command
             .env("HELM_CACHE_HOME", home.join(".cache"))
             .env("HELM_DATA_HOME", home.join(".data"));
+
         let subject = format!("unable to run: '{} {}'", self.helm, arguments.join(" "));
         let output =
             command.output().map_err(|error| format!("{subject}: {}", files::cause(&error)))?;
-        match output.status.success() {
-            true => Ok(output.stdout),
-            false => {
-                Err(format!("{subject}: {}", String::from_utf8_lossy(&output.stderr).trim()).into())
-            }
+        if !output.status.success() {
+            return Err(
+                format!("{subject}: {}", String::from_utf8_lossy(&output.stderr).trim()).into()
+            );
         }
+        Ok(output.stdout)
     }
 }
 
 fn git(dir: &Path, args: &[&str], timeout: Duration) -> Outcome<()> {
-    let failed = |why: &dyn std::fmt::Display| {
-        IoError(format!("failed to run 'git {}': {why}", args.join(" ")))
+    let failed = |cause: &dyn std::fmt::Display| {
+        IoError(format!("failed to run 'git {}': {cause}", args.join(" ")))
     };
-    let log = tempfile::NamedTempFile::new().map_err(|why| failed(&why))?;
+
+    let log = tempfile::NamedTempFile::new().map_err(|cause| failed(&cause))?;
     let mut command = Command::new("git");
     command.args(args).current_dir(dir).stdin(Stdio::null()).stdout(Stdio::null());
-    command.stderr(log.reopen().map_err(|why| failed(&why))?);
-    let mut child = command.spawn().map_err(|why| failed(&why))?;
+    command.stderr(log.reopen().map_err(|cause| failed(&cause))?);
+    let mut child = command.spawn().map_err(|cause| failed(&cause))?;
+
     let start = Instant::now();
     while start.elapsed() < timeout {
-        match child.try_wait().map_err(|why| failed(&why))? {
+        match child.try_wait().map_err(|cause| failed(&cause))? {
             Some(status) if status.success() => return Ok(()),
             Some(_) => {
                 return Err(failed(&std::fs::read_to_string(&log).unwrap_or_default().trim()));
@@ -198,6 +205,7 @@ fn git(dir: &Path, args: &[&str], timeout: Duration) -> Outcome<()> {
             None => std::thread::sleep(Duration::from_millis(10)),
         }
     }
+
     _ = child.kill().and_then(|()| child.wait());
     Err(failed(&format!("no result after {timeout:?}")))
 }

@@ -48,10 +48,12 @@ fn run(args: &[OsString], version: &'static str) -> Result<()> {
         arg.clone().into_string().map_err(|arg| format!("argument {arg:?} is not valid UTF-8"))
     };
     let args = &args.iter().map(text).collect::<std::result::Result<Vec<_>, _>>()?;
+
     let table = Table::new(&System);
     let mut warnings = Vec::new();
     let action = dispatch(&table, &System, args, &mut warnings);
     console::notes(warnings);
+
     match action? {
         Action::Help(text) => console::print(&text),
         Action::Plugin { program, args } => {

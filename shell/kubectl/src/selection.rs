@@ -74,10 +74,12 @@ impl<'a> Context<'a> {
         let query = Query::new(self.flags, args, &self.namespace()?.name, no_name);
         let inputs = inputs(&System, self.flags)?;
         let namespaces = query.namespaces()?.into_iter().map(String::from).collect();
+
         let has_types = !args.is_empty() || self.flags.is_on("all-kinds");
-        let targets = match !has_types || self.flags.is_on("local") {
-            true => query.targets(&NO_MAPPER, &mut Vec::new()),
-            false => self.resolve(|mapper, warnings| {
+        let targets = if !has_types || self.flags.is_on("local") {
+            query.targets(&NO_MAPPER, &mut Vec::new())?
+        } else {
+            self.resolve(|mapper, warnings| {
                 let targets = query.targets(mapper, warnings)?;
                 match &targets {
                     Targets::Files => {}
@@ -87,18 +89,17 @@ impl<'a> Context<'a> {
                     }
                 }
                 Ok(targets)
-            }),
-        }?;
-        let [namespace, label_selector, field_selector] =
-            [query.namespace, query.label_selector, query.field_selector].map(String::from);
+            })?
+        };
+
         Ok(Selection {
             cx: self,
             targets,
             inputs,
-            namespace,
+            namespace: query.namespace.to_owned(),
             namespaces,
-            label_selector,
-            field_selector,
+            label_selector: query.label_selector.to_owned(),
+            field_selector: query.field_selector.to_owned(),
         })
     }
 
@@ -165,6 +166,7 @@ impl<'a> Context<'a> {
         let size = Some(self.flags.integer("chunk-size"))
             .filter(|size| *size > 0 && !self.flags.has("sort-by"));
         let limit = size.map(|it| it.to_string()).unwrap_or_default();
+
         let mut token = String::new();
         loop {
             let chunk = self
@@ -172,6 +174,7 @@ impl<'a> Context<'a> {
                 .json(request.clone().param("continue", &token).param("limit", &limit))?;
             let version = text(&chunk, "/metadata/resourceVersion").to_owned();
             text(&chunk, "/metadata/continue").clone_into(&mut token);
+
             receive(chunk)?;
             if token.is_empty() {
                 return Ok(version);
@@ -181,12 +184,12 @@ impl<'a> Context<'a> {
 
     /// All items of a list.
     pub(crate) fn list(&self, request: &Request) -> Result<Vec<Value>> {
-        let mut all = Vec::new();
+        let mut objects = Vec::new();
         self.chunks(request, &mut |chunk| {
-            all.extend(into_items(chunk));
+            objects.extend(into_items(chunk));
             Ok(())
         })?;
-        Ok(all)
+        Ok(objects)
     }
 }
 
@@ -250,13 +253,14 @@ impl<'a> Selection<'a> {
             format!("{}/{}, Resource={}", resource.group, resource.version, resource.plural);
         let labels = &self.label_selector;
         let fields = &self.field_selector;
-        let why = &refusal.message;
+        let cause = &refusal.message;
+
         if matches!(refusal.code, 400 | 404) {
             refusal.message = match labels.is_empty() && fields.is_empty() {
-                true => format!("Unable to list {subject:?}: {why}"),
+                true => format!("Unable to list {subject:?}: {cause}"),
                 false => format!(
                     "Unable to find {subject:?} that match label selector {labels:?}, field \
-                     selector {fields:?}: {why}"
+                     selector {fields:?}: {cause}"
                 ),
             };
         }
@@ -267,8 +271,9 @@ impl<'a> Selection<'a> {
     pub(crate) fn visit(&self, fetch: Fetch, visitor: Visitor<'_, 'a>) -> Result<()> {
         let cx = self.cx;
         let mut errors = Vec::new();
-        let mut failures = Vec::new();
+        let mut list_errors = Vec::new();
         let mut offer = |info: Result<Info<'a>>| errors.extend(info.and_then(&mut *visitor).err());
+
         match &self.targets {
             Targets::Files => self.inputs.iter().for_each(|it| self.read(it, fetch, &mut offer)),
             Targets::Named(targets) => {
@@ -289,10 +294,11 @@ impl<'a> Selection<'a> {
                         .for_each(|it| offer(Ok(Info::listed(resource, it))));
                     Ok(())
                 });
-                failures.extend(listed.err());
+                list_errors.extend(listed.err());
             }
         }
-        Error::all(errors.into_iter().chain(failures))
+
+        Error::all(errors.into_iter().chain(list_errors))
     }
 
     /// The objects that can be read, and the errors of the others.
@@ -329,7 +335,9 @@ impl<'a> Selection<'a> {
                 Manifest::from_document(&SCHEMA, source, document, &self.label_selector)
             });
             match manifests {
-                Ok(all) => all.into_iter().for_each(|it| offer(self.complete(it, fetch))),
+                Ok(manifests) => {
+                    manifests.into_iter().for_each(|it| offer(self.complete(it, fetch)))
+                }
                 Err(error) => offer(Err(error)),
             }
         }
@@ -342,11 +350,13 @@ impl<'a> Selection<'a> {
         if !sends_files || flags.validation()? == Validation::Ignore {
             return Ok(());
         }
+
         let missing = ["apiVersion", "kind"].into_iter().filter(|field| document[field].is_null());
         let problems = match document.is_object() {
             true => Error::any(missing.map(|field| format!("{field} not set")).collect()),
             false => Err("invalid object to validate".into()),
         };
+
         problems.map_err(|error| {
             let remedy =
                 "if you choose to ignore these errors, turn validation off with --validate=false";

@@ -69,6 +69,7 @@ pub(crate) fn until<T>(
             Err(_) if has_passed(deadline) => Ok(None),
             Err(error) => outage.tolerate(error).map(|()| None),
         };
+
         match outcome {
             Ok(Some(result)) => return Ok(result),
             _ if has_passed(deadline) => return Err(outage.timed_out(timeout_message)),
@@ -124,12 +125,15 @@ pub(crate) fn has_passed(deadline: Option<Instant>) -> bool {
 fn follow<T>(api: &Api, list: &Request, listed: Value, check: Check<'_, T>) -> Result<Option<T>> {
     let version = text(&listed, "/metadata/resourceVersion").to_owned();
     let mut states: Vec<_> = into_items(listed).into_iter().map(Some).collect();
-    states.resize(states.len().max(1), None);
+    if states.is_empty() {
+        states.push(None);
+    }
     for state in states {
         if let ControlFlow::Break(result) = check(state)? {
             return Ok(Some(result));
         }
     }
+
     let mut watch = match Watch::start(api, list.clone(), &version) {
         Err(error) if error.status_code() == Some(410) || error.is_transient() => return Ok(None),
         watch => watch?,
@@ -173,8 +177,9 @@ pub(crate) fn until_deleted(
         Err(error) if error.is_not_found() => return Ok(()),
         Ok(object) if is_gone(&object) => return Ok(()),
         Err(error) if error.is_network_failure() => {}
-        found => drop(found?),
+        result => drop(result?),
     }
+
     until(api, only(target), deadline, &timeout_message(target), &mut |object| {
         Ok(if object.as_ref().is_none_or(is_gone) {
             ControlFlow::Break(())

@@ -38,6 +38,7 @@ impl<'a> Writer<'a> {
                 Some(Validation::Warn) => "Warn",
                 Some(Validation::Ignore) => "Ignore",
             };
+
         Ok(Self {
             cx,
             dry_run: cx.flags.dry_run()?,
@@ -97,6 +98,7 @@ impl<'a> Writer<'a> {
         if self.dry_run != DryRun::None {
             options["dryRun"] = json!(["All"]);
         }
+
         let policy = match self.cx.flags.text("cascade") {
             "" => return Ok(options),
             "background" => "Background",
@@ -116,6 +118,7 @@ impl<'a> Writer<'a> {
                 return Err(format!("invalid cascade value ({other}). {rule}").into());
             }
         };
+
         options["propagationPolicy"] = policy.into();
         Ok(options)
     }
@@ -132,6 +135,7 @@ pub(crate) fn raw(cx: &Context<'_>, method: Method) -> Result<()> {
     let files = flags.list("filename");
     let needs_file = method == Method::POST || method == Method::PUT;
     let is_url = |file: &String| file.starts_with("http://") || file.starts_with("https://");
+
     Error::first(&[
         (flags.is_on("edit"), "--raw and --edit are mutually exclusive"),
         (flags.is_on("interactive"), "--interactive can not be used with --raw"),
@@ -150,6 +154,7 @@ pub(crate) fn raw(cx: &Context<'_>, method: Method) -> Result<()> {
             &format!("--raw must be a valid URL path: parse {path:?}: invalid URI for request"),
         ),
     ])?;
+
     let body = match files.first().map(String::as_str) {
         None => Vec::new(),
         Some("-") => console::read_stdin()?,

@@ -37,33 +37,38 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let writer = writer(cx)?;
     let mut output = Output::new(cx.flags)?;
     check(&writer)?;
+
     let mut pruner = Pruner::new(writer)?;
-    let (mut infos, read) = cx.select(&[], NoName::NeedsAllFlag)?.collect(Fetch::Nothing);
-    Error::when(infos.is_empty() && read.is_ok(), "no objects passed to apply")?;
+    let (mut infos, read_result) = cx.select(&[], NoName::NeedsAllFlag)?.collect(Fetch::Nothing);
+    Error::when(infos.is_empty() && read_result.is_ok(), "no objects passed to apply")?;
     pruner.prepare(&mut infos)?;
-    let mut errors = Vec::from_iter(read.err());
+
+    let mut errors = Vec::from_iter(read_result.err());
     let mut objects = Vec::new();
     for mut info in infos {
         record_change_cause(cx.flags, &mut info.object);
-        match apply(&writer, &info) {
-            Err(error) => errors.push(error),
-            Ok((object, operation)) => {
-                if object["metadata"]["deletionTimestamp"].is_string() {
-                    let name = &info.target.name;
-                    console::note(format!(
-                        "Warning: Detected changes to resource {name} which is currently \
-                         being deleted."
-                    ));
-                }
-                pruner.keep(&info.target, &object);
-                if output.shows_objects() {
-                    objects.push(object)
-                } else {
-                    output.print(object, operation)?
-                }
+        let (object, operation) = match apply(&writer, &info) {
+            Ok(applied) => applied,
+            Err(error) => {
+                errors.push(error);
+                continue;
             }
+        };
+
+        if object["metadata"]["deletionTimestamp"].is_string() {
+            let name = &info.target.name;
+            console::note(format!(
+                "Warning: Detected changes to resource {name} which is currently being deleted."
+            ));
+        }
+        pruner.keep(&info.target, &object);
+        if output.shows_objects() {
+            objects.push(object);
+        } else {
+            output.print(object, operation)?;
         }
     }
+
     Error::all(errors)?;
     match objects.len() {
         0 => {}
@@ -87,10 +92,13 @@ pub(super) fn writer<'a>(cx: &'a Context<'a>) -> Result<Writer<'a>> {
 
 fn check(writer: &Writer<'_>) -> Result<()> {
     let flags = writer.cx.flags;
-    let [server_side, force, all, prune] =
-        ["server-side", "force", "all", "prune"].map(|it| flags.is_on(it));
+    let server_side = flags.is_on("server-side");
+    let force = flags.is_on("force");
+    let selects_all = flags.is_on("all");
+    let prune = flags.is_on("prune");
     let has_set = flags.is_set("applyset");
     let has_selector = flags.has("selector");
+
     Error::first(&[
         (
             server_side && writer.dry_run == DryRun::Client,
@@ -99,17 +107,17 @@ fn check(writer: &Writer<'_>) -> Result<()> {
         ),
         (server_side && force, "--force cannot be used with --server-side"),
         (force && writer.dry_run == DryRun::Server, "--dry-run=server cannot be used with --force"),
-        (all && has_selector, "cannot set --all and --selector at the same time"),
+        (selects_all && has_selector, "cannot set --all and --selector at the same time"),
         (has_set && !prune, "--applyset requires --prune"),
         (prune && force, "--force cannot be used with --prune"),
-        (has_set && all, "--all is incompatible with --applyset"),
+        (has_set && selects_all, "--all is incompatible with --applyset"),
         (has_set && has_selector, "--selector is incompatible with --applyset"),
         (
             has_set && flags.is_set("prune-allowlist"),
             "--prune-allowlist is incompatible with --applyset",
         ),
         (
-            prune && !has_set && !all && !has_selector,
+            prune && !has_set && !selects_all && !has_selector,
             "all resources selected for prune without explicitly passing --all. To prune \
              all resources, pass the --all flag. If you did not mean to prune all \
              resources, specify a label selector",
@@ -134,16 +142,19 @@ fn apply<'a>(writer: &Writer<'a>, info: &Info<'a>) -> Result<(Value, &'static st
         target.name.is_empty() && !prefix.is_empty(),
         &format!("from {prefix}: cannot use generate name with apply"),
     )?;
+
     if writer.cx.flags.is_on("server-side") {
         let applied = server_side(writer, info)?;
         return Ok((take_over_fields(writer, info, applied), "serverside-applied"));
     }
+
     let Some(live) = find_live(writer.cx, info)? else {
         return Ok((
             create(writer, info).map_err(|it| it.with_source("creating", source))?,
             "created",
         ));
     };
+
     if last_applied(&live).is_none() {
         console::note(format!(
             "Warning: resource {}/{} is missing the {LAST_APPLIED} annotation which is required \
@@ -187,15 +198,22 @@ pub(super) fn update<'a>(
     let mut retries = 0;
     loop {
         let patch = three_way_patch(writer.cx, info, &live);
-        let outcome = patch.as_ref().map_err(Error::clone).and_then(|patch| match () {
-            () if patch.is_empty() => Ok((live.clone(), "unchanged")),
-            () if writer.is_local() => Ok((patch.apply(&SCHEMA, &live)?, "configured")),
-            () => Ok((writer.patch(&info.target, patch)?, "configured")),
-        });
+        let outcome = match &patch {
+            Err(error) => Err(error.clone()),
+            Ok(patch) if patch.is_empty() => Ok((live.clone(), "unchanged")),
+            Ok(patch) if writer.is_local() => {
+                patch.apply(&SCHEMA, &live).map(|it| (it, "configured"))
+            }
+            Ok(patch) => writer.patch(&info.target, patch).map(|it| (it, "configured")),
+        };
+
         match outcome {
             Err(error) if error.is_conflict() && retries < MAX_RETRIES => {
-                std::thread::sleep(Duration::from_secs(u64::from(retries > 0)));
-                (live, retries) = (writer.cx.get(&info.target)?, retries + 1);
+                if retries > 0 {
+                    std::thread::sleep(Duration::from_secs(1));
+                }
+                live = writer.cx.get(&info.target)?;
+                retries += 1;
             }
             Err(error)
                 if matches!(error.status_code(), Some(409 | 422))
@@ -217,21 +235,25 @@ pub(super) fn update<'a>(
 }
 
 fn three_way_patch(cx: &Context<'_>, info: &Info<'_>, live: &Value) -> Result<Patch> {
-    let is_on = |flag| !cx.flags.is_set(flag) || cx.flags.is_on(flag);
+    let is_on_by_default = |flag| !cx.flags.is_set(flag) || cx.flags.is_on(flag);
     let builtin = MergeRules::builtin(&SCHEMA, live);
     // Without the OpenAPI document, a JSON merge patch is used, as for a custom resource.
-    let document = (builtin.is_none() && is_on("openapi-patch"))
+    let document = (builtin.is_none() && is_on_by_default("openapi-patch"))
         .then(|| cx.openapi(info.target.resource).ok())
         .flatten();
     let rules = builtin.or_else(|| MergeRules::from_openapi(document.as_deref()?, live));
-    let conflicts = if is_on("overwrite") { Conflicts::Overwrite } else { Conflicts::Refuse };
+
+    let conflicts =
+        if is_on_by_default("overwrite") { Conflicts::Overwrite } else { Conflicts::Refuse };
     // In `diff`, a new annotation would repeat every change, and raise a Deployment's generation.
     let configure =
         if cx.flags.command.path == "diff" { without_last_applied } else { with_last_applied };
+
     apply_patch(rules, &configure(&info.object), live, conflicts).map_err(|error| match error {
-        DiffError::Invalid(why) => why.into(),
+        DiffError::Invalid(message) => message.into(),
         DiffError::Conflict { patch, changes } => {
-            let [patch, changes] = [patch, changes].map(|it| yaml::to_string(&it));
+            let patch = yaml::to_string(&patch);
+            let changes = yaml::to_string(&changes);
             format!(
                 "patch:\n{patch}\nconflicts with changes made from original to \
              current:\n{changes}\n"
@@ -279,31 +301,30 @@ fn take_over_fields(writer: &Writer<'_>, info: &Info<'_>, applied: Value) -> Val
     if writer.cx.flags.has("subresource") {
         return applied;
     }
-    let migrate = || -> Result<Option<Value>> {
-        let mut object = applied.clone();
-        if let Some(annotation) =
-            annotation_to_keep(&object).filter(|_| writer.manager == "kubectl")
-        {
-            let mut keeper = *writer;
-            keeper.manager = "kubectl-last-applied";
-            object = keeper.apply(&info.target, &annotation, Ownership::Respect)?;
-        }
-        for _ in 0..MAX_RETRIES {
-            let Some(patch) = upgrade_managers(&object, writer.manager) else { break };
-            match writer.patch(&info.target, &patch) {
-                Err(error) if error.is_conflict() => object = writer.cx.get(&info.target)?,
-                patched => return patched.and_then(|_| server_side(writer, info)).map(Some),
-            }
-        }
-        Ok(Some(object))
-    };
-    let migrated = migrate().unwrap_or_else(|error| {
+    migrate_managers(writer, info, applied.clone()).unwrap_or_else(|error| {
         console::note(format!(
             "Warning: failed to migrate the fields of client-side apply; the next apply will try \
-             again: {}",
+                 again: {}",
             error.text()
         ));
-        None
-    });
-    migrated.unwrap_or(applied)
+        applied
+    })
+}
+
+fn migrate_managers(writer: &Writer<'_>, info: &Info<'_>, mut object: Value) -> Result<Value> {
+    if let Some(annotation) = annotation_to_keep(&object).filter(|_| writer.manager == "kubectl") {
+        let mut annotation_writer = *writer;
+        annotation_writer.manager = "kubectl-last-applied";
+        object = annotation_writer.apply(&info.target, &annotation, Ownership::Respect)?;
+    }
+
+    for _ in 0..MAX_RETRIES {
+        let Some(patch) = upgrade_managers(&object, writer.manager) else { break };
+        match writer.patch(&info.target, &patch) {
+            Ok(_) => return server_side(writer, info),
+            Err(error) if error.is_conflict() => object = writer.cx.get(&info.target)?,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(object)
 }

@@ -31,34 +31,20 @@ pub(super) fn can_i(cx: &Context<'_>) -> Result<()> {
     let flags = cx.flags;
     let namespace = &cx.namespace()?.name;
     if flags.is_on("list") {
-        Error::when(!flags.args.is_empty(), "list option must be specified with no arguments")?;
-        Error::when(
-            flags.is_on("quiet") || flags.is_on("all-namespaces") || flags.has("subresource"),
-            "list option can't be specified with neither quiet, all-namespaces nor \
-             subresource options",
-        )?;
-        let rules = review(
-            cx,
-            "authorization",
-            "SelfSubjectRulesReview",
-            Some(json!({"namespace": namespace})),
-        )?;
-        if rules["status"]["incomplete"] == true {
-            console::note(format!(
-                "Warning: the list may be incomplete: {}",
-                text(&rules, "/status/evaluationError")
-            ));
-        }
-        console::print(&access::rules(flags, &rules["status"]));
-        return Ok(());
+        return list_permissions(cx, namespace);
     }
+
     // An unknown type is only a warning below, so refresh the discovery cache here.
     let kind =
         flags.args.get(1).and_then(|it| it.split('/').next()).filter(|it| !matches!(*it, "" | "*"));
-    _ = kind.map(|kind| cx.resolve(|mapper, _| mapper.by_argument(kind, &mut Vec::new())));
+    if let Some(kind) = kind {
+        _ = cx.resolve(|mapper, _| mapper.by_argument(kind, &mut Vec::new()));
+    }
+
     let spec =
         cx.resolve(|mapper, warnings| access::review_spec(flags, mapper, namespace, warnings))?;
     let answer = review(cx, "authorization", "SelfSubjectAccessReview", Some(spec))?;
+
     let is_allowed = answer["status"]["allowed"] == true;
     let reasons = ["/status/reason", "/status/evaluationError"].map(|it| text(&answer, it));
     let reasons: String =
@@ -67,6 +53,26 @@ pub(super) fn can_i(cx: &Context<'_>) -> Result<()> {
         console::line(if is_allowed { "yes".to_owned() } else { format!("no{reasons}") });
     }
     if is_allowed { Ok(()) } else { Err(Error::silent(1)) }
+}
+
+/// Runs `can-i --list`.
+fn list_permissions(cx: &Context<'_>, namespace: &str) -> Result<()> {
+    let flags = cx.flags;
+    Error::when(!flags.args.is_empty(), "list option must be specified with no arguments")?;
+    Error::when(
+        flags.is_on("quiet") || flags.is_on("all-namespaces") || flags.has("subresource"),
+        "list option can't be specified with neither quiet, all-namespaces nor subresource options",
+    )?;
+
+    let spec = json!({"namespace": namespace});
+    let rules = review(cx, "authorization", "SelfSubjectRulesReview", Some(spec))?;
+    if rules["status"]["incomplete"] == true {
+        let cause = text(&rules, "/status/evaluationError");
+        console::note(format!("Warning: the list may be incomplete: {cause}"));
+    }
+
+    console::print(&access::rules(flags, &rules["status"]));
+    Ok(())
 }
 
 pub(super) fn whoami(cx: &Context<'_>) -> Result<()> {
@@ -79,6 +85,7 @@ pub(super) fn whoami(cx: &Context<'_>) -> Result<()> {
             _ => error,
         }
     })?;
+
     if cx.flags.has("output") || output.shows_objects() {
         return output.print(typed(&SCHEMA, &answer)?, "");
     }
@@ -91,6 +98,7 @@ pub(super) fn reconcile<'a>(cx: &'a Context<'a>) -> Result<()> {
     super::require_files(cx)?;
     let writer = Writer::new(cx)?;
     let mut output = Output::new(cx.flags)?;
+
     cx.select(&[], NoName::NeedsAllFlag)?.visit(
         Fetch::Offline,
         &mut |Info { source, object, .. }| {
@@ -99,17 +107,19 @@ pub(super) fn reconcile<'a>(cx: &'a Context<'a>) -> Result<()> {
             }
             let problem = format!("only {RBAC_VERSION} is supported: not {}", go_type(&object));
             Error::when(object["apiVersion"] != RBAC_VERSION, &problem)?;
+
             let info = cx.locate(Manifest { source, object })?;
             let plan = retry(|| {
-                let plan = rbac::reconcile(cx.flags, &info.object, cx.find(&info.target)?.as_ref());
-                match plan.operation.filter(|_| !writer.is_local()) {
-                    None => Ok(plan),
-                    Some(operation) => Ok(rbac::Reconciled {
-                        object: execute(&writer, &info, operation, &plan.object)?,
-                        ..plan
-                    }),
+                let live = cx.find(&info.target)?;
+                let mut plan = rbac::reconcile(cx.flags, &info.object, live.as_ref());
+                if let Some(operation) = plan.operation
+                    && !writer.is_local()
+                {
+                    plan.object = execute(&writer, &info, operation, &plan.object)?;
                 }
+                Ok(plan)
             })?;
+
             output.print(plan.object, "reconciled")?;
             plan.details.lines().for_each(console::note);
             Ok(())
@@ -149,25 +159,33 @@ pub(super) fn decide_certificate<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
     let problem = "one or more CSRs must be specified as <name> or -f <filename>";
     Error::when(flags.args.is_empty() && !flags.has_files(), problem)?;
+
     let writer = Writer::new(cx)?;
     let mut output = Output::new(flags)?;
+
     let (verb, decision, opposite, reason) = match flags.command.name() {
         "approve" => ("approve", "Approved", "Denied", "KubectlApprove"),
         _ => ("deny", "Denied", "Approved", "KubectlDeny"),
     };
     let kind = "CertificateSigningRequest.certificates.k8s.io";
-    let done = decision.to_lowercase();
+    let outcome = decision.to_lowercase();
+
     cx.select_names("certificatesigningrequests", &flags.args)?.visit(Fetch::Nothing, &mut |info| {
-        let own = qualified(&info.target.resource.kind, &info.target.resource.group);
-        Error::when(own != kind, &format!("can only handle {kind} objects, got {own}"))?;
+        let actual_kind = qualified(&info.target.resource.kind, &info.target.resource.group);
+        Error::when(
+            actual_kind != kind,
+            &format!("can only handle {kind} objects, got {actual_kind}"),
+        )?;
+
         let request = retry(|| {
             let mut request = cx.get(&info.target)?;
             let mut conditions: Vec<_> = items(&request, "/status/conditions").cloned().collect();
             let name = &info.target.name;
             let problem = format!("certificate signing request {name:?} is already {opposite}");
             Error::when(conditions.iter().any(|it| it["type"] == opposite), &problem)?;
+
             if !conditions.iter().any(|it| it["type"] == decision) {
-                let message = format!("This CSR was {done} by kubectl certificate {verb}.");
+                let message = format!("This CSR was {outcome} by kubectl certificate {verb}.");
                 let now = format!("{:.0}", knarr_os::clock::now());
                 conditions.push(json!({
                     "type": decision, "status": "True", "reason": reason, "message": message,
@@ -176,9 +194,10 @@ pub(super) fn decide_certificate<'a>(cx: &'a Context<'a>) -> Result<()> {
             } else if !flags.is_on("force") {
                 return Ok(request);
             }
+
             map_at(&mut request, "/status").insert("conditions", conditions.into());
             writer.replace(format!("{}/approval", info.target.path()?), &request)
         })?;
-        output.print(request, &done)
+        output.print(request, &outcome)
     })
 }

@@ -64,8 +64,10 @@ pub(super) fn api_resources(cx: &Context<'_>) -> Result<()> {
         !matches!(flags.text("sort-by"), "" | "name" | "kind"),
         "--sort-by accepts only name or kind",
     )?;
+
     let mapper = if flags.is_on("cached") { cx.mapper() } else { cx.fresh_mapper() }?;
     let selected = resources::select(flags, mapper);
+
     match flags.text("output") {
         "" | "wide" | "name" => console::print(&resources::table(flags, &selected)),
         "json" | "yaml" | "kyaml" => Output::new(flags)?.print(resources::list(&selected), "")?,
@@ -90,36 +92,35 @@ pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
         (format == "plaintext-openapiv2", "-o plaintext-openapiv2 is not supported; use plaintext"),
         (format != "plaintext", &format!("unrecognized format: {format}")),
     ])?;
+
     let argument = flags.args[0].trim_end_matches('.');
-    let (resource, fields) = cx
-        .resolve(|mapper, warnings| {
-            let (kind, rest) = argument.split_once('.').unwrap_or((argument, ""));
-            let resource = mapper.by_argument(kind, warnings)?;
-            let versions = || mapper.resources().iter().filter(|it| it.plural == resource.plural);
-            if let Some(wanted) = flags.given("api-version").filter(|it| !it.is_empty()) {
-                let problem = || {
-                    format!("couldn't find resource for \"{wanted}, Resource={}\"", resource.plural)
-                };
-                return Ok((
-                    versions()
-                        .find(|it| it.api_version() == wanted)
-                        .ok_or_else(|| Error::NoMatch(problem()))?,
-                    rest,
-                ));
-            }
-            // The resource name may be followed by its group.
-            let grouped = versions().filter(|it| !it.group.is_empty()).find_map(|it| {
-                let fields = rest
-                    .strip_prefix(&it.group)
-                    .filter(|it| it.is_empty() || it.starts_with('.'))?;
-                Some((it, fields))
-            });
-            Ok(grouped.unwrap_or((resource, rest)))
-        })
-        .map_err(|error| match error {
-            Error::NoMatch(text) if text.starts_with("the server") => Error::Verbatim(text),
-            other => other,
-        })?;
+    let resolved = cx.resolve(|mapper, warnings| {
+        let (kind, rest) = argument.split_once('.').unwrap_or((argument, ""));
+        let resource = mapper.by_argument(kind, warnings)?;
+        let plural = &resource.plural;
+        let mut versions = mapper.resources().iter().filter(|it| it.plural == *plural);
+
+        if let Some(wanted) = flags.given("api-version").filter(|it| !it.is_empty()) {
+            let version = versions.find(|it| it.api_version() == wanted).ok_or_else(|| {
+                Error::NoMatch(format!(
+                    "couldn't find resource for \"{wanted}, Resource={plural}\""
+                ))
+            })?;
+            return Ok((version, rest));
+        }
+
+        // The resource name may be followed by its group.
+        let grouped = versions.filter(|it| !it.group.is_empty()).find_map(|version| {
+            let fields = rest.strip_prefix(&version.group)?;
+            (fields.is_empty() || fields.starts_with('.')).then_some((version, fields))
+        });
+        Ok(grouped.unwrap_or((resource, rest)))
+    });
+    let (resource, fields) = resolved.map_err(|error| match error {
+        Error::NoMatch(text) if text.starts_with("the server") => Error::Verbatim(text),
+        other => other,
+    })?;
+
     let path: Vec<_> = fields.split('.').filter(|field| !field.is_empty()).collect();
     let depth = if flags.is_on("recursive") { Depth::Recursive } else { Depth::Children };
     console::print(&explain::explain(&*cx.openapi(resource)?, resource, &path, depth)?);
@@ -131,12 +132,14 @@ pub(super) fn info(cx: &Context<'_>) -> Result<()> {
     let namespace = cx.flags.given("namespace").unwrap_or("kube-system");
     let request = Request::get(Resource::new("v1", "services").path(namespace));
     let services = cx.list(&request.param("labelSelector", "kubernetes.io/cluster-service=true"));
+
     if let Ok(services) = &services {
         console::line(format!("Kubernetes control plane is running at {}", api.server));
         services
             .iter()
             .for_each(|service| console::line(cluster::service_line(&api.server, service)));
     }
+
     console::line(
         "\nTo further debug and diagnose cluster problems, use 'kubectl cluster-info dump'.",
     );
@@ -148,24 +151,18 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
     let api = cx.api()?;
     let mut output = Output::new(cx.flags)?;
     let dir = Some(flags.text("output-directory")).filter(|dir| !matches!(*dir, "" | "-"));
-    let save = |file: &str, bytes: &[u8]| match dir {
-        // The file names come from the server, so reject path traversal.
-        Some(_) if file.split('/').any(|part| matches!(part, "" | "..")) => {
-            Err(format!("invalid name {file:?}").into())
-        }
-        Some(dir) => files::write(&Path::new(dir).join(file), bytes),
-        None => {
-            console::print_bytes(bytes);
-            Ok(())
-        }
-    };
+    let save = |file: &str, bytes: &[u8]| save_dump(dir, file, bytes);
+
     let extension =
         Some(flags.text("output")).filter(|it| matches!(*it, "json" | "yaml")).unwrap_or("txt");
     let mut dump_list = |path: String, file: &str| -> Result<Value> {
         let list = api.get(path)?;
         let (bytes, printed) = output.render(list.clone(), "");
-        printed.and_then(|()| save(&format!("{file}.{extension}"), &bytes)).map(|()| list)
+        printed?;
+        save(&format!("{file}.{extension}"), &bytes)?;
+        Ok(list)
     };
+
     dump_list("/api/v1/nodes".to_owned(), "nodes")?;
     for namespace in dumped_namespaces(cx)? {
         let mut pods = json!({});
@@ -179,8 +176,24 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
             save(&format!("{namespace}/{}/logs.txt", name(pod)), &dumped_logs(cx, pod)?)?;
         }
     }
-    dir.into_iter().for_each(|dir| console::line(format!("Cluster info dumped to {dir}")));
+    if let Some(dir) = dir {
+        console::line(format!("Cluster info dumped to {dir}"));
+    }
     Ok(())
+}
+
+/// Writes a file of the dump, or prints it if there is no output directory.
+fn save_dump(dir: Option<&str>, file: &str, bytes: &[u8]) -> Result<()> {
+    let Some(dir) = dir else {
+        console::print_bytes(bytes);
+        return Ok(());
+    };
+
+    // The file names come from the server, so reject path traversal.
+    if file.split('/').any(|part| matches!(part, "" | "..")) {
+        return Err(format!("invalid name {file:?}").into());
+    }
+    files::write(&Path::new(dir).join(file), bytes)
 }
 
 fn dumped_namespaces(cx: &Context<'_>) -> Result<Vec<String>> {
@@ -196,7 +209,7 @@ fn dumped_namespaces(cx: &Context<'_>) -> Result<Vec<String>> {
 }
 
 fn dumped_logs(cx: &Context<'_>, pod: &Value) -> Result<Vec<u8>> {
-    let mut all = Vec::new();
+    let mut dump = Vec::new();
     for container in items(pod, "/spec/initContainers").chain(items(pod, "/spec/containers")) {
         let container = text(container, "/name");
         let subject = format!(
@@ -206,11 +219,12 @@ fn dumped_logs(cx: &Context<'_>, pod: &Value) -> Result<Vec<u8>> {
         );
         let log =
             cx.api()?.bytes(super::pods::request(cx, pod, "log")?.param("container", container));
-        all.extend(format!("==== START {subject} ====\n").bytes());
-        all.extend(
+
+        dump.extend(format!("==== START {subject} ====\n").bytes());
+        dump.extend(
             log.unwrap_or_else(|error| format!("Request log error: {}\n", error.text()).into()),
         );
-        all.extend(format!("==== END {subject} ====\n").bytes());
+        dump.extend(format!("==== END {subject} ====\n").bytes());
     }
-    Ok(all)
+    Ok(dump)
 }

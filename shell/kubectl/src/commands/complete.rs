@@ -47,8 +47,8 @@ fn look_up(cx: &Context<'_>, lookup: &Lookup) -> Result<Vec<String>> {
 }
 
 fn readable_types(cx: &Context<'_>) -> Result<Vec<String>> {
-    let all = cx.mapper()?.resources().iter();
-    let readable = all.filter(|it| it.verbs.iter().any(|verb| verb == "get"));
+    let resources = cx.mapper()?.resources().iter();
+    let readable = resources.filter(|it| it.verbs.iter().any(|verb| verb == "get"));
     let mut names: Vec<_> = readable.map(ApiResource::qualified_name).collect();
     names.sort();
     Ok(names)
@@ -71,9 +71,9 @@ fn pod_of(cx: &Context<'_>, owner: Value) -> Result<Value> {
         return Ok(owner);
     }
     let request = Request::get(cx.resource("pods")?.path(text(&owner, "/metadata/namespace")));
-    let mut all = cx.list(&request.param("labelSelector", &pods::selector(&owner)?))?;
-    pods::sort_by_activity(&mut all);
-    Ok(all.into_iter().next().unwrap_or_default())
+    let mut candidates = cx.list(&request.param("labelSelector", &pods::selector(&owner)?))?;
+    pods::sort_by_activity(&mut candidates);
+    Ok(candidates.into_iter().next().unwrap_or_default())
 }
 
 fn ports(cx: &Context<'_>, owner: Value) -> Result<Vec<String>> {

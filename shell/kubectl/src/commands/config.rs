@@ -23,6 +23,7 @@ pub(super) fn kubeconfig(cx: &Context<'_>) -> Result<()> {
     if flags.command.name() == "view" {
         return Output::new(flags)?.print(config::view(flags, &System)?, "");
     }
+
     let sources = flags.sources(&System);
     let text = match config::paths(flags) {
         None => {
@@ -32,6 +33,7 @@ pub(super) fn kubeconfig(cx: &Context<'_>) -> Result<()> {
             config::run(flags, &System, merged, &mut warnings).map_err(|error| error.text().into())
         })?,
     };
+
     console::notes(warnings);
     console::print(&if flags.command.name() == "get-contexts" { align(&text) } else { text });
     Ok(())
@@ -43,22 +45,27 @@ pub(super) fn kuberc(cx: &Context<'_>) -> Result<()> {
     else {
         return Err("KUBERC is disabled via KUBERC=off environment variable".into());
     };
+
     let exists = System.kind(&file).is_ok();
     let bytes = if exists { files::read(&file)? } else { Vec::new() };
     let old = knarr_yaml_core::to_json(&bytes);
-    let old = old.map_err(|why| format!("error parsing kuberc file: {why}"))?;
+    let old = old.map_err(|error| format!("error parsing kuberc file: {error}"))?;
+
     if cx.flags.command.name() == "set" {
         save(&file, &kuberc::set(cx.flags, &old)?)?;
         console::line(format!("Updated {file}"));
         return Ok(());
     }
+
     let mut output = Output::new(cx.flags)?;
     if exists {
         return output.print(old, "");
     }
+
     console::line(format!("kuberc file not found at {file}"));
     let question = "Would you like to generate a default kuberc file with recommended options?";
     Error::when(!console::confirm(question), &format!("kuberc file not found at {file}"))?;
+
     let default =
         |command, name| json!({"command": command, "options": [{"name": name, "default": "true"}]});
     let preferences = json!({
@@ -82,6 +89,7 @@ pub(super) fn plugins(cx: &Context<'_>, table: &Table) -> Result<()> {
     let plugins = list_plugins(table, &System, &mut warnings);
     console::notes(warnings);
     Error::when(plugins.is_empty(), "unable to find any kubectl plugins in your PATH")?;
+
     console::line("The following compatible plugins are available:\n");
     for plugin in &plugins {
         console::line(if cx.flags.is_on("name-only") {
@@ -91,6 +99,7 @@ pub(super) fn plugins(cx: &Context<'_>, table: &Table) -> Result<()> {
         });
         plugin.problems.iter().for_each(|problem| console::note(format!("  - {problem}")));
     }
+
     match plugins.iter().map(|plugin| plugin.problems.len()).sum::<usize>() {
         0 => Ok(()),
         1 => Err("one plugin warning was found".into()),

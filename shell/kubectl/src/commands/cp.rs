@@ -28,12 +28,14 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let is_upload = matches!(transfer, Transfer::Upload(..));
     let problem = format!("{local} doesn't exist in local filesystem");
     Error::when(is_upload && fs::symlink_metadata(local).is_err(), &problem)?;
+
     let mut target = cx.target(&format!("pods/{}", remote.pod))?;
     if let Some(namespace) = remote.namespace {
         namespace.clone_into(&mut target.namespace);
     }
     let pod = cx.get(&target)?;
     let container = Container { cx, pod: &pod, name: exec::exec_container(cx, &pod)? };
+
     if is_upload {
         container.upload(local, remote.path)
     } else {
@@ -55,6 +57,7 @@ impl Container<'_> {
             }
             remote = path_in_directory(&remote, local);
         }
+
         // `link/.` is the directory behind a symlink.
         let local = if path::base(local) == "." { local.to_owned() } else { path::clean(local) };
         let dir = path::dir(&remote);
@@ -64,19 +67,18 @@ impl Container<'_> {
         }
         command.extend(["-xmf", "-", "-C", &dir]);
         let mut process = self.start(&command, Mode::Stdin)?;
+
         let input = process.input.clone();
         let packing = std::thread::spawn(move || {
             let packed = pack(input.clone(), Path::new(&local), path::base(&remote));
             input.finish();
             // tar may end before it has read the archive's padding.
-            packed.or_else(|it| {
-                if it.kind() == io::ErrorKind::BrokenPipe {
-                    Ok(())
-                } else {
-                    Err(failed("read", &local)(it))
-                }
-            })
+            match packed {
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+                packed => packed.map_err(|error| failed("read", &local)(error)),
+            }
         });
+
         let unpacked = process.wait(console::write);
         // A local read error takes precedence: it causes whatever tar then reports.
         packing.join().expect("packing does not panic").and(unpacked)
@@ -91,11 +93,13 @@ impl Container<'_> {
             retries: 0,
             error: None,
         };
+
         let extracted = extract(&mut download, remote, local);
         // The rest is the archive's padding, and the exit status.
         let drained = extracted.and_then(|()| {
             io::copy(&mut download, &mut io::sink()).map_err(failed("read", remote.path))
         });
+
         download.error.map_or(drained.map(drop), Err)
     }
 }
@@ -120,12 +124,11 @@ impl Download<'_> {
                 .insert(self.container.start(&["tar", "cf", "-", self.path], Mode::OutputOnly)?),
             None => {
                 let script = format!("tar cf - \"$1\" | tail -c+{}", self.offset + 1);
-                self.process.insert(
-                    self.container
-                        .start(&["sh", "-c", &script, "sh", self.path], Mode::OutputOnly)?,
-                )
+                let command = ["sh", "-c", &script, "sh", self.path];
+                self.process.insert(self.container.start(&command, Mode::OutputOnly)?)
             }
         };
+
         match process.read(buffer).unwrap_or_default() {
             0 => match process.wait(|_| {}) {
                 Err(error) if is_change_warning(&error, &process.last_errors) => Ok(0),
@@ -149,7 +152,8 @@ impl Read for Download<'_> {
                     self.error = Some(error)
                 }
                 Err(_) => {
-                    (self.process, self.retries) = (None, self.retries + 1);
+                    self.process = None;
+                    self.retries += 1;
                     console::line(format!(
                         "Resuming copy at {} bytes, retry {}/{limit}",
                         self.offset, self.retries

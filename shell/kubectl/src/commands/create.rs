@@ -23,12 +23,14 @@ pub(super) fn from_files<'a>(cx: &'a Context<'a>) -> Result<()> {
     if cx.flags.has("raw") {
         return writer::raw(cx, Method::POST);
     }
+
     let writer = Writer::new(cx)?;
     let mut output = Output::new(cx.flags)?;
     cx.select(&[], NoName::NeedsAllFlag)?.visit_some(Fetch::Nothing, &mut |info| {
         if cx.flags.is_on("edit") {
             return super::editor::create(cx, info);
         }
+
         let mut object = annotated(cx, info.object);
         if !writer.is_local() {
             let created = writer.create(&info.target, &object);
@@ -61,6 +63,7 @@ pub(super) fn generated<'a>(cx: &'a Context<'a>) -> Result<()> {
     let generator = cx.generator()?;
     let writer = Writer::new(cx)?;
     let mut output = Output::new(flags)?;
+
     let object = match flags.command.name() {
         "role" | "clusterrole" if !flags.list("resource").is_empty() => {
             cx.resolve(|mapper, warnings| generator.create(mapper, warnings))?
@@ -75,6 +78,7 @@ pub(super) fn generated<'a>(cx: &'a Context<'a>) -> Result<()> {
             object?
         }
     };
+
     if flags.command.name() == "tls" {
         // Read the pair from the object: the files may be pipes that the generator has already
         // drained.
@@ -83,12 +87,15 @@ pub(super) fn generated<'a>(cx: &'a Context<'a>) -> Result<()> {
             String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
         };
         let pair = Signed { certificate: entry("tls.crt"), key: entry("tls.key") };
-        knarr_pki::check_key_pair(&pair).map_err(|why| format!("tls: {why}"))?;
+        knarr_pki::check_key_pair(&pair).map_err(|error| format!("tls: {error}"))?;
     }
-    let context = failure_context(flags.command.path);
+
     let created =
-        submit(&writer, object).map_err(|error| context.map_or(error.clone(), |it| it(error)));
-    output.print(created?, "created")
+        submit(&writer, object).map_err(|error| match failure_context(flags.command.path) {
+            Some(add_context) => add_context(error),
+            None => error,
+        })?;
+    output.print(created, "created")
 }
 
 /// The error wrapper for a `create` subcommand. Upstream's differ in how they report a server
@@ -105,6 +112,7 @@ fn failure_context(path: &'static str) -> Option<impl Fn(Error) -> Error + Copy>
         ["poddisruptionbudget"] => "poddisruptionbudgets",
         _ => words.first()?,
     };
+
     let colon = if subject == "secret" || subject.ends_with(':') { "" } else { ":" };
     Some(move |error: Error| format!("failed to create {subject}{colon} {}", error.text()).into())
 }
@@ -113,11 +121,13 @@ pub(super) fn token<'a>(cx: &'a Context<'a>) -> Result<()> {
     let mut output = Output::new(cx.flags)?;
     let request = cx.generator()?.create(&NO_MAPPER, &mut Vec::new())?;
     let account = cx.target(&format!("serviceaccounts/{}", cx.flags.args[0]))?;
+
     let response = cx.api()?.json(Request::post(format!("{}/token", account.path()?), &request));
     let response = response.map_err(|error| error.context("failed to create token"))?;
     if cx.flags.has("output") || output.shows_objects() {
         return output.print(response, "created");
     }
+
     let token = text(&response, "/status/token");
     Error::when(token.is_empty(), "failed to create token: no token in server response")?;
     let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
@@ -131,6 +141,7 @@ pub(super) fn for_objects<'a>(cx: &'a Context<'a>) -> Result<()> {
     let mut output = Output::new(cx.flags)?;
     let generator = cx.generator()?;
     let is_expose = cx.flags.command.path == "expose";
+
     cx.select(&cx.flags.args, NoName::NeedsAllFlag)?.visit_some(Fetch::Named, &mut |info| {
         let (mut object, operation) = match is_expose {
             true => (generator.expose(&info.object)?, "exposed"),

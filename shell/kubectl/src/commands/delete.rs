@@ -29,35 +29,38 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     if flags.has("raw") {
         return writer::raw(cx, Method::DELETE);
     }
+
     let selection = cx.select(&flags.args, NoName::NeedsAllFlag)?;
     let problem = format!("unexpected -o output mode: {format}. We only support '-o name'");
     Error::when(!matches!(format, "" | "name"), &problem)?;
-    let (infos, found) = selection.collect(Fetch::Nothing);
+
+    let (infos, lookup_result) = selection.collect(Fetch::Nothing);
     if flags.is_on("interactive") && !infos.is_empty() {
-        found.clone()?;
-        console::line(format!(
-            "You are about to delete the following {} resource(s):",
-            infos.len()
-        ));
-        infos
-            .iter()
-            .for_each(|it| console::line(format!("{}/{}", type_name(&it.target), it.target.name)));
+        lookup_result.clone()?;
+        let count = infos.len();
+        console::line(format!("You are about to delete the following {count} resource(s):"));
+        for Info { target, .. } in &infos {
+            console::line(format!("{}/{}", type_name(target), target.name));
+        }
         if !console::confirm("Do you want to continue?") {
             console::line("deletion is cancelled");
             return Ok(());
         }
     }
+
     if cx.namespace()?.is_explicit && infos.iter().any(|info| !info.target.resource.is_namespaced) {
         console::note(
             "Warning: deleting cluster-scoped resources, not scoped to the provided namespace",
         );
     }
     let failures = infos.iter().filter_map(|info| deleter.delete(info).err());
-    let outcome = Error::all(found.err().into_iter().chain(failures));
+    let outcome = Error::all(lookup_result.err().into_iter().chain(failures));
+
     let is_bulk = flags.is_on("all") || flags.has("selector") || flags.has("field-selector");
-    let is_lenient =
+    let ignores_missing =
         if flags.is_set("ignore-not-found") { flags.is_on("ignore-not-found") } else { is_bulk };
-    if is_lenient { ignore_not_found(outcome) } else { outcome }?;
+    if ignores_missing { ignore_not_found(outcome) } else { outcome }?;
+
     if infos.is_empty() {
         console::line("No resources found");
     }
@@ -70,17 +73,19 @@ fn type_name(target: &Target<'_>) -> String {
 
 /// The grace period of `--now`, `--grace-period` and `--force`; negative for the object's own.
 fn grace_period(flags: &Invocation<'_>) -> Result<i64> {
-    let given = flags.integer("grace-period");
+    let requested = flags.integer("grace-period");
     Error::when(
-        flags.is_on("now") && given != -1,
+        flags.is_on("now") && requested != -1,
         "--now and --grace-period cannot be specified together",
     )?;
+
     if flags.command.path != "delete" {
         // `replace` always waits for the kubelet, or the old and the new Pod could run together.
         let is_forced = flags.is_on("force") && flags.command.path != "replace";
-        return Ok(if given == 0 && !is_forced { 1 } else { given });
+        return Ok(if requested == 0 && !is_forced { 1 } else { requested });
     }
-    match (if flags.is_on("now") { 1 } else { given }, flags.is_on("force")) {
+
+    match (if flags.is_on("now") { 1 } else { requested }, flags.is_on("force")) {
         (0, false) => Ok(1),
         (seconds, false) => Ok(seconds),
         (1.., true) => {
@@ -120,19 +125,21 @@ impl<'a> Deleter<'a> {
         if !self.writer.is_local() {
             self.delete_quietly(target).map_err(|error| error.with_source("deleting", source))?;
         }
+
         let kind = type_name(target);
         let name = &target.name;
         let flags = self.writer.cx.flags;
         let force = if self.options["gracePeriodSeconds"] == 0 { "force " } else { "" };
-        let place = Some(&target.namespace)
-            .filter(|it| !it.is_empty())
-            .map(|it| format!(" from {it} namespace"));
-        let place = place.unwrap_or_default();
+        let scope = match target.namespace.as_str() {
+            "" => String::new(),
+            namespace => format!(" from {namespace} namespace"),
+        };
         let suffix = self.writer.dry_run.suffix();
+
         match flags.text("output") {
             _ if flags.is_on("quiet") => {}
             "name" => console::line(format!("{kind}/{name}")),
-            _ => console::line(format!("{kind} \"{name}\" {force}deleted{place}{suffix}")),
+            _ => console::line(format!("{kind} \"{name}\" {force}deleted{scope}{suffix}")),
         }
         Ok(())
     }
@@ -163,30 +170,31 @@ impl<'a> Deleter<'a> {
 
     fn wait_for(&self, target: &Target<'_>, uid: &str, deadline: Option<Instant>) -> Result<()> {
         let api = self.writer.cx.api()?;
-        let patience = Instant::now() + PATIENCE;
+        let report_at = Instant::now() + PATIENCE;
         if std::io::stderr().is_terminal()
-            && deadline.is_none_or(|deadline| deadline > patience)
-            && watch::until_deleted(api, target, uid, Some(patience)).is_err()
+            && deadline.is_none_or(|deadline| deadline > report_at)
+            && watch::until_deleted(api, target, uid, Some(report_at)).is_err()
             && let Ok(object) = api.get(target.path()?)
         {
-            let finalizers =
-                items(&object, "/metadata/finalizers").chain(items(&object, "/spec/finalizers"));
-            for finalizer in finalizers.filter_map(Value::as_str) {
-                let key = format!("v:{finalizer:?}");
-                let owns = |entry: &&Value| {
-                    entry["fieldsV1"]["f:metadata"]["f:finalizers"].get(&key).is_some()
-                };
-                let owner = items(&object, "/metadata/managedFields").find(owns);
-                let owner = owner
-                    .map(|it| format!(", set by {}", text(it, "/manager")))
-                    .unwrap_or_default();
-                console::note(format!(
-                    "{}/{} is waiting for the finalizer {finalizer}{owner}",
-                    type_name(target),
-                    target.name
-                ));
-            }
+            report_finalizers(target, &object);
         }
+
         watch::until_deleted(api, target, uid, deadline)
+    }
+}
+
+/// Prints the finalizers that hold up a deletion, and the managers that set them.
+fn report_finalizers(target: &Target<'_>, object: &Value) {
+    let subject = format!("{}/{}", type_name(target), target.name);
+    let finalizers = items(object, "/metadata/finalizers").chain(items(object, "/spec/finalizers"));
+    for finalizer in finalizers.filter_map(Value::as_str) {
+        let key = format!("v:{finalizer:?}");
+        let owns =
+            |entry: &&Value| entry["fieldsV1"]["f:metadata"]["f:finalizers"].get(&key).is_some();
+        let owner = items(object, "/metadata/managedFields").find(owns);
+        let owner =
+            owner.map(|it| format!(", set by {}", text(it, "/manager"))).unwrap_or_default();
+
+        console::note(format!("{subject} is waiting for the finalizer {finalizer}{owner}"));
     }
 }

@@ -16,13 +16,18 @@ use crate::selection::{Fetch, Info};
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
     Error::when(flags.args.is_empty() && !flags.has_files(), &super::missing_type("describe"))?;
+
     let selection = cx.select(&flags.args, NoName::SelectsAll)?;
     let (infos, outcome) = selection.collect(Fetch::All);
-    if let (Err(error), Targets::Named(named), 2) = (&outcome, &selection.targets, flags.args.len())
-        && let ([target], true) = (named.as_slice(), error.is_not_found())
+    // `TYPE NAME` falls back to the objects whose names start with NAME.
+    if flags.args.len() == 2
+        && outcome.as_ref().is_err_and(|error| error.is_not_found())
+        && let Targets::Named(named) = &selection.targets
+        && let [target] = named.as_slice()
     {
         return if by_prefix(cx, target)? { Ok(()) } else { outcome };
     }
+
     // Upstream shows Events by default only for one object.
     let wants_events =
         flags.is_on("show-events") && (infos.len() == 1 || flags.is_set("show-events"));
@@ -36,6 +41,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         });
         errors.extend(described.err());
     }
+
     if infos.is_empty() && errors.is_empty() {
         cx.note_nothing_found(&selection.namespace);
     }
@@ -80,6 +86,7 @@ fn describe(cx: &Context<'_>, object: &Value, events: Events) -> Result<String> 
     };
     let answers: Answers =
         knarr_describe_core::requests(object, events).into_iter().map(answer).collect();
+
     let now = knarr_os::clock::now().to_zoned(local_zone().unwrap_or(TimeZone::UTC));
     knarr_describe_core::describe(object, events, &answers, &now).map_err(|error| match &error {
         knarr_describe_core::Error::Request(ClientError::Refused(status)) => {

@@ -25,21 +25,23 @@ fn diagnose(cx: &Context<'_>, info: &Info<'_>) -> Result<Option<Finding>> {
         name: info.target.name.clone(),
         path: info.target.path()?,
     };
-    let mut known = Snapshot::new(knarr_os::clock::now());
-    known.insert(target.path.clone(), Answer::Found(info.object.clone()));
+
+    let mut snapshot = Snapshot::new(knarr_os::clock::now());
+    snapshot.insert(target.path.clone(), Answer::Found(info.object.clone()));
     loop {
-        let finding = problem(&target, &known).map_err(|error| error.to_string())?;
-        let missing = known.take_missing();
+        let finding = problem(&target, &snapshot).map_err(|error| error.to_string())?;
+        let missing = snapshot.take_missing();
         if missing.is_empty() {
             return Ok(finding);
         }
+
         for path in missing {
             let answer = match cx.api()?.json(Request::get(&path)) {
                 Ok(tree) => Answer::Found(tree),
                 Err(error) if error.is_not_found() => Answer::Absent,
                 Err(error) => Answer::Refused(DiagnosisError::Request(error.text())),
             };
-            known.insert(path, answer);
+            snapshot.insert(path, answer);
         }
     }
 }

@@ -34,9 +34,11 @@ fn compare<'a>(cx: &'a Context<'a>) -> Result<u8> {
     writer.dry_run = DryRun::Server;
     let mut pruner = Pruner::new(writer)?;
     let infos = cx.select(&[], NoName::NeedsAllFlag)?.all(Fetch::Nothing)?;
+
     let live = files::temporary_dir("LIVE-")?;
     let merged = files::temporary_dir("MERGED-")?;
     let dirs = [live.path(), merged.path()];
+
     let concurrency = cx.flags.integer("concurrency").try_into().unwrap_or(1);
     for (info, versions) in
         infos.iter().zip(parallel(&infos, concurrency, |info| versions(&writer, info)))
@@ -48,6 +50,7 @@ fn compare<'a>(cx: &'a Context<'a>) -> Result<u8> {
     for info in pruner.find()? {
         save(cx, dirs, &info.target, [info.object, Value::Null])?;
     }
+
     run_program(dirs)
 }
 
@@ -73,6 +76,7 @@ fn save(
         let [live, merged] = &mut versions;
         mask_secrets(live, merged);
     }
+
     let file = format!("{}.{}.{namespace}.{name}", resource.api_version(), resource.kind)
         .replace('/', ".");
     for (dir, mut object) in dirs.into_iter().zip(versions) {

@@ -37,6 +37,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     }
     let problem = "--pod-selector=<pod_selector> must be a valid label selector";
     Error::when(LabelSelector::parse(flags.text("pod-selector")).is_err(), problem)?;
+
     let writer = Writer::new(cx)?;
     let mut output = Output::new(flags)?;
     let nodes = cx.select_names("nodes", &flags.args)?.all(Fetch::All)?;
@@ -47,8 +48,10 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             &format!("expected resource of type node, got {resource:?}"),
         )?;
     }
+
     // Unlike upstream, a node that cannot be cordoned fails the command, and is not drained.
     Error::all(nodes.iter().filter_map(|node| cordon(&writer, &mut output, node).err()))?;
+
     let mut errors = Vec::new();
     let mut pending = String::new();
     for node in nodes.into_iter().filter(|_| command == "drain") {
@@ -68,6 +71,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             }
         }
     }
+
     if !errors.is_empty() {
         console::note(format!("There are pending nodes to be drained:{pending}"));
     }
@@ -75,13 +79,14 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 }
 
 fn cordon(writer: &Writer<'_>, output: &mut Output<'_>, node: &Info<'_>) -> Result<()> {
-    let is_wanted = writer.cx.flags.command.path != "uncordon";
-    let verb = if is_wanted { "cordon" } else { "uncordon" };
-    if (node.object["spec"]["unschedulable"] == true) == is_wanted {
+    let wants_cordon = writer.cx.flags.command.path != "uncordon";
+    let verb = if wants_cordon { "cordon" } else { "uncordon" };
+    if (node.object["spec"]["unschedulable"] == true) == wants_cordon {
         return output.print(node.object.clone(), &format!("already {verb}ed"));
     }
+
     if !writer.is_local() {
-        let body = json!({"spec": {"unschedulable": is_wanted.then_some(true)}});
+        let body = json!({"spec": {"unschedulable": wants_cordon.then_some(true)}});
         let patched = writer.patch(&node.target, &Patch { kind: PatchType::Strategic, body });
         patched.map_err(|error| {
             error.context(format!("unable to {verb} node {:?}", node.target.name))
@@ -96,6 +101,7 @@ fn remove_pods(writer: &Writer<'_>, node: &str) -> Result<()> {
     let request =
         Request::get(resource.path("")).param("fieldSelector", &format!("spec.nodeName={node}"));
     let pods = cx.list(&request.param("labelSelector", cx.flags.text("pod-selector")))?;
+
     let plan = drain::plan(cx.flags, pods, knarr_os::clock::now(), &|namespace, name| {
         let resource = cx.resource("daemonsets.apps")?;
         cx.get(&Target { resource, namespace: namespace.to_owned(), name: name.to_owned() })
@@ -104,15 +110,18 @@ fn remove_pods(writer: &Writer<'_>, node: &str) -> Result<()> {
     if !plan.warning.is_empty() {
         console::note(format!("Warning: {}", plan.warning));
     }
+
     let pods: Vec<_> = plan.pods.into_iter().map(|pod| Info::listed(resource, pod)).collect();
     let options = writer.delete_options(cx.flags.integer("grace-period"))?;
     let removal = Removal { writer, options, deadline: cx.deadline("timeout") };
+
     // Evict concurrently, so that a Pod protected by a PodDisruptionBudget does not block the
     // others.
     let threads = if writer.dry_run == DryRun::None { pods.len() } else { 1 };
     let outcomes = parallel(&pods, threads, |pod| removal.remove(pod));
-    let pending = pods.iter().zip(&outcomes).filter(|it| it.1.is_err());
-    let pending: String = pending.map(|it| format!("\npod/{}", it.0.target.name)).collect();
+
+    let pending = pods.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_err());
+    let pending: String = pending.map(|(pod, _)| format!("\npod/{}", pod.target.name)).collect();
     Error::all(outcomes.into_iter().filter_map(Result::err)).inspect_err(|error| {
         console::note(format!(
             "There are pending pods in node {node:?} when an error occurred: {}{pending}",
@@ -132,17 +141,16 @@ impl Removal<'_> {
         let writer = self.writer;
         let Target { namespace, name, .. } = &pod.target;
         let is_eviction = !writer.cx.flags.is_on("disable-eviction");
-        let started = match is_eviction || writer.is_local() {
-            true => self.evict(pod).map_err(|it| {
-                it.context(format!("error when evicting pods/{name:?} -n {namespace:?}"))
-            }),
-            false => crate::selection::ignore_not_found(
-                writer.delete(&pod.target, &self.options).map(drop),
-            ),
+        let started = if is_eviction || writer.is_local() {
+            let context = format!("error when evicting pods/{name:?} -n {namespace:?}");
+            self.evict(pod).map_err(|error| error.context(context))
+        } else {
+            crate::selection::ignore_not_found(writer.delete(&pod.target, &self.options).map(drop))
         };
         if started.is_err() || writer.dry_run != DryRun::None {
             return started;
         }
+
         let context =
             format!("error when waiting for pod {name:?} in namespace {namespace:?} to terminate");
         while let Some(live) =
@@ -162,6 +170,7 @@ impl Removal<'_> {
             )?;
             std::thread::sleep(POLL_PERIOD);
         }
+
         console::line(format!("pod/{name} {}", if is_eviction { "evicted" } else { "deleted" }));
         Ok(())
     }
@@ -174,6 +183,7 @@ impl Removal<'_> {
             "metadata": {"name": name, "namespace": namespace}, "deleteOptions": self.options,
         });
         let request = Request::post(format!("{}/eviction", pod.target.path()?), &eviction).once();
+
         loop {
             console::line(format!("evicting pod {namespace}/{name}{}", writer.dry_run.suffix()));
             let limit = writer.cx.flags.duration("timeout");
@@ -184,6 +194,7 @@ impl Removal<'_> {
             if writer.is_local() {
                 return Ok(());
             }
+
             match writer.cx.api()?.json(request.clone()) {
                 Err(Error::Server(refusal)) if refusal.code == 429 => console::note(format!(
                     "error when evicting pods/{name:?} -n {namespace:?} (will retry after 5s): {}",

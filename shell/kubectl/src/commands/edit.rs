@@ -22,12 +22,14 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let writer = Writer::new(cx)?;
     let mut output = Output::new(flags)?;
     let edit = parse(cx)?;
+
     let is_rollout = flags.command.path.starts_with("rollout");
     let no_name = if is_rollout { NoName::SelectsAll } else { NoName::NeedsAllFlag };
     let selection = cx.select(edit.objects, no_name)?;
     let problem = "--resource-version may only be used with a single resource";
     Error::when(flags.has("resource-version") && !selection.is_single(), problem)?;
-    let is_set = flags.command.path.starts_with("set");
+
+    let is_set_command = flags.command.path.starts_with("set");
     let mut is_empty = true;
     selection.visit(Fetch::All, &mut |info| {
         is_empty = false;
@@ -35,12 +37,14 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         let Edited { mut object, patch, report } = edit.apply(&SCHEMA, resource, &info.object)?;
         report.notes.iter().for_each(console::line);
         console::notes(report.warnings);
+
         let is_listing = flags.is_on("list");
-        if !(writer.is_local() || patch.is_empty() || is_listing && is_set) {
+        if !(writer.is_local() || patch.is_empty() || is_listing && is_set_command) {
             object =
                 writer.patch(&info.target, &patch).map_err(|error| patch_error(flags, error))?;
         }
-        if is_listing && is_set {
+
+        if is_listing && is_set_command {
             console::print(
                 &edit.list_env(&object, &mut |container, from| {
                     resolve(cx, &info, container, from)
@@ -48,11 +52,12 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             );
         } else if is_listing {
             list_metadata(flags, &object, selection.is_single());
-        } else if !patch.is_empty() || !is_set || flags.command.name() == "selector" {
+        } else if !patch.is_empty() || !is_set_command || flags.command.name() == "selector" {
             output.print(object, report.outcome)?;
         }
         Error::any(report.errors)
     })?;
+
     if is_rollout && is_empty {
         cx.note_nothing_found(&cx.namespace()?.name);
     }
@@ -66,12 +71,14 @@ fn parse<'a>(cx: &'a Context<'a>) -> Result<Edit<'a>> {
     let problem = "standard input cannot be used for multiple arguments";
     Error::when(reads_stdin && flags.list("filename").iter().any(|file| file == "-"), problem)?;
     let stdin = if reads_stdin { console::read_stdin()? } else { Vec::new() };
+
     let namespace = &cx.namespace()?.name;
     let now = knarr_os::clock::now();
     let mut edit = Edit::parse(
         flags,
         Circumstances { namespace, now, stdin: &String::from_utf8_lossy(&stdin) },
     )?;
+
     if is_env && flags.has("from") {
         let mut warnings = Vec::new();
         edit.add_env_from(&cx.get(&cx.target(flags.text("from"))?)?, &mut warnings)?;
@@ -96,22 +103,16 @@ fn patch_error(flags: &Invocation<'_>, error: Error) -> Error {
 fn list_metadata(flags: &Invocation<'_>, object: &Value, is_single: bool) {
     let field = if flags.command.path == "label" { "labels" } else { "annotations" };
     if !is_single {
-        let (group, version) = text(object, "/apiVersion")
-            .split_once('/')
-            .unwrap_or(("", text(object, "/apiVersion")));
+        let api_version = text(object, "/apiVersion");
+        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let kind = qualified(text(object, "/kind"), group);
-        console::note(format!(
-            "Listing {field} for {kind}{}.{version}/{}:",
-            if group.is_empty() { "." } else { "" },
-            text(object, "/metadata/name")
-        ));
+        let dot = if group.is_empty() { "." } else { "" };
+        let name = text(object, "/metadata/name");
+        console::note(format!("Listing {field} for {kind}{dot}.{version}/{name}:"));
     }
+    let indent = if is_single { "" } else { " " };
     for (key, value) in object["metadata"][field].as_object().into_iter().flatten() {
-        console::line(format!(
-            "{}{key}={}",
-            if is_single { "" } else { " " },
-            value.as_str().unwrap_or_default()
-        ));
+        console::line(format!("{indent}{key}={}", value.as_str().unwrap_or_default()));
     }
 }
 
@@ -120,20 +121,25 @@ fn resolve(cx: &Context<'_>, info: &Info<'_>, container: &Value, from: &Value) -
     if !cx.flags.is_on("resolve") {
         return None;
     }
-    let read = |kind: &str, reference: &Value| {
-        let mut target = cx.target(&format!("{kind}/{}", reference["name"].as_str()?)).ok()?;
-        if !info.target.namespace.is_empty() {
-            target.namespace.clone_from(&info.target.namespace);
-        }
-        let object = cx
-            .get(&target)
-            .inspect_err(|error| console::note(format!("error: {}", error.text())))
-            .ok()?;
-        object["data"][text(reference, "/key")].as_str().map(String::from)
-    };
-    let secret = || STANDARD.decode(read("secrets", &from["secretKeyRef"])?).ok();
-    let secret = secret().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    secret
-        .or_else(|| read("configmaps", &from["configMapKeyRef"]))
+    if let Some(encoded) = read_key(cx, info, "secrets", &from["secretKeyRef"])
+        && let Ok(bytes) = STANDARD.decode(encoded)
+    {
+        return Some(String::from_utf8_lossy(&bytes).into_owned());
+    }
+    read_key(cx, info, "configmaps", &from["configMapKeyRef"])
         .or_else(|| downward_value(&info.object, container, from))
+}
+
+/// The stored value of a `secretKeyRef` or `configMapKeyRef`. A failed request is printed.
+fn read_key(cx: &Context<'_>, info: &Info<'_>, kind: &str, reference: &Value) -> Option<String> {
+    let mut target = cx.target(&format!("{kind}/{}", reference["name"].as_str()?)).ok()?;
+    if !info.target.namespace.is_empty() {
+        target.namespace.clone_from(&info.target.namespace);
+    }
+
+    let object = cx
+        .get(&target)
+        .inspect_err(|error| console::note(format!("error: {}", error.text())))
+        .ok()?;
+    object["data"][text(reference, "/key")].as_str().map(String::from)
 }

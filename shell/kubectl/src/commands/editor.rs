@@ -85,13 +85,16 @@ impl<'a> Session<'a> {
         for info in &mut originals {
             map_at(&mut info.object, "/metadata").remove("managedFields");
         }
+
         let writer = Writer::new(cx)?;
         let output = Output::new(cx.flags)?;
+
         let suffix = if cx.flags.text("output") == "json" { ".json" } else { ".yaml" };
         let file = tempfile::Builder::new().prefix("kubectl-edit-").suffix(suffix).tempfile();
         let file = file
             .and_then(|file| Ok(file.keep()?.1))
             .map_err(failed("open", std::env::temp_dir()))?;
+
         let mut session = Self { writer, output, purpose, originals, file, has_changes: false };
         let outcome = session.repeat();
         if outcome.is_err() && session.has_changes {
@@ -117,25 +120,18 @@ impl<'a> Session<'a> {
     }
 
     fn repeat(&mut self) -> Result<()> {
-        let flags = self.writer.cx.flags;
         let original = self.original_text()?;
         let mut text = original.clone();
         let mut reasons = Vec::<String>::new();
         loop {
-            let comments: String =
-                reasons.iter().flat_map(|it| it.lines()).map(|it| format!("# {it}\n")).collect();
-            let header = if flags.text("output") == "json" {
-                String::new()
-            } else {
-                format!("{HEADER}{comments}")
-            };
-            let newline = if flags.is_on("windows-line-endings") { "\r\n" } else { "\n" };
-            files::write(&self.file, format!("{header}{text}").replace('\n', newline).as_bytes())?;
+            self.write_file(&text, &reasons)?;
+
             let launched = launch(&self.file);
             let saved = std::fs::read_to_string(&self.file).map_err(failed("open", &self.file))?;
             let edited = saved.replace("\r\n", "\n");
             self.has_changes = !is_unchanged(&original, &edited);
             launched?;
+
             let is_stuck = !reasons.is_empty() && is_unchanged(&text, &edited);
             Error::when(is_stuck, "Edit cancelled, no valid changes were saved.")?;
             if lines(&edited).is_empty() {
@@ -145,6 +141,7 @@ impl<'a> Session<'a> {
                 console::note("Edit cancelled, no changes made.");
                 return Ok(());
             }
+
             reasons = self.save(&edited)?;
             if reasons.is_empty() {
                 return Ok(());
@@ -155,6 +152,21 @@ impl<'a> Session<'a> {
                 .map(|it| format!("{it}\n"))
                 .collect();
         }
+    }
+
+    /// Writes the file to edit. YAML gets a header with the reasons that the last save failed.
+    fn write_file(&self, text: &str, reasons: &[String]) -> Result<()> {
+        let flags = self.writer.cx.flags;
+        let comments: String =
+            reasons.iter().flat_map(|it| it.lines()).map(|it| format!("# {it}\n")).collect();
+        let header = if flags.text("output") == "json" {
+            String::new()
+        } else {
+            format!("{HEADER}{comments}")
+        };
+
+        let newline = if flags.is_on("windows-line-endings") { "\r\n" } else { "\n" };
+        files::write(&self.file, format!("{header}{text}").replace('\n', newline).as_bytes())
     }
 
     /// Saves the edited objects. Returns the errors for which the editor is reopened.
@@ -168,6 +180,7 @@ impl<'a> Session<'a> {
                 return Ok(vec![format!("The edited file had a syntax error: {}", error.text())]);
             }
         };
+
         let mut reasons = Vec::new();
         let mut errors = Vec::new();
         for manifest in manifests {
@@ -192,6 +205,7 @@ impl<'a> Session<'a> {
                 Err(error) => return Err(error),
             }
         }
+
         Error::all(errors).map(|()| reasons)
     }
 
@@ -204,6 +218,7 @@ impl<'a> Session<'a> {
                 if writer.is_local() { object } else { writer.create(&target, &object)? };
             return self.output.print(created, "created");
         }
+
         // With --subresource the kind may be another than the target's, such as Scale.
         let is_same = |it: &&Info<'_>| {
             let fields = ["/apiVersion", "/kind", "/metadata/name"];
@@ -218,17 +233,19 @@ impl<'a> Session<'a> {
         if original.object == object {
             return self.output.print(object, "skipped");
         }
+
         let patch = match self.purpose {
             Purpose::Annotate => last_applied::annotation_patch(&object),
             _ => Patch::between(MergeRules::builtin(&SCHEMA, &object), &original.object, &object)
                 .map_err(|error| match error {
-                DiffError::Invalid(why) => why,
+                DiffError::Invalid(message) => message,
                 DiffError::Conflict { .. } => "the changes conflict".to_owned(),
             })?,
         };
         if cx.flags.is_on("output-patch") {
             console::line(format!("Patch: {}", go_json::encode(&patch.body)));
         }
+
         let patched = writer.patch(&original.target, &patch)?;
         self.output.print(patched, "edited")
     }

@@ -21,26 +21,27 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     let is_wanted = |event: &Value| {
         types.is_empty() || types.iter().any(|it| it.eq_ignore_ascii_case(text(event, "/type")))
     };
+
     let request = request(cx)?;
     let mut output = Output::new(flags)?;
     let has_format = flags.has("output") || output.shows_objects();
+
     let mut table = TabWriter::for_tables();
     let mut needs_header = !flags.is_on("no-headers");
     let mut print_rows = |events: &[Value]| {
-        let cell = |text: &str| {
+        let namespace_cell = |text: &str| {
             if flags.is_on("all-namespaces") { format!("{text}\t") } else { String::new() }
         };
         if std::mem::take(&mut needs_header) {
-            table.write(&(cell("NAMESPACE") + events::HEADER));
+            table.write(&(namespace_cell("NAMESPACE") + events::HEADER));
         }
         for event in events {
-            table.write(
-                &(cell(text(event, "/metadata/namespace"))
-                    + &events::row(event, knarr_os::clock::now())),
-            );
+            let namespace = namespace_cell(text(event, "/metadata/namespace"));
+            table.write(&(namespace + &events::row(event, knarr_os::clock::now())));
         }
         console::print_coloured(&table.flush(), knarr_printers_core::colour::table);
     };
+
     if flags.is_on("watch") {
         let mut watch = Watch::start(cx.api()?, request, "")?;
         while let Some((kind, event)) = watch.next()? {
@@ -50,19 +51,20 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
         }
         return Ok(());
     }
-    let mut all = cx.list(&request)?;
-    all.retain(is_wanted);
-    all.sort_by_cached_key(events::last_seen);
+
+    let mut listed = cx.list(&request)?;
+    listed.retain(is_wanted);
+    listed.sort_by_cached_key(events::last_seen);
     match cx.scope()? {
-        "" if all.is_empty() => console::note("No events found."),
-        namespace if all.is_empty() => {
+        "" if listed.is_empty() => console::note("No events found."),
+        namespace if listed.is_empty() => {
             console::note(format!("No events found in {namespace} namespace."))
         }
         _ if has_format => output.print(
-            json!({"apiVersion": "v1", "kind": "EventList", "metadata": {}, "items": all}),
+            json!({"apiVersion": "v1", "kind": "EventList", "metadata": {}, "items": listed}),
             "",
         )?,
-        _ => print_rows(&all),
+        _ => print_rows(&listed),
     }
     Ok(())
 }
@@ -73,9 +75,11 @@ fn request(cx: &Context<'_>) -> Result<Request> {
     if subject.is_empty() {
         return Ok(request);
     }
+
     Error::when(!subject.contains('/'), "--for must be in resource/name form")?;
     let problem = "arguments in resource/name form may not have more than one slash";
     Error::when(subject.matches('/').count() > 1, problem)?;
+
     let target = cx.target(subject)?;
     let kind = &target.resource.kind;
     let version = target.resource.api_version();

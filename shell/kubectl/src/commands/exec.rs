@@ -20,6 +20,7 @@ pub(super) fn exec<'a>(cx: &'a Context<'a>) -> Result<()> {
             "exec [POD] [COMMAND] is not supported anymore. Use exec [POD] -- [COMMAND] instead",
         ));
     }
+
     let names = flags.before_dash();
     let command = flags.after_dash();
     Error::when(
@@ -27,6 +28,7 @@ pub(super) fn exec<'a>(cx: &'a Context<'a>) -> Result<()> {
         "pod, type/name or --filename must be specified",
     )?;
     Error::when(command.is_empty(), "you must specify at least one command for the container")?;
+
     let pod = pods::pods_of(cx, &pods::owner(cx, &names[..names.len().min(1)])?)?.remove(0);
     let container = exec_container(cx, &pod)?;
     let mode = terminal::mode(flags, flags.is_on("tty"));
@@ -70,11 +72,14 @@ pub(super) fn attach_to(cx: &Context<'_>, pod: &Value, container: &str) -> Resul
     let keys = DetachKeys::parse(cx.flags.text("detach-keys"))?;
     let container = pods::container(cx, pod, container)
         .map_err(|it| it.context("cannot attach to the container"))?;
-    let own = text(container, "/name");
+    let container_name = text(container, "/name");
     let has_tty = container["tty"] == true;
+
     let is_quiet = flags.is_on("quiet");
     if flags.is_on("tty") && !has_tty && !is_quiet {
-        console::note(format!("error: Unable to use a TTY - container {own} did not allocate one"));
+        console::note(format!(
+            "error: Unable to use a TTY - container {container_name} did not allocate one"
+        ));
     }
     let mode = terminal::mode(flags, has_tty);
     if !is_quiet {
@@ -84,29 +89,30 @@ pub(super) fn attach_to(cx: &Context<'_>, pod: &Value, container: &str) -> Resul
              If you don't see a command prompt, try pressing enter.",
         );
     }
+
     let process = Process::connect(
         cx.api()?,
-        pods::request(cx, pod, "attach")?.param("container", own),
+        pods::request(cx, pod, "attach")?.param("container", container_name),
         mode,
     )?;
-    terminal::interact(
-        process,
-        mode,
-        if mode == Mode::Terminal { keys } else { DetachKeys::default() },
-    )?;
+    let keys = if mode == Mode::Terminal { keys } else { DetachKeys::default() };
+    terminal::interact(process, mode, keys)?;
+
     if mode == Mode::Terminal && !is_quiet {
-        let again = format!(
-            "'kubectl attach {} -c {own} -n {} -i -t'",
+        let command = format!(
+            "'kubectl attach {} -c {container_name} -n {} -i -t'",
             name(pod),
             text(pod, "/metadata/namespace")
         );
-        console::line(match items(pod, "/spec/ephemeralContainers").any(|it| it["name"] == own) {
-            true => format!(
-                "Session ended, the ephemeral container will not be restarted but may be \
-                 reattached using {again} if it is still running"
-            ),
-            false => format!("Session ended, resume using {again} command"),
-        });
+        console::line(
+            match items(pod, "/spec/ephemeralContainers").any(|it| it["name"] == container_name) {
+                true => format!(
+                    "Session ended, the ephemeral container will not be restarted but may be \
+                 reattached using {command} if it is still running"
+                ),
+                false => format!("Session ended, resume using {command} command"),
+            },
+        );
     }
     Ok(())
 }

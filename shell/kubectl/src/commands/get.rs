@@ -37,6 +37,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         Error::when(is_watch || is_filtered || flags.has("selector"), problem)?;
         return writer::raw(cx, Method::GET);
     }
+
     if flags.args.is_empty() && !flags.has_files() && !is_watch && !flags.is_on("all-kinds") {
         console::note(super::missing_type("get"));
         return Err(flags.usage_error(
@@ -44,6 +45,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
              description of that resource (e.g. kubectl explain pods).",
         ));
     }
+
     let format = flags.text("output");
     Error::first(&[
         (is_watch && flags.is_on("decode-secrets"), "--decode-secrets cannot be used with --watch"),
@@ -66,6 +68,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             "--subresource cannot be used with --watch or --watch-only",
         ),
     ])?;
+
     let sort_by = flags.has("sort-by").then(|| SortBy::parse(flags.text("sort-by"))).transpose()?;
     let get = Get { cx, selection: cx.select(&flags.args, NoName::SelectsAll)?, sort_by };
     match output_flags(flags).for_get(&read_template)? {
@@ -86,16 +89,17 @@ impl<'a> Get<'a> {
     /// Prints the objects. Unless they are sorted, they are streamed and not kept in memory.
     fn objects(&self, mut printer: Printer) -> Result<()> {
         let mut out = Vec::new();
-        let mut held = Vec::new();
+        let mut buffered = Vec::new();
         let mut count = 0;
         let is_single = self.selection.is_single();
+
         let outcome = self.ignoring(self.selection.visit(Fetch::All, &mut |mut info| {
             count += 1;
             if self.cx.flags.is_on("decode-secrets") {
                 secrets::decode(&mut info.object);
             }
             if is_single || self.sort_by.is_some() {
-                held.push(info.object);
+                buffered.push(info.object);
                 return Ok(());
             }
             printer.print_item(info.object, &mut out)?;
@@ -104,17 +108,20 @@ impl<'a> Get<'a> {
             }
             Ok(())
         }));
+
         if is_single && outcome.is_err() || count == 0 && self.cx.flags.is_on("ignore-not-found") {
             return outcome;
         }
         if let Some(sort_by) = self.sort_by.as_ref().filter(|_| count > 1) {
-            sort_by.sort_objects(&mut held)?;
+            sort_by.sort_objects(&mut buffered)?;
         }
-        let printed = match is_single && count == 1 {
-            true => printer.print(held.remove(0), &mut out),
-            false => (held.into_iter().try_for_each(|it| printer.print_item(it, &mut out)))
-                .and_then(|()| printer.end_list(&mut out)),
+        let printed = if is_single && count == 1 {
+            printer.print(buffered.remove(0), &mut out)
+        } else {
+            let items = buffered.into_iter().try_for_each(|it| printer.print_item(it, &mut out));
+            items.and_then(|()| printer.end_list(&mut out))
         };
+
         printer.flush(&mut out);
         drain(&printer, &mut out);
         Error::all(outcome.err().into_iter().chain(printed.err().map(Error::from)))
@@ -171,36 +178,42 @@ impl<'a> Get<'a> {
         let flags = self.cx.flags;
         let now = knarr_os::clock::now();
         // Only lists can be long, and it is known in advance whether they are of several kinds.
-        let is_one_list = matches!(&self.selection.targets, Targets::Lists(all) if all.len() == 1);
+        let is_one_list = matches!(&self.selection.targets, Targets::Lists(lists) if lists.len() == 1);
+
         let mut printers = Vec::<(&ApiResource, TablePrinter)>::new();
-        let mut held = Vec::new();
+        let mut buffered = Vec::new();
         let mut add = |resource: &'a ApiResource, table: &Value, has_several_kinds: bool| {
-            if printers.last().is_none_or(|last| last.0 != resource) {
+            if printers.last().is_none_or(|(previous, _)| *previous != resource) {
                 let mut options = self.table_options(resource);
-                options.kind = options
-                    .kind
-                    .or(has_several_kinds.then(|| qualified(&resource.kind, &resource.group)));
+                if has_several_kinds && options.kind.is_none() {
+                    options.kind = Some(qualified(&resource.kind, &resource.group));
+                }
                 printers.push((resource, TablePrinter::new(options)));
             }
-            printers.last_mut().into_iter().for_each(|last| last.1.print(table, None, now));
+            if let Some((_, printer)) = printers.last_mut() {
+                printer.print(table, None, now);
+            }
         };
+
         let outcome = self.ignoring(self.read_tables(&mut |resource, mut table| {
             self.sort(&mut table)?;
             if is_one_list {
                 add(resource, &table, false)
             } else {
-                held.push((resource, table))
+                buffered.push((resource, table))
             }
             Ok(())
         }));
-        let has_several_kinds = held.iter().any(|it| it.0 != held[0].0);
-        held.iter().for_each(|(resource, table)| add(resource, table, has_several_kinds));
-        let texts: Vec<_> =
-            printers.iter_mut().map(|it| it.1.flush()).filter(|it| !it.is_empty()).collect();
+        let has_several_kinds = buffered.iter().any(|it| it.0 != buffered[0].0);
+        buffered.iter().for_each(|(resource, table)| add(resource, table, has_several_kinds));
+
+        let texts = printers.iter_mut().map(|(_, printer)| printer.flush());
+        let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
         let text = texts.join(if flags.is_on("no-headers") { "" } else { "\n" });
         console::print_coloured(&text, colour::table);
+
         if texts.is_empty() && outcome.is_ok() && !flags.is_on("ignore-not-found") {
-            let is_namespaced = printers.iter().all(|it| it.0.is_namespaced);
+            let is_namespaced = printers.iter().all(|(resource, _)| resource.is_namespaced);
             self.cx.note_nothing_found(if is_namespaced { &self.selection.namespace } else { "" });
         }
         outcome
@@ -215,15 +228,16 @@ impl<'a> Get<'a> {
             Error::when(requests.len() > 1, "watch supports one namespace or all")?;
             return Ok((resource, requests.remove(0)));
         }
+
         let infos = self.selection.all(Fetch::All)?;
         let is_mixed = infos.iter().any(|it| it.target.resource != infos[0].target.resource);
         Error::when(is_mixed && !self.cx.flags.has_files(), problem)?;
         match infos.as_slice() {
             [info] => Ok((info.target.resource, watch::only(&info.target))),
-            all => Err(format!(
+            others => Err(format!(
                 "watch is only supported on individual resources and resource collections - {} \
                  resources were found",
-                all.len()
+                others.len()
             )
             .into()),
         }
@@ -240,6 +254,7 @@ impl<'a> Get<'a> {
                 console::note("warning: --watch-only requested, --sort-by will be ignored")
             }
         }
+
         let (resource, request) = self.watched()?;
         let (mut printer, request) = match output {
             GetOutput::Objects(printer) => (WatchPrinter::Objects(for_stdout(printer)), request),
@@ -248,6 +263,7 @@ impl<'a> Get<'a> {
                 self.as_table(request),
             ),
         };
+
         let label = |kind| flags.is_on("output-watch-events").then_some(kind);
         let version = self.cx.chunks(&request, &mut |mut chunk| match &mut printer {
             WatchPrinter::Table(table) if flags.is_on("watch-only") => {
@@ -263,6 +279,7 @@ impl<'a> Get<'a> {
             }
         })?;
         printer.flush();
+
         let mut watch = Watch::start(self.cx.api()?, request, &version)?;
         while let Some((kind, object)) = watch.next()? {
             printer.print(object, flags.is_on("output-watch-events").then_some(&kind))?;
@@ -287,6 +304,7 @@ impl WatchPrinter {
             }
             Self::Objects(printer) => printer,
         };
+
         let mut out = Vec::new();
         let printed = match event {
             Some(event) => printer.print_event(event, object, &mut out),

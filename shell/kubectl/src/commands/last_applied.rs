@@ -33,6 +33,7 @@ pub(super) fn view<'a>(cx: &'a Context<'a>) -> Result<()> {
         let rule = "the flag 'output' must be one of yaml|json";
         return Err(cx.flags.usage_error(format!("Unexpected -o output mode: {format}, {rule}")));
     }
+
     cx.select(&cx.flags.args, NoName::SelectsAll)?.visit(Fetch::All, &mut |info| {
         let applied = configuration(&info.object)?
             .ok_or_else(|| format!("{MISSING}: {}", info.target.name))?;
@@ -48,6 +49,7 @@ pub(super) fn view<'a>(cx: &'a Context<'a>) -> Result<()> {
 pub(super) fn set<'a>(cx: &'a Context<'a>) -> Result<()> {
     let writer = Writer::new(cx)?;
     let mut output = Output::new(cx.flags)?;
+
     let mut changes = Vec::new();
     for info in cx.select(&[], NoName::NeedsAllFlag)?.all(Fetch::Nothing)? {
         let live = cx.get(&info.target)?;
@@ -55,12 +57,14 @@ pub(super) fn set<'a>(cx: &'a Context<'a>) -> Result<()> {
         let remedy = "to create the annotation, run the command with --create-annotation";
         let is_missing = last_applied(&live).is_none() && !cx.flags.is_on("create-annotation");
         Error::when(is_missing, &format!("{MISSING}: {name}, {remedy}"))?;
+
         if configuration(&live).is_ok_and(|it| it.as_ref() == Some(&info.object)) {
             console::line(format!("set-last-applied {name}: no changes required."));
         } else {
             changes.push((info, live));
         }
     }
+
     changes.into_iter().try_for_each(|(info, live)| {
         let object = if writer.is_local() {
             live

@@ -36,6 +36,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         _ => return Err(flags.usage_error(USAGE)),
     };
     check(flags, container)?;
+
     let mut logs = Vec::new();
     for mut pod in find_pods(cx)? {
         if container.is_empty() && !flags.is_on("all-containers") {
@@ -45,6 +46,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             true => knarr_kubectl_core::pods::containers(&pod).collect(),
             false => vec![pods::container(cx, &pod, container)?],
         };
+
         for container in containers.into_iter().map(|it| text(it, "/name")) {
             let request =
                 with_options(flags, pods::request(cx, &pod, "log")?.param("container", container))?;
@@ -57,9 +59,11 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             logs.push(Log { request, prefix });
         }
     }
+
     if !flags.is_on("follow") || logs.len() < 2 {
         return logs.iter().try_for_each(|log| print(cx, log, logs.len()));
     }
+
     let count = logs.len();
     let limit = flags.integer("max-log-requests");
     let problem = format!(
@@ -67,6 +71,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
          {limit}, use --max-log-requests to increase the limit"
     );
     Error::when(i64::try_from(count).is_ok_and(|count| count > limit), &problem)?;
+
     // Exit at the first error, because the other streams may never end.
     parallel(&logs, count, |log| {
         if let Err(error) = print(cx, log, count) {
@@ -108,6 +113,7 @@ fn find_pods<'a>(cx: &'a Context<'a>) -> Result<Vec<Value>> {
         }
         return Ok(infos.into_iter().map(|info| info.object).collect());
     }
+
     let owner =
         pods::owner(cx, &cx.flags.args[..1]).map_err(|error| match error.is_not_found() {
             true => {
@@ -116,12 +122,17 @@ fn find_pods<'a>(cx: &'a Context<'a>) -> Result<Vec<Value>> {
             }
             false => error,
         })?;
-    let mut all = pods::pods_of(cx, &owner)?;
-    if all.len() > 1 && !cx.flags.is_on("all-pods") {
-        console::note(format!("Found {} pods, using pod/{}", all.len(), name(&all[0])));
-        all.truncate(1);
+
+    let mut candidates = pods::pods_of(cx, &owner)?;
+    if candidates.len() > 1 && !cx.flags.is_on("all-pods") {
+        console::note(format!(
+            "Found {} pods, using pod/{}",
+            candidates.len(),
+            name(&candidates[0])
+        ));
+        candidates.truncate(1);
     }
-    Ok(all)
+    Ok(candidates)
 }
 
 fn with_options(flags: &Invocation<'_>, request: Request) -> Result<Request> {
@@ -131,10 +142,12 @@ fn with_options(flags: &Invocation<'_>, request: Request) -> Result<Request> {
         -1 => String::new(),
         lines => lines.to_string(),
     };
+
     let since =
         flags.has("since-time").then(|| flags.text("since-time").parse::<Timestamp>()).transpose();
     let since = since
         .map_err(|_| format!("parsing time {:?}: expected RFC 3339", flags.text("since-time")))?;
+
     Ok(request
         .long_running("follow", flags.is_on("follow"))
         .switch("insecureSkipTLSVerifyBackend", flags.is_on("insecure-skip-tls-verify-backend"))

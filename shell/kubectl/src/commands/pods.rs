@@ -30,22 +30,25 @@ pub(super) fn pods_of(cx: &Context<'_>, owner: &Value) -> Result<Vec<Value>> {
     if group_kind(owner) == ("", "Pod") {
         return Ok(vec![owner.clone()]);
     }
+
     let selector = pods::selector(owner).map_err(|error| {
         let verb = if cx.flags.command.path == "logs" { "get the logs from" } else { "attach to" };
         error.context(format!("cannot {verb} {}", knarr_kubectl_core::tree::go_type(owner)))
     })?;
+
     let request = Request::get(cx.resource("pods")?.path(text(owner, "/metadata/namespace")));
     let request = request.param("labelSelector", &selector);
-    let mut all = cx.list(&request)?;
-    if all.is_empty() {
+    let mut selected = cx.list(&request)?;
+    if selected.is_empty() {
         let deadline = cx.deadline("pod-running-timeout");
         let first = watch::until(cx.api()?, request, deadline, watch::TIMED_OUT, &mut |pod| {
             Ok(pod.map_or(ControlFlow::Continue(()), ControlFlow::Break))
         });
-        all.push(first?);
+        selected.push(first?);
     }
-    pods::sort_by_activity(&mut all);
-    Ok(all)
+
+    pods::sort_by_activity(&mut selected);
+    Ok(selected)
 }
 
 pub(super) fn target<'a>(cx: &'a Context<'_>, pod: &Value) -> Result<Target<'a>> {

@@ -28,17 +28,20 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     if flags.args.len() < 2 {
         return Err(flags.usage_error("TYPE/NAME and list of ports are required for port-forward"));
     }
+
     let owner = pods::owner(cx, &flags.args[..1])?;
     let pod = pods::pods_of(cx, &owner)?.remove(0);
     let forwards = flags.args[1..]
         .iter()
         .map(|spec| Forward::parse(spec, &owner, &pod))
         .collect::<Result<Vec<_>>>()?;
+
     let phase = text(&pod, "/status/phase");
     Error::when(
         phase != "Running",
         &format!("unable to forward port because pod is not running. Current status={phase}"),
     )?;
+
     let addresses = addresses(flags.list("address"))?;
     let api = cx.api()?;
     let request = pods::request(cx, &pod, "portforward")?;
@@ -51,36 +54,44 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let link = link.map_or_else(|| Link::spdy(api, request, PROTOCOL), Ok);
     let (session, reader) =
         Session::start(link.map_err(|error| error.context("error upgrading connection"))?);
+
     api::spawn(async {
         if tokio::signal::ctrl_c().await.is_ok() {
             std::process::exit(0);
         }
     });
-    let listening =
-        forwards.iter().filter(|forward| listen(&session, **forward, &addresses)).count();
+
+    let mut listening = 0;
+    for forward in &forwards {
+        if listen(&session, *forward, &addresses) {
+            listening += 1;
+        }
+    }
     let ports: Vec<_> =
         forwards.iter().map(|it| format!("{{{} {}}}", it.local, it.remote)).collect();
     Error::when(
         listening == 0,
         &format!("unable to listen on any of the requested ports: [{}]", ports.join(" ")),
     )?;
+
     _ = reader.join();
     Err("lost connection to pod".into())
 }
 
 fn addresses(specs: &[String]) -> Result<Vec<IpAddr>> {
-    let mut all = Vec::new();
+    let mut addresses = Vec::new();
     for spec in specs {
         match spec.as_str() {
             "localhost" => {
-                all.extend([IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()])
+                addresses.extend([IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()])
             }
-            _ => all.push(spec.parse().map_err(|_| format!("{spec} is not a valid IP"))?),
+            _ => addresses.push(spec.parse().map_err(|_| format!("{spec} is not a valid IP"))?),
         }
     }
-    all.sort();
-    all.dedup();
-    Ok(all)
+
+    addresses.sort();
+    addresses.dedup();
+    Ok(addresses)
 }
 
 /// Listens on all addresses with the same port. Returns whether any could be bound.
@@ -99,6 +110,7 @@ fn listen(session: &Arc<Session>, mut forward: Forward, addresses: &[IpAddr]) ->
             }
         }
     }
+
     let is_listening = failures.len() < addresses.len();
     if !is_listening {
         console::note(format!(
@@ -113,22 +125,25 @@ fn listen(session: &Arc<Session>, mut forward: Forward, addresses: &[IpAddr]) ->
 fn accept(listener: &TcpListener, session: &Arc<Session>, forward: Forward) {
     for connection in listener.incoming().flatten() {
         let session = session.clone();
-        std::thread::spawn(move || {
-            console::line(format!("Handling connection for {}", forward.local));
-            let report = |cause: &str| {
-                let Forward { local, remote } = forward;
-                console::note(format!("an error occurred forwarding {local} -> {remote}: {cause}"));
-            };
-            match tunnel(&session, &connection, forward.remote) {
-                Err(error) => report(&error.text()),
-                Ok(message) if message.is_empty() => {}
-                // As upstream, this ends the command: the Pod may be gone.
-                Ok(message) => {
-                    report(&String::from_utf8_lossy(&message));
-                    session.close();
-                }
-            }
-        });
+        std::thread::spawn(move || handle_connection(&session, &connection, forward));
+    }
+}
+
+fn handle_connection(session: &Session, connection: &TcpStream, forward: Forward) {
+    let Forward { local, remote } = forward;
+    console::line(format!("Handling connection for {local}"));
+    let report = |cause: &str| {
+        console::note(format!("an error occurred forwarding {local} -> {remote}: {cause}"));
+    };
+
+    match tunnel(session, connection, remote) {
+        Err(error) => report(&error.text()),
+        Ok(message) if message.is_empty() => {}
+        // As upstream, this ends the command: the Pod may be gone.
+        Ok(message) => {
+            report(&String::from_utf8_lossy(&message));
+            session.close();
+        }
     }
 }
 
@@ -137,6 +152,7 @@ fn tunnel(session: &Session, mut connection: &TcpStream, port: u16) -> Result<Ve
     static NEXT_ID: AtomicU64 = AtomicU64::new(0);
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string();
     let port = port.to_string();
+
     let (data_queue, data) = spdy::queue();
     let (error_queue, errors) = spdy::queue();
     let open = |kind, output| {
@@ -144,6 +160,7 @@ fn tunnel(session: &Session, mut connection: &TcpStream, port: u16) -> Result<Ve
     };
     session.finish(open("error", (ERROR, error_queue))?);
     let stream = open("data", (DATA, data_queue))?;
+
     _ = connection.set_nodelay(true);
     std::thread::scope(|scope| {
         scope.spawn(move || {
@@ -157,6 +174,7 @@ fn tunnel(session: &Session, mut connection: &TcpStream, port: u16) -> Result<Ve
         _ = data.into_iter().try_for_each(|(_, bytes)| connection.write_all(&bytes));
         _ = connection.shutdown(Shutdown::Both);
     });
+
     session.reset(stream);
     Ok(errors.into_iter().flat_map(|(_, bytes)| bytes).collect())
 }

@@ -45,11 +45,13 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
              please be cautious",
         );
     }
+
     let proxy = Arc::new(Proxy { router: Router::new(flags, &api.server)?, api });
     let port =
         u16::try_from(flags.integer("port")).map_err(|_| "--port must be between 0 and 65535")?;
     let keepalive =
         Some(flags.duration("keepalive")).filter(|it| it.is_positive()).map(|it| it.unsigned_abs());
+
     RUNTIME.block_on(async {
         if !socket.is_empty() {
             let listener = bind_privately(socket)?;
@@ -58,12 +60,14 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
                 proxy.clone().serve(listener.accept().await.map_err(failed("accept", socket))?.0);
             }
         }
+
         let address = flags.text("address");
         let failed = |error: std::io::Error| {
             format!("listen tcp {address}:{port}: bind: {}", files::cause(&error))
         };
         let listener = TcpListener::bind((address, port)).await.map_err(failed)?;
         console::line(format!("Starting to serve on {}", listener.local_addr().map_err(failed)?));
+
         loop {
             let (connection, _) = listener.accept().await.map_err(failed)?;
             _ = connection.set_nodelay(true);
@@ -118,6 +122,7 @@ async fn serve_file(mut file: String, uri: &Uri) -> Answer {
             return plain(StatusCode::OK, media_type(&file), listing(&names));
         }
     }
+
     match tokio::fs::read(&file).await {
         Ok(bytes) => plain(StatusCode::OK, media_type(&file), bytes),
         Err(_) => refusal(StatusCode::NOT_FOUND, "404 page not found"),
@@ -156,14 +161,18 @@ impl Proxy {
     ) -> std::result::Result<Answer, String> {
         let client = hyper::upgrade::on(&mut request);
         let (mut head, body) = request.into_parts();
+
         let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-        head.uri = format!("{url}{query}").parse().map_err(|why| format!("invalid URL: {why}"))?;
+        head.uri =
+            format!("{url}{query}").parse().map_err(|error| format!("invalid URL: {error}"))?;
         head.version = http::Version::HTTP_11;
         for name in [header::HOST, header::TRANSFER_ENCODING, header::EXPECT] {
             head.headers.remove(name);
         }
-        let body = body.collect().await.map_err(|why| why.to_string())?.to_bytes();
+
+        let body = body.collect().await.map_err(|error| error.to_string())?.to_bytes();
         let mut response = self.api.forward(Request::from_parts(head, Full::new(body))).await?;
+
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let server = hyper::upgrade::on(&mut response);
             tokio::spawn(async move {

@@ -37,8 +37,10 @@ impl<'a> Pruner<'a> {
             true => cx.resolve(|mapper, _| allowlist(mapper, cx.flags.list("prune-allowlist")))?,
             false => Vec::new(),
         };
+
         let namespace = cx.namespace()?;
         searched.namespaces.extend(namespace.is_explicit.then(|| namespace.name.clone()));
+
         Ok(Self {
             writer,
             set,
@@ -52,7 +54,8 @@ impl<'a> Pruner<'a> {
     /// Makes the objects members of the ApplySet. The parent records them before they are applied,
     /// so that a later run finds them even if this one is interrupted.
     pub(super) fn prepare(&mut self, infos: &mut [Info<'a>]) -> Result<()> {
-        let (Some(set), cx) = (&self.set, self.writer.cx) else { return Ok(()) };
+        let Some(set) = &self.set else { return Ok(()) };
+        let cx = self.writer.cx;
         self.searched = match cx.find(&set.parent)? {
             Some(parent) => set.recorded(&parent)?,
             None if set.parent.resource.group.is_empty() => Extent::default(),
@@ -62,10 +65,12 @@ impl<'a> Pruner<'a> {
                 );
             }
         };
+
         for info in infos {
             set.adopt(&mut info.object)?;
             self.searched.add(&info.target);
         }
+
         self.resources = cx.resolve(|mapper, _| self.searched.resources(mapper))?;
         self.record(&self.searched)
     }
@@ -91,11 +96,13 @@ impl<'a> Pruner<'a> {
     /// The objects to delete.
     pub(super) fn find(&self) -> Result<Vec<Info<'a>>> {
         let cx = self.writer.cx;
-        let mut found = Vec::new();
+        let mut obsolete = Vec::new();
         let selector = self
             .set
             .as_ref()
             .map_or_else(|| cx.flags.text("selector").to_owned(), ApplySet::selector);
+
+        // The empty namespace stands for the cluster-scoped resources.
         for namespace in self.searched.namespaces.iter().map(String::as_str).chain([""]) {
             for resource in
                 self.resources.iter().filter(|it| it.is_namespaced != namespace.is_empty())
@@ -106,12 +113,13 @@ impl<'a> Pruner<'a> {
                 let mut objects = listed.map_err(|it| {
                     it.context(format!("error pruning {}", resource.qualified_name()))
                 })?;
+
                 objects.retain(|it| self.set.is_some() || last_applied(it).is_some());
                 objects.retain(|it| !self.kept.contains(text(it, "/metadata/uid")));
-                found.extend(objects.into_iter().map(|object| Info::listed(resource, object)));
+                obsolete.extend(objects.into_iter().map(|object| Info::listed(resource, object)));
             }
         }
-        Ok(found)
+        Ok(obsolete)
     }
 
     pub(super) fn prune(&self, output: &mut Output<'_>) -> Result<()> {
@@ -120,12 +128,14 @@ impl<'a> Pruner<'a> {
         if !flags.is_on("prune") {
             return Ok(());
         }
+
         if self.set.is_none() && !flags.is_set("prune-allowlist") {
             console::note(
                 "Warning: without --prune-allowlist, --prune also deletes Namespaces and \
                  PersistentVolumes, whatever --namespace is.",
             );
         }
+
         let options = writer.delete_options(flags.integer("grace-period"))?;
         for info in self.find()? {
             if !writer.is_local() {
@@ -142,10 +152,12 @@ fn apply_set<'a>(writer: &Writer<'a>, reference: &str) -> Result<ApplySet<'a>> {
     let (kind, name) = reference.split_once('/').unwrap_or(("secrets", reference));
     let invalid = format!("invalid parent reference {reference:?}");
     Error::when(name.is_empty(), &format!("{invalid}: name cannot be blank"))?;
+
     let parent = cx.target(&format!("{kind}/{name}")).map_err(|error| error.context(&invalid))?;
     let resource = parent.resource;
     let problem = "namespace is required to use namespace-scoped ApplySet";
     Error::when(resource.is_namespaced && !cx.namespace()?.is_explicit, problem)?;
+
     let name = resource.qualified_name();
     if !matches!(name.as_str(), "secrets" | "configmaps") {
         let definition = cx.find(&cx.target(&format!("customresourcedefinitions/{name}"))?)?;

@@ -32,23 +32,20 @@ pub(super) fn status<'a>(cx: &'a Context<'a>) -> Result<()> {
     let mut is_empty = true;
     selection.visit(Fetch::All, &mut |info| {
         is_empty = false;
-        watch::until(
-            cx.api()?,
-            watch::only(&info.target),
-            cx.deadline("timeout"),
-            watch::TIMED_OUT,
-            &mut |object| {
-                let progress = rollout::status(
-                    &object.ok_or("object has been deleted")?,
-                    cx.flags.integer("revision"),
-                )?;
-                let is_last = matches!(progress, Progress::Complete(_)) || !cx.flags.is_on("watch");
-                let (Progress::Waiting(line) | Progress::Complete(line)) = progress;
-                console::line(line);
-                Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-            },
-        )
+        let api = cx.api()?;
+        let request = watch::only(&info.target);
+        let deadline = cx.deadline("timeout");
+        watch::until(api, request, deadline, watch::TIMED_OUT, &mut |object| {
+            let object = object.ok_or("object has been deleted")?;
+            let progress = rollout::status(&object, cx.flags.integer("revision"))?;
+            let is_last = matches!(progress, Progress::Complete(_)) || !cx.flags.is_on("watch");
+
+            let (Progress::Waiting(line) | Progress::Complete(line)) = progress;
+            console::line(line);
+            Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })
     })?;
+
     if is_empty {
         cx.note_nothing_found(&selection.namespace);
     }
@@ -73,12 +70,14 @@ fn records(cx: &Context<'_>, info: &Info<'_>, role: &str) -> Result<Vec<Value>> 
 pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
     let mut output = Output::new(cx.flags)?;
     let wanted = cx.flags.integer("revision");
+
     select(cx)?.visit(Fetch::All, &mut |info| {
         let records = records(cx, &info, "history viewer")?;
         let mut revisions = rollout::history(&info.object, &records);
         let has_history = !revisions.is_empty();
         revisions.retain(|revision| wanted == 0 || revision.number == wanted);
         Error::when(has_history && revisions.is_empty(), "unable to find the specified revision")?;
+
         if cx.flags.has("output") {
             return revisions.iter().try_for_each(|it| output.print(it.record.clone(), ""));
         }
@@ -87,7 +86,7 @@ pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
             [revision, ..] if wanted > 0 => {
                 format!("with revision #{wanted}\n{}", revision_template(revision))
             }
-            all => format!("\n{}", revision_table(all)),
+            listed => format!("\n{}", revision_table(listed)),
         };
         output.print(info.object, &text)
     })
@@ -113,6 +112,7 @@ fn revision_table(revisions: &[Revision<'_>]) -> String {
 pub(super) fn undo<'a>(cx: &'a Context<'a>) -> Result<()> {
     let writer = Writer::new(cx)?;
     let mut output = Output::new(cx.flags)?;
+
     select(cx)?.visit(Fetch::All, &mut |info| {
         let records = records(cx, &info, "rollbacker")?;
         let revision = cx.flags.integer("to-revision");
@@ -125,11 +125,14 @@ pub(super) fn undo<'a>(cx: &'a Context<'a>) -> Result<()> {
                 info.target.resource.plural, info.target.name
             ));
         }
+
         let undo = rollout::undo(&info.object, &records, revision)?;
         if writer.is_local() {
-            let start = if info.object["kind"] == "Deployment" { "" } else { "will roll back to " };
-            return output.print(info.object, &format!("{start}{}", pod_template(&undo.template)));
+            let prefix =
+                if info.object["kind"] == "Deployment" { "" } else { "will roll back to " };
+            return output.print(info.object, &format!("{prefix}{}", pod_template(&undo.template)));
         }
+
         if let Some(patch) = &undo.patch {
             let patched = writer.patch(&info.target, patch);
             patched

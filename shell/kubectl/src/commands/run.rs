@@ -22,9 +22,11 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     Error::when(flags.has_files(), "run takes no files; use create or apply")?;
     let writer = Writer::new(cx)?;
     let mut output = Output::new(flags)?;
+
     let (pod, service) = cx.generator()?.run()?;
     let pod = submit(&writer, pod)?;
-    let (service, exposed) = match service.map(|service| submit(&writer, service)).transpose() {
+    let (service, expose_result) = match service.map(|service| submit(&writer, service)).transpose()
+    {
         Ok(service) => (service, Ok(())),
         Err(error) => (None, Err(error)),
     };
@@ -32,8 +34,9 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         output.print(service.clone(), "created")?;
     }
     if !flags.attaches() {
-        return output.print(pod, "created").and(exposed);
+        return output.print(pod, "created").and(expose_result);
     }
+
     let outcome = follow(cx, &pod);
     // The exit code is the container's, whether or not the objects can be deleted.
     for object in [pod].into_iter().chain(service).filter(|_| flags.is_on("rm")) {
@@ -41,7 +44,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
             console::note(format!("warning: failed to clean up: {}", error.text()));
         }
     }
-    outcome.and(exposed)
+    outcome.and(expose_result)
 }
 
 fn remove<'a>(cx: &'a Context<'a>, object: Value) -> Result<()> {
@@ -58,6 +61,7 @@ fn follow(cx: &Context<'_>, pod: &Value) -> Result<()> {
             Ok(is_reached(it))
         })
     };
+
     let pod = wait(&|pod| is_finished(pod) || is_ready(pod))?;
     let container = text(pods::container(cx, &pod, "")?, "/name");
     let logged = print_log(cx, &pod, container);
@@ -69,21 +73,23 @@ fn follow(cx: &Context<'_>, pod: &Value) -> Result<()> {
         }
         attach_or_print_log(cx, &pod, container)?;
     }
+
     let pod = match text(&pod, "/spec/restartPolicy") {
         _ if cx.flags.is_on("leave-stdin-open") => return Ok(()),
         "Never" => wait(&is_finished)?,
         "OnFailure" => wait(&|pod| pod["status"]["phase"] == "Succeeded")?,
         _ => return Ok(()),
     };
-    let end = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
+
+    let terminated = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
     let subject = format!("pod {}/{}", target.namespace, target.name);
-    match end["exitCode"].as_u64().and_then(|code| u8::try_from(code).ok()) {
+    match terminated["exitCode"].as_u64().and_then(|code| u8::try_from(code).ok()) {
         _ if pod["status"]["phase"] == "Succeeded" => Ok(()),
         Some(code @ 1..) => {
             let message = format!(
                 "{subject} terminated ({})\n{}",
-                text(end, "/reason"),
-                text(end, "/message")
+                text(terminated, "/reason"),
+                text(terminated, "/message")
             );
             Err(Error::Exit { code, message })
         }
@@ -109,6 +115,7 @@ fn attach_or_print_log(cx: &Context<'_>, pod: &Value, container: &str) -> Result
 pub(super) fn debug<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
     cx.generator()?.check_debug()?;
+
     if flags.has("target") && !flags.is_on("quiet") {
         console::line(format!(
             "Targeting container {:?}. If you don't see processes from this container it may be \
@@ -122,6 +129,7 @@ pub(super) fn debug<'a>(cx: &'a Context<'a>) -> Result<()> {
              to specify other profile, for example \"--profile=general\".",
         );
     }
+
     cx.select_names("pods", flags.before_dash())?
         .visit(Fetch::All, &mut |info| debug_one(cx, &info))
 }
@@ -132,6 +140,7 @@ fn debug_one<'a>(cx: &'a Context<'a>, info: &Info<'_>) -> Result<()> {
     let DebugPlan { request, container, notes, warnings } = cx.generator()?.debug(&info.object)?;
     notes.iter().for_each(console::line);
     console::notes(warnings);
+
     let pod = match request {
         DebugRequest::Create(pod) => submit(&writer, pod)?,
         DebugRequest::Ephemeral(patch) => {
@@ -144,6 +153,7 @@ fn debug_one<'a>(cx: &'a Context<'a>, info: &Info<'_>) -> Result<()> {
     if !flags.attaches() || container.is_empty() {
         return Ok(());
     }
+
     let state = |pod: &Value| {
         container_status(pod, &container).map_or(Value::Null, |it| it["state"].clone())
     };
@@ -157,6 +167,7 @@ fn debug_one<'a>(cx: &'a Context<'a>, info: &Info<'_>) -> Result<()> {
         Ok(state["running"].is_object() || state["terminated"].is_object())
     });
     let pod = started?;
+
     if state(&pod)["terminated"].is_object() {
         print_log(cx, &pod, &container)
     } else {

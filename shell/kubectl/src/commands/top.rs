@@ -29,12 +29,14 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
             ),
         ),
     ])?;
+
     let resource = cx.resolve(|mapper, _| {
         mapper.by_kind("metrics.k8s.io/v1beta1", if is_node { "NodeMetrics" } else { "PodMetrics" })
     });
     let resource = resource.map_err(|it| {
         if matches!(it, Error::NoMatch(_)) { "Metrics API not available".into() } else { it }
     })?;
+
     let mut metrics = read(cx, resource)?;
     let objects = || read(cx, cx.resource(if is_node { "nodes" } else { "pods" })?);
     match (metrics.is_empty(), is_node) {

@@ -26,25 +26,27 @@ pub(super) fn patch<'a>(cx: &'a Context<'a>) -> Result<()> {
     let writer = Writer::new(cx)?;
     let mut output = Output::new(cx.flags)?;
     let patch = given_patch(cx)?;
+
     cx.select(&cx.flags.args, NoName::NeedsAllFlag)?.visit_some(Fetch::Named, &mut |info| {
-        let patched = match writer.is_local() {
-            true => patch.apply(&SCHEMA, &info.object)?,
-            false => {
-                writer.patch(&info.target, &patch).map_err(|error| match error.status_code() {
-                    Some(415) => {
-                        let kind = knarr_kubectl_core::tree::group_version_kind(&info.object);
-                        error.context(format!(
-                            "{} is not supported by {kind}",
-                            patch.kind.media_type()
-                        ))
-                    }
-                    _ => error,
-                })?
-            }
+        let patched = if writer.is_local() {
+            patch.apply(&SCHEMA, &info.object)?
+        } else {
+            let patched = writer.patch(&info.target, &patch);
+            patched.map_err(|error| explain_unsupported_type(error, &patch, &info.object))?
         };
+
         let operation = if patched == info.object { "patched (no change)" } else { "patched" };
         output.print(record(&writer, &info.target, patched)?, operation)
     })
+}
+
+/// Adds the patch type and the kind to an Unsupported Media Type error.
+fn explain_unsupported_type(error: Error, patch: &Patch, object: &Value) -> Error {
+    if error.status_code() != Some(415) {
+        return error;
+    }
+    let kind = knarr_kubectl_core::tree::group_version_kind(object);
+    error.context(format!("{} is not supported by {kind}", patch.kind.media_type()))
 }
 
 fn given_patch(cx: &Context<'_>) -> Result<Patch> {
@@ -64,6 +66,7 @@ fn given_patch(cx: &Context<'_>) -> Result<Patch> {
         ),
     ])?;
     flags.check_selection()?;
+
     let kind = match flags.text("type").to_lowercase().as_str() {
         "" | "strategic" => PatchType::Strategic,
         "merge" => PatchType::Merge,
@@ -76,16 +79,15 @@ fn given_patch(cx: &Context<'_>) -> Result<Patch> {
             .into());
         }
     };
+
     let bytes = match flags.text("patch-file") {
         "" => flags.text("patch").into(),
         file => files::read(file).map_err(|error| error.context("unable to read patch file"))?,
     };
     let body = serde_json::from_slice(&bytes).or_else(|_| knarr_yaml_core::to_json(&bytes));
-    Ok(Patch {
-        kind,
-        body: body
-            .map_err(|why| format!("unable to parse {:?}: yaml: {why}", flags.text("patch")))?,
-    })
+    let body =
+        body.map_err(|error| format!("unable to parse {:?}: yaml: {error}", flags.text("patch")))?;
+    Ok(Patch { kind, body })
 }
 
 /// Implements `--record` for `kubectl patch` and `scale`: sets the change-cause annotation in a
@@ -107,6 +109,7 @@ pub(super) fn replace<'a>(cx: &'a Context<'a>) -> Result<()> {
     super::require_files(cx)?;
     let writer = Writer::new(cx)?;
     let mut output = Output::new(flags)?;
+
     Error::first(&[
         (
             flags.integer("grace-period") >= 0 && !is_forced,
@@ -121,9 +124,11 @@ pub(super) fn replace<'a>(cx: &'a Context<'a>) -> Result<()> {
             "--dry-run can not be used when --force is set",
         ),
     ])?;
+
     if flags.has("raw") {
         return writer::raw(cx, Method::PUT);
     }
+
     let selection = cx.select(&[], NoName::NeedsAllFlag)?;
     if is_forced {
         return recreate(&writer, &mut output, selection.all(Fetch::Nothing)?);
@@ -176,12 +181,14 @@ pub(super) fn scale<'a>(cx: &'a Context<'a>) -> Result<()> {
             "The --current-replicas must specify an integer of -1 or greater",
         ),
     ])?;
-    let (infos, read) = cx.select(&flags.args, NoName::NeedsAllFlag)?.collect(Fetch::Named);
+
+    let (infos, read_result) = cx.select(&flags.args, NoName::NeedsAllFlag)?.collect(Fetch::Named);
     Error::when(
         flags.has("resource-version") && infos.len() > 1,
         "cannot use --resource-version with multiple resources",
     )?;
-    Error::when(infos.is_empty() && read.is_ok(), "no objects passed to scale")?;
+    Error::when(infos.is_empty() && read_result.is_ok(), "no objects passed to scale")?;
+
     for Info { target, mut object, .. } in infos {
         if !writer.is_local() {
             set_scale(&writer, &target)?;
@@ -191,42 +198,30 @@ pub(super) fn scale<'a>(cx: &'a Context<'a>) -> Result<()> {
         }
         output.print(record(&writer, &target, object)?, "scaled")?;
     }
-    read
+    read_result
 }
 
 fn set_scale(writer: &Writer<'_>, target: &Target<'_>) -> Result<()> {
     let cx = writer.cx;
     let path = format!("{}/scale", target.path()?);
     let replicas = cx.flags.integer("replicas");
-    let expected = cx.flags.integer("current-replicas");
-    let count = |scale: &Value, part: &str| scale[part]["replicas"].as_i64().unwrap_or_default();
     let mut body = json!({"spec": {"replicas": replicas}});
     loop {
-        if expected != -1 || cx.flags.has("resource-version") {
-            let scale = cx.api()?.get(&path)?;
-            let actual = count(&scale, "spec");
-            let version = text(&scale, "/metadata/resourceVersion");
-            let wanted =
-                cx.flags.given("resource-version").filter(|it| !it.is_empty()).unwrap_or(version);
-            Error::when(
-                expected != -1 && actual != expected,
-                &format!("Expected replicas to be {expected}, was {actual}"),
-            )?;
-            Error::when(
-                wanted != version,
-                &format!("Expected resource version to be {wanted}, was {version}"),
-            )?;
+        if let Some(version) = check_scale_preconditions(cx, &path)? {
             body["metadata"] = json!({"resourceVersion": version});
         }
         match writer.patch_at(path.clone(), &Patch { kind: PatchType::Merge, body: body.clone() }) {
+            Ok(_) => break,
             Err(error) if error.is_conflict() => std::thread::sleep(POLL_PERIOD),
-            patched => break patched,
+            Err(error) => return Err(error),
         }
-    }?;
+    }
+
     let deadline = cx.deadline("timeout").filter(|_| writer.dry_run.suffix().is_empty());
     while deadline.is_some() {
         let scale = cx.api()?.get(&path)?;
-        if count(&scale, "spec") != replicas || count(&scale, "status") == replicas {
+        if replica_count(&scale, "spec") != replicas || replica_count(&scale, "status") == replicas
+        {
             break;
         }
         Error::when(
@@ -236,4 +231,27 @@ fn set_scale(writer: &Writer<'_>, target: &Target<'_>) -> Result<()> {
         std::thread::sleep(POLL_PERIOD);
     }
     Ok(())
+}
+
+fn replica_count(scale: &Value, part: &str) -> i64 {
+    scale[part]["replicas"].as_i64().unwrap_or_default()
+}
+
+/// Checks `--current-replicas` and `--resource-version`, if given, and returns the version checked.
+fn check_scale_preconditions(cx: &Context<'_>, path: &str) -> Result<Option<String>> {
+    let expected = cx.flags.integer("current-replicas");
+    if expected == -1 && !cx.flags.has("resource-version") {
+        return Ok(None);
+    }
+
+    let scale = cx.api()?.get(path)?;
+    let actual = replica_count(&scale, "spec");
+    let problem = format!("Expected replicas to be {expected}, was {actual}");
+    Error::when(expected != -1 && actual != expected, &problem)?;
+
+    let version = text(&scale, "/metadata/resourceVersion");
+    let wanted = cx.flags.given("resource-version").filter(|it| !it.is_empty()).unwrap_or(version);
+    let problem = format!("Expected resource version to be {wanted}, was {version}");
+    Error::when(wanted != version, &problem)?;
+    Ok(Some(version.to_owned()))
 }

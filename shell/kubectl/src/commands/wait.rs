@@ -22,36 +22,41 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let conditions = Condition::parse_all(flags.list("for"))?;
     let selection = cx.select(&flags.args, NoName::NeedsAllFlag)?;
     let deadline = cx.deadline("timeout");
-    let (mut infos, mut read) = selection.collect(Fetch::All);
+
+    let (mut infos, mut read_result) = selection.collect(Fetch::All);
     let mut outage = watch::Outage::default();
+    // With `--for=create`, poll until the objects exist.
     while conditions.iter().any(|it| matches!(it, Condition::Create))
-        && (infos.is_empty() || read.is_err())
+        && (infos.is_empty() || read_result.is_err())
     {
-        ignore_not_found(read)?;
+        ignore_not_found(read_result)?;
         if watch::has_passed(deadline) || flags.duration("timeout").is_zero() {
             return Err(outage.timed_out(watch::TIMED_OUT));
         }
+
         std::thread::sleep(POLL_PERIOD);
-        (infos, read) = selection.collect(Fetch::All);
-        let mut errors = read.clone().err().into_iter().flat_map(Error::into_parts);
+        (infos, read_result) = selection.collect(Fetch::All);
+        let mut errors = read_result.clone().err().into_iter().flat_map(Error::into_parts);
         if let Some(error) = errors.find(Error::is_transient) {
             outage.tolerate(error)?;
-            (infos, read) = (Vec::new(), Ok(()));
+            (infos, read_result) = (Vec::new(), Ok(()));
         } else {
             outage = watch::Outage::default();
         }
     }
+
     if conditions.iter().any(|it| matches!(it, Condition::Delete)) {
-        read = ignore_not_found(read);
+        read_result = ignore_not_found(read_result);
     } else {
-        Error::when(infos.is_empty() && read.is_ok(), "no matching resources found")?;
+        Error::when(infos.is_empty() && read_result.is_ok(), "no matching resources found")?;
     }
+
     let failures = infos.iter().filter_map(|info| {
         let mut wait =
             |condition| output.print(wait(cx, info, condition, deadline)?, "condition met");
         conditions.iter().try_for_each(&mut wait).err()
     });
-    Error::all(read.err().into_iter().chain(failures))
+    Error::all(read_result.err().into_iter().chain(failures))
 }
 
 /// Waits for an object to meet the condition, and returns it in that state.
@@ -69,11 +74,13 @@ fn wait(
         let problem = format!("condition not met for {}/{}", target.resource.plural, target.name);
         return Error::when(!condition.is_met(object)?, &problem).map(|()| object.clone());
     }
+
     if matches!(condition, Condition::Delete) {
         let deleted =
             watch::until_deleted(cx.api()?, target, text(object, "/metadata/uid"), deadline);
         return deleted.map(|()| object.clone());
     }
+
     let message = watch::timeout_message(target);
     // A deleted object may be created again, and meet the condition then.
     watch::until(cx.api()?, watch::only(target), deadline, &message, &mut |object| match object {

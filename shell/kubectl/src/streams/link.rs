@@ -47,6 +47,7 @@ impl Link {
             .header(header::SEC_WEBSOCKET_VERSION, "13")
             .header(header::SEC_WEBSOCKET_KEY, generate_key())
             .header(header::SEC_WEBSOCKET_PROTOCOL, protocol);
+
         let response = api.send(&mut request)?;
         let agreed = response.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
         if response.status() != StatusCode::SWITCHING_PROTOCOLS
@@ -54,6 +55,7 @@ impl Link {
         {
             return Ok(None);
         }
+
         Self::start(response, |it, link| pump_messages(it, link, max_silence)).map(Some)
     }
 
@@ -63,19 +65,19 @@ impl Link {
             .header(header::CONNECTION, "Upgrade")
             .header(header::UPGRADE, "SPDY/3.1")
             .header(HeaderName::from_static("x-stream-protocol-version"), protocol);
+
         let response = api.send(&mut request)?;
         let status = response.status();
         if status == StatusCode::SWITCHING_PROTOCOLS {
             return Self::start(response, pump_bytes);
         }
+
         let body = Body::new(response, None).all()?;
-        Err(match body.starts_with(b"{") {
-            true => ServerError::from_response(status.as_u16(), &body).into(),
-            false => {
-                format!("unable to upgrade connection: {}", String::from_utf8_lossy(&body).trim())
-                    .into()
-            }
-        })
+        if body.starts_with(b"{") {
+            return Err(ServerError::from_response(status.as_u16(), &body).into());
+        }
+        Err(format!("unable to upgrade connection: {}", String::from_utf8_lossy(&body).trim())
+            .into())
     }
 
     fn start<F>(
@@ -105,6 +107,7 @@ async fn pump_messages(
     let Link { sender, mut receiver } = link;
     let (mut sink, mut source) =
         WebSocketStream::from_raw_socket(connection, Role::Client, None).await.split();
+
     let write = async {
         // Ping during an upload too, when pongs are the only incoming data.
         let mut pings = tokio::time::interval(PING_PERIOD);
@@ -120,6 +123,7 @@ async fn pump_messages(
             _ = sink.send(message).await;
         }
     };
+
     let read = async {
         while let Ok(Some(Ok(message))) = timeout(max_silence, source.next()).await {
             match message {
@@ -129,6 +133,7 @@ async fn pump_messages(
             }
         }
     };
+
     tokio::select! { () = write => {}, () = read => {} }
 }
 
@@ -140,6 +145,7 @@ async fn pump_bytes(connection: TokioIo<Upgraded>, Link { sender, mut receiver }
             _ = sink.flush().await;
         }
     };
+
     let read = async {
         let mut buffer = BytesMut::with_capacity(CHUNK);
         while source.read_buf(&mut buffer).await.is_ok_and(|count| count > 0) {
@@ -147,6 +153,7 @@ async fn pump_bytes(connection: TokioIo<Upgraded>, Link { sender, mut receiver }
             buffer.reserve(CHUNK);
         }
     };
+
     tokio::select! { () = write => {}, () = read => {} }
 }
 

@@ -114,6 +114,7 @@ impl Process {
             .switch("stdin", mode != Mode::OutputOnly)
             .switch("stdout", true)
             .switch("tty", mode == Mode::Terminal);
+
         let link = match is_disabled("KUBECTL_REMOTE_COMMAND_WEBSOCKETS") {
             true => None,
             false => Link::websocket(api, request.clone(), "v5.channel.k8s.io", MAX_SILENCE)?,
@@ -122,6 +123,7 @@ impl Process {
             Some(link) => (Input::WebSocket(link.sender), Source::WebSocket(link.receiver)),
             None => open_streams(Link::spdy(api, request, "v4.channel.k8s.io")?, mode)?,
         };
+
         Ok(Self {
             input,
             source,
@@ -141,13 +143,14 @@ impl Process {
                     (message.try_get_u8().unwrap_or(CLOSE), message)
                 }
             };
+
             match channel {
                 STDOUT if !bytes.is_empty() => return Some(bytes),
                 STDERR => {
                     console::write_error(&bytes);
                     self.last_errors.extend_from_slice(&bytes);
-                    self.last_errors
-                        .drain(..self.last_errors.len().saturating_sub(MAX_LAST_ERRORS));
+                    let excess = self.last_errors.len().saturating_sub(MAX_LAST_ERRORS);
+                    self.last_errors.drain(..excess);
                 }
                 STATUS => self.status.extend_from_slice(&bytes),
                 _ => {}
@@ -160,9 +163,11 @@ impl Process {
         while let Some(bytes) = self.next() {
             sink(&bytes);
         }
+
         Error::when(self.status.is_empty(), LOST)?;
         let status: Value = serde_json::from_slice(&self.status)
             .map_err(|_| String::from_utf8_lossy(&self.status).into_owned())?;
+
         let cause = items(&status, "/details/causes").find(|it| it["reason"] == "ExitCode");
         match cause.and_then(|cause| text(cause, "/message").parse::<u8>().ok()) {
             _ if status["status"] == "Success" => Ok(()),

@@ -49,8 +49,10 @@ impl Session {
                 tokio::time::sleep(PING_PERIOD).await;
             }
         });
+
         let opener = Mutex::new((Writer::default(), 1));
         let session = Arc::new(Self { link: sender, opener, streams: Mutex::default() });
+
         let reading = session.clone();
         let thread = std::thread::spawn(move || {
             reading.read(receiver);
@@ -66,12 +68,16 @@ impl Session {
         output: Option<(u8, SyncSender<Piece>)>,
     ) -> Result<u32> {
         let (reply, replied) = sync_channel(1);
+
         let mut opener = lock(&self.opener);
-        let id = opener.1;
-        opener.1 += 2;
+        let (writer, next_id) = &mut *opener;
+        let id = *next_id;
+        // A client's streams have odd ids.
+        *next_id += 2;
         lock(&self.streams).insert(id, Stream { reply, output });
-        let sent = self.send(opener.0.open(id, headers));
+        let sent = self.send(writer.open(id, headers));
         drop(opener);
+
         let is_open = sent.is_ok() && replied.recv_timeout(REPLY_TIMEOUT).is_ok();
         if is_open { Ok(id) } else { Err("the server did not accept a stream".into()) }
     }

@@ -36,23 +36,27 @@ pub(crate) fn mode(flags: &Invocation<'_>, wants_tty: bool) -> Mode {
 pub(crate) fn interact(mut process: Process, mode: Mode, mut keys: DetachKeys) -> Result<()> {
     let _raw = if mode == Mode::Terminal { Some(RawMode::enter(&process.input)?) } else { None };
     let has_detached = Arc::new(AtomicBool::new(false));
+
     if mode != Mode::OutputOnly {
         let mut input = process.input.clone();
         let has_detached = has_detached.clone();
         std::thread::spawn(move || {
             let mut buffer = vec![0; CHUNK];
             while let Ok(count @ 1..) = Blocking(io::stdin()).read(&mut buffer) {
-                let (bytes, is_complete) = keys.filter(&buffer[..count]);
-                has_detached.store(is_complete, Ordering::SeqCst);
-                if input.write_all(&bytes).is_err() || is_complete {
-                    return if is_complete {
-                        input.hang_up()
-                    };
+                let (bytes, should_detach) = keys.filter(&buffer[..count]);
+                has_detached.store(should_detach, Ordering::SeqCst);
+                let has_failed = input.write_all(&bytes).is_err();
+                if should_detach {
+                    input.hang_up();
+                }
+                if has_failed || should_detach {
+                    return;
                 }
             }
             input.finish();
         });
     }
+
     let outcome = process.wait(console::write);
     if has_detached.load(Ordering::SeqCst) { Ok(()) } else { outcome }
 }
@@ -62,19 +66,22 @@ struct RawMode;
 
 impl RawMode {
     fn enter(input: &Input) -> Result<Self> {
-        let failed = |why: &dyn std::fmt::Display| format!("failed to set up the terminal: {why}");
-        let saved = termios::tcgetattr(io::stdin()).map_err(|why| failed(&why))?;
+        let failed =
+            |error: &dyn std::fmt::Display| format!("failed to set up the terminal: {error}");
+        let saved = termios::tcgetattr(io::stdin()).map_err(|error| failed(&error))?;
+
         let _runtime = RUNTIME.enter();
         let kinds =
             [SignalKind::hangup, SignalKind::interrupt, SignalKind::quit, SignalKind::terminate];
         for kind in kinds.map(|kind| kind()) {
-            let mut signals = signal(kind).map_err(|why| failed(&why))?;
+            let mut signals = signal(kind).map_err(|error| failed(&error))?;
             api::spawn(async move {
                 signals.recv().await;
                 console::exit(1);
             });
         }
-        let mut changes = signal(SignalKind::window_change()).map_err(|why| failed(&why))?;
+
+        let mut changes = signal(SignalKind::window_change()).map_err(|error| failed(&error))?;
         let input = input.clone();
         std::thread::spawn(move || {
             // A different size first makes a program that is already running redraw its screen.
@@ -84,10 +91,12 @@ impl RawMode {
                 send_size(&input, 0);
             }
         });
+
         let mut raw = saved.clone();
         raw.make_raw();
         *knarr_os::sync::lock(&console::SAVED_TERMINAL) = Some(saved);
-        termios::tcsetattr(io::stdin(), OptionalActions::Now, &raw).map_err(|why| failed(&why))?;
+        termios::tcsetattr(io::stdin(), OptionalActions::Now, &raw)
+            .map_err(|error| failed(&error))?;
         Ok(Self)
     }
 }
