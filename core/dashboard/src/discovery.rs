@@ -149,7 +149,7 @@ pub(crate) fn kinds(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem
 pub(crate) fn namespaces(_: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let list = read(cluster, "/api/v1/namespaces?limit=500").ok();
     let namespaces = list.into_iter().flat_map(|list| items(list, "/items"));
-    Ok(
-        html! { @for namespace in namespaces { option value=(text(namespace, "/metadata/name")) {} } },
-    )
+    Ok(html! {
+        @for namespace in namespaces { option value=(text(namespace, "/metadata/name")) {} }
+    })
 }

@@ -60,18 +60,20 @@ fn answer(cluster: &Value, request: &Request) -> Result<Value, ClientError> {
     match request {
         Request::Object { path } => {
             let (collection, name) = path.rsplit_once('/').unwrap();
-            let found = objects
-                .find(|one| collections(one)[0] == collection && one["metadata"]["name"] == name);
+            let found = objects.find(|object| {
+                collections(object)[0] == collection && object["metadata"]["name"] == name
+            });
             found.cloned().ok_or_else(|| refusal(Reason::NotFound, "no such object"))
         }
-        Request::List { path, .. } if items(cluster, "/forbidden").any(|one| one == path) => {
+        Request::List { path, .. } if items(cluster, "/forbidden").any(|object| object == path) => {
             Err(refusal(Reason::Forbidden, "access denied"))
         }
         Request::List { path, label_selector, field_selector } => {
-            let all = objects.filter(|one| collections(one).contains(path));
-            let all = all.filter(|one| has_labels(one, label_selector));
-            let all: Vec<&Value> = all.filter(|one| has_fields(one, field_selector)).collect();
-            Ok(json!({"items": all}))
+            let listed = objects.filter(|object| collections(object).contains(path));
+            let listed = listed.filter(|object| has_labels(object, label_selector));
+            let listed: Vec<&Value> =
+                listed.filter(|object| has_fields(object, field_selector)).collect();
+            Ok(json!({"items": listed}))
         }
     }
 }
@@ -88,8 +90,9 @@ pub fn describe_in(cluster: &Value, object: &Value) -> Result<String, Error> {
 fn descriptions_match_kubectl() {
     for name in RECORDINGS {
         let cluster = cluster(name);
-        let all = items(&cluster, "/describe").map(|one| describe_in(&cluster, one).unwrap());
-        let actual = all.collect::<Vec<_>>().join("\n\n");
+        let descriptions =
+            items(&cluster, "/describe").map(|object| describe_in(&cluster, object).unwrap());
+        let actual = descriptions.collect::<Vec<_>>().join("\n\n");
         golden::check_recorded_script(&test_path!(format!("recorded/{name}.txt")), |_| actual);
     }
 }
@@ -109,6 +112,7 @@ fn outline_has_each_reference_on_the_line_that_names_it() {
             }
         }
     }
+
     for kind in ["ConfigMap", "Node", "Pod", "ReplicaSet", "Secret", "Service", "StorageClass"] {
         assert!(kinds.contains(kind), "{kind} is not in {kinds:?}");
     }

@@ -4,9 +4,9 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_json_core::Value;
 use knarr_api_core::Resource;
 use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_json_core::Value;
 
 use crate::ingress_backends::Proxy;
 use crate::references::{alternatives, dangling, field_or};

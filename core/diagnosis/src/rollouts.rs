@@ -78,8 +78,8 @@ pub(crate) fn over_quota(
     if let Some(quota) = quota
         && let Some((_, old)) = kept_pods(set, cluster)
     {
-        let message = "counts against the quota until a new Pod is Ready: a rolling update needs room \
-            for one more";
+        let message = "counts against the quota until a new Pod is Ready: a rolling update needs \
+            room for one more";
         quota.causes.push(old[0].finding(Code::RolloutBlockedByOldPods, message));
         quota
             .remedies

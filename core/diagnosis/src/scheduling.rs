@@ -210,8 +210,8 @@ fn largest_request(
     Some(Finding::new(
         Code::Hint,
         format!(
-            "container {name} requests {amount}{note}; node/{node} has {allocatable} for the requests of \
-             all Pods, whatever they use"
+            "container {name} requests {amount}{note}; node/{node} has {allocatable} for the \
+             requests of all Pods, whatever they use"
         ),
     ))
 }

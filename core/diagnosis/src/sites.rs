@@ -81,8 +81,8 @@ fn warnings(tree: &Value) -> String {
             _ => "is not in this group, and may serve old data",
         };
         format!(
-            "\nWARNING: {} connects to this member but {problem}. Stop it; to use it here, move its \
-             DATA_DIR/store away and add it.",
+            "\nWARNING: {} connects to this member but {problem}. Stop it; to use it here, move \
+             its DATA_DIR/store away and add it.",
             urls.collect::<Vec<_>>().join(",")
         )
     });

@@ -15,11 +15,12 @@ fn reference_page_lists_every_code() {
     let sections =
         [(Role::Cause, "Causes"), (Role::Symptom, "Symptoms"), (Role::Detail, "Details")];
     let tables = sections.map(|(role, title)| {
-        let own = CODES.iter().filter(|(_, own, _)| *own == role);
+        let codes = CODES.iter().filter(|(_, code_role, _)| *code_role == role);
         let rows: String =
-            own.map(|(name, _, title)| format!("| `{name}` | {title} |\n")).collect();
+            codes.map(|(name, _, title)| format!("| `{name}` | {title} |\n")).collect();
         format!("\n## {title}\n\n| Code | Meaning |\n| --- | --- |\n{rows}")
     });
+
     let page = test_path!("../../../docs/reference/why-codes.md");
     golden::check(&page, &(INTRODUCTION.to_owned() + &tables.concat()));
 }

@@ -67,6 +67,7 @@ impl Server {
             let before = self.objects[&format!("/{path}")].get("before");
             return before.cloned().map_or(Answer::Absent, Answer::Found);
         }
+
         let route = percent::decode(path.split('?').next().unwrap());
         assert!(!route.contains("/pods/p/proxy/") && !path.contains(' '), "requested {path}");
         if let Some(document) = self.discovery(path) {
@@ -75,20 +76,22 @@ impl Server {
         if self.is_tenant && (!path.contains("/namespaces/default/") || path.contains("/secrets")) {
             return Answer::Refused(DiagnosisError::Forbidden(format!("{path} is forbidden")));
         }
+
         if let Some(object) = self.objects.get(path) {
             return Answer::Found(object.clone());
         }
         if let Some(name) = path.strip_prefix(LOOKUP) {
-            let known = if name == "example.com" { json!(["192.0.2.80"]) } else { json!([]) };
-            return Answer::Found(known);
+            let addresses = if name == "example.com" { json!(["192.0.2.80"]) } else { json!([]) };
+            return Answer::Found(addresses);
         }
         if let Some((pod, _)) = path.strip_prefix(LOG).and_then(|it| it.split_once("/log?")) {
             return Answer::Found(self.objects[pod]["metadata"]["annotations"]["log"].clone());
         }
+
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
-        let words: Vec<&str> = path.trim_start_matches('/').split('/').collect();
-        let at = usize::from(words[0] == "apis") + 2;
-        let (namespace, wanted) = match words[at..] {
+        let segments: Vec<&str> = path.trim_start_matches('/').split('/').collect();
+        let prefix_length = usize::from(segments[0] == "apis") + 2;
+        let (namespace, wanted) = match segments[prefix_length..] {
             ["nodes" | "pods" | "services" | "endpointslices"] if self.is_large => {
                 return Answer::Refused(DiagnosisError::Request(format!("{path} is too long")));
             }
@@ -96,6 +99,7 @@ impl Server {
             ["namespaces", namespace, plural] => (namespace, plural),
             _ => return Answer::Absent,
         };
+
         let fits = |(path, object): &(&String, &Value)| {
             path.rsplit('/').nth(1) == Some(wanted)
                 && (namespace.is_empty() || object["metadata"]["namespace"] == namespace)
@@ -115,8 +119,10 @@ impl Server {
             let groups = custom.map(|it| json!({"versions": [{"groupVersion": it["apiVersion"]}]}));
             return Some(json!({"groups": groups.collect::<Vec<_>>()}));
         }
-        let own = custom.filter(|it| path.strip_prefix("/apis/") == it["apiVersion"].as_str());
-        let resources = own.map(|it| {
+
+        let in_version =
+            custom.filter(|it| path.strip_prefix("/apis/") == it["apiVersion"].as_str());
+        let resources = in_version.map(|it| {
             let short = text(it, "/kind")[..3].to_lowercase();
             let namespaced = it["metadata"]["namespace"].is_string();
             json!({"name": plural(it), "kind": it["kind"], "shortNames": [short],
@@ -142,9 +148,10 @@ impl Server {
     fn store(&self, arguments: &str) -> String {
         let (keys, namespace) = arguments.split_once(" -n ").unwrap_or((arguments, ""));
         let words: Vec<String> = keys.split(' ').map(str::to_owned).collect();
-        let all = || self.objects.values().filter(|it| it["kind"] == "CustomResourceDefinition");
+        let definitions =
+            || self.objects.values().filter(|it| it["kind"] == "CustomResourceDefinition");
         let namespace = Some(namespace).filter(|it| !it.is_empty());
-        let keys = store_keys(&words, namespace, || all().cloned().collect()).into_iter();
+        let keys = store_keys(&words, namespace, || definitions().cloned().collect()).into_iter();
         let lines = keys.map(|it| it.key + it.unknown_kind.map_or("\n", |_| " (unknown kind)\n"));
         lines.collect()
     }
@@ -167,27 +174,29 @@ impl Server {
             "store" => self.store(rest),
             "survey" => self.survey(rest),
             "denied" => {
-                let finding = self.ask(|known| denied(rest, known));
+                let finding = self.ask(|snapshot| denied(rest, snapshot));
                 finding.map_or("not known".into(), |finding| finding.to_string())
             }
-            "connection" => self.ask(|known| {
+            "connection" => self.ask(|snapshot| {
                 let words: Vec<String> = rest.split(' ').map(str::to_owned).collect();
-                let told = connection(&words, "default", known);
-                told.map_or_else(|error| error.to_string(), |finding| finding.to_string())
+                let result = connection(&words, "default", snapshot);
+                result.map_or_else(|error| error.to_string(), |finding| finding.to_string())
             }),
-            "trace" => self.ask(|known| {
+            "trace" => self.ask(|snapshot| {
                 let (from, to) = rest.split_once(' ').unwrap_or((rest, ""));
-                trace(from, to, "default", known)
+                trace(from, to, "default", snapshot)
                     .map_or_else(|error| error.to_string(), |trace| trace.to_string())
             }),
-            _ => self.ask(|known| {
+            _ => self.ask(|snapshot| {
                 let words: Vec<String> = rest.split(' ').map(str::to_owned).collect();
-                match Target::parse(&words, "default", known) {
+                match Target::parse(&words, "default", snapshot) {
                     Err(error) => error.to_string(),
-                    Ok(target) if verb == "json" => why(&target, known)
-                        .map_or_else(|error| error.to_string(), |f| f.to_json().to_string()),
-                    Ok(target) => why(&target, known)
-                        .map_or_else(|error| error.to_string(), |f| f.to_string()),
+                    Ok(target) if verb == "json" => why(&target, snapshot).map_or_else(
+                        |error| error.to_string(),
+                        |finding| finding.to_json().to_string(),
+                    ),
+                    Ok(target) => why(&target, snapshot)
+                        .map_or_else(|error| error.to_string(), |finding| finding.to_string()),
                 }
             }),
         }
@@ -197,32 +206,38 @@ impl Server {
 /// The peer slices that the network policy controllers would publish.
 fn peers(objects: &[Value]) -> Vec<Value> {
     let of_kind = |kind: &'static str| objects.iter().filter(move |it| it["kind"] == kind);
-    let slice = |object: &Value, own: &Value, peers: &PodPeers| {
-        let is_meant = |it: &&Value| {
+    let slice = |object: &Value, policy_namespace: &Value, peers: &PodPeers| {
+        let is_selected = |it: &&Value| {
             let namespace = &it["metadata"]["namespace"];
-            let found = of_kind("Namespace").find(|it| it["metadata"]["name"] == *namespace);
-            let labels = found.map_or(&Value::Null, |it| &it["metadata"]["labels"]);
-            let there = peers.namespaces.as_ref();
-            there.map_or(namespace == own, |selector| selector.matches(labels))
+            let namespace_object =
+                of_kind("Namespace").find(|it| it["metadata"]["name"] == *namespace);
+            let labels = namespace_object.map_or(&Value::Null, |it| &it["metadata"]["labels"]);
+            let namespace_selector = peers.namespaces.as_ref();
+            namespace_selector
+                .map_or(namespace == policy_namespace, |selector| selector.matches(labels))
                 && peers.pods.matches(&it["metadata"]["labels"])
         };
+
         let dns = of_kind("Service").filter(|it| it["metadata"]["name"] == "kube-dns");
-        let meant = of_kind("Pod").chain(dns).filter(is_meant);
-        let addresses = meant.map(|it| match it["kind"] == "Pod" {
+        let selected = of_kind("Pod").chain(dns).filter(is_selected);
+        let addresses = selected.map(|it| match it["kind"] == "Pod" {
             true => json!({"addresses": [it["status"]["podIP"]]}),
             false => json!({"addresses": it["spec"]["clusterIPs"]}),
         });
+
         let name = format!("{}-{}", object["metadata"]["name"].as_str().unwrap(), peers.id);
         json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
-            "metadata": {"namespace": own, "name": name, "labels": {PEERS: peers.id}},
+            "metadata": {"namespace": policy_namespace, "name": name, "labels": {PEERS: peers.id}},
             "endpoints": addresses.collect::<Vec<_>>()})
     };
+
     let mut slices = Vec::new();
     for object in of_kind("NetworkPolicy") {
         let policy: NetworkPolicy = knarr_json_core::from_value(object.clone()).unwrap();
-        let own = &object["metadata"]["namespace"];
-        slices.extend(policy.pod_peers().map(|peers| slice(object, own, peers)));
+        let policy_namespace = &object["metadata"]["namespace"];
+        slices.extend(policy.pod_peers().map(|peers| slice(object, policy_namespace, peers)));
     }
+
     for object in of_kind("ClusterNetworkPolicy") {
         let policy: ClusterNetworkPolicy = knarr_json_core::from_value(object.clone()).unwrap();
         for (_, peer) in policy.peers() {

@@ -15,7 +15,7 @@ fn text() -> impl Strategy<Value = String> {
         bad address |refused |error |not set |sh|-c|-Xmx|sleep |\
         User \"|\" cannot |get | resource \"|/api/v1/|403 |: not found";
     let fragment = proptest::sample::select(Vec::from_iter(fragments.split('|')));
-    proptest::collection::vec(fragment, 0..16).prop_map(|all| all.concat())
+    proptest::collection::vec(fragment, 0..16).prop_map(|pieces| pieces.concat())
 }
 
 proptest! {

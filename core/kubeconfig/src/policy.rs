@@ -43,7 +43,7 @@ impl PluginPolicy {
         Err(Error::Other(message))
     }
 
-    /// Checks a command, which resolves to the program `program`. Symlinks are not followed.
+    /// Checks a command, which resolves to `program`. Symlinks are not followed.
     pub(crate) fn check(
         &self,
         host: &dyn Host,

@@ -17,6 +17,7 @@ fn play(script: &str) -> String {
     let mut host = MemoryHost::default();
     host.variables.insert("HOME".into(), "/work/home".into());
     host.variables.insert("PATH".into(), "/work/bin".into());
+
     let mut played = String::new();
     for line in script.lines().filter(|line| !line.starts_with('>')) {
         played += &format!("{line}\n");
@@ -63,6 +64,7 @@ fn overrides(flags: &str) -> Overrides {
     ] {
         *field = flag(flags, name).concat();
     }
+
     overrides.user.impersonate_groups.extend(flag(flags, "as-group").into_iter().map(String::from));
     for (key, value) in flag(flags, "as-user-extra").iter().filter_map(|it| it.split_once('=')) {
         overrides.user.impersonate_extra.insert(key.into(), vec![value.into()]);
@@ -72,18 +74,20 @@ fn overrides(flags: &str) -> Overrides {
 
 fn connect(host: &MemoryHost, flags: &str) -> Result<String, String> {
     let kuberc = Kuberc::load(host, &flag(flags, "kuberc").concat())
-        .map_err(|why| format!("error occurred while applying preferences {why}"))?;
+        .map_err(|error| format!("error occurred while applying preferences {error}"))?;
     let sources = Sources::find(host, &flag(flags, "kubeconfig").concat());
     let config = sources.load(host).and_then(|config| resolve(host, &config, &overrides(flags)));
     let config = config.map_err(as_kubectl_prints)?;
+
     let token = match config.auth.plugin {
         Some(mut plugin) => {
             plugin.policy = kuberc.policy;
             let prefix = "Unable to connect to the server: getting credentials";
-            run(host, &plugin).map_err(|why| format!("{prefix}: {why}"))?
+            run(host, &plugin).map_err(|error| format!("{prefix}: {error}"))?
         }
         None => config.token,
     };
+
     let authorization = token.map(|token| format!("Bearer {token}")).or(config.auth.basic);
     let mut lines = Vec::from_iter(authorization.map(|value| format!("authorization: {value}")));
     for (name, value) in config.auth.impersonation.iter().flat_map(|it| it.headers()) {
@@ -106,7 +110,7 @@ fn as_kubectl_prints(error: Error) -> String {
         Error::Invalid(problems) => match problems.as_slice() {
             [only] if only.starts_with("context was") => format!("Error in configuration: {only}"),
             [only] => format!("error: {only}"),
-            all => format!("Error in configuration:\n* {}", all.join("\n* ")),
+            several => format!("Error in configuration:\n* {}", several.join("\n* ")),
         },
         other => format!("error: {other}"),
     }

@@ -23,15 +23,18 @@ fn pod() -> MemoryHost {
 #[test]
 fn in_cluster_config_is_used_unless_a_server_is_given() {
     assert_eq!(in_cluster(&MemoryHost::default()), Err(Error::Empty));
+
     let host = pod();
     let empty = Config::default();
     let mut flags = Overrides { default_server: "http://default".into(), ..Overrides::default() };
     flags.user.impersonate = "ada".into();
-    let own = resolve(&host, &empty, &flags).unwrap();
-    assert_eq!((&*own.server, &*own.ca), ("https://[fd::1]:443", "own-ca.crt"));
-    assert_eq!(own.auth.token_file, Some(format!("{ACCOUNT}/token")));
-    assert!(own.auth.impersonation.is_some());
+
+    let config = resolve(&host, &empty, &flags).unwrap();
+    assert_eq!((&*config.server, &*config.ca), ("https://[fd::1]:443", "own-ca.crt"));
+    assert_eq!(config.auth.token_file, Some(format!("{ACCOUNT}/token")));
+    assert!(config.auth.impersonation.is_some());
     assert_eq!(namespace(&host, &empty, &flags).unwrap().name, "own-namespace");
+
     flags.cluster.server = "https://other".into();
     assert!(resolve(&host, &empty, &flags).unwrap().is_anonymous());
 }
@@ -52,11 +55,13 @@ fn lenient_loading_accepts_earlier_kubeconfigs_with_warnings() {
         "contexts": [{"name": 1, "context": {"cluster": "c", "user": "u"}}],
         "clusters": [{"name": "c", "cluster": cluster}, {"name": "c"}],
         "users": [{"name": "broken", "user": {"token": 5}}, {"name": "u", "user": user}]});
+
     let config = lenient(&tree).unwrap();
     assert_eq!((&*config.server, &*config.ca), ("https://a,https://b", "CA"));
     assert_eq!((config.token.as_deref(), &config.auth), (Some("t"), &Default::default()));
     assert!(!config.transport.insecure);
     assert_eq!(config.warnings.len(), 6, "{:?}", config.warnings);
+
     tree["contexts"][0]["context"]["user"] = "broken".into();
     assert!(lenient(&tree).unwrap_err().to_string().contains("cannot unmarshal number"));
     assert_eq!(lenient(&json!({})), Err(Error::Empty), "no fallback to the ServiceAccount");
@@ -126,6 +131,7 @@ fn written_files_merge_to_the_wanted_configuration() {
             let users = json!({"users": [{"name": file, "user": {"token": "old"}}]});
             host.write(file, users.to_string());
         }
+
         for step in 0..10 {
             let mut wanted = sources.load_for_editing(&host).unwrap();
             let name = ["a", "b", "c", "d"][random.below(4) as usize].to_owned();
@@ -135,6 +141,7 @@ fn written_files_merge_to_the_wanted_configuration() {
                 0 => drop(wanted.users.remove(&name)),
                 _ => wanted.users.entry(name).or_default().token = step.to_string(),
             }
+
             for (file, config) in plan_writes(&host, &sources, &wanted, Paths::Relative).unwrap() {
                 assert_eq!(file, expected);
                 host.write(&file, config.to_tree().to_string());

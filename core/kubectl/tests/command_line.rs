@@ -72,10 +72,10 @@ fn completion_formats_the_results_of_a_lookup() {
         ("cp a/w", Lookup::PodsIn("a".into()), "web", "a/web:\n:2\n"),
     ] {
         let args = Vec::from_iter(["__complete"].into_iter().chain(line.split(' ')));
-        let Ok(Action::Complete(mut it)) = action(&table, &args) else { panic!("{line}") };
-        assert_eq!(it.lookup, Some(lookup));
-        it.add([found]);
-        assert_eq!(it.render(), expected, "{line}");
+        let Ok(Action::Complete(mut completion)) = action(&table, &args) else { panic!("{line}") };
+        assert_eq!(completion.lookup, Some(lookup));
+        completion.add([found]);
+        assert_eq!(completion.render(), expected, "{line}");
     }
 }
 
@@ -89,9 +89,11 @@ fn flag_spelling_and_position_do_not_change_parsing() {
         let spellings = [vec!["--namespace", value], vec!["-n", value]];
         let spellings =
             Vec::from_iter(spellings.into_iter().chain(joined.iter().map(|it| vec![&**it])));
+
         let mut args = vec!["rollout", "status", "deploy", "web"];
-        let at = random.index(args.len() + 1);
-        args.splice(at..at, spellings[random.index(spellings.len())].clone());
+        let position = random.index(args.len() + 1);
+        args.splice(position..position, spellings[random.index(spellings.len())].clone());
+
         let flags = invocation(&table, &args);
         assert_eq!((flags.command.path, flags.text("namespace")), ("rollout status", value));
         assert_eq!(flags.args, ["deploy", "web"]);
@@ -115,6 +117,7 @@ fn arbitrary_command_lines_do_not_panic() {
     let table = Table::new(&MemoryHost::default());
     let pieces =
         ["", "-", "--", "=", "\"", ",", "é", "0x", "_", "1", "L", "v", "timeout", "/", "n"];
+
     seeds::for_each(1000, |seed| {
         let mut random = Random(seed);
         let mut args =
@@ -122,6 +125,7 @@ fn arbitrary_command_lines_do_not_panic() {
         for _ in 0..random.index(4) {
             args.push((0..random.index(5)).map(|_| random.pick(&pieces)).collect());
         }
+
         let _ = action(&table, &args.iter().map(String::as_str).collect::<Vec<_>>());
         for kind in [FlagType::Int, FlagType::Duration, FlagType::List, FlagType::Map] {
             let _ = kind.parse(&args[1..].concat());

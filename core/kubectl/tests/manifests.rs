@@ -23,6 +23,7 @@ fn metadata_of_the_wrong_type_is_rejected() {
     ] {
         let object = config_map(&json!({field: value}));
         let list = json!({"apiVersion": "v1", "kind": "List", "items": [object]});
+
         for document in [object, list] {
             let error = Manifest::from_document(&schema, "f.yaml", document, "").unwrap_err();
             let expected = format!(

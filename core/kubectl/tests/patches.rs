@@ -21,6 +21,7 @@ fn pod(random: &mut Random) -> Value {
             names.map(|it| json!({"name": it, "value": random.pick(&["1", "2"])})).collect();
         containers.push(container);
     }
+
     let labels = random.sample(&["k", "l"]).into_iter().map(|key| (key.to_owned(), json!("v")));
     let metadata = json!({"labels": labels.collect::<knarr_json_core::Map>()});
     let spec = json!({"containers": containers});
@@ -48,10 +49,12 @@ fn two_way_patch_turns_the_old_object_into_the_new_one() {
         let mut random = Random(seed);
         let mut old = pod(&mut random);
         let new = pod(&mut random);
+
         let rules = MergeRules::builtin(&schema, &old).unwrap();
         assert_eq!(strategic_two_way(rules, &old, &old), Ok(json!({})));
         let patch = strategic_two_way(rules, &old, &new).unwrap();
         assert_eq!(schema.strategic_merge(id, old.clone(), patch).as_ref(), Ok(&new));
+
         let patch = merge_two_way(&old, &new);
         merge_patch(&mut old, patch).unwrap();
         assert_eq!(old, new);
@@ -66,21 +69,26 @@ fn three_way_patch_removes_only_previously_applied_fields() {
         let mut random = Random(seed);
         let applied = pod(&mut random);
         let wanted = pod(&mut random);
+
         // Others have added to the applied object.
         let mut live = applied.clone();
         live["metadata"]["labels"]["other"] = "v".into();
         live["spec"]["containers"].as_array_mut().unwrap().push(json!({"name": "injected"}));
-        let [old, mut expected, all] =
-            [&applied, &wanted, &live].map(|it| leaves(String::new(), it));
-        expected.extend(all.into_iter().filter(|leaf| !old.contains(leaf)));
+
+        let old = leaves(String::new(), &applied);
+        let live_leaves = leaves(String::new(), &live);
+        let mut expected = leaves(String::new(), &wanted);
+        expected.extend(live_leaves.into_iter().filter(|leaf| !old.contains(leaf)));
+
         let rules = MergeRules::builtin(&schema, &live).unwrap();
         let patch = strategic_three_way(rules, [&applied, &wanted, &live], Conflicts::Overwrite);
         let patched = schema.strategic_merge(id, live.clone(), patch.unwrap()).unwrap();
-        let mut found = leaves(String::new(), &patched);
-        for list in [&mut found, &mut expected] {
+        let mut actual = leaves(String::new(), &patched);
+        for list in [&mut actual, &mut expected] {
             list.sort_by(|a, b| a.0.cmp(&b.0));
         }
-        assert_eq!(found, expected);
+        assert_eq!(actual, expected);
+
         let patch = merge_three_way(&applied, &wanted, &live);
         merge_patch(&mut live, patch).unwrap();
         assert_eq!(
@@ -123,11 +131,13 @@ fn merge_keys_come_from_openapi_if_strategic_patch_is_accepted() {
             "Spec": {"properties": {"crew": crew}},
         }},
     });
+
     let version = "example.org/v1";
     let boat = |crew: Value| json!({"apiVersion": version, "kind": "Boat", "spec": {"crew": crew}});
     let old = boat(json!([{"id": 1}]));
     let new = boat(json!([]));
     assert!(MergeRules::from_openapi(&document, &old).is_none());
+
     document["paths"]["/boats/{name}"]["patch"]["requestBody"] =
         json!({"content": {"application/strategic-merge-patch+json": {}}});
     let patch = strategic_two_way(MergeRules::from_openapi(&document, &old).unwrap(), &old, &new);
@@ -145,10 +155,12 @@ fn apply_takes_linear_time_in_the_length_of_lists() {
         let spec = json!({"containers": [{"name": "a", "env": env}]});
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
     };
+
     let old = pod(0..COUNT, "value");
     let new = pod(COUNT / 2..COUNT * 3 / 2, "other");
     let schema = Schema::builtin();
     let rules = MergeRules::builtin(&schema, &old).unwrap();
+
     let patch = strategic_three_way(rules, [&old, &new, &old], Conflicts::Refuse).unwrap();
     let merged = schema.strategic_merge(schema.kind_type("", "v1", "Pod").unwrap(), old, patch);
     assert!(merged == Ok(new));

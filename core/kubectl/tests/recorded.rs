@@ -76,6 +76,7 @@ fn play(script: &str) -> String {
     let schema = Schema::builtin();
     let lists: Vec<Value> = serde_json::from_str(include_str!("discovery.json")).unwrap();
     lists.iter().for_each(|list| mapper.add_list(list));
+
     let mut played = String::new();
     for line in script.lines().filter(|line| !line.starts_with('>')) {
         played += &format!("{line}\n");
@@ -158,6 +159,7 @@ impl Fixture<'_> {
         if args[0] == "run" {
             args.insert(1, "--dry-run=client".into());
         }
+
         let outcome = dispatch(table, self.host, &args, &mut output.err).and_then(|action| {
             let text = match action {
                 Action::Run(flags) => return self.command(&flags, &mut output),
@@ -168,6 +170,7 @@ impl Fixture<'_> {
             output.out.push(text);
             Ok(())
         });
+
         output.err.extend(outcome.err().map(|error| error.to_string()));
         output
     }
@@ -177,6 +180,7 @@ impl Fixture<'_> {
         let namespace =
             knarr_kubeconfig_core::namespace(self.host, &Default::default(), &overrides)?;
         let run = Run { world: self, flags, namespace };
+
         match flags.command.path.split(' ').collect::<Vec<_>>()[..] {
             ["completion"] => completion_script(flags).map(drop),
             ["get"] => run.read(NoName::SelectsAll, output),
@@ -211,6 +215,7 @@ impl<'a> Run<'a> {
         let mapper = self.world.mapper;
         let manifests = self.manifests()?;
         let query = Query::new(self.flags, &self.flags.args, &self.namespace.name, no_name);
+
         let paths: Result<Vec<String>> = match query.targets(mapper, &mut output.err)? {
             Targets::Files => manifests
                 .into_iter()
@@ -222,6 +227,7 @@ impl<'a> Run<'a> {
                 Ok(paths.map(|path| format!("{path}?{}", query.selectors())).collect())
             }
         };
+
         output.out.extend(paths?.iter().map(|path| format!("GET {}", path.trim_end_matches('?'))));
         Ok(())
     }
@@ -251,6 +257,7 @@ impl<'a> Run<'a> {
         let flags = self.flags;
         let Fixture { host, schema, mapper, .. } = self.world;
         let generator = Generator { flags, host, schema, namespace: &self.namespace, seed: 0 };
+
         let object = match flags.command.name() {
             "expose" => generator.expose(self.named(&flags.args)?.1)?,
             "autoscale" => generator.autoscale(&self.named(&flags.args)?.0)?,
@@ -262,6 +269,7 @@ impl<'a> Run<'a> {
             }
             _ => generator.create(mapper, &mut output.err)?,
         };
+
         output.out.push(object.to_string());
         Ok(())
     }
@@ -278,10 +286,12 @@ impl<'a> Run<'a> {
         if self.flags.has("from") {
             edit.add_env_from(self.source()?, &mut output.err)?;
         }
+
         let (target, object) = self.named(edit.objects)?;
         let edited = edit.apply(self.world.schema, Some(target.resource), object)?;
         output.patch(&edited.patch);
         output.out.extend(edited.report.notes);
+
         if self.flags.is_on("list") {
             output.out.push(edit.list_env(&edited.object, &mut |_, _| None)?);
         } else if !edited.patch.is_empty() || !self.flags.command.path.starts_with("set") {
@@ -299,6 +309,7 @@ impl<'a> Run<'a> {
             output.out.push(line);
             return Ok(());
         }
+
         let kind =
             if workload["kind"] == "Deployment" { "ReplicaSet" } else { "ControllerRevision" };
         let records: Vec<Value> =
@@ -314,6 +325,7 @@ impl<'a> Run<'a> {
         let live = self.stored(&manifest.target(self.world.mapper, &self.namespace)?);
         let conflicts =
             if self.flags.is_on("overwrite") { Conflicts::Overwrite } else { Conflicts::Refuse };
+
         match apply_patch(
             MergeRules::builtin(self.world.schema, live),
             &with_last_applied(&manifest.object),
@@ -322,7 +334,7 @@ impl<'a> Run<'a> {
         ) {
             Ok(patch) => output.patch(&patch),
             Err(DiffError::Conflict { .. }) => output.err.push("conflict".into()),
-            Err(DiffError::Invalid(why)) => return Err(why.into()),
+            Err(DiffError::Invalid(message)) => return Err(message.into()),
         }
         Ok(())
     }
@@ -334,10 +346,12 @@ impl<'a> Run<'a> {
             output.out.push(config::view(flags, host)?.to_string());
             return Ok(());
         }
+
         let sources = flags.sources(host);
         let mut merged = sources.load_for_editing(host)?;
         let text = config::run(flags, host, &mut merged, &mut output.err)?;
         output.out.push(text.replace('\t', " "));
+
         if let Some(paths) = config::paths(flags) {
             let files = plan_writes(host, &sources, &merged, paths)?;
             output.files.extend(files.into_iter().map(|(file, config)| (file, config.to_tree())));

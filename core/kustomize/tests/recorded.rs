@@ -25,6 +25,7 @@ fn play(case: &str) -> (String, String) {
     let mut host = Memory::default();
     let mut expected = String::new();
     let mut target = "";
+
     for (heading, text) in sections(case, &["--- file ", "--- run ", "--- std"]) {
         match Vec::from_iter(heading.split(' ')).as_slice() {
             ["file", path] => host.add(path, text.as_bytes()),
@@ -40,6 +41,7 @@ fn play(case: &str) -> (String, String) {
             _ => expected += &format!("--- {heading}\n{text}"),
         }
     }
+
     let (stdout, error) = match host.build(target) {
         Ok(output) => (output.to_yaml(), String::new()),
         Err(error) => (String::new(), format!("error: {}\n", error.trim_end_matches('\n'))),
@@ -61,5 +63,6 @@ fn builds_match_upstream() {
             }
         }
     }
+
     assert!(count > 0 && differences.is_empty(), "{differences}");
 }

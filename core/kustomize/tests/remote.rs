@@ -19,9 +19,11 @@ fn git_urls_are_split_into_repository_path_and_options() {
         let repository = Repository::parse(text).unwrap();
         assert_eq!((&*repository.url, &*repository.path), (url, path));
     }
+
     for text in ["base", "/sea/boat", "../a/b", "https://git.test/a", "github.com/a/b//../c"] {
         assert_eq!(Repository::parse(text), None, "{text}");
     }
+
     let repository = Repository::parse("github.com/a/b?ref=x%2Fy&timeout=1m&submodules=0").unwrap();
     assert_eq!((&*repository.reference, repository.timeout.as_secs()), ("x/y", 60));
     assert!(!repository.submodules);
@@ -35,6 +37,7 @@ fn remote_base_is_cloned_and_recorded_as_the_origin() {
         ("/clone/base/kustomization.yaml", "resources: [r.yaml]"),
         ("/clone/base/r.yaml", CONFIG_MAP),
     ]);
+
     let output = host.build(".").unwrap();
     assert_eq!(host.calls.take(), ["clone https://git.test/sea/boat v1"]);
     assert_eq!(
@@ -80,8 +83,10 @@ fn helm_chart_is_pulled_and_rendered_with_merged_values() {
         repo: 'oci://charts.test/', valuesFile: v.yaml, valuesInline: {b: 3}, includeCRDs: true}";
     let mut host = Memory::new(&[("kustomization.yaml", kustomization), ("v.yaml", "a: 1\nb: 2")]);
     host.options.helm = Some(HelmOptions::default());
+
     let output = host.build(".").unwrap();
     assert_eq!(output.to_yaml(), "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\n");
+
     let calls = [
         "version --short",
         "pull --untar --untardir /k/charts/boat-1.0 oci://charts.test/boat --version 1.0",

@@ -46,7 +46,8 @@ impl CustomColumns {
             let header_count = headers.len();
             let path_count = paths.len();
             return Err(Error::Usage(format!(
-                "number of headers ({header_count}) and field specifications ({path_count}) don't match"
+                "number of headers ({header_count}) and field specifications ({path_count}) don't \
+                 match"
             )));
         }
 

@@ -43,6 +43,7 @@ impl Call<'_> {
             no_headers: self.has("--no-headers"),
             ..OutputFlags::default()
         };
+
         let sort_by = self.value("--sort-by").map(SortBy::parse).transpose()?;
         match flags.for_get(&|path: &str| Err(path.into()))? {
             GetOutput::Table { wide } => self.tables(self.table_options(wide), sort_by, out),
@@ -75,12 +76,14 @@ impl Call<'_> {
         if let Some(sort_by) = sort_by {
             sort_by.sort_table(&mut table)?;
         }
+
         if self.has("--watch-only") {
             printer.learn_columns(&table);
         } else {
             printer.print(&table, self.has("--output-watch-events").then_some("ADDED"), now);
         }
         out.extend(printer.flush().into_bytes());
+
         for (event_type, object) in self.events() {
             printer.print(object, event_type, now);
             out.extend(printer.flush().into_bytes());
@@ -111,6 +114,7 @@ impl Call<'_> {
         if let Some(sort_by) = sort_by {
             sort_by.sort_objects(&mut items)?;
         }
+
         for item in items {
             printer.print_item(item, out)?;
         }
@@ -130,8 +134,10 @@ fn replay(script: &str) -> String {
             response: responses["get"][name].clone(),
             events: &responses["watch"][name],
         };
+
         let mut out = Vec::new();
         let result = call.run(&mut out);
+
         transcript += &format!("$ {line}\n{}", String::from_utf8(out).unwrap());
         if !transcript.ends_with('\n') {
             transcript += "(no newline)\n";

@@ -152,6 +152,7 @@ fn terminal_gets_the_control_characters_of_the_template_but_not_of_the_object() 
         assert!(printer.escapes_objects());
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
+
     let plain = output(r#"jsonpath={.text}{"\n"}"#).for_command("", &read).unwrap();
     assert!(!plain.for_terminal().escapes_objects());
 }

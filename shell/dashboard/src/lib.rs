@@ -119,6 +119,7 @@ impl Dashboard {
     async fn route(&self, request: http::request::Parts) -> Response {
         let path = request.uri.path();
         let query = request.uri.query().unwrap_or_default();
+
         if !self.access.is_same_origin(&request.headers) {
             return refusal(StatusCode::FORBIDDEN, "The Host or Origin is not the dashboard's.");
         }
@@ -131,9 +132,11 @@ impl Dashboard {
         if request.method != Method::GET {
             return refusal(StatusCode::METHOD_NOT_ALLOWED, "The dashboard is read-only.");
         }
-        if let Some((_, content_type, text)) = ASSETS.iter().find(|(known, ..)| *known == path) {
+
+        if let Some((_, content_type, text)) = ASSETS.iter().find(|(asset, ..)| *asset == path) {
             return whole(content_type, *text);
         }
+
         let (route, rest) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
         match route {
             "data" | "log" if !self.access.has_session(&request.headers) => {
@@ -142,7 +145,7 @@ impl Dashboard {
             "data" => whole(HTML, pages::render(&self.cluster, rest, query, &self.flags).await),
             "log" => match logs::open(&self.cluster, &Location::parse(rest, query)).await {
                 Ok(log) => streamed(log),
-                Err(why) => refusal(StatusCode::BAD_GATEWAY, why),
+                Err(error) => refusal(StatusCode::BAD_GATEWAY, error),
             },
             _ => whole(HTML, DOCUMENT),
         }

@@ -47,6 +47,7 @@ async fn frame(cluster: &Cluster, mut at: Location) -> String {
         },
         Err(error) => Time::Failed(error.into()),
     };
+
     knarr_dashboard_core::frame(&at, cluster.server(), &time, knarr_os::clock::now())
 }
 
@@ -68,6 +69,6 @@ async fn part(cluster: &Cluster, name: &str, at: &Location) -> Result<String, Er
             let breakage = cluster.bisect(Connection { from, to, namespace }, since).await?;
             knarr_dashboard_core::breakage(at, breakage.as_ref())
         }
-        _ => cluster.ask(|known| knarr_dashboard_core::part(name, at, known)).await?,
+        _ => cluster.ask(|snapshot| knarr_dashboard_core::part(name, at, snapshot)).await?,
     })
 }

@@ -49,21 +49,24 @@ impl Cluster {
         let newest = self.revision(namespace).await?;
         let Some(object) = self.version_at(&target.path, newest).await? else { return Ok(None) };
         let created: Option<Timestamp> = text(&object, "/metadata/creationTimestamp").parse().ok();
-        let objects = self.ask(|known| suspects(finding, known)).await?;
+
+        let objects = self.ask(|snapshot| suspects(finding, snapshot)).await?;
         let mut edits =
             try_join_all(objects.iter().map(|it| self.last_edit(&it.path, newest))).await?;
+
         for _ in 0..MAX_EDITS {
-            let newest_edit =
-                edits.iter().enumerate().filter_map(|(at, it)| Some((at, it.clone()?)));
-            let Some((at, edit)) = newest_edit.max_by_key(|(_, edit)| edit.revision.number) else {
+            let candidates =
+                edits.iter().enumerate().filter_map(|(index, it)| Some((index, it.clone()?)));
+            let Some((index, edit)) = candidates.max_by_key(|(_, edit)| edit.revision.number)
+            else {
                 break;
             };
-            let (Revision { number, time, .. }, Some(created)) = (&edit.revision, created) else {
+            let Revision { number, time, .. } = edit.revision;
+            let (Some(time), Some(created)) = (time, created) else { break };
+            if time.duration_since(created) <= INSTALLATION {
                 break;
-            };
-            let Some(time) = time.filter(|time| time.duration_since(created) > INSTALLATION) else {
-                break;
-            };
+            }
+
             if self.works_at(target, &(number - 1).to_string(), namespace).await? {
                 // The past has no logs or facts, so a problem that only they show cannot be dated.
                 let now = self
@@ -74,9 +77,9 @@ impl Cluster {
                 let later = time.checked_add(EFFECT).ok().filter(|later| *later < now);
                 let later = later.map_or(newest.to_string(), |later| later.to_string());
                 let is_proven = !self.works_at(target, &later, namespace).await?;
-                return Ok(Some((edit, objects[at].clone(), is_proven)));
+                return Ok(Some((edit, objects[index].clone(), is_proven)));
             }
-            edits[at] = self.last_edit(&objects[at].path, number - 1).await?;
+            edits[index] = self.last_edit(&objects[index].path, number - 1).await?;
         }
         Ok(None)
     }
@@ -105,6 +108,7 @@ impl Cluster {
         const SAME: Outcome = Outcome::Fails("same");
         let Some(current) = self.version_at(path, revision).await? else { return Ok(None) };
         let wanted = configuration(&current);
+
         let mut old = None;
         let mut new = current;
         let mut search = Bisection::new(version(&new).unwrap_or(revision), SAME, 1);
@@ -120,7 +124,9 @@ impl Cluster {
                 }
             }
         }
+
         let (Some(old), (number, _)) = (old, search.finish()) else { return Ok(None) };
+        // A deleted object has no response to take the time from, so its list is read.
         let existing = if new.is_null() {
             path.rsplit_once('/').map_or(path.into(), |(list, _)| format!("{list}?limit=1"))
         } else {

@@ -20,6 +20,7 @@ fn current_context_is_used_and_paths_are_relative_to_the_file() {
         users:\n- {name: u, user: {token: t, as: ada}}\n";
     let file = dir.path().join("config");
     fs::write(&file, text).unwrap();
+
     let read = Kubeconfig::read(&file).unwrap();
     assert_eq!(
         (&*read.server, &*read.ca, read.token.as_deref(), &*read.namespace),
@@ -70,11 +71,13 @@ fn write_keeps_the_symlink_and_mode_and_respects_the_lock() {
     fs::write(&target, "current-context: a\n").unwrap();
     fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).unwrap();
     symlink(&target, &link).unwrap();
+
     let sources = Sources::Explicit(link.to_str().unwrap().to_owned());
     use_context(&sources, "b").unwrap();
     assert!(link.is_symlink());
     assert_eq!(fs::metadata(&target).unwrap().permissions().mode() & 0o777, 0o640);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "no lock or temporary file is left");
+
     fs::write(dir.path().join("link.lock"), "").unwrap();
     let error = use_context(&sources, "c").unwrap_err().to_string();
     assert!(error.ends_with("link.lock: file exists"), "{error}");

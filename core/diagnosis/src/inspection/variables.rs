@@ -211,7 +211,8 @@ fn unexpanded(inspection: &Inspection<'_>, index: usize) -> Option<Finding> {
 
         let message = format!("{} keeps the text {written}: {cause}", variable.title());
         let is_certain = inspection.is_failing && (is_logged || variable.name == "PATH");
-        Some(Finding::new(Code::VariableNotExpanded, message).suspicion_if(!is_certain).remedy(remedy))
+        let finding = Finding::new(Code::VariableNotExpanded, message);
+        Some(finding.suspicion_if(!is_certain).remedy(remedy))
     })
 }
 

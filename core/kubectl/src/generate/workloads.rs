@@ -82,7 +82,8 @@ impl Generator<'_> {
         });
         let metadata = json!({
             "labels": template["metadata"]["labels"],
-            "annotations": template["metadata"]["annotations"], "ownerReferences": [owner_reference],
+            "annotations": template["metadata"]["annotations"],
+            "ownerReferences": [owner_reference],
         });
 
         let mut job = object(

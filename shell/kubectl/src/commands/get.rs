@@ -178,7 +178,8 @@ impl<'a> Get<'a> {
         let flags = self.cx.flags;
         let now = knarr_os::clock::now();
         // Only lists can be long, and it is known in advance whether they are of several kinds.
-        let is_one_list = matches!(&self.selection.targets, Targets::Lists(lists) if lists.len() == 1);
+        let is_one_list =
+            matches!(&self.selection.targets, Targets::Lists(lists) if lists.len() == 1);
 
         let mut printers = Vec::<(&ApiResource, TablePrinter)>::new();
         let mut buffered = Vec::new();
