@@ -28,16 +28,19 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
     let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
     let object = masked(&kind.name, tree);
     let now = cluster.now().to_zoned(TimeZone::UTC);
-    let all = outline(&object, &answers(&object, cluster)?, &now).map_err(|error| match error {
-        knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
-            Problem::refused(&status.into())
-        }
-        other => Problem::Failed(format!("{other}")),
-    })?;
-    let lines = &all[..all.len().min(MAX_LINES)];
+    let full =
+        outline(&object, &answers(&object, cluster)?, &now).map_err(|error| match error {
+            knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
+                Problem::refused(&status.into())
+            }
+            other => Problem::Failed(format!("{other}")),
+        })?;
+
+    let lines = &full[..full.len().min(MAX_LINES)];
     // The data of a ConfigMap follows the first empty line. Its tabs are not cells.
-    let data = lines.iter().position(|line| kind.name == "ConfigMap" && line.text.is_empty());
-    let (mut rest, data) = lines.split_at(data.unwrap_or(lines.len()));
+    let data_start = lines.iter().position(|line| kind.name == "ConfigMap" && line.text.is_empty());
+    let (mut rest, data) = lines.split_at(data_start.unwrap_or(lines.len()));
+
     let layout = Layout { at, cluster, namespace: text(tree, "/metadata/namespace") };
     let mut blocks = Vec::new();
     while !rest.is_empty() {
@@ -45,13 +48,14 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         blocks.push(block);
         rest = &rest[length..];
     }
+
     Ok(html! {
         div.description { @for block in blocks { (block) } }
         @if let [_, data @ ..] = data {
             pre.data tabindex="0" { @for line in data { (line.text) "\n" } }
         }
-        @if all.len() > lines.len() {
-            p.muted.footnote { (all.len() - lines.len()) " more lines are not shown." }
+        @if full.len() > lines.len() {
+            p.muted.footnote { (full.len() - lines.len()) " more lines are not shown." }
         }
     })
 }
@@ -73,19 +77,21 @@ fn masked(kind: &str, object: &Value) -> Value {
 fn answers(object: &Value, cluster: &Snapshot) -> Result<Answers, Problem> {
     let answer = |request: Request| {
         let prefix = if matches!(request, Request::List { .. }) { BRIEF } else { "" };
-        let refusal = |reason, why: &str| Err(ClientError::Refused(Status::new(reason, why)));
+        let refusal =
+            |reason, message: &str| Err(ClientError::Refused(Status::new(reason, message)));
         let answer = match read(cluster, &format!("{prefix}{}", request.target())) {
             Ok(tree) => Ok(tree.clone()),
             Err(Problem::NotRead) => return None,
             Err(Problem::Missing(_)) => refusal(Reason::NotFound, "not found"),
-            Err(Problem::Forbidden(why)) => refusal(Reason::Forbidden, &why),
+            Err(Problem::Forbidden(message)) => refusal(Reason::Forbidden, &message),
             Err(problem) => refusal(Reason::Unknown, problem.message()),
         };
         Some((request, answer))
     };
+
     // Look up every request before giving up, so that all are fetched in one round.
-    let all = Vec::from_iter(requests(object, Events::Hide).into_iter().map(answer));
-    all.into_iter().collect::<Option<_>>().ok_or(Problem::NotRead)
+    let answers = Vec::from_iter(requests(object, Events::Hide).into_iter().map(answer));
+    answers.into_iter().collect::<Option<_>>().ok_or(Problem::NotRead)
 }
 
 fn indentation(line: &Line) -> usize {
@@ -165,11 +171,13 @@ impl Layout<'_> {
         });
         let mut links: Vec<(usize, &str, String)> = links.collect();
         links.sort_unstable();
-        let mut next = 0;
+
+        let mut next_cell_start = 0;
         let cells = line.text.split('\t').map(|cell| {
-            let mut start = next + cell.len() - cell.trim_start().len();
+            let mut start = next_cell_start + cell.len() - cell.trim_start().len();
             let end = start + cell.trim().len();
-            next += cell.len() + 1;
+            next_cell_start += cell.len() + 1;
+
             let mut pieces = Vec::new();
             for (offset, name, target) in &links {
                 if start <= *offset && offset + name.len() <= end {
