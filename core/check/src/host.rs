@@ -97,14 +97,17 @@ pub fn route_overlaps(
     ranges: &[Cidr],
     instance: &str,
 ) -> Result<(), String> {
-    let own = format!("kn{instance}");
-    let is_foreign = |link: &str| !CNI_LINKS.iter().chain([&&*own]).any(|it| link.starts_with(it));
-    let mut foreign = routes.iter().filter(|(_, link)| is_foreign(link));
-    let found = foreign.find_map(|(route, link)| {
-        let range = ranges.iter().find(|range| range.overlaps(route))?;
-        Some(format!("{range} overlaps the route to {route} on {link}"))
-    });
-    found.map_or(Ok(()), Err)
+    let instance_prefix = format!("kn{instance}");
+    let is_exempt = |link: &str| {
+        link.starts_with(&instance_prefix) || CNI_LINKS.iter().any(|it| link.starts_with(it))
+    };
+
+    for (route, link) in routes.iter().filter(|(_, link)| !is_exempt(link)) {
+        if let Some(range) = ranges.iter().find(|range| range.overlaps(route)) {
+            return Err(format!("{range} overlaps the route to {route} on {link}"));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

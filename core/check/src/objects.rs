@@ -107,18 +107,20 @@ pub fn service() -> Value {
 pub fn client(
     number: usize,
     (node, image): (&str, &str),
-    place: ClientNetwork,
+    network: ClientNetwork,
     targets: &[Target],
 ) -> Value {
-    let targets = targets.iter().filter(|target| place == ClientNetwork::Pod || !target.by_name);
+    let targets = targets.iter().filter(|target| network == ClientNetwork::Pod || !target.by_name);
     let targets = targets.map(|target| json!(target).to_string());
     let containers = json!([container("ask", image, targets)]);
-    let (name, host) = match place {
+
+    let (name, is_host_network) = match network {
         ClientNetwork::Pod => (format!("client-{number}"), false),
         ClientNetwork::Node => (format!("hostclient-{number}"), true),
     };
+
     let mut pod = pod(name, json!({}), node, containers);
     pod["spec"]["restartPolicy"] = "Never".into();
-    pod["spec"]["hostNetwork"] = host.into();
+    pod["spec"]["hostNetwork"] = is_host_network.into();
     pod
 }

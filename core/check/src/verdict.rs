@@ -72,12 +72,13 @@ impl NodeInfo {
             node.pointer(pointer).and_then(Value::as_array).cloned().unwrap_or_default()
         };
         let addresses = list("/status/addresses");
-        let internal = addresses.iter().filter(|row| row["type"] == "InternalIP");
+        let internal = addresses.iter().filter(|entry| entry["type"] == "InternalIP");
         let ranges = list("/spec/podCIDRs");
+
         Self {
             name: text(node, "/metadata/name").to_owned(),
             ready: ready(node),
-            addresses: internal.filter_map(|row| address(text(row, "/address"))).collect(),
+            addresses: internal.filter_map(|entry| address(text(entry, "/address"))).collect(),
             pod_cidrs: ranges.iter().filter_map(|range| range.as_str()?.parse().ok()).collect(),
         }
     }
@@ -113,12 +114,13 @@ impl ClientLog {
         for line in text.lines() {
             let mut words = line.splitn(3, ' ');
             let verb = words.next().unwrap_or_default();
-            let word = words.next().unwrap_or_default();
+            let subject = words.next().unwrap_or_default();
             let rest = words.next().unwrap_or_default().trim().to_owned();
+
             match verb {
-                "own" => log.own.extend(address(word)),
-                "got" => drop(log.got.insert(word.to_owned(), rest)),
-                "failed" => drop(log.failed.insert(word.to_owned(), rest)),
+                "own" => log.own.extend(address(subject)),
+                "got" => drop(log.got.insert(subject.to_owned(), rest)),
+                "failed" => drop(log.failed.insert(subject.to_owned(), rest)),
                 _ => {}
             }
         }
@@ -146,20 +148,24 @@ impl Findings {
             let by_name = key == "name";
             targets.push(Target { key, host: host.to_string(), port, page, by_name });
         };
+
         for server in &self.servers {
             let name = &server.name;
             for ip in &server.addresses {
                 add(format!("pod/{name}/{ip}"), ip, WEB, Page::Who);
             }
+
             let Some(ip) = server.addresses.first() else { continue };
             add(format!("own/{name}/web"), ip, WEB, Page::Own);
             add(format!("own/{name}/peer"), ip, PEER, Page::Own);
             add(format!("local/{name}"), ip, PEER, Page::Local);
         }
+
         for ip in self.ready_nodes().flat_map(|node| &node.addresses) {
             add(format!("node/{ip}"), ip, HOST, Page::Who);
             add(format!("nodeport/{ip}"), ip, self.node_port, Page::Who);
         }
+
         for ip in &self.services {
             add(format!("service/{ip}"), ip, SERVICE_PORT, Page::Who);
         }
@@ -203,55 +209,56 @@ impl Findings {
     }
 
     fn unique_pod_ips(&self) -> Vec<String> {
-        let mut why = Vec::new();
+        let mut failures = Vec::new();
         let mut owners: BTreeMap<IpAddr, &str> = BTreeMap::new();
-        let nodes: BTreeSet<IpAddr> =
+        let node_ips: BTreeSet<IpAddr> =
             self.nodes.iter().flat_map(|node| node.addresses.iter().copied()).collect();
+
         for pod in self.servers.iter() {
             if pod.addresses.is_empty() {
-                why.push(format!("{} has no address", pod.name));
+                failures.push(format!("{} has no address", pod.name));
             }
+
             for ip in &pod.addresses {
                 if let Some(other) = owners.insert(*ip, &pod.name) {
-                    why.push(format!("{} and {other} have the same address {ip}", pod.name));
+                    failures.push(format!("{} and {other} have the same address {ip}", pod.name));
                 }
-                if nodes.contains(ip) {
-                    why.push(format!("{} has a node's address {ip}", pod.name));
+                if node_ips.contains(ip) {
+                    failures.push(format!("{} has a node's address {ip}", pod.name));
                 }
             }
         }
-        why
+
+        failures
     }
 
     fn flat_address_space(&self) -> Vec<String> {
-        let mut why = Vec::new();
-        for (at, node) in self.nodes.iter().enumerate() {
-            let others = self.nodes[at + 1..].iter();
-            for other in others {
-                let overlap =
-                    |range: &&Cidr| other.pod_cidrs.iter().any(|theirs| theirs.overlaps(range));
-                let overlap = node.pod_cidrs.iter().find(overlap);
-                why.extend(
-                    overlap.map(|range| {
-                        format!("{} and {} overlap in {range}", node.name, other.name)
-                    }),
-                );
+        let mut failures = Vec::new();
+        for (index, node) in self.nodes.iter().enumerate() {
+            for other in &self.nodes[index + 1..] {
+                let overlaps = |range: &&Cidr| other.pod_cidrs.iter().any(|it| it.overlaps(range));
+                if let Some(range) = node.pod_cidrs.iter().find(overlaps) {
+                    failures.push(format!("{} and {} overlap in {range}", node.name, other.name));
+                }
             }
+
             for pod in self.pods().filter(|pod| pod.node == node.name) {
-                let inside = |ip: &IpAddr| node.pod_cidrs.iter().any(|range| range.contains(*ip));
-                if let Some(ip) = pod.addresses.iter().find(|ip| !inside(ip)) {
-                    why.push(format!("{} has {ip}, outside its node's range", pod.name));
+                let is_in_range =
+                    |ip: &IpAddr| node.pod_cidrs.iter().any(|range| range.contains(*ip));
+                if let Some(ip) = pod.addresses.iter().find(|ip| !is_in_range(ip)) {
+                    failures.push(format!("{} has {ip}, outside its node's range", pod.name));
                 }
             }
         }
+
         for (client, log) in self.pod_clients() {
             for (server, key) in self.pod_targets() {
-                if let Err(what) = log.answer(&key) {
-                    why.push(format!("{}: {what}", path(client, server)));
+                if let Err(error) = log.answer(&key) {
+                    failures.push(format!("{}: {error}", path(client, server)));
                 }
             }
         }
-        why
+        failures
     }
 
     /// The first response that any client got for a target.
@@ -262,24 +269,25 @@ impl Findings {
     }
 
     fn container_addresses(&self) -> Vec<String> {
-        let own = |server: &TestPod, container: &str| -> Result<BTreeSet<IpAddr>, String> {
-            let answer = self.first_response(&format!("own/{}/{container}", server.name))?;
-            Ok(answer.split_whitespace().filter_map(address).collect())
-        };
-        let one = |server: &TestPod| -> Option<String> {
-            match (own(server, "web"), own(server, "peer")) {
-                (Ok(web), Ok(peer)) if web == peer => {
-                    let missing = server.addresses.iter().find(|ip| !web.contains(*ip));
-                    missing
-                        .map(|ip| format!("{}: {ip} is not assigned to any interface", server.name))
-                }
-                (Ok(_), Ok(_)) => {
-                    Some(format!("{}: its containers have different addresses", server.name))
-                }
-                (Err(what), _) | (_, Err(what)) => Some(format!("{}: {what}", server.name)),
+        self.servers.iter().filter_map(|server| self.container_address_failure(server)).collect()
+    }
+
+    fn container_address_failure(&self, server: &TestPod) -> Option<String> {
+        let name = &server.name;
+        match (self.addresses_in(server, "web"), self.addresses_in(server, "peer")) {
+            (Ok(web), Ok(peer)) if web == peer => {
+                let missing = server.addresses.iter().find(|ip| !web.contains(*ip))?;
+                Some(format!("{name}: {missing} is not assigned to any interface"))
             }
-        };
-        self.servers.iter().filter_map(one).collect()
+            (Ok(_), Ok(_)) => Some(format!("{name}: its containers have different addresses")),
+            (Err(error), _) | (_, Err(error)) => Some(format!("{name}: {error}")),
+        }
+    }
+
+    /// The interface addresses that a container of the server reported.
+    fn addresses_in(&self, server: &TestPod, container: &str) -> Result<BTreeSet<IpAddr>, String> {
+        let answer = self.first_response(&format!("own/{}/{container}", server.name))?;
+        Ok(answer.split_whitespace().filter_map(address).collect())
     }
 
     fn shared_namespace(&self) -> Vec<String> {
@@ -309,17 +317,18 @@ impl Findings {
     }
 
     fn node_to_pod_without_nat(&self) -> Vec<String> {
-        let mut why = Vec::new();
+        let mut failures = Vec::new();
         for (client, log) in self.host_clients() {
             for (server, key) in self.pod_targets() {
                 let is_source = |ip| log.own.contains(&ip);
-                why.extend(check_source_address(
+                failures.extend(check_source_address(
                     log.answer(&key),
                     is_source,
                     &path(client, server),
                 ));
             }
         }
+
         for (client, log) in self.pod_clients() {
             for node in self.ready_nodes() {
                 for ip in &node.addresses {
@@ -328,7 +337,7 @@ impl Findings {
                             || self.is_expected_masquerade(&client.node, source, *ip)
                     };
                     let path = format!("{} on {} to node {}", client.name, client.node, node.name);
-                    why.extend(check_source_address(
+                    failures.extend(check_source_address(
                         log.answer(&format!("node/{ip}")),
                         is_source,
                         &path,
@@ -336,7 +345,7 @@ impl Findings {
                 }
             }
         }
-        why
+        failures
     }
 
     /// Whether `source` is an address of `node`, and `destination` one of a tunnel's other end.
@@ -346,24 +355,25 @@ impl Findings {
     }
 
     fn same_address(&self) -> Vec<String> {
-        let mut why = Vec::new();
+        let mut failures = Vec::new();
         for (client, log) in self.pod_clients() {
             if let Some(ip) = client.addresses.iter().find(|ip| !log.own.contains(ip)) {
-                why.push(format!(
+                failures.push(format!(
                     "{}: its status has {ip}, which is not assigned inside the Pod",
                     client.name
                 ));
             }
+
             for (server, key) in self.pod_targets() {
                 let is_source = |ip| log.own.contains(&ip);
-                why.extend(check_source_address(
+                failures.extend(check_source_address(
                     log.answer(&key),
                     is_source,
                     &path(client, server),
                 ));
             }
         }
-        why
+        failures
     }
 
     fn service_reachability(&self) -> Vec<String> {
@@ -381,21 +391,25 @@ impl Findings {
     }
 
     fn node_ports(&self) -> Vec<String> {
-        let mut why = Vec::new();
+        let mut failures = Vec::new();
         for (client, log) in &self.clients {
             for node in self.ready_nodes() {
                 for ip in &node.addresses {
                     if let Err(error) = log.answer(&format!("nodeport/{ip}")) {
-                        let TestPod { name, node: own, .. } = client;
+                        let TestPod { name, node: client_node, .. } = client;
                         let port = self.node_port;
-                        why.push(format!("{name} on {own} to {}:{port}: {error}", node.name));
+                        failures.push(format!(
+                            "{name} on {client_node} to {}:{port}: {error}",
+                            node.name
+                        ));
                     }
                 }
             }
         }
-        let inner = self.service_reachability().into_iter().chain(self.flat_address_space());
-        why.extend(inner.take(1).map(|first| format!("caused by: {first}")));
-        why
+
+        let causes = self.service_reachability().into_iter().chain(self.flat_address_space());
+        failures.extend(causes.take(1).map(|first| format!("caused by: {first}")));
+        failures
     }
 }
 
@@ -458,14 +472,16 @@ mod tests {
             node_port: 30000,
             ..Findings::default()
         };
+
         for client in [
             probe("client-0", "a", "10.42.1.3", false),
             probe("client-1", "b", "10.42.2.3", false),
             probe("hostclient-0", "a", "10.44.0.1", true),
             probe("hostclient-1", "b", "10.44.0.2", true),
         ] {
-            let own = client.addresses[0];
-            let mut log = format!("own 127.0.0.1/8\nown {own}/32\n");
+            let client_ip = client.addresses[0];
+            let mut log = format!("own 127.0.0.1/8\nown {client_ip}/32\n");
+
             for target in findings.targets() {
                 let parts: Vec<&str> = target.key.split('/').collect();
                 let answer = match parts[0] {
@@ -474,7 +490,7 @@ mod tests {
                         if parts[1] == "server-0" { 1 } else { 2 }
                     ),
                     "local" => "[::ffff:127.0.0.1]".to_owned(),
-                    _ => own.to_string(),
+                    _ => client_ip.to_string(),
                 };
                 log += &format!("got {} {answer}\n", target.key);
             }
@@ -519,22 +535,25 @@ mod tests {
 
     #[test]
     fn each_network_fault_fails_the_matching_checks() {
-        let failing_with = |key: &str, answer: Option<&str>, of: usize| {
+        let failing_with = |key: &str, answer: Option<&str>, client: usize| {
             let mut findings = healthy();
-            for (at, (_, log)) in findings.clients.iter_mut().enumerate() {
-                if of == at || of == 9 {
+            for (index, (_, log)) in findings.clients.iter_mut().enumerate() {
+                if client == index || client == 9 {
                     log.got.remove(key);
                     log.got.extend(answer.map(|answer| (key.to_owned(), answer.to_owned())));
                 }
             }
             failing(&findings)
         };
-        let mut same = healthy();
-        same.servers[1].addresses = same.servers[0].addresses.clone();
-        assert!(failing(&same).contains(&1));
+
+        let mut duplicate_ip = healthy();
+        duplicate_ip.servers[1].addresses = duplicate_ip.servers[0].addresses.clone();
+        assert!(failing(&duplicate_ip).contains(&1));
+
         let mut overlap = healthy();
         overlap.nodes[1].pod_cidrs = vec!["10.42.0.0/16".parse().expect("a range")];
         assert_eq!(failing(&overlap), [2, 9]);
+
         assert_eq!(failing_with("own/server-0/peer", Some("10.42.1.9"), 9), [3]);
         assert_eq!(failing_with("local/server-0", None, 9), [4]);
         assert_eq!(failing_with("pod/server-1/10.42.2.2", Some("10.44.0.1"), 0), [5, 7]);
@@ -544,8 +563,9 @@ mod tests {
         assert_eq!(failing_with("name", None, 0), [8, 9]);
         assert_eq!(failing_with("service/10.43.0.9", None, 2), [8, 9]);
         assert_eq!(failing_with("nodeport/10.44.0.2", None, 0), [9]);
-        let mut blind = healthy();
-        blind.clients[0].1.own.clear();
-        assert_eq!(failing(&blind), [7]);
+
+        let mut no_local_address = healthy();
+        no_local_address.clients[0].1.own.clear();
+        assert_eq!(failing(&no_local_address), [7]);
     }
 }

@@ -19,38 +19,41 @@ const MAX_LINES: usize = 100;
 /// The dotted keys of a patch, and their values. The error is a line number.
 fn parse(text: &str) -> Result<Vec<(Vec<String>, Value)>, usize> {
     let mut table = Vec::new();
-    let mut found = Vec::new();
+    let mut settings = Vec::new();
     let mut lines =
         (1_usize..).zip(text.lines().map(without_comment)).filter(|it| !it.1.is_empty());
+
     while let Some((number, line)) = lines.next() {
         if let Some(header) = line.strip_prefix('[') {
             table = dotted(header.strip_suffix(']').ok_or(number)?);
             continue;
         }
+
         let (key, value) = line.split_once('=').ok_or(number)?;
         let mut value = String::from(value.trim());
-        let mut more = lines.by_ref().take(MAX_LINES);
+        let mut continuation_lines = lines.by_ref().take(MAX_LINES);
         while value.starts_with('[') && !value.ends_with(']') {
-            value += more.next().ok_or(number)?.1;
+            value += continuation_lines.next().ok_or(number)?.1;
         }
+
         // These values mean the same in YAML's flow style.
         let value = knarr_yaml_core::to_json(value.as_bytes()).map_err(|_| number)?;
-        found.push(([table.clone(), dotted(key)].concat(), value));
+        settings.push(([table.clone(), dotted(key)].concat(), value));
     }
-    Ok(found)
+    Ok(settings)
 }
 
 /// The offsets of a character outside quotes.
 fn unquoted(text: &str, wanted: char) -> impl Iterator<Item = usize> {
     let mut quote = None;
     let mut is_escaped = false;
-    text.char_indices().filter_map(move |(at, letter)| {
+    text.char_indices().filter_map(move |(offset, letter)| {
         match quote {
             _ if is_escaped => is_escaped = false,
             Some('"') if letter == '\\' => is_escaped = true,
             Some(open) if letter == open => quote = None,
             None if matches!(letter, '"' | '\'') => quote = Some(letter),
-            None if letter == wanted => return Some(at),
+            None if letter == wanted => return Some(offset),
             _ => {}
         }
         None
@@ -74,19 +77,23 @@ impl Translation {
     pub(crate) fn containerd_patches(&mut self, patches: &Field<'_>, mounts: &[Mount]) {
         let mut registries = json!({});
         for patch in self.items(patches) {
-            match parse(&self.text(&patch).unwrap_or_default()) {
-                Ok(settings) => {
-                    for (key, value) in settings {
-                        let key: Vec<&str> = key.iter().map(|part| &**part).collect();
-                        let path = format!("{}: {}", patch.path, key[key.len().min(2)..].join("."));
-                        let field = Field::root(&value, path.trim_end_matches([':', ' ']));
-                        self.containerd_setting(&key, &field, mounts, &mut registries);
-                    }
+            let settings = match parse(&self.text(&patch).unwrap_or_default()) {
+                Ok(settings) => settings,
+                Err(line) => {
+                    self.refuse(&patch, &format!("line {line}: unsupported TOML"));
+                    continue;
                 }
-                Err(line) => self.refuse(&patch, &format!("line {line}: unsupported TOML")),
+            };
+
+            for (key, value) in settings {
+                let key: Vec<&str> = key.iter().map(|part| &**part).collect();
+                let path = format!("{}: {}", patch.path, key[key.len().min(2)..].join("."));
+                let field = Field::root(&value, path.trim_end_matches([':', ' ']));
+                self.containerd_setting(&key, &field, mounts, &mut registries);
             }
         }
-        self.registries = Some(&registries).filter(|it| **it != json!({})).map(|it| it.to_string());
+
+        self.registries = (registries != json!({})).then(|| registries.to_string());
     }
 
     fn containerd_setting(
@@ -98,6 +105,7 @@ impl Translation {
     ) {
         let value = field.value.clone();
         let text = field.value.as_str().unwrap_or_default();
+
         match key {
             ["plugins", _, "registry", "mirrors", host, "endpoint"] => {
                 self.items(field).iter().for_each(|endpoint| self.warn_of_container(endpoint));
@@ -123,9 +131,9 @@ impl Translation {
             ["plugins", _, "registry", ..] => self.refuse(field, "unknown registry setting"),
             [.., "SystemdCgroup"] => self.warn(field, "knarr manages cgroups itself"),
             _ if key.contains(&"runtimes") || key.contains(&"default_runtime_name") => {
-                let why =
+                let reason =
                     "other runtimes need your own containerd and --container-runtime-endpoint";
-                self.refuse(field, why);
+                self.refuse(field, reason);
             }
             _ => {
                 self.warnings.push(format!("{} has no effect: knarr has no containerd", field.path))

@@ -34,10 +34,11 @@ pub(crate) fn expand(
     let mut out = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
-        let is_other = |letter: char| !letter.is_ascii_alphanumeric() && letter != '_';
+        let ends_name = |letter: char| !letter.is_ascii_alphanumeric() && letter != '_';
         let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
         let (name, after) =
-            braced.unwrap_or_else(|| after.split_at(after.find(is_other).unwrap_or(after.len())));
+            braced.unwrap_or_else(|| after.split_at(after.find(ends_name).unwrap_or(after.len())));
+
         out += before;
         out += &if name.is_empty() { "$".into() } else { lookup(name).unwrap_or_default() };
         rest = after;
@@ -68,17 +69,20 @@ impl Nodes {
             "agent" | "agents" => (1 + self.servers, self.agents),
             _ => return None,
         };
-        let index = |text: &str| text.parse().ok().filter(|index| *index < count);
+
+        let parse_index = |text: &str| text.parse().ok().filter(|parse_index| *parse_index < count);
         let subset = parts.next()?;
         let indices: Vec<usize> = match subset.split_once('-') {
             _ if subset == "*" => (0..count).collect(),
             Some((from, to)) => {
-                let from = if from.is_empty() { 0 } else { index(from)? };
-                (from..if to.is_empty() { count } else { index(to)? + 1 }).collect()
+                let from = if from.is_empty() { 0 } else { parse_index(from)? };
+                let end = if to.is_empty() { count } else { parse_index(to)? + 1 };
+                (from..end).collect()
             }
-            None => subset.split_terminator(',').map(index).collect::<Option<_>>()?,
+            None => subset.split_terminator(',').map(parse_index).collect::<Option<_>>()?,
         };
-        Some(indices.into_iter().map(|index| first + index).collect())
+
+        Some(indices.into_iter().map(|parse_index| first + parse_index).collect())
     }
 }
 
@@ -114,23 +118,28 @@ impl Translation {
         self.only(root, SIMPLE);
         self.only(&root.get("metadata"), "name");
         self.name = self.text(&root.get("metadata").get("name"));
-        let [servers, agents] = [("servers", 1), ("agents", 0)].map(|(key, default)| {
+        let mut count = |key: &str, default: usize| {
             self.parsed::<u16>(&root.get(key), "expected a count").map_or(default, usize::from)
-        });
+        };
+        let servers = count("servers", 1);
+        let agents = count("agents", 0);
         self.counts(&root.get("servers"), servers, servers + agents);
         let nodes = Nodes { servers: servers.min(MAX_NODES), agents: agents.min(MAX_NODES) };
+
         self.image(&root.get("image"));
         self.k3d_network(root);
         self.unused(&root.get("token"), "knarr generates its join tokens");
         self.unused(&root.get("env"), "nodes have the environment of `knarr up`");
         self.unsupported(&root.get("hostAliases"), "use the Pods' hostAliases, or --stub-domain");
         self.unsupported(&root.get("files"), "use --manifests-dir for manifests, or volumes");
+
         for port in self.filtered(&root.get("ports"), "port", nodes) {
             self.k3d_port(&port);
         }
         let volumes = self.filtered(&root.get("volumes"), "volume", nodes);
         let mounts: Vec<Mount> = volumes.iter().filter_map(|it| self.volume(it, dir)).collect();
         self.k3d_registries(&root.get("registries"), dir);
+
         let options = root.get("options");
         self.only(&options, "k3d k3s kubeconfig runtime");
         self.k3s_options(&options.get("k3s"), nodes, &mounts);
@@ -141,13 +150,16 @@ impl Translation {
     fn k3d_network(&mut self, root: &Field<'_>) {
         let api = root.get("kubeAPI");
         self.only(&api, "host hostIP hostPort");
-        self.text(&api.get("host")).into_iter().for_each(|host| self.set("tls-san", host));
+        if let Some(host) = self.text(&api.get("host")) {
+            self.set("tls-san", host);
+        }
         if let Some(address) = self.parsed(&api.get("hostIP"), "expected an IP address") {
             self.api_address(address);
         }
         if let Some(port) = self.text(&api.get("hostPort")).filter(|port| port != "random") {
             self.set("secure-port", port);
         }
+
         self.unused(&root.get("network"), "nodes are not in a Docker network");
         if let Some(subnet) = self.text(&root.get("subnet")).filter(|subnet| subnet != "auto") {
             self.set("node-cidr", subnet);
@@ -160,6 +172,7 @@ impl Translation {
         let mut entries = Vec::new();
         for field in self.items(list) {
             self.only(&field, &format!("{key} nodeFilters"));
+
             let filters = self.items(&field.get("nodeFilters"));
             let mut numbers = nodes::all(if filters.is_empty() { nodes.count() } else { 0 });
             for filter in filters {
@@ -170,6 +183,7 @@ impl Translation {
             }
             numbers.sort_unstable();
             numbers.dedup();
+
             if let Some(text) = self.required(&field.get(key)).filter(|_| !numbers.is_empty()) {
                 entries.push(Filtered { field, text, numbers });
             }
@@ -192,14 +206,19 @@ impl Translation {
         let mut parts = entry.text.splitn(3, ':');
         let source = parts.next().unwrap_or_default();
         let node = parts.next().unwrap_or(source);
-        let is_read_only = parts.next().is_some_and(|it| it.split(',').any(|word| word == "ro"));
+        let is_read_only =
+            parts.next().is_some_and(|it| it.split(',').any(|option| option == "ro"));
         if !source.starts_with(['/', '.']) {
             self.unsupported(&entry.field, "name a host path instead of a Docker volume");
             return None;
         }
-        let long = |(short, long): &(&str, &str)| Some(format!("{long}{}", below(node, short)?));
-        let node = SHORTCUTS.iter().find_map(long).unwrap_or(node.into());
+
+        let expand_shortcut = |(short, expand_shortcut): &(&str, &str)| {
+            Some(format!("{expand_shortcut}{}", below(node, short)?))
+        };
+        let node = SHORTCUTS.iter().find_map(expand_shortcut).unwrap_or(node.into());
         let mount = Mount { host: absolute(source, dir), node, is_read_only };
+
         let has_manifests = self.settings.iter().any(|(key, _)| key == "manifests-dir");
         match below(&mount.node, MANIFESTS) {
             Some(rest) if rest.contains('.') || has_manifests => {
@@ -220,6 +239,7 @@ impl Translation {
             Some(path) => self.set("private-registry", absolute(&path, dir)),
             None => {}
         }
+
         let create = field.get("create");
         if create.value.is_null() {
             return;
@@ -227,33 +247,29 @@ impl Translation {
         self.only(&create, "name host hostPort image proxy volumes enforcePortMatch");
         let port = self.text(&create.get("hostPort")).filter(|port| port != "random");
         self.settings.push(("registry".into(), port));
+
         self.unused(&create.get("name"), "name images localhost:PORT/NAME, also in Pods");
         if create.value["host"] != "127.0.0.1" {
             self.unused(&create.get("host"), "the registry listens on loopback");
         }
         for key in ["image", "proxy", "volumes"] {
-            let why = "the built-in registry serves pushed images, and is deleted with the cluster";
-            self.unused(&create.get(key), why);
+            let reason =
+                "the built-in registry serves pushed images, and is deleted with the cluster";
+            self.unused(&create.get(key), reason);
         }
     }
 
     fn k3s_options(&mut self, field: &Field<'_>, nodes: Nodes, mounts: &[Mount]) {
         self.only(field, "extraArgs nodeLabels");
         let count = nodes.count();
-        for Filtered { field, text, numbers } in
-            self.filtered(&field.get("nodeLabels"), "label", nodes)
-        {
-            self.kubelet_arg(
-                &field,
-                "node-labels",
-                &text,
-                Scope { numbers: &numbers, count, mounts },
-            );
+        for label in self.filtered(&field.get("nodeLabels"), "label", nodes) {
+            let scope = Scope { numbers: &label.numbers, count, mounts };
+            self.kubelet_arg(&label.field, "node-labels", &label.text, scope);
         }
-        for Filtered { field, text, numbers } in
-            self.filtered(&field.get("extraArgs"), "arg", nodes)
-        {
-            self.k3s_arg(&field, &text, Scope { numbers: &numbers, count, mounts });
+
+        for arg in self.filtered(&field.get("extraArgs"), "arg", nodes) {
+            let scope = Scope { numbers: &arg.numbers, count, mounts };
+            self.k3s_arg(&arg.field, &arg.text, scope);
         }
     }
 
@@ -261,16 +277,17 @@ impl Translation {
         if !text.starts_with("--") {
             return self.refuse(field, "expected --NAME or --NAME=VALUE");
         }
+
         let (name, value) = split_flag(text);
-        let (inner, inner_value) = split_flag(value);
+        let (inner_name, inner_value) = split_flag(value);
         match name {
             "node-label" => self.kubelet_arg(field, "node-labels", value, scope),
             "node-taint" => self.kubelet_arg(field, "register-with-taints", value, scope),
-            "kubelet-arg" => self.kubelet_arg(field, inner, inner_value, scope),
+            "kubelet-arg" => self.kubelet_arg(field, inner_name, inner_value, scope),
             "token" => self.unused(field, "knarr generates its join tokens"),
             _ if name.ends_with("-arg") => {
                 let value = self.host_value(field, inner_value, scope.mounts);
-                self.set(name, format!("{inner}={value}"));
+                self.set(name, format!("{inner_name}={value}"));
             }
             _ => {
                 let value = self.host_value(field, value, scope.mounts);
@@ -280,18 +297,20 @@ impl Translation {
     }
 
     fn k3d_options(&mut self, options: &Field<'_>) {
-        let own = options.get("k3d");
+        let k3d = options.get("k3d");
         let kubeconfig = options.get("kubeconfig");
-        let known = "wait timeout disableLoadbalancer disableImageVolume disableRollback \
+        let known_keys = "wait timeout disableLoadbalancer disableImageVolume disableRollback \
                      loadbalancer";
-        self.only(&own, known);
-        if let Some(timeout) = self.text(&own.get("timeout")).filter(|it| it != "0s" && it != "0") {
+        self.only(&k3d, known_keys);
+
+        if let Some(timeout) = self.text(&k3d.get("timeout")).filter(|it| it != "0s" && it != "0") {
             self.set("wait", timeout);
         }
-        if self.boolean(&own.get("wait")) == Some(false) {
-            self.warn(&own.get("wait"), "`create cluster` always waits for the nodes");
+        if self.boolean(&k3d.get("wait")) == Some(false) {
+            self.warn(&k3d.get("wait"), "`create cluster` always waits for the nodes");
         }
-        self.unused(&own.get("loadbalancer"), "knarr forwards published ports itself");
+        self.unused(&k3d.get("loadbalancer"), "knarr forwards published ports itself");
+
         self.only(&kubeconfig, "updateDefaultKubeconfig switchCurrentContext");
         let switch = kubeconfig.get("switchCurrentContext");
         let updates = self.boolean(&kubeconfig.get("updateDefaultKubeconfig")) != Some(false);
@@ -300,6 +319,7 @@ impl Translation {
         if updates && !switches {
             self.warn(&switch, "the context is not added either; `knarr kubeconfig` adds it");
         }
+
         for (_, field) in self.entries(&options.get("runtime")) {
             self.unused(&field, "nodes are not containers");
         }

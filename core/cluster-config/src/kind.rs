@@ -32,16 +32,19 @@ impl Translation {
         {
             self.pairs(&root.get(key)).iter().for_each(|pair| self.set(flag, pair));
         }
+
         let mut mounts = Vec::new();
         for (number, node) in (1..).zip(&nodes) {
             mounts.extend(self.kind_node(node, number, dir));
         }
+
         let count = nodes.len().max(1);
         let numbers = nodes::all(nodes.len().max(1));
         self.kubeadm_patches(root, Scope { numbers: &numbers, count, mounts: &mounts });
         for (number, node) in (1..).zip(&nodes) {
             self.kubeadm_patches(node, Scope { numbers: &[number], count, mounts: &mounts });
         }
+
         self.containerd_patches(&root.get("containerdConfigPatches"), &mounts);
         let remedy = "use containerdConfigPatches for registries";
         self.unsupported(&root.get("containerdConfigPatchesJSON6902"), remedy);
@@ -49,19 +52,20 @@ impl Translation {
 
     /// The nodes, with the control planes first.
     fn kind_nodes<'a>(&mut self, field: &Field<'a>) -> Vec<Field<'a>> {
-        let mut nodes = Vec::new();
+        let mut control_planes = Vec::new();
         let mut workers = Vec::new();
         for node in self.items(field) {
             match self.text(&node.get("role")).as_deref() {
-                None | Some("control-plane") => nodes.push(node),
+                None | Some("control-plane") => control_planes.push(node),
                 Some("worker") => workers.push(node),
                 _ => self.refuse(&node.get("role"), "expected control-plane or worker"),
             }
         }
+
         if field.is_set() {
-            self.counts(field, nodes.len(), nodes.len() + workers.len());
+            self.counts(field, control_planes.len(), control_planes.len() + workers.len());
         }
-        nodes.into_iter().chain(workers).take(MAX_NODES).collect()
+        control_planes.into_iter().chain(workers).take(MAX_NODES).collect()
     }
 
     /// Returns the node's mounts.
@@ -111,6 +115,7 @@ impl Translation {
 
     fn networking(&mut self, field: &Field<'_>) {
         self.only(field, NETWORKING);
+
         let family = self.text(&field.get("ipFamily")).unwrap_or("ipv4".into());
         let has_own_cni = self.boolean(&field.get("disableDefaultCNI")) == Some(true);
         if has_own_cni {
@@ -118,6 +123,7 @@ impl Translation {
         }
         // The manifests of CNI providers assume kind's ranges. Other IPv4 clusters get free ones.
         self.ranges(field, &family, has_own_cni || family != "ipv4");
+
         let loopback: IpAddr = match &*family {
             "ipv6" => Ipv6Addr::LOCALHOST.into(),
             _ => Ipv4Addr::LOCALHOST.into(),
@@ -131,6 +137,7 @@ impl Translation {
             0 => {}
             port => self.set("secure-port", port),
         }
+
         let mode = field.get("kubeProxyMode");
         match self.text(&mode).as_deref() {
             None | Some("nftables") => {}
@@ -138,15 +145,17 @@ impl Translation {
             Some("iptables" | "ipvs") => self.unused(&mode, "kube-proxy uses nftables"),
             _ => self.refuse(&mode, "expected iptables, ipvs, nftables or none"),
         }
+
         if !field.value["dnsSearch"].is_null() {
             self.warn(&field.get("dnsSearch"), "Pods get the search domains of --resolv-conf");
         }
     }
 
     fn ranges(&mut self, field: &Field<'_>, family: &str, has_defaults: bool) {
-        let Some((_, pods, services)) = RANGES.iter().find(|row| row.0 == family) else {
+        let Some((_, pods, services)) = RANGES.iter().find(|(name, ..)| *name == family) else {
             return self.refuse(&field.get("ipFamily"), "expected ipv4, ipv6 or dual");
         };
+
         for (key, flag, default) in [
             ("podSubnet", "cluster-cidr", pods),
             ("serviceSubnet", "service-cluster-ip-range", services),

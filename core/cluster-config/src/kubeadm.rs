@@ -63,9 +63,9 @@ impl Translation {
             "ClusterConfiguration" => self.cluster_configuration(patch, scope.mounts),
             "KubeletConfiguration" => {
                 self.warn_if_partial(patch, scope);
-                let mut whole = patch.value.clone();
-                whole["apiVersion"] = "kubelet.config.k8s.io/v1beta1".into();
-                self.kubelet_configurations.push(whole.to_string());
+                let mut configuration = patch.value.clone();
+                configuration["apiVersion"] = "kubelet.config.k8s.io/v1beta1".into();
+                self.kubelet_configurations.push(configuration.to_string());
             }
             "KubeProxyConfiguration" => self.unused(patch, "kube-proxy has no configuration file"),
             _ => self.unsupported(patch, "expected the `kind` of a kubeadm configuration"),
@@ -87,21 +87,21 @@ impl Translation {
                 _ => self.unused(&phase, "knarr does not run kubeadm"),
             }
         }
+
         let field = patch.get("nodeRegistration");
         self.only(&field, "kubeletExtraArgs taints name criSocket ignorePreflightErrors");
         for key in ["name", "criSocket", "ignorePreflightErrors"] {
             self.unused(&field.get(key), "knarr does not run kubeadm");
         }
+
         for taint in self.items(&field.get("taints")) {
-            let [key, value, effect] =
-                ["key", "value", "effect"].map(|it| self.text(&taint.get(it)).unwrap_or_default());
-            self.kubelet_arg(
-                &taint,
-                "register-with-taints",
-                &format!("{key}={value}:{effect}"),
-                scope,
-            );
+            let key = self.text(&taint.get("key")).unwrap_or_default();
+            let value = self.text(&taint.get("value")).unwrap_or_default();
+            let effect = self.text(&taint.get("effect")).unwrap_or_default();
+            let spec = format!("{key}={value}:{effect}");
+            self.kubelet_arg(&taint, "register-with-taints", &spec, scope);
         }
+
         for (name, value, field) in self.extra_args(&field.get("kubeletExtraArgs")) {
             self.kubelet_arg(&field, &name, &value, scope);
         }
@@ -135,14 +135,15 @@ impl Translation {
     }
 
     fn cluster_configuration(&mut self, patch: &Field<'_>, mounts: &[Mount]) {
-        let known = "apiVersion kind metadata apiServer controllerManager scheduler networking \
+        let known_keys = "apiVersion kind metadata apiServer controllerManager scheduler networking \
                      etcd dns imageRepository";
-        self.only(patch, known);
+        self.only(patch, known_keys);
         for key in ["dns", "imageRepository"] {
             self.unused(&patch.get(key), "knarr's components have no images");
         }
         self.only(&patch.get("etcd"), "local");
         self.unused(&patch.get("etcd").get("local"), "knarr has its own store");
+
         let networking = patch.get("networking");
         self.only(&networking, "dnsDomain podSubnet serviceSubnet");
         for (key, flag) in [
@@ -155,6 +156,7 @@ impl Translation {
                 self.set(flag, value);
             }
         }
+
         for (component, key) in COMPONENTS {
             self.component(&patch.get(component), key, mounts);
         }
@@ -166,6 +168,7 @@ impl Translation {
         for name in self.items(&field.get("certSANs")) {
             self.text(&name).into_iter().for_each(|name| self.set("tls-san", name));
         }
+
         // These lead from the component's container to the node, and `mounts` on to the host.
         let mut volumes = Vec::new();
         for volume in self.items(&field.get("extraVolumes")) {
@@ -174,6 +177,7 @@ impl Translation {
             let paths = self.required(&host).zip(self.required(&node));
             volumes.extend(paths.map(|(host, node)| Mount { host, node, is_read_only: false }));
         }
+
         for (name, value, arg) in self.extra_args(&field.get("extraArgs")) {
             let value = on_host(&value, &volumes).unwrap_or(value);
             let value = self.host_value(&arg, &value, mounts);

@@ -78,12 +78,14 @@ impl Translation {
         if bytes.len() > MAX_BYTES {
             return Err(format!("the file is larger than {} KiB", MAX_BYTES >> 10));
         }
+
         let mut text = decode_text(bytes)?.into_owned();
         if api_version(bytes).is_some_and(|version| version.starts_with("k3d.io/")) {
             text = k3d::expand(&text, context.variable)?;
         }
         Document::strict(text.as_bytes())?;
         let tree = to_json(text.as_bytes())?;
+
         let root = Field::root(&tree, "");
         match (tree["apiVersion"].as_str(), tree["kind"].as_str()) {
             (Some("kind.x-k8s.io/v1alpha4"), Some("Cluster")) => self.kind(&root, context.dir),
@@ -96,6 +98,7 @@ impl Translation {
                     .into());
             }
         }
+
         self.set("storage-classes", "standard");
         self.set("ingress-classes", "nginx");
         Ok(())

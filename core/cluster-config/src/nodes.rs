@@ -58,14 +58,21 @@ impl Translation {
     /// Every control plane of kind and k3d is also a node.
     pub(crate) fn counts(&mut self, field: &Field<'_>, servers: usize, nodes: usize) {
         if servers == 0 || nodes > MAX_NODES {
-            let why = format!("expected at least one control plane and at most {MAX_NODES} nodes");
-            return self.refuse(field, &why);
+            let reason =
+                format!("expected at least one control plane and at most {MAX_NODES} nodes");
+            return self.refuse(field, &reason);
         }
-        let odd = (servers - 1 + servers % 2).min(5);
-        if odd != servers {
-            self.warn(field, &format!("running {odd} of {servers} servers: knarr runs 1, 3 or 5"));
+
+        // Rounds down to an odd number.
+        let supported_servers = (servers - 1 + servers % 2).min(5);
+        if supported_servers != servers {
+            self.warn(
+                field,
+                &format!("running {supported_servers} of {servers} servers: knarr runs 1, 3 or 5"),
+            );
         }
-        for (flag, count) in [("nodes", nodes), ("servers", odd)] {
+
+        for (flag, count) in [("nodes", nodes), ("servers", supported_servers)] {
             if count > 1 {
                 self.set(flag, count);
             }
@@ -132,22 +139,29 @@ impl Translation {
                           with a hostPath";
             return self.unsupported(field, remedy);
         }
+
         if host.trim_end_matches('/') == node.trim_end_matches('/') && !is_read_only {
             return;
         }
         if SYSTEM_DIRS.iter().any(|dir| below(node, dir).is_some()) {
             self.warn(field, &format!("only hostPath volumes see {node}, and knarr does not"));
         }
+
         let value = format!("{host}:{node}{}", if *is_read_only { ":ro" } else { "" });
         numbers.iter().for_each(|number| self.per_node(*number, "mount", &value));
     }
 
     /// A flag's value, with the host's path for a path in a node.
-    pub(crate) fn host_value(&mut self, field: &Field<'_>, value: &str, all: &[Mount]) -> String {
+    pub(crate) fn host_value(
+        &mut self,
+        field: &Field<'_>,
+        value: &str,
+        mounts: &[Mount],
+    ) -> String {
         if !value.starts_with('/') {
             return value.into();
         }
-        on_host(value, all).unwrap_or_else(|| {
+        on_host(value, mounts).unwrap_or_else(|| {
             self.warn(field, &format!("{value} is in no mount, so it is a path on the host"));
             value.into()
         })

@@ -31,36 +31,42 @@ struct Replaced<'a> {
 
 /// Reads the controllers' objects. `classes` are those that the gateway takes over.
 pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Report) {
-    let replaced = |name: &'static str, usual: &str, ports| {
-        let is_own = |class: &&str| {
+    let replaced = |name: &'static str, default_class: &str, ports| {
+        let is_served = |class: &&str| {
             let object = objects.get(&format!("/registry/ingressclasses/{class}"));
-            *class == usual || object.is_some_and(|it| text(it, "/spec/controller").contains(name))
+            *class == default_class
+                || object.is_some_and(|it| text(it, "/spec/controller").contains(name))
         };
-        let classes = classes.iter().map(String::as_str).filter(is_own).collect();
+        let classes = classes.iter().map(String::as_str).filter(is_served).collect();
         Replaced { objects, name, ports, classes }
     };
-    let of_traefik = replaced("traefik", "traefik", ["web", "websecure"]);
-    if !of_traefik.classes.is_empty() {
-        traefik(&of_traefik, report);
-        of_traefik.report_services(report);
+
+    let replaced_traefik = replaced("traefik", "traefik", ["web", "websecure"]);
+    if !replaced_traefik.classes.is_empty() {
+        traefik(&replaced_traefik, report);
+        replaced_traefik.report_services(report);
     }
-    let of_nginx = replaced("ingress-nginx", "nginx", ["http", "https"]);
-    if !of_nginx.classes.is_empty() {
-        of_nginx.report_services(report);
+
+    let replaced_nginx = replaced("ingress-nginx", "nginx", ["http", "https"]);
+    if !replaced_nginx.classes.is_empty() {
+        replaced_nginx.report_services(report);
     }
+
     for controller in controllers(objects, "ingress-nginx") {
         let name = describe(controller);
         let settings = nginx(objects, controller);
-        let flags: String = settings.iter().map(|(it, value)| format!(" --{it}={value}")).collect();
-        let note = match !of_nginx.classes.is_empty() {
-            true => {
-                settings.iter().for_each(|(flag, value)| set(report, flag, value));
-                format!("{name}: uninstall ingress-nginx, which competes for ports 80 and 443")
-            }
-            false => format!(
+        let note = if replaced_nginx.classes.is_empty() {
+            let flags: String =
+                settings.iter().map(|(flag, value)| format!(" --{flag}={value}")).collect();
+            format!(
                 "{name}: ingress-nginx keeps serving its class; to replace it, import with \
-                 `--ingress-classes nginx`, which sets --ingress-classes=nginx{flags}"
-            ),
+                         `--ingress-classes nginx`, which sets --ingress-classes=nginx{flags}"
+            )
+        } else {
+            for (flag, value) in &settings {
+                set(report, flag, value);
+            }
+            format!("{name}: uninstall ingress-nginx, which competes for ports 80 and 443")
         };
         report.notes.insert(note);
     }
@@ -70,10 +76,13 @@ pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Repo
 fn set(report: &mut Report, flag: &'static str, value: &str) {
     let values = report.settings.entry(flag).or_default();
     for value in value.split(',').map(str::trim).filter(|value| !value.is_empty()) {
-        let value = match (value.contains('/'), value.contains(':')) {
-            (true, _) => value.to_owned(),
-            (_, is_v6) => format!("{value}/{}", if is_v6 { 128 } else { 32 }),
+        let value = if value.contains('/') {
+            value.to_owned()
+        } else {
+            let prefix_length = if value.contains(':') { 128 } else { 32 };
+            format!("{value}/{prefix_length}")
         };
+
         match values.first().filter(|first| flag == CERTIFICATE && **first != value) {
             Some(first) => report.unsupported.extend([format!(
                 "the default certificate {value}: the gateway has only one, which is {first}"
@@ -105,40 +114,55 @@ fn nginx(objects: &Objects, controller: &Value) -> Vec<(&'static str, String)> {
     };
     let map = argument("--configmap=").map(|name| format!("/registry/configmaps/{name}"));
     let data = map.and_then(|key| objects.get(&key)).map_or(&Value::Null, |map| &map["data"]);
-    let certificate = argument("--default-ssl-certificate=").map(|name| (CERTIFICATE, name));
+    let mut flags = Vec::new();
+    if let Some(name) = argument("--default-ssl-certificate=") {
+        flags.push((CERTIFICATE, name));
+    }
+
     // Without this key it trusts every client, which the gateway is not made to do.
-    let proxies = data["proxy-real-ip-cidr"].as_str();
-    let switches =
-        [("use-forwarded-headers", TRUSTED_PROXIES), ("use-proxy-protocol", PROXY_PROTOCOL)];
-    let on = switches.into_iter().filter(|(key, _)| data[*key] == "true");
-    certificate.into_iter().chain(on.filter_map(|it| Some((it.1, proxies?.to_owned())))).collect()
+    let Some(proxies) = data["proxy-real-ip-cidr"].as_str() else { return flags };
+    if data["use-forwarded-headers"] == "true" {
+        flags.push((TRUSTED_PROXIES, proxies.to_owned()));
+    }
+    if data["use-proxy-protocol"] == "true" {
+        flags.push((PROXY_PROTOCOL, proxies.to_owned()));
+    }
+    flags
 }
 
 /// Traefik's static configuration as arguments: those of its Pods, and those that the values of its
 /// HelmChartConfig stand for.
 fn traefik_arguments(objects: &Objects, values: &Value) -> BTreeSet<String> {
-    fn flatten(key: String, value: &Value, out: &mut BTreeSet<String>) {
-        match value {
-            Value::Object(all) => {
-                all.iter().for_each(|it| flatten(format!("{key}.{}", it.0), it.1, out))
+    let from_values = items(values, "/additionalArguments")
+        .chain(items(values, "/globalArguments"))
+        .filter_map(Value::as_str);
+    let from_pods = controllers(objects, "traefik").flat_map(arguments);
+
+    let mut merged = from_values.chain(from_pods).map(str::to_owned).collect();
+    flatten("--entrypoints".to_owned(), &values["ports"], &mut merged);
+    merged
+}
+
+/// Converts nested chart values to arguments of the form `key.field=text`.
+fn flatten(key: String, value: &Value, out: &mut BTreeSet<String>) {
+    match value {
+        Value::Object(fields) => {
+            for (name, field) in fields {
+                flatten(format!("{key}.{name}"), field, out);
             }
-            Value::Array(all) => all.iter().for_each(|item| flatten(key.clone(), item, out)),
-            Value::String(text) => drop(out.insert(format!("{key}={text}"))),
-            Value::Bool(true) => drop(out.insert(key)),
-            _ => {}
         }
+        Value::Array(list) => list.iter().for_each(|item| flatten(key.clone(), item, out)),
+        Value::String(text) => drop(out.insert(format!("{key}={text}"))),
+        Value::Bool(true) => drop(out.insert(key)),
+        _ => {}
     }
-    let added = items(values, "/additionalArguments").chain(items(values, "/globalArguments"));
-    let of_pods = controllers(objects, "traefik").flat_map(arguments);
-    let mut all = added.filter_map(Value::as_str).chain(of_pods).map(str::to_owned).collect();
-    flatten("--entrypoints".to_owned(), &values["ports"], &mut all);
-    all
 }
 
 fn traefik(traefik: &Replaced<'_>, report: &mut Report) {
     let objects = traefik.objects;
     let values = objects.get(TRAEFIK_VALUES).map_or("", |it| text(it, "/spec/valuesContent"));
     let values = knarr_yaml_core::to_json(values.as_bytes()).unwrap_or_default();
+
     let is_default_store = |it: &&Value| {
         it["kind"] == "TLSStore"
             && group(it).starts_with("traefik.")
@@ -151,31 +175,34 @@ fn traefik(traefik: &Replaced<'_>, report: &mut Report) {
             set(report, CERTIFICATE, &format!("{namespace}/{secret}"));
         }
     }
+
     for argument in traefik_arguments(objects, &values) {
         let (key, value) = argument.split_once('=').unwrap_or((&argument, "true"));
         // The chart's values lack the level `http`.
         let key = key.trim_start_matches('-').to_lowercase().replace(".http.", ".");
         traefik_option(traefik, &key.split('.').collect::<Vec<_>>(), value, report);
     }
+
     if let Some(service) = objects.get(TRAEFIK_SERVICE).filter(|_| report.had_traefik) {
         traefik_service(objects, service, report);
     }
 }
 
 fn traefik_option(traefik: &Replaced<'_>, key: &[&str], value: &str, report: &mut Report) {
-    let mut lose = |entry_point, what: &str| traefik.unprotect(entry_point, what, report);
+    let mut report_lost = |entry_point, what: &str| traefik.unprotect(entry_point, what, report);
+
     match key {
         ["entrypoints", name, "middlewares"] => value.split(',').for_each(|middleware| {
             let what = format!("the middleware {middleware} of the entry point {name}");
-            lose(Some(name), &format!("{what}; add it to {ROUTER}.middlewares"));
+            report_lost(Some(name), &format!("{what}; add it to {ROUTER}.middlewares"));
         }),
         ["entrypoints", name, "tls", "options"] => {
-            lose(Some(name), &format!("the TLS options {value} of the entry point {name}"));
+            report_lost(Some(name), &format!("the TLS options {value} of the entry point {name}"));
         }
         ["entrypoints", _, "redirections", "entrypoint", "to"]
         | ["entrypoints", _, "redirectto", ..] => {
             let remedy = "annotate it with nginx.ingress.kubernetes.io/force-ssl-redirect";
-            lose(None, &format!("the redirect from HTTP to HTTPS; {remedy}"));
+            report_lost(None, &format!("the redirect from HTTP to HTTPS; {remedy}"));
         }
         [
             "entrypoints",
@@ -235,37 +262,43 @@ impl Replaced<'_> {
         let port = |service: &Value, name: &str| {
             items(service, "/spec/ports").find(|port| port["name"] == name)?["port"].as_u64()
         };
-        let is_own = |it: &&Value| {
+        let is_controller_service = |it: &&Value| {
             it["kind"] == "Service"
                 && it["metadata"]["labels"]["app.kubernetes.io/name"] == self.name
                 && self.ports.iter().any(|name| port(it, name).is_some())
         };
-        for service in self.objects.values().filter(is_own) {
-            let mut lose = |what: &str, remedy: &str| {
+
+        for service in self.objects.values().filter(is_controller_service) {
+            let mut report_lost = |what: &str, remedy: &str| {
                 let remedy = format!("annotate it with nginx.ingress.kubernetes.io/{remedy}");
                 self.unprotect(None, &format!("{what} of {}; {remedy}", describe(service)), report);
             };
+
             let ranges = items(service, "/spec/loadBalancerSourceRanges").map(|it| text(it, ""));
             let ranges = Vec::from_iter(ranges).join(",");
             if !ranges.is_empty() {
-                lose(&format!("the source ranges {ranges}"), "allowlist-source-range");
+                report_lost(&format!("the source ranges {ranges}"), "allowlist-source-range");
             }
+
             let is_internal = service["spec"]["type"] == "ClusterIP"
                 && items(service, "/spec/externalIPs").next().is_none();
             if is_internal && !self.is_on_host() {
-                lose(
+                report_lost(
                     "access only from the cluster, by the type ClusterIP",
                     "allowlist-source-range",
                 );
             }
+
             let ports = self.ports.map(|name| port(service, name));
             if ports[0].is_none() {
-                lose("access only by HTTPS, by the ports", "force-ssl-redirect");
+                report_lost("access only by HTTPS, by the ports", "force-ssl-redirect");
             }
+
             for (port, flag) in ports.into_iter().zip(["gateway-http-port", "gateway-https-port"]) {
-                let other = port.filter(|port| ![80, 443].contains(port));
-                let line = |port| format!("{}: port {port}; set `{flag}`", describe(service));
-                report.unsupported.extend(other.map(line));
+                if let Some(port) = port.filter(|port| ![80, 443].contains(port)) {
+                    let message = format!("{}: port {port}; set `{flag}`", describe(service));
+                    report.unsupported.insert(message);
+                }
             }
         }
     }
@@ -277,11 +310,12 @@ fn traefik_service(objects: &Objects, service: &Value, report: &mut Report) {
         "the name traefik.kube-system.svc: point tunnels and proxies to gateway.kube-system.svc"
             .to_owned(),
     ]);
+
     let nodes = objects.values().filter(|it| it["kind"] == "Node");
-    let of_nodes: Vec<_> = nodes.flat_map(|it| items(it, "/status/addresses")).collect();
+    let node_addresses: Vec<_> = nodes.flat_map(|it| items(it, "/status/addresses")).collect();
     let published = items(service, "/status/loadBalancer/ingress").map(|it| &it["ip"]);
     for address in published.chain(items(service, "/spec/externalIPs")).filter_map(Value::as_str) {
-        if !of_nodes.iter().any(|own| own["address"] == address) {
+        if !node_addresses.iter().any(|entry| entry["address"] == address) {
             report.unsupported.extend([format!(
                 "the address {address} of Traefik's Service: Ingresses answer on the servers' \
                  addresses; route it to a server, or change your DNS records"

@@ -38,6 +38,7 @@ pub struct State {
 /// The database is damaged, or not kine's.
 pub fn read(file: &[u8], wal: &[u8]) -> Result<State, Error> {
     use Column::{Bytes, Integer};
+
     let database = Database::open(file, wal)?;
     let (root, sql) = database.table("kine")?.ok_or(Error("it has no table named kine"))?;
     let sql = String::from_utf8_lossy(&sql);
@@ -45,18 +46,21 @@ pub fn read(file: &[u8], wal: &[u8]) -> Result<State, Error> {
     if !names.take(COLUMNS.len()).eq(COLUMNS) {
         return Err(Error("its table kine has unknown columns"));
     }
+
     let mut state = State::default();
-    database.scan(root, |id, row| {
+    database.scan(root, |id, columns| {
         let [_, Bytes(name), Integer(created), Integer(deleted), Integer(first), _, _, value, ..] =
-            row
+            columns
         else {
             return Err(Error("a row of its table kine has unknown types"));
         };
+
         state.revision = id;
         if *deleted != 0 {
             state.entries.remove(*name);
             return Ok(());
         }
+
         let value = if let Bytes(value) = value { value.to_vec() } else { Vec::new() };
         let create_revision = if *created != 0 || *first <= 0 { id } else { *first };
         state.entries.insert(name.to_vec(), Entry { create_revision, mod_revision: id, value });

@@ -102,35 +102,21 @@ pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
         service_lb: objects.values().any(is_service_lb),
     };
     let mut report = Report { had_traefik: add_ons.traefik, ..Report::default() };
+
     let traefik = add_ons.traefik.then(|| "traefik".to_owned());
     let classes: BTreeSet<_> = options.ingress_classes.iter().cloned().chain(traefik).collect();
     let classes = Vec::from_iter(classes);
     ingress_controllers::translate(objects, &classes, &mut report);
     report.settings.insert("ingress-classes", classes);
     report.settings.retain(|_, values| !values.is_empty());
+
     if add_ons.local_storage {
         report.unsupported.extend(storage_classes::adopt(objects, options.data_dir));
     }
     report.unsupported.extend(objects.values().filter_map(|it| unsupported(it, add_ons)));
     report.notes.extend(objects.values().filter_map(note));
-    let charts = objects.keys().filter_map(|key| key.strip_prefix(CHARTS)?.split_once('/'));
-    let values =
-        charts.map(|(namespace, name)| format!("{SECRETS}{namespace}/chart-values-{name}"));
-    let values: BTreeSet<String> = values.collect();
-    let mut gone = Gone::default();
-    let mut drop_all = |objects: &mut Objects, why: &dyn Fn(&str, &Value, &Gone) -> Reason| {
-        let count = objects.len();
-        objects.retain(|key, object| {
-            let Some(why) = why(key, object, &gone) else { return true };
-            *report.dropped.entry(why).or_default() += 1;
-            gone.add(object);
-            false
-        });
-        objects.len() < count
-    };
-    drop_all(objects, &|key, _, _| values.contains(key).then_some(INSTALLERS));
-    drop_all(objects, &|key, object, _| reason(key, object, add_ons));
-    while drop_all(objects, &|_, object, gone| gone.dependent(object)) {}
+    let gone = drop_k3s_objects(objects, add_ons, &mut report);
+
     let is_opaque = |(key, it): &(&String, &Value)| it.is_null() && !key.starts_with(SECRETS);
     if let count @ 1.. = objects.iter().filter(is_opaque).count() {
         report.unsupported.insert(format!(
@@ -138,6 +124,7 @@ pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
              add-ons among them, and set their PersistentVolumes to Retain"
         ));
     }
+
     let uids: BTreeSet<String> =
         objects.values().map(|it| text(it, "/metadata/uid").to_owned()).collect();
     for object in objects.values_mut().filter(|object| object.is_object()) {
@@ -152,6 +139,42 @@ pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
         report.volumes.extend(edit(object, add_ons));
     }
     report
+}
+
+/// Drops the objects that only k3s needs, and then their dependents.
+fn drop_k3s_objects(objects: &mut Objects, add_ons: AddOns, report: &mut Report) -> Gone {
+    let chart_secrets: BTreeSet<String> = objects
+        .keys()
+        .filter_map(|key| key.strip_prefix(CHARTS)?.split_once('/'))
+        .map(|(namespace, name)| format!("{SECRETS}{namespace}/chart-values-{name}"))
+        .collect();
+
+    let mut gone = Gone::default();
+    drop_matching(objects, &mut gone, report, |key, _, _| {
+        chart_secrets.contains(key).then_some(INSTALLERS)
+    });
+    drop_matching(objects, &mut gone, report, |key, object, _| reason(key, object, add_ons));
+
+    // Dependents may have dependents in turn.
+    while drop_matching(objects, &mut gone, report, |_, object, gone| gone.dependent(object)) {}
+    gone
+}
+
+/// Drops each object for which `reason_for` gives a reason. Returns whether there was one.
+fn drop_matching(
+    objects: &mut Objects,
+    gone: &mut Gone,
+    report: &mut Report,
+    reason_for: impl Fn(&str, &Value, &Gone) -> Reason,
+) -> bool {
+    let count_before = objects.len();
+    objects.retain(|key, object| {
+        let Some(reason) = reason_for(key, object, gone) else { return true };
+        *report.dropped.entry(reason).or_default() += 1;
+        gone.add(object);
+        false
+    });
+    objects.len() < count_before
 }
 
 /// Whether a storage key is that of a Namespace, a PersistentVolume or a claim.
@@ -255,37 +278,41 @@ fn is_service_lb(object: &Value) -> bool {
 /// Why an object is dropped. Secrets are judged by their key, as they may be encrypted.
 fn reason(key: &str, object: &Value, add_ons: AddOns) -> Reason {
     let kind = text(object, "/kind");
-    let system = |plural: &str| key.strip_prefix(&format!("/registry/{plural}/kube-system/"));
-    let secret = system("secrets").unwrap_or("");
-    let lease = system("leases").unwrap_or("");
+    let crd_group =
+        if kind == "CustomResourceDefinition" { text(object, "/spec/group") } else { "" };
+    if [crd_group, group(object)].contains(&OWN_GROUP) {
+        return Some("k3s's own kinds (Addon, ETCDSnapshotFile) and their CRDs");
+    }
+    if KEPT.contains(&kind) {
+        return None;
+    }
+
+    let system_name = |plural: &str| key.strip_prefix(&format!("/registry/{plural}/kube-system/"));
+    let secret = system_name("secrets").unwrap_or("");
     let release = secret.strip_prefix("sh.helm.release.v1.").and_then(|it| it.rsplit_once(".v"));
     let is_traefik = release.is_some_and(|(name, _)| OWN_CHARTS.contains(&name))
         || is_own_chart(object)
         || is_part_of_traefik(object);
+    if is_packaged(object) || is_service_lb(object) || add_ons.traefik && is_traefik {
+        return Some("k3s's add-ons (CoreDNS, Traefik, ServiceLB, local-path, metrics-server)");
+    }
+
     let owner = annotation(object, "objectset.rio.cattle.io/owner-gvk");
-    let defined = if kind == "CustomResourceDefinition" { text(object, "/spec/group") } else { "" };
-    let leaders = ["kube-controller-manager", "kube-scheduler"];
-    Some(match () {
-        () if [defined, group(object)].contains(&OWN_GROUP) => {
-            "k3s's own kinds (Addon, ETCDSnapshotFile) and their CRDs"
-        }
-        () if KEPT.contains(&kind) => return None,
-        () if is_packaged(object) || is_service_lb(object) || add_ons.traefik && is_traefik => {
-            "k3s's add-ons (CoreDNS, Traefik, ServiceLB, local-path, metrics-server)"
-        }
-        () if owner == "helm.cattle.io/v1, Kind=HelmChart" => INSTALLERS,
-        () if is_deleted_chart(object) => "HelmCharts that were being deleted",
-        () if secret == "k3s-serving" || secret.ends_with(".node-password.k3s") => {
-            "k3s's serving certificate and node passwords"
-        }
-        () if key.starts_with("/registry/events/")
-            || leaders.contains(&lease)
-            || ["k3s", "apiserver-"].iter().any(|prefix| lease.starts_with(prefix)) =>
-        {
-            "Events, and Leases of the control plane"
-        }
-        () => return None,
-    })
+    if owner == "helm.cattle.io/v1, Kind=HelmChart" {
+        return Some(INSTALLERS);
+    }
+    if is_deleted_chart(object) {
+        return Some("HelmCharts that were being deleted");
+    }
+    if secret == "k3s-serving" || secret.ends_with(".node-password.k3s") {
+        return Some("k3s's serving certificate and node passwords");
+    }
+
+    let lease = system_name("leases").unwrap_or("");
+    let is_control_plane_lease = ["kube-controller-manager", "kube-scheduler"].contains(&lease)
+        || ["k3s", "apiserver-"].iter().any(|prefix| lease.starts_with(prefix));
+    let is_event = key.starts_with("/registry/events/");
+    (is_event || is_control_plane_lease).then_some("Events, and Leases of the control plane")
 }
 
 fn is_part_of_traefik(object: &Value) -> bool {
@@ -328,14 +355,16 @@ fn note(object: &Value) -> Option<String> {
 
 /// Whether a finalizer is one that only k3s would remove. Rancher's have the same prefix.
 fn is_orphaned(finalizer: &str, add_ons: AddOns) -> bool {
-    let own = [
+    let k3s_controllers = [
         "helm-controller",
         "managed-etcd-controller",
         "managed-etcd-snapshots-controller",
         "node",
         "on-helm-chart-remove",
     ];
-    finalizer.strip_prefix("wrangler.cattle.io/").is_some_and(|name| own.contains(&name))
+    finalizer
+        .strip_prefix("wrangler.cattle.io/")
+        .is_some_and(|name| k3s_controllers.contains(&name))
         || finalizer == "svccontroller.k3s.cattle.io/daemonset"
         || add_ons.service_lb && finalizer == "service.kubernetes.io/load-balancer-cleanup"
 }
@@ -355,6 +384,7 @@ fn edit(object: &mut Value, add_ons: AddOns) -> Option<String> {
             *name = LOCAL_PATH_PROVISIONER.into();
         }
     };
+
     let kind = text(object, "/kind").to_owned();
     match (&*kind, group(object)) {
         // The machine has no knarr key yet.

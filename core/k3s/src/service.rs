@@ -117,6 +117,7 @@ fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = None::<String>;
     let mut quote = None;
+
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
         match (character, quote) {
@@ -127,6 +128,7 @@ fn words(line: &str) -> Vec<String> {
             _ => word.get_or_insert_default().push(character),
         }
     }
+
     words.extend(word);
     words
 }
@@ -135,16 +137,19 @@ fn words(line: &str) -> Vec<String> {
 fn server_flags(words: &[String]) -> Option<Flags> {
     let mut words = words.iter().skip_while(|word| word.starts_with('-')).peekable();
     words.next().filter(|command| *command == "server")?;
+
     let mut flags = Vec::new();
     while let Some(word) = words.find(|word| word.starts_with('-')) {
         let name = word.trim_start_matches('-');
         // The values of `--kubelet-arg` and its like may begin with dashes.
         let value = words.next_if(|next| name.ends_with("-arg") || !next.starts_with(['-', '$']));
         let mut value = value.map_or("true", String::as_str).to_owned();
+
         // k3s records `--flag=value` arguments as two words, so join them again.
         if let Some(rest) = words.next_if(|it| value.starts_with("--") && !it.starts_with('-')) {
             value = format!("{value}={rest}");
         }
+
         let (name, value) = name.split_once('=').unwrap_or((name, &value));
         flags.push((long_name(name), value.to_owned()));
     }

@@ -57,15 +57,18 @@ impl<'a> Database<'a> {
         if !file.starts_with(MAGIC) || file.len() < FILE_HEADER {
             return Err(Error("it is not an SQLite database"));
         }
+
         let page_size = match u16_at(file, 16)? {
             1 => 1 << 16,
             size if size >= 512 && size.is_power_of_two() => size,
             _ => return Err(Error("its page size is invalid")),
         };
-        let usable = page_size - usize::from(file[20]);
-        let this = Self { file, logged: committed_pages(wal, page_size)?, page_size, usable };
-        match u32_at(this.page(1)?, 56)? {
-            UTF_8 => Ok(this),
+        let usable_size = page_size - usize::from(file[20]);
+
+        let database =
+            Self { file, logged: committed_pages(wal, page_size)?, page_size, usable: usable_size };
+        match u32_at(database.page(1)?, 56)? {
+            UTF_8 => Ok(database),
             _ => Err(Error("its text encoding is not UTF-8")),
         }
     }
@@ -89,16 +92,16 @@ impl<'a> Database<'a> {
     /// The schema is damaged.
     pub fn table(&self, name: &str) -> Result<Option<(u32, Vec<u8>)>, Error> {
         use Column::{Bytes, Integer};
-        let mut found = None;
-        self.scan(1, |_, row| {
-            if let [Bytes(b"table"), Bytes(own), _, Integer(root), Bytes(sql)] = row
-                && *own == name.as_bytes()
+        let mut table = None;
+        self.scan(1, |_, columns| {
+            if let [Bytes(b"table"), Bytes(table_name), _, Integer(root), Bytes(sql)] = columns
+                && *table_name == name.as_bytes()
             {
-                found = u32::try_from(*root).ok().map(|root| (root, sql.to_vec()));
+                table = u32::try_from(*root).ok().map(|root| (root, sql.to_vec()));
             }
             Ok(())
         })?;
-        Ok(found)
+        Ok(table)
     }
 
     /// Calls `each` with the ID and the columns of a table's rows, in ascending order of ID.
@@ -112,26 +115,28 @@ impl<'a> Database<'a> {
     ) -> Result<(), Error> {
         let mut pending = vec![root];
         let mut visited = BTreeSet::new();
-        let mut last = None;
+        let mut last_id = None;
+
         while let Some(number) = pending.pop() {
             let page = self.visit(number, &mut visited)?;
-            let header = if number == 1 { FILE_HEADER } else { 0 };
-            let count = u16_at(page, header + 3)?;
-            let cell = |pointers: usize, index: usize| {
-                page.get(u16_at(page, header + pointers + 2 * index)?..).ok_or(TRUNCATED)
+            let header_offset = if number == 1 { FILE_HEADER } else { 0 };
+            let cell_count = u16_at(page, header_offset + 3)?;
+            let cell = |header_size: usize, index: usize| {
+                page.get(u16_at(page, header_offset + header_size + 2 * index)?..).ok_or(TRUNCATED)
             };
-            match page[header] {
+
+            match page[header_offset] {
                 INTERIOR_TABLE_PAGE => {
-                    pending.push(u32_at(page, header + 8)?);
-                    for index in (0..count).rev() {
+                    pending.push(u32_at(page, header_offset + 8)?);
+                    for index in (0..cell_count).rev() {
                         pending.push(u32_at(cell(12, index)?, 0)?);
                     }
                 }
                 LEAF_TABLE_PAGE => {
                     let mut room = page.len();
-                    for index in 0..count {
+                    for index in 0..cell_count {
                         let (id, payload) = self.row(cell(8, index)?, &mut room, &mut visited)?;
-                        if last.replace(id) >= Some(id) {
+                        if last_id.replace(id) >= Some(id) {
                             return Err(Error("the rows are out of order"));
                         }
                         each(id, &columns(&payload)?)?;
@@ -153,21 +158,27 @@ impl<'a> Database<'a> {
     ) -> Result<(i64, Cow<'a, [u8]>), Error> {
         let size = length(&mut cell)?;
         let id = varint(&mut cell)?.cast_signed();
-        let most = self.usable - 35;
-        let least = (self.usable - 12) * 32 / 255 - 23;
+
+        // The file format's limits for the part of the payload that is stored in the leaf page.
+        let max_local = self.usable - 35;
+        let min_local = (self.usable - 12) * 32 / 255 - 23;
         let mut take_local = |count| {
             *room = room.checked_sub(count).ok_or(Error("the cells of a page overlap"))?;
             take(&mut cell, count)
         };
-        if size <= most {
+
+        if size <= max_local {
             return Ok((id, take_local(size)?.into()));
         }
-        let local = least + (size - least) % (self.usable - 4);
-        let mut payload = take_local(if local <= most { local } else { least })?.to_vec();
-        let mut next = u32_at(cell, 0)?;
+
+        let local_size = min_local + (size - min_local) % (self.usable - 4);
+        let mut payload =
+            take_local(if local_size <= max_local { local_size } else { min_local })?.to_vec();
+
+        let mut next_page = u32_at(cell, 0)?;
         while payload.len() < size {
-            let page = self.visit(next, visited)?;
-            next = u32_at(page, 0)?;
+            let page = self.visit(next_page, visited)?;
+            next_page = u32_at(page, 0)?;
             payload.extend_from_slice(&page[4..][..(size - payload.len()).min(self.usable - 4)]);
         }
         Ok((id, payload.into()))
@@ -178,16 +189,11 @@ impl<'a> Database<'a> {
 /// checkpoint or has a wrong checksum.
 fn committed_pages(wal: &[u8], page_size: usize) -> Result<BTreeMap<u32, &[u8]>, Error> {
     let mut committed = BTreeMap::new();
-    let mut open = Vec::new();
+    let mut uncommitted = Vec::new();
     let Some((header, frames)) = wal.split_at_checked(WAL_HEADER) else { return Ok(committed) };
+
     let magic = u32_at(header, 0)?;
-    let word = if magic & 1 == 1 { u32::from_be_bytes } else { u32::from_le_bytes };
-    let add = |sum: (u32, u32), bytes: &[u8]| {
-        bytes.as_chunks::<4>().0.as_chunks::<2>().0.iter().fold(sum, |(first, second), [a, b]| {
-            let first = first.wrapping_add(word(*a)).wrapping_add(second);
-            (first, second.wrapping_add(word(*b)).wrapping_add(first))
-        })
-    };
+    let add = |sum, bytes: &[u8]| wal_checksum(magic, sum, bytes);
     let mut sum = add((0, 0), &header[..24]);
     if magic & !1 != WAL_MAGIC
         || u32_at(header, 8)? as usize != page_size
@@ -195,27 +201,43 @@ fn committed_pages(wal: &[u8], page_size: usize) -> Result<BTreeMap<u32, &[u8]>,
     {
         return Err(Error("the header of its write-ahead log is damaged"));
     }
+
     for frame in frames.chunks_exact(FRAME_HEADER + page_size) {
         let page = &frame[FRAME_HEADER..];
         sum = add(add(sum, &frame[..8]), page);
         if frame[8..16] != header[16..24] || sum != (u32_at(frame, 16)?, u32_at(frame, 20)?) {
             break;
         }
-        open.push((u32_at(frame, 0)?, page));
+
+        uncommitted.push((u32_at(frame, 0)?, page));
         // Only the last frame of a transaction has the database's size.
         if u32_at(frame, 4)? != 0 {
-            committed.extend(open.drain(..));
+            committed.extend(uncommitted.drain(..));
         }
     }
     Ok(committed)
 }
 
+/// Continues a WAL checksum over `bytes`. The lowest bit of `magic` selects the byte order.
+fn wal_checksum(magic: u32, (mut first, mut second): (u32, u32), bytes: &[u8]) -> (u32, u32) {
+    let decode = if magic & 1 == 1 { u32::from_be_bytes } else { u32::from_le_bytes };
+    let (words, _) = bytes.as_chunks::<4>();
+    let (pairs, _) = words.as_chunks::<2>();
+
+    for [even, odd] in pairs {
+        first = first.wrapping_add(decode(*even)).wrapping_add(second);
+        second = second.wrapping_add(decode(*odd)).wrapping_add(first);
+    }
+    (first, second)
+}
+
 /// Decodes a record: a header with each column's serial type, and then the values.
 fn columns(record: &[u8]) -> Result<Vec<Column<'_>>, Error> {
     let mut rest = record;
-    let header = length(&mut rest)?;
-    let mut types = record.get(record.len() - rest.len()..header).ok_or(TRUNCATED)?;
-    let mut values = &record[header..];
+    let header_size = length(&mut rest)?;
+    let mut types = record.get(record.len() - rest.len()..header_size).ok_or(TRUNCATED)?;
+    let mut values = &record[header_size..];
+
     let mut columns = Vec::new();
     while !types.is_empty() {
         columns.push(match length(&mut types)? {

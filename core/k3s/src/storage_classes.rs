@@ -19,14 +19,16 @@ const ALL_NODES: &str = "DEFAULT_PATH_FOR_NON_LISTED_NODES";
 pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
     let config = objects.get(CONFIG).map_or("", |map| text(map, "/data/config.json"));
     let config: Value = serde_json::from_str(config).unwrap_or_default();
-    let of_nodes = items(&config, "/nodePathMap").flat_map(|entry| {
+
+    let node_paths = items(&config, "/nodePathMap").flat_map(|entry| {
         items(entry, "/paths").filter_map(move |path| Some((text(entry, "/node"), path.as_str()?)))
     });
     let shared = config["sharedFileSystemPath"].as_str().map(|path| ("", path));
     let is_in_k3s = |path: &str| format!("{path}/").starts_with(&format!("{data_dir}/"));
-    let mut paths: Vec<_> = of_nodes.chain(shared).filter(|(_, path)| !is_in_k3s(path)).collect();
-    let default =
-        paths.iter().position(|(node, _)| *node == ALL_NODES).map(|at| paths.remove(at).1);
+    let mut paths: Vec<_> = node_paths.chain(shared).filter(|(_, path)| !is_in_k3s(path)).collect();
+    let default_index = paths.iter().position(|(node, _)| *node == ALL_NODES);
+    let default_path = default_index.map(|index| paths.remove(index)).map(|(_, path)| path);
+
     let is_adopted =
         |it: &&mut Value| it["kind"] == "StorageClass" && it["provisioner"] == K3S_PROVISIONER;
     let mut lines = Vec::new();
@@ -35,20 +37,26 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
         if is_packaged(class) {
             class["allowVolumeExpansion"] = true.into();
         }
+
         let name = describe(class);
         if let Some(parameters) = class.get_mut("parameters").and_then(Value::as_object_mut) {
-            let own = parameters.get("nodePath").and_then(Value::as_str);
-            if let Some(path) = own.filter(|path| is_in_k3s(path)) {
+            let node_path = parameters.get("nodePath").and_then(Value::as_str);
+            if let Some(path) = node_path.filter(|path| is_in_k3s(path)) {
                 lines.push(format!("{name}: nodePath {path}, which is deleted with k3s"));
                 parameters.remove("nodePath");
             }
-            let line = format!("{name}: pathPattern; directories are named after their volumes");
-            lines.extend(parameters.remove("pathPattern").map(|_| line));
+            if parameters.remove("pathPattern").is_some() {
+                lines.push(format!(
+                    "{name}: pathPattern; directories are named after their volumes"
+                ));
+            }
         }
-        if let Some(path) = default.filter(|_| class["parameters"]["nodePath"].is_null()) {
+
+        if let Some(path) = default_path.filter(|_| class["parameters"]["nodePath"].is_null()) {
             class["parameters"]["nodePath"] = path.to_owned().into();
         }
     }
+
     let line = |(_, path): (&str, &str)| {
         format!(
             "ConfigMap kube-system/local-path-config: new volumes get {path} only from a \

@@ -29,12 +29,14 @@ pub fn template_pod(workload: &Value) -> Option<Value> {
         ("apps/v1" | "batch/v1", _) | ("v1", "ReplicationController") => &workload["spec"],
         _ => return None,
     };
+
     let template = spec.get("template")?;
     let name = text(workload, "/metadata/name");
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": template["spec"], "metadata": {
         "generateName": format!("{name}-"), "namespace": workload["metadata"]["namespace"],
         "labels": template["metadata"]["labels"],
         "annotations": template["metadata"]["annotations"]}});
+
     for claim in items(spec, "/volumeClaimTemplates").map(|it| text(it, "/metadata/name")) {
         let volume = json!({"name": claim,
             "persistentVolumeClaim": {"claimName": format!("{claim}-{name}-0")}});
@@ -68,15 +70,15 @@ pub fn unforwarded_ports(
     } else if object["kind"] != "Service" {
         return Vec::new();
     }
+
     let is_balanced = has_load_balancer
         && object["spec"]["type"] == "LoadBalancer"
         && object["spec"]["loadBalancerClass"].is_null();
-    let of_nodes = items(object, "/spec/ports").filter(|_| is_balanced).filter_map(|port| {
-        let why = reserved.refusal(
-            port["protocol"].as_str().unwrap_or("TCP"),
-            port["port"].as_u64()?.try_into().ok()?,
-        )?;
-        Some(format!("it gets no address of the nodes: {why}; create an IPPool"))
+    let refusals = items(object, "/spec/ports").filter(|_| is_balanced).filter_map(|port| {
+        let protocol = port["protocol"].as_str().unwrap_or("TCP");
+        let number = port["port"].as_u64()?.try_into().ok()?;
+        let reason = reserved.refusal(protocol, number)?;
+        Some(format!("it gets no address of the nodes: {reason}; create an IPPool"))
     });
-    of_nodes.chain(reserved.service_problems(object, |_| false)).collect()
+    refusals.chain(reserved.service_problems(object, |_| false)).collect()
 }

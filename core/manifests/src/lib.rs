@@ -105,9 +105,10 @@ impl fmt::Display for Reference {
 /// an interrupted write.
 pub fn parse(bytes: &[u8]) -> Result<Vec<Value>, String> {
     let mut objects = Vec::new();
-    for (at, document) in documents(bytes).into_iter().enumerate() {
-        let failed = |why: &str| format!("document {}: {why}", at + 1);
-        let document = document.map_err(|why| failed(&why))?;
+    for (index, document) in documents(bytes).into_iter().enumerate() {
+        let in_document = |error: &str| format!("document {}: {error}", index + 1);
+        let document = document.map_err(|error| in_document(&error))?;
+
         let members = match document["items"].as_array() {
             Some(members) if text(&document, "/kind").ends_with("List") => members.clone(),
             _ => vec![document],
@@ -115,11 +116,12 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Value>, String> {
         for object in members {
             let required = ["/apiVersion", "/kind", "/metadata/name"];
             if let Some(field) = required.iter().find(|field| text(&object, field).is_empty()) {
-                return Err(failed(&format!("{} is missing", field[1..].replace('/', "."))));
+                return Err(in_document(&format!("{} is missing", field[1..].replace('/', "."))));
             }
             objects.push(object);
         }
     }
+
     if objects.is_empty() && !bytes.contains(&b'#') {
         return Err("the file is empty; to prune its objects, leave a comment in it".to_owned());
     }
@@ -254,11 +256,12 @@ mod tests {
         let mut status = Status { file, server, state: State::Applied, message, objects: vec![] };
         status.record(&object("a.io/v1", "Role", "default"));
         status.record(&object("a.io/v1", "ClusterRole", ""));
-        let named = |all: [(&str, &str, &str); 2]| {
-            status.removed(&all.map(|(a, b, c)| Reference::of(&object(a, b, c)))).len()
+
+        let count_removed = |objects: [(&str, &str, &str); 2]| {
+            status.removed(&objects.map(|(a, b, c)| Reference::of(&object(a, b, c)))).len()
         };
-        assert_eq!(named([("a.io/v2", "Role", ""), ("a.io/v1", "ClusterRole", "x")]), 0);
-        assert_eq!(named([("a.io/v1", "Role", "x"), ("b.io/v1", "ClusterRole", "")]), 2);
+        assert_eq!(count_removed([("a.io/v2", "Role", ""), ("a.io/v1", "ClusterRole", "x")]), 0);
+        assert_eq!(count_removed([("a.io/v1", "Role", "x"), ("b.io/v1", "ClusterRole", "")]), 2);
         assert_eq!(Status::read(&status.to_config_map()), Some(status));
     }
 
@@ -270,8 +273,8 @@ mod tests {
         status.record(&object("v1", "Secret", "new"));
         status.server = "b".into();
         status.record(&object("v1", "Secret", "old"));
-        let (own, foreign) = status.removed_by_server(&[]);
-        assert_eq!((own.len(), &*own[0].namespace, &*foreign[0].namespace), (1, "old", "new"));
+        let (local, foreign) = status.removed_by_server(&[]);
+        assert_eq!((local.len(), &*local[0].namespace, &*foreign[0].namespace), (1, "old", "new"));
     }
 
     #[test]

@@ -126,11 +126,12 @@ fn anonymous(server: &Server) -> Readable<Outcome> {
 }
 
 fn authorizers(server: &Server) -> Readable<Outcome> {
-    let all = &server.access.as_ref()?.authorizers;
-    let has = |is_it: fn(&Authorizer) -> bool| all.iter().any(is_it);
+    let authorizers = &server.access.as_ref()?.authorizers;
+    let has = |predicate: fn(&Authorizer) -> bool| authorizers.iter().any(predicate);
     if has(|it| matches!(it, Authorizer::AlwaysAllow)) {
         return Ok(Fail.because("AlwaysAllow is among the authorizers."));
     }
+
     let has_both =
         has(|it| matches!(it, Authorizer::Node)) && has(|it| matches!(it, Authorizer::Rbac));
     Ok(Fail.unless(has_both, "Both are on, and AlwaysAllow is off.", "Node or RBAC is missing."))

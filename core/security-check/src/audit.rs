@@ -92,12 +92,13 @@ fn policy(server: &Server) -> Readable<Outcome> {
     let Some(policy) = server.audit.policy.as_ref()? else {
         return Ok(NotApplicable.because("There is no audit policy."));
     };
-    let accounts = ["system:serviceaccounts", "system:serviceaccounts:default"];
+    let account_groups = ["system:serviceaccounts", "system:serviceaccounts:default"];
     let users = [
         User::new("sample-user", &[]),
         User::new("sample-administrator", &["system:masters"]),
-        User::new("system:serviceaccount:default:sample", &accounts),
+        User::new("system:serviceaccount:default:sample", &account_groups),
     ];
+
     let mut gaps = BTreeSet::new();
     for request @ (verb, _, resource) in SENSITIVE.into_iter().chain(IMPORTANT) {
         for user in &users {
@@ -110,6 +111,7 @@ fn policy(server: &Server) -> Readable<Outcome> {
             gaps.insert(format!("{verb} {resource} {gap}"));
         }
     }
+
     let problem = Fail.for_any("The policy mishandles these requests:", gaps.into_iter().collect());
     Ok(problem.unwrap_or_else(|| {
         Pass.because("Sample requests of a user, an administrator and a ServiceAccount pass.")
@@ -120,10 +122,12 @@ fn policy(server: &Server) -> Readable<Outcome> {
 fn logged(policy: &Arc<Policy>, user: &User, (verb, group, resource): (&str, &str, &str)) -> Level {
     let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
     let namespace = if resource == "tokenreviews" { "" } else { "default" };
+
     let now = Default::default();
     let (id, uri, user_agent, source_ips) = Default::default();
     let origin = Origin { id, uri, user_agent, source_ips, received: now };
     let trail = Trail::new(policy.clone(), origin);
+
     let mut level = Level::Metadata;
     trail.identify(&RequestAttributes {
         user,
@@ -138,5 +142,6 @@ fn logged(policy: &Arc<Policy>, user: &User, (verb, group, resource): (&str, &st
     });
     trail.note(Level::Request, |_| level = Level::Request);
     trail.completed(now);
+
     if trail.take().is_empty() { Level::None } else { level }
 }

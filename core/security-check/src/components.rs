@@ -121,8 +121,8 @@ fn store_clients(store: &Store) -> Outcome {
             Fail.because("Its clients can write objects past admission.")
         }
         Store::Embedded { client_urls, .. } => {
-            let met = "It listens only with TLS or on a private socket.";
-            Fail.unless(!has_plain_http(client_urls), met, "A client URL has no TLS.")
+            let pass_reason = "It listens only with TLS or on a private socket.";
+            Fail.unless(!has_plain_http(client_urls), pass_reason, "A client URL has no TLS.")
         }
     }
 }

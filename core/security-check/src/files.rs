@@ -115,25 +115,27 @@ pub(crate) const CHECKS: &[Check] = &[
 ];
 
 pub(crate) fn evaluate(kind: Kind, files: &[File]) -> Outcome {
-    let (forbidden, access) = match kind {
+    let (forbidden_bits, access) = match kind {
         Kind::Certificate | Kind::Configuration | Kind::Cni => (0o022, "write access"),
         _ => (0o077, "access"),
     };
+
     let mut count = 0;
-    let mut open = Vec::new();
-    let mut unread = Vec::new();
+    let mut exposed = Vec::new();
+    let mut unreadable = Vec::new();
     for File { path, user, metadata, .. } in files.iter().filter(|file| file.kind == kind) {
         match metadata {
-            Ok((mode, owner)) if mode & forbidden != 0 || ![0, *user].contains(owner) => {
-                open.push(format!("{path}: mode {:04o}, owner {owner}", mode & 0o7777));
+            Ok((mode, owner)) if mode & forbidden_bits != 0 || ![0, *user].contains(owner) => {
+                exposed.push(format!("{path}: mode {:04o}, owner {owner}", mode & 0o7777));
             }
             Ok(_) => count += 1,
-            Err(why) => unread.push(format!("{path}: {why}")),
+            Err(error) => unreadable.push(format!("{path}: {error}")),
         }
     }
+
     let problem = Fail
-        .for_any(&format!("Other users have {access} to these:"), open)
-        .or_else(|| Unknown.for_any("These could not be examined:", unread));
+        .for_any(&format!("Other users have {access} to these:"), exposed)
+        .or_else(|| Unknown.for_any("These could not be examined:", unreadable));
     problem.unwrap_or_else(|| match count {
         0 => NotApplicable.because("There is no such file."),
         _ => Pass.because(&format!("Other users have no {access} ({count} examined).")),

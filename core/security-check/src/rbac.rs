@@ -235,23 +235,26 @@ pub(crate) type AddedRules = Vec<(Grant, Vec<Rule>)>;
 
 /// The grants with an added rule that is wanted.
 fn grants(cluster: &Cluster, is_wanted: &dyn Fn(&Grant, &Rule) -> bool) -> Readable<Vec<Grant>> {
-    let all = cluster.added_rules.get_or_init(|| added_rules(cluster)).as_ref()?.iter();
-    let found = all.filter(|(grant, rules)| rules.iter().any(|it| is_wanted(grant, it)));
-    Ok(found.map(|(grant, _)| grant.clone()).collect())
+    let added = cluster.added_rules.get_or_init(|| added_rules(cluster)).as_ref()?.iter();
+    let matching = added.filter(|(grant, rules)| rules.iter().any(|it| is_wanted(grant, it)));
+    Ok(matching.map(|(grant, _)| grant.clone()).collect())
 }
 
 fn added_rules(cluster: &Cluster) -> Readable<AddedRules> {
-    let both = |one, other| -> Readable<Vec<&Value>> {
-        Ok(cluster.objects(one)?.iter().chain(cluster.objects(other)?).collect())
+    let both = |cluster_scoped, namespaced| -> Readable<Vec<&Value>> {
+        Ok(cluster.objects(cluster_scoped)?.iter().chain(cluster.objects(namespaced)?).collect())
     };
     let live =
         Policy::new(both("clusterroles", "roles")?, both("clusterrolebindings", "rolebindings")?);
+
     let defaults = default_roles::objects(Features::ALL);
     let (roles, bindings) = defaults.iter().partition(|object| object["roleRef"].is_null());
     let defaults = Policy::new(roles, bindings);
+
     let added = live.grants.keys().map(|grant| {
-        let usual = defaults.rules(grant);
-        let rules = live.rules(grant).iter().filter(|rule| !usual.iter().any(|it| it.covers(rule)));
+        let default_rules = defaults.rules(grant);
+        let rules =
+            live.rules(grant).iter().filter(|rule| !default_rules.iter().any(|it| it.covers(rule)));
         (grant.clone(), rules.cloned().collect())
     });
     Ok(added.collect())
@@ -272,12 +275,16 @@ impl<'a> Policy<'a> {
             let rules = items(role, "/rules").map(Rule::of).collect();
             policy.roles.insert((namespace(role), name(role)), rules);
         }
+
         for binding in bindings {
-            let own = namespace(binding);
-            let kind = if own.is_empty() { "ClusterRoleBinding" } else { "RoleBinding" };
-            let scope = if binding["roleRef"]["kind"] == "Role" { own } else { "" };
-            for it in items(binding, "/subjects") {
-                let grant = (format!("{kind} {}", full_name(binding)), subject(it, own));
+            let binding_namespace = namespace(binding);
+            let kind =
+                if binding_namespace.is_empty() { "ClusterRoleBinding" } else { "RoleBinding" };
+            let scope = if binding["roleRef"]["kind"] == "Role" { binding_namespace } else { "" };
+
+            for entry in items(binding, "/subjects") {
+                let grant =
+                    (format!("{kind} {}", full_name(binding)), subject(entry, binding_namespace));
                 policy.grants.insert(grant, (scope, text(binding, "/roleRef/name")));
             }
         }

@@ -70,6 +70,7 @@ impl Report {
         for status in [NotApplicable, Pass, Manual, Unknown, Fail] {
             text.extend(self.0.iter().filter(|row| row.outcome.status == status).map(Row::text));
         }
+
         let counts = STATUSES.map(|status| format!("{} {}", self.count(status), status.name()));
         format!("{text}\n{}", counts.join(", "))
     }
@@ -88,12 +89,14 @@ impl Row {
     fn text(&self) -> String {
         let Check { id, title, remedy, .. } = self.check;
         let Outcome { status, reason, items } = &self.outcome;
+
         let mut lines = Vec::from([reason.clone()]);
         lines.extend(items.iter().take(MAX_ITEMS).map(|item| format!("  {item}")));
         if items.len() > MAX_ITEMS {
             lines.push(format!("  and {} more; `-o json` lists all", items.len() - MAX_ITEMS));
         }
         lines.extend(matches!(status, Fail | Manual).then(|| format!("Remedy: {remedy}")));
+
         let label = if *status == NotApplicable { "n/a" } else { status.name() };
         let note = if self.is_ignored { " (ignored)" } else { "" };
         let mut text = format!("{label:<8} {id}{note}: {title}\n");

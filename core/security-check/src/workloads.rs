@@ -148,6 +148,7 @@ fn pod_security(cluster: &Cluster, server: &Server, level: Level) -> Readable<Ou
     if !server.has_plugin("PodSecurity")? {
         return Ok(Fail.because(PLUGIN_OFF));
     }
+
     let config = server.pod_security.as_ref()?;
     let mut by_default = Vec::new();
     let mut by_choice = Vec::new();
@@ -157,6 +158,7 @@ fn pod_security(cluster: &Cluster, server: &Server, level: Level) -> Readable<Ou
         let enforced = Policy::of(labels, config.defaults).0.enforce;
         let is_labeled = enforced != config.defaults.enforce
             || labels.get("pod-security.kubernetes.io/enforce").is_some();
+
         if config.exempt_namespaces.iter().any(|exempt| exempt == name) {
             by_choice.push(format!("{name}: exempt"));
         } else if !meets(enforced, level) {
@@ -164,8 +166,9 @@ fn pod_security(cluster: &Cluster, server: &Server, level: Level) -> Readable<Ou
             list.push(format!("{name}: {enforced}"));
         }
     }
-    let some = "These have a weaker label or are exempt:";
-    let none = "The level is enforced everywhere outside kube-system.";
+
+    let review_reason = "These have a weaker label or are exempt:";
+    let pass_reason = "The level is enforced everywhere outside kube-system.";
     let weak = Fail.for_any("These have a weaker default:", by_default);
-    Ok(weak.unwrap_or_else(|| review(by_choice, some, none)))
+    Ok(weak.unwrap_or_else(|| review(by_choice, review_reason, pass_reason)))
 }

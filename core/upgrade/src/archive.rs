@@ -36,21 +36,27 @@ impl Contents {
         let text = core::str::from_utf8(path).unwrap_or_default();
         let text = text.strip_suffix('/').unwrap_or(text);
         let top = text.split('/').next().unwrap_or_default();
+
         if self.entries == 0 {
             top.clone_into(&mut self.directory);
         }
-        (self.entries, self.bytes) = (self.entries + 1, self.bytes.saturating_add(size));
-        let why = match () {
-            () if kind == Kind::Other => "is not a regular file or a directory".to_owned(),
-            () if !text.split('/').all(is_plain_name) => "has an unsafe path".to_owned(),
-            () if top != self.directory => format!("is outside {}", self.directory),
-            () if self.entries > MAX_ENTRIES => format!("exceeds the limit of {MAX_ENTRIES} files"),
-            () if self.bytes > MAX_UNPACKED => {
-                format!("exceeds the limit of {} GiB", MAX_UNPACKED >> 30)
-            }
-            () => return Ok(text),
+        self.entries += 1;
+        self.bytes = self.bytes.saturating_add(size);
+
+        let problem = if kind == Kind::Other {
+            "is not a regular file or a directory".to_owned()
+        } else if !text.split('/').all(is_plain_name) {
+            "has an unsafe path".to_owned()
+        } else if top != self.directory {
+            format!("is outside {}", self.directory)
+        } else if self.entries > MAX_ENTRIES {
+            format!("exceeds the limit of {MAX_ENTRIES} files")
+        } else if self.bytes > MAX_UNPACKED {
+            format!("exceeds the limit of {} GiB", MAX_UNPACKED >> 30)
+        } else {
+            return Ok(text);
         };
-        Err(Error(format!("the entry \"{}\" {why}", path.escape_ascii())))
+        Err(Error(format!("the entry \"{}\" {problem}", path.escape_ascii())))
     }
 }
 

@@ -36,13 +36,14 @@ pub fn check_member(status: &Value) -> Result<(), Error> {
 /// Fails if the group needs this member for its quorum because another one is down. A group of one
 /// or two always needs it, and one without a leader has no quorum to lose.
 pub fn check_quorum(status: &Value) -> Result<(), Error> {
-    let votes = |member: &&Value| member["role"] == "voter" || member["role"] == "witness";
-    let voters: Vec<_> = members(status).filter(votes).collect();
+    let has_vote = |member: &&Value| member["role"] == "voter" || member["role"] == "witness";
+    let voters: Vec<_> = members(status).filter(has_vote).collect();
     let others = voters.iter().filter(|member| !is_own(status, member));
     let (healthy, down): (Vec<&Value>, Vec<&Value>) = others.partition(|it| is_healthy(it));
     if status["leader"].is_null() || down.is_empty() || healthy.len() > voters.len() / 2 {
         return Ok(());
     }
+
     let down: Vec<_> = down.iter().filter_map(|member| member["name"].as_str()).collect();
     Err(Error(format!(
         "restarting this member would lose the group's quorum; not in sync: {}. Upgrade one \

@@ -71,11 +71,13 @@ pub fn directory_name(version: &Version, arch: &str) -> String {
 /// The version in a [`directory_name`]. Fails for another architecture.
 pub fn version_of_directory(name: &str, arch: &str) -> Result<Version, Error> {
     let parts = name.strip_prefix("knarr-").and_then(|rest| rest.rsplit_once("-linux-"));
-    match parts.and_then(|(version, found)| Some((Version::parse(version).ok()?, found))) {
-        Some((version, found)) if found == arch => Ok(version),
-        Some((version, found)) => Err(Error(format!(
+    match parts
+        .and_then(|(version, tarball_arch)| Some((Version::parse(version).ok()?, tarball_arch)))
+    {
+        Some((version, tarball_arch)) if tarball_arch == arch => Ok(version),
+        Some((version, tarball_arch)) => Err(Error(format!(
             "the tarball is for {}, and this machine is {arch}: use {}.tar.gz",
-            found.escape_debug(),
+            tarball_arch.escape_debug(),
             directory_name(&version, arch)
         ))),
         None => Err(Error(format!(
@@ -104,19 +106,21 @@ pub fn directory_url(
     let (scheme, rest) = base.split_once("://").unwrap_or_default();
     let host = rest.split('/').next().unwrap_or_default();
     // The messages do not repeat the URL, which may have a password.
-    let why = match scheme {
-        "file" if host.is_empty() && !rest.is_empty() => "",
+    // The messages do not repeat the URL, which may have a password.
+    let problem = match scheme {
+        "file" if host.is_empty() && !rest.is_empty() => None,
         "http" | "https" if host.contains('@') || rest.contains(['?', '#']) => {
-            "credentials and queries are not supported; download the files, and use --file"
+            Some("credentials and queries are not supported; download the files, and use --file")
         }
-        "http" if !is_authenticated => "plain HTTP needs --release-public-key or --sha256",
-        "http" | "https" if !host.is_empty() => "",
-        _ => "expected https://HOST/PATH, http://HOST/PATH or file:///PATH",
+        "http" if !is_authenticated => Some("plain HTTP needs --release-public-key or --sha256"),
+        "http" | "https" if !host.is_empty() => None,
+        _ => Some("expected https://HOST/PATH, http://HOST/PATH or file:///PATH"),
     };
-    match why {
-        "" => Ok(format!("{}/v{version}", base.strip_suffix('/').unwrap_or(base))),
-        why => Err(Error(format!("invalid release URL: {why}"))),
+    if let Some(problem) = problem {
+        return Err(Error(format!("invalid release URL: {problem}")));
     }
+
+    Ok(format!("{}/v{version}", base.strip_suffix('/').unwrap_or(base)))
 }
 
 /// The target of a redirect. HTTPS may lead only to HTTPS.

@@ -43,6 +43,7 @@ impl Unit {
             values.next().unwrap_or_default()
         };
         let program = property("ExecStart").strip_prefix("{ path=").unwrap_or_default();
+
         Self {
             invocation: property("InvocationID").to_owned(),
             pid: property("MainPID").parse().unwrap_or_default(),
@@ -99,20 +100,28 @@ impl Restart {
     ) -> Option<Result<(), Error>> {
         let is_new = unit.invocation != self.old_invocation;
         let health = if is_new { health } else { Err(Error("it has not restarted".to_owned())) };
-        let earlier = self.ready.take().filter(|(invocation, _)| *invocation == unit.invocation);
-        let Err(why) = health else {
-            let since = earlier.map_or(now, |(_, since)| since);
-            self.ready = Some((unit.invocation.clone(), since));
-            return (now >= since + STABLE_FOR).then_some(Ok(()));
+
+        let previously_ready =
+            self.ready.take().filter(|(invocation, _)| *invocation == unit.invocation);
+        let Err(error) = health else {
+            let ready_since = previously_ready.map_or(now, |(_, ready_since)| ready_since);
+            self.ready = Some((unit.invocation.clone(), ready_since));
+            return (now >= ready_since + STABLE_FOR).then_some(Ok(()));
         };
-        self.exited.extend((is_new && unit.has_exited()).then(|| unit.invocation.clone()));
-        let what = match () {
-            () if is_new && unit.state == "failed" => "failed".to_owned(),
-            () if self.exited.len() >= MAX_EXITS => format!("exited {MAX_EXITS} times"),
-            () if now >= self.limit => format!("is not ready after {} s", self.limit.as_secs()),
-            () => return None,
+        if is_new && unit.has_exited() {
+            self.exited.extend([unit.invocation.clone()]);
+        }
+
+        let failure = if is_new && unit.state == "failed" {
+            "failed".to_owned()
+        } else if self.exited.len() >= MAX_EXITS {
+            format!("exited {MAX_EXITS} times")
+        } else if now >= self.limit {
+            format!("is not ready after {} s", self.limit.as_secs())
+        } else {
+            return None;
         };
-        Some(Err(Error(format!("{what}: {why}"))))
+        Some(Err(Error(format!("{failure}: {error}"))))
     }
 }
 
@@ -132,12 +141,13 @@ mod tests {
             let lines = format!("ActiveState={state}\nSubState={sub_state}");
             Unit::parse(&format!("InvocationID={invocation}\n{lines}"))
         };
+
         let mut restart = Restart::new(&unit("0:running"), Duration::from_secs(8));
         let last = states.rsplit(' ').next().unwrap();
         let states = states.split(' ').chain([last; 20]).map(unit);
-        states.enumerate().find_map(|(at, unit)| {
-            let now = Duration::from_secs(at as u64);
-            Some((at, restart.observe(now, &unit, unit.check_active())?))
+        states.enumerate().find_map(|(second, unit)| {
+            let now = Duration::from_secs(second as u64);
+            Some((second, restart.observe(now, &unit, unit.check_active())?))
         })
     }
 

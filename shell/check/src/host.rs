@@ -113,6 +113,7 @@ fn cgroups(paths: &NodePaths) -> Finding {
 fn overlay(paths: &NodePaths) -> Finding {
     let dir = &paths.state;
     let result = knarr_sandbox::probe_overlay(dir);
+
     // A node with a full disk reports DiskPressure and frees space.
     let is_full = result.as_ref().is_err_and(|error| {
         matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
@@ -122,6 +123,7 @@ fn overlay(paths: &NodePaths) -> Finding {
     if is_full {
         return Finding::of("overlayfs", result, "free some disk space").warning();
     }
+
     let state = paths.state.display();
     let remedy = match std::env::var_os(knarr_net::HOST_SOCKETS_VARIABLE) {
         Some(_) => "set XDG_DATA_HOME to a directory on ext4, XFS or Btrfs".to_owned(),

@@ -98,7 +98,8 @@ impl Check {
         let object = json!({"apiVersion": "v1", "kind": "Namespace",
             "metadata": {"name": self.namespace, "labels": labels}});
         self.client.create(NAMESPACES, "", &object).await?;
-        let exists = |all: &BTreeMap<String, Value>| Ok(all.contains_key("default"));
+
+        let exists = |accounts: &BTreeMap<String, Value>| Ok(accounts.contains_key("default"));
         self.wait_for(ACCOUNTS, "the default ServiceAccount", exists).await.map(drop)
     }
 
@@ -106,18 +107,21 @@ impl Check {
     async fn runs_knarr(&self, image: &str, findings: &Findings) -> Result<bool, CheckError> {
         let Some(node) = findings.ready_nodes().next() else { return Ok(true) };
         self.create(PODS, &objects::trial(&node.name, image)).await?;
+
         let phase = |pods: &BTreeMap<String, Value>| {
             pods.values().next().map(|pod| pod["status"]["phase"].clone()).unwrap_or_default()
         };
         let has_ended = |pods: &_| Ok(phase(pods) == "Succeeded" || phase(pods) == "Failed");
-        let runs = phase(&self.wait_for(PODS, "--image to run", has_ended).await?) == "Succeeded";
+        let has_succeeded =
+            phase(&self.wait_for(PODS, "--image to run", has_ended).await?) == "Succeeded";
+
         let path = format!("/api/v1/namespaces/{}/pods/{}", self.namespace, objects::TRIAL);
         // The Pod has no grace period, so it is gone at once.
         self.client.send(Method::Delete, &path, "application/json", Default::default()).await?;
-        if !runs {
+        if !has_succeeded {
             progress(&format!("the entrypoint of {image} is not knarr: using the default image"));
         }
-        Ok(runs)
+        Ok(has_succeeded)
     }
 
     /// Starts the server Pods, which report each client's source address.
@@ -129,15 +133,18 @@ impl Check {
             self.create(PODS, &objects::host_server(number, &node.name, image)).await?;
         }
         let service = self.create(SERVICES, &objects::service()).await?;
-        let wanted = 2 * nodes.len();
-        let pods = self
-            .wait_for(PODS, "the Pods to be ready", |pods| all_pods_satisfy(pods, wanted, ready));
+
+        let pod_count = 2 * nodes.len();
+        let pods = self.wait_for(PODS, "the Pods to be ready", |pods| {
+            all_pods_satisfy(pods, pod_count, ready)
+        });
         for pod in pods.await?.values() {
             match pod.pointer("/spec/hostNetwork") {
                 Some(Value::Bool(true)) => {}
                 _ => findings.servers.push(TestPod::read(pod)),
             }
         }
+
         let ips = service.pointer("/spec/clusterIPs").and_then(Value::as_array);
         let ips = ips.into_iter().flatten().filter_map(Value::as_str);
         findings.services = ips.map(str::to_owned).collect();
@@ -152,22 +159,24 @@ impl Check {
         let targets = findings.targets();
         let nodes: Vec<String> = findings.ready_nodes().map(|node| node.name.clone()).collect();
         for (number, node) in nodes.iter().enumerate() {
-            for place in [ClientNetwork::Pod, ClientNetwork::Node] {
-                let pod = objects::client(number, (node, image), place, &targets);
+            for network in [ClientNetwork::Pod, ClientNetwork::Node] {
+                let pod = objects::client(number, (node, image), network, &targets);
                 self.create(PODS, &pod).await?;
             }
         }
-        let wanted = 2 * nodes.len();
+
+        let pod_count = 2 * nodes.len();
         let pods = self.wait_for(PODS, "the client Pods to finish", |pods| {
             let clients = pods.iter().filter(|(name, _)| name.contains("client"));
             let clients = clients.map(|(name, pod)| (name.clone(), pod.clone())).collect();
-            all_pods_satisfy(&clients, wanted, |pod| text(pod, "/status/phase") == "Succeeded")
+            all_pods_satisfy(&clients, pod_count, |pod| text(pod, "/status/phase") == "Succeeded")
         });
+
         for (name, pod) in pods.await?.iter().filter(|(name, _)| name.contains("client")) {
             let path = PODS.object_path(&ObjectKey::new(&self.namespace, name), "log");
             let log = self.client.send(Method::Get, &path, "", Default::default()).await?;
-            let seen = ClientLog::read(&String::from_utf8_lossy(&log));
-            findings.clients.push((TestPod::read(pod), seen));
+            let client_log = ClientLog::read(&String::from_utf8_lossy(&log));
+            findings.clients.push((TestPod::read(pod), client_log));
         }
         Ok(())
     }
@@ -176,49 +185,46 @@ impl Check {
         Ok(self.client.create(resource, &self.namespace, object).await?)
     }
 
-    /// Watches the namespace's objects until `wanted` accepts them.
+    /// Watches the namespace's objects until `is_done` accepts them.
     async fn wait_for(
         &self,
         resource: Resource,
         what: &str,
-        wanted: impl Fn(&BTreeMap<String, Value>) -> Result<bool, CheckError>,
+        is_done: impl Fn(&BTreeMap<String, Value>) -> Result<bool, CheckError>,
     ) -> Result<BTreeMap<String, Value>, CheckError> {
-        let mut all = BTreeMap::new();
+        let mut objects = BTreeMap::new();
         let follow = async {
             loop {
-                all.clear();
+                objects.clear();
                 let mut watch = self.client.watch(resource, &self.namespace, "").await?;
                 while let Ok(item) = watch.next().await {
                     let StreamItem::Event { event, object, .. } = item else { continue };
                     let object: Value = serde_json::from_slice(&object).unwrap_or_default();
                     let name = text(&object, "/metadata/name").to_owned();
                     match event {
-                        EventType::Deleted => drop(all.remove(&name)),
-                        _ => drop(all.insert(name, object)),
+                        EventType::Deleted => drop(objects.remove(&name)),
+                        _ => drop(objects.insert(name, object)),
                     }
-                    if wanted(&all)? {
+
+                    if is_done(&objects)? {
                         return Ok::<(), CheckError>(());
                     }
                 }
             }
         };
-        match tokio::time::timeout(self.timeout, follow).await {
-            Ok(result) => result?,
-            Err(_) => {
-                return Err(CheckError::Cluster(format!(
-                    "timed out waiting for {what}: {}",
-                    states(&all)
-                )));
-            }
-        }
-        Ok(all)
+        let Ok(result) = tokio::time::timeout(self.timeout, follow).await else {
+            let message = format!("timed out waiting for {what}: {}", states(&objects));
+            return Err(CheckError::Cluster(message));
+        };
+        result?;
+        Ok(objects)
     }
 
     /// Removes the namespace and waits until all of it is gone.
     pub async fn clean_up(&self) -> Result<(), CheckError> {
         progress("deleting the test namespace …");
         let key = ObjectKey::new("", &self.namespace);
-        let gone = async {
+        let deletion = async {
             loop {
                 match self.client.delete(NAMESPACES, &key, &json!({})).await {
                     Err(error) if error.is(Reason::NotFound) => return Ok(()),
@@ -227,13 +233,16 @@ impl Check {
                 }
             }
         };
-        let late = || {
+
+        let timeout_error = || {
             CheckError::Cluster(format!(
                 "timed out waiting for namespace {} to be deleted",
                 self.namespace
             ))
         };
-        tokio::time::timeout(CLEANUP_TIMEOUT, gone).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout(CLEANUP_TIMEOUT, deletion)
+            .await
+            .unwrap_or_else(|_| Err(timeout_error()))
     }
 }
 
@@ -254,13 +263,13 @@ fn all_pods_satisfy(
 }
 
 /// A one-line summary of the Pods' states.
-fn states(all: &BTreeMap<String, Value>) -> String {
+fn states(pods: &BTreeMap<String, Value>) -> String {
     let state = |(name, pod): (&String, &Value)| {
         let waiting = pod.pointer("/status/containerStatuses/0/state/waiting/reason");
         let phase = text(pod, "/status/phase");
         format!("{name} {}", waiting.and_then(Value::as_str).unwrap_or(phase))
     };
-    all.iter().map(state).collect::<Vec<_>>().join(", ")
+    pods.iter().map(state).collect::<Vec<_>>().join(", ")
 }
 
 /// Warns of nodes with an external runtime, which cannot build `image` from their binary.

@@ -87,8 +87,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         thread::spawn(move || listener.incoming().flatten().try_for_each(respond));
+
         assert_eq!(request("127.0.0.1", port, Page::Who).unwrap(), "127.0.0.1");
-        let own = request("127.0.0.1", port, Page::Own).unwrap();
-        assert!(own.split(' ').any(|address| address == "127.0.0.1"), "{own}");
+        let addresses = request("127.0.0.1", port, Page::Own).unwrap();
+        assert!(addresses.split(' ').any(|address| address == "127.0.0.1"), "{addresses}");
     }
 }

@@ -36,7 +36,7 @@ struct Named(Option<AddOn>);
 fn add_on(name: &str) -> Result<Named, String> {
     match AddOn::named(name.trim()) {
         None if !ABSENT.contains(&name.trim()) => {
-            Err(format!("expected one of {}", AddOn::NAMES.map(|row| row.1).join(", ")))
+            Err(format!("expected one of {}", AddOn::NAMES.map(|entry| entry.1).join(", ")))
         }
         add_on => Ok(Named(add_on)),
     }
@@ -45,10 +45,10 @@ fn add_on(name: &str) -> Result<Named, String> {
 impl AddOnFlags {
     /// Sorted, without duplicates.
     pub fn disabled(&self) -> Vec<AddOn> {
-        let mut all: Vec<AddOn> = self.disable.iter().filter_map(|named| named.0).collect();
-        all.sort();
-        all.dedup();
-        all
+        let mut add_ons: Vec<AddOn> = self.disable.iter().filter_map(|named| named.0).collect();
+        add_ons.sort();
+        add_ons.dedup();
+        add_ons
     }
 
     /// The entries that `--disable` adds to `--controllers`.

@@ -43,32 +43,40 @@ pub(super) fn pod_security_with(
     yaml_file: &mut dyn FnMut(&Path) -> Result<Document, String>,
 ) -> Result<PodSecurity, Fatal> {
     let Some(file) = file else { return Ok(PodSecurity::default()) };
-    let bad =
-        |why: String| Fatal(format!("--admission-control-config-file {}: {why}", file.display()));
-    let document = yaml_file(file).map_err(bad)?;
-    let AdmissionConfiguration { kind, api_version, plugins } = document.decode().map_err(bad)?;
+    let invalid = |error: String| {
+        Fatal(format!("--admission-control-config-file {}: {error}", file.display()))
+    };
+
+    let document = yaml_file(file).map_err(invalid)?;
+    let AdmissionConfiguration { kind, api_version, plugins } =
+        document.decode().map_err(invalid)?;
     if kind != KIND || !API_VERSIONS.contains(&api_version.as_str()) {
-        return Err(bad(format!(
+        return Err(invalid(format!(
             "found {kind} in {api_version:?}, expected {KIND} in {:?}",
             API_VERSIONS[0]
         )));
     }
-    let other = plugins.iter().find(|plugin| plugin.name != POD_SECURITY);
-    if let Some(AdmissionPluginConfiguration { name, .. }) = other {
-        return Err(bad(format!(
+
+    let unsupported = plugins.iter().find(|plugin| plugin.name != POD_SECURITY);
+    if let Some(AdmissionPluginConfiguration { name, .. }) = unsupported {
+        return Err(invalid(format!(
             "plugin {name:?} takes no configuration; only {POD_SECURITY:?} does"
         )));
     }
+
     let Some(plugin) = plugins.into_iter().next() else { return Ok(PodSecurity::default()) };
-    let beside = file.parent().unwrap_or(file).join(&plugin.path);
-    let read = |document: Document| document.decode_with(|tree| PodSecurity::read(tree));
-    let inline = document.root.get("plugins").and_then(|all| all.items()?[0].get("configuration"));
+    let plugin_file = file.parent().unwrap_or(file).join(&plugin.path);
+    let decode = |document: Document| document.decode_with(|tree| PodSecurity::read(tree));
+    let inline =
+        document.root.get("plugins").and_then(|list| list.items()?[0].get("configuration"));
     match inline.filter(|_| plugin.configuration.is_some()) {
-        Some(root) => read(Document { root: root.clone(), duplicates: Vec::new() }).map_err(bad),
+        Some(root) => {
+            decode(Document { root: root.clone(), duplicates: Vec::new() }).map_err(invalid)
+        }
         None if plugin.path.is_empty() => Ok(PodSecurity::default()),
         None => {
-            let read = yaml_file(&beside).and_then(read);
-            read.map_err(|why| bad(format!("{}: {why}", beside.display())))
+            let decoded = yaml_file(&plugin_file).and_then(decode);
+            decoded.map_err(|error| invalid(format!("{}: {error}", plugin_file.display())))
         }
     }
 }
@@ -113,6 +121,7 @@ exemptions: {namespaces: [kube-system]}
             with(&format!("[{{name: PodSecurity, configuration: {{{head},\n{fields}}}}}]"))
                 .unwrap_err()
         };
+
         let unknown = errors(" defaults: {enfroce: baseline},\n exemption: {}");
         for line in [
             "line 4, column 13: unknown field `enfroce`; did you mean `enforce`?",
@@ -120,6 +129,7 @@ exemptions: {namespaces: [kube-system]}
         ] {
             assert!(unknown.contains(line), "{unknown}");
         }
+
         let invalid = errors(" defaults: {warn: strict},\n exemptions: {namespaces: [A]}");
         for line in ["line 4, column 13: defaults.warn: ", "line 5, column 28: exemptions.name"] {
             assert!(invalid.contains(line), "{invalid}");

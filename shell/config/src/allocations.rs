@@ -68,9 +68,9 @@ pub(crate) fn create_data_dir(dir: &Path) -> Result<(), Fatal> {
 impl Allocator {
     /// The values from earlier starts, except for the fixed flags.
     pub fn existing(&self) -> Result<Allocations, Fatal> {
-        let mut own = read_allocations(&self.dir)?;
-        own.retain(|flag, _| !self.fixed.contains(flag));
-        Ok(own)
+        let mut allocations = read_allocations(&self.dir)?;
+        allocations.retain(|flag, _| !self.fixed.contains(flag));
+        Ok(allocations)
     }
 
     /// Allocates and returns the values that are neither fixed nor allocated yet, avoiding the
@@ -79,15 +79,18 @@ impl Allocator {
         create_data_dir(&self.dir)?;
         let lock = File::open(&self.cluster.home.base).or_else(|_| File::open(&self.dir))?;
         rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
-        let mut all = read_allocations(&self.dir)?;
+
+        let mut allocations = read_allocations(&self.dir)?;
         let mut added = Allocations::new();
         let mut taken = self.taken_by_others();
         taken.extend(published.iter().map(u16::to_string));
         let routes = routes(&fs::read_to_string("/proc/net/route").unwrap_or_default());
-        for (flag, ports) in self.wanted(all.is_empty()) {
-            if self.fixed.contains(flag) || all.contains_key(flag) {
+
+        for (flag, ports) in self.wanted(allocations.is_empty()) {
+            if self.fixed.contains(flag) || allocations.contains_key(flag) {
                 continue;
             }
+
             let value = match ports {
                 Some(ports) => free_port(&ports, &taken),
                 None => free_range(&taken, &routes),
@@ -98,8 +101,9 @@ impl Allocator {
             taken.push(value.clone());
             added.insert(flag.to_owned(), value);
         }
-        all.extend(added.clone());
-        let text = knarr_yaml_core::to_string(&knarr_json_core::to_value(&all)?);
+
+        allocations.extend(added.clone());
+        let text = knarr_yaml_core::to_string(&knarr_json_core::to_value(&allocations)?);
         state_file::update_public(&self.dir.join(ALLOCATIONS_FILE), text.as_bytes())?;
         Ok(added)
     }
@@ -107,19 +111,24 @@ impl Allocator {
     /// Each flag and its ports in order of preference; `None` for a range. A rootless cluster has
     /// its own network. A cluster of an earlier release keeps the gateway's default ports.
     fn wanted(&self, is_new: bool) -> Vec<(&'static str, Option<Vec<u16>>)> {
-        let first = self.cluster.name.is_none().then_some(DEFAULT_SERVER_PORT);
-        let mut all = vec![("secure-port", Some(first.into_iter().chain(SERVER_PORTS).collect()))];
-        let from = |first: u16| first..first + GATEWAY_ALTERNATIVES;
+        let default_port = self.cluster.name.is_none().then_some(DEFAULT_SERVER_PORT);
+        let mut candidates =
+            vec![("secure-port", Some(default_port.into_iter().chain(SERVER_PORTS).collect()))];
+        let ports_from = |first: u16| first..first + GATEWAY_ALTERNATIVES;
+
         if self.cluster.home.owner == Owner::User {
-            all.extend(GATEWAY_PORTS.map(|(flag, .., user)| (flag, Some(from(user).collect()))));
-            return all;
+            candidates.extend(
+                GATEWAY_PORTS.map(|(flag, .., user)| (flag, Some(ports_from(user).collect()))),
+            );
+            return candidates;
         }
-        all.push(("node-port", Some(NODE_PORTS.collect())));
-        all.extend([("cluster-cidr", None), ("service-cluster-ip-range", None)]);
+
+        candidates.push(("node-port", Some(NODE_PORTS.collect())));
+        candidates.extend([("cluster-cidr", None), ("service-cluster-ip-range", None)]);
         for (flag, default, root, _) in GATEWAY_PORTS.into_iter().filter(|_| is_new) {
-            all.push((flag, Some([default].into_iter().chain(from(root)).collect())));
+            candidates.push((flag, Some([default].into_iter().chain(ports_from(root)).collect())));
         }
-        all
+        candidates
     }
 
     /// The values of the owner's other clusters, which may be stopped or have no Ingress yet.

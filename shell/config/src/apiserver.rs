@@ -50,6 +50,7 @@ impl ApiServerLoader {
         let mut access = flags.access.clone();
         access.has_bootstrap_tokens =
             existing.enable_bootstrap_token_auth.unwrap_or(!existing.is_set());
+
         Self {
             pki: PkiFiles { flags: flags.pki.clone(), existing },
             access,
@@ -80,8 +81,8 @@ impl ApiServerLoader {
     /// The encryption configuration. A file that cannot be examined counts as present, so that
     /// nothing is written unencrypted.
     fn encryption(&self) -> Option<EncryptionConfig> {
-        let own = EncryptionConfig { file: self.own_encryption.clone(), reload: true };
-        self.encryption.clone().or(own.file.try_exists().unwrap_or(true).then_some(own))
+        let managed = EncryptionConfig { file: self.own_encryption.clone(), reload: true };
+        self.encryption.clone().or(managed.file.try_exists().unwrap_or(true).then_some(managed))
     }
 
     /// The file that `--secrets-encryption` still has to create.
@@ -113,6 +114,7 @@ impl ApiServerLoader {
             }
             _ => (Scope::All, Vec::new()),
         };
+
         let pipeline = Config {
             version: VERSION.to_owned(),
             tokens,
@@ -133,6 +135,7 @@ impl ApiServerLoader {
             pod_security: admission::pod_security(self.admission_file.as_deref())?,
             access,
         };
+
         Ok(ServerConfig {
             pipeline,
             audit: self.audit.read()?,

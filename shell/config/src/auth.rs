@@ -155,24 +155,24 @@ impl AuthFlags {
 
     /// Reads the files and builds the configuration. `issuers` are those of ServiceAccount tokens.
     pub fn read(&self, issuers: &[String]) -> Result<(Access, AuthenticationConfig), Fatal> {
-        let own = &issuers[0];
+        let primary_issuer = &issuers[0];
         let mut hashes = ConfigHashes::default();
         let (parsed, algorithms) = match (&self.authentication_config, &self.oidc_issuer_url) {
             (Some(file), _) => {
                 let flag = "--authentication-config";
                 let hash = &mut hashes.authentication;
-                (
-                    read(flag, file, hash, |tree| Configuration::read(tree, own))?,
-                    ALGORITHMS.to_vec(),
-                )
+                let parsed =
+                    read(flag, file, hash, |tree| Configuration::read(tree, primary_issuer))?;
+                (parsed, ALGORITHMS.to_vec())
             }
             (None, Some(issuer)) => {
-                let parsed = Configuration::read(&self.openid_connect(issuer)?, own);
-                let parsed = parsed.map_err(|why| Fatal(format!("--oidc-*: {why}")))?;
+                let parsed = Configuration::read(&self.openid_connect(issuer)?, primary_issuer);
+                let parsed = parsed.map_err(|error| Fatal(format!("--oidc-*: {error}")))?;
                 (parsed, self.oidc_signing_algs.clone())
             }
             (None, None) => (Configuration::default(), Vec::new()),
         };
+
         if let Some(jwt) = parsed.jwt.iter().find(|jwt| issuers.contains(&jwt.issuer.url)) {
             let url = &jwt.issuer.url;
             return Err(Fatal(format!("{url} cannot be both a JWT and a ServiceAccount issuer")));
@@ -180,15 +180,18 @@ impl AuthFlags {
         if algorithms.iter().any(|algorithm| !ALGORITHMS.contains(algorithm)) {
             return Err(Fatal(format!("--oidc-signing-algs must be among {ALGORITHMS:?}")));
         }
+
         let file = self.authentication_token_webhook_config_file.as_ref();
         let ttl = self.authentication_token_webhook_cache_ttl;
         let webhook =
             file.map(|file| Ok::<_, Fatal>((Kubeconfig::read(file)?, ttl))).transpose()?;
+
         let authorizers = self.authorizers(&mut hashes.authorization)?;
         // With AlwaysAllow, anonymous requests would be allowed everything.
-        let allows_all = authorizers.iter().any(|one| matches!(one, Authorizer::AlwaysAllow));
+        let allows_all = authorizers.iter().any(|it| matches!(it, Authorizer::AlwaysAllow));
         let anonymous = if allows_all { None } else { parsed.anonymous };
         let is_anonymous = self.anonymous_auth && !allows_all;
+
         let access = Access {
             anonymous: anonymous.unwrap_or(Anonymous::everywhere(is_anonymous)),
             has_bootstrap_tokens: self.has_bootstrap_tokens,
@@ -199,38 +202,39 @@ impl AuthFlags {
     }
 
     /// Reloads the two configuration files when they change. An invalid file changes nothing.
-    pub async fn follow(self, own: Vec<String>, server: Weak<Server>) {
+    pub async fn follow(self, issuers: Vec<String>, server: Weak<Server>) {
         let hash = |file: &Option<PathBuf>| Some(config_hash(&read_file(file.as_ref()?).ok()?));
-        let mut refused = String::new();
+        let mut last_error = String::new();
+
         while self.authentication_config.is_some() || self.authorization_config.is_some() {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let Some(server) = server.upgrade() else { return };
-            let found = ConfigHashes {
+
+            let hashes = ConfigHashes {
                 authentication: hash(&self.authentication_config),
                 authorization: hash(&self.authorization_config),
             };
-            if found == server.config_hashes() {
-                refused.clear();
+            if hashes == server.config_hashes() {
+                last_error.clear();
                 continue;
             }
-            let read = self.read(&own).map_err(|Fatal(why)| why);
-            let replaced = match read {
+            let replaced = match self.read(&issuers) {
                 Ok((access, authentication)) => {
                     let replaced = server.replace_access(access, authentication).await;
                     replaced.map_err(|error| error.to_string())
                 }
-                Err(why) => Err(why),
+                Err(Fatal(error)) => Err(error),
             };
             match replaced {
                 Ok(()) => {
                     info!("reloaded authentication and authorization configuration");
-                    refused.clear();
+                    last_error.clear();
                 }
                 // Retried at the next poll: the issuer may be temporarily unreachable.
-                Err(why) if why != refused => {
+                Err(why) if why != last_error => {
                     warn!(%why, "failed to reload authentication and authorization configuration; \
                                  keeping the old one");
-                    refused = why;
+                    last_error = why;
                 }
                 Err(_) => {}
             }
@@ -246,16 +250,19 @@ impl AuthFlags {
         };
         let ca = self.oidc_ca_file.as_ref().map(fs::read_to_string).transpose();
         let ca = ca.map_err(|error| Fatal(format!("--oidc-ca-file: {error}")))?;
+
         let rules = self.oidc_required_claim.iter().map(|claim| {
             let (claim, value) = claim.split_once('=').unwrap_or((claim, ""));
             json!({"claim": claim, "requiredValue": value})
         });
+
         let mut mappings =
             json!({"username": {"claim": self.oidc_username_claim, "prefix": prefix}});
         if !self.oidc_groups_claim.is_empty() {
             mappings["groups"] =
                 json!({"claim": self.oidc_groups_claim, "prefix": self.oidc_groups_prefix});
         }
+
         Ok(json!({"apiVersion": "apiserver.config.k8s.io/v1",
         "kind": "AuthenticationConfiguration", "jwt": [{
             "issuer": {"url": issuer, "audiences": [self.oidc_client_id],
@@ -275,25 +282,33 @@ impl AuthFlags {
 
     /// Converts `--authorization-mode` to an `AuthorizationConfiguration`.
     fn modes(&self) -> Result<Value, Fatal> {
-        let authorizers = self.authorization_mode.iter().map(|mode| {
-            let kind = mode.to_possible_value().expect("no mode is hidden");
-            let kind = kind.get_name();
-            let mut authorizer = json!({"type": kind, "name": kind.to_lowercase()});
-            if *mode == Mode::Webhook {
-                let why = "--authorization-mode=Webhook needs --authorization-webhook-config-file";
-                let file = self.authorization_webhook_config_file.as_ref();
-                authorizer["webhook"] = json!({"timeout": "30s", "failurePolicy": "NoOpinion",
-                    "subjectAccessReviewVersion": "v1",
-                    "authorizedTTL": self.authorization_webhook_cache_authorized_ttl,
-                    "unauthorizedTTL": self.authorization_webhook_cache_unauthorized_ttl,
-                    "connectionInfo": {"type": "KubeConfigFile",
-                        "kubeConfigFile": file.ok_or_else(|| Fatal(why.to_owned()))?}});
-            }
-            Ok(authorizer)
-        });
+        let authorizers = self.authorization_mode.iter().map(|mode| self.authorizer_entry(mode));
         let authorizers = authorizers.collect::<Result<Vec<_>, Fatal>>()?;
         Ok(json!({"apiVersion": "apiserver.config.k8s.io/v1",
             "kind": "AuthorizationConfiguration", "authorizers": authorizers}))
+    }
+
+    fn authorizer_entry(&self, mode: &Mode) -> Result<Value, Fatal> {
+        let kind = mode.to_possible_value().expect("no mode is hidden");
+        let kind = kind.get_name();
+        let mut authorizer = json!({"type": kind, "name": kind.to_lowercase()});
+        if *mode != Mode::Webhook {
+            return Ok(authorizer);
+        }
+
+        let Some(file) = &self.authorization_webhook_config_file else {
+            let message = "--authorization-mode=Webhook needs --authorization-webhook-config-file";
+            return Err(Fatal(message.to_owned()));
+        };
+        authorizer["webhook"] = json!({
+            "timeout": "30s",
+            "failurePolicy": "NoOpinion",
+            "subjectAccessReviewVersion": "v1",
+            "authorizedTTL": self.authorization_webhook_cache_authorized_ttl,
+            "unauthorizedTTL": self.authorization_webhook_cache_unauthorized_ttl,
+            "connectionInfo": {"type": "KubeConfigFile", "kubeConfigFile": file},
+        });
+        Ok(authorizer)
     }
 }
 

@@ -109,16 +109,19 @@ impl ScheduleFlags {
     pub fn config(&self, data_dir: &Path, server: &str) -> Result<Option<BackupSchedule>, Fatal> {
         let Some(schedule) = self.backup_schedule.clone() else { return Ok(None) };
         encryptor(&self.backup_recipient, None)?;
+
         let default = || data_dir.join(DEFAULT_DIR).display().to_string();
         let destination = self.backup_dir.clone().unwrap_or_else(default);
         if destination.contains("://") && !destination.starts_with("s3://") {
             return Err(Fatal("--backup-dir takes a directory, or s3://BUCKET/FOLDER".into()));
         }
+
         let endpoint = self.backup_endpoint_url.clone();
         let endpoint = endpoint.or_else(|| std::env::var("AWS_ENDPOINT_URL").ok());
         let mut arguments = vec![format!("--data-dir={}", data_dir.display())];
         arguments.extend(self.backup_recipient.iter().map(|key| format!("--recipient={key}")));
         arguments.extend(endpoint.iter().map(|url| format!("--endpoint-url={url}")));
+
         let series = Series::new(&destination, server, endpoint);
         Ok(Some(BackupSchedule {
             schedule,

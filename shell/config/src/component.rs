@@ -62,12 +62,13 @@ impl HealthFlags {
     /// Reads the files. `cluster_ca` is the default CA of client certificates.
     pub fn access(&self, cluster_ca: String) -> Result<MetricsAccess, Fatal> {
         let reviewer = match (&self.authentication_kubeconfig, &self.authorization_kubeconfig) {
-            (Some(one), Some(other)) if one != other => {
+            (Some(authentication), Some(authorization)) if authentication != authorization => {
                 let flags = "--authentication-kubeconfig and --authorization-kubeconfig";
                 return Err(Fatal(format!("{flags} must name the same file")));
             }
-            (one, other) => one.as_ref().or(other.as_ref()),
+            (authentication, authorization) => authentication.as_ref().or(authorization.as_ref()),
         };
+
         let certificate = &self.tls_cert_file;
         let key = &self.tls_private_key_file;
         Ok(MetricsAccess {

@@ -69,6 +69,7 @@ fn embedded(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config {
     cni.wait_for_config = flags.wait_for_cni;
     cni.bin_dirs.clone_from(&flags.cni_bin_dir);
     cni.conf_dir = flags.cni_conf_dir.clone().unwrap_or(cni.conf_dir);
+
     knarr_runtime::Config {
         state_dir: paths.state.clone(),
         instance: paths.instance.clone(),

@@ -120,6 +120,7 @@ impl ServerFlags {
             return Err(Fatal("--witness is only supported by `knarr server`".into()));
         }
         crate::k3s::refuse_data_dir(&self.data_dir)?;
+
         Ok(ControlPlaneConfig {
             data_dir: self.data_dir.clone(),
             cluster_name: self.cluster_name(),

@@ -89,15 +89,16 @@ fn proxy_variables() -> Vec<String> {
 }
 
 /// Validates an entry of `--controllers`.
-fn controller(word: &str) -> Result<String, String> {
-    let name = word.strip_prefix('-').unwrap_or(word);
-    let known =
+fn controller(entry: &str) -> Result<String, String> {
+    let name = entry.strip_prefix('-').unwrap_or(entry);
+    let controllers =
         knarr_controllers_core::all(&Config { features: Features::ALL, ..Config::default() });
-    let is_known = known.iter().any(|row| selection::names(name, row.name));
-    match word == "*" || is_known || name != word && selection::is_absent(name) {
-        true => Ok(word.to_owned()),
-        false => Err(format!("{name:?} is not in the list of known controllers")),
+    let is_known = controllers.iter().any(|it| selection::names(name, it.name));
+    let is_negated = name != entry;
+    if entry == "*" || is_known || is_negated && selection::is_absent(name) {
+        return Ok(entry.to_owned());
     }
+    Err(format!("{name:?} is not in the list of known controllers"))
 }
 
 /// The CA and CIDR flags of a standalone controller manager.
@@ -149,6 +150,7 @@ impl ClusterFlags {
             pod_cidrs = ranges::pods(&self.cluster_cidr)?;
             ranges::check_disjoint(&self.service_cluster_ip_range, &pod_cidrs)?;
         }
+
         let (root_ca, signer) = if is_existing {
             let certificate = &self.cluster_signing_cert_file;
             let key = &self.cluster_signing_key_file;
@@ -162,6 +164,7 @@ impl ClusterFlags {
             warn!(dir = %self.pki_dir.display(), "no CA in --pki-dir; certificates are not signed");
             (None, None)
         };
+
         let root_ca = root_ca.unwrap_or_else(|| server_ca.to_owned());
         Ok(Cluster { root_ca, signer, pod_cidrs, is_existing })
     }

@@ -32,19 +32,23 @@ impl CredentialProviderFlags {
         let (Some(config), Some(bin_dir)) = (config, bin_dir) else {
             return Ok(CredentialProviderConfig { home: Some(home()), ..Default::default() });
         };
-        let bad = |why: String| Fatal(format!("--image-credential-provider-config: {why}"));
+
+        let invalid =
+            |message: String| Fatal(format!("--image-credential-provider-config: {message}"));
         let files = files(config).and_then(|files| files.iter().map(|file| read(file)).collect());
-        let providers =
-            credential_provider::merge(files.map_err(bad)?).map_err(|why| bad(why.message))?;
+        let providers = credential_provider::merge(files.map_err(invalid)?)
+            .map_err(|message| invalid(message.message))?;
+
         for provider in &providers {
             let program = bin_dir.join(&provider.name);
-            let found = fs::metadata(&program);
-            if !found.is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
-            {
-                let why = format!("{} is missing or not executable", program.display());
-                return Err(Fatal(format!("--image-credential-provider-bin-dir: {why}")));
+            let is_executable = fs::metadata(&program)
+                .is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
+            if !is_executable {
+                let message = format!("{} is missing or not executable", program.display());
+                return Err(Fatal(format!("--image-credential-provider-bin-dir: {message}")));
             }
         }
+
         Ok(CredentialProviderConfig { bin_dir: bin_dir.clone(), providers, home: Some(home()) })
     }
 }
@@ -57,19 +61,21 @@ pub fn home() -> PathBuf {
 
 /// The configuration files at a path, sorted by name.
 fn files(path: &Path) -> Result<Vec<PathBuf>, String> {
-    let cannot = |error: std::io::Error| format!("{}: {error}", path.display());
-    if !fs::metadata(path).map_err(cannot)?.is_dir() {
+    let failed = |error: std::io::Error| format!("{}: {error}", path.display());
+    if !fs::metadata(path).map_err(failed)?.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let entries = fs::read_dir(path).map_err(cannot)?.map(|entry| Ok(entry?.path()));
-    let mut files = entries.collect::<Result<Vec<_>, _>>().map_err(cannot)?;
+
+    let entries = fs::read_dir(path).map_err(failed)?.map(|entry| Ok(entry?.path()));
+    let mut files = entries.collect::<Result<Vec<_>, _>>().map_err(failed)?;
     let endings = ["json", "yaml", "yml"];
     files.retain(|file| {
-        file.extension().is_some_and(|own| endings.iter().any(|ending| own == *ending))
+        file.extension().is_some_and(|extension| endings.iter().any(|ending| extension == *ending))
             && !file.is_dir()
             && !knarr_process::parse::is_editor_file(file)
     });
     files.sort();
+
     match files.is_empty() {
         true => Err(format!("no configuration files found in directory {path:?}")),
         false => Ok(files),
@@ -92,38 +98,43 @@ mod tests {
     #[test]
     fn provider_configs_load_in_name_order_and_require_their_binaries() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let path = |name: &str| dir.path().join(name);
         let flags = CredentialProviderFlags {
-            image_credential_provider_config: Some(at("config")),
-            image_credential_provider_bin_dir: Some(at("bin")),
+            image_credential_provider_config: Some(path("config")),
+            image_credential_provider_bin_dir: Some(path("bin")),
         };
-        let refused = |why: &str| {
+        let assert_refused = |why: &str| {
             let Err(Fatal(text)) = flags.read() else { panic!("not refused: {why}") };
             assert!(text.contains(why), "{text}");
         };
-        fs::create_dir_all(at("bin")).unwrap();
-        refused("config: No such file");
-        fs::create_dir_all(at("config")).unwrap();
-        refused("no configuration files found in directory");
+
+        fs::create_dir_all(path("bin")).unwrap();
+        assert_refused("config: No such file");
+        fs::create_dir_all(path("config")).unwrap();
+        assert_refused("no configuration files found in directory");
+
         for (file, name) in [("config/2.yaml", "first"), ("config/10.yml", "second")] {
             let text = format!(
                 "{{kind: CredentialProviderConfig, apiVersion: kubelet.config.k8s.io/v1,
                   providers: [{{name: {name}, matchImages: [a.b], defaultCacheDuration: 0s,
                   apiVersion: credentialprovider.kubelet.k8s.io/v1}}]}}"
             );
-            fs::write(at(file), text).unwrap();
-            fs::write(at("bin").join(name), "").unwrap();
+            fs::write(path(file), text).unwrap();
+            fs::write(path("bin").join(name), "").unwrap();
         }
-        fs::write(at("config/3.yaml"), "providers:\n- env: [TOKEN=hunter2]").unwrap();
-        refused("3.yaml: line 2, column 9: expected a mapping, found a string");
-        fs::remove_file(at("config/3.yaml")).unwrap();
-        fs::write(at("config/README"), "no YAML: [").unwrap();
-        refused("is missing or not executable");
+
+        fs::write(path("config/3.yaml"), "providers:\n- env: [TOKEN=hunter2]").unwrap();
+        assert_refused("3.yaml: line 2, column 9: expected a mapping, found a string");
+
+        fs::remove_file(path("config/3.yaml")).unwrap();
+        fs::write(path("config/README"), "no YAML: [").unwrap();
+        assert_refused("is missing or not executable");
+
         for name in ["first", "second"] {
-            fs::set_permissions(at("bin").join(name), fs::Permissions::from_mode(0o755)).unwrap();
+            fs::set_permissions(path("bin").join(name), fs::Permissions::from_mode(0o755)).unwrap();
         }
         let read = flags.read().unwrap();
-        let names: Vec<_> = read.providers.iter().map(|own| &*own.name).collect();
-        assert_eq!((read.bin_dir, names), (at("bin"), vec!["second", "first"]));
+        let names: Vec<_> = read.providers.iter().map(|provider| &*provider.name).collect();
+        assert_eq!((read.bin_dir, names), (path("bin"), vec!["second", "first"]));
     }
 }

@@ -74,13 +74,15 @@ impl EtcdLimits {
     }
 }
 
-fn jwt<'a>(words: impl Iterator<Item = &'a str>) -> Result<TokenKind, String> {
+fn jwt<'a>(options: impl Iterator<Item = &'a str>) -> Result<TokenKind, String> {
     let mut algorithm = None;
     let mut public = None;
     let mut private = None;
     let mut ttl = Duration::from_mins(5);
-    for word in words {
-        let (name, value) = word.split_once('=').ok_or_else(|| format!("{word:?} has no value"))?;
+
+    for option in options {
+        let (name, value) =
+            option.split_once('=').ok_or_else(|| format!("{option:?} has no value"))?;
         match name {
             "sign-method" => {
                 algorithm =
@@ -96,6 +98,7 @@ fn jwt<'a>(words: impl Iterator<Item = &'a str>) -> Result<TokenKind, String> {
             }
         }
     }
+
     let algorithm = algorithm.ok_or("jwt needs a sign-method, such as RS256")?;
     let public = public.or_else(|| private.clone()).ok_or("jwt needs a pub-key or priv-key")?;
     Ok(TokenKind::Jwt { algorithm, public, private, ttl })
@@ -339,9 +342,11 @@ impl EtcdLogFlags {
             Some(Level::Warn) => LevelFilter::WARN,
             Some(Level::Error) => LevelFilter::ERROR,
         };
+
         let outputs = self.log_outputs.iter().map(|output| writer(output));
-        let all = outputs.reduce(|all, one| Ok(BoxMakeWriter::new(all?.and(one?))));
-        settings.log_to(all.expect("there is a default")?, level);
+        let combined =
+            outputs.reduce(|combined, next| Ok(BoxMakeWriter::new(combined?.and(next?))));
+        settings.log_to(combined.expect("there is a default")?, level);
         Ok(())
     }
 }

@@ -42,12 +42,14 @@ impl Args for FeatureGates {
 impl FromArgMatches for FeatureGates {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let entries = matches.get_many::<Entry>(ID).into_iter().flatten().flatten();
-        let enabled = entries.fold(Features::default(), |all, (gate, on)| all.with(*gate, *on));
+        let enabled =
+            entries.fold(Features::default(), |features, (gate, on)| features.with(*gate, *on));
         if enabled.has(Feature::ClusterTrustBundleProjection)
             && !enabled.has(Feature::ClusterTrustBundle)
         {
-            let why = "--feature-gates: ClusterTrustBundleProjection needs ClusterTrustBundle=true";
-            return Err(clap::Error::raw(ErrorKind::ValueValidation, why));
+            let message =
+                "--feature-gates: ClusterTrustBundleProjection needs ClusterTrustBundle=true";
+            return Err(clap::Error::raw(ErrorKind::ValueValidation, message));
         }
         Ok(Self { enabled })
     }
@@ -85,9 +87,10 @@ fn parse(entry: &str) -> Result<Entry, String> {
     if entry.trim().is_empty() {
         return Ok(None);
     }
+
     let (name, is_enabled) = split(entry)?;
     let state = gates().find(|gate| gate.name == name).map(|gate| gate.state);
-    let why = match (name, state, is_enabled) {
+    let reason = match (name, state, is_enabled) {
         (_, Some(GateState::Switchable(feature)), _) => return Ok(Some((feature, is_enabled))),
         (_, Some(GateState::Present), false) => "knarr always has this feature",
         (_, Some(GateState::Missing), true) => "knarr does not implement this feature",
@@ -100,7 +103,7 @@ fn parse(entry: &str) -> Result<Entry, String> {
             return Err(format!("unrecognized feature gate: {name}{hint}"));
         }
     };
-    Err(format!("{name} cannot be {is_enabled}: {why}; remove the entry"))
+    Err(format!("{name} cannot be {is_enabled}: {reason}; remove the entry"))
 }
 
 #[cfg(test)]
@@ -144,6 +147,7 @@ mod tests {
             knarr::command()
                 .try_get_matches_from(format!("knarr {command} --feature-gates {gates}").split(' '))
         };
+
         for command in [
             "up",
             "server",
@@ -156,6 +160,7 @@ mod tests {
             assert!(parse(command, "PodCertificateRequest=true").is_ok(), "{command}");
             assert!(parse(command, "ClusterTrustBundleProjection=true").is_err(), "{command}");
         }
+
         let gates = "ClusterTrustBundle=true,PodCertificateRequest=true,ClusterTrustBundle=false";
         let up: crate::local::UpFlags =
             crate::test_support::parse(["knarr", "up", "--feature-gates", gates]).unwrap();
@@ -163,6 +168,7 @@ mod tests {
         assert_eq!(up.server.feature_gates.enabled, expected);
         assert_eq!(up.node.feature_gates.enabled, expected);
         assert!(expected.has(Feature::ApiResponseCompression));
+
         let gates = "APIResponseCompression=false";
         let up: crate::local::UpFlags =
             crate::test_support::parse(["knarr", "up", "--feature-gates", gates]).unwrap();

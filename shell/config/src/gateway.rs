@@ -115,41 +115,42 @@ impl GatewaySettings {
 }
 
 impl GatewayFlags {
-    /// Converts the flags for a control plane. `own` are known addresses of this machine.
-    pub fn settings(&self, own: &[IpAddr]) -> Result<GatewaySettings, Fatal> {
+    /// Converts the flags for a control plane. `host_addresses` are known addresses of this machine.
+    pub fn settings(&self, host_addresses: &[IpAddr]) -> Result<GatewaySettings, Fatal> {
         Ok(GatewaySettings {
             gateway: knarr_gateway::Settings {
-                config: self.config(own),
+                config: self.config(host_addresses),
                 balancers: self.gateway_proxy_protocol.clone(),
                 max_open_files: self.gateway_max_open_files,
                 max_memory: self.gateway_max_memory,
             },
-            host_addresses: own.to_vec(),
+            host_addresses: host_addresses.to_vec(),
             classes: self.ingress_classes.clone(),
             acme: self.acme.config()?,
         })
     }
 
-    /// Converts the flags to the gateway's configuration. `own` are known addresses of this
+    /// Converts the flags to the gateway's configuration. `known_addresses` are known addresses of this
     /// machine.
-    pub fn config(&self, own: &[IpAddr]) -> Config {
-        let host_addresses = match own {
+    pub fn config(&self, known_addresses: &[IpAddr]) -> Config {
+        let host_addresses = match known_addresses {
             [] => vec![own_address(Ipv4Addr::UNSPECIFIED.into())],
-            own => own.to_vec(),
+            addresses => addresses.to_vec(),
         };
         let (addresses, address_source) = match &self.gateway_address[..] {
             [] => (host_addresses.clone(), AddressSource::Host),
             given => (given.to_vec(), AddressSource::Flag),
         };
 
-        let first = |ip: &IpAddr| addresses.iter().find(|one| one.is_ipv4() == ip.is_ipv4());
-        let (shared, own) = addresses.iter().partition(|ip| first(ip) == Some(ip));
+        let first_of_family =
+            |ip: &IpAddr| addresses.iter().find(|it| it.is_ipv4() == ip.is_ipv4());
+        let (shared, dedicated) = addresses.iter().partition(|ip| first_of_family(ip) == Some(ip));
         Config {
             http_port: self.gateway_http_port,
             https_port: self.gateway_https_port,
             addresses: shared,
             identity: Identity { node_name: None, host_addresses, address_source },
-            own_addresses: own,
+            own_addresses: dedicated,
             external_ranges: self.gateway_external_ranges.as_slice().into(),
             trusted_proxies: self.trusted_proxies.as_slice().into(),
             default_certificate: self.default_ssl_certificate.clone(),

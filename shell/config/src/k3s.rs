@@ -144,9 +144,12 @@ impl<'a> Translator<'a> {
 
     fn key(&mut self, key: &str, value: &Scalar) {
         let text = normalized(value);
-        let row = rows().find(|(own, only, _)| *own == key && only.is_none_or(|it| it == text));
-        let rule = row.map_or("refused expected true or false", |(.., rule)| rule);
-        let is_off = (text == "false" || text.is_empty()) && row.is_none_or(|it| it.1.is_none());
+        let entry = rows()
+            .find(|(name, for_value, _)| *name == key && for_value.is_none_or(|it| it == text));
+        let rule = entry.map_or("refused expected true or false", |(.., rule)| rule);
+        let is_for_any_value = entry.is_none_or(|(_, for_value, _)| for_value.is_none());
+        let is_off = (text == "false" || text.is_empty()) && is_for_any_value;
+
         match rule.split_once(' ').unwrap_or((rule, "")) {
             ("unused" | "refused", _) if is_off => {}
             ("sets", flag) => match flag.split_once('=') {
@@ -154,8 +157,8 @@ impl<'a> Translator<'a> {
                 None => self.set(flag, value.clone()),
             },
             ("flags", component) => self.component_flag(key, component, &value.text),
-            ("unused", why) => {
-                self.done.unused.push(format!("{}: `{key}` has no effect: {why}", self.origin));
+            ("unused", reason) => {
+                self.done.unused.push(format!("{}: `{key}` has no effect: {reason}", self.origin));
             }
             ("refused", remedy) => self.refuse(&format!("`{key}` is not supported: {remedy}")),
             _ => {}
@@ -163,11 +166,12 @@ impl<'a> Translator<'a> {
     }
 
     /// One value of `kubelet-arg` or a similar key: `NAME[=VALUE]`.
-    fn component_flag(&mut self, key: &str, component: &str, word: &str) {
-        let word = word.trim_start_matches('-');
-        let (name, value) = word.split_once('=').unwrap_or((word, "true"));
+    fn component_flag(&mut self, key: &str, component: &str, argument: &str) {
+        let argument = argument.trim_start_matches('-');
+        let (name, value) = argument.split_once('=').unwrap_or((argument, "true"));
         let name = name.split_whitespace().next().unwrap_or_default();
         let is_shared = self.flag(component, name).is_some() && self.flag("up", name).is_some();
+
         let verdict = match (component, name) {
             ("kube-scheduler", "config") => return self.set("scheduler-config", value.to_owned()),
             // In `knarr up` these are the API server's.
@@ -179,7 +183,7 @@ impl<'a> Translator<'a> {
                 let address = value.parse::<std::net::SocketAddr>().map(|it| it.ip().to_string());
                 return self.set("component-bind-address", address.unwrap_or(value.to_owned()));
             }
-            _ if let Some((_, remedy)) = HOMONYMS.iter().find(|(own, _)| *own == name) => {
+            _ if let Some((_, remedy)) = HOMONYMS.iter().find(|(homonym, _)| *homonym == name) => {
                 Err(format!("--{name} is not supported: {remedy}"))
             }
             _ if is_shared => return self.set(name, value.to_owned()),
@@ -187,11 +191,12 @@ impl<'a> Translator<'a> {
                 Err(format!("--{name} is not supported by `knarr up`: remove it"))
             }),
         };
+
         match verdict {
             Ok(note) => {
                 self.done.unused.extend(note.map(|it| format!("{}: `{key}`: {it}", self.origin)));
             }
-            Err(why) => self.refuse(&format!("`{key}`: {why}")),
+            Err(reason) => self.refuse(&format!("`{key}`: {reason}")),
         }
     }
 
@@ -200,12 +205,16 @@ impl<'a> Translator<'a> {
         let last = |key: &str| keys.get(key)?.values.last();
         let text = |key: &str| last(key).map(|value| value.text.clone());
         let is_on = |key: &str| last(key).is_some_and(|value| normalized(value) == "true");
-        let mut own = rows().filter(|row| row.2 == "snapshots").filter_map(|row| keys.get(row.0));
-        let setting = own.next().or(keys.get("cluster-init").filter(|_| is_on("cluster-init")));
+        let setting = rows()
+            .filter(|(.., rule)| *rule == "snapshots")
+            .find_map(|(key, ..)| keys.get(key))
+            .or(keys.get("cluster-init").filter(|_| is_on("cluster-init")));
         let Some(setting) = setting.filter(|_| !is_on("etcd-disable-snapshots")) else { return };
         self.origin.clone_from(&setting.origin);
+
         let schedule = text("etcd-snapshot-schedule-cron");
         self.set("backup-schedule", schedule.unwrap_or(DEFAULT_SNAPSHOT_SCHEDULE.to_owned()));
+
         let mut dir = text("etcd-snapshot-dir");
         let mut retention = text("etcd-snapshot-retention");
         if is_on("etcd-s3") {
@@ -220,8 +229,11 @@ impl<'a> Translator<'a> {
                 self.set("backup-endpoint-url", url);
             }
         }
-        for (flag, value) in [("backup-dir", dir), ("backup-retention", retention)] {
-            value.into_iter().for_each(|value| self.set(flag, value));
+        if let Some(dir) = dir {
+            self.set("backup-dir", dir);
+        }
+        if let Some(retention) = retention {
+            self.set("backup-retention", retention);
         }
     }
 }
@@ -235,12 +247,15 @@ mod tests {
     #[test]
     fn k3s_keys_map_to_existing_flags_and_shadow_none() {
         fn hides(command: &Command) -> Option<&str> {
-            let own = command.get_arguments().filter_map(Arg::get_long).find(|name| is_key(name));
+            let shadowed =
+                command.get_arguments().filter_map(Arg::get_long).find(|name| is_key(name));
             let inner = command.get_subcommands().filter(|inner| inner.get_name() != "etcd");
-            own.or(inner.filter_map(hides).next())
+            shadowed.or(inner.filter_map(hides).next())
         }
+
         let root = knarr::command();
         assert_eq!(hides(&root), None);
+
         let translator =
             Translator { root: &root, origin: String::new(), done: Default::default() };
         for (key, _, rule) in rows() {

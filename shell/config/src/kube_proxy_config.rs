@@ -38,28 +38,32 @@ pub fn convert(root: &Node) -> (Flags, Vec<Error>) {
 
 /// `parent` is empty, or a path that ends in a dot.
 fn add(parent: &str, key: &Node, node: &Node, out: &mut (Flags, Vec<Error>)) {
+    let (flags, errors) = &mut *out;
     let name = key.text().unwrap_or_default();
-    let at = key.position();
+    let position = key.position();
     let siblings = || fields().filter_map(|(path, _)| path.strip_prefix(parent)?.split('.').next());
     if !siblings().any(|sibling| sibling == name) {
-        return out.1.push(Error::unknown_key(at, name, siblings()));
+        return errors.push(Error::unknown_key(position, name, siblings()));
     }
+
     let path = format!("{parent}{name}");
     let value = match node.to_json() {
         Ok(value) => value,
-        Err(error) => return out.1.push(error),
+        Err(error) => return errors.push(error),
     };
-    match (fields().find(|row| row.0 == path), node.entries()) {
+
+    let flag = fields().find(|(field, _)| *field == path).map(|(_, flag)| flag);
+    match (flag, node.entries()) {
         (None, Some(entries)) => {
             entries.for_each(|(key, node)| add(&format!("{path}."), key, node, out));
         }
         _ if is_unset(&path, &value) => {}
-        (None, None) => out.1.push(Error::new(at, format!("{path}: expected a mapping"))),
-        (Some((_, "")), _) => {
-            let why = format!("{path}: knarr does not support this value; remove the field");
-            out.1.push(Error::new(at, why));
+        (None, None) => errors.push(Error::new(position, format!("{path}: expected a mapping"))),
+        (Some(""), _) => {
+            let message = format!("{path}: knarr does not support this value; remove the field");
+            errors.push(Error::new(position, message));
         }
-        (Some((_, flag)), _) => drop(out.0.insert(flag, text(&value))),
+        (Some(flag), _) => drop(flags.insert(flag, text(&value))),
     }
 }
 

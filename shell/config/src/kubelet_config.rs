@@ -181,12 +181,13 @@ fn convert_with(root: &Node, more_fields: &'static [Field]) -> Converted {
     let mut out = Converted { more_fields, ..Converted::default() };
     let version = root.get("apiVersion");
     if version.and_then(Node::text) != Some(VERSION) {
-        let at = version.unwrap_or(root).position();
-        out.refuse(|| Error::new(at, format!("apiVersion: must be {VERSION}")));
+        let position = version.unwrap_or(root).position();
+        out.refuse(|| Error::new(position, format!("apiVersion: must be {VERSION}")));
     }
+
     for (key, value) in root.entries().into_iter().flatten() {
         let name = key.text().unwrap_or_default();
-        match FIELDS.iter().find(|row| row.0 == name && !name.contains('.')) {
+        match FIELDS.iter().find(|field| field.0 == name && !name.contains('.')) {
             None if ["kind", "apiVersion"].contains(&name) => {}
             None => fixed_fields::check("", key, value, &mut out),
             Some(field) => out.add(field, key, value),
@@ -233,30 +234,33 @@ fn typed(form: Form, value: &Value) -> Option<Value> {
             let gate = |(name, on): (&Str, &Value)| Some(format!("{name}={}", on.as_bool()?));
             value.as_object()?.iter().map(gate).collect::<Option<Vec<_>>>().map(Value::from)
         }
-        Form::ReservedMemory => {
-            let node = |own: &Value| {
-                let limits = typed(Form::Pairs('='), &own["limits"])?;
-                Some(format!("{}:{}", own["numaNode"].as_u64()?, limits.as_str()?).into())
-            };
-            value.as_array()?.iter().map(node).collect::<Option<Vec<Value>>>().map(Value::from)
-        }
-        Form::GracePeriods => {
-            let period = |own: &Value| {
-                let [priority, seconds] = [PRIORITY, GRACE_SECONDS].map(|name| own[name].as_i64());
-                Some(format!("{}={}", priority?, seconds?))
-            };
-            let periods = value.as_array()?.iter().map(period);
-            Some(periods.collect::<Option<Vec<_>>>()?.join(",").into())
-        }
-        Form::Taints => {
-            let taint = |taint: &Value| {
-                let word = |key: &str| taint[key].as_str();
-                let value = word("value").map_or(String::new(), |value| format!("={value}"));
-                Some(format!("{}{value}:{}", word("key")?, word("effect")?).into())
-            };
-            value.as_array()?.iter().map(taint).collect::<Option<Vec<Value>>>().map(Value::from)
-        }
+        Form::ReservedMemory => format_items(value, format_reserved_memory).map(Value::from),
+        Form::GracePeriods => Some(format_items(value, format_grace_period)?.join(",").into()),
+        Form::Taints => format_items(value, format_taint).map(Value::from),
     }
+}
+
+/// `None` if the value is not a list, or an item is invalid.
+fn format_items(list: &Value, format_item: fn(&Value) -> Option<String>) -> Option<Vec<String>> {
+    list.as_array()?.iter().map(format_item).collect()
+}
+
+fn format_reserved_memory(reservation: &Value) -> Option<String> {
+    let limits = typed(Form::Pairs('='), &reservation["limits"])?;
+    Some(format!("{}:{}", reservation["numaNode"].as_u64()?, limits.as_str()?))
+}
+
+fn format_grace_period(period: &Value) -> Option<String> {
+    let priority = period[PRIORITY].as_i64()?;
+    let seconds = period[GRACE_SECONDS].as_i64()?;
+    Some(format!("{priority}={seconds}"))
+}
+
+fn format_taint(taint: &Value) -> Option<String> {
+    let key = taint["key"].as_str()?;
+    let effect = taint["effect"].as_str()?;
+    let value = taint["value"].as_str().map_or(String::new(), |value| format!("={value}"));
+    Some(format!("{key}{value}:{effect}"))
 }
 
 /// The effective node flags, including defaults, as a KubeletConfiguration for `/configz`.
@@ -281,18 +285,19 @@ pub fn healthz_port(kubelet_port: u16) -> u16 {
 
 impl FromArgMatches for KubeletConfiguration {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let field = |(name, flag, form): &(&str, &str, Form)| {
-            let values = matches.try_get_raw(&flag.replace('-', "_")).ok()??;
-            let values = values.map(|value| value.to_string_lossy().into_owned());
-            Some(((*name).to_owned(), untyped(*form, &values.collect::<Vec<_>>())?))
-        };
         let mut fields = fixed_fields::effective();
-        for (path, value) in FIELDS.iter().filter_map(field) {
-            *path.split('.').fold(&mut fields, |parent, name| &mut parent[name]) = value;
+        for (path, flag, form) in FIELDS.iter() {
+            let Ok(Some(values)) = matches.try_get_raw(&flag.replace('-', "_")) else { continue };
+            let values: Vec<_> = values.map(|value| value.to_string_lossy().into_owned()).collect();
+            if let Some(value) = untyped(*form, &values) {
+                *path.split('.').fold(&mut fields, |parent, name| &mut parent[name]) = value;
+            }
         }
+
         let port = fields["port"].as_u64().and_then(|port| port.try_into().ok());
         fields["healthzPort"] = healthz_port(port.unwrap_or_default()).into();
-        (fields["kind"], fields["apiVersion"]) = (KIND.into(), VERSION.into());
+        fields["kind"] = KIND.into();
+        fields["apiVersion"] = VERSION.into();
         Ok(Self(fields))
     }
 
@@ -322,32 +327,29 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
             let gates = values.iter().filter_map(|entry| feature_gates::split(entry).ok());
             gates.map(|(name, is_enabled)| (name, Value::from(is_enabled))).collect()
         }
-        Form::ReservedMemory => {
-            let node = |value: &String| {
-                let (node, limits) = value.split_once(':')?;
-                let limits = untyped(Form::Pairs('='), &[limits.to_owned()])?;
-                Some(json!({"numaNode": node.parse::<u64>().ok()?, "limits": limits}))
-            };
-            values.iter().filter_map(node).collect()
-        }
-        Form::GracePeriods => {
-            let period = |pair: &str| {
-                let (priority, seconds) = pair.split_once('=')?;
-                let priority = priority.parse::<i64>();
-                let seconds = seconds.parse::<i64>();
-                Some(json!({PRIORITY: priority.ok()?, GRACE_SECONDS: seconds.ok()?}))
-            };
-            first.split(',').filter_map(period).collect()
-        }
-        Form::Taints => {
-            let taint = |text: &String| {
-                let (name, effect) = text.rsplit_once(':')?;
-                let (key, value) = name.split_once('=').unwrap_or((name, ""));
-                Some(json!({"key": key, "value": value, "effect": effect}))
-            };
-            values.iter().filter_map(taint).collect()
-        }
+        Form::ReservedMemory => values.iter().filter_map(|it| parse_reserved_memory(it)).collect(),
+        Form::GracePeriods => first.split(',').filter_map(parse_grace_period).collect(),
+        Form::Taints => values.iter().filter_map(|it| parse_taint(it)).collect(),
     })
+}
+
+fn parse_reserved_memory(text: &str) -> Option<Value> {
+    let (node, limits) = text.split_once(':')?;
+    let limits = untyped(Form::Pairs('='), &[limits.to_owned()])?;
+    Some(json!({"numaNode": node.parse::<u64>().ok()?, "limits": limits}))
+}
+
+fn parse_grace_period(text: &str) -> Option<Value> {
+    let (priority, seconds) = text.split_once('=')?;
+    let priority: i64 = priority.parse().ok()?;
+    let seconds: i64 = seconds.parse().ok()?;
+    Some(json!({PRIORITY: priority, GRACE_SECONDS: seconds}))
+}
+
+fn parse_taint(text: &str) -> Option<Value> {
+    let (name, effect) = text.rsplit_once(':')?;
+    let (key, value) = name.split_once('=').unwrap_or((name, ""));
+    Some(json!({"key": key, "value": value, "effect": effect}))
 }
 
 #[cfg(test)]
@@ -372,7 +374,7 @@ mod tests {
 
     #[test]
     fn kubelet_configuration_fields_are_converted_to_flags() {
-        let own = "maxPods: 50\nport: 0\nimageMinimumGCAge: 3m0s\nclusterDNS: [10.0.0.10]\n\
+        let fields = "maxPods: 50\nport: 0\nimageMinimumGCAge: 3m0s\nclusterDNS: [10.0.0.10]\n\
             evictionHard: {memory.available: 200Mi, nodefs.available: 5%}\n\
             imageMaximumGCAge: 12h\nmemorySwap: {swapBehavior: LimitedSwap}\n\
             evictionPressureTransitionPeriod: 0s\nsystemReserved: {cpu: 500m}\n\
@@ -381,6 +383,7 @@ mod tests {
             reservedMemory: [{numaNode: 1, limits: {hugepages-2Mi: 2Mi, memory: 1Gi}}]\n\
             registerWithTaints: [{key: a, value: b, effect: NoSchedule}, \
             {key: c, effect: NoExecute}]";
+
         let expected = json!({"max-pods": "50", "kubelet-port": null,
             "image-maximum-gc-age": "12h", "swap-behavior": "LimitedSwap",
             "minimum-image-ttl-seconds": "180", "cluster-dns": "10.0.0.10",
@@ -390,7 +393,7 @@ mod tests {
             "feature-gates": "ClusterTrustBundle=true KMSv1=false",
             "reserved-memory": "1:hugepages-2Mi=2Mi,memory=1Gi",
             "seccomp-default": "true", "register-with-taints": "a=b:NoSchedule c:NoExecute"});
-        assert_eq!(read(own), Ok(expected));
+        assert_eq!(read(fields), Ok(expected));
     }
 
     #[test]
@@ -407,6 +410,7 @@ mod tests {
         let fields = "maxpods: 5\ncpuCFSQuota: false\nport: '5'\nauthentication:\n  \
             anonymous: {enabled: true}\n  webhok: {}\nlogging: 1\nfeatureGates: {A: 1234}\n\
             syncFrequency: 0\nlogging.verbosity: 0";
+
         let refused = "knarr does not support this value; remove the field";
         let expected = [
             "line 3, column 1: unknown field `maxpods`; did you mean `maxPods`?".to_owned(),
@@ -419,6 +423,7 @@ mod tests {
             format!("line 11, column 1: syncFrequency: {refused}"),
             "line 12, column 1: unknown field `logging.verbosity`; remove it".to_owned(),
         ];
+
         assert_eq!(read(fields).unwrap_err(), expected);
         assert_eq!(converted("apiVersion: v1").errors.len(), 1);
     }
@@ -432,26 +437,30 @@ mod tests {
                     --register-with-taints a=b:NoSchedule,c:NoExecute";
         let flags: crate::local::UpFlags =
             crate::test_support::parse(line.split_whitespace()).expect("it is right");
-        let own = flags.node.configuration.0;
-        assert_eq!((&own["maxPods"], &own["port"]), (&json!(50), &json!(10250)));
+
+        let fields = flags.node.configuration.0;
+        assert_eq!((&fields["maxPods"], &fields["port"]), (&json!(50), &json!(10250)));
         assert_eq!(
-            (&own["seccompDefault"], &own["imageMinimumGCAge"]),
+            (&fields["seccompDefault"], &fields["imageMinimumGCAge"]),
             (&json!(true), &json!("120s"))
         );
+
         let hard = json!({"memory.available": "200Mi", "nodefs.available": "5%"});
-        assert_eq!(own["evictionHard"], hard);
+        assert_eq!(fields["evictionHard"], hard);
         let limits = json!({"hugepages-2Mi": "2Mi", "memory": "1Gi"});
-        assert_eq!(own["reservedMemory"], json!([{"numaNode": 1, "limits": limits}]));
+        assert_eq!(fields["reservedMemory"], json!([{"numaNode": 1, "limits": limits}]));
         assert_eq!(
-            own["registerWithTaints"][1],
+            fields["registerWithTaints"][1],
             json!({"key": "c", "value": "", "effect": "NoExecute"})
         );
+
         let authentication = json!({"anonymous": {"enabled": false}, "webhook": {"enabled": true}});
-        assert_eq!(own["authentication"], authentication);
-        assert_eq!(own["memorySwap"], json!({"swapBehavior": "NoSwap"}));
-        assert_eq!(own["authorization"], json!({"mode": "Webhook"}));
+        assert_eq!(fields["authentication"], authentication);
+        assert_eq!(fields["memorySwap"], json!({"swapBehavior": "NoSwap"}));
+        assert_eq!(fields["authorization"], json!({"mode": "Webhook"}));
+
         // Read back as a file, the output configures the same node.
-        let Converted { flags, errors, .. } = converted(&own.to_string());
+        let Converted { flags, errors, .. } = converted(&fields.to_string());
         assert_eq!(errors, []);
         assert!(flags.iter().any(|(flag, _, values)| *flag == "max-pods" && *values == ["50"]));
     }
@@ -463,7 +472,7 @@ mod tests {
         let root = knarr::command();
         let agent = root.find_subcommand("agent").expect("a role");
         for (field, flag, _) in FIELDS {
-            assert!(agent.get_arguments().any(|own| own.get_long() == Some(flag)), "{field}");
+            assert!(agent.get_arguments().any(|arg| arg.get_long() == Some(flag)), "{field}");
         }
     }
 }

@@ -109,11 +109,13 @@ impl KubeletFlags {
         let logs = self.pod_logs_dir;
         self.node.image_archives = Some(image_archives.clone());
         let paths = NodePaths { state, image_archives, pods: root, logs, ..self.node.paths() };
+
         let name = self.node.node_name.clone().unwrap_or_else(host_name).trim().to_lowercase();
-        knarr_api_core::names::dns1123_subdomain(&name).map_err(|why| {
-            Fatal(format!("invalid node name {name:?}: {why}; use --hostname-override"))
+        knarr_api_core::names::dns1123_subdomain(&name).map_err(|reason| {
+            Fatal(format!("invalid node name {name:?}: {reason}; use --hostname-override"))
         })?;
-        let parts = self.cgroup_root.split('/').filter(|part| !part.is_empty());
+
+        let cgroup_parts = self.cgroup_root.split('/').filter(|part| !part.is_empty());
         let healthz = SocketAddr::new(self.healthz_bind_address, self.healthz_port);
         Ok(StandaloneSettings {
             name,
@@ -128,7 +130,7 @@ impl KubeletFlags {
                 features: self.node.feature_gates.enabled,
             },
             standalone: StandaloneConfig {
-                cgroup_root: parts.map(|part| format!("/{part}")).collect(),
+                cgroup_root: cgroup_parts.map(|part| format!("/{part}")).collect(),
                 bind_address: self.address,
                 healthz: (healthz.port() != 0).then_some(healthz),
             },

@@ -40,10 +40,12 @@ impl LeaderElectionFlags {
         if let Some(namespace) = &self.leader_elect_resource_namespace {
             lease.key.namespace.clone_from(namespace);
         }
+
         let LeaseTiming { duration, renew_deadline, retry_period } = &mut lease.timing;
         *duration = self.leader_elect_lease_duration.unwrap_or(*duration);
         *renew_deadline = self.leader_elect_renew_deadline.unwrap_or(*renew_deadline);
         *retry_period = self.leader_elect_retry_period.unwrap_or(*retry_period);
+
         // A Lease holds whole seconds.
         if retry_period >= renew_deadline
             || *renew_deadline >= Duration::from_secs(duration.as_secs())

@@ -226,6 +226,7 @@ impl MemberFlags {
                 .ok_or_else(|| Fatal(format!("--initial-cluster {member:?} is not NAME=URL")))?;
             initial_cluster.entry(name.to_owned()).or_default().push(url.to_owned());
         }
+
         Ok(MemberConfig {
             listen_peer_urls: self.listen_urls(),
             initial_advertise_peer_urls: self.advertised_urls(),

@@ -58,12 +58,19 @@ impl Caller {
         let user = |base| Home { base, owner: Owner::User };
         let is_root =
             rustix::process::geteuid().is_root() && std::env::var_os(ROOTLESS_VARIABLE).is_none();
-        let (own, other) = match is_root {
+
+        let (home, other_home) = match is_root {
             true => (machine, kubeconfig::sudo_home().map(|it| user(it.join(".local/share")))),
             false => (user(xdg_dir("XDG_DATA_HOME", ".local/share")), Some(machine)),
         };
         let user_config = xdg_dir("XDG_CONFIG_HOME", ".config").join("knarr/config.yaml");
-        Self { own, other, user_config, can_write, current_context: kubeconfig::current_context }
+        Self {
+            own: home,
+            other: other_home,
+            user_config,
+            can_write,
+            current_context: kubeconfig::current_context,
+        }
     }
 
     pub fn is_root(&self) -> bool {
@@ -98,8 +105,9 @@ impl Home {
         let names = dirs.filter_map(|dir| Some(dir.strip_prefix(PREFIX)?.to_owned()));
         let mut names: Vec<_> = names.filter(|name| is_valid_name(name)).map(Some).collect();
         names.sort();
-        let all = [None].into_iter().chain(names).map(|name| self.cluster(name.as_deref()));
-        all.filter(Cluster::has_state).collect()
+
+        let clusters = [None].into_iter().chain(names).map(|name| self.cluster(name.as_deref()));
+        clusters.filter(Cluster::has_state).collect()
     }
 }
 

@@ -101,6 +101,7 @@ impl NodeFlags {
         if self.has_embedded_runtime() {
             self.check_registries()?;
         }
+
         Ok(KubeletSettings {
             runtime: self.runtime(&paths),
             labels: self.node_labels.iter().cloned().map(|Label(k, v)| (k, v)).collect(),
@@ -133,11 +134,12 @@ impl NodeFlags {
 fn cloud(flags: &NodeFlags) -> Result<CloudConfig, Fatal> {
     let is_external = flags.cloud_provider.as_deref() == Some("external");
     if is_external && !flags.node_external_ip.is_empty() {
-        let why = "--node-external-ip conflicts with --cloud-provider=external, which sets the \
+        let message = "--node-external-ip conflicts with --cloud-provider=external, which sets the \
                    node's addresses: remove one of them";
-        return Err(Fatal(why.to_owned()));
+        return Err(Fatal(message.to_owned()));
     }
     ranges::external_ips(&flags.node_external_ip)?;
+
     Ok(CloudConfig {
         is_external,
         provider_id: flags.provider_id.clone(),
@@ -161,6 +163,7 @@ fn images(
              {min_age}s"
         ))
     })?;
+
     Ok(ImageConfig {
         max_parallel_pulls: flags.max_parallel_image_pulls,
         credential_providers: providers,

@@ -14,13 +14,16 @@ const NO_CONFIG: &str = "--config=/dev/null";
 
 /// Without a kubeconfig flag, `kubelet` is another name of `agent`, as in earlier releases.
 pub fn resolve_kubelet(root: fn() -> Command, args: &mut [String]) {
-    let Some(at) = args.iter().skip(1).position(|word| word == "kubelet") else { return };
-    let own = ["--kubeconfig", "--bootstrap-kubeconfig", "--help", "-h"];
+    let Some(index) = (1..args.len()).find(|index| args[*index] == "kubelet") else { return };
+
     let root = root();
     let is_subcommand = |word: &String| word == "help" || root.find_subcommand(word).is_some();
-    if !args[1..=at].iter().any(is_subcommand) && own.iter().all(|it| position(args, it).is_none())
-    {
-        "agent".clone_into(&mut args[at + 1]);
+    let follows_subcommand = args[1..index].iter().any(is_subcommand);
+
+    let standalone_flags = ["--kubeconfig", "--bootstrap-kubeconfig", "--help", "-h"];
+    let is_standalone = standalone_flags.iter().any(|flag| position(args, flag).is_some());
+    if !follows_subcommand && !is_standalone {
+        "agent".clone_into(&mut args[index]);
     }
 }
 
@@ -39,16 +42,20 @@ fn expand_kubelet(line: &mut CommandLine) -> Result<(), Fatal> {
     let file = remove_flag(&mut line.args, "--config");
     line.args.push(NO_CONFIG.to_owned());
     let Some(file) = file else { return Ok(()) };
-    let Document { root, .. } = yaml_file(&file).map_err(|why| Fatal(format!("{file}: {why}")))?;
+
+    let Document { root, .. } =
+        yaml_file(&file).map_err(|error| Fatal(format!("{file}: {error}")))?;
     if root.get("kind").and_then(Node::text) != Some(kubelet_config::KIND) {
         return Err(Fatal(format!("{file}: expected the kind {}", kubelet_config::KIND)));
     }
+
     let converted = kubelet_config::convert_for_kubelet(&root);
     refuse(&file, &converted.errors)?;
     if !converted.unused.is_empty() {
         let fields = converted.unused.join(", ");
         line.notes.push(format!("{file}: these fields have no effect in knarr: {fields}"));
     }
+
     for (flag, _, values) in converted.flags {
         // Feature gates are merged, and a later one wins.
         if flag == "feature-gates" || position(&line.args, &format!("--{flag}")).is_none() {
@@ -62,17 +69,20 @@ fn expand_kubelet(line: &mut CommandLine) -> Result<(), Fatal> {
 fn expand_proxy(line: &mut CommandLine) -> Result<(), Fatal> {
     let mut args = line.args.clone();
     let Some(file) = remove_flag(&mut args, "--config") else { return Ok(()) };
+
     // Other files, and their errors, are those of knarr's own configuration.
     let document = read_file(&file).ok().and_then(|bytes| Document::strict(&bytes).ok());
     let kind = Some(kube_proxy_config::KIND);
-    let is_own = |it: &Document| it.root.get("kind").and_then(Node::text) == kind;
-    let Some(Document { root, .. }) = document.filter(is_own) else { return Ok(()) };
+    let is_proxy_config = |it: &Document| it.root.get("kind").and_then(Node::text) == kind;
+    let Some(Document { root, .. }) = document.filter(is_proxy_config) else { return Ok(()) };
+
     let (mut flags, errors) = kube_proxy_config::convert(&root);
     refuse(&file, &errors)?;
     flags.entry("proxy-mode").or_insert_with(|| "iptables".to_owned());
     if let Some(name) = remove_flag(&mut args, "--hostname-override") {
         flags.insert("hostname-override", name);
     }
+
     for flag in kube_proxy_config::flags() {
         if flag == "v" && args.iter().any(|word| word.starts_with("-v") || word.starts_with("--v"))
         {
@@ -81,6 +91,7 @@ fn expand_proxy(line: &mut CommandLine) -> Result<(), Fatal> {
             line.notes.push(format!("--{flag} has no effect: {file} overrides it"));
         }
     }
+
     args.extend(flags.iter().map(|(flag, value)| format!("--{flag}={value}")));
     args.push(NO_CONFIG.to_owned());
     line.args = args;
@@ -157,10 +168,12 @@ mod tests {
             let head = "apiVersion: kubeproxy.config.k8s.io/v1alpha1\nkind: KubeProxyConfiguration";
             format!("{head}\n{fields}")
         };
+
         let fields = "hostnameOverride: b\nclusterCIDR: 10.0.0.0/8\nconntrack: {min: null}";
         let args = expand("kube-proxy --hostname-override=a --kubeconfig=k", &config(fields));
         let expected = "--cluster-cidr=10.0.0.0/8 --hostname-override=a --proxy-mode=iptables";
         assert_eq!(args.unwrap(), format!("{expected} {NO_CONFIG}"));
+
         for (fields, expected) in [
             ("iptables: {masqueradeAll: true}", "--masquerade-all must be false"),
             ("mode: ipvs", "invalid value 'ipvs'"),

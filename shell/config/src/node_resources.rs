@@ -195,10 +195,11 @@ impl NodeResourceFlags {
     /// Validates the reserved resources and their enforcement.
     pub fn reservations(&self) -> Result<Reservations, Fatal> {
         let read = |flag: &str, Pairs(pairs): &Pairs<'='>| {
-            reserved(pairs).map_err(|why| Fatal(format!("--{flag}: {why}")))
+            reserved(pairs).map_err(|message| Fatal(format!("--{flag}: {message}")))
         };
         let mut system = read("system-reserved", &self.system_reserved)?;
         let mut kube = read("kube-reserved", &self.kube_reserved)?;
+
         let CpuList(cpus) = &self.reserved_cpus;
         let cgroups = ReservedCgroups {
             system: &self.system_reserved_cgroup,
@@ -206,18 +207,19 @@ impl NodeResourceFlags {
         };
         if !cpus.is_empty() {
             if !cgroups.system.is_empty() || !cgroups.kube.is_empty() {
-                let why = "--reserved-cpus cannot be combined with --system-reserved-cgroup or \
+                let message = "--reserved-cpus cannot be combined with --system-reserved-cgroup or \
                            --kube-reserved-cgroup";
-                return Err(Fatal(why.to_owned()));
+                return Err(Fatal(message.to_owned()));
             }
             system.insert("cpu".to_owned(), Quantity::from_units(cpus.len() as i64));
             kube.remove("cpu");
         }
-        let all = Reservations { system, kube, ..Reservations::default() };
-        let enforcement = all.enforced(&self.enforce_node_allocatable, cgroups);
-        let enforcement =
-            enforcement.map_err(|why| Fatal(format!("--enforce-node-allocatable: {why}")))?;
-        Ok(Reservations { enforcement, ..all })
+
+        let reservations = Reservations { system, kube, ..Reservations::default() };
+        let enforcement = reservations.enforced(&self.enforce_node_allocatable, cgroups);
+        let enforcement = enforcement
+            .map_err(|message| Fatal(format!("--enforce-node-allocatable: {message}")))?;
+        Ok(Reservations { enforcement, ..reservations })
     }
 
     pub fn cpu_manager(&self) -> CpuManagerConfig {
@@ -272,27 +274,28 @@ impl NodeResourceFlags {
 
     /// Thresholds and periods of eviction.
     pub fn eviction(&self) -> Result<EvictionConfig, Fatal> {
-        let period = |(signal, text): (&String, &String)| {
-            let period = duration_or_zero(text).ok();
-            let period = period.and_then(|period| SignedDuration::try_from(period).ok());
-            let why = || Fatal(format!("--eviction-soft-grace-period: invalid duration {text:?}"));
-            Ok((signal.clone(), period.ok_or_else(why)?))
-        };
-        let periods = self.eviction_soft_grace_period.0.iter().map(period);
+        let soft_grace_periods = self
+            .eviction_soft_grace_period
+            .0
+            .iter()
+            .map(|(signal, text)| Ok((signal.clone(), parse_soft_grace_period(text)?)));
         let thresholds = ThresholdConfig {
             hard: self.eviction_hard.clone().map_or_else(default_hard, |Pairs(pairs)| pairs),
             soft: self.eviction_soft.0.clone(),
-            soft_grace_period: periods.collect::<Result<_, Fatal>>()?,
+            soft_grace_period: soft_grace_periods.collect::<Result<_, Fatal>>()?,
             minimum_reclaim: self.eviction_minimum_reclaim.0.clone(),
         };
+
         for signal in thresholds.overridden() {
             warn!(
                 signal,
                 "ignoring an eviction threshold; the nodefs or imagefs threshold applies"
             );
         }
-        let thresholds =
-            thresholds.thresholds().map_err(|why| Fatal(format!("eviction thresholds: {why}")))?;
+
+        let thresholds = thresholds
+            .thresholds()
+            .map_err(|error| Fatal(format!("eviction thresholds: {error}")))?;
         let transition = SignedDuration::try_from(self.eviction_pressure_transition_period);
         Ok(EvictionConfig {
             thresholds,
@@ -304,23 +307,25 @@ impl NodeResourceFlags {
     /// The shutdown grace periods by ascending priority.
     pub fn shutdown_grace_periods(&self) -> Result<Vec<GracePeriod>, Fatal> {
         let by_priority = &self.shutdown_grace_period_by_pod_priority.0;
-        let whole = self.shutdown_grace_period.as_secs();
+        let total = self.shutdown_grace_period.as_secs();
         let critical = self.shutdown_grace_period_critical_pods.as_secs();
-        let refused = |why: &str| Err(Fatal(format!("--shutdown-grace-period{why}")));
-        if !by_priority.is_empty() && whole + critical > 0 {
+
+        let refused = |suffix: &str| Err(Fatal(format!("--shutdown-grace-period{suffix}")));
+        if !by_priority.is_empty() && total + critical > 0 {
             return refused(" cannot be combined with --shutdown-grace-period-by-pod-priority");
         }
-        if critical > whole {
+        if critical > total {
             return refused("-critical-pods must not exceed --shutdown-grace-period");
         }
+
         let period = |(priority, seconds): (&String, &String)| {
             Some(GracePeriod { priority: priority.parse().ok()?, seconds: seconds.parse().ok()? })
         };
         match by_priority.iter().map(period).collect::<Option<Vec<_>>>() {
-            Some(own) if own.is_empty() => Ok(grace_periods(whole, critical)),
-            Some(mut own) => {
-                own.sort();
-                Ok(own)
+            Some(periods) if periods.is_empty() => Ok(grace_periods(total, critical)),
+            Some(mut periods) => {
+                periods.sort();
+                Ok(periods)
             }
             None => refused("-by-pod-priority: priorities and seconds must be integers"),
         }
@@ -336,6 +341,13 @@ impl NodeResourceFlags {
         }
         SwapBehavior::LimitedSwap { capacity }
     }
+}
+
+fn parse_soft_grace_period(text: &str) -> Result<SignedDuration, Fatal> {
+    duration_or_zero(text)
+        .ok()
+        .and_then(|period| SignedDuration::try_from(period).ok())
+        .ok_or_else(|| Fatal(format!("--eviction-soft-grace-period: invalid duration {text:?}")))
 }
 
 #[cfg(test)]
@@ -362,6 +374,7 @@ mod tests {
             let line = Line::try_parse_from(["node"].into_iter().chain(args.split_whitespace()));
             line.map(|line| (line.flags.reservations(), line.flags.cpu_manager()))
         };
+
         let args = "--reserved-cpus=0,2-3 --system-reserved=memory=1Gi --kube-reserved=cpu=7 \
                     --cpu-manager-policy=static";
         let (reservations, cpu_manager) = read(args).expect("valid flags");
@@ -370,6 +383,7 @@ mod tests {
         assert_eq!((system["cpu"].value(), system.len(), kube.len()), (3, 2, 0));
         assert_eq!(cpu_manager.reserved, [0, 2, 3].into());
         assert_eq!(cpu_manager.policy, CpuManagerPolicy::Static);
+
         let args = "--reserved-cpus=0 --system-reserved-cgroup=/system.slice";
         assert!(read(args).expect("valid flags").0.is_err(), "whose would they be?");
         for wrong in ["--reserved-cpus=0-", "--cpu-manager-policy=dynamic"] {
@@ -384,13 +398,15 @@ mod tests {
             let flags = line.map_err(|error| error.to_string())?.flags;
             flags.memory_manager().map_err(|why| why.0)
         };
+
         let args = "--memory-manager-policy=Static \
                     --reserved-memory=0:memory=1Gi,hugepages-2Mi=2Mi \
                     --reserved-memory=1:memory=2Gi;2:memory=3Gi";
-        let own = read(args).expect("valid flags");
+        let config = read(args).expect("valid flags");
         let memory: Vec<i64> =
-            own.reserved.values().map(|own| own["memory"].value() >> 30).collect();
-        assert_eq!((own.policy, &*memory), (MemoryManagerPolicy::Static, &[1, 2, 3][..]));
+            config.reserved.values().map(|limits| limits["memory"].value() >> 30).collect();
+        assert_eq!((config.policy, &*memory), (MemoryManagerPolicy::Static, &[1, 2, 3][..]));
+
         for wrong in ["--reserved-memory=1Gi", "--memory-manager-policy=static"] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
@@ -414,29 +430,31 @@ mod tests {
 
     #[test]
     fn eviction_flags_are_parsed_like_upstream() {
-        let own = config("").expect("defaults");
-        assert_eq!((own.thresholds.len(), own.max_pod_grace_seconds), (6, 0));
-        assert_eq!(own.pressure_transition_period, SignedDuration::from_mins(5));
+        let eviction = config("").expect("defaults");
+        assert_eq!((eviction.thresholds.len(), eviction.max_pod_grace_seconds), (6, 0));
+        assert_eq!(eviction.pressure_transition_period, SignedDuration::from_mins(5));
         assert!(config("--eviction-hard=").expect("nothing").thresholds.is_empty());
-        let own = config(
+
+        let eviction = config(
             "--eviction-hard=pid.available<100 --eviction-soft=memory.available<1.5Gi \
              --eviction-soft-grace-period=memory.available=1m30s --eviction-max-pod-grace-period=9 \
              --eviction-minimum-reclaim=pid.available=50 \
              --eviction-pressure-transition-period=30s",
         );
-        let own = own.expect("valid flags");
-        assert!(own.thresholds[0].min_reclaim.is_some());
-        assert_eq!(own.thresholds[1].grace_period, SignedDuration::from_secs(90));
-        assert_eq!(own.pressure_transition_period, SignedDuration::from_secs(30));
-        for (wrong, word) in [
+        let eviction = eviction.expect("valid flags");
+        assert!(eviction.thresholds[0].min_reclaim.is_some());
+        assert_eq!(eviction.thresholds[1].grace_period, SignedDuration::from_secs(90));
+        assert_eq!(eviction.pressure_transition_period, SignedDuration::from_secs(30));
+
+        for (wrong, expected) in [
             ("--eviction-hard=memory.available=1Gi", "NAME<VALUE"),
             ("--eviction-hard=memory<1Gi", "unsupported eviction signal"),
             ("--eviction-soft=memory.available<1Gi", "grace period"),
             ("--eviction-soft-grace-period=memory.available=soon", "invalid duration"),
             ("--eviction-pressure-transition-period=5", "invalid duration"),
         ] {
-            let why = config(wrong).expect_err(wrong);
-            assert!(why.contains(word), "{wrong}: {why}");
+            let error = config(wrong).expect_err(wrong);
+            assert!(error.contains(expected), "{wrong}: {error}");
         }
     }
 }

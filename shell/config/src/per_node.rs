@@ -58,26 +58,29 @@ impl UpFlags {
     /// Refuses a mount whose host path is missing. For one from kind's or k3d's file it returns a
     /// warning instead: those tools start, because Docker creates the directory.
     pub fn check_mounts(&self, state: Option<&Remembered>) -> Result<Vec<String>, Fatal> {
-        let of_nodes = self.per_node.iter().filter_map(|setting| match &setting.value {
+        let per_node_mounts = self.per_node.iter().filter_map(|setting| match &setting.value {
             Value::Mount(mount) => Some(("per-node", mount)),
             _ => None,
         });
+
         let mut warnings = Vec::new();
-        for (flag, mount) in self.node.mount.iter().map(|it| ("mount", it)).chain(of_nodes) {
+        for (flag, mount) in self.node.mount.iter().map(|it| ("mount", it)).chain(per_node_mounts) {
             if Path::new(mount.host()).try_exists().unwrap_or(true) {
                 continue;
             }
-            let why =
+
+            let message =
                 format!("the host path {} of a mount does not exist: create it", mount.host());
-            if !state
-                .is_some_and(|it| it.from_file.contains_key(flag) && !it.flags.contains_key(flag))
-            {
+            let is_from_file = state
+                .is_some_and(|it| it.from_file.contains_key(flag) && !it.flags.contains_key(flag));
+            if !is_from_file {
                 return Err(Fatal(format!(
-                    "{why}, or change --{flag} (`--forget {flag}` drops a remembered one)"
+                    "{message}, or change --{flag} (`--forget {flag}` drops a remembered one)"
                 )));
             }
-            warnings.push(format!("warning: {why}"));
+            warnings.push(format!("warning: {message}"));
         }
+
         warnings.dedup();
         Ok(warnings)
     }

@@ -162,10 +162,12 @@ impl ExistingPkiFlags {
         let pair = |flag, certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
             read_pair(flag, certificate.as_deref(), key.as_deref())
         };
+
         let kubelet = &self.kubelet_client_certificate;
         let proxy = &self.proxy_client_cert_file;
         let front_proxies = &self.requestheader_client_ca_file;
         let names = self.requestheader_allowed_names.iter().filter(|name| !name.is_empty());
+
         Ok(Credentials {
             client_ca: ca("client-ca-file", &self.client_ca_file)?.unwrap_or_default(),
             kubelet_ca: ca("kubelet-certificate-authority", &self.kubelet_certificate_authority)?,
@@ -219,7 +221,8 @@ impl PkiFiles {
             &existing.proxy_client_key_file,
             &existing.requestheader_client_ca_file,
         ];
-        let named = flags.tls_sni_cert_key.iter().flat_map(|one| [&one.certificate, &one.key]);
+
+        let named = flags.tls_sni_cert_key.iter().flat_map(|sni| [&sni.certificate, &sni.key]);
         single.into_iter().flatten().chain(named).cloned().collect()
     }
 
@@ -236,6 +239,7 @@ impl PkiFiles {
         let PkiFlags { tls_cert_file: file, tls_private_key_file: key, .. } = &self.flags;
         let given = read_pair("tls-cert-file", file.as_deref(), key.as_deref())?;
         let mut named = self.named_certificates()?;
+
         let Some(Issued { mut credentials, serving, internal_names }) = issued else {
             let credentials = self.existing.read(self.read_token_keys(None)?)?;
             let clients = format!("{}{}", credentials.client_ca, credentials.front_proxy_ca);
@@ -244,12 +248,14 @@ impl PkiFiles {
                 knarr_pki::server_config_with_sni(&serving, named, Clients::MayShow(&clients));
             return Ok((credentials, tls?));
         };
+
         credentials.token_keys = self.read_token_keys(Some(credentials.token_keys))?;
         if let Some(given) = given {
             let given = NamedCertificate::new(&given, &[]);
-            named.push(given.map_err(|why| Fatal(format!("--tls-cert-file: {why}")))?);
+            named.push(given.map_err(|error| Fatal(format!("--tls-cert-file: {error}")))?);
         }
         named.insert(0, NamedCertificate::new(&serving, &internal_names)?);
+
         let clients = Clients::MayShow(&credentials.client_ca);
         let tls = knarr_pki::server_config_with_sni(&serving, named, clients)?;
         Ok((credentials, tls))
@@ -265,18 +271,19 @@ impl PkiFiles {
         self.flags.tls_sni_cert_key.iter().map(read).collect()
     }
 
-    /// Reads the ServiceAccount token keys. The cluster's `own` key still verifies tokens unless
+    /// Reads the ServiceAccount token keys. The cluster's `cluster_keys` key still verifies tokens unless
     /// other keys are listed, so that a new signing key leaves the tokens of running Pods valid.
-    fn read_token_keys(&self, own: Option<TokenKeys>) -> Result<TokenKeys, Fatal> {
+    fn read_token_keys(&self, cluster_keys: Option<TokenKeys>) -> Result<TokenKeys, Fatal> {
         let verifying = &self.flags.service_account_key_file;
         let mut keys = match &self.flags.service_account_signing_key_file {
             Some(file) => {
                 read_pem("service-account-signing-key-file", file, |it| TokenKeys::new(&it))?
             }
-            None => own.clone().expect("--client-ca-file requires a signing key"),
+            None => cluster_keys.clone().expect("--client-ca-file requires a signing key"),
         };
-        if let Some(own) = own.filter(|_| verifying.is_empty()) {
-            keys.trust_keys(own);
+
+        if let Some(cluster_keys) = cluster_keys.filter(|_| verifying.is_empty()) {
+            keys.trust_keys(cluster_keys);
         }
         for file in verifying {
             read_pem("service-account-key-file", file, |pem| keys.trust(&pem))?;

@@ -26,6 +26,7 @@ impl Ranges {
         let services = services(service_cidrs)?;
         let pods = if cluster_cidrs.is_empty() { Vec::new() } else { pods(cluster_cidrs)? };
         check_disjoint(&services, &pods)?;
+
         for (flag, ranges) in [("service-cluster-ip-range", &services), ("cluster-cidr", &pods)] {
             if let Some(range) = ranges.iter().find(|range| range.contains(advertise)) {
                 return Err(Fatal(format!(
@@ -34,10 +35,11 @@ impl Ranges {
                 )));
             }
         }
+
         // Loopback is fine for a control plane that only this machine talks to.
         let class = Class::of(advertise);
-        if let Some(why) = class.unusable().filter(|_| class != Class::Loopback) {
-            return Err(Fatal(format!("--advertise-address {advertise} cannot be used: {why}")));
+        if let Some(reason) = class.unusable().filter(|_| class != Class::Loopback) {
+            return Err(Fatal(format!("--advertise-address {advertise} cannot be used: {reason}")));
         }
         Ok(Self { services, pods })
     }
@@ -125,20 +127,20 @@ mod tests {
         let words = ["knarr", "server"].into_iter().chain(line.split_whitespace());
         let flags: crate::server::ServerFlags =
             crate::test_support::parse(words).map_err(|error| error.to_string())?;
-        let own = "192.168.7.1".parse().expect("an address");
-        Ranges::check(&flags.service_cluster_ip_range, &flags.cluster_cidr, own)
+        let advertise = "192.168.7.1".parse().expect("an address");
+        Ranges::check(&flags.service_cluster_ip_range, &flags.cluster_cidr, advertise)
             .map(drop)
             .map_err(|error| error.to_string())
     }
 
     #[test]
     fn unroutable_node_ips_are_rejected() {
-        let own = |text: &str| text.parse::<IpAddr>().expect("an address");
+        let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
         assert!(node_ips(&[]).is_ok());
-        assert!(node_ips(&["192.168.7.1", "2001:db8::1", "100.64.0.1"].map(own)).is_ok());
+        assert!(node_ips(&["192.168.7.1", "2001:db8::1", "100.64.0.1"].map(ip)).is_ok());
         let wrong = ["127.0.0.1", "::1", "0.0.0.0", "224.0.0.9", "169.254.1.1", "fe80::1"];
         for text in wrong.into_iter().chain(["255.255.255.255", "240.0.0.1"]) {
-            let refused = node_ips(&[own(text)]).expect_err(text).to_string();
+            let refused = node_ips(&[ip(text)]).expect_err(text).to_string();
             assert!(refused.contains(text), "{refused}");
         }
     }
@@ -150,7 +152,8 @@ mod tests {
             check("--cluster-cidr 10.42.0.0/16,fd42::/48 --service-cidr fd43::/108"),
             Ok(())
         );
-        for (line, why) in [
+
+        for (line, expected) in [
             ("--service-cidr 240.0.0.0/16", "class E"),
             ("--service-cidr 127.8.0.0/16", "loopback"),
             ("--cluster-cidr 224.1.0.0/16", "class D"),
@@ -165,7 +168,7 @@ mod tests {
             ("--service-node-port-range 5-1", "not above the last"),
         ] {
             let refused = check(line).expect_err(line);
-            assert!(refused.contains(why), "{line}: {refused}");
+            assert!(refused.contains(expected), "{line}: {refused}");
         }
     }
 }

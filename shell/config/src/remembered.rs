@@ -102,18 +102,23 @@ pub fn is_secret(name: &str, values: &[String]) -> bool {
 /// The flags on a command line of `up`, with absolute paths. A usage error is reported later.
 pub fn given(root: &Command, args: &[String]) -> Flags {
     let Some(up) = root.find_subcommand("up") else { return Flags::new() };
-    let at = args.iter().skip(1).position(|arg| root.find_subcommand(arg).is_some());
-    let words = args.iter().enumerate().filter(|(index, _)| Some(*index) != at.map(|at| at + 1));
+    let subcommand = (1..args.len()).find(|index| root.find_subcommand(&args[*index]).is_some());
+    let words = args.iter().enumerate().filter(|(index, _)| Some(*index) != subcommand);
     let parsed = up.clone().ignore_errors(true).try_get_matches_from(words.map(|(_, word)| word));
     let matches = parsed.unwrap_or_default();
-    let flags = up.get_arguments().filter_map(|flag| {
+
+    let mut flags = Flags::new();
+    for flag in up.get_arguments() {
         let id = flag.get_id().as_str();
-        let raw = matches.try_get_raw(id).ok()??;
-        let values = raw.map(|value| absolute(flag, &value.to_string_lossy()));
-        let is_given = matches.value_source(id) == Some(ValueSource::CommandLine);
-        is_given.then_some((flag.get_long()?.to_owned(), values.collect()))
-    });
-    flags.collect()
+        if let Ok(Some(raw)) = matches.try_get_raw(id)
+            && matches.value_source(id) == Some(ValueSource::CommandLine)
+            && let Some(name) = flag.get_long()
+        {
+            let values = raw.map(|value| absolute(flag, &value.to_string_lossy()));
+            flags.insert(name.to_owned(), values.collect());
+        }
+    }
+    flags
 }
 
 /// A flag's value, with the paths in it made absolute.
@@ -122,11 +127,10 @@ fn absolute(flag: &Arg, value: &str) -> String {
         Ok(path) if text != "-" && !text.contains("://") => path.display().to_string(),
         _ => text.to_owned(),
     };
+
     let is_path = flag.get_value_parser().type_id() == std::any::TypeId::of::<std::path::PathBuf>();
-    match (
-        flag.get_value_names().and_then(<[_]>::first).map(|it| it.as_str()),
-        value.split_once(','),
-    ) {
+    let value_name = flag.get_value_names().and_then(<[_]>::first).map(|it| it.as_str());
+    match (value_name, value.split_once(',')) {
         (Some("CERT,KEY[:NAME,…]"), Some((cert, key))) => format!("{},{}", path(cert), path(key)),
         (name, _) if is_path || matches!(name, Some("FILE" | "DIR" | "PATH")) => path(value),
         _ => value.to_owned(),

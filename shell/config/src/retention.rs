@@ -96,6 +96,7 @@ impl EtcdRetentionFlags {
                 ));
             }
         };
+
         if self.quota_backend_bytes > 0 {
             let bytes = usize::try_from(self.quota_backend_bytes);
             config.memory_bytes = bytes.unwrap_or(usize::MAX);

@@ -20,6 +20,7 @@ impl ApiSetting {
         let (key, value) = entry.split_once('=').unwrap_or((entry, ""));
         let key = key.trim();
         let is_enabled = value.is_empty() || go_bool(value)?;
+
         match is_served(key)? {
             Some(true) if !is_enabled => {
                 Err(format!("knarr always serves {key}; remove the entry"))
@@ -47,14 +48,15 @@ fn is_served(key: &str) -> Result<Option<bool>, String> {
         [group, version, resource] => (group, version, Some(resource)),
         _ => return Err("expected GROUP/VERSION[/RESOURCE]=BOOL".into()),
     };
-    let has = |catalog: Catalog| {
+
+    let is_in = |catalog: Catalog| {
         catalog.kinds().any(|kind| {
             (&*kind.group, &*kind.version) == (group, version)
                 && resource.is_none_or(|plural| plural == kind.plural)
         })
     };
-    let is_default = has(Catalog::builtin());
-    Ok((is_default == has(Catalog::storable())).then_some(is_default))
+    let is_default = is_in(Catalog::builtin());
+    Ok((is_default == is_in(Catalog::storable())).then_some(is_default))
 }
 
 impl ServerFlags {

@@ -82,11 +82,13 @@ mod tests {
         let pairs = || parts.iter().flat_map(|a| parts.map(|b| format!("{a}{b}")));
         let short = pairs().flat_map(|a| pairs().map(move |b| format!("{a}{b}")));
         let more = ["n", "yes", "oFF", "True", "1_000", "0_1", "+5", "-01", "1e-7", "inf", "'01'"];
+
         for text in short.chain(more.map(String::from)).filter(|text| !text.is_empty()) {
             let Ok(earlier) = serde_saphyr::from_str::<Value>(&format!("a: {text}")) else {
                 continue;
             };
             let earlier = earlier["a"].as_str().map_or(earlier["a"].to_string(), str::to_owned);
+
             let document = Document::strict(format!("- {text}").as_bytes()).unwrap();
             let scalar = Scalar::all(&document.root).unwrap().remove(0);
             assert_eq!(scalar.text, text.trim_matches('\''));

@@ -67,24 +67,27 @@ impl SchedulerFlags {
             self.warn_about(&OF_PROCESS);
             return Ok(());
         }
+
         let text = |pointer: &str| self.field(pointer)?.as_str().filter(|text| !text.is_empty());
         let setting = |name: &str| text(&format!("/leaderElection/{name}"));
         let time = |name: &str| {
             let time = setting(name).filter(|text| *text != "0s").map(duration).transpose();
-            time.map_err(|why| Fatal(format!("leaderElection.{name}: {why}")))
+            time.map_err(|error| Fatal(format!("leaderElection.{name}: {error}")))
         };
+
         if setting("resourceLock").is_some_and(|lock| lock != "leases") {
             return Err(Fatal("leaderElection.resourceLock must be leases".into()));
         }
         fill(&mut flags.kubeconfig, text("/clientConnection/kubeconfig"));
-        let flags = &mut flags.leader_election;
+
+        let election = &mut flags.leader_election;
         let is_on = self.field("/leaderElection/leaderElect").and_then(Value::as_bool);
-        fill(&mut flags.leader_elect, is_on);
-        fill(&mut flags.leader_elect_lease_duration, time("leaseDuration")?);
-        fill(&mut flags.leader_elect_renew_deadline, time("renewDeadline")?);
-        fill(&mut flags.leader_elect_retry_period, time("retryPeriod")?);
-        fill(&mut flags.leader_elect_resource_name, setting("resourceName"));
-        fill(&mut flags.leader_elect_resource_namespace, setting("resourceNamespace"));
+        fill(&mut election.leader_elect, is_on);
+        fill(&mut election.leader_elect_lease_duration, time("leaseDuration")?);
+        fill(&mut election.leader_elect_renew_deadline, time("renewDeadline")?);
+        fill(&mut election.leader_elect_retry_period, time("retryPeriod")?);
+        fill(&mut election.leader_elect_resource_name, setting("resourceName"));
+        fill(&mut election.leader_elect_resource_namespace, setting("resourceNamespace"));
         Ok(())
     }
 }

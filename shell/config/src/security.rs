@@ -163,18 +163,20 @@ impl Inspector {
         if let Some(dir) = flags.add_ons.manifests(root, &flags.data_dir) {
             self.add_configuration_dir(&dir);
         }
+
         let admission_file = flags.admission_control_config_file.as_deref();
         let pod_security = admission::pod_security_with(admission_file, &mut |file| {
             self.require_unchanged(Some(file))?;
             yaml_file(file)
         });
+
         let tokens = pki.token_policy();
         let controllers = flags.controllers.config(flags.features());
         Server {
             access: self.access(flags, &tokens.issuers),
             enabled_plugins: flags.enable_admission_plugins.clone(),
             disabled_plugins: flags.disable_admission_plugins.clone(),
-            pod_security: pod_security.map_err(|Fatal(why)| IoError(why)),
+            pod_security: pod_security.map_err(|Fatal(error)| IoError(error)),
             audit: self.audit(flags),
             secrets_provider: self.secrets_provider(flags),
             extends_token_expiration: tokens.extends_expiration,
@@ -191,12 +193,15 @@ impl Inspector {
         let reloaded = [&auth.authentication_config, &auth.authorization_config];
         self.add_each(Kind::Configuration, &reloaded);
         auth.files().into_iter().flatten().try_for_each(|file| require_file(file))?;
+
         // The error could quote a webhook's credentials.
         let invalid = "The authentication or authorization settings are invalid or unreadable.";
         let (access, AuthenticationConfig { hashes, .. }) =
             auth.read(issuers).map_err(|_| invalid)?;
+
         let files = reloaded.into_iter().zip([hashes.authentication, hashes.authorization]);
         self.access_files = files.filter_map(|(file, hash)| file.clone().zip(hash)).collect();
+
         for authorizer in &access.authorizers {
             if let Authorizer::Webhook(webhook) = authorizer {
                 self.add(Kind::Kubeconfig, webhook.config.as_ref());
@@ -210,8 +215,9 @@ impl Inspector {
         let file = audit.audit_log_path.clone().filter(|path| path != Path::new("-"));
         self.add_each(Kind::AuditLog, &[&file]);
         self.add_each(Kind::Kubeconfig, &[&audit.audit_webhook_config_file]);
+
         let policy = self.require_unchanged(audit.audit_policy_file.as_deref());
-        let policy = policy.and_then(|()| audit.policy().map_err(|Fatal(why)| IoError(why)));
+        let policy = policy.and_then(|()| audit.policy().map_err(|Fatal(error)| IoError(error)));
         Audit {
             policy: policy.map(|policy| policy.map(Arc::new)),
             is_forwarded: audit.audit_webhook_config_file.is_some() || audit.audit_log_path != file,
@@ -224,23 +230,26 @@ impl Inspector {
     }
 
     fn secrets_provider(&mut self, flags: &ServerFlags) -> Readable<Cipher> {
-        let own = own_encryption_file(&flags.data_dir);
+        let managed_file = own_encryption_file(&flags.data_dir);
         let file = match flags.backend.encryption() {
             Some(config) => config.file,
-            None if own.try_exists().unwrap_or(true) => own,
+            None if managed_file.try_exists().unwrap_or(true) => managed_file,
             None if !flags.backend.secrets_encryption => return Ok(Cipher::Identity),
             // The start creates the file.
             None if self.started.is_none() => return Ok(Cipher::Other("secretbox")),
-            None => own,
+            None => managed_file,
         };
+
         self.add(Kind::Key, &file);
         require_file(&file)?;
         let text = read_file(&file).map_err(|error| format!("{}: {error}", file.display()))?;
+
         // The error could quote a key.
         let invalid = || format!("{} is not a valid EncryptionConfiguration.", file.display());
         let document = Document::strict(&text).map_err(|_| invalid())?;
         let config =
             document.decode_with(|tree| Configuration::read(tree)).map_err(|_| invalid())?;
+
         self.encryption_file = Some((file, config_hash(&text)));
         Ok(Cipher::of(&config.providers("", "secrets")))
     }
@@ -253,17 +262,20 @@ impl Inspector {
             self.add_data_dir(data);
         }
         flags.backups.directories(&flags.data_dir).iter().for_each(|dir| self.add_backups(dir));
+
         self.add_each(Kind::Token, &[&backend.token_file]);
         self.add_each(Kind::Key, &[&backend.etcd_keyfile, &group.peer_key_file]);
         self.add_each(Kind::Certificate, &[&backend.etcd_cafile, &backend.etcd_certfile]);
         self.add_each(Kind::Certificate, &[&group.peer_cert_file, &group.peer_trusted_ca_file]);
+
         if !backend.etcd_servers.is_empty() {
             let has_certificates = backend.etcd_cafile.is_some() && backend.etcd_certfile.is_some();
             return Ok(Store::External { urls: backend.etcd_servers.clone(), has_certificates });
         }
+
         let mut member = group.config()?;
         member.default_peer_urls(flags.bind_address);
-        let listened = member.listen_peer_urls.iter().map(ToString::to_string);
+        let listen_urls = member.listen_peer_urls.iter().map(ToString::to_string);
         Ok(Store::Embedded {
             client_urls: flags
                 .etcd
@@ -272,7 +284,7 @@ impl Inspector {
                 .map(ToString::to_string)
                 .collect(),
             allows_registry_writes: flags.etcd.unsafe_registry_writes,
-            peer_urls: listened.chain(member.initial_advertise_peer_urls.clone()).collect(),
+            peer_urls: listen_urls.chain(member.initial_advertise_peer_urls.clone()).collect(),
         })
     }
 
@@ -299,6 +311,7 @@ impl Inspector {
             self.add_configuration_dir(dir);
         }
         self.add_yaml(&flags.registries_file(), has_registry_credentials);
+
         Node {
             has_seccomp_default: flags.seccomp_default,
             pod_pids_limit: flags.resources.pod_pids_limit(),

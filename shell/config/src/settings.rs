@@ -118,10 +118,10 @@ struct Line<'a> {
 impl<'a> Line<'a> {
     fn new(root: &'a Command, top: &'a Command, args: &'a [String], env: Settings) -> Self {
         let command = command(root, args).0;
-        let mut own = GivenFlags::read(command, &args[1..]);
+        let mut given = GivenFlags::read(command, &args[1..]);
         // `sites` has this flag before its subcommands.
-        own.values.extend(GivenFlags::read(top, &args[1..]).values.remove_entry("name"));
-        Self { root, top: top.get_name(), command, args, own, env }
+        given.values.extend(GivenFlags::read(top, &args[1..]).values.remove_entry("name"));
+        Self { root, top: top.get_name(), command, args, own: given, env }
     }
 
     /// A flag's value on the command line or in a variable.
@@ -141,10 +141,11 @@ impl<'a> Line<'a> {
         notes: &mut Vec<String>,
     ) -> Result<Files, Fatal> {
         let files = Files::read(self.root, wanted, default, SERVING.contains(&self.top));
-        let is_misled = files.is_cluster_uncertain && self.takes("data-dir");
-        if !files.errors.is_empty() && (is_misled || !TOLERANT.contains(&self.top)) {
+        let may_select_wrong_cluster = files.is_cluster_uncertain && self.takes("data-dir");
+        if !files.errors.is_empty() && (may_select_wrong_cluster || !TOLERANT.contains(&self.top)) {
             return Err(Fatal(files.errors.join("\n")));
         }
+
         notes.clone_from(&files.errors);
         if SERVING.contains(&self.top) || COMPONENTS.contains(&self.top) {
             notes.extend(files.unused.iter().cloned());
@@ -175,54 +176,67 @@ impl Completed {
         let Some(top) = top.filter(|_| !asks_for_help(&args)) else {
             return Ok(Self { args, ..Self::default() });
         };
-        let mut this = Self { args: args.clone(), ..Self::default() };
+
+        let mut completed = Self { args: args.clone(), ..Self::default() };
         let mut line = Line::new(&root, top, &args, variables(env));
-        let default = select::default_file(&line, caller);
+        let default_file = select::default_file(&line, caller);
         let config = line.value("config").map(PathBuf::from);
-        let mut files = line.files(config.as_deref(), &default, &mut this.notes)?;
-        if let Some(note) = select::resolve_import_name(&mut this.args, &line, &files, caller)? {
+        let mut files = line.files(config.as_deref(), &default_file, &mut completed.notes)?;
+
+        if let Some(note) = select::resolve_import_name(&mut completed.args, &line, &files, caller)?
+        {
             line.own.values.remove("name");
-            this.notes.push(note);
+            completed.notes.push(note);
         }
+
         let cluster_file = ClusterFile::of(&line, &mut files)?;
         let mut selected = select::select(&line, &files.settings, cluster_file.as_ref(), caller)?;
-        this.hints.append(&mut selected.hints);
-        let mut of_cluster = std::mem::take(&mut selected.settings);
+        completed.hints.append(&mut selected.hints);
+
+        let mut cluster_settings = std::mem::take(&mut selected.settings);
         if line.top == "up" {
-            let mut start = Start::new(&line, &selected, cluster_file, &mut this.hints)?;
+            let mut start = Start::new(&line, &selected, cluster_file, &mut completed.hints)?;
             if let Some(file) = start.config() {
-                let remedy = |why| Fatal(format!("{why}\n`--forget config` stops using {file}"));
-                files =
-                    line.files(Some(file.as_ref()), &default, &mut this.notes).map_err(remedy)?;
+                let remedy =
+                    |error| Fatal(format!("{error}\n`--forget config` stops using {file}"));
+                files = line
+                    .files(Some(file.as_ref()), &default_file, &mut completed.notes)
+                    .map_err(remedy)?;
             }
-            of_cluster.extend(start.settings(&line, &selected, &files.settings)?);
+            cluster_settings.extend(start.settings(&line, &selected, &files.settings)?);
             selected.selection.cluster_file = start.cluster_file.take();
-            this.start = Some(start);
+            completed.start = Some(start);
         }
-        this.selection = selected.selection;
-        (this.added, this.files) = (files.settings, files.paths);
-        this.added.extend(of_cluster);
-        if line.top == "up" && this.selection.rootless.is_some() {
+
+        completed.selection = selected.selection;
+        completed.added = files.settings;
+        completed.files = files.paths;
+        completed.added.extend(cluster_settings);
+
+        if line.top == "up" && completed.selection.rootless.is_some() {
             for (flag, value) in ROOTLESS_DEFAULTS {
                 let setting = Setting::one(value.to_owned(), "the defaults".to_owned());
-                this.added.entry(flag.to_owned()).or_insert(setting);
+                completed.added.entry(flag.to_owned()).or_insert(setting);
             }
         }
-        this.insert(&line, files.implied);
-        Ok(this)
+
+        completed.insert(&line, files.implied);
+        Ok(completed)
     }
 
     /// Adds the variables, and puts all settings before the user's own flags.
     fn insert(&mut self, line: &Line<'_>, implied: Vec<(Scalar, String)>) {
-        let Line { command, own, .. } = line;
+        let Line { command, own: given, .. } = line;
         let added = &mut self.added;
         added.extend(line.env.clone());
-        let joins = own.values.contains_key("join") || added.contains_key("join");
+
+        let joins = given.values.contains_key("join") || added.contains_key("join");
         if line.takes("join") && !joins {
             self.notes.extend(remove_agent_settings(added));
         }
-        add_derived(command, own, added);
-        added.retain(|name, _| !own.values.contains_key(name) && line.takes(name));
+        add_derived(command, given, added);
+
+        added.retain(|name, _| !given.values.contains_key(name) && line.takes(name));
         added.retain(|name, _| !COMMAND_LINE_ONLY.contains(&name.as_str()));
         // The key is for `knarr backup`, and must not narrow a restore.
         if line.top == "restore" {
@@ -231,12 +245,13 @@ impl Completed {
         if line.takes("disable") {
             keep_disabled(implied, added);
         }
+
         let words = added.iter().flat_map(|(name, setting)| {
             let flag = flag(command, name).expect("others were left out");
             setting.values.iter().filter_map(move |it| format_flag(flag, name, it.for_flag(flag)))
         });
-        let at = self::command(line.root, line.args).1;
-        self.args.splice(at..at, words);
+        let (_, index) = self::command(line.root, line.args);
+        self.args.splice(index..index, words);
     }
 
     /// The source of the flag that a parse error is about; `None` for the command line.
@@ -282,7 +297,7 @@ fn remove_agent_settings(added: &mut Settings) -> Vec<String> {
 }
 
 /// Adds the flags that the command knows under an alias, and `--former-node-name`.
-fn add_derived(command: &Command, own: &GivenFlags, added: &mut Settings) {
+fn add_derived(command: &Command, given: &GivenFlags, added: &mut Settings) {
     for flag in command.get_arguments() {
         let aliases = flag.get_all_aliases().unwrap_or_default();
         let setting = aliases.into_iter().find_map(|alias| added.remove(alias));
@@ -290,10 +305,12 @@ fn add_derived(command: &Command, own: &GivenFlags, added: &mut Settings) {
             added.entry(name.to_owned()).or_insert(setting);
         }
     }
-    let name = added.get("node-name").filter(|_| !own.values.contains_key("node-name"));
-    let former = name.and_then(|it| Some((it.values.last()?.former.clone()?, it.origin.clone())));
-    if let Some((former, origin)) = former {
-        added.insert("former-node-name".to_owned(), Setting::one(former, origin));
+    if !given.values.contains_key("node-name")
+        && let Some(node_name) = added.get("node-name")
+        && let Some(former) = node_name.values.last().and_then(|it| it.former.clone())
+    {
+        let setting = Setting::one(former, node_name.origin.clone());
+        added.insert("former-node-name".to_owned(), setting);
     }
 }
 
@@ -328,17 +345,18 @@ struct GivenFlags {
 impl GivenFlags {
     fn read(command: &Command, words: &[String]) -> Self {
         let mut values = BTreeMap::new();
-        for (at, word) in words.iter().enumerate().take_while(|(_, word)| *word != "--") {
+        for (index, word) in words.iter().enumerate().take_while(|(_, word)| *word != "--") {
             let Some(long) = word.strip_prefix("--") else { continue };
             let (name, value) = match long.split_once('=') {
                 Some((name, value)) => (name, value.to_owned()),
-                None => (long, words.get(at + 1).cloned().unwrap_or_default()),
+                None => (long, words.get(index + 1).cloned().unwrap_or_default()),
             };
-            let known = command.get_arguments().find(|arg| {
+
+            let flag = command.get_arguments().find(|arg| {
                 let aliases = arg.get_all_aliases().unwrap_or_default();
                 arg.get_long() == Some(name) || aliases.contains(&name)
             });
-            if let Some(name) = known.and_then(Arg::get_long) {
+            if let Some(name) = flag.and_then(Arg::get_long) {
                 values.insert(name.to_owned(), value);
             }
         }
@@ -369,18 +387,21 @@ fn variables(env: impl Iterator<Item = (String, String)>) -> Settings {
 /// A warning for each variable that no command reads.
 fn unknown_variables(root: &Command, env: &Settings) -> Vec<String> {
     let flags = all_flags(root);
-    let unknown = env.iter().filter(|(name, Setting { origin, .. })| {
+    let mut warnings = Vec::new();
+
+    for (name, Setting { origin, .. }) in env {
         let reads =
             |it: &&Arg| it.get_long() == Some(name) || it.get_env() == Some(origin.as_ref());
-        !flags.iter().any(reads)
-    });
-    let warnings = unknown.map(|(name, Setting { origin, .. })| {
+        if flags.iter().any(reads) {
+            continue;
+        }
+
         let listed = flags.iter().filter(|it| !it.is_hide_set()).filter_map(|it| it.get_long());
-        let known = nearest(name, listed).map(|known| known.to_uppercase().replace('-', "_"));
-        let remedy = known.map(|known| format!("; did you mean KNARR_{known}?"));
-        format!("ignoring unknown environment variable {origin}{}", remedy.unwrap_or_default())
-    });
-    warnings.collect()
+        let suggestion = nearest(name, listed).map(|it| it.to_uppercase().replace('-', "_"));
+        let remedy = suggestion.map(|it| format!("; did you mean KNARR_{it}?")).unwrap_or_default();
+        warnings.push(format!("ignoring unknown environment variable {origin}{remedy}"));
+    }
+    warnings
 }
 
 /// The usable settings from the default configuration file and the environment.
@@ -415,9 +436,9 @@ mod tests {
     pub(super) fn caller(base: &Path, owner: Owner) -> Caller {
         let root = Home { base: base.join("root"), owner: Owner::Root };
         let user = Home { base: base.join("user"), owner: Owner::User };
-        let (own, other) = if owner == Owner::Root { (root, user) } else { (user, root) };
+        let (home, other) = if owner == Owner::Root { (root, user) } else { (user, root) };
         Caller {
-            own,
+            own: home,
             other: Some(other),
             user_config: base.join("config.yaml"),
             can_write: |dir| dir.exists() && dir.iter().any(|part| part == "user"),
@@ -467,8 +488,8 @@ mod tests {
     fn kubelet_configuration_adds_to_the_feature_gates() {
         let kubelet = b"apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n\
             featureGates: {PodCertificateRequest: true}";
-        let own = b"feature-gates: ClusterTrustBundle=true";
-        let args = merge("up", &[("c", own), ("c.d/k.yaml", kubelet)], &[]).unwrap().args;
+        let config = b"feature-gates: ClusterTrustBundle=true";
+        let args = merge("up", &[("c", config), ("c.d/k.yaml", kubelet)], &[]).unwrap().args;
         for gate in ["ClusterTrustBundle", "PodCertificateRequest"] {
             assert!(args.contains(&format!("--feature-gates={gate}=true")), "{args:?}");
         }
@@ -531,8 +552,10 @@ mod tests {
             --component-bind-address=0.0.0.0 --disable=traefik --disable=network-policy \
             --disable=pod-network --max-pods=7 --node-labels=a=b --secure-port=7443";
         assert_eq!(added("up", config), expected);
+
         let [note] = &with("up", config).unwrap().notes[..] else { panic!("one warning") };
         assert!(note.contains("`write-kubeconfig-mode` has no effect"), "{note}");
+
         let files: [(&str, &[u8]); 2] =
             [("c", b"kubelet-arg: [max-pods=5]"), ("c.d/a.yaml", b"kubelet-arg: [selinux]")];
         assert!(!merge("up", &files, &[]).unwrap().added.contains_key("max-pods"));
@@ -593,6 +616,7 @@ mod tests {
             ("c.d/3.yaml", b"apiVersion: v1\nkind: EncryptionConfiguration"),
             ("c.d/4.yaml", b"{token:hunter2}"),
         ];
+
         let expected = [
             "c: line 2, column 1: unknown field `node-lables`; did you mean `node-labels`?",
             "c: line 3, column 1: unknown field `max_pods`; did you mean `max-pods`?",
@@ -605,6 +629,7 @@ mod tests {
             "c.d/4.yaml: line 1, column 2: unknown field `token...`; did you mean `token`?",
         ];
         assert_eq!(merge("up", &files, &[]).unwrap_err().lines().collect::<Vec<_>>(), expected);
+
         let many: String = (0..1000).map(|n| format!("k{n}: 1\n")).collect();
         assert_eq!(with("up", &many).unwrap_err().lines().count(), 100);
     }
@@ -629,9 +654,10 @@ mod tests {
             ("up --help", "[", Some(0)),
             ("help up", "[", Some(0)),
         ] {
-            let found = with(line, config).ok().map(|completed| completed.notes.len());
-            assert_eq!(found, notes, "{line} with {config}");
+            let note_count = with(line, config).ok().map(|completed| completed.notes.len());
+            assert_eq!(note_count, notes, "{line} with {config}");
         }
+
         assert_eq!(added("down", "max_pods: 1\ndata-dir: /a"), "--data-dir=/a");
     }
 
@@ -714,6 +740,7 @@ mod tests {
             assert_eq!(flags.node.kubelet_port, port, "{config} {variable} {flag}");
             assert_eq!(flags.node.configuration.0["port"], port);
         }
+
         for (flag, variable) in [("--drain", ""), ("--stop-containers", ""), ("", "KNARR_DRAIN")] {
             let line = format!("knarr down --config=/dev/null {flag}");
             let Subcommand::Down(flags) = parse(&line, variable, "true") else { panic!("{line}") };

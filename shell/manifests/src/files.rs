@@ -31,17 +31,14 @@ pub(super) fn list(dir: &Path) -> Listing {
 }
 
 fn add_dir(dir: &Path, prefix: &str, listing: &mut Listing) {
-    let names = || -> io::Result<BTreeSet<OsString>> {
-        if prefix.matches('/').count() > MAX_DEPTH {
-            return Err(io::Error::other("directories are nested too deeply"));
-        }
-        trusted(dir)?;
-        fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect()
-    };
-    let names = match names() {
+    let names = match entry_names(dir, prefix) {
         Ok(names) => names,
-        Err(error) => return drop(listing.insert(format!("./{prefix}"), Err(error.to_string()))),
+        Err(error) => {
+            listing.insert(format!("./{prefix}"), Err(error.to_string()));
+            return;
+        }
     };
+
     for name in &names {
         let path = dir.join(name);
         let name = name.to_string_lossy();
@@ -49,12 +46,21 @@ fn add_dir(dir: &Path, prefix: &str, listing: &mut Listing) {
         if name.starts_with('.') || is_skipped {
             continue;
         }
+
         if path.is_dir() {
             add_dir(&path, &format!("{prefix}{name}/"), listing);
         } else if [".yaml", ".yml", ".json"].iter().any(|ending| name.ends_with(ending)) {
             listing.insert(format!("{prefix}{name}"), stamp(&path).map_err(|it| it.to_string()));
         }
     }
+}
+
+fn entry_names(dir: &Path, prefix: &str) -> io::Result<BTreeSet<OsString>> {
+    if prefix.matches('/').count() > MAX_DEPTH {
+        return Err(io::Error::other("directories are nested too deeply"));
+    }
+    trusted(dir)?;
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
 fn stamp(file: &Path) -> io::Result<Stamp> {
@@ -68,23 +74,29 @@ fn stamp(file: &Path) -> io::Result<Stamp> {
 /// The metadata of a path that only root and the server's user can change or replace.
 fn trusted(path: &Path) -> io::Result<Metadata> {
     let real = fs::canonicalize(path)?;
-    let named = std::path::absolute(path)?;
+    let absolute = std::path::absolute(path)?;
     let user = rustix::process::geteuid().as_raw();
-    for place in real.ancestors().chain(named.ancestors().skip(1)) {
-        let found = fs::metadata(place)?;
-        let others = if found.gid() == 0 { OTHER_WRITE } else { GROUP_WRITE | OTHER_WRITE };
+
+    for ancestor in real.ancestors().chain(absolute.ancestors().skip(1)) {
+        let metadata = fs::metadata(ancestor)?;
+        let forbidden_bits =
+            if metadata.gid() == 0 { OTHER_WRITE } else { GROUP_WRITE | OTHER_WRITE };
         // In a sticky directory such as /tmp, no user can replace another's entry.
-        let is_sticky = place != real && found.mode() & STICKY != 0;
-        let remedy = match () {
-            () if ![0, user].contains(&found.uid()) => "chown root",
-            () if found.mode() & others != 0 && !is_sticky => "chmod go-w",
-            () => continue,
+        let is_sticky = ancestor != real && metadata.mode() & STICKY != 0;
+        let remedy = if ![0, user].contains(&metadata.uid()) {
+            "chown root"
+        } else if metadata.mode() & forbidden_bits != 0 && !is_sticky {
+            "chmod go-w"
+        } else {
+            continue;
         };
-        let place = place.display();
+
+        let ancestor = ancestor.display();
         return Err(io::Error::other(format!(
-            "another user can write {place}, and would control the cluster: run `{remedy} {place}`"
+            "another user can write {ancestor}, and would control the cluster: run `{remedy} {ancestor}`"
         )));
     }
+
     fs::metadata(real)
 }
 

@@ -45,31 +45,34 @@ pub async fn run(
     mut restored: watch::Receiver<()>,
 ) {
     let mut previous = files::list(&dir);
-    let mut handled = None;
+    let mut reconciled = None;
     let mut applier = Applier::new(dir, client, host_name);
-    let mut retry = None::<Instant>;
-    let mut pause = POLL;
-    let mut changed = Instant::now();
+    let mut retry_at = None::<Instant>;
+    let mut backoff = POLL;
+    let mut changed_at = Instant::now();
+
     loop {
         if restored.has_changed().unwrap_or(false) {
             restored.mark_unchanged();
             applier.applied.clear();
-            handled = None;
+            reconciled = None;
         }
+
         let listing = files::list(&applier.dir);
-        let is_new = handled.as_ref() != Some(&listing);
+        let is_new = reconciled.as_ref() != Some(&listing);
         if listing != previous {
-            changed = Instant::now();
-        } else if is_new || retry.is_some_and(|at| at <= Instant::now()) {
-            let is_settled = changed.elapsed() >= SETTLE;
+            changed_at = Instant::now();
+        } else if is_new || retry_at.is_some_and(|due| due <= Instant::now()) {
+            let is_settled = changed_at.elapsed() >= SETTLE;
             let is_done = applier.reconcile(&listing, is_settled).await.unwrap_or_else(|error| {
                 warn!(%error, "failed to record the status of manifests; will retry");
                 false
             });
-            pause = if is_new { POLL } else { MAX_RETRY.min(pause * 2) };
-            retry = (!is_done).then(|| Instant::now() + pause);
-            handled = Some(listing.clone());
+            backoff = if is_new { POLL } else { MAX_RETRY.min(backoff * 2) };
+            retry_at = (!is_done).then(|| Instant::now() + backoff);
+            reconciled = Some(listing.clone());
         }
+
         previous = listing;
         tokio::time::sleep(POLL).await;
     }
@@ -92,6 +95,7 @@ pub async fn apply_once(
     if !applier.reconcile(&listing, true).await? {
         applier.reconcile(&listing, true).await?;
     }
+
     let selector = format!("labelSelector={}", encoded(LABEL));
     let maps = applier.client.list(CONFIG_MAPS, NAMESPACE, &selector).await?;
     Ok(items(&maps, "/items").filter_map(Status::read).collect())
@@ -137,21 +141,30 @@ impl Applier {
         }
     }
 
-    fn read(&self, listing: &Listing, known: &BTreeMap<String, Status>, server: &str) -> Manifests {
-        let read = |(file, stamp): (&String, &Result<Stamp, String>)| {
+    fn read(
+        &self,
+        listing: &Listing,
+        statuses: &BTreeMap<String, Status>,
+        server: &str,
+    ) -> Manifests {
+        let mut files = BTreeMap::new();
+        for (file, stamp) in listing {
             let read = |_| read_file(self.dir.join(file)).map_err(|error| error.to_string());
-            (file.clone(), stamp.clone().and_then(read).and_then(|bytes| parse(&bytes)))
-        };
-        let files: BTreeMap<_, _> = listing.iter().map(read).collect();
+            let objects = stamp.clone().and_then(read).and_then(|bytes| parse(&bytes));
+            files.insert(file.clone(), objects);
+        }
+
         let named = files.iter().flat_map(|(file, objects)| {
             objects.iter().flatten().map(move |object| (file.clone(), Reference::of(object)))
         });
-        let others = known.values().filter(|status| {
+
+        let on_other_servers = statuses.values().filter(|status| {
             status.server != server
                 && status.state != State::Missing
                 && !listing.contains_key(&status.file)
         });
-        let elsewhere = others.flat_map(|status| status.objects.clone()).collect();
+        let elsewhere = on_other_servers.flat_map(|status| status.objects.clone()).collect();
+
         Manifests { named: named.collect(), files, elsewhere, is_settled: false }
     }
 
@@ -163,64 +176,75 @@ impl Applier {
     ) -> Result<bool, ClientError> {
         self.served.clear();
         self.applied.retain(|file, stamp| listing.get(file) == Some(&Ok(*stamp)));
+
         let selector = format!("labelSelector={}", encoded(LABEL));
         let maps = self.client.list(CONFIG_MAPS, NAMESPACE, &selector).await?;
-        let known = items(&maps, "/items").filter_map(Status::read);
-        let known: BTreeMap<_, _> = known.map(|status| (status.file.clone(), status)).collect();
+        let statuses = items(&maps, "/items").filter_map(Status::read);
+        let statuses: BTreeMap<_, _> =
+            statuses.map(|status| (status.file.clone(), status)).collect();
+
         let server = (self.host_name)();
-        let manifests = Manifests { is_settled, ..self.read(listing, &known, &server) };
+        let manifests = Manifests { is_settled, ..self.read(listing, &statuses, &server) };
         // A file changed while it was read.
         if files::list(&self.dir) != *listing {
             return Ok(false);
         }
-        let mut stored: Result<(), ClientError> = Ok(());
+
+        let mut store_result: Result<(), ClientError> = Ok(());
         // Another server's file need not be on this one.
-        let own = known.values().filter(|status| status.server == server).map(|it| &it.file);
-        for file in listing.keys().chain(own).collect::<BTreeSet<_>>() {
+        let recorded_files =
+            statuses.values().filter(|status| status.server == server).map(|it| &it.file);
+        for file in listing.keys().chain(recorded_files).collect::<BTreeSet<_>>() {
             if self.applied.contains_key(file) {
                 continue;
             }
+
             let mut status = Status {
                 file: file.clone(),
                 server: server.clone(),
                 state: State::Applied,
                 message: String::new(),
-                objects: known.get(file).map(|it| it.objects.clone()).unwrap_or_default(),
+                objects: statuses.get(file).map(|it| it.objects.clone()).unwrap_or_default(),
             };
             self.reconcile_file(&manifests, &mut status).await;
+
             // A later file may hold the backend of a webhook that refuses the status.
-            if known.get(file) != Some(&status)
+            if statuses.get(file) != Some(&status)
                 && let Err(error) = self.store(&status).await
             {
-                stored = Err(error);
+                store_result = Err(error);
                 continue;
             }
             if let (State::Applied, Some(Ok(stamp))) = (status.state, listing.get(file)) {
                 self.applied.insert(file.clone(), *stamp);
             }
         }
-        stored.map(|()| self.applied.len() == listing.len())
+
+        store_result.map(|()| self.applied.len() == listing.len())
     }
 
     async fn reconcile_file(&mut self, manifests: &Manifests, status: &mut Status) {
         let mut errors = match manifests.files.get(&status.file) {
             Some(Ok(objects)) => self.apply_all(manifests, objects, status).await,
-            Some(Err(why)) => vec![why.clone()],
+            Some(Err(error)) => vec![error.clone()],
             None => {
                 status.objects = status.removed(&manifests.references(|_| true));
                 status.state = State::Missing;
                 return status.message.push_str("the file is gone or skipped; its objects stay");
             }
         };
+
         if errors.is_empty() {
             errors = self.prune_all(manifests, status).await;
         }
+
         if !errors.is_empty() {
             errors.truncate(MAX_ERRORS);
             for error in &mut errors {
                 *error = error.chars().take(MAX_ERROR).collect();
             }
-            (status.state, status.message) = (State::Failed, errors.join("; "));
+            status.state = State::Failed;
+            status.message = errors.join("; ");
         }
     }
 
@@ -232,31 +256,33 @@ impl Applier {
     ) -> Vec<String> {
         let mut errors = Vec::new();
         for object in objects {
-            let own = Reference::of(object);
-            let applied = match manifests.named.iter().find(|(_, other)| other.is_same(&own)) {
+            let reference = Reference::of(object);
+            let applied = match manifests.named.iter().find(|(_, other)| other.is_same(&reference))
+            {
                 Some((file, _)) if *file != status.file => Err(format!("{file} has it too")),
-                _ => self.apply(&own, &annotated(object, &status.file)).await,
+                _ => self.apply(&reference, &annotated(object, &status.file)).await,
             };
             match applied {
                 Ok(live) => status.record(&live),
-                Err(why) => errors.push(format!("{own}: {why}")),
+                Err(error) => errors.push(format!("{reference}: {error}")),
             }
         }
         errors
     }
 
-    async fn apply(&mut self, own: &Reference, object: &Value) -> Result<Value, String> {
-        let path = self.path(own).await.map_err(|error| error.to_string())?;
-        let path = path.ok_or_else(|| format!("{} has no such kind", own.api_version))?;
+    async fn apply(&mut self, reference: &Reference, object: &Value) -> Result<Value, String> {
+        let path = self.path(reference).await.map_err(|error| error.to_string())?;
+        let path = path.ok_or_else(|| format!("{} has no such kind", reference.api_version))?;
         let mut target =
             format!("{path}?fieldManager={FIELD_MANAGER}&force=true&fieldValidation=Strict");
-        if self.dry_run.contains(&&*own.kind) {
+        if self.dry_run.contains(&&*reference.kind) {
             target += "&dryRun=All";
         }
+
         let applied = discovery::send(&self.client, Method::Patch, &target, APPLY, object).await;
         applied.map_err(|error| match error {
             // The message may quote a value.
-            ClientError::Refused(status) if own.kind == "Secret" && status.code != 404 => {
+            ClientError::Refused(status) if reference.kind == "Secret" && status.code != 404 => {
                 format!("refused with status {}; `kubectl apply` shows why", status.code)
             }
             error => error.to_string(),
@@ -277,6 +303,7 @@ impl Applier {
         let removed = status.removed(&manifests.references(|file| file == status.file));
         let wanted = [manifests.references(|_| true), manifests.elsewhere.clone()].concat();
         let (unwanted, foreign) = status.removed_by_server(&wanted);
+
         let broken = manifests.files.iter().find(|(_, objects)| objects.is_err());
         if let Some((file, _)) = broken.filter(|_| !unwanted.is_empty()) {
             return vec![format!("applied, but not pruned: objects may have moved to {file}")];
@@ -286,9 +313,11 @@ impl Applier {
             status.message = "waiting for the directory to stop changing".to_owned();
             return Vec::new();
         }
+
         if let Some(object) = foreign.first() {
             status.message = format!("{object} is left to {}, which applied it", object.server);
         }
+
         let mut errors = Vec::new();
         for object in removed {
             if foreign.contains(&object) {
@@ -330,6 +359,7 @@ impl Applier {
             State::Pruning => info!(file, "objects were removed from a manifest; pruning soon"),
             _ => warn!(file, why = status.message, "failed to apply a manifest"),
         }
+
         let target = format!("{}?fieldManager=knarr&force=true", CONFIG_MAPS.object_path(&key, ""));
         let map = status.to_config_map();
         discovery::send(&self.client, Method::Patch, &target, APPLY, &map).await.map(drop)
@@ -355,6 +385,7 @@ mod tests {
         async fn send(&self, request: RawRequest<'_>) -> Result<(u16, Bytes), ClientError> {
             let mut objects = self.0.lock().unwrap();
             let path = request.target.split('?').next().unwrap();
+
             let response = match request.method {
                 Method::Patch => {
                     let mut object: Value = serde_json::from_slice(&request.body).unwrap();
@@ -391,12 +422,14 @@ mod tests {
         let dir = dir.path();
         let client = Client::in_process(server.clone());
         let mut applier = Applier::new(dir.to_owned(), client, || "server".to_owned());
+
         let mut secrets_after = async |file: &str, text: &str, is_settled| {
             fs::write(dir.join(file), text).unwrap();
             applier.reconcile(&files::list(dir), is_settled).await.unwrap();
             server.0.lock().unwrap().values().filter(|it| it["kind"] == "Secret").count()
         };
         let secret = |name| format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: {name}}}\n");
+
         assert_eq!(
             secrets_after("a.yaml", &[secret("a"), secret("b")].join("---\n"), true).await,
             2

@@ -72,12 +72,13 @@ pub enum RestartWhen {
 impl RestartWhen {
     /// The reason to restart now, if there is one.
     pub fn reason(&self) -> Option<String> {
-        let gone = |all: &[IpAddr]| all.iter().copied().find(|address| is_gone(*address));
+        let first_removed =
+            |addresses: &[IpAddr]| addresses.iter().copied().find(|address| is_gone(*address));
         match self {
-            Self::Gone(all) => gone(all)
+            Self::Gone(addresses) => first_removed(addresses)
                 .map(|old| format!("the address {old} is no longer assigned to this machine")),
-            Self::Replaced(all) => {
-                let old = gone(all)?;
+            Self::Replaced(addresses) => {
+                let old = first_removed(addresses)?;
                 let new = default_source(Family::of(old))?;
                 Some(format!("the address changed from {old} to {new}"))
             }

@@ -36,15 +36,18 @@ impl ConfirmFlags {
             println!("{effect}\nDry run: nothing was changed.");
             return Ok(false);
         }
+
         let can_ask = io::stdin().is_terminal();
         if !self.yes && !can_ask && unattended == Unattended::Refuse {
             let effect = effect.replace('\n', " ");
             return Err(Fatal(format!("{effect} Nothing was changed: add --yes to do it")));
         }
+
         eprintln!("{effect}");
         if self.yes || !can_ask {
             return Ok(true);
         }
+
         eprint!("Continue? [y/N] ");
         let mut answer = String::new();
         io::stdin().read_line(&mut answer)?;

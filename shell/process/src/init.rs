@@ -29,17 +29,20 @@ pub fn supervise(command: &mut Command) -> io::Result<ExitCode> {
         SigSet::from_iter([Signal::SIGCHLD, Signal::SIGINT, Signal::SIGTERM, Signal::SIGUSR2]);
     signals.thread_block()?;
     let child = Pid::from_raw(command.spawn()?.id().cast_signed());
+
     loop {
         let signal = signals.wait()?;
         if signal != Signal::SIGCHLD {
             kill(child, signal)?;
         }
+
+        // Reap every process that has exited.
         loop {
             match waitpid(None, Some(WaitPidFlag::WNOHANG))? {
                 WaitStatus::StillAlive => break,
                 WaitStatus::Exited(pid, code) if pid == child => return Ok((code as u8).into()),
-                WaitStatus::Signaled(pid, by, _) if pid == child => {
-                    return Ok((128 + by as u8).into());
+                WaitStatus::Signaled(pid, fatal_signal, _) if pid == child => {
+                    return Ok((128 + fatal_signal as u8).into());
                 }
                 _ => {}
             }

@@ -75,7 +75,7 @@ fn read(path: &Path) -> io::Result<Option<(Invocation, u32)>> {
 /// so that a server starts on a full disk.
 pub(super) fn record(dir: &Path) {
     let path = dir.join(FILE);
-    if let Some(Err(error)) = OWN.get().map(|own| write(own, &path)) {
+    if let Some(Err(error)) = OWN.get().map(|invocation| write(invocation, &path)) {
         tracing::warn!(file = %path.display(), %error, "failed to record the flags");
     }
 }
@@ -99,10 +99,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let args = || Invocation::running(dir.path()).unwrap().map(|(it, _)| it.args);
         assert_eq!(args(), None);
+
         std::fs::write(dir.path().join(FILE), r#"{"args": ["ended"]}"#).unwrap();
         assert_eq!(args(), None);
-        let own = Invocation { args: vec!["running".into()], ..Invocation::default() };
-        write(&own, &dir.path().join(FILE)).unwrap();
-        assert_eq!(args(), Some(own.args));
+
+        let invocation = Invocation { args: vec!["running".into()], ..Invocation::default() };
+        write(&invocation, &dir.path().join(FILE)).unwrap();
+        assert_eq!(args(), Some(invocation.args));
     }
 }

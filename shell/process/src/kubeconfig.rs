@@ -119,20 +119,22 @@ impl KubeconfigOwner {
 /// The configuration that kubectl would use, else the admin kubeconfig, else the Pod's
 /// ServiceAccount; `None` if there is none. An empty `context` selects the current one.
 pub fn in_use(context: &str) -> Result<Option<Kubeconfig>, Fatal> {
-    let sudo_file = KubeconfigOwner::of_this_process().filter(|it| it.user.is_some());
+    let sudo_owner = KubeconfigOwner::of_this_process().filter(|it| it.user.is_some());
     let sources = Sources::find(&System, "");
     // Otherwise the default file would be relative to the working directory.
-    let is_located = KubeconfigOwner::of_this_process().is_some();
+    let has_owner = KubeconfigOwner::of_this_process().is_some();
     let admin = knarr_os::paths::kubeconfig(Path::new("/var/lib/knarr"));
-    let config = match sudo_file.map(|owner| owner.file) {
+
+    let config = match sudo_owner.map(|owner| owner.file) {
         Some(file) if file.exists() => read_for_sudo_user(&file, context)?,
-        None if is_located && sources.files().iter().any(|file| Path::new(file).exists()) => {
+        None if has_owner && sources.files().iter().any(|file| Path::new(file).exists()) => {
             read_merged(&sources, context)?
         }
         _ if admin.exists() => read(&admin, context)?,
         _ if admin.try_exists().is_err() && Kubeconfig::in_cluster().is_err() => {
-            let why = "found no kubeconfig that this user can read; set --kubeconfig, or use sudo";
-            return Err(Fatal(why.to_owned()));
+            let message =
+                "found no kubeconfig that this user can read; set --kubeconfig, or use sudo";
+            return Err(Fatal(message.to_owned()));
         }
         _ if !context.is_empty() => return Ok(None),
         _ => match Kubeconfig::in_cluster() {
@@ -182,13 +184,15 @@ pub fn load(flag: Option<&Path>, context: &str) -> Result<Kubeconfig, Fatal> {
 
 /// Merges the admin entries into the owner's file, records that, and returns the file's path.
 pub fn install(owner: &KubeconfigOwner, data_dir: &Path) -> Result<PathBuf, Fatal> {
-    let own = knarr_os::paths::kubeconfig(data_dir);
-    if owner.file != own {
-        let text = fs::read_to_string(&own)?;
+    let admin_file = knarr_os::paths::kubeconfig(data_dir);
+    if owner.file != admin_file {
+        let text = fs::read_to_string(&admin_file)?;
         owner.with_fs_ids(|| merge(&owner.file, &text))?;
+
         let mut owners = installed(data_dir);
         owners.retain(|other| other != owner);
         owners.push(owner.clone());
+
         let line = |owner: &KubeconfigOwner| {
             let (uid, gid) = owner.user.unwrap_or_default();
             format!("{uid} {gid} {}\n", owner.file.display())
@@ -245,35 +249,40 @@ pub fn last_installed(data_dir: &Path) -> PathBuf {
 
 /// Removes the cluster's entries from all recorded files.
 pub fn uninstall(data_dir: &Path) {
-    let Ok(own) = fs::read_to_string(knarr_os::paths::kubeconfig(data_dir)) else { return };
+    let Ok(admin_config) = fs::read_to_string(knarr_os::paths::kubeconfig(data_dir)) else {
+        return;
+    };
     for owner in installed(data_dir) {
-        if let Err(why) = owner.with_fs_ids(|| remove(&owner.file, &own)) {
-            tracing::warn!("{why}");
+        if let Err(error) = owner.with_fs_ids(|| remove(&owner.file, &admin_config)) {
+            tracing::warn!("{error}");
         }
     }
 }
 
-/// Merges `own`, a kubeconfig in JSON, into a file. Its context becomes current only if it is new
+/// Merges `admin_config`, a kubeconfig in JSON, into a file. Its context becomes current only if it is new
 /// or none is set: a restart must not override the user's choice.
-fn merge(file: &Path, own: &str) -> Result<(), Fatal> {
-    change(file, own, merged)
+fn merge(file: &Path, admin_config: &str) -> Result<(), Fatal> {
+    change(file, admin_config, merged)
 }
 
-/// Removes the entries of `own` from a file, if they still belong to this cluster.
-fn remove(file: &Path, own: &str) -> Result<(), Fatal> {
-    if file.exists() { change(file, own, without) } else { Ok(()) }
+/// Removes the entries of `admin_config` from a file, if they still belong to this cluster.
+fn remove(file: &Path, admin_config: &str) -> Result<(), Fatal> {
+    if file.exists() { change(file, admin_config, without) } else { Ok(()) }
 }
 
 fn change(
     file: &Path,
-    own: &str,
+    admin_config: &str,
     change: impl FnOnce(Value, &Value) -> Option<Value>,
 ) -> Result<(), Fatal> {
-    let own: Value = serde_json::from_str(own).map_err(|error| Fatal(error.to_string()))?;
+    let admin_config: Value =
+        serde_json::from_str(admin_config).map_err(|error| Fatal(error.to_string()))?;
+
     // Write the target of a symlink instead of replacing the link.
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     let failed = |error: io::Error| Fatal(format!("--kubeconfig {}: {error}", file.display()));
     fs::create_dir_all(file.parent().unwrap_or(Path::new("/"))).map_err(failed)?;
+
     let _lock = Lock::take(&file).map_err(|error| {
         let lock = Lock::path(&file);
         let file = file.display();
@@ -283,17 +292,22 @@ fn change(
              running, remove the lock file"
         ))
     })?;
+
     let bytes = match crate::parse::read_file(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read.map_err(failed)?,
     };
-    let bad = |why: &dyn std::fmt::Display| {
-        Fatal(format!("{} is not a valid kubeconfig and was left unchanged: {why}", file.display()))
+    let invalid = |cause: &dyn std::fmt::Display| {
+        Fatal(format!(
+            "{} is not a valid kubeconfig and was left unchanged: {cause}",
+            file.display()
+        ))
     };
-    let text = knarr_yaml_core::decode_text(&bytes).map_err(|error| bad(&error))?;
-    let old = knarr_yaml_core::to_json(&bytes).map_err(|error| bad(&error))?;
-    let merged = change(if old.is_null() { json!({}) } else { old }, &own)
-        .ok_or_else(|| bad(&"expected a mapping"))?;
+    let text = knarr_yaml_core::decode_text(&bytes).map_err(|error| invalid(&error))?;
+    let old = knarr_yaml_core::to_json(&bytes).map_err(|error| invalid(&error))?;
+
+    let merged = change(if old.is_null() { json!({}) } else { old }, &admin_config)
+        .ok_or_else(|| invalid(&"expected a mapping"))?;
     let text = match is_json(&file, &text) {
         true => format!("{merged:#}\n"),
         false => knarr_yaml_core::to_string(&merged),
@@ -309,49 +323,54 @@ fn is_json(file: &Path, text: &str) -> bool {
     text.trim_start().chars().next().map_or(!is_yaml, |first| first == '{')
 }
 
-/// Adds the entries of `own`, replacing those with the same names.
-fn merged(mut old: Value, own: &Value) -> Option<Value> {
+/// Adds the entries of `admin_config`, replacing those with the same names.
+fn merged(mut old: Value, admin_config: &Value) -> Option<Value> {
     let tree = old.as_object_mut()?;
-    let current = &own["current-context"];
+    let current = &admin_config["current-context"];
     let mut contexts = tree.get("contexts").and_then(Value::as_array).into_iter().flatten();
     let is_known = contexts.any(|context| context["name"] == *current);
-    let chosen = tree.get("current-context").and_then(Value::as_str).unwrap_or_default();
-    let takes_over = !is_known || chosen.is_empty();
+    let selected_context = tree.get("current-context").and_then(Value::as_str).unwrap_or_default();
+    let switches_context = !is_known || selected_context.is_empty();
+
     for list in NAMED {
         let entries = tree.entry(list).or_insert_with(|| json!([]));
         if entries.is_null() {
             *entries = json!([]);
         }
         let entries = entries.as_array_mut()?;
-        for entry in own[list].as_array().into_iter().flatten() {
+        for entry in admin_config[list].as_array().into_iter().flatten() {
             match entries.iter_mut().find(|old| old["name"] == entry["name"]) {
                 Some(old) => *old = entry.clone(),
                 None => entries.push(entry.clone()),
             }
         }
     }
-    let words = ["apiVersion", "kind"].into_iter().chain(takes_over.then_some("current-context"));
-    for word in words {
-        tree.insert(word.to_owned(), own[word].clone());
+
+    let keys =
+        ["apiVersion", "kind"].into_iter().chain(switches_context.then_some("current-context"));
+    for key in keys {
+        tree.insert(key.to_owned(), admin_config[key].clone());
     }
     Some(old)
 }
 
-/// Removes the entries of `own` only if the CA matches: a later cluster may have taken the name.
-fn without(mut old: Value, own: &Value) -> Option<Value> {
+/// Removes the entries of `admin_config` only if the CA matches: a later cluster may have taken the name.
+fn without(mut old: Value, admin_config: &Value) -> Option<Value> {
     let authority = |tree: &Value| {
         let mut clusters = tree["clusters"].as_array().into_iter().flatten();
-        let cluster = clusters.find(|cluster| cluster["name"] == own["clusters"][0]["name"]);
+        let cluster =
+            clusters.find(|cluster| cluster["name"] == admin_config["clusters"][0]["name"]);
         cluster.map(|cluster| cluster["cluster"]["certificate-authority-data"].clone())
     };
-    if authority(&old) != authority(own) {
+    if authority(&old) != authority(admin_config) {
         return Some(old);
     }
+
     for list in NAMED {
         let Some(entries) = old[list].as_array_mut() else { continue };
-        entries.retain(|entry| entry["name"] != own[list][0]["name"]);
+        entries.retain(|entry| entry["name"] != admin_config[list][0]["name"]);
     }
-    if old["current-context"] == own["current-context"] {
+    if old["current-context"] == admin_config["current-context"] {
         old["current-context"] = "".into();
     }
     Some(old)
@@ -373,6 +392,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("kube/config");
         merge(&file, &own("one")).expect("a new file");
+
         let foreign = "apiVersion: v1\nkind: Config\ncurrent-context: prod\npreferences: {x: 1}\n\
             clusters:\n- name: prod\n  cluster: {server: 'https://prod'}\ncontexts: null\n\
             users:\n- name: prod\n  user: {token: '0123'}\n";
@@ -380,9 +400,11 @@ mod tests {
         merge(&file, &own("one")).expect("merged");
         let text = fs::read_to_string(&file).expect("read");
         assert!(text.contains("current-context: knarr"), "{text}");
+
         let chosen = text.replace("current-context: knarr", "current-context: prod");
         fs::write(&file, chosen).expect("written");
         merge(&file, &own("two")).expect("merged again");
+
         let text = fs::read_to_string(&file).expect("read");
         let tree: Value = serde_saphyr::from_str(&text).expect("YAML");
         assert_eq!(tree["clusters"][0]["cluster"]["server"], "https://prod");
@@ -400,12 +422,14 @@ mod tests {
         let foreign = "clusters:\n- name: prod\n  cluster: {server: 'https://prod'}\n";
         fs::write(&file, foreign).expect("written");
         merge(&file, &own("one")).expect("merged");
+
         let later = own("one").replace("\"server\"", "\"certificate-authority-data\"");
         remove(&file, &later).expect("nothing to do");
         let read = || -> Value {
             serde_saphyr::from_str(&fs::read_to_string(&file).expect("read")).expect("YAML")
         };
         assert_eq!(read()["clusters"].as_array().map(Vec::len), Some(2), "another's by this name");
+
         remove(&file, &own("one")).expect("removed");
         let tree = read();
         assert_eq!(tree["clusters"].as_array().map(Vec::len), Some(1));
@@ -446,11 +470,12 @@ mod tests {
         let passwd = "root:x:0:0:root:/root:/bin/sh\nada:x:1000:100::/home/ada:/bin/sh\n";
         let owner = |variables: &[(&str, &str)]| {
             let variable = |name: &str| {
-                let row = variables.iter().find(|(other, _)| *other == name);
-                row.map(|(_, value)| (*value).to_owned())
+                let entry = variables.iter().find(|(other, _)| *other == name);
+                entry.map(|(_, value)| (*value).to_owned())
             };
             KubeconfigOwner::of(variable, passwd).map(|owner| (owner.file, owner.user))
         };
+
         let root = ("HOME", "/root");
         let ada = Some(("/home/ada/.kube/config".into(), Some((1000, 100))));
         assert_eq!(owner(&[root, ("SUDO_UID", "1000")]), ada);
@@ -478,7 +503,9 @@ mod tests {
     #[test]
     fn kubeconfig_merge_keeps_the_format_and_errors_omit_content() {
         let dir = tempfile::tempdir().expect("a directory");
-        let own = json!({"apiVersion": "v1", "kind": "Config", "current-context": "c"}).to_string();
+        let admin_config =
+            json!({"apiVersion": "v1", "kind": "Config", "current-context": "c"}).to_string();
+
         for (name, before, is_json) in [
             ("admin", "", true),
             ("config", "", false),
@@ -488,13 +515,14 @@ mod tests {
         ] {
             let file = dir.path().join(name);
             fs::write(&file, before).expect("written");
-            merge(&file, &own).expect("merged");
+            merge(&file, &admin_config).expect("merged");
             let after = fs::read(&file).expect("read");
             assert_eq!(serde_json::from_slice::<Value>(&after).is_ok(), is_json, "{name}");
         }
+
         let file = dir.path().join("broken");
         fs::write(&file, "users:\n- user: {token: hunter2\n  x: [").expect("written");
-        let error = merge(&file, &own).expect_err("it does not parse").0;
+        let error = merge(&file, &admin_config).expect_err("it does not parse").0;
         assert!(!error.contains("hunter2"), "{error}");
     }
 

@@ -40,14 +40,16 @@ pub fn terminate(pid: Pid) -> io::Result<()> {
         Err(rustix::io::Errno::SRCH) => return Ok(()),
         other => other?,
     };
+
     for signal in [Signal::TERM, Signal::KILL] {
         match pidfd_send_signal(&process, signal) {
             Err(rustix::io::Errno::SRCH) => return Ok(()),
             other => other?,
         }
-        let wait = Timespec { tv_sec: TERMINATE_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
+
+        let timeout = Timespec { tv_sec: TERMINATE_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
         let mut fds = [PollFd::new(&process, PollFlags::IN)];
-        if poll(&mut fds, Some(&wait))? > 0 {
+        if poll(&mut fds, Some(&timeout))? > 0 {
             return Ok(());
         }
     }
@@ -99,6 +101,7 @@ fn lock_and(dir: &Path, then: impl FnOnce(&File) -> io::Result<()>) -> Result<()
     if is_among(&held, &path) {
         return Ok(());
     }
+
     let file = open(&path).map_err(failed(&path))?;
     match try_lock(&file) {
         Err(Errno::AGAIN | Errno::ACCESS) => {
@@ -109,6 +112,7 @@ fn lock_and(dir: &Path, then: impl FnOnce(&File) -> io::Result<()>) -> Result<()
         }
         locked => locked.map_err(io::Error::from).map_err(failed(&path))?,
     }
+
     then(&file).map_err(failed(&path))?;
     held.push(file);
     Ok(())
@@ -160,10 +164,12 @@ pub fn running(dir: &Path) -> Option<Pid> {
     if is_among(&held, &path) {
         return None;
     }
+
     let file = File::open(path).ok()?;
     if let Ok(Some(lock)) = fcntl_getlk(&file, &Flock::from(FlockType::WriteLock)) {
         return lock.pid;
     }
+
     // The number in the file may be one of another PID namespace.
     if crate::selection::is_rootless() {
         return None;

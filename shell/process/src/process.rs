@@ -57,19 +57,21 @@ pub async fn unless_shutdown<T>(
 
 /// Also signals shutdown at the end of standard input, that is, when the parent process is gone.
 pub fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
-    let (send, both) = watch::channel(false);
-    let send = Arc::new(send);
-    let ended = send.clone();
+    let (sender, combined) = watch::channel(false);
+    let sender = Arc::new(sender);
+    let stdin_sender = sender.clone();
+
     std::thread::spawn(move || {
         std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
         IS_PARENT_ENDING.store(true, Ordering::SeqCst);
-        ended.send_replace(true);
+        stdin_sender.send_replace(true);
     });
+
     tokio::spawn(async move {
         shutdown.wait_for(|shutdown| *shutdown).await.ok();
-        send.send_replace(true);
+        sender.send_replace(true);
     });
-    both
+    combined
 }
 
 /// Makes SIGINT and SIGTERM run `clean_up` on another thread, and then exit with a shell's status
@@ -80,6 +82,7 @@ pub fn clean_up_on_signal(clean_up: impl FnOnce() + Send + 'static) -> std::io::
     let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
     let mut interrupt = signal(kinds[0])?;
     let mut terminate = signal(kinds[1])?;
+
     std::thread::spawn(move || {
         let kind = runtime.block_on(async {
             tokio::select! {
@@ -96,9 +99,9 @@ pub fn clean_up_on_signal(clean_up: impl FnOnce() + Send + 'static) -> std::io::
 /// Keeps this process's `KNARR_*` settings and its service manager from applying to a child.
 pub fn clear_own_variables(child: &mut Command) {
     let names = std::env::vars_os().map(|(name, _)| name);
-    let own = names.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_"));
+    let settings = names.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_"));
     let selecting = [selection::ROOTLESS_VARIABLE, selection::FILE_VARIABLE];
-    for name in own.chain(sd_notify::VARIABLES.into_iter().chain(selecting).map(Into::into)) {
+    for name in settings.chain(sd_notify::VARIABLES.into_iter().chain(selecting).map(Into::into)) {
         child.env_remove(name);
     }
 }

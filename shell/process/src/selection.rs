@@ -51,12 +51,12 @@ impl Selection {
     /// The flags that select this cluster, each after a space.
     fn flags(&self, takes_data_dir: bool) -> String {
         let data_dir = self.data_dir.as_ref().filter(|_| takes_data_dir);
-        let all = [
+        let flags = [
             ("name", self.name.as_ref()),
             ("data-dir", data_dir),
             ("root-dir", self.root_dir.as_ref()),
         ];
-        all.iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", (*value)?))).collect()
+        flags.iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", (*value)?))).collect()
     }
 
     fn qualify(&self, message: &str) -> String {

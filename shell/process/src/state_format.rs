@@ -22,11 +22,13 @@ pub fn check(dir: &Path) -> Result<(), Fatal> {
         tracing::warn!(file = %file.display(), "skipping the state format check: empty file");
         return Ok(());
     }
+
     let text = match fs::read_to_string(&file) {
         // If the directory is inaccessible, the next step gives a better error.
         Err(_) if !file.exists() => return Ok(()),
         read => read.map_err(|error: io::Error| Fatal(format!("{}: {error}", file.display())))?,
     };
+
     let (format, writer) = text.trim().split_once(' ').unwrap_or_default();
     match format.parse::<u32>() {
         Ok(format) if format <= FORMAT => Ok(()),

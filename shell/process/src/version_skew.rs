@@ -37,21 +37,29 @@ pub fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
         tracing::warn!(file = %file(data).display(), "skipping the version check: empty file");
         return Ok(());
     }
-    let last: Value = serde_json::from_str(&text).map_err(|error| {
+
+    let record: Value = serde_json::from_str(&text).map_err(|error| {
         let file = file(data);
         Fatal(format!("{}: {error}; delete it to skip the version check", file.display()))
     })?;
-    let before = last["version"].as_str().unwrap_or_default();
-    check_upgrade(before, KUBERNETES).map_err(|why| {
-        Fatal(format!("the state in {} was written by Kubernetes {before}: {why}", data.display()))
+
+    let previous_version = record["version"].as_str().unwrap_or_default();
+    check_upgrade(previous_version, KUBERNETES).map_err(|reason| {
+        Fatal(format!(
+            "the state in {} was written by Kubernetes {previous_version}: {reason}",
+            data.display()
+        ))
     })?;
-    let range = last["services"].as_str().unwrap_or_default();
+
+    let previous_range = record["services"].as_str().unwrap_or_default();
     match services.first().map(ToString::to_string) {
-        Some(wanted) if !range.is_empty() && wanted != range => Err(Fatal(format!(
-            "--service-cluster-ip-range {wanted}: existing Services have cluster IPs in {range}, \
+        Some(wanted) if !previous_range.is_empty() && wanted != previous_range => {
+            Err(Fatal(format!(
+                "--service-cluster-ip-range {wanted}: existing Services have cluster IPs in {previous_range}, \
              which cannot be changed; start with that range, or create a new cluster after `knarr \
              reset`"
-        ))),
+            )))
+        }
         _ => Ok(()),
     }
 }
@@ -80,6 +88,7 @@ fn check_upgrade(before: &str, now: &str) -> Result<(), String> {
              (`knarr restore`)"
         ));
     }
+
     if new > old + 1 {
         let next = old + 1;
         return Err(format!(
@@ -92,18 +101,19 @@ fn check_upgrade(before: &str, now: &str) -> Result<(), String> {
 /// Rejects a node version that the API server does not support. The first of the `configs` that
 /// may read `/version` is used; if none may, the check is skipped with a warning.
 pub async fn check_node(configs: &[Kubeconfig]) -> Result<(), Fatal> {
-    let mut error = String::new();
+    let mut last_error = String::new();
     for config in configs {
         match server_version(config).await {
             Ok(version) => {
-                return check_skew(&version, KUBERNETES).map_err(|why| {
-                    Fatal(format!("the API server {} runs {version}: {why}", config.server))
+                return check_skew(&version, KUBERNETES).map_err(|reason| {
+                    Fatal(format!("the API server {} runs {version}: {reason}", config.server))
                 });
             }
-            Err(why) => error = why,
+            Err(reason) => last_error = reason,
         }
     }
-    tracing::warn!(%error, "skipping the version skew check: failed to read /version");
+
+    tracing::warn!(error = %last_error, "skipping the version skew check: failed to read /version");
     Ok(())
 }
 
@@ -116,13 +126,16 @@ async fn server_version(config: &Kubeconfig) -> Result<String, String> {
 }
 
 fn check_skew(server: &str, node: &str) -> Result<(), String> {
-    let (Some(theirs), Some(own)) = (minor(server), minor(node)) else { return Ok(()) };
-    if own > theirs {
+    let (Some(server_minor), Some(node_minor)) = (minor(server), minor(node)) else {
+        return Ok(());
+    };
+
+    if node_minor > server_minor {
         return Err(format!(
             "a node ({node}) must not be newer than its API server; upgrade the API server first"
         ));
     }
-    if own + NODE_SKEW < theirs {
+    if node_minor + NODE_SKEW < server_minor {
         return Err(format!(
             "a node ({node}) must be at most {NODE_SKEW} minor versions older than its API \
              server; upgrade the node"
@@ -146,6 +159,7 @@ mod tests {
         ] {
             assert_eq!(check_upgrade(before, now).is_ok(), allowed, "{before} to {now}");
         }
+
         for (server, allowed) in
             [("v1.36.0", true), ("v1.39.4", true), ("v1.40.0", false), ("v1.35.0+k3s1", false)]
         {

@@ -46,19 +46,20 @@ impl Location {
 
     /// Fails if the file is larger than `limit` bytes, or the transfer is incomplete.
     pub(crate) async fn copy(&self, limit: u64, out: &mut impl Write) -> Result<(), Error> {
-        let (what, size) = match self {
+        let (operation, size) = match self {
             Self::Url(url) => (format!("download {url}"), download(url, limit, out).await),
             Self::Path(path) => {
                 let size = File::open(path).and_then(|it| io::copy(&mut it.take(limit + 1), out));
                 (format!("copy {}", path.display()), size.map_err(Into::into))
             }
         };
-        let why = match size {
+
+        let cause = match size {
             Ok(size) if size <= limit => return Ok(()),
             Ok(_) => format!("it is larger than {limit} bytes"),
             Err(error) => with_causes(&*error),
         };
-        Err(Error(format!("failed to {what}: {why}")))
+        Err(Error(format!("failed to {operation}: {cause}")))
     }
 }
 
@@ -81,12 +82,14 @@ async fn get(url: &str) -> Result<Response<Incoming>, BoxError> {
     let tls = knarr_pki::client_config(knarr_pki::Trust::System, None)?;
     let pool = Connector::new(tls, Options { proxy: proxy.clone(), ..Options::default() });
     let pool = pool.into_pool();
+
     let mut url = url.to_owned();
     for _ in 0..=MAX_REDIRECTS {
         let mut request = Request::get(&url).header(USER_AGENT, "knarr").body(Full::default())?;
         if let Some(credentials) = proxy.authorization(request.uri()) {
             request.headers_mut().insert(PROXY_AUTHORIZATION, credentials);
         }
+
         let response = timeout(TIMEOUT, pool.request(request)).await.map_err(|_| "timed out")??;
         let status = response.status();
         match response.headers().get(LOCATION).filter(|_| status.is_redirection()) {

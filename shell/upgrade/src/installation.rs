@@ -77,15 +77,17 @@ impl Installation {
             ))
         })?;
         refuse_package(prefix).await?;
+
         let dir = prefix.join(OWN_DIR);
         fs::create_dir_all(&dir).map_err(failed("create", &dir))?;
-        let file = dir.join("lock");
-        let lock = OpenOptions::new().append(true).create(true).mode(0o600).open(&file);
-        let lock = lock.map_err(failed("open", &file))?;
+        let lock_path = dir.join("lock");
+        let lock = OpenOptions::new().append(true).create(true).mode(0o600).open(&lock_path);
+        let lock = lock.map_err(failed("open", &lock_path))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => Error("another upgrade is running: wait for it".to_owned()),
-            TryLockError::Error(error) => failed("lock", &file)(error),
+            TryLockError::Error(error) => failed("lock", &lock_path)(error),
         })?;
+
         Ok(Self { prefix: prefix.to_owned(), _lock: lock })
     }
 
@@ -137,25 +139,28 @@ impl Installation {
     pub async fn stage(&self, package: &Package, staging: &Staging) -> Result<Vec<String>, Error> {
         let root = staging.path("root");
         let binary = self.binary().display().to_string();
+
         if self.prefix.join(UNINSTALLER).exists() {
             let mut command = Command::new("sh");
             command.arg(package.dir.join("install.sh"));
             command.env("DESTDIR", &root).env("PREFIX", &self.prefix);
             let installed = program::output(command).await;
-            installed.map_err(|why| Error(format!("the tarball's install.sh failed: {why}")))?;
+            installed
+                .map_err(|error| Error(format!("the tarball's install.sh failed: {error}")))?;
         } else {
             files::replace(&package.binary(), &staging.staged(&binary), files::link_or_copy)
                 .map_err(failed("write to", &root))?;
         }
+
         let staged = files::list(&root).map_err(failed("read", &root))?;
         let paths = staged.iter().flat_map(|file| file.strip_prefix(&root));
         // A link is the administrator's, such as a masked unit.
         let paths = paths.map(|path| Path::new("/").join(path)).filter(|path| !path.is_symlink());
         let paths: Vec<_> = paths.map(|path| path.display().to_string()).collect();
-        match paths.contains(&binary) {
-            true => Ok(paths),
-            false => Err(Error(format!("the tarball's install.sh does not install {binary}"))),
+        if !paths.contains(&binary) {
+            return Err(Error(format!("the tarball's install.sh does not install {binary}")));
         }
+        Ok(paths)
     }
 
     /// Keeps the current content of the record's files, in place of an earlier upgrade's.
@@ -217,26 +222,29 @@ fn read(file: &Path) -> Result<Option<String>, Error> {
 
 async fn refuse_package(prefix: &Path) -> Result<(), Error> {
     let binary = prefix.join(BINARY);
-    let refused = |why: &str| Err(Error(format!("{} belongs to {why}", binary.display())));
+    let refused = |owner: &str| Err(Error(format!("{} belongs to {owner}", binary.display())));
     let path = std::env::var_os("PATH").unwrap_or_default();
+
     for (query, flag, upgrade) in PACKAGE_MANAGERS {
         let dirs = std::env::split_paths(&path).chain(["/usr/bin".into()]);
         let Some(query) = dirs.map(|dir| dir.join(query)).find(|it| it.exists()) else { continue };
+
         let mut command = Command::new(&query);
         command.arg(flag).arg(&binary);
-        let ended = knarr_os::exec::run(command, &[], program::TIMEOUT).await;
-        let ended = ended.map_err(|error| Error(error.to_string()))?;
-        match ended.status.code() {
+        let output = knarr_os::exec::run(command, &[], program::TIMEOUT).await;
+        let output = output.map_err(|error| Error(error.to_string()))?;
+
+        match output.status.code() {
             Some(0) => return refused(&format!("a package: install the new one with `{upgrade}`")),
             Some(1) => {}
             _ => {
-                let why = String::from_utf8_lossy(&ended.stderr);
-                return Err(failed("find the package of", &binary)(why.trim()));
+                let stderr = String::from_utf8_lossy(&output.stderr);
+                return Err(failed("find the package of", &binary)(stderr.trim()));
             }
         }
     }
-    match prefix == Path::new("/usr") && !prefix.join(UNINSTALLER).exists() {
-        true => refused("the distribution or a container image: upgrade that instead"),
-        false => Ok(()),
+    if prefix == Path::new("/usr") && !prefix.join(UNINSTALLER).exists() {
+        return refused("the distribution or a container image: upgrade that instead");
     }
+    Ok(())
 }

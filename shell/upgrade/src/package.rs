@@ -34,20 +34,22 @@ impl Package {
         let unpacked = staging.path("unpacked");
         source.fetch(trust, arch, &tarball).await?;
         let name = unpack(&tarball, &unpacked)
-            .map_err(|why| Error(format!("failed to unpack the tarball: {why}")))?;
+            .map_err(|error| Error(format!("failed to unpack the tarball: {error}")))?;
+
         let version = version_of_directory(&name, arch)?;
         let dir = unpacked.join(&name);
-        let build = program::build_of(&dir.join("knarr")).await.map_err(|why| {
-            Error(format!("the binary of knarr {version} does not run on this machine: {why}"))
+        let build = program::build_of(&dir.join("knarr")).await.map_err(|error| {
+            Error(format!("the binary of knarr {version} does not run on this machine: {error}"))
         })?;
+
         let expected = if let Source::Release(_, wanted) = source { wanted } else { &version };
-        match build.version == *expected {
-            true => Ok(Self { dir, build }),
-            false => Err(Error(format!(
+        if build.version != *expected {
+            return Err(Error(format!(
                 "the tarball of knarr {expected} contains version {}: tell its publisher",
                 build.version
-            ))),
+            )));
         }
+        Ok(Self { dir, build })
     }
 
     /// The new binary.
@@ -60,6 +62,7 @@ impl Package {
 fn unpack(tarball: &Path, out: &Path) -> Result<String, BoxError> {
     let mut archive = tar::Archive::new(GzDecoder::new(File::open(tarball)?));
     let mut contents = Contents::default();
+
     // Otherwise the crate would read extension headers of any size into memory.
     for entry in archive.entries()?.raw(true) {
         let mut entry = entry?;
@@ -68,11 +71,13 @@ fn unpack(tarball: &Path, out: &Path) -> Result<String, BoxError> {
             EntryType::Directory => Kind::Directory,
             _ => Kind::Other,
         };
+
         let path = out.join(contents.add(&entry.path_bytes(), kind, entry.size())?);
         if kind == Kind::Directory {
             fs::create_dir_all(&path)?;
             continue;
         }
+
         fs::create_dir_all(path.parent().unwrap_or(out))?;
         let mode = entry.header().mode()? & 0o755;
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path)?;

@@ -44,15 +44,16 @@ impl Source {
             _ => listed_digest(&self.checksums(&tarball, trust).await?, &name)?,
         };
         tarball.copy(MAX_TARBALL, &mut File::create(out).map_err(failed("create", out))?).await?;
+
         let mut hasher = Sha256::new();
         let hashed = File::open(out).and_then(|mut file| io::copy(&mut file, &mut hasher));
         hashed.map_err(failed("read", out))?;
-        match format!("{:x}", hasher.finalize()) == expected {
-            true => Ok(()),
-            false => Err(Error(format!(
+        if format!("{:x}", hasher.finalize()) != expected {
+            return Err(Error(format!(
                 "{name} does not match its checksum: it is incomplete or was changed; get it again"
-            ))),
+            )));
         }
+        Ok(())
     }
 
     fn locate(&self, trust: &Trust, arch: &str) -> Result<(Location, String), Error> {
@@ -72,13 +73,14 @@ impl Source {
 
     async fn checksums(&self, tarball: &Location, trust: &Trust) -> Result<String, Error> {
         let read = async |name: &str, limit| {
-            tarball.sibling(name).read(limit).await.map_err(|why| match self {
+            tarball.sibling(name).read(limit).await.map_err(|error| match self {
                 Self::File(_) => Error(format!(
-                    "{why}; put the release's {name} beside the tarball, or pass --sha256"
+                    "{error}; put the release's {name} beside the tarball, or pass --sha256"
                 )),
-                Self::Release(..) => why,
+                Self::Release(..) => error,
             })
         };
+
         let checksums = read(CHECKSUMS, MAX_CHECKSUMS).await?;
         if let Trust::Key(key) = trust {
             verify(key, &checksums, &read(SIGNATURE, MAX_SIGNATURE).await?)?;

@@ -290,8 +290,8 @@ const GROUPS: &[FlagGroup] = &[
 
 /// Whether a flag takes a duration.
 pub(crate) fn is_duration(name: &str) -> bool {
-    let row = GROUPS.iter().find(|row| row.names.contains(&name));
-    row.is_some_and(|row| row.kind == Kind::Duration)
+    let group = GROUPS.iter().find(|group| group.names.contains(&name));
+    group.is_some_and(|group| group.kind == Kind::Duration)
 }
 
 impl FlagGroup {
@@ -309,6 +309,7 @@ impl FlagGroup {
             Kind::Word(_) | Kind::Text => Ok(()),
         };
         checked?;
+
         match self.harmless.is_empty() || self.harmless.contains(&text) {
             true => Ok(text.to_owned()),
             false => Err(self.why.to_owned()),
@@ -338,7 +339,7 @@ impl IgnoredFlags {
 
 impl Args for IgnoredFlags {
     fn augment_args(command: Command) -> Command {
-        let args = GROUPS.iter().flat_map(|row| row.names.iter().map(|name| row.arg(name)));
+        let args = GROUPS.iter().flat_map(|group| group.names.iter().map(|name| group.arg(name)));
         command.args(args)
     }
 
@@ -349,11 +350,12 @@ impl Args for IgnoredFlags {
 
 impl FromArgMatches for IgnoredFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = |row: &'static FlagGroup, name: &'static str| {
-            Some((name, matches.get_one::<String>(name)?.clone(), row.why))
+        let given = |group: &'static FlagGroup, name: &'static str| {
+            Some((name, matches.get_one::<String>(name)?.clone(), group.why))
         };
-        let rows = GROUPS.iter().flat_map(|row| row.names.iter().map(move |name| given(row, name)));
-        Ok(Self(rows.flatten().collect()))
+        let flags =
+            GROUPS.iter().flat_map(|group| group.names.iter().map(move |name| given(group, name)));
+        Ok(Self(flags.flatten().collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

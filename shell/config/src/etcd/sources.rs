@@ -44,23 +44,28 @@ impl CommandLine {
         mut args: Vec<String>,
         env: impl Iterator<Item = (String, String)>,
     ) -> Result<Self, Fatal> {
-        let called = args.first().and_then(|path| path.rsplit('/').next());
-        if called == Some(ETCD) {
+        let program = args.first().and_then(|path| path.rsplit('/').next());
+        if program == Some(ETCD) {
             args.insert(1, ETCD.to_owned());
         }
-        let Some(at) = subcommand(root, &args) else { return Ok(Self { args, notes: Vec::new() }) };
-        let known = KnownFlags::new();
+        let Some(index) = subcommand(root, &args) else {
+            return Ok(Self { args, notes: Vec::new() });
+        };
+
+        let known_flags = KnownFlags::new();
         let mut notes = Vec::new();
-        let (mut given, rest) = known.flags(args.split_off(at + 1).into_iter());
+        let (mut given, rest) = known_flags.flags(args.split_off(index + 1).into_iter());
         let env: FlagValues = env.filter_map(|(name, value)| variable(&name, value)).collect();
+
         let file = given.remove("config-file").or_else(|| env.get("config-file").cloned());
         match file.filter(|file| !file.is_empty()) {
             Some(file) => {
-                given = known.file(&file, &mut notes)?;
+                given = known_flags.file(&file, &mut notes)?;
                 notes.push(format!("using {file}; other flags and ETCD_ variables are ignored"));
             }
-            None => known.variables(env, &mut given, &mut notes)?,
+            None => known_flags.variables(env, &mut given, &mut notes)?,
         }
+
         given.retain(|_, value| !value.is_empty());
         args.extend(rest);
         args.extend(given.into_iter().map(|(name, value)| format!("--{name}={value}")));
@@ -104,20 +109,23 @@ impl KnownFlags {
     fn flags(&self, mut words: impl Iterator<Item = String>) -> (FlagValues, Vec<String>) {
         let mut given = FlagValues::new();
         let mut rest = Vec::new();
+
         while let Some(word) = words.next() {
             let flag = word.strip_prefix("--").or_else(|| word.strip_prefix('-'));
-            let (name, value) = match flag.map(|flag| flag.split_once('=').unwrap_or((flag, ""))) {
-                Some((name, value)) => (self.0.get(name), value.to_owned()),
-                None => (None, String::new()),
+            let spelling = flag.and_then(|flag| flag.split('=').next());
+            let Some((name, takes_value)) = spelling.and_then(|it| self.0.get(it)) else {
+                rest.push(word);
+                continue;
             };
-            match name {
+
+            let value = match word.split_once('=') {
+                Some((_, value)) => Some(value.to_owned()),
+                None if *takes_value => words.next(),
+                None => Some("true".to_owned()),
+            };
+            match value {
+                Some(value) => drop(given.insert(name.clone(), value)),
                 None => rest.push(word),
-                Some((name, _)) if word.contains('=') => drop(given.insert(name.clone(), value)),
-                Some((name, false)) => drop(given.insert(name.clone(), "true".to_owned())),
-                Some((name, true)) => match words.next() {
-                    Some(value) => drop(given.insert(name.clone(), value)),
-                    None => rest.push(word),
-                },
             }
         }
         (given, rest)
@@ -129,13 +137,13 @@ impl KnownFlags {
         given: &mut FlagValues,
         notes: &mut Vec<String>,
     ) -> Result<(), Fatal> {
-        let flags = given.clone();
+        let command_line = given.clone();
         for (flag, value) in env {
             let variable = || format!("ETCD_{}", flag.to_uppercase().replace('-', "_"));
             // Container images of etcd set ETCD_VERSION, which is not a flag.
             match self.0.get(&flag).filter(|(name, _)| name != "version") {
                 None => notes.push(format!("ignoring unknown environment variable {}", variable())),
-                Some((name, _)) if flags.contains_key(name) => {
+                Some((name, _)) if command_line.contains_key(name) => {
                     return Err(Fatal(format!(
                         "both {} and --{name} are set: remove one of them",
                         variable()
@@ -148,23 +156,26 @@ impl KnownFlags {
     }
 
     fn file(&self, path: &str, notes: &mut Vec<String>) -> Result<FlagValues, Fatal> {
-        let bad = |why: String| Fatal(format!("--config-file {path}: {why}"));
-        let root = yaml_file(path).map_err(bad)?.root;
+        let invalid = |message: String| Fatal(format!("--config-file {path}: {message}"));
+        let root = yaml_file(path).map_err(invalid)?.root;
         if root.entries().is_none() && !root.is_null() {
-            return Err(bad(format!("{}: expected a mapping", root.position())));
+            return Err(invalid(format!("{}: expected a mapping", root.position())));
         }
+
         let command = EtcdFlags::augment_args(clap::Command::new(ETCD));
         let mut given = FlagValues::new();
         for (name, value) in root.entries().into_iter().flatten().flat_map(flatten_entry) {
-            let at = value.position();
+            let position = value.position();
             let Some((name, _)) = self.0.get(&name) else {
-                let error = Error::unknown_key(at, &name, self.0.keys().map(String::as_str));
-                notes.push(format!("{path}: line {}: ignoring {}", at.line, error.message));
+                let error = Error::unknown_key(position, &name, self.0.keys().map(String::as_str));
+                notes.push(format!("{path}: line {}: ignoring {}", position.line, error.message));
                 continue;
             };
+
             let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name));
-            let why = || bad(format!("{at}: {name}: expected a value or a list of values"));
-            given.insert(name.clone(), flag_value(name, flag, value).ok_or_else(why)?);
+            let wrong_type =
+                || invalid(format!("{position}: {name}: expected a value or a list of values"));
+            given.insert(name.clone(), flag_value(name, flag, value).ok_or_else(wrong_type)?);
         }
         Ok(given)
     }

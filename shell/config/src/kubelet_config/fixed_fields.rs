@@ -17,7 +17,9 @@ fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// The fields that have the same value on every node, for `/configz`.
 pub(super) fn effective() -> Value {
     let mut fields = json!({});
-    for (path, values) in rows().filter(|row| KUBELET_FIELDS.iter().all(|field| field.0 != row.0)) {
+    for (path, values) in
+        rows().filter(|fixed| KUBELET_FIELDS.iter().all(|field| field.0 != fixed.0))
+    {
         let mut words = values.split_whitespace().take_while(|word| *word != "|");
         if let Some(word) = words.find(|word| !["\"\"", "0", "\"0\"", "0s"].contains(word)) {
             *path.split('.').fold(&mut fields, |parent, name| &mut parent[name]) = parse(word);
@@ -35,16 +37,18 @@ pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted)
     let name = key.text().unwrap_or_default();
     let siblings = || rows().filter_map(|(path, _)| path.strip_prefix(parent)?.split('.').next());
     if !siblings().any(|sibling| sibling == name) {
-        let with_flags = FIELDS.iter().map(|row| row.0);
+        let with_flags = FIELDS.iter().map(|field| field.0);
         let with_flags = with_flags.filter(|path| parent.is_empty() && !path.contains('.'));
         return out
             .refuse(|| Error::unknown_key(key.position(), name, siblings().chain(with_flags)));
     }
+
     let path = format!("{parent}{name}");
     if let Some(field) = FIELDS.iter().chain(out.more_fields).find(|field| field.0 == path) {
         return out.add(field, key, value);
     }
-    let why = match (rows().find(|row| row.0 == path), value.entries()) {
+
+    let message = match (rows().find(|field| field.0 == path), value.entries()) {
         (None, Some(entries)) => {
             return entries.for_each(|(key, value)| check(&format!("{path}."), key, value, out));
         }
@@ -62,7 +66,7 @@ pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted)
             format!("{path}: knarr does not support this value; remove the field")
         }
     };
-    out.refuse(|| Error::new(key.position(), why));
+    out.refuse(|| Error::new(key.position(), message));
 }
 
 fn is_among(value: &Node, words: &str) -> bool {

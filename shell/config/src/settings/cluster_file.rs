@@ -28,6 +28,7 @@ pub(super) fn read(file: &Path) -> io::Result<Vec<u8>> {
     if file != Path::new("-") {
         return read_file(file);
     }
+
     // A socket cannot be opened again through /dev/stdin.
     let mut bytes = Vec::new();
     let limit = knarr_cluster_config_core::MAX_BYTES as u64 + 1;
@@ -50,52 +51,58 @@ impl ClusterFile {
     pub(super) fn of(line: &Line<'_>, files: &mut Files) -> Result<Option<Self>, Fatal> {
         let Some(bytes) = files.cluster_file.take() else { return Ok(None) };
         let path = line.value("config").unwrap_or_default();
+
         let dir = std::env::current_dir()?.display().to_string();
         let context = Context { dir: &dir, variable: &|name| std::env::var(name).ok() };
         let text = format!("{path}\n{}", knarr_yaml_core::decode_text(&bytes).unwrap_or_default());
-        let this = Self { path, text, translation: translate(&bytes, context) };
+        let file = Self { path, text, translation: translate(&bytes, context) };
+
         // An error may hide the name, which would select the default cluster.
-        if line.top != "up" && this.translation.name.is_none() {
-            this.check()?;
+        if line.top != "up" && file.translation.name.is_none() {
+            file.check()?;
         }
-        match super::SERVING.contains(&line.top) && line.top != "up" {
-            true => Err(Fatal(format!("{}: only `knarr up` runs such a cluster", this.path))),
-            false => Ok(Some(this)),
+        if super::SERVING.contains(&line.top) && line.top != "up" {
+            return Err(Fatal(format!("{}: only `knarr up` runs such a cluster", file.path)));
         }
+        Ok(Some(file))
     }
 
     /// The flags of `up`. Fails with all errors and warnings, if there is an error.
     pub(super) fn flags(&mut self, root: &Command, data_dir: &Path) -> Result<Flags, Fatal> {
         let up = root.find_subcommand("up").expect("it is a subcommand");
         let mut flags = Flags::new();
-        let mut of_k3s = Settings::new();
+        let mut k3s_settings = Settings::new();
         self.add_data_dir_files(data_dir);
         self.add_kubelet_configurations();
+
         let Translation { settings, errors, warnings, .. } = &mut self.translation;
         for (key, value) in settings.drain(..) {
             let key = RENAMED.iter().find(|(old, _)| *old == key).map_or(&*key, |(_, new)| new);
             if k3s::is_key(key) {
                 let empty = Setting { values: Vec::new(), origin: "arguments".to_owned() };
-                of_k3s
+                k3s_settings
                     .entry(key.to_owned())
                     .or_insert(empty)
                     .values
                     .extend(value.map(Scalar::from));
                 continue;
             }
+
             let is_allowed = key == "wait" || key != "config" && !ONE_OFF.contains(&key);
             let added = match flag(up, key).filter(|_| is_allowed) {
                 Some(flag) => add(&mut flags, flag, value),
                 None => Err("not supported; remove it".to_owned()),
             };
-            errors.extend(added.err().map(|why| format!("--{key}: {why}")));
+            errors.extend(added.err().map(|error| format!("--{key}: {error}")));
         }
-        let translated = k3s::translate(root, &of_k3s);
+
+        let translated = k3s::translate(root, &k3s_settings);
         errors.extend(translated.errors);
         warnings.extend(translated.unused);
         for (flag, value, _) in translated.flags {
             errors.extend(add(&mut flags, flag, Some(value.text)).err());
         }
+
         self.check().map(|()| flags)
     }
 
@@ -123,10 +130,11 @@ impl ClusterFile {
             for (name, _, values) in converted.flags {
                 settings.extend(values.into_iter().map(|value| (name.to_owned(), Some(value))));
             }
-            let about = |text: &str| format!("KubeletConfiguration: {text}");
-            errors.extend(converted.errors.iter().map(|error| about(&error.message)));
+
+            let prefixed = |text: &str| format!("KubeletConfiguration: {text}");
+            errors.extend(converted.errors.iter().map(|error| prefixed(&error.message)));
             warnings
-                .extend(converted.unused.iter().map(|it| about(&format!("{it} has no effect"))));
+                .extend(converted.unused.iter().map(|it| prefixed(&format!("{it} has no effect"))));
         }
     }
 

@@ -73,19 +73,23 @@ impl Files {
         let k3s::Translated { flags, errors, unused } = k3s::translate(root, &self.k3s);
         self.errors.extend(errors);
         self.unused.extend(unused);
-        let own: Vec<String> = self.settings.keys().cloned().collect();
+
+        let native_keys: Vec<String> = self.settings.keys().cloned().collect();
         for (flag, value, origin) in flags {
             let name = flag.get_long().unwrap_or_default().to_owned();
             let is_list = matches!(flag.get_action(), ArgAction::Append);
-            if !is_list && own.contains(&name) {
+            if !is_list && native_keys.contains(&name) {
                 self.unused.push(format!("{origin}: overridden by the key `{name}`"));
                 continue;
             }
+
             if name == "disable" {
                 self.implied.push((value.clone(), origin.clone()));
             }
             let setting = self.settings.entry(name).or_insert(Setting { values: vec![], origin });
-            setting.values.retain(|_| is_list);
+            if !is_list {
+                setting.values.clear();
+            }
             setting.values.push(value);
         }
     }
@@ -97,26 +101,29 @@ impl Files {
         serves: bool,
     ) -> Self {
         // A user who may not read the file runs without it, as in `knarr status` without root.
-        let is_away = |error: &io::Error| {
+        let is_absent = |error: &io::Error| {
             error.kind() == io::ErrorKind::NotFound
                 || error.kind() == io::ErrorKind::PermissionDenied && !serves
         };
+
         let mut files = Self::default();
         let flags = all_flags(root);
-        match if is_required { cluster_file::read(file) } else { read_file(file) } {
+        let content = if is_required { cluster_file::read(file) } else { read_file(file) };
+        match content {
             Ok(bytes) if is_required && is_cluster_file(&bytes) => files.cluster_file = Some(bytes),
-            Err(error) if !is_required && is_away(&error) => {}
-            read => files.add(&flags, file, read),
+            Err(error) if !is_required && is_absent(&error) => {}
+            content => files.add(&flags, file, content),
         }
-        let mut dir = file.as_os_str().to_owned();
-        dir.push(".d");
-        match list(Path::new(&dir)) {
+
+        let mut drop_in_dir = file.as_os_str().to_owned();
+        drop_in_dir.push(".d");
+        match list(Path::new(&drop_in_dir)) {
             Ok(paths) => {
-                files.paths.push(dir.clone().into());
+                files.paths.push(drop_in_dir.clone().into());
                 paths.iter().for_each(|path| files.add_drop_in(&flags, path));
             }
-            Err(error) if is_away(&error) => {}
-            Err(error) => files.refuse(Path::new(&dir), &unreadable(&error)),
+            Err(error) if is_absent(&error) => {}
+            Err(error) => files.refuse(Path::new(&drop_in_dir), &unreadable(&error)),
         }
         files
     }
@@ -134,12 +141,13 @@ impl Files {
         }
     }
 
-    fn add(&mut self, flags: &[&Arg], file: &Path, read: io::Result<Vec<u8>>) {
+    fn add(&mut self, flags: &[&Arg], file: &Path, content: io::Result<Vec<u8>>) {
         self.paths.push(file.to_owned());
-        let root = match read.map_err(|error| unreadable(&error)).and_then(|it| parse(&it)) {
+        let root = match content.map_err(|error| unreadable(&error)).and_then(|it| parse(&it)) {
             Ok(root) => root,
-            Err(why) => return self.refuse(file, &why),
+            Err(error) => return self.refuse(file, &error),
         };
+
         let mut errors = match root.get("kind") {
             Some(kind) if kind.text() == Some(SCHEDULER_KIND) => {
                 let path = Scalar::from(file.display().to_string());
@@ -150,6 +158,7 @@ impl Files {
             Some(_) => self.add_kubelet_configuration(file, &root),
             None => self.add_flags(flags, file, &root),
         };
+
         errors.sort();
         self.errors.extend(errors.iter().map(|error| format!("{}: {error}", file.display())));
     }
@@ -161,12 +170,18 @@ impl Files {
 
     fn add_kubelet_configuration(&mut self, file: &Path, root: &Node) -> Vec<Error> {
         let kubelet_config::Converted { flags, errors, unused, .. } = kubelet_config::convert(root);
-        for (name, at, values) in flags {
+        for (name, position, values) in flags {
             // A node's gates must not remove those of the control plane in the same process.
-            let before = self.settings.get(name).filter(|_| name == "feature-gates");
-            let before = before.into_iter().flat_map(|setting| setting.values.clone());
-            self.set(name, before.chain(values.into_iter().map(Scalar::from)).collect(), file, at);
+            let earlier = self.settings.get(name).filter(|_| name == "feature-gates");
+            let earlier = earlier.into_iter().flat_map(|setting| setting.values.clone());
+            self.set(
+                name,
+                earlier.chain(values.into_iter().map(Scalar::from)).collect(),
+                file,
+                position,
+            );
         }
+
         if !unused.is_empty() {
             let file = file.display();
             let fields = unused.join(", ");
@@ -179,7 +194,7 @@ impl Files {
         let mut errors = Vec::new();
         for (key, value) in root.entries().into_iter().flatten() {
             let text = key.text().unwrap_or_default();
-            let at = key.position();
+            let position = key.position();
             let name = text.trim_end_matches('+');
             let name = match RENAMED.iter().find(|(old, _)| *old == name) {
                 Some((old, new)) if *old == text && root.get(new).is_some() => continue,
@@ -189,22 +204,32 @@ impl Files {
             if errors.len() == MAX_ERRORS {
                 self.is_cluster_uncertain = true;
                 break;
-            } else if !k3s::is_key(name) && !flags.iter().any(|it| it.get_long() == Some(name)) {
+            }
+
+            let is_known = k3s::is_key(name) || flags.iter().any(|it| it.get_long() == Some(name));
+            if !is_known {
                 let listed = flags.iter().filter(|flag| !flag.is_hide_set());
-                let error = Error::unknown_key(at, name, listed.filter_map(|flag| flag.get_long()));
+                let error =
+                    Error::unknown_key(position, name, listed.filter_map(|flag| flag.get_long()));
                 self.is_cluster_uncertain |= name.len() < 20 && nearest(name, SELECTING).is_some();
                 errors.push(error);
-            } else if let Some(mut values) = Scalar::all(value) {
-                let before = self.settings.get(name).or(self.k3s.get(name));
-                if let Some(before) = before.filter(|_| text.ends_with('+')) {
-                    values.splice(0..0, before.values.clone());
-                }
-                self.set(name, values, file, at);
-            } else {
-                self.is_cluster_uncertain |= SELECTING.contains(&name);
-                let why = format!("expected a value or a list of values, as --{name} takes them");
-                errors.push(Error::new(value.position(), why));
+                continue;
             }
+
+            let Some(mut values) = Scalar::all(value) else {
+                self.is_cluster_uncertain |= SELECTING.contains(&name);
+                let message =
+                    format!("expected a value or a list of values, as --{name} takes them");
+                errors.push(Error::new(value.position(), message));
+                continue;
+            };
+
+            // `key+` appends to the earlier values.
+            let earlier = self.settings.get(name).or(self.k3s.get(name));
+            if let Some(earlier) = earlier.filter(|_| text.ends_with('+')) {
+                values.splice(0..0, earlier.values.clone());
+            }
+            self.set(name, values, file, position);
         }
         errors
     }
@@ -236,16 +261,19 @@ fn parse(bytes: &[u8]) -> Result<Node, String> {
     if root.entries().is_none() && !root.is_null() {
         return Err(Error::new(root.position(), "expected lines of the form `flag: value`").into());
     }
-    let is_own = |kind: &Node| matches!(kind.text(), Some(kubelet_config::KIND | SCHEDULER_KIND));
-    let Some(kind) = root.get("kind").filter(|kind| !is_own(kind)) else {
+
+    let is_supported =
+        |kind: &Node| matches!(kind.text(), Some(kubelet_config::KIND | SCHEDULER_KIND));
+    let Some(kind) = root.get("kind").filter(|kind| !is_supported(kind)) else {
         return Ok(root);
     };
-    let why = match OTHER_KINDS.iter().find(|(name, _)| kind.text() == Some(name)) {
+
+    let message = match OTHER_KINDS.iter().find(|(name, _)| kind.text() == Some(name)) {
         Some((name, flag)) => format!("--config does not take the kind {name}; use --{flag}"),
         None if is_cluster_file(bytes) => "pass kind's or k3d's file with --config".to_owned(),
         None => format!("unsupported kind; use flag names as keys, or a {}", kubelet_config::KIND),
     };
-    Err(Error::new(kind.position(), why).into())
+    Err(Error::new(kind.position(), message).into())
 }
 
 #[cfg(test)]

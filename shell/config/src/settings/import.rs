@@ -75,12 +75,14 @@ pub fn up_arguments(root: &Command, file: &Path) -> (Vec<String>, Vec<String>) {
     if !settings.contains_key("join") {
         remove_agent_settings(&mut settings);
     }
+
     let up = root.find_subcommand("up").expect("it is a subcommand");
     let mut arguments = Vec::new();
     for (name, setting) in &settings {
         let Some(flag) = flag(up, name) else { continue };
         let is_list = matches!(flag.get_action(), ArgAction::Append);
         let delimiter = flag.get_value_delimiter().filter(|_| is_list);
+
         let values = setting.values.iter().map(|value| value.for_flag(flag));
         let items = values.flat_map(|value| value.split(|it| Some(it) == delimiter));
         arguments.extend(items.filter_map(|item| format_flag(flag, name, item)));

@@ -36,7 +36,7 @@ enum Need {
 /// `None` for servers and components, which never depend on the user or on other clusters.
 fn need(line: &Line<'_>) -> Option<Need> {
     let has = |name: &str| line.own.values.contains_key(name);
-    Some(match (line.top, line.command.get_name()) {
+    let need = match (line.top, line.command.get_name()) {
         ("restore", _) if has("check") => return None,
         ("restore", _) if has("in-place") => Need::Exists,
         ("up" | "restore", _) | ("store", "import" | "restore") => Need::Creates,
@@ -51,8 +51,10 @@ fn need(line: &Line<'_>) -> Option<Need> {
         | ("certificate" | "encryption" | "images" | "kubeconfig" | "manifests", _)
         | ("sites" | "store" | "token", _) => Need::Follows,
         _ => return None,
-    })
-    .filter(|_| ["name", "data-dir", "root-dir"].iter().any(|name| line.takes(name)))
+    };
+
+    let selects_cluster = ["name", "data-dir", "root-dir"].iter().any(|name| line.takes(name));
+    selects_cluster.then_some(need)
 }
 
 /// The cluster that a command addresses.
@@ -107,12 +109,14 @@ fn given_name(
         let former = name.former.clone().filter(|former| exists(former) && !exists(&name.text));
         former.unwrap_or_else(|| name.text.clone())
     });
+
     let top = line.root.find_subcommand(line.top);
     let takes_name = line.takes("name") || top.is_some_and(|top| flag(top, "name").is_some());
     let name = line.value("name").or_else(|| file?.translation.name.clone()).or(configured);
     let Some(name) = name.filter(|_| takes_name) else { return Ok(None) };
+
     knarr_api_core::names::dns1123_label(&name)
-        .map_err(|why| Fatal(format!("invalid cluster name in --name {name:?}: {why}")))?;
+        .map_err(|reason| Fatal(format!("invalid cluster name in --name {name:?}: {reason}")))?;
     Ok(Some(name))
 }
 
@@ -133,6 +137,7 @@ pub(super) fn select(
     let machine = caller.other.as_ref().filter(|_| !caller.is_root()).unwrap_or(&caller.own);
     let home = if need.is_some() { &caller.own } else { machine };
     let name = given_name(line, files, file, home)?;
+
     let value =
         |flag: &str| line.value(flag).or_else(|| last(files, flag).filter(|_| name.is_none()));
     let given = |flag: &str| value(flag).filter(|_| line.takes(flag));
@@ -140,33 +145,49 @@ pub(super) fn select(
     let root_dir = given("root-dir");
     let shared = need.and_then(|_| shared_dir(caller, name.as_deref()));
     let is_remote = line.top != "up" && given("kubeconfig").or_else(|| given("context")).is_some();
-    let is_placed = data_dir.is_some() || root_dir.is_some() || shared.is_some() || is_remote;
+    let is_location_known =
+        data_dir.is_some() || root_dir.is_some() || shared.is_some() || is_remote;
+
     let is_rootless = asks_for_rootless(line, files);
     if line.top == "up" && is_rootless && caller.is_root() {
         return Err(Fatal("--rootless is for an ordinary user: run this without sudo".to_owned()));
     }
-    let mut out = Selected::default();
+
+    let mut selected = Selected::default();
     let mut cluster = home.cluster(name.as_deref());
-    if let Some(need) = need.filter(|_| !is_placed) {
+    if let Some(need) = need.filter(|_| !is_location_known) {
         let search = Search { need, caller, top: line.top, is_rootless };
-        cluster = search.find(cluster, &mut out.hints)?;
+        cluster = search.find(cluster, &mut selected.hints)?;
     }
+
     let is_explicit = name.is_some() || data_dir.is_some() || root_dir.is_some();
-    let own_dir = value("data-dir").map(PathBuf::from).or(shared);
-    out.selection =
-        Selection { name: cluster.name.clone(), data_dir, root_dir, is_explicit, ..out.selection };
+    let custom_dir = value("data-dir").map(PathBuf::from).or(shared);
+    selected.selection = Selection {
+        name: cluster.name.clone(),
+        data_dir,
+        root_dir,
+        is_explicit,
+        ..selected.selection
+    };
     if need == Some(Need::Connects) && name.is_none() {
-        return Ok(out);
+        return Ok(selected);
     }
-    out.data_dir = own_dir.clone().unwrap_or_else(|| cluster.dir());
+
+    selected.data_dir = custom_dir.clone().unwrap_or_else(|| cluster.dir());
     match cluster.home.owner {
-        Owner::Root => place_for_root(&mut out, &cluster),
-        Owner::User => place_for_user(&mut out, &cluster, line, caller, own_dir.is_some()),
+        Owner::Root => place_for_root(&mut selected, &cluster),
+        Owner::User => place_for_user(&mut selected, &cluster, line, caller, custom_dir.is_some()),
     }
+
     // A variable or the machine's configuration may name another cluster than the file does.
-    let is_meant = file.is_none_or(|file| file.translation.name == name);
-    add_for_command(&mut out, &cluster, line, is_meant || line.own.values.contains_key("name"))?;
-    Ok(out)
+    let matches_file = file.is_none_or(|file| file.translation.name == name);
+    add_for_command(
+        &mut selected,
+        &cluster,
+        line,
+        matches_file || line.own.values.contains_key("name"),
+    )?;
+    Ok(selected)
 }
 
 fn place_for_root(out: &mut Selected, cluster: &Cluster) {
@@ -179,26 +200,30 @@ fn place_for_root(out: &mut Selected, cluster: &Cluster) {
 
 /// A data directory outside the user's home may be that of `knarr server`, which has no node.
 fn place_for_user(
-    out: &mut Selected,
+    selected: &mut Selected,
     cluster: &Cluster,
     line: &Line<'_>,
     caller: &Caller,
     is_elsewhere: bool,
 ) {
-    let data_dir = std::path::absolute(&out.data_dir).unwrap_or_else(|_| out.data_dir.clone());
-    let given = out.selection.root_dir.clone().map(PathBuf::from);
-    let root = given.clone().unwrap_or_else(|| data_dir.join("root"));
+    let data_dir =
+        std::path::absolute(&selected.data_dir).unwrap_or_else(|_| selected.data_dir.clone());
+    let given_root = selected.selection.root_dir.clone().map(PathBuf::from);
+    let root = given_root.clone().unwrap_or_else(|| data_dir.join("root"));
+
     let starts = line.top == "up" || need(line) == Some(Need::Inspects);
     let is_planned =
-        root.try_exists().is_ok_and(|exists| !exists) && (given.is_some() || !is_elsewhere);
+        root.try_exists().is_ok_and(|exists| !exists) && (given_root.is_some() || !is_elsewhere);
     let is_absent = need(line) == Some(Need::Stops) && !data_dir.exists();
     let has_node = starts || (caller.can_write)(&root) || is_planned;
+
     if has_node {
-        out.set("root-dir", &root);
+        selected.set("root-dir", &root);
     }
-    out.selection.rootless = (has_node && (root.exists() || !is_absent)).then(|| data_dir.clone());
-    out.set("data-dir", &data_dir);
-    out.allocations = Some((cluster.clone(), data_dir));
+    selected.selection.rootless =
+        (has_node && (root.exists() || !is_absent)).then(|| data_dir.clone());
+    selected.set("data-dir", &data_dir);
+    selected.allocations = Some((cluster.clone(), data_dir));
 }
 
 /// `is_meant` is whether the cluster is the one that the command line names.
