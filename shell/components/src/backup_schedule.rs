@@ -30,9 +30,10 @@ pub(super) fn start(mut config: BackupSchedule, cluster: u64) {
 
 fn run(config: &BackupSchedule) {
     let next_after = |time| config.schedule.next_after(time, &TimeZone::UTC);
-    let known = config.series.list().inspect_err(|error| warn!(%error, "failed to list backups"));
-    let last = known.unwrap_or_default().into_iter().rfind(|time| *time <= now());
+    let backups = config.series.list().inspect_err(|error| warn!(%error, "failed to list backups"));
+    let last = backups.unwrap_or_default().into_iter().rfind(|time| *time <= now());
     knarr_metrics::set(LAST, &[], last.map_or(0.0, |time| time.as_second() as f64));
+
     // The first backup, and one that was due while the server was stopped, are made at once.
     let mut due = last.map_or(Some(now()), next_after);
     while let Some(time) = due {
@@ -41,7 +42,8 @@ fn run(config: &BackupSchedule) {
             due = due.min(next_after(now()));
             continue;
         }
-        let retry = match back_up(config, now()) {
+
+        let retry_at = match back_up(config, now()) {
             Ok(()) => Timestamp::MAX,
             Err(error) => {
                 knarr_metrics::count(FAILURES, &[]);
@@ -49,28 +51,33 @@ fn run(config: &BackupSchedule) {
                 now() + RETRY
             }
         };
-        due = next_after(now()).map(|next| next.min(retry));
+        due = next_after(now()).map(|next| next.min(retry_at));
     }
+
     warn!("--backup-schedule names no time in the future; no backups will be made");
 }
 
 fn back_up(config: &BackupSchedule, time: Timestamp) -> io::Result<()> {
-    config.series.add(time, |destination| {
-        let mut command = Command::new("/proc/self/exe");
-        command.args(["backup", "--config=/dev/null"]).args(&config.arguments);
-        process::clear_own_variables(&mut command);
-        let output = command.args(["--", destination]).stdin(Stdio::null()).output()?;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        if !output.status.success() {
-            return Err(io::Error::other(format!("{}: {}", output.status, errors.trim())));
-        }
-        errors.lines().for_each(|line| warn!("scheduled backup: {line}"));
-        Ok(())
-    })?;
+    config.series.add(time, |destination| run_backup_command(config, destination))?;
     knarr_metrics::set(LAST, &[], time.as_second() as f64);
     info!(backup = config.series.location(time), "made a scheduled backup");
+
     if let Err(error) = config.series.prune(time, config.retention) {
         warn!(%error, "failed to delete old backups; will retry after the next one");
     }
+    Ok(())
+}
+
+fn run_backup_command(config: &BackupSchedule, destination: &str) -> io::Result<()> {
+    let mut command = Command::new("/proc/self/exe");
+    command.args(["backup", "--config=/dev/null"]).args(&config.arguments);
+    process::clear_own_variables(&mut command);
+    let output = command.args(["--", destination]).stdin(Stdio::null()).output()?;
+
+    let errors = String::from_utf8_lossy(&output.stderr);
+    if !output.status.success() {
+        return Err(io::Error::other(format!("{}: {}", output.status, errors.trim())));
+    }
+    errors.lines().for_each(|line| warn!("scheduled backup: {line}"));
     Ok(())
 }

@@ -43,13 +43,14 @@ pub(crate) async fn maintain_objects(
     mut restored: watch::Receiver<()>,
 ) -> Result<(), Fatal> {
     ensure_objects(server, settings.clone()).await?;
+
     let server = Arc::downgrade(server);
     tokio::spawn(async move {
         while restored.changed().await.is_ok()
             && let Some(server) = server.upgrade()
         {
-            if let Err(Fatal(why)) = ensure_objects(&server, settings.clone()).await {
-                warn!("failed to recreate bootstrap objects; restart a server: {why}");
+            if let Err(Fatal(error)) = ensure_objects(&server, settings.clone()).await {
+                warn!("failed to recreate bootstrap objects; restart a server: {error}");
             }
         }
     });
@@ -58,19 +59,22 @@ pub(crate) async fn maintain_objects(
 
 async fn ensure_objects(server: &Arc<Server>, settings: Option<NodeSettings>) -> Result<(), Fatal> {
     let mut is_complete = server.bootstrap().await?;
-    if !publish(server, settings.as_ref()).await || !is_complete {
-        let server = Arc::downgrade(server);
-        tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(PUBLISH_RETRY).await;
-                let Some(server) = server.upgrade() else { return };
-                is_complete = is_complete || server.bootstrap().await.unwrap_or(false);
-                if publish(&server, settings.as_ref()).await && is_complete {
-                    return;
-                }
-            }
-        });
+    if publish(server, settings.as_ref()).await && is_complete {
+        return Ok(());
     }
+
+    // Retry in the background until both have succeeded.
+    let server = Arc::downgrade(server);
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(PUBLISH_RETRY).await;
+            let Some(server) = server.upgrade() else { return };
+            is_complete = is_complete || server.bootstrap().await.unwrap_or(false);
+            if publish(&server, settings.as_ref()).await && is_complete {
+                return;
+            }
+        }
+    });
     Ok(())
 }
 
@@ -97,10 +101,12 @@ async fn remove_disabled(client: &Client, disabled: &[AddOn]) -> Result<(), Clie
         (AddOn::LocalStorage, "storage.k8s.io/v1", "storageclasses", "", "local-path"),
         (AddOn::Dns, "v1", "services", "kube-system", "kube-dns"),
     ];
+
     for (add_on, version, plural, namespace, name) in OBJECTS {
         if !disabled.contains(&add_on) {
             continue;
         }
+
         let resource = Resource::new(version, plural);
         let key = ObjectKey::new(namespace, name);
         match client.get(resource, &key).await {
@@ -139,6 +145,7 @@ pub(crate) async fn ensure_pool(
         Err(error) if error.is(Reason::Invalid) => return Err(error.into()),
         result => result,
     };
+
     Ok(async move {
         while let Err(error) = result {
             warn!(%error, "failed to write the default IPPool; will retry");
@@ -162,8 +169,9 @@ pub(crate) async fn ensure_tokens(
         warn!(%error, "failed to check the CA of the join tokens; run `knarr token rotate`");
     }
     token::ensure_default(&client, &knarr_os::paths::token(data), ca, &details).await?;
+
     if server.store().group().is_some() {
-        let address = members.first().map(|own| own.join(",")).unwrap_or_default();
+        let address = members.first().map(|urls| urls.join(",")).unwrap_or_default();
         match server_token::offer(&client, data, ca, &details, members).await {
             // The API must come up, for example to free space.
             Err(error) if is_api_error(&error) || knarr_os::paths::server_token(data).exists() => {
@@ -171,6 +179,7 @@ pub(crate) async fn ensure_tokens(
             }
             result => result?,
         }
+
         if let Err(error) = default_tokens::claim(&client, data, &address).await {
             warn!(%error, "failed to tie the default tokens to this member");
         }

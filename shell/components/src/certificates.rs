@@ -101,6 +101,7 @@ impl Certificates {
         serving.certificate.push_str(&ca_chain(&dir, &self.authority));
         // Send the CA last, so that a joining node can verify it against its token's hash.
         serving.certificate.push_str(self.authority.certificate());
+
         let kubelet_client = Some(self.client("kube-apiserver-kubelet-client")?);
         let credentials = Credentials { kubelet_client, ..Credentials::issue(&self.authority)? };
         Ok(Issued {
@@ -184,6 +185,7 @@ fn serving_identity(
     addresses.extend(Some(config.listen_address()).filter(|it| !addresses.contains(it)));
     addresses.extend(local_nodes.addresses.iter().chain(&config.virtual_ip));
     addresses.extend(ranges.services.iter().filter_map(|range| range.nth(1)));
+
     for san in &config.tls_sans {
         match san.parse() {
             Ok(address) => addresses.push(address),

@@ -77,27 +77,18 @@ impl ClusterInfo {
         let rule = json!({"apiGroups": [""], "resources": ["configmaps"],
             "resourceNames": [NAME], "verbs": ["get"]});
         let group = "rbac.authorization.k8s.io";
-        for (resource, object) in [
-            (
-                CONFIG_MAPS,
-                json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata,
-                "data": self.data()}),
-            ),
-            (
-                ROLES,
-                json!({"apiVersion": ROLES.api_version, "kind": "Role",
-                "metadata": metadata, "rules": [rule]}),
-            ),
-            (
-                BINDINGS,
-                json!({"apiVersion": BINDINGS.api_version, "kind": "RoleBinding",
-                "metadata": metadata,
-                "roleRef": {"apiGroup": group, "kind": "Role", "name": NAME},
-                "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}]}),
-            ),
-        ] {
-            put(client, resource, &object).await?;
-        }
+        let config_map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata,
+                    "data": self.data()});
+        let role = json!({"apiVersion": ROLES.api_version, "kind": "Role",
+                    "metadata": metadata, "rules": [rule]});
+        let binding = json!({"apiVersion": BINDINGS.api_version, "kind": "RoleBinding",
+                    "metadata": metadata,
+                    "roleRef": {"apiGroup": group, "kind": "Role", "name": NAME},
+                    "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}]});
+
+        put(client, CONFIG_MAPS, &config_map).await?;
+        put(client, ROLES, &role).await?;
+        put(client, BINDINGS, &binding).await?;
         Ok(())
     }
 
@@ -126,6 +117,7 @@ pub(crate) async fn publish_discovery(
         "clusters": [{"name": "", "cluster": cluster}]});
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": "cluster-info"}, "data": {"kubeconfig": kubeconfig.to_string()}});
+
     let path = CONFIG_MAPS.object_path(&ObjectKey::new("kube-public", "cluster-info"), "");
     let target = format!("{path}?fieldManager=knarr");
     let body = object.to_string().into();
@@ -145,7 +137,10 @@ pub fn server_ports(
     let mut ports = ReservedPorts::default();
     ports.add("TCP", api, "api-server");
     ports.add_kubelet(DEFAULT_KUBELET_PORT);
-    local_nodes.registry_port.inspect(|port| ports.add("TCP", *port, "registry"));
+    if let Some(port) = local_nodes.registry_port {
+        ports.add("TCP", port, "registry");
+    }
+
     let clients = config.etcd_endpoint.urls.iter().map(ToString::to_string);
     // An etcd behind a web port is on another machine, and the gateway needs that port.
     let is_web =
@@ -153,6 +148,7 @@ pub fn server_ports(
     let clients =
         clients.chain(config.backend.etcd_servers().iter().filter(|url| !is_web(url)).cloned());
     let clients = clients.map(|url| (url, "etcd-clients"));
+
     let peers = config.peer_urls.iter().chain(peer_urls).map(|url| (url.clone(), "store-peers"));
     for (url, purpose) in peers.chain(clients) {
         if let Ok(ListenUrl::Tcp { port, .. }) = url.parse() {

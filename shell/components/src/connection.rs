@@ -30,20 +30,21 @@ pub fn load(kubeconfig: Option<&Path>) -> Result<Kubeconfig, Fatal> {
 }
 
 /// Reloads the client's credentials whenever the kubeconfig changes.
-async fn reload(client: Client, file: PathBuf, mut known: Kubeconfig) {
+async fn reload(client: Client, file: PathBuf, mut current: Kubeconfig) {
     loop {
         tokio::time::sleep(POLL).await;
         // A partly written file is read again at the next poll.
         let Ok(config) = Kubeconfig::read(&file) else { continue };
-        if config != known {
+
+        if config != current {
             match client.set_credentials(&config) {
                 Ok(()) => info!(file = %file.display(), "reloaded credentials"),
                 Err(error) => warn!(%error, "failed to reload credentials; keeping the old ones"),
             }
-            if config.server != known.server {
+            if config.server != current.server {
                 warn!(server = config.server, "the kubeconfig's server changed; restart to use it");
             }
-            known = config;
+            current = config;
         }
     }
 }
@@ -52,8 +53,8 @@ async fn reload(client: Client, file: PathBuf, mut known: Kubeconfig) {
 pub fn user(name: &str) -> User {
     match name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':')) {
         Some((namespace, _)) => {
-            let own = format!("system:serviceaccounts:{namespace}");
-            User::new(name, &["system:serviceaccounts", &own])
+            let namespace_group = format!("system:serviceaccounts:{namespace}");
+            User::new(name, &["system:serviceaccounts", &namespace_group])
         }
         None => User::new(name, &[]),
     }

@@ -148,6 +148,7 @@ async fn connect(
         cgroups: cgroupfs()?,
         assumes_systemd: cgroups.assumes_systemd,
     };
+
     let connected = RemoteRuntime::connect(config).await;
     connected.map_err(|error| {
         Fatal(format!("failed to connect to the container runtime {}: {error}", endpoints.runtime))

@@ -94,16 +94,18 @@ impl ControlPlane {
         mut shutdown: ShutdownSignal,
     ) -> Result<Option<Self>, Fatal> {
         let mut store = None;
-        let note = knarr_os::paths::superseded(&config.data_dir);
-        let is_rejoining = note.exists();
+        let superseded_marker = knarr_os::paths::superseded(&config.data_dir);
+        let is_rejoining = superseded_marker.exists();
+
         let start = Self::start_with(config, local_nodes, shutdown.clone(), &mut store);
         let Some(started) = process::unless_shutdown(shutdown.clone(), start).await else {
-            if note.exists() && !is_rejoining {
+            if superseded_marker.exists() && !is_rejoining {
                 return Err(Fatal(SUPERSEDED.to_owned()));
             }
             info!("stopped before the API server was ready");
             return Ok(None);
         };
+
         // A corrupt member still votes and reports its hash. The next start waits for the alarm to
         // clear before it writes anything.
         if let Err(error) = &started
@@ -129,28 +131,34 @@ impl ControlPlane {
         let url_of = |ip: IpAddr| format!("https://{}", SocketAddr::new(ip, port));
         let ranges = Ranges::check(&config.service_cidrs, &config.cluster_cidrs, advertise)?;
         check_data_dir(config, &ranges)?;
+
         let (restored_sender, restored) = watch::channel(());
         let target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
         let joined = storage::open(&config.backend, data, advertise, target.clone()).await?;
         let store = joined.store.clone();
         let authority = claim_data_dir(config)?;
+
         sd_notify::waiting("waiting for quorum", storage::wait_for_group(&store, data)).await;
         *opened = Some(store.clone());
         let authority = catch_up(config, &store, authority).await?;
-        let ca_rotation =
-            (knarr_os::paths::pki(data), rotation::phase(&knarr_os::paths::pki(data)));
+        let pki_dir = knarr_os::paths::pki(data);
+        let ca_rotation = (pki_dir.clone(), rotation::phase(&pki_dir));
+
         let url = url_of(advertise);
         let endpoint = url_of(config.virtual_ip.unwrap_or(advertise));
         let admin_url = config.host_address.map_or_else(|| endpoint.clone(), url_of);
         let urls = Urls { own: url.clone(), endpoint: admin_url.clone() };
-        let own =
+
+        let certificates =
             authority.clone().map(|ca| Certificates::new(ca, config, urls, local_nodes, &ranges));
-        let sources = CredentialSources::new(config.apiserver.pki.clone(), own);
+        let sources = CredentialSources::new(config.apiserver.pki.clone(), certificates);
         let (credentials, tls) = sources.load()?;
+
         let server = new_api_server(config, &joined, credentials, port, &ranges).await?;
         target.attach(&server);
         let (renewed, tls) = watch::channel(tls);
         let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
+
         let settings = authority.as_ref().map(|authority| NodeSettings {
             info: cluster_info(config, &ranges, local_nodes, authority),
             reserved: server_ports(config, local_nodes, port, &joined.known_urls().concat()),
@@ -161,15 +169,13 @@ impl ControlPlane {
         let pool = config.load_balancer_ranges.clone();
         tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(&server), pool).await?);
         start_reconcilers(&mut tasks, &server, config, &shutdown);
-        if let Some((authority, certificates)) = authority.as_ref().zip(sources.own.as_ref()) {
-            bootstrap::ensure_tokens(&server, data, authority.certificate(), joined.known_urls())
-                .await?;
-            kubeconfig::reinstall_if_changed(data, || certificates.write_kubeconfigs())?;
-        }
+        issue_admin_access(&server, data, authority.as_deref(), &sources, &joined).await?;
+
         let interval = config.certificate_check_interval;
         tokio::spawn(sources.rotate_certificates(server.clone(), renewed, interval));
         tokio::spawn(config.apiserver.follow(Arc::downgrade(&server)));
         version_skew::record_start(data, &ranges.services, &config.apiserver.files())?;
+
         info!(url, "API server ready");
         Ok(Self {
             local_url: local_url(config.bind.ip(), port).unwrap_or_else(|| url.clone()),
@@ -203,6 +209,7 @@ impl ControlPlane {
         if let Some(backups) = tasks.backups {
             backup_schedule::start(backups, self.server.store().identity().cluster);
         }
+
         let Some(dir) = tasks.manifests else { return };
         // Manifests act as an administrator's `kubectl apply`, so RBAC does not limit them.
         let client =
@@ -250,36 +257,42 @@ impl ControlPlane {
             (true, Some(_)) => Peers::Group,
             (true, None) => Peers::Unknown,
         };
+
         let chain = certificates::ca_chain(&self.ca_rotation.0, self.authority());
         let bundle = self.authority().bundle() + &chain;
         let config = controller_manager::config(&bundle, &self.cluster_cidrs, controllers);
         let server = self.server.clone();
         let signer = self.authority().signer();
+
         let store = self.server.store().clone();
         let blocked_at = Arc::new(move || store.blocked_at().map(|revision| revision.0));
         let lease = Lease::new(controller_manager::LEASE, holder.clone());
         let revision = self.server.store().durable().0;
         let restored_after = revision.saturating_sub(knarr_store::mvcc::BUMP);
         let lease = Some(Lease { peers, blocked_at, restored_after, ..lease });
+
         let client = server.clone().client(connection::user(controller_manager::USER));
         let client = client.named(controller_manager::LEASE);
         let address = addresses.controller_manager;
         let gauges =
             self.serve_metrics(address, controller_manager::LEASE, &client, shutdown).await?;
-        let manager = move || {
+        let new_manager = move || {
             controller_manager::in_process(&server, signer.clone(), config.clone(), &gauges)
         };
+
         let store = self.server.store().clone();
-        let end = shutdown.clone();
+        let manager_shutdown = shutdown.clone();
         self.tasks.spawn(async move {
-            storage::until_voter(&store, end.clone()).await;
-            controller_manager::run_leading(client, lease, end, manager).await;
+            storage::until_voter(&store, manager_shutdown.clone()).await;
+            controller_manager::run_leading(client, lease, manager_shutdown, new_manager).await;
         });
+
         let lease = Some(Lease { peers, restored_after, ..Lease::new(scheduler::LEASE, holder) });
         let client = self.server.clone().client(connection::user(scheduler::USER));
         let client = client.named(scheduler::LEASE);
         let address = addresses.scheduler;
         let gauges = self.serve_metrics(address, scheduler::LEASE, &client, shutdown).await?;
+
         let shutdown = shutdown.clone();
         let store = self.server.store().clone();
         self.tasks.spawn(async move {
@@ -302,6 +315,7 @@ impl ControlPlane {
         let subject =
             health::Subject { lease, gauges: gauges.clone(), client: client.clone(), access };
         let serving = health::bind(address, subject).await?;
+
         let mut shutdown = shutdown.clone();
         self.tasks.spawn(async move {
             tokio::select! {
@@ -389,6 +403,23 @@ impl ControlPlane {
     }
 }
 
+/// Creates the join tokens and writes the kubeconfigs, if this server has the cluster's CA.
+async fn issue_admin_access(
+    server: &Arc<Server>,
+    data: &std::path::Path,
+    authority: Option<&Authority>,
+    sources: &CredentialSources,
+    opened: &OpenStore,
+) -> Result<(), Fatal> {
+    let Some((authority, certificates)) = authority.zip(sources.own.as_ref()) else {
+        return Ok(());
+    };
+
+    bootstrap::ensure_tokens(server, data, authority.certificate(), opened.known_urls()).await?;
+    kubeconfig::reinstall_if_changed(data, || certificates.write_kubeconfigs())?;
+    Ok(())
+}
+
 /// Creates the bootstrap objects, and meanwhile the client certificates.
 async fn create_objects(
     server: &Arc<Server>,
@@ -468,6 +499,7 @@ async fn new_api_server(
     if let Some(file) = config.apiserver.missing_encryption_file() {
         storage::create_encryption_file(file, store)?;
     }
+
     let loaded = config.apiserver.load(SocketAddr::new(config.advertise, port), ranges)?;
     let sites = opened.local_store.clone().map(socket::page);
     let server = Server::new(store.clone(), credentials, ServerConfig { sites, ..loaded }).await?;
@@ -525,10 +557,12 @@ async fn serve(
         let serve = knarr_apiserver::serve(server.clone(), listener, tls.clone(), shutdown.clone());
         tasks.spawn(serve);
     }
+
     if let Some(address) = config.virtual_ip {
         let holder = VirtualIpHolder::open(address, server.store()).await?;
         tasks.spawn(holder.run(shutdown.clone()));
     }
+
     let etcd_api = etcd::serve_endpoint(
         &config.etcd_endpoint,
         &config.data_dir,
@@ -558,20 +592,24 @@ async fn listen(
         let address = SocketAddr::new(ip, port);
         TcpListener::bind(address).await.map_err(|error| port_taken(address, &error))
     };
+
     let bound = config.bind.ip();
     let first = bind(bound, config.bind.port()).await?;
     let port = first.local_addr()?.port();
     let mut listeners = vec![first];
+
     if !bound.is_unspecified() {
         for address in local_nodes.addresses.iter().filter(|ip| **ip != bound) {
             listeners.push(bind(*address, port).await?);
         }
     }
-    let is_heard = |ip: &IpAddr| bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4());
-    if let Some(ip) = config.virtual_ip.filter(|ip| !is_heard(ip)) {
+
+    let is_covered = |ip: &IpAddr| bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4());
+    if let Some(ip) = config.virtual_ip.filter(|ip| !is_covered(ip)) {
         let address = SocketAddr::new(ip, port);
         listeners.push(listen_ahead(address).map_err(|error| port_taken(address, &error))?);
     }
+
     if let Some(address) = config.host_address.map(|ip| SocketAddr::new(ip, port)) {
         let listener = knarr_net::listen_on_host(address);
         listeners.push(listener.map_err(|error| port_taken(address, &error))?);

@@ -33,25 +33,28 @@ pub fn config(root_ca: &str, cluster_cidrs: &[Cidr], base: Config) -> Config {
 /// the kinds that it lacks are removed, or the garbage collector would wait for them for ever.
 pub async fn discover(client: &Client, mut config: Config) -> Result<Config, ClientError> {
     let mut served = BTreeSet::new();
-    let all = kinds(Features::ALL);
-    for version in all.iter().map(|row| row.resource.api_version).collect::<BTreeSet<_>>() {
+    let every_kind = kinds(Features::ALL);
+    for version in every_kind.iter().map(|kind| kind.resource.api_version).collect::<BTreeSet<_>>()
+    {
         let path = format!("/{}/{version}", if version == "v1" { "api" } else { "apis" });
-        let list =
+        let body =
             match client.send(Method::Get, &path, "application/json", Default::default()).await {
                 Err(error) if error.is(Reason::NotFound) => continue,
-                answer => {
-                    serde_json::from_slice::<knarr_json_core::Value>(&answer?).unwrap_or_default()
-                }
+                response => response?,
             };
+
+        let list: knarr_json_core::Value = serde_json::from_slice(&body).unwrap_or_default();
         let names = items(&list, "/resources").filter_map(|resource| resource["name"].as_str());
         served.extend(names.map(|name| (version, name.to_owned())));
     }
+
     let is_served = |version, plural: &str| served.contains(&(version, plural.to_owned()));
     for (plural, _, api) in Feature::RESOURCES {
         config.features = config.features.with(api, is_served(Feature::API_VERSION, plural));
     }
+
     config.kinds = kinds(config.features);
-    config.kinds.retain(|row| is_served(row.resource.api_version, row.resource.plural));
+    config.kinds.retain(|kind| is_served(kind.resource.api_version, kind.resource.plural));
     Ok(config)
 }
 
@@ -60,11 +63,12 @@ fn kinds(features: Features) -> Vec<KindRow> {
     let catalog = Catalog::enabled(features);
     let mut seen = BTreeSet::new();
     let mut rows = Vec::new();
+
     for kind in catalog.kinds() {
-        let usable = ["list", "watch", "delete"].iter().all(|verb| kind.serves(verb));
+        let is_usable = ["list", "watch", "delete"].iter().all(|verb| kind.serves(verb));
         // Events are stored once and served under two groups.
-        let twin = kind.group == "events.k8s.io";
-        if usable && !twin && seen.insert(kind.group_resource().to_string()) {
+        let is_duplicate = kind.group == "events.k8s.io";
+        if is_usable && !is_duplicate && seen.insert(kind.group_resource().to_string()) {
             rows.push(KindRow {
                 kind: kind.kind.clone(),
                 resource: Resource {
@@ -85,13 +89,13 @@ pub(crate) fn in_process(
     config: Config,
     gauges: &Arc<Gauges>,
 ) -> ControllerManager {
-    let of = server.clone();
+    let api_server = server.clone();
     ControllerManager {
         controllers: knarr_controllers_core::all(&config),
         watcher: server.clone().client(user(USER)).named(LEASE),
         config,
         signer: Some(signer),
-        client_of: Box::new(move |name| of.clone().client(user(name)).named(LEASE)),
+        client_of: Box::new(move |name| api_server.clone().client(user(name)).named(LEASE)),
         gauges: gauges.clone(),
     }
 }
@@ -101,7 +105,8 @@ pub(crate) fn in_process(
 pub(crate) fn of_api_server(client: Client, config: Config) -> ControllerManager {
     let config = self::config("", &[], config);
     let mut controllers = knarr_controllers_core::all(&config);
-    controllers.retain(|row| Origin::of(row.name) == Origin::ApiServer);
+    controllers.retain(|controller| Origin::of(controller.name) == Origin::ApiServer);
+
     ControllerManager {
         controllers,
         watcher: client.clone(),

@@ -28,8 +28,8 @@ pub struct CredentialSources {
 }
 
 impl CredentialSources {
-    pub fn new(files: PkiFiles, own: Option<Certificates>) -> Self {
-        Self { contents: contents(&files), files, own }
+    pub fn new(files: PkiFiles, certificates: Option<Certificates>) -> Self {
+        Self { contents: contents(&files), files, own: certificates }
     }
 
     pub fn load(&self) -> Result<(Credentials, Arc<ServerConfig>), Fatal> {
@@ -48,36 +48,45 @@ impl CredentialSources {
             tls.send_replace(config);
             Ok::<_, Fatal>(server.replace_credentials(&credentials).await?)
         };
+
         let renew = async {
-            let Some(own) = &self.own else { return };
+            let Some(certificates) = &self.own else { return };
             // A failed attempt may have renewed the files without loading them.
             let mut has_failed = false;
             loop {
                 until_next_check(every).await;
-                if has_failed || own.are_due() {
-                    let renewed = apply().await.and(own.renew_kubeconfigs());
-                    has_failed = renewed.is_err();
-                    match renewed {
-                        Ok(()) => info!("renewed the control plane's certificates"),
-                        Err(why) => {
-                            warn!("failed to renew the control plane's certificates: {why}")
-                        }
+                if !has_failed && !certificates.are_due() {
+                    continue;
+                }
+
+                let renewed = apply().await.and(certificates.renew_kubeconfigs());
+                has_failed = renewed.is_err();
+                match renewed {
+                    Ok(()) => info!("renewed the control plane's certificates"),
+                    Err(error) => {
+                        warn!("failed to renew the control plane's certificates: {error}")
                     }
                 }
             }
         };
+
         let reload = async {
-            let mut known = self.contents.clone();
-            while !known.is_empty() {
+            let mut last_contents = self.contents.clone();
+            while !last_contents.is_empty() {
                 tokio::time::sleep(RELOAD_INTERVAL).await;
-                if std::mem::replace(&mut known, contents(&self.files)) != known {
-                    match apply().await {
-                        Ok(()) => info!("reloaded certificates"),
-                        Err(why) => warn!("failed to reload certificates: {why}"),
-                    }
+                let current = contents(&self.files);
+                if current == last_contents {
+                    continue;
+                }
+
+                last_contents = current;
+                match apply().await {
+                    Ok(()) => info!("reloaded certificates"),
+                    Err(error) => warn!("failed to reload certificates: {error}"),
                 }
             }
         };
+
         tokio::join!(renew, reload);
     }
 }

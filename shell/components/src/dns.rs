@@ -25,6 +25,7 @@ pub async fn addresses(
     if !settings.addresses.is_empty() {
         return Ok(settings.addresses.clone());
     }
+
     match client.get_with_retry(SERVICES, &ObjectKey::new("kube-system", "kube-dns")).await {
         Ok(service) => {
             let list = service.pointer("/spec/clusterIPs").and_then(|list| list.as_array());

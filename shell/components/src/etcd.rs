@@ -26,13 +26,15 @@ pub(crate) async fn serve_endpoint(
     if urls.is_empty() {
         return Ok(JoinSet::new());
     }
-    if let Some(open) = urls.iter().find(|url| matches!(url, ListenUrl::Tcp { secure: false, .. }))
+    if let Some(insecure) =
+        urls.iter().find(|url| matches!(url, ListenUrl::Tcp { secure: false, .. }))
     {
         return Err(Fatal(format!(
-            "--etcd-listen-client-urls {open} would expose every Secret without authentication; \
+            "--etcd-listen-client-urls {insecure} would expose every Secret without authentication; \
              use https:// or unix://"
         )));
     }
+
     let hosts = urls.iter().filter_map(|url| match url {
         ListenUrl::Tcp { host, .. } => Some(host.as_str()),
         ListenUrl::Unix(_) => None,
@@ -42,6 +44,7 @@ pub(crate) async fn serve_endpoint(
         client_ca: Some(dir.join("ca.crt")),
         ..certificates::issue(&dir, "server", hosts)?
     };
+
     let config = EtcdConfig {
         name: "knarr".to_owned(),
         client_urls: urls.iter().map(ListenUrl::to_string).collect(),
@@ -96,6 +99,7 @@ async fn listen_on(url: &ListenUrl, tls: Option<&Arc<TlsKeeper>>) -> Result<Vec<
                 (true, Some(tls)) => Some(tls.clone()),
                 (false, _) => None,
             };
+
             let addresses = tokio::net::lookup_host((&host[..], *port)).await;
             let mut listeners = Vec::new();
             for address in addresses.map_err(failed)? {
@@ -108,6 +112,7 @@ async fn listen_on(url: &ListenUrl, tls: Option<&Arc<TlsKeeper>>) -> Result<Vec<
                     Err(error) => return Err(failed(error)),
                 }
             }
+
             if listeners.is_empty() {
                 return Err(Fatal(format!("{url} does not resolve to an address of this machine")));
             }
@@ -164,10 +169,12 @@ mod tests {
             bcrypt_cost: 4,
             watch_progress_notify_interval: Duration::from_secs(1),
         };
+
         let simple = limits("simple").tokens();
         assert!(matches!(simple, Ok(TokenKind::Simple { ttl }) if ttl.as_secs() == 7));
         let jwt = limits("jwt,sign-method=ES256,priv-key=/k,ttl=1m").tokens();
         assert!(matches!(jwt, Ok(TokenKind::Jwt { ttl, .. }) if ttl.as_secs() == 60));
+
         for bad in
             ["", "other", "jwt", "jwt,sign-method=X,pub-key=/k", "jwt,sign-method=RS256", "jwt,a=b"]
         {

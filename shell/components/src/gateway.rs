@@ -112,12 +112,15 @@ impl Gateway {
     }
 }
 
-/// For each Pod CIDR, the first of the machine's `own` addresses in its family, or else that of the
+/// For each Pod CIDR, the first of the machine's `host_addresses` addresses in its family, or else that of the
 /// default route: the address that a node on this machine has.
-pub fn sources(pods: &[Cidr], own: &[IpAddr]) -> Arc<[(Cidr, IpAddr)]> {
+pub fn sources(pods: &[Cidr], host_addresses: &[IpAddr]) -> Arc<[(Cidr, IpAddr)]> {
     let source = |range: &Cidr| {
-        let mut all = own.iter().copied().chain(default_source(range.family()));
-        Some((*range, all.find(|ip| Family::of(*ip) == range.family() && !ip.is_loopback())?))
+        let mut candidates = host_addresses.iter().copied().chain(default_source(range.family()));
+        Some((
+            *range,
+            candidates.find(|ip| Family::of(*ip) == range.family() && !ip.is_loopback())?,
+        ))
     };
     pods.iter().filter_map(source).collect()
 }

@@ -48,6 +48,7 @@ pub async fn listen(
         Ok(listener) => return Ok(Some(Box::pin(std::future::ready(listener)))),
         Err(error) => error,
     };
+
     match if_in_use {
         InUse::Fail(flag) => Err(Fatal(format!(
             "failed to serve health checks and metrics on {address}: {error}; choose another {flag}"
@@ -99,10 +100,12 @@ pub async fn bind(
     let listener = listen(address).await?;
     let dns = vec!["localhost".to_owned()];
     let identity = Identity { name: subject.lease.to_owned(), dns, ..Identity::default() };
+
     let MetricsAccess { ca, serving, reviewer, .. } = &subject.access;
     if let Some(file) = reviewer {
         subject.client = connect(Some(file))?;
     }
+
     let clients = if ca.is_empty() { Clients::Anyone } else { Clients::MayShow(ca) };
     let serving = serving.clone().map_or_else(|| knarr_pki::self_signed(&identity), Ok)?;
     let tls = knarr_pki::server_config(&serving, clients)?.into();
@@ -112,6 +115,7 @@ pub async fn bind(
 async fn serve(listener: Option<Listener>, server: Arc<Server>) {
     let Some(listener) = listener else { return std::future::pending().await };
     let listener = listener.await;
+
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -128,15 +132,17 @@ async fn serve(listener: Option<Listener>, server: Arc<Server>) {
 }
 
 async fn connection(stream: TcpStream, server: Arc<Server>) -> Option<()> {
-    let mut first = [0];
-    timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await.ok()?.ok()?;
-    if server.subject.access.allows_plain_http && first != [TLS_HANDSHAKE] {
+    let mut first_byte = [0];
+    timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await.ok()?.ok()?;
+
+    if server.subject.access.allows_plain_http && first_byte != [TLS_HANDSHAKE] {
         let handle = |request: Request<LingeringBody>| {
             let page = response(server.page(request.uri().path()));
             encoded(page, gzip::is_wanted_for_metrics(&request))
         };
         return serve_connection(stream, handle, std::future::pending()).await.ok();
     }
+
     let stream = timeout(HANDSHAKE_TIMEOUT, server.tls.accept(stream)).await.ok()?.ok()?;
     let peer = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
     let handle = |request| server.clone().authorized_page(peer.clone(), request);
@@ -151,17 +157,18 @@ impl Server {
     ) -> Response<Full<Bytes>> {
         let wants_gzip = gzip::is_wanted_for_metrics(&request);
         let (head, _) = request.into_parts();
-        let checked = self.check(peer, &head).await;
-        if checked.is_ok()
+        let authorization = self.check(peer, &head).await;
+        if authorization.is_ok()
             && let Some(page) = self.zpage(&head)
         {
             return page;
         }
-        let page = response(match checked {
+
+        let page = response(match authorization {
             Ok(()) => self.page(head.uri.path()),
             Err(Refusal::Unauthorized) => (401, "Unauthorized".to_owned()),
-            Err(Refusal::Forbidden(why)) => (403, why),
-            Err(Refusal::Unknown(why)) => (500, why),
+            Err(Refusal::Forbidden(message)) => (403, message),
+            Err(Refusal::Unknown(message)) => (500, message),
         });
         encoded(page, wants_gzip).await
     }

@@ -16,9 +16,11 @@ pub(crate) async fn write_default(
     if ranges.is_empty() {
         return Ok(());
     }
+
     let ranges: Vec<_> = ranges.iter().map(ToString::to_string).collect();
     let pool = json!({"apiVersion": IP_POOLS.api_version, "kind": "IPPool",
         "metadata": {"name": POOL}, "spec": {"addresses": ranges}});
+
     match client.create(IP_POOLS, "", &pool).await {
         Err(error) if error.is(Reason::AlreadyExists) => {
             let key = ObjectKey::new("", POOL);

@@ -228,9 +228,11 @@ impl PreparedNode {
         let instance = self.config.instance.clone();
         let services = self.service_cidrs.clone();
         let informers = self.informers.clone();
+
         let mut tasks = JoinSet::new();
         tasks.spawn(service_route::route_services(instance, services, self.addresses()));
-        let routes = RoutesConfig {
+
+        let routes_config = RoutesConfig {
             pod_routers: self.data_plane.pod_routers.subscribe(),
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),
@@ -239,9 +241,11 @@ impl PreparedNode {
             external_ips: self.config.cloud.external_ips.clone(),
             cluster_cidrs: self.cluster_cidrs.clone(),
         };
-        knarr_host_network::routes::prepare(&routes).await?;
-        let routes = knarr_host_network::routes::run(routes, informers.clone(), shutdown.clone());
-        let proxy = ProxyConfig {
+        knarr_host_network::routes::prepare(&routes_config).await?;
+        let routes =
+            knarr_host_network::routes::run(routes_config, informers.clone(), shutdown.clone());
+
+        let proxy_config = ProxyConfig {
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),
             cluster_cidrs: self.cluster_cidrs,
@@ -250,8 +254,9 @@ impl PreparedNode {
         };
         let runs_proxy = self.proxy_listeners.is_some();
         let proxy = optional(self.proxy_listeners.map(|listeners| {
-            knarr_kube_proxy::run(proxy, listeners, informers.clone(), shutdown.clone())
+            knarr_kube_proxy::run(proxy_config, listeners, informers.clone(), shutdown.clone())
         }));
+
         let (sandbox_events, sandboxes) = mpsc::channel(MAX_SANDBOX_EVENTS);
         let sandboxes = runs_policies.then_some(sandboxes);
         let policies =
@@ -259,9 +264,11 @@ impl PreparedNode {
                 filter_pod_traffic(policies, sandboxes, informers.clone(), shutdown.clone())
             }));
         let sandbox_events = runs_policies.then_some(sandbox_events);
+
         let config = NodeConfig { sandbox_events, facts, ..self.config };
-        let of_pods = PodCgroups { root: config.cgroup_root(), assumes_systemd: false };
-        let (cri, cgroups) = self.runtime.open(of_pods, self.reserved, shutdown.clone()).await?;
+        let pod_cgroups = PodCgroups { root: config.cgroup_root(), assumes_systemd: false };
+        let (cri, cgroups) =
+            self.runtime.open(pod_cgroups, self.reserved, shutdown.clone()).await?;
         let node = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let routes = async { routes.await.map_err(Fatal::from) };
@@ -272,6 +279,7 @@ impl PreparedNode {
             shutdown.clone(),
         );
         let host = async { host.await.map_err(Fatal::from) };
+
         let data_plane = async {
             self.data_plane.started().await?;
             // An adopted process does not repair its link.
@@ -281,6 +289,7 @@ impl PreparedNode {
             }
             Ok(())
         };
+
         tokio::try_join!(host, node, proxy, routes, policies, data_plane)?;
         Ok(())
     }
@@ -324,6 +333,7 @@ pub fn node_name(
 ) -> Result<String, Fatal> {
     // Under another name, the node would stop the Pods of its former one.
     knarr_process::parse::read_optional(&knarr_node_identity::file(state, "for"))?;
+
     let stored = knarr_node_identity::stored_name(state);
     let name = match (configured, stored) {
         (Some(configured), Some(stored)) if former == Some(&stored) => {
@@ -336,6 +346,7 @@ pub fn node_name(
         }
         (configured, stored) => configured.map(str::to_owned).or(stored).unwrap_or_else(host_name),
     };
+
     if configured.is_none() && name != host_name() {
         info!(
             name,
@@ -343,8 +354,10 @@ pub fn node_name(
             "using the previous node name; set --node-name to change it"
         );
     }
-    knarr_api_core::names::dns1123_subdomain(&name)
-        .map_err(|why| Fatal(format!("invalid node name {name:?}: {why}; use --node-name")))?;
+
+    knarr_api_core::names::dns1123_subdomain(&name).map_err(|reason| {
+        Fatal(format!("invalid node name {name:?}: {reason}; use --node-name"))
+    })?;
     Ok(name)
 }
 
@@ -356,30 +369,37 @@ pub fn addresses(
     server: &str,
 ) -> Result<(IpAddr, Option<IpAddr>), Fatal> {
     match given {
-        [] => {
-            let own = |range: &Cidr| {
-                default_source(range.family()).filter(|own| Family::of(*own) == range.family())
-            };
-            let mut found = pods.iter().filter_map(own);
-            let host = server
-                .split(',')
-                .next()
-                .unwrap_or_default()
-                .trim_start_matches("https://")
-                .trim_end_matches('/');
-            let towards_server = || {
-                let found = host.to_socket_addrs().or_else(|_| (host, 443).to_socket_addrs());
-                found.ok()?.find_map(|server| source_for(server.ip()))
-            };
-            let first = found.next().or_else(|| default_source(Family::V4)).or_else(towards_server);
-            let none =
-                "failed to detect the node's address, as there is no default route: set --node-ip";
-            Ok((first.ok_or(Fatal(none.to_owned()))?, found.next()))
+        [] => detect_addresses(pods, server),
+        [primary] => Ok((*primary, None)),
+        [primary, secondary] if primary.is_ipv4() != secondary.is_ipv4() => {
+            Ok((*primary, Some(*secondary)))
         }
-        [one] => Ok((*one, None)),
-        [one, other] if one.is_ipv4() != other.is_ipv4() => Ok((*one, Some(*other))),
         _ => Err(Fatal("--node-ip takes one address, or one of each IP family".to_owned())),
     }
+}
+
+/// The source addresses of the default routes, or else that of the route to the server.
+fn detect_addresses(pods: &[Cidr], server: &str) -> Result<(IpAddr, Option<IpAddr>), Fatal> {
+    let mut sources = pods.iter().filter_map(|range| {
+        default_source(range.family()).filter(|source| Family::of(*source) == range.family())
+    });
+
+    let primary =
+        sources.next().or_else(|| default_source(Family::V4)).or_else(|| source_towards(server));
+    let Some(primary) = primary else {
+        let message =
+            "failed to detect the node's address, as there is no default route: set --node-ip";
+        return Err(Fatal(message.to_owned()));
+    };
+    Ok((primary, sources.next()))
+}
+
+/// The source address of connections to the first of the comma-separated server URLs.
+fn source_towards(servers: &str) -> Option<IpAddr> {
+    let url = servers.split(',').next().unwrap_or_default();
+    let host = url.trim_start_matches("https://").trim_end_matches('/');
+    let resolved = host.to_socket_addrs().or_else(|_| (host, 443).to_socket_addrs());
+    resolved.ok()?.find_map(|server| source_for(server.ip()))
 }
 
 impl NodeBootstrap {
@@ -390,12 +410,14 @@ impl NodeBootstrap {
         ranges::node_ips(&settings.addresses)?;
         published_ports::check(settings, &self.data_plane)?;
         claim_dirs(paths)?;
+
         let (client, certificates) = identity.connect().await?;
         let cluster = self.cluster_info(&client).await?;
         let dns_servers = dns::addresses(&settings.dns, &cluster, &client).await?;
         let (address, second_address) =
             addresses(&settings.addresses, &cluster.cluster_cidrs, &identity.server)?;
         preflight::warn_of_overlaps(paths, &cluster).await;
+
         let dns = dns::config(&settings.dns, dns_servers, &cluster, &paths.instance);
         let gateway = (!self.follows_cluster).then_some(std::net::Ipv4Addr::LOCALHOST.into());
         let published = published_ports::config(settings, address, gateway);
@@ -422,6 +444,7 @@ impl NodeBootstrap {
         let JoinedNode { client, certificates, cluster, dns, .. } = node;
         let paths = settings.paths.clone();
         let peers = kubelet.images.are_shared.then(|| self.image_peers(&client, &certificates));
+
         let servers = dns.addresses.iter().map(ToString::to_string).collect();
         let facts = NodeFacts {
             name: identity.name.clone(),
@@ -432,6 +455,7 @@ impl NodeBootstrap {
             ca: watch::channel(identity.ca.clone()).1,
             certificates: certificates.subscribe(),
         };
+
         let (mut config, mut runtime) = node_config(kubelet, paths.clone(), facts);
         if let RuntimeConfig::Embedded(runtime) = &mut runtime {
             runtime.cni.wait_for_config |= cluster.disabled.contains(&AddOn::PodNetwork);
@@ -440,11 +464,13 @@ impl NodeBootstrap {
         config.stop_pods = Some(self.stop_pods.subscribe());
         config.node_key = Some(identity.node_key()?);
         let runtime = ContainerRuntime::new(runtime, paths, peers);
+
         // All of the node's network components share this setting.
         HostNetwork::current().set_resync_period(settings.resync_period);
         let watches = Informers::reflectors(client.clone());
         let pods = self.data_plane.pods.subscribe();
         let source = without_reused_addresses(watches, identity.name.clone(), pods);
+
         Ok(PreparedNode {
             data_plane: self.data_plane.clone(),
             host_network: HostNetworkConfig {

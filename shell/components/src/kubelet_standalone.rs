@@ -19,11 +19,13 @@ pub async fn run(settings: StandaloneSettings, shutdown: ShutdownSignal) -> Resu
         settings;
     ranges::node_ips(&node.addresses)?;
     claim_dirs(&node.paths)?;
+
     let mut stopped = shutdown.clone();
     let credentials = tokio::select! {
         loaded = Credentials::load(credentials, &name) => loaded?,
         _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
+
     let (address, second_address) = addresses(&node.addresses, &[], credentials.server())?;
     let facts = NodeFacts {
         name,
@@ -37,11 +39,14 @@ pub async fn run(settings: StandaloneSettings, shutdown: ShutdownSignal) -> Resu
         ca: credentials.client_ca(),
         certificates: credentials.certificates(),
     };
+
     let (config, runtime) = node_config(kubelet, node.paths.clone(), facts);
     let config = NodeConfig { standalone: Some(standalone), ..config };
     let runtime = ContainerRuntime::new(runtime, node.paths, None);
-    let of_pods = PodCgroups { root: config.cgroup_root(), assumes_systemd };
-    let (cri, cgroups) = runtime.open(of_pods, ReservedPorts::default(), shutdown.clone()).await?;
+    let pod_cgroups = PodCgroups { root: config.cgroup_root(), assumes_systemd };
+    let (cri, cgroups) =
+        runtime.open(pod_cgroups, ReservedPorts::default(), shutdown.clone()).await?;
+
     sd_notify::ready("The kubelet is running");
     tokio::spawn(sd_notify::watchdog_of_process());
     let informers = Informers::new(credentials.client());

@@ -23,6 +23,7 @@ pub(crate) fn catch_up_ca(store: &Store, pki: &Path) -> Result<bool, Fatal> {
     let stored = store.read(|keys, now| keys.get(NODE_CONFIG.as_bytes(), now).ok().flatten());
     let config = stored.and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
     let config = config.unwrap_or_default();
+
     match rotation::catch_up_ca(pki, config["data"]["caBundle"].as_str().unwrap_or_default())? {
         CatchUp::NotBehind => Ok(false),
         CatchUp::Finished => {
@@ -44,12 +45,14 @@ pub(crate) fn check_encryption_keys(server: &Server) -> Result<(), Fatal> {
         server.decrypt_value(&mut kv);
         !kv.value.starts_with(ENCRYPTED)
     };
+
     let missing = server.store().read(|keys, now| {
         rotation::missing_keys(keys.iter(&secrets, now).into_iter().flatten(), is_readable)
     });
     if missing.is_empty() {
         return Ok(());
     }
+
     Err(Fatal(format!(
         "the cluster's Secrets are encrypted with keys that this server lacks ({}): copy the \
          encryption configuration from another server",

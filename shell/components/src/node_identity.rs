@@ -40,7 +40,8 @@ pub(super) async fn follow_cluster(
                 return process::restart();
             }
         }
-        let longest = identity.report_rotation(client, &mut reported).await;
-        tokio::time::sleep(interval.min(longest)).await;
+
+        let max_interval = identity.report_rotation(client, &mut reported).await;
+        tokio::time::sleep(interval.min(max_interval)).await;
     }
 }

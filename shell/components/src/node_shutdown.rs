@@ -23,11 +23,12 @@ pub fn after_pods(
     mut shutdown: ShutdownSignal,
     has_embedded_runtime: bool,
 ) -> (ShutdownSignal, StopPods) {
-    let (send, delayed) = watch::channel(false);
+    let (sender, delayed) = watch::channel(false);
     let stop_pods = StopPods::new(false);
     let stop = stop_pods.clone();
     // The containers of an external runtime outlive the container that knarr runs in.
     let ends_with_init = init::is_child() && has_embedded_runtime;
+
     tokio::spawn(async move {
         shutdown.wait_for(|shutdown| *shutdown).await.ok();
         let is_shutdown = async { tokio::task::spawn_blocking(is_shutdown).await.unwrap_or(false) };
@@ -37,7 +38,7 @@ pub fn after_pods(
                 warn!("timed out waiting for Pods to stop");
             }
         }
-        send.send_replace(true);
+        sender.send_replace(true);
     });
     (delayed, stop_pods)
 }

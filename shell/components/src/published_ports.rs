@@ -28,13 +28,17 @@ pub fn check(settings: &NodeSettings, data_plane: &DataPlane) -> Result<(), Fata
     Ok(())
 }
 
-/// `own` is this node's address, and `gateway` that of a gateway beside it.
-pub fn config(settings: &NodeSettings, own: IpAddr, gateway: Option<IpAddr>) -> loopback::Config {
+/// `node_ip` is this node's address, and `gateway` that of a gateway beside it.
+pub fn config(
+    settings: &NodeSettings,
+    node_ip: IpAddr,
+    gateway: Option<IpAddr>,
+) -> loopback::Config {
     let published = settings.published.iter().map(|wanted| loopback::Published {
         address: wanted.address,
         host_port: wanted.host_port,
         port: wanted.port,
-        node: wanted.node.map(|_| wanted.node_address.unwrap_or(own)),
+        node: wanted.node.map(|_| wanted.node_address.unwrap_or(node_ip)),
     });
 
     loopback::Config {

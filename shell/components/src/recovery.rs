@@ -59,16 +59,19 @@ pub(crate) fn check_ca(data: &Path) -> Result<(), Fatal> {
     if pki.join("ca.key").exists() || permit.exists() || !knarr_os::paths::store(data).exists() {
         return Ok(());
     }
+
     // Opening the store reports why it is unreadable.
     let Ok(past) = knarr_backup::history::past(data) else { return Ok(()) };
     if past.state(&KeyRange::single(NODE_CONFIG), past.newest())?.kvs.is_empty() {
         return Ok(());
     }
+
     // Release 0.2.0 and earlier started on such a store, also after `knarr store restore`.
     if !origin(data).try_exists()? {
         warn!(pki = %pki.display(), "the cluster's CA is missing; creating a new one");
         return Ok(());
     }
+
     Err(Fatal(format!(
         "{} is missing, but the store holds a cluster: copy {} from another server or a backup. If \
          the keys are lost, run `touch {}` to get a new CA, and join all nodes again",
@@ -99,11 +102,12 @@ pub fn mark_as_copy(data: &Path) -> Result<(), Fatal> {
 /// Advances the revision if the store is a copy: clients may have seen later revisions of the
 /// original, and would resume their watches without a relist.
 pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), Fatal> {
-    let own = fingerprint(data)?;
+    let current = fingerprint(data)?;
     let recorded = read_optional(&origin(data))?;
-    if recorded.as_ref() == Some(&own) {
+    if recorded.as_ref() == Some(&current) {
         return Ok(());
     }
+
     if recorded.is_some() {
         let version = store.read(|state, _| agreed(state));
         let is_outdated = store.group().is_some_and(|group| {
@@ -121,8 +125,9 @@ pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), 
             info!(revision = revision.0, "the store is a copy; advanced its revision");
         }
     }
+
     // A full disk must not keep the API from starting.
-    if let Err(error) = knarr_pki::write_public(&origin(data), own.as_bytes()) {
+    if let Err(error) = knarr_pki::write_public(&origin(data), current.as_bytes()) {
         warn!(%error, "failed to record the store's origin");
     }
     Ok(())

@@ -26,6 +26,7 @@ pub(crate) async fn route_services(instance: String, ranges: Vec<Cidr>, node: Ve
                 }
             }
         }
+
         tokio::time::sleep(POLL).await;
     }
 }

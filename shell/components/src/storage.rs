@@ -72,6 +72,7 @@ fn refuse_emptied_etcd(store: &Store, data: &Path, prefix: &str) -> Result<(), F
     if has_state || !was_used {
         return Ok(());
     }
+
     Err(Fatal(format!(
         "etcd has lost the cluster's state: restore it from a snapshot, or delete {} to start an \
          empty cluster, which stops all Pods",
@@ -82,18 +83,20 @@ fn refuse_emptied_etcd(store: &Store, data: &Path, prefix: &str) -> Result<(), F
 /// Creates the configuration of `--secrets-encryption`. Servers with different keys could not read
 /// each other's Secrets, so only a single server does.
 pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), Fatal> {
-    let is_only = store.group().map_or(!store.is_shared(), |it| it.borrow().members.len() == 1);
-    if !is_only {
+    let is_only_server =
+        store.group().map_or(!store.is_shared(), |it| it.borrow().members.len() == 1);
+    if !is_only_server {
         return Err(Fatal(format!(
             "--secrets-encryption: {} is missing, and all servers need the same key: copy it from \
              another server, or use --encryption-provider-config",
             file.display()
         )));
     }
+
     let secrets = knarr_store::mvcc::KeyRange::prefix(format!("{KEYS}secrets/"));
     let is_encrypted = |value: &[u8]| value.starts_with(knarr_backup::in_place::ENCRYPTED);
     let has_encrypted = store.read(|keys, now| {
-        keys.iter(&secrets, now).is_ok_and(|mut all| all.any(|kv| is_encrypted(&kv.value)))
+        keys.iter(&secrets, now).is_ok_and(|mut entries| entries.any(|kv| is_encrypted(&kv.value)))
     });
     if has_encrypted {
         return Err(Fatal(format!(
@@ -102,6 +105,7 @@ pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), F
             file.display()
         )));
     }
+
     let now = knarr_os::clock::now().as_second();
     let config = knarr_encryption_core::rotation::initial(now, &random_bytes()?);
     Ok(knarr_pki::write_private(file, format!("{config:#}\n").as_bytes())?)
@@ -115,11 +119,13 @@ pub(crate) async fn wait_for_group(store: &Store, data: &Path) {
             store.until_not_corrupt().await;
             continue;
         }
+
         let pki = knarr_os::paths::pki(data).display().to_string();
         match knarr_os::paths::server_token(data).exists() {
             true => warn!("waiting for quorum: see `knarr sites`"),
             false => warn!("waiting for quorum; each member needs a copy of {pki}"),
         }
+
         // A store that has stopped fails at once, and shutdown must be noticed.
         tokio::task::yield_now().await;
     }
@@ -129,10 +135,11 @@ pub(crate) async fn wait_for_group(store: &Store, data: &Path) {
 /// with each write, while holding the lease that those near the leader need.
 pub(crate) async fn until_voter(store: &Store, mut shutdown: ShutdownSignal) {
     let Some(mut group) = store.group() else { return };
-    let own = store.identity().member;
+    let member_id = store.identity().member;
     let is_voter = |group: &GroupStatus| {
-        group.members.get(&own).is_some_and(|member| member.role == Role::Voter)
+        group.members.get(&member_id).is_some_and(|member| member.role == Role::Voter)
     };
+
     tokio::select! {
         _ = group.wait_for(is_voter) => {}
         _ = shutdown.wait_for(|shutdown| *shutdown) => {}
@@ -163,24 +170,14 @@ async fn open_log(
     address: IpAddr,
     target: RestoreTarget,
 ) -> Result<OpenStore, Fatal> {
-    let refused = |error: OpenError| match error {
-        OpenError::Locked { pid, .. } => Fatal(format!(
-            "another knarr{} is running on {}: stop it, or use another --data-dir",
-            pid.map_or(String::new(), |pid| format!(" (process {pid})")),
-            data.display()
-        )),
-        error @ OpenError::TooLarge { .. } => Fatal(format!(
-            "failed to open the store in {}: {error} (--store-memory)",
-            data.display()
-        )),
-        error => Fatal(format!("failed to open --data-dir {}: {error}", data.display())),
-    };
+    let refused = |error| open_error(error, data);
     let config = StoreConfig { identity: new_store()?.identity, ..config.clone() };
     let member = membership.configured()?;
     let superseded = member.take_superseded(data)?;
     let disk = RealDisk::open(knarr_os::paths::store(data)).map_err(refused)?;
     let owner = owner(&disk).map_err(refused)?;
-    let missing = match owner {
+
+    let missing_keys = match owner {
         Owner::Nobody if superseded.is_none() => {
             let has_members = membership.joins() || member.names_members();
             if !has_members && knarr_os::paths::server_token(data).exists() {
@@ -201,21 +198,34 @@ async fn open_log(
         }
         _ => None,
     };
-    let mut group = membership.resolve(data, address, missing).await?;
+
+    let mut group = membership.resolve(data, address, missing_keys).await?;
     group.keep_site(data, owner);
     let name = group.own_name()?;
     group.check(&name)?;
-    let made = knarr_os::paths::pki(data).join("peers");
-    match group.open(&name, Some(&made), disk, config, superseded).await? {
+
+    let peer_pki = knarr_os::paths::pki(data).join("peers");
+    match group.open(&name, Some(&peer_pki), disk, config, superseded).await? {
         Opened::Member(joined) => Ok(joined.start_member(name, data, target)?),
         Opened::Alone(disk, config) => {
             let clock = Arc::new(SystemClock::default());
-            Ok(OpenStore::alone_on(
-                Store::open(disk, clock, config).map_err(refused)?,
-                data,
-                target,
-            )?)
+            let store = Store::open(disk, clock, config).map_err(refused)?;
+            Ok(OpenStore::alone_on(store, data, target)?)
         }
+    }
+}
+
+fn open_error(error: OpenError, data: &Path) -> Fatal {
+    let data = data.display();
+    match error {
+        OpenError::Locked { pid, .. } => Fatal(format!(
+            "another knarr{} is running on {data}: stop it, or use another --data-dir",
+            pid.map_or(String::new(), |pid| format!(" (process {pid})")),
+        )),
+        error @ OpenError::TooLarge { .. } => {
+            Fatal(format!("failed to open the store in {data}: {error} (--store-memory)"))
+        }
+        error => Fatal(format!("failed to open --data-dir {data}: {error}")),
     }
 }
 
@@ -227,6 +237,7 @@ async fn connect(etcd: &ExternalEtcd) -> Result<Store, Fatal> {
     let identity = Identity { cluster: 0, member: random()? };
     let history_cache = HistoryCache::API_SERVER;
     let config = StoreConfig { identity, history_cache, ..StoreConfig::default() };
+
     let start = Instant::now();
     loop {
         match Store::connect(external.clone(), config.clone()).await {
@@ -281,6 +292,7 @@ fn canonical(schema: Arc<Schema>) -> Canonical {
         if !knarr_apiserver_core::needs_conversion(&catalog, &value) {
             return value;
         }
+
         let key = String::from_utf8_lossy(key);
         match knarr_apiserver_core::canonical(&catalog, &schema, &key, &value) {
             Ok(stored) => stored.value,

@@ -22,15 +22,17 @@ pub async fn run(
     state_format::check(data)?;
     pid_file::write_pid(data)?;
     state_format::write(data)?;
-    let made = knarr_os::paths::pki(data).join("peers");
+
+    let peer_pki = knarr_os::paths::pki(data).join("peers");
     let superseded = membership.configured()?.take_superseded(data)?;
     let owner = owner(&RealDisk::open(knarr_os::paths::store(data))?)?;
     let is_new = owner == Owner::Nobody && superseded.is_none();
-    let missing = is_new.then_some(KeyScope::Peers);
-    let mut group = membership.resolve(data, address, missing).await?;
+    let missing_keys = is_new.then_some(KeyScope::Peers);
+
+    let mut group = membership.resolve(data, address, missing_keys).await?;
     group.keep_site(data, owner);
     let name = group.own_name()?;
-    Ok(group.run_witness(&name, data, Some(&made), superseded, report_ready, shutdown).await?)
+    Ok(group.run_witness(&name, data, Some(&peer_pki), superseded, report_ready, shutdown).await?)
 }
 
 /// Reports to standard output and the service manager that a witness is running.

@@ -202,6 +202,7 @@ impl Membership {
                 group.initial_advertise_peer_urls.join(",")
             );
         }
+
         if let Some(wanted) = missing.filter(|_| self.joins()) {
             group.join_members(&server_token::join(&self.join, &self.token, data, wanted).await?);
         }

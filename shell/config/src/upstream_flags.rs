@@ -51,17 +51,22 @@ struct Row {
 fn rows(table: &'static str) -> impl Iterator<Item = Row> {
     let mut reason = "";
     table.lines().flat_map(move |line| {
-        let words = line.strip_prefix("  ").unwrap_or_else(|| {
+        // A line without indentation is the reason for the flags below it.
+        let words = line.strip_prefix("  ");
+        if words.is_none() {
             reason = line;
-            ""
-        });
-        words.split_whitespace().map(move |word| {
-            let (name, accepted) = word.split_once('=').unwrap_or((word, ""));
-            let (accepted, default) =
-                accepted.split_once('~').map_or((accepted, None), |(own, it)| (own, Some(it)));
-            Row { name, accepted, default, reason }
-        })
+        }
+        words.unwrap_or_default().split_whitespace().map(move |word| parse_row(word, reason))
     })
+}
+
+/// Parses `NAME[=ACCEPTED[~DEFAULT]]`.
+fn parse_row(word: &'static str, reason: &'static str) -> Row {
+    let (name, values) = word.split_once('=').unwrap_or((word, ""));
+    match values.split_once('~') {
+        Some((accepted, default)) => Row { name, accepted, default: Some(default), reason },
+        None => Row { name, accepted: values, default: None, reason },
+    }
 }
 
 impl Row {
@@ -93,16 +98,16 @@ pub fn with_subcommand(mut args: Vec<String>) -> Vec<String> {
     if let Some((name, _)) = COMPONENTS.iter().find(|(name, _)| program == Some(name)) {
         args.insert(1, (*name).to_owned());
     }
-    let mut at = 1;
-    while let Some(flag) = args.get(at).filter(|word| word.starts_with('-')) {
-        at += if ["-v", "--v", "--log-filter", "--log-format", "--config"].contains(&&**flag) {
-            2
-        } else {
-            1
-        };
+
+    let mut index = 1;
+    while let Some(flag) = args.get(index).filter(|word| word.starts_with('-')) {
+        let takes_value =
+            ["-v", "--v", "--log-filter", "--log-format", "--config"].contains(&&**flag);
+        index += if takes_value { 2 } else { 1 };
     }
-    if args.get(at).is_some_and(|word| tables(word).is_some()) {
-        args[1..=at].rotate_right(1);
+
+    if args.get(index).is_some_and(|word| tables(word).is_some()) {
+        args[1..=index].rotate_right(1);
     }
     args
 }
@@ -131,34 +136,42 @@ pub fn remove(root: fn() -> Command, line: &mut CommandLine) -> Result<(), Fatal
     let Some(tables) = line.args.get(1).and_then(|name| tables(name)) else { return Ok(()) };
     let root = root();
     let command = root.find_subcommand(&line.args[1]).expect("each component is a subcommand");
+
     let mut words = line.args.split_off(2).into_iter().peekable();
     let mut errors = Vec::new();
     while let Some(word) = words.next() {
         let flag = word.strip_prefix("--").unwrap_or_default();
         let (name, value) = flag.split_once('=').map_or((flag, None), |(a, b)| (a, Some(b)));
         let name = name.replace('_', "-");
-        if let Some(own) = command.get_arguments().find(|own| is_named(own, &name)) {
-            line.args.push(own_flag(own, &name, value));
-        } else if let Some(row) = tables.iter().flat_map(|it| rows(it)).find(|it| it.name == name) {
-            if row.accepted.starts_with("--") {
-                line.args.extend([row.accepted].into_iter().chain(value).map(str::to_owned));
-                continue;
-            }
-            // Components have no positional arguments.
-            let next = || words.next_if(|it| !it.starts_with('-') || it.parse::<f64>().is_ok());
-            match row.check(&value.map(str::to_owned).or_else(next).unwrap_or("true".into())) {
-                Ok(note) => line.notes.extend(note),
-                Err(error) => errors.push(error),
-            }
-        } else {
+        if let Some(arg) = command.get_arguments().find(|arg| is_named(arg, &name)) {
+            line.args.push(own_flag(arg, &name, value));
+            continue;
+        }
+
+        let Some(row) = tables.iter().flat_map(|it| rows(it)).find(|it| it.name == name) else {
             line.args.push(word);
+            continue;
+        };
+        if row.accepted.starts_with("--") {
+            line.args.extend([row.accepted].into_iter().chain(value).map(str::to_owned));
+            continue;
+        }
+
+        // Components have no positional arguments.
+        let next_word = || words.next_if(|it| !it.starts_with('-') || it.parse::<f64>().is_ok());
+        let value = value.map(str::to_owned).or_else(next_word).unwrap_or("true".into());
+        match row.check(&value) {
+            Ok(note) => line.notes.extend(note),
+            Err(error) => errors.push(error),
         }
     }
+
     if errors.is_empty() { Ok(()) } else { Err(Fatal(errors.join("\n"))) }
 }
 
 fn is_named(flag: &Arg, name: &str) -> bool {
-    flag.get_long() == Some(name) || flag.get_all_aliases().is_some_and(|all| all.contains(&name))
+    flag.get_long() == Some(name)
+        || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
 }
 
 /// A flag as clap takes it. A switch that is off stays, so that it overrides files.

@@ -39,7 +39,7 @@ impl Datastore {
     /// `server` is k3s's `server` directory. As for k3s, etcd takes precedence over SQLite.
     pub(super) fn read(server: &Path, snapshot: Option<&Path>) -> Result<Self, Fatal> {
         let [etcd, sqlite] = files(server);
-        let (revision, all) = match snapshot {
+        let (revision, entries) = match snapshot {
             Some(file) => read_etcd(file, HashCheck::Required)?,
             None if etcd.exists() => read_etcd(&etcd, HashCheck::Skipped)?,
             None if sqlite.exists() => read_sqlite(&sqlite)?,
@@ -51,27 +51,30 @@ impl Datastore {
                 )));
             }
         };
+
         let (objects, stored, unreadable) = Default::default();
-        let mut this = Self { objects, stored, revision, unreadable };
+        let mut datastore = Self { objects, stored, revision, unreadable };
         let catalog = Catalog::storable();
         let schema = Schema::builtin();
-        for kv in all {
+
+        for kv in entries {
             let key = String::from_utf8_lossy(&kv.key).into_owned();
             if !key.starts_with("/registry/") || note_of_a_server(&key).is_some() {
                 continue;
             }
+
             let object = match canonical(&catalog, &schema, &key, &kv.value) {
                 Ok(stored) => serde_json::from_slice(&stored.value).map_err(|it| it.to_string()),
                 Err(_) if kv.value.starts_with(MARK) => Ok(Value::Null),
-                Err(why) => Err(why.to_string()),
+                Err(error) => Err(error.to_string()),
             };
             match object {
-                Ok(object) => drop(this.objects.insert(key.clone(), object)),
-                Err(why) => this.unreadable.push(format!("{key}: {why}")),
+                Ok(object) => drop(datastore.objects.insert(key.clone(), object)),
+                Err(error) => datastore.unreadable.push(format!("{key}: {error}")),
             }
-            this.stored.insert(key, kv);
+            datastore.stored.insert(key, kv);
         }
-        Ok(this)
+        Ok(datastore)
     }
 
     /// Encrypted values are imported unchanged, so their key has to come along.
@@ -79,13 +82,8 @@ impl Datastore {
         let resources = StorageKeys::default();
         self.objects.retain(|key, object| {
             let Some(KeyValue { value, .. }) = self.stored.get(key) else { return true };
-            let opens = |provider: &&Provider| {
-                let has = |name: &str| value.starts_with((provider.prefix() + name).as_bytes());
-                matches!(provider, Provider::Kms(_)) && has("")
-                    || provider.keys().iter().any(|key| has(&format!("{}:", key.name)))
-            };
             let has_key = |(config, (group, plural)): (&Configuration, _)| {
-                config.providers(group, plural).iter().any(opens)
+                config.providers(group, plural).iter().any(|provider| can_decrypt(provider, value))
             };
             let is_readable =
                 !object.is_null() || encryption.zip(resources.resource(key)).is_some_and(has_key);
@@ -110,6 +108,13 @@ impl Datastore {
         let meta = Meta { index: 1, revision, compacted: revision, floor: revision };
         Ok(takeover.items(&state(vec![Item::Meta(meta)])?))
     }
+}
+
+/// Whether the prefix of an encrypted value names the provider and, except for KMS, a key of it.
+fn can_decrypt(provider: &Provider, value: &[u8]) -> bool {
+    let has_prefix = |rest: &str| value.starts_with((provider.prefix() + rest).as_bytes());
+    matches!(provider, Provider::Kms(_)) && has_prefix("")
+        || provider.keys().iter().any(|key| has_prefix(&format!("{}:", key.name)))
 }
 
 /// The files of embedded etcd and of SQLite.
@@ -147,6 +152,7 @@ fn read_consistently<T, V: PartialEq>(
             return Ok(contents);
         }
     }
+
     let remedy = "stop k3s, or pass a snapshot with --snapshot";
     Err(Fatal(format!("{} changes faster than it can be read: {remedy}", file.display())))
 }
@@ -165,22 +171,24 @@ fn read_etcd(file: &Path, check: HashCheck) -> Result<(Revision, Vec<KeyValue>),
 }
 
 fn read_sqlite(file: &Path) -> Result<(Revision, Vec<KeyValue>), Fatal> {
-    let failed = |why: String| Fatal(format!("failed to read {}: {why}", file.display()));
+    let failed = |cause: String| Fatal(format!("failed to read {}: {cause}", file.display()));
     let log = file.with_extension("db-wal");
     let read_log = || match fs::read(&log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         wal => wal.map_err(|error| failed(format!("its write-ahead log: {error}"))),
     };
+
     // The log is read last, so it has every page that a checkpoint has copied meanwhile.
     let version =
         || (head(&log, WAL_HEADER_BYTES), file.metadata().and_then(|it| it.modified()).ok());
     let (database, wal) = read_consistently(file, version, || Ok((read_file(file)?, read_log()?)))?;
     let state = kine::read(&database, &wal).map_err(|error| failed(error.to_string()))?;
+
     let revision = |number: i64| Revision(number.max(1).unsigned_abs());
-    let all = state.entries.into_iter().map(|(key, entry)| {
+    let entries = state.entries.into_iter().map(|(key, entry)| {
         key_value(key, entry.value, [entry.create_revision, entry.mod_revision].map(revision))
     });
-    Ok((revision(state.revision), all.collect()))
+    Ok((revision(state.revision), entries.collect()))
 }
 
 fn key_value(key: Vec<u8>, value: Vec<u8>, revisions: [Revision; 2]) -> KeyValue {

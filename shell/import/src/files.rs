@@ -162,33 +162,47 @@ impl<'a> Plan<'a> {
             self.files.insert(pki.join(CA_CHAIN), chain.concat().into());
         }
         let ca = Signed { certificate, key: self.blocks("server-ca.key")?.swap_remove(0) };
-        Signer::of_ca(&ca).map_err(|why| Fatal(format!("k3s's server CA is unusable: {why}")))?;
-        let clients = self.blocks("client-ca.crt")?.concat();
-        let tokens = self.blocks("service.key")?;
-        knarr_apiserver::TokenKeys::new(&tokens[0])?;
+        Signer::of_ca(&ca)
+            .map_err(|error| Fatal(format!("k3s's server CA is unusable: {error}")))?;
+
+        let client_ca = self.blocks("client-ca.crt")?.concat();
+        let token_keys = self.blocks("service.key")?;
+        knarr_apiserver::TokenKeys::new(&token_keys[0])?;
         let files = [
             ("ca.crt", ca.certificate),
             ("ca.key", ca.key),
-            (rotation::CLIENTS, clients),
-            ("sa.key", tokens[0].clone()),
+            (rotation::CLIENTS, client_ca),
+            ("sa.key", token_keys[0].clone()),
         ];
         self.files.extend(files.map(|(name, text)| (pki.join(name), text.into())));
+
         // The keys after the first verify tokens from before a rotation.
-        if tokens.len() > 1 {
+        if token_keys.len() > 1 {
             let file = pki.join("sa-all.key");
             self.config.insert("service-account-key-file", json!(file));
-            self.files.insert(file, tokens.concat().into());
+            self.files.insert(file, token_keys.concat().into());
         }
-        let own = self.k3s.server().join("cred/encryption-config.json");
+        self.add_encryption_config(settings)
+    }
+
+    /// Reads the configuration of encryption at rest, and copies it if k3s manages it.
+    fn add_encryption_config(
+        &mut self,
+        settings: &Settings,
+    ) -> Result<Option<Configuration>, Fatal> {
+        let managed = self.k3s.server().join("cred/encryption-config.json");
         let given = value(settings, "encryption-provider-config").map(PathBuf::from);
-        let Some(file) = given.clone().or(own.exists().then_some(own)) else { return Ok(None) };
+        let Some(file) = given.clone().or(managed.exists().then_some(managed)) else {
+            return Ok(None);
+        };
+
         let text = read_file(&file)?;
         let config = Document::strict(&text).map_err(String::from);
         let config = config.and_then(|it| it.decode_with(|tree| Configuration::read(tree)));
         if given.is_none() {
             self.files.insert(own_encryption_file(&self.data_dir), text);
         }
-        config.map(Some).map_err(|why| Fatal(format!("{}: {why}", file.display())))
+        config.map(Some).map_err(|error| Fatal(format!("{}: {error}", file.display())))
     }
 
     pub(super) fn add_settings(
@@ -198,25 +212,31 @@ impl<'a> Plan<'a> {
     ) -> Result<(), Fatal> {
         let up = root.find_subcommand("up").expect("it is a subcommand");
         let flag = |name: &str| up.get_arguments().find(|flag| flag.get_long() == Some(name));
+
         for (name, setting) in settings.iter().filter(|(name, _)| !REPLACED.contains(&&***name)) {
             let origin = &setting.origin;
             let Some(flag) = flag(name) else {
                 self.notes.push(format!("{origin}: `{name}` is not a setting of `knarr up`"));
                 continue;
             };
+
             let mut values = Vec::new();
             for value in &setting.values {
                 match check_value(flag, value) {
                     Ok(()) => values.extend(self.relocate(name, value.for_flag(flag))?),
-                    Err(why) => self.notes.push(format!("{origin}: a value of `{name}`: {why}")),
+                    Err(error) => {
+                        self.notes.push(format!("{origin}: a value of `{name}`: {error}"))
+                    }
                 }
             }
+
             match (flag.get_action(), &values[..]) {
                 (_, []) => None,
                 (ArgAction::Append, _) => self.config.insert(name.clone(), json!(values)),
                 (_, [.., last]) => self.config.insert(name.clone(), json!(last)),
             };
         }
+
         self.files.insert(self.root.join(DROP_IN), drop_in(self.config.clone()));
         let file = self.root.join(CONFIG);
         // `--config` needs the file itself.
@@ -233,6 +253,7 @@ impl<'a> Plan<'a> {
         if !paths.any(|path| path.is_absolute() && self.k3s.contains(path)) {
             return Ok(Some(value.to_owned()));
         }
+
         let target = match path.file_name() {
             _ if name == "audit-log-path" => {
                 let log = self.root.join("var/log/knarr-audit.log");
@@ -267,11 +288,11 @@ impl<'a> Plan<'a> {
 
     pub(super) fn add_registries(&mut self) -> Result<(), Fatal> {
         let given = self.config.get("private-registry").and_then(Value::as_str).map(PathBuf::from);
-        let own = self.k3s.config_dir.join("registries.yaml");
-        if given.is_none() && own.exists() {
-            self.copy(&own, default_registries_file(&self.root))?;
-            if let Err(why) = knarr_images::check_registries(&own) {
-                self.obstacles.push(format!("{why}; correct it, or its copy"));
+        let k3s_file = self.k3s.config_dir.join("registries.yaml");
+        if given.is_none() && k3s_file.exists() {
+            self.copy(&k3s_file, default_registries_file(&self.root))?;
+            if let Err(error) = knarr_images::check_registries(&k3s_file) {
+                self.obstacles.push(format!("{error}; correct it, or its copy"));
             }
         }
         Ok(())
@@ -284,14 +305,16 @@ impl<'a> Plan<'a> {
         while let Some((dir, depth)) = dirs.pop() {
             let entries = match fs::read_dir(&dir) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                entries => entries.and_then(|all| all.collect::<io::Result<Vec<_>>>()),
+                entries => entries.and_then(|listing| listing.collect::<io::Result<Vec<_>>>()),
             };
             let failed = |error| Fatal(format!("failed to read {}: {error}", dir.display()));
+
             for path in entries.map_err(failed)?.iter().map(fs::DirEntry::path) {
                 let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 let is_manifest = [".yaml", ".yml", ".json"].iter().any(|end| name.ends_with(end));
                 let is_skipped = path.with_file_name(format!("{name}.skip")).exists();
                 let stem = name.split('.').next().unwrap_or_default();
+
                 if path.is_dir() && depth < MAX_DEPTH && !stem.is_empty() {
                     dirs.push((path, depth + 1));
                 } else if is_manifest
@@ -299,8 +322,12 @@ impl<'a> Plan<'a> {
                     && !stem.is_empty()
                     && !PACKAGED.contains(&stem)
                 {
-                    let below = path.strip_prefix(&top).expect("it was found there");
-                    self.add_manifest(&path, self.root.join(MANIFESTS).join(below), had_traefik)?;
+                    let relative = path.strip_prefix(&top).expect("it was found there");
+                    self.add_manifest(
+                        &path,
+                        self.root.join(MANIFESTS).join(relative),
+                        had_traefik,
+                    )?;
                 }
             }
         }
@@ -308,24 +335,29 @@ impl<'a> Plan<'a> {
     }
 
     fn add_manifest(&mut self, from: &Path, to: PathBuf, had_traefik: bool) -> Result<(), Fatal> {
-        let why = match knarr_manifests_core::parse(&read_file(from)?) {
-            Ok(all) if had_traefik && !all.is_empty() && all.iter().all(is_own_chart) => {
+        let reason = match knarr_manifests_core::parse(&read_file(from)?) {
+            Ok(objects)
+                if had_traefik && !objects.is_empty() && objects.iter().all(is_own_chart) =>
+            {
                 "it configures k3s's Traefik".into()
             }
             Ok(_) => return self.copy(from, to),
-            Err(why) => why,
+            Err(reason) => reason,
         };
-        self.notes.push(format!("{} is not copied: {why}", from.display()));
+        self.notes.push(format!("{} is not copied: {reason}", from.display()));
         Ok(())
     }
 
     pub(super) fn note_agent_files(&mut self) {
         let agent = self.k3s.data_dir.join("agent");
         let kubelet = NodePaths::new(&self.root).pods;
-        let of_kubelet = KUBELET_FILES.map(|name| (kubelet.join(name), MOVED_ASIDE));
-        let of_agent = AGENT_FILES.map(|(name, remedy)| (agent.join(name), remedy));
-        for (path, remedy) in of_agent.into_iter().chain(of_kubelet) {
-            if path.is_file() || fs::read_dir(&path).is_ok_and(|mut all| all.next().is_some()) {
+        let kubelet_files = KUBELET_FILES.map(|name| (kubelet.join(name), MOVED_ASIDE));
+        let agent_files = AGENT_FILES.map(|(name, remedy)| (agent.join(name), remedy));
+
+        for (path, remedy) in agent_files.into_iter().chain(kubelet_files) {
+            if path.is_file()
+                || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some())
+            {
                 self.notes.push(format!("{} is not used: {remedy}", path.display()));
             }
         }
@@ -348,15 +380,19 @@ impl<'a> Plan<'a> {
     /// Fails if a file would be replaced.
     pub(super) fn check(&self) -> Result<(), Fatal> {
         let differs = |(path, text): &(&PathBuf, &Vec<u8>)| {
-            path.symlink_metadata().is_ok() && !fs::read(path).is_ok_and(|found| found == **text)
+            path.symlink_metadata().is_ok()
+                && !fs::read(path).is_ok_and(|existing| existing == **text)
         };
-        let taken = self.files.iter().filter(differs).map(|(path, _)| path.display().to_string());
-        match taken.collect::<Vec<_>>().join(", ") {
-            none if none.is_empty() => Ok(()),
-            all => Err(Fatal(format!(
-                "these exist already, so nothing was written; move them away: {all}"
-            ))),
+        let conflicts =
+            self.files.iter().filter(differs).map(|(path, _)| path.display().to_string());
+        let conflicts = conflicts.collect::<Vec<_>>().join(", ");
+        if conflicts.is_empty() {
+            return Ok(());
         }
+
+        Err(Fatal(format!(
+            "these exist already, so nothing was written; move them away: {conflicts}"
+        )))
     }
 
     pub(super) fn write(&self) -> Result<(), Fatal> {

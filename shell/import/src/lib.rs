@@ -93,16 +93,19 @@ pub fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     if flags.snapshot.is_none() {
         sources.refuse_external_datastore()?;
     }
+
     let data_dir = flags.k3s_data_dir.clone().or(sources.value("data-dir").map(PathBuf::from));
     let k3s = K3s::find(data_dir, &flags.k3s_config)?;
     if !flags.confirm.dry_run {
         datastore::files(&k3s.server()).iter().try_for_each(|it| datastore::refuse_open(it))?;
     }
+
     let mut datastore = Datastore::read(&k3s.server(), flags.snapshot.as_deref())?;
     let name = sources.value("node-name").unwrap_or_else(host_name);
     sources.add_node(own_node(&datastore.objects, &name));
     let name = sources.node_name().to_owned();
     let report = adapt(&mut datastore.objects, &k3s, &flags);
+
     let mut plan = Plan::new(&k3s, &flags.data_dir, &flags.root_dir)?;
     let settings = sources.translate(&root, &k3s, &report, &mut plan)?;
     keep_default_classes(&mut datastore.objects, &settings, &flags.ingress_classes)?;
@@ -112,18 +115,21 @@ pub fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     plan.add_registries()?;
     plan.note_agent_files();
     plan.check_volumes(&report.volumes)?;
+
     let unreadable = std::mem::take(&mut datastore.unreadable);
     check_unreadable(&unreadable, &flags)?;
-    let others = nodes(&datastore.objects).map(|node| text(node, "/metadata/name"));
-    let others = others.filter(|other| *other != name).map(|name| {
+    let other_nodes = nodes(&datastore.objects).map(|node| text(node, "/metadata/name"));
+    let other_nodes = other_nodes.filter(|other| *other != name).map(|name| {
         format!("Node {name}: stop k3s there, and join it again with the same node settings")
     });
-    plan.notes.extend(others.chain(unreadable));
+    plan.notes.extend(other_nodes.chain(unreadable));
+
     let items = datastore.items(&[])?;
     let store = new_store::effect(&items, &flags.data_dir)?;
     plan.check()?;
     let mut findings = Findings::new(&plan, report);
     prediction::predict(&root, &plan, &datastore, &mut findings);
+
     if flags.confirm.confirm(&format!("{store}{findings}"), Unattended::Refuse)? {
         new_store::begin(&flags.data_dir, "import k3s")?;
         plan.write()?;
@@ -158,6 +164,7 @@ fn keep_default_classes(
     config.disabled = settings::disabled(settings).collect();
     let mut classes = bootstrap::objects(&config);
     classes.retain(|it| it["kind"] == "StorageClass" || it["kind"] == "IngressClass");
+
     for mut class in classes {
         let kind = catalog.kind(text(&class, "/apiVersion"), text(&class, "/kind"));
         let key =
@@ -202,10 +209,12 @@ fn print_next_steps(flags: &K3sFlags, k3s: &K3s, findings: &Findings) {
         let file = flags.root_dir.join(files::DROP_IN);
         println!("  correct what stops the start; the settings are in {}", file.display());
     }
+
     let kubelet = NodePaths::new(&flags.root_dir).pods;
     if fs::read_dir(kubelet.join("pods")).is_ok_and(|mut pods| pods.next().is_some()) {
         println!("  k3s-killall.sh\n  mv {0} {0}.k3s", kubelet.display());
     }
+
     let mut start = "knarr up --detach".to_owned();
     if flags.data_dir != Path::new("/var/lib/knarr") {
         start += &format!(" --data-dir {}", flags.data_dir.display());

@@ -55,10 +55,12 @@ fn refuse_existing(data: &Path) -> Result<(), Fatal> {
     if recovery::interrupted(data)?.is_some() || !dir.exists() {
         return Ok(());
     }
+
     let disk = ReadDisk::open(&dir)?;
     if owner(&disk)? == Owner::Nobody && disk.list()?.iter().all(|name| name == LOCK) {
         return Ok(());
     }
+
     Err(Fatal(format!(
         "failed to create a store in {}: {}: choose another --data-dir",
         dir.display(),

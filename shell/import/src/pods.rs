@@ -30,10 +30,11 @@ pub(super) async fn refusals(
         classes: of_kind("RuntimeClass"),
         volumes: of_kind("PersistentVolume"),
     };
+
     let mut lines = Vec::new();
     let mut namespaces = BTreeSet::new();
     for object in objects {
-        let why = match template_pod(object) {
+        let refusal = match template_pod(object) {
             None if is_active_pod(object) => cluster.kubelet_refusal(object, kubelet),
             None => None,
             Some(pod) => {
@@ -43,15 +44,10 @@ pub(super) async fn refusals(
                     let account = json!({"metadata": {"name": "default"}});
                     client.create(SERVICE_ACCOUNTS, namespace, &account).await.ok();
                 }
-                let target = format!("/api/v1/namespaces/{}/pods?dryRun=All", encoded(namespace));
-                match discovery::send(client, Method::Post, &target, "application/json", &pod).await
-                {
-                    Ok(pod) => cluster.kubelet_refusal(&pod, kubelet),
-                    Err(error) => Some(error.to_string()),
-                }
+                cluster.dry_run_refusal(client, namespace, &pod, kubelet).await
             }
         };
-        lines.extend(why.map(|why| format!("{}: {why}", describe(object))));
+        lines.extend(refusal.map(|refusal| format!("{}: {refusal}", describe(object))));
     }
     lines
 }
@@ -72,14 +68,34 @@ impl Cluster<'_> {
             Ok(pod) => pod,
             Err(error) => return Some(error.to_string()),
         };
+
         let rejection =
             platform::reject(&pod, &RuntimeFeatures { supplemental_groups_policy: true })
                 .or_else(|| kubelet.sysctls.reject(&pod))
                 .or_else(|| apparmor::reject(&pod, knarr_sandbox::has_apparmor()));
+        if let Some(Rejection { reason, message }) = rejection {
+            return Some(format!("{reason}: {message}"));
+        }
+
         let is_embedded = matches!(kubelet.runtime, RuntimeConfig::Embedded(_));
-        (rejection.map(|Rejection { reason, message }| format!("{reason}: {message}")))
-            .or_else(|| self.missing_handler(object).filter(|_| is_embedded))
+        self.missing_handler(object)
+            .filter(|_| is_embedded)
             .or_else(|| self.unsupported_volume(object, &pod))
+    }
+
+    /// Why the API server or the kubelet would refuse a new Pod.
+    async fn dry_run_refusal(
+        &self,
+        client: &Client,
+        namespace: &str,
+        pod: &Value,
+        kubelet: &KubeletSettings,
+    ) -> Option<String> {
+        let target = format!("/api/v1/namespaces/{}/pods?dryRun=All", encoded(namespace));
+        match discovery::send(client, Method::Post, &target, "application/json", pod).await {
+            Ok(admitted) => self.kubelet_refusal(&admitted, kubelet),
+            Err(error) => Some(error.to_string()),
+        }
     }
 
     fn missing_handler(&self, pod: &Value) -> Option<String> {

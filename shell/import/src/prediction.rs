@@ -73,11 +73,13 @@ pub(super) fn predict(
         let (loaded, errors) = start::check(root, plan, &stage);
         findings.add(Section::StopsStart, errors);
         let loaded = loaded.ok_or_else(|| Fatal("the server does not start".to_owned()))?;
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let result = runtime.block_on(evaluate(loaded, datastore, &stage, findings));
-        result.map_err(|Fatal(why)| Fatal(stage.unstaged(&why)))
+        result.map_err(|Fatal(error)| Fatal(stage.unstaged(&error)))
     });
-    let failed = |why| format!("Ingresses, Pods and manifests: {why}");
+
+    let failed = |error| format!("Ingresses, Pods and manifests: {error}");
     findings.add(Section::NotEvaluated, result.err().map(failed));
 }
 
@@ -91,6 +93,7 @@ async fn evaluate(
     let server =
         server.inspect_err(|it| findings.add(Section::StopsStart, [stage.unstaged(&it.0)]))?;
     let client = client_of(server.clone());
+
     let runs = |add_on| !flags.server.add_ons.disabled().contains(&add_on);
     if runs(AddOn::Gateway) {
         knarr_gateway::install(client.clone()).await;
@@ -99,8 +102,10 @@ async fn evaluate(
         let failed = manifests(&dir, &client).await?;
         findings.add(Section::NotApplied, failed.iter().map(|line| stage.unstaged(line)));
     }
+
     let objects = list(&server, &client, findings).await;
     findings.add(Section::Refused, pods::refusals(&objects, &client, &kubelet).await);
+
     let helm = flags.server.controllers().controllers.helm;
     for object in &objects {
         let problems = match (text(object, "/kind"), &*describe(object)) {
@@ -112,6 +117,7 @@ async fn evaluate(
         let ports = unforwarded_ports(object, &reserved, runs(AddOn::LoadBalancer));
         findings.add(Section::PartlyServed, about(object, ports));
     }
+
     if runs(AddOn::Gateway) {
         ingresses(&objects, gateway, findings);
     }
@@ -167,6 +173,7 @@ async fn list(server: &Server, client: &Client, findings: &mut Findings) -> Vec<
             && kind.serves("watch")
             && preferred.is_some_and(|it| it.version == kind.version)
     };
+
     for kind in views.catalog.kinds().filter(is_evaluated) {
         let root = if kind.group.is_empty() { "api" } else { "apis" };
         let version = kind.api_version();
@@ -178,8 +185,10 @@ async fn list(server: &Server, client: &Client, findings: &mut Findings) -> Vec<
                     continue;
                 }
             };
+
         for object in list["items"].as_array_mut().into_iter().flatten() {
-            (object["apiVersion"], object["kind"]) = ((*version).into(), (*kind.kind).into());
+            object["apiVersion"] = (*version).into();
+            object["kind"] = (*kind.kind).into();
             objects.push(object.take());
         }
     }
@@ -193,6 +202,7 @@ fn ingresses(objects: &[Value], gateway: GatewaySettings, findings: &mut Finding
         read_key_pair: knarr_gateway::read_key_pair,
         has_certificate: knarr_gateway::has_certificate,
     };
+
     for problem in knarr_gateway::predict(&Vec::from_iter(objects), &settings) {
         let section = match problem.effect {
             Effect::LosesProtection => Section::Unprotected,

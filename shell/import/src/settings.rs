@@ -65,22 +65,26 @@ pub(super) struct Sources {
 
 impl Sources {
     pub(super) fn read(root: &Command, file: &Path) -> Result<Self, Fatal> {
-        let host = std::path::absolute(file)?;
-        let host = host.ancestors().nth(4).filter(|top| host.starts_with(top.join("etc/rancher")));
+        let absolute = std::path::absolute(file)?;
+        let host =
+            absolute.ancestors().nth(4).filter(|top| absolute.starts_with(top.join("etc/rancher")));
         let host = host.unwrap_or("/".as_ref()).to_owned();
+
         let mut service = Service::default();
         let unit = host.join(UNIT);
         for file in [unit.clone()].into_iter().chain(drop_ins(&unit.with_extension("service.d"))?) {
             service.add_unit(&read_optional(&file)?);
         }
+
         let on_host = |path: &str| host.join(path.trim_start_matches('/'));
-        let named = service.environment_files.clone();
-        let named = named.iter().map(String::as_str).filter(|path| !path.is_empty());
-        for file in ENVIRONMENT_FILES.into_iter().chain(named) {
+        let unit_files = service.environment_files.clone();
+        let unit_files = unit_files.iter().map(String::as_str).filter(|path| !path.is_empty());
+        for file in ENVIRONMENT_FILES.into_iter().chain(unit_files) {
             service.add_environment_file(&read_optional(&on_host(file))?);
         }
-        let named = service.config_file().filter(|_| file.ends_with(DEFAULT_CONFIG));
-        let mut config = K3sConfig::read(root, &named.map_or(file.into(), |it| on_host(&it)));
+
+        let unit_config = service.config_file().filter(|_| file.ends_with(DEFAULT_CONFIG));
+        let mut config = K3sConfig::read(root, &unit_config.map_or(file.into(), |it| on_host(&it)));
         config.add(&service.flags, &unit.display().to_string());
         config.add_defaults(&service.variable_flags(), "k3s's environment");
         Ok(Self { config, service, host, node: Value::Null })
@@ -125,18 +129,21 @@ impl Sources {
                 .add_defaults(&[("etcd-disable-snapshots".into(), "false".into())], DEFAULTS);
         }
         self.add_environment(plan)?;
+
         // The StorageClasses get it from the provisioner's ConfigMap.
         self.config.take("default-local-storage-path");
         if self.config.take("flannel-iface").is_some() {
-            let own = addresses(&self.node, &["InternalIP"]).map(|ip| ("node-ip".into(), ip));
-            self.config.add_defaults(&own.collect::<Vec<_>>(), "`flannel-iface`");
+            let node_ips = addresses(&self.node, &["InternalIP"]).map(|ip| ("node-ip".into(), ip));
+            self.config.add_defaults(&node_ips.collect::<Vec<_>>(), "`flannel-iface`");
         }
+
         let (mut settings, notes) = self.config.translate(root);
         plan.notes.extend(notes);
         add_kubelet_configuration(&mut settings, &k3s.data_dir.join(KUBELET_DROP_INS), plan)?;
         add_api_server_defaults(&mut settings, &self.node);
         add_credential_provider(&mut settings, &self.host);
         add_gateway(&mut settings, report);
+
         if let Some(name) = self.node["metadata"]["name"].as_str() {
             settings.insert("node-name".to_owned(), setting([name.to_owned()]));
         }
@@ -145,54 +152,66 @@ impl Sources {
 
     /// Plans the environment file, with the proxies and the keys for S3.
     fn add_environment(&mut self, plan: &mut Plan<'_>) -> Result<(), Fatal> {
-        let mut variables = BTreeMap::new();
-        for (name, value) in &self.service.variables {
-            // containerd's variables sort first, and so take precedence.
-            let upper = name.to_uppercase();
-            match upper.strip_prefix("CONTAINERD_").unwrap_or(&upper) {
-                own if PROXY_VARIABLES.contains(&own)
-                    || S3_VARIABLES.iter().any(|it| it.1 == own) =>
-                {
-                    if own != upper {
-                        plan.notes
-                            .push(format!("{name} becomes {own}, also for S3, ACME and Helm"));
-                    }
-                    let first = variables.entry(own.to_owned()).or_insert(value.clone());
-                    if own == "NO_PROXY" && first != value {
-                        *first = format!("{first},{value}");
-                    }
-                }
-                _ if name.starts_with("K3S_") => {}
-                _ => plan.notes.push(format!("the variable {name} in k3s's environment")),
-            }
-        }
+        let mut variables = self.carried_variables(plan);
         for (key, name) in S3_VARIABLES {
             variables.extend(self.config.take(key).map(|value| (name.to_owned(), value)));
         }
+
         let file = plan.root.join(OWN_ENVIRONMENT_FILE);
         let text = environment_file(&variables);
         let existing = read_optional(&file)?;
         let path = file.display().to_string();
         if self.config.is_on("etcd-s3") {
             let has_keys = variables.contains_key(SECRET_KEY) || existing.contains(SECRET_KEY);
-            plan.notes.push(match has_keys {
-                true => "local copies of the backups in S3".to_owned(),
-                false => {
-                    self.config.take("etcd-s3");
-                    format!(
-                        "`etcd-s3` without keys, so backups stay on this machine: put \
-                         AWS_ACCESS_KEY_ID and {SECRET_KEY} into {path}, and set `backup-dir`"
-                    )
-                }
-            });
+            if has_keys {
+                plan.notes.push("local copies of the backups in S3".to_owned());
+            } else {
+                self.config.take("etcd-s3");
+                plan.notes.push(format!(
+                    "`etcd-s3` without keys, so backups stay on this machine: put \
+                             AWS_ACCESS_KEY_ID and {SECRET_KEY} into {path}, and set `backup-dir`"
+                ));
+            }
         }
-        if !variables.is_empty() && file.exists() && existing != text {
+
+        if variables.is_empty() {
+            return Ok(());
+        }
+        if file.exists() && existing != text {
             let names = Vec::from_iter(variables.into_keys()).join(", ");
             plan.notes.push(format!("{names}: add them to {path}, which exists already"));
-        } else if !variables.is_empty() {
+        } else {
             plan.files.insert(file, text.into());
         }
         Ok(())
+    }
+
+    /// The proxy and S3 variables in k3s's environment. Notes about others go to `plan`.
+    fn carried_variables(&self, plan: &mut Plan<'_>) -> BTreeMap<String, String> {
+        let mut variables = BTreeMap::new();
+        for (name, value) in &self.service.variables {
+            let upper = name.to_uppercase();
+            let new_name = upper.strip_prefix("CONTAINERD_").unwrap_or(&upper);
+            let is_carried = PROXY_VARIABLES.contains(&new_name)
+                || S3_VARIABLES.iter().any(|(_, variable)| *variable == new_name);
+            if !is_carried {
+                if !name.starts_with("K3S_") {
+                    plan.notes.push(format!("the variable {name} in k3s's environment"));
+                }
+                continue;
+            }
+
+            if new_name != upper {
+                plan.notes.push(format!("{name} becomes {new_name}, also for S3, ACME and Helm"));
+            }
+
+            // containerd's variables sort first, and so take precedence.
+            let first = variables.entry(new_name.to_owned()).or_insert(value.clone());
+            if new_name == "NO_PROXY" && first != value {
+                *first = format!("{first},{value}");
+            }
+        }
+        variables
     }
 }
 
@@ -211,6 +230,7 @@ fn drop_ins(dir: &Path) -> Result<Vec<PathBuf>, Fatal> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
     };
+
     let mut files = Vec::new();
     for entry in
         entries.map_err(|error| Fatal(format!("failed to read {}: {error}", dir.display())))?
@@ -220,6 +240,7 @@ fn drop_ins(dir: &Path) -> Result<Vec<PathBuf>, Fatal> {
             false => files.push(entry.path()),
         }
     }
+
     files.retain(|file| file.extension().is_some_and(|end| end == "conf"));
     files.sort();
     Ok(files)
@@ -253,8 +274,8 @@ fn extend(settings: &mut Settings, name: &str, items: impl IntoIterator<Item = S
 }
 
 fn addresses<'a>(node: &'a Value, types: &'a [&str]) -> impl Iterator<Item = String> + 'a {
-    let all = items(node, "/status/addresses").filter(|it| types.contains(&text(it, "/type")));
-    all.map(|it| text(it, "/address").to_owned())
+    let matching = items(node, "/status/addresses").filter(|it| types.contains(&text(it, "/type")));
+    matching.map(|it| text(it, "/address").to_owned())
 }
 
 /// Merges the kubelet's drop-ins into k3s's defaults, as the kubelet does.
@@ -269,17 +290,12 @@ fn add_kubelet_configuration(
         merged["allowedUnsafeSysctls"] =
             json!(["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"]);
     }
+
     for file in drop_ins(dir)?.iter().filter(|file| !file.ends_with(GENERATED_DROP_IN)) {
-        let mut merge = || {
-            let root = yaml_file(file)?.root;
-            merge_patch(&mut merged, root.to_json()?).map_err(|error| error.to_string())?;
-            let kubelet_config::Converted { errors, unused, .. } = kubelet_config::convert(&root);
-            let unused = unused.into_iter().map(|field| format!("{field} has no effect"));
-            Ok(errors.into_iter().map(String::from).chain(unused).collect())
-        };
-        let notes: Vec<String> = merge().unwrap_or_else(|why: String| vec![why]);
+        let notes = merge_kubelet_drop_in(&mut merged, file).unwrap_or_else(|error| vec![error]);
         plan.notes.extend(notes.iter().map(|note| format!("{}: {note}", file.display())));
     }
+
     let merged = Document::strict(merged.to_string().as_bytes()).map_err(|it| Fatal(it.into()))?;
     for (flag, _, values) in kubelet_config::convert(&merged.root).flags {
         match flag {
@@ -290,6 +306,16 @@ fn add_kubelet_configuration(
     Ok(())
 }
 
+/// Returns a note for each field that is refused or has no effect.
+fn merge_kubelet_drop_in(merged: &mut Value, file: &Path) -> Result<Vec<String>, String> {
+    let root = yaml_file(file)?.root;
+    merge_patch(merged, root.to_json()?).map_err(|error| error.to_string())?;
+
+    let kubelet_config::Converted { errors, unused, .. } = kubelet_config::convert(&root);
+    let unused = unused.into_iter().map(|field| format!("{field} has no effect"));
+    Ok(errors.into_iter().map(String::from).chain(unused).collect())
+}
+
 fn add_api_server_defaults(settings: &mut Settings, node: &Value) {
     let domain = value(settings, "cluster-domain").unwrap_or("cluster.local".into());
     let service = format!("kubernetes.default.svc.{domain}");
@@ -298,11 +324,12 @@ fn add_api_server_defaults(settings: &mut Settings, node: &Value) {
     if !settings.contains_key("authentication-config") {
         set_default(settings, "anonymous-auth", ["false".to_owned()]);
     }
-    let own = [list(settings, "node-external-ip"), list(settings, "node-ip")].concat();
-    set_default(settings, "advertise-address", own.first().cloned());
+
+    let configured_ips = [list(settings, "node-external-ip"), list(settings, "node-ip")].concat();
+    set_default(settings, "advertise-address", configured_ips.first().cloned());
     let name = node["metadata"]["name"].as_str().map(str::to_owned);
-    let of_node = name.into_iter().chain(addresses(node, &["InternalIP", "ExternalIP"]));
-    extend(settings, "tls-san", of_node.chain(own).chain([service, "::1".to_owned()]));
+    let node_sans = name.into_iter().chain(addresses(node, &["InternalIP", "ExternalIP"]));
+    extend(settings, "tls-san", node_sans.chain(configured_ips).chain([service, "::1".to_owned()]));
 }
 
 /// k3s enables the image credential provider if both of its paths exist.

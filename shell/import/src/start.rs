@@ -84,7 +84,7 @@ impl Stage {
     /// Makes a setting that names a planned file name the staged one.
     fn redirect(&self, value: &mut Value, plan: &Plan<'_>) {
         match value {
-            Value::Array(all) => all.iter_mut().for_each(|value| self.redirect(value, plan)),
+            Value::Array(list) => list.iter_mut().for_each(|value| self.redirect(value, plan)),
             Value::String(path) if plan.files.contains_key(Path::new(path.as_str())) => {
                 *path = self.path(Path::new(path.as_str())).display().to_string().into();
             }
@@ -144,13 +144,14 @@ pub(super) fn check(
 ) -> (Option<Loaded>, Vec<String>) {
     let (mut arguments, mut errors) = up_arguments(root, &stage.path(&plan.root.join(CONFIG)));
     arguments.retain(|argument| !PLACES.iter().any(|flag| argument.starts_with(flag)));
-    let places = [("data-dir", &plan.data_dir), ("root-dir", &plan.root)]
+    let dir_flags = [("data-dir", &plan.data_dir), ("root-dir", &plan.root)]
         .map(|(flag, dir)| format!("--{flag}={}", stage.path(dir).display()));
+
     let up = root.find_subcommand("up").expect("it is a subcommand").clone().no_binary_name(true);
     let loaded = without_failures(arguments, &mut errors, |arguments| {
-        let matches = up.clone().try_get_matches_from(places.iter().chain(arguments));
+        let matches = up.clone().try_get_matches_from(dir_flags.iter().chain(arguments));
         let flags = matches.and_then(|matches| UpFlags::from_arg_matches(&matches));
-        load(flags.map_err(|error| usage(&error))?).map_err(|Fatal(why)| Failure::Setting(why))
+        load(flags.map_err(|error| usage(&error))?).map_err(|Fatal(error)| Failure::Setting(error))
     });
     (loaded, errors.iter().map(|error| stage.unstaged(error)).collect())
 }
@@ -169,19 +170,22 @@ fn load(flags: UpFlags) -> Result<Loaded, Fatal> {
     let config = server.control_plane()?;
     server.host_tasks(Some(&node.root_dir))?;
     let ranges = Ranges::check(&config.service_cidrs, &config.cluster_cidrs, config.advertise)?;
+
     let authority = Arc::new(Authority::load_or_create(&knarr_os::paths::pki(&config.data_dir))?);
     let urls = Urls { own: String::new(), endpoint: String::new() };
-    let own = Certificates::new(authority, &config, urls, &LocalNodes::default(), &ranges);
+    let certificates = Certificates::new(authority, &config, urls, &LocalNodes::default(), &ranges);
     let (credentials, _) =
-        CredentialSources::new(config.apiserver.pki.clone(), Some(own)).load()?;
+        CredentialSources::new(config.apiserver.pki.clone(), Some(certificates)).load()?;
     let advertise = SocketAddr::new(config.advertise, server.secure_port);
     let apiserver = config.apiserver.load(advertise, &ranges)?;
+
     kubelet::node_name(node.node_name.as_deref(), None, &node.paths().state)?;
     ranges::node_ips(&node.node_ip)?;
     if !node.node_ip.is_empty() {
         kubelet::addresses(&node.node_ip, &ranges.pods, "")?;
     }
     let kubelet = node.kubelet(node.credential_providers.read()?)?;
+
     let gateway = server.gateway.settings(&node.node_ip)?;
     let mut reserved = server_ports(&config, &LocalNodes::default(), server.secure_port, &[]);
     reserved.add_kubelet(node.kubelet_port);
@@ -200,19 +204,21 @@ fn without_failures<T>(
             Ok(loaded) => return Some(loaded),
             Err(failure) => failure,
         };
-        let (Failure::Usage(why) | Failure::Setting(why)) = &failure;
+        let (Failure::Usage(message) | Failure::Setting(message)) = &failure;
+
         // Removing an innocent flag may break another one that requires it.
         let is_progress = |rest: &[String]| match (load(rest), &failure) {
             (Err(Failure::Usage(_)), Failure::Setting(_)) => false,
             (Err(other), _) => other != failure,
             (Ok(_), _) => true,
         };
-        let Some((flag, rest)) = removals(&arguments, why).find(|(_, rest)| is_progress(rest))
+        let Some((flag, rest)) = removals(&arguments, message).find(|(_, rest)| is_progress(rest))
         else {
-            errors.push(why.clone());
+            errors.push(message.clone());
             return None;
         };
-        errors.push(format!("`{flag}`: {why}"));
+
+        errors.push(format!("`{flag}`: {message}"));
         arguments = rest;
     }
 }
@@ -226,11 +232,12 @@ fn removals<'a>(
     fn name(argument: &str) -> &str {
         argument.trim_start_matches('-').split('=').next().unwrap_or_default()
     }
+
     let mut suspects: Vec<&String> = arguments.iter().collect();
     suspects.sort_by_key(|argument| !error.contains(name(argument)));
-    let attempts =
-        [false, true].map(|is_family| suspects.clone().into_iter().map(move |it| (it, is_family)));
-    attempts.into_iter().flatten().map(move |(suspect, is_family)| {
+    let single = suspects.clone().into_iter().map(|suspect| (suspect, false));
+    let families = suspects.into_iter().map(|suspect| (suspect, true));
+    single.chain(families).map(move |(suspect, is_family)| {
         let is_related =
             |other: &str| name(other).split('-').next() == name(suspect).split('-').next();
         let rest = arguments.iter().filter(|it| *it != suspect && !(is_family && is_related(it)));

@@ -33,11 +33,12 @@ impl Socket {
     fn open() -> io::Result<Self> {
         let user = rustix::process::geteuid();
         // A rootless cluster sees no other directory of the host's /run.
-        let own =
+        let run_dir =
             if user.is_root() { RUN.to_owned() } else { format!("{RUN}/user/{}", user.as_raw()) };
-        let own = rustix::fs::access(&own, Access::WRITE_OK).map_or("/tmp", |()| &own);
+        let dir = rustix::fs::access(&run_dir, Access::WRITE_OK).map_or("/tmp", |()| &run_dir);
         let name = format!("knarr-up-{}-{}.sock", user.as_raw(), std::process::id());
-        let path = Path::new(own).join(name);
+        let path = Path::new(dir).join(name);
+
         // A killed process with the same pid may have left one.
         let _ = fs::remove_file(&path);
         Ok(Self { inner: UnixDatagram::bind(&path)?, path })
@@ -65,9 +66,11 @@ enum Event {
 pub fn run(flags: &UpFlags) -> Result<(), Fatal> {
     pid_file::refuse_second(&flags.server.data_dir)?;
     let log = log_path(flags);
-    let cannot = |error: io::Error| Fatal(format!("failed to write {}: {error}", log.display()));
-    fs::create_dir_all(log.parent().unwrap_or(Path::new("/"))).map_err(cannot)?;
-    let file = OpenOptions::new().create(true).append(true).open(&log).map_err(cannot)?;
+    let write_failed =
+        |error: io::Error| Fatal(format!("failed to write {}: {error}", log.display()));
+    fs::create_dir_all(log.parent().unwrap_or(Path::new("/"))).map_err(write_failed)?;
+    let file = OpenOptions::new().create(true).append(true).open(&log).map_err(write_failed)?;
+
     let socket = Socket::open()?;
     close_inherited_descriptors()?;
     let mut child = Command::new(std::env::current_exe()?)
@@ -81,28 +84,23 @@ pub fn run(flags: &UpFlags) -> Result<(), Fatal> {
         .spawn()?;
     // Write the PID now, so that `knarr down` finds the child at any stage of its start.
     pid_file::write_pid_of(&flags.server.data_dir, child.id())?;
+
     let deadline = Instant::now() + flags.detach.wait;
     let mut status = "no status reported yet".to_owned();
     loop {
         match next(&socket.inner, &child, deadline)? {
             Event::Ready(text) => {
                 println!("{text}");
-                crate::ports::print(flags);
-                println!("context: {}", flags.server.cluster_name());
-                println!(
-                    "kubeconfig: {}",
-                    kubeconfig::last_installed(&flags.server.data_dir).display()
-                );
-                println!("log: {}", log.display());
+                print_access(flags, &log);
                 return Ok(());
             }
             Event::Status(text) => status = text,
             Event::Warning(text) => eprintln!("knarr: warning: {text}"),
-            Event::Failed(why) => {
+            Event::Failed(reason) => {
                 child.wait()?;
-                return Err(Fatal(why));
+                return Err(Fatal(reason));
             }
-            Event::Degraded(why) => return Err(still_running(&why, &log)),
+            Event::Degraded(reason) => return Err(still_running(&reason, &log)),
             Event::Ended => {
                 let status = child.wait()?;
                 let log = log.display();
@@ -116,21 +114,31 @@ pub fn run(flags: &UpFlags) -> Result<(), Fatal> {
     }
 }
 
+/// Prints how to reach the cluster, and where its log is.
+fn print_access(flags: &UpFlags, log: &Path) {
+    crate::ports::print(flags);
+    println!("context: {}", flags.server.cluster_name());
+    println!("kubeconfig: {}", kubeconfig::last_installed(&flags.server.data_dir).display());
+    println!("log: {}", log.display());
+}
+
 /// Otherwise the detached process would hold the caller's pipes and locks until it stops. It reads
 /// its settings again, so a descriptor that one of them names, as in `--token-file <(…)`, stays.
 fn close_inherited_descriptors() -> io::Result<()> {
     let settings = std::env::args_os().chain(std::env::vars_os().map(|(_, value)| value));
-    let named: Vec<i32> =
+    let named_fds: Vec<i32> =
         settings.filter_map(|text| text.to_str()?.rsplit_once("/fd/")?.1.parse().ok()).collect();
+
     for entry in fs::read_dir("/proc/self/fdinfo")? {
         let entry = entry?;
         let Ok(fd) = entry.file_name().to_string_lossy().parse::<i32>() else { continue };
         let info = fs::read_to_string(entry.path()).unwrap_or_default();
         let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
         let flags = flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok());
+
         // Every descriptor that this process owns is close-on-exec.
         let is_inherited = flags.is_some_and(|flags| flags & OFlags::CLOEXEC.bits() == 0);
-        if fd > 2 && is_inherited && !named.contains(&fd) {
+        if fd > 2 && is_inherited && !named_fds.contains(&fd) {
             nix::unistd::close(fd)?;
         }
     }
@@ -154,22 +162,27 @@ fn log_path(flags: &UpFlags) -> PathBuf {
 /// Waits for a message, the process's end, or the deadline.
 fn next(socket: &UnixDatagram, child: &Child, deadline: Instant) -> io::Result<Event> {
     let process = pidfd_open(Pid::from_child(child), PidfdFlags::empty())?;
-    let left = deadline.saturating_duration_since(Instant::now());
-    let left =
-        Timespec { tv_sec: left.as_secs().cast_signed(), tv_nsec: i64::from(left.subsec_nanos()) };
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let timeout = Timespec {
+        tv_sec: remaining.as_secs().cast_signed(),
+        tv_nsec: i64::from(remaining.subsec_nanos()),
+    };
+
     let mut fds = [PollFd::new(socket, PollFlags::IN), PollFd::new(&process, PollFlags::IN)];
-    if poll(&mut fds, Some(&left))? == 0 {
+    if poll(&mut fds, Some(&timeout))? == 0 {
         return Ok(Event::TooLate);
     }
     if !fds[0].revents().contains(PollFlags::IN) {
         return Ok(Event::Ended);
     }
+
     let mut message = [0; LARGEST_MESSAGE];
     let length = socket.recv(&mut message)?;
     let text = String::from_utf8_lossy(&message[..length]);
     if let Some(warning) = text.strip_prefix(sd_notify::WARNING) {
         return Ok(Event::Warning(warning.trim_end().to_owned()));
     }
+
     let status = text.lines().find_map(|line| line.strip_prefix("STATUS=")).unwrap_or_default();
     let event = match text.lines().find(|line| !line.starts_with("STATUS=")) {
         Some("READY=1") => Event::Ready,

@@ -77,16 +77,18 @@ impl FirstNode<'_> {
     ) -> Result<(), Fatal> {
         let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
         loop {
-            let Err(Fatal(why)) = self.attempt(progress, shutdown.clone()).await else {
+            let Err(Fatal(cause)) = self.attempt(progress, shutdown.clone()).await else {
                 return Ok(());
             };
             let is_final = *shutdown.borrow() || *progress.borrow() == Progress::Ready;
             if is_final || !self.has_nodes().await {
-                return Err(Fatal(why));
+                return Err(Fatal(cause));
             }
-            error!(error = why, "failed to start the node; will retry while the API is served");
-            sd_notify::degraded(&format!("failed to start the node: {why}"));
+
+            error!(error = cause, "failed to start the node; will retry while the API is served");
+            sd_notify::degraded(&format!("failed to start the node: {cause}"));
             progress.send_replace(Progress::Joined);
+
             tokio::select! {
                 () = backoff.sleep() => {}
                 _ = shutdown.wait_for(|shutdown| *shutdown) => return Ok(()),
@@ -109,22 +111,25 @@ impl FirstNode<'_> {
             prepared = self.prepare() => prepared?,
             _ = shutdown.wait_for(|shutdown| *shutdown) => return Ok(()),
         };
+
         let mut tasks = JoinSet::new();
         if self.plane.server.store().group().is_none() {
             let detected = self.plane.detected_address.into_iter();
-            let gone =
+            let on_address_loss =
                 RestartWhen::Gone(detected.chain(bootstrap.detected_addresses(&node)).collect());
-            tasks.spawn(self.offline.clone().unwrap_or(gone).run());
+            tasks.spawn(self.offline.clone().unwrap_or(on_address_loss).run());
         }
         progress.send_replace(Progress::Joined);
-        let (end, ended) = watch::channel(false);
-        let mut running = tokio::spawn(bootstrap.run_with_cert_rotation(node, ended));
-        let early = tokio::select! {
+
+        let (stop, stopped) = watch::channel(false);
+        let mut running = tokio::spawn(bootstrap.run_with_cert_rotation(node, stopped));
+        let early_result = tokio::select! {
             result = &mut running => Some(result),
             _ = shutdown.wait_for(|shutdown| *shutdown) => None,
         };
-        end.send_replace(true);
-        let result = match early {
+
+        stop.send_replace(true);
+        let result = match early_result {
             Some(result) => result,
             None => running.await,
         };
@@ -137,6 +142,7 @@ impl FirstNode<'_> {
             preflight(flags).await?;
             self.has_passed_preflight = true;
         }
+
         let state = flags.node.paths().state;
         let bootstrap = NodeBootstrap {
             settings: flags.node.settings(),
@@ -148,13 +154,16 @@ impl FirstNode<'_> {
             stop_pods: self.stop_pods.clone(),
             monitoring: flags.server.monitoring.addresses(),
         };
+
         self.wait_for_name(&bootstrap.identity).await?;
         let joined = bootstrap.join().await?;
+
         let mut kubelet = flags.node_flags(1).kubelet(self.providers.clone())?;
         if !self.plane.server.store().is_shared() {
             let grace_period = flags.server.controllers.node_monitor_grace_period;
             kubelet.lease_interval = lone_lease_interval(grace_period);
         }
+
         let node = bootstrap.prepare(joined, kubelet).await?;
         Ok((bootstrap, node))
     }
@@ -164,16 +173,18 @@ impl FirstNode<'_> {
     async fn wait_for_name(&self, identity: &Identity) -> Result<(), Fatal> {
         let admin = bootstrap_client(self.plane.server.clone());
         let store = self.plane.server.store();
-        let is_only = match store.group() {
+        let is_only_server = match store.group() {
             Some(group) => self.flags.servers > 1 || group.borrow().members.len() == 1,
             None => !store.is_shared(),
         };
+
         while let Some(node) = identity.foreign_node(&admin).await? {
             // State format 1 set neither the label nor a node key.
             let label = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane");
-            if is_only && (label.is_some() || node_key::recorded(&node).is_none()) {
+            if is_only_server && (label.is_some() || node_key::recorded(&node).is_none()) {
                 return Ok(identity.release_name(&admin).await?);
             }
+
             let taken = node_key::name_taken(&identity.name);
             tracing::warn!("the API server is ready, but the node cannot register: {taken}");
             tokio::time::sleep(Duration::from_secs(5)).await;

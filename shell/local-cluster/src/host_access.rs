@@ -21,12 +21,14 @@ const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 pub fn start(flags: &mut UpFlags) -> Result<JoinSet<()>, Fatal> {
     let node = &mut flags.node;
     let mut tasks = JoinSet::new();
+
     // If there are none, the node reports the error.
     let addresses = kubelet::addresses(&node.node_ip, &flags.server.cluster_cidr, "").ok();
     if let Some((first, second)) = addresses.filter(|_| node.dns.host_address.is_empty()) {
-        let all = [first].into_iter().chain(second);
-        node.dns.host_address = all.filter(|it| knarr_dns::is_host_address(*it)).collect();
+        let node_ips = [first].into_iter().chain(second);
+        node.dns.host_address = node_ips.filter(|it| knarr_dns::is_host_address(*it)).collect();
     }
+
     if let Some(port) = flags.registry.port() {
         let registry = Registry::bind(port, flags.server.data_dir.join("registry"), writers()?);
         let remedy = "choose another port with --registry=PORT";
@@ -34,6 +36,7 @@ pub fn start(flags: &mut UpFlags) -> Result<JoinSet<()>, Fatal> {
         tasks.spawn(registry.serve());
         info!(port, "serving the registry on localhost");
     }
+
     if flags.nodes > 1 {
         let state = node.paths().state;
         state_format::create_node_state(&state)?;
@@ -75,6 +78,7 @@ async fn try_announce(client: &Client, port: Option<u16>) -> Result<(), ClientEr
         Err(error) if error.is(Reason::NotFound) => None,
         result => Some(result?),
     };
+
     match hosting::plan(existing, port) {
         Some(Change::Create(object)) => drop(client.create(CONFIG_MAPS, NAMESPACE, &object).await?),
         Some(Change::Update(object)) => drop(client.update(CONFIG_MAPS, &key, "", &object).await?),

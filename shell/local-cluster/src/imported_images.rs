@@ -46,19 +46,23 @@ fn try_copy(from: &NodePaths, to: &NodePaths) -> Result<(), Fatal> {
     let open = |node: &NodePaths| Store::open(node.state.join("images"));
     let source = open(from)?;
     let target = open(to)?;
+
     let imported = source.list()?.into_iter().filter(|it| marks(from).join(&it.id).exists());
     for name in imported.flat_map(|image| image.repo_tags) {
         if target.status(&name)?.is_some() {
             continue;
         }
+
         let path = to.state.join(".copied-image");
         let mut archive =
             File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
         fs::remove_file(path)?;
+
         let mut writer = io::BufWriter::new(&archive);
         source.export(&name, &mut writer)?;
         writer.flush()?;
         drop(writer);
+
         archive.rewind()?;
         target.import(&archive)?;
         info!(image = name, "copied an imported image to a node");

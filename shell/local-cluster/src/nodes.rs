@@ -56,22 +56,24 @@ impl NodeNetwork {
     /// Chooses the ranges (those of the last start, if there are some) and makes the bridge.
     pub async fn open(flags: &UpFlags) -> Result<Self, Fatal> {
         let resources = &flags.node.resources;
-        let shared = flags.nodes > 1;
-        if shared && resources.cpu_manager_policy == CpuManagerPolicy::Static {
-            let why = "--cpu-manager-policy=static cannot be combined with --nodes: the nodes \
+        let shares_host = flags.nodes > 1;
+        if shares_host && resources.cpu_manager_policy == CpuManagerPolicy::Static {
+            let message = "--cpu-manager-policy=static cannot be combined with --nodes: the nodes \
                        share the CPUs";
-            return Err(Fatal(why.to_owned()));
+            return Err(Fatal(message.to_owned()));
         }
-        if shared && resources.memory_manager_policy == MemoryManagerPolicy::Static {
-            let why = "--memory-manager-policy=Static cannot be combined with --nodes: the nodes \
+        if shares_host && resources.memory_manager_policy == MemoryManagerPolicy::Static {
+            let message = "--memory-manager-policy=Static cannot be combined with --nodes: the nodes \
                        share the memory";
-            return Err(Fatal(why.to_owned()));
+            return Err(Fatal(message.to_owned()));
         }
-        let mut this = Self::of(flags);
+
+        let mut node_network = Self::of(flags);
         let network = Network::open()?;
-        this.ranges = choose(flags, &this.paths, &network, &this.bridge).await?;
-        network.bridge(&this.bridge, &this.seats(1)).await?;
-        Ok(this)
+        node_network.ranges =
+            choose(flags, &node_network.paths, &network, &node_network.bridge).await?;
+        network.bridge(&node_network.bridge, &node_network.seats(1)).await?;
+        Ok(node_network)
     }
 
     /// The network that the first process has already created.
@@ -117,17 +119,20 @@ impl NodeNetwork {
         child_config: &ChildConfig<'_>,
     ) -> Result<ChildNode, Fatal> {
         let root = self.paths.nodes.join(&name);
-        let own = NodePaths::new(&root);
-        fs::create_dir_all(&own.state)?;
-        pid_file::terminate_running(&own.state)?;
+        let child_paths = NodePaths::new(&root);
+        fs::create_dir_all(&child_paths.state)?;
+        pid_file::terminate_running(&child_paths.state)?;
+
         let from = self.paths.clone();
-        let to = own.clone();
+        let to = child_paths.clone();
         tokio::task::spawn_blocking(move || imported_images::copy(&from, &to)).await?;
-        let space = self.open_namespace(number, &root).await?;
+
+        let namespace = self.open_namespace(number, &root).await?;
         let addresses = self.addresses(number);
-        let child = space.spawn(child_config.command(number, &name, &root, &addresses)?)?;
+        let child = namespace.spawn(child_config.command(number, &name, &root, &addresses)?)?;
         // Write the PID now, so that `knarr down` finds the child at any stage of its start.
-        pid_file::write_pid_of(&own.state, child.id())?;
+        pid_file::write_pid_of(&child_paths.state, child.id())?;
+
         info!(node = name, ?addresses, process = child.id(), "started a child node");
         Ok(ChildNode { name, child })
     }
@@ -239,11 +244,12 @@ pub async fn supervise(
             Ok(status) if status.success() => {}
             Ok(status) => {
                 warn!(node = name, %status, "a child node exited with an error");
-                failed.send_modify(|all| all.push(name));
+                failed.send_modify(|names| names.push(name));
             }
             Err(error) => warn!(node = name, %error, "failed to wait for a child node"),
         });
     }
+
     tokio::select! {
         _ = shutdown.wait_for(|shutdown| *shutdown) => {}
         Ok(_) = stop_pods.wait_for(|stop| *stop) => {}
@@ -258,22 +264,26 @@ async fn choose(
     network: &Network,
     bridge: &str,
 ) -> Result<Vec<Cidr>, Fatal> {
-    let last = last_ranges(paths);
-    let seats = last_address(flags);
+    let previous = last_ranges(paths);
+    let address_count = last_address(flags);
     let taken: Vec<Cidr> = (flags.server.cluster_cidr.iter())
         .chain(&flags.server.service_cluster_ip_range)
         .copied()
         .collect();
+
     let mut chosen = Vec::new();
     for family in families(flags) {
-        let of = |ranges: &[Cidr]| ranges.iter().find(|range| range.family() == family).copied();
-        let given = of(&flags.node_cidr).or_else(|| of(last.as_deref().unwrap_or_default()));
+        let in_family =
+            |ranges: &[Cidr]| ranges.iter().find(|range| range.family() == family).copied();
+        let given = in_family(&flags.node_cidr)
+            .or_else(|| in_family(previous.as_deref().unwrap_or_default()));
         let range = match given {
-            Some(range) => check_range(&range, seats, &taken, network, bridge).await?,
-            None => first_free(family, seats, &taken, network, bridge).await?,
+            Some(range) => check_range(&range, address_count, &taken, network, bridge).await?,
+            None => first_free(family, address_count, &taken, network, bridge).await?,
         };
         chosen.push(range);
     }
+
     fs::create_dir_all(&paths.nodes)?;
     let text: Vec<String> = chosen.iter().map(ToString::to_string).collect();
     state_file::update_public(&ranges_file(paths), text.join("\n").as_bytes())?;
@@ -297,18 +307,19 @@ fn families(flags: &UpFlags) -> Vec<Family> {
 
 async fn check_range(
     range: &Cidr,
-    seats: u16,
+    address_count: u16,
     taken: &[Cidr],
     network: &Network,
     bridge: &str,
 ) -> Result<Cidr, Fatal> {
-    let fatal = |why: String| Err(Fatal(format!("--node-cidr {range}{why}")));
-    if let Some(why) = range.unusable() {
-        return fatal(format!(": {why}"));
+    let fatal = |reason: String| Err(Fatal(format!("--node-cidr {range}{reason}")));
+    if let Some(reason) = range.unusable() {
+        return fatal(format!(": {reason}"));
     }
-    if range.nth(u128::from(seats) + 1).is_none() {
-        return fatal(format!(" is too small for {seats} addresses"));
+    if range.nth(u128::from(address_count) + 1).is_none() {
+        return fatal(format!(" is too small for {address_count} addresses"));
     }
+
     if let Some(other) = taken.iter().find(|other| other.overlaps(range)) {
         return fatal(format!(
             " and the Pod or Service range {other} overlap: choose disjoint ranges"
@@ -323,18 +334,18 @@ async fn check_range(
 /// The first unused range of 256 candidates.
 async fn first_free(
     family: Family,
-    seats: u16,
+    address_count: u16,
     taken: &[Cidr],
     network: &Network,
     bridge: &str,
 ) -> Result<Cidr, Fatal> {
-    for third in 0..=255_u8 {
+    for subnet in 0..=255_u8 {
         let text = match family {
-            Family::V4 => format!("10.44.{third}.0/{LARGEST_PREFIX}"),
-            Family::V6 => format!("fd44:0:0:{third:x}::/64"),
+            Family::V4 => format!("10.44.{subnet}.0/{LARGEST_PREFIX}"),
+            Family::V6 => format!("fd44:0:0:{subnet:x}::/64"),
         };
         let range = text.parse().expect("it is written so");
-        if let Ok(range) = check_range(&range, seats, taken, network, bridge).await {
+        if let Ok(range) = check_range(&range, address_count, taken, network, bridge).await {
             return Ok(range);
         }
     }

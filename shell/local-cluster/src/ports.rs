@@ -43,17 +43,21 @@ impl GatewayPorts {
     /// The URLs of Ingresses. A published port that leads to the gateway takes precedence.
     fn urls(self, published: &[Published]) -> String {
         let schemes = [("http", 80, self.http), ("https", 443, self.https)];
-        let urls =
-            schemes.into_iter().filter(|it| it.2 != 0).map(|(scheme, usual, own)| match published
-                .iter()
-                .find(|it| [usual, own].contains(&it.port))
-            {
-                Some(it) if it.address.is_some_and(|ip| !ip.is_unspecified()) => {
-                    format!("{scheme}://{}", it.on_host())
-                }
-                found => format!("{scheme}://localhost:{}", found.map_or(own, |it| it.host_port)),
-            });
+        let urls = schemes
+            .into_iter()
+            .filter(|(.., port)| *port != 0)
+            .map(|(scheme, default_port, port)| ingress_url(scheme, default_port, port, published));
         urls.collect::<Vec<_>>().join(", ")
+    }
+}
+
+fn ingress_url(scheme: &str, default_port: u16, port: u16, published: &[Published]) -> String {
+    match published.iter().find(|it| [default_port, port].contains(&it.port)) {
+        Some(mapping) if mapping.address.is_some_and(|ip| !ip.is_unspecified()) => {
+            format!("{scheme}://{}", mapping.on_host())
+        }
+        Some(mapping) => format!("{scheme}://localhost:{}", mapping.host_port),
+        None => format!("{scheme}://localhost:{port}"),
     }
 }
 
@@ -79,9 +83,9 @@ pub fn recorded_published(data_dir: &Path) -> Vec<Published> {
 
 /// A line for the gateway and one for the published ports, where they exist.
 pub fn describe(gateway: Option<GatewayPorts>, published: &[Published]) -> Vec<String> {
-    let all: Vec<_> =
+    let mappings: Vec<_> =
         published.iter().map(|it| format!("{} -> {}", it.on_host(), it.port)).collect();
-    let ports = (!all.is_empty()).then(|| format!("published ports: {}", all.join(", ")));
+    let ports = (!mappings.is_empty()).then(|| format!("published ports: {}", mappings.join(", ")));
     let ingress = gateway.map(|ports| format!("Ingress: {}", ports.urls(published)));
     ingress.into_iter().chain(ports).collect()
 }
@@ -104,6 +108,7 @@ pub fn reserve_gateway_ports(flags: &mut UpFlags, data_plane: &DataPlane) {
         if port == 0 {
             continue;
         }
+
         flags.node.gateway_ports.push(port);
         if !data_plane.socket.is_running()
             && let Err(error) = knarr_net::listen_on_host((Ipv4Addr::LOCALHOST, port).into())
@@ -122,8 +127,12 @@ pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) {
     if let Some(GatewayPorts { http, https }) = GatewayPorts::of(flags)
         && !selection::is_rootless()
     {
-        let own = [(http, 80), (http, http), (https, 443), (https, https)];
-        for it in flags.node.publish.extract_if(.., |it| own.contains(&(it.host_port, it.port))) {
+        let gateway_mappings = [(http, 80), (http, http), (https, 443), (https, https)];
+        for it in flags
+            .node
+            .publish
+            .extract_if(.., |it| gateway_mappings.contains(&(it.host_port, it.port)))
+        {
             if it.address.is_some_and(|it| !it.is_unspecified()) || it.node > Some(1) {
                 tracing::warn!(
                     "ignoring the address and node in --publish for port {}: the gateway serves \
@@ -133,6 +142,7 @@ pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) {
             }
         }
     }
+
     for published in &mut flags.node.publish {
         let child = published.node.filter(|number| *number > 1).zip(network);
         published.node_address = child.map(|(number, network)| network.addresses(number)[0]);
@@ -152,7 +162,7 @@ mod tests {
             "published ports: localhost:8080 -> 80, 0.0.0.0:81 -> 30081",
         ];
         assert_eq!(describe(gateway, &published), expected);
-        let own = "Ingress: http://localhost:8081, https://localhost:8443";
-        assert_eq!(describe(gateway, &[]), [own]);
+        let unpublished = "Ingress: http://localhost:8081, https://localhost:8443";
+        assert_eq!(describe(gateway, &[]), [unpublished]);
     }
 }

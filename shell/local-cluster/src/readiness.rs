@@ -42,7 +42,9 @@ impl Readiness {
     ) -> Result<Vec<String>, Fatal> {
         let mut ready = Vec::new();
         for name in names {
-            let has_failed = async { failed.wait_for(|all| all.contains(name)).await.map(drop) };
+            let has_failed = async {
+                failed.wait_for(|failed_nodes| failed_nodes.contains(name)).await.map(drop)
+            };
             tokio::select! {
                 is_ready = self.node(name) => ready.extend(is_ready?.then(|| name.clone())),
                 Ok(()) = has_failed => {}
@@ -71,6 +73,7 @@ impl Readiness {
         loop {
             let open = || self.client.watch(resource, namespace, &query);
             let mut watch = retry(START_TIMEOUT, open, is_transient).await?;
+
             while let Ok(item) = watch.next().await {
                 let StreamItem::Event { object, revision, .. } = item else { continue };
                 let object = serde_json::from_slice(&object).unwrap_or_default();

@@ -87,14 +87,15 @@ fn refuse_host_flags(flags: &UpFlags) -> Result<(), Fatal> {
         ),
         ("--container-runtime-endpoint", !node.has_embedded_runtime()),
     ];
-    let given: Vec<_> = given.iter().filter(|(_, is_given)| *is_given).map(|it| it.0).collect();
-    match given.is_empty() {
-        true => Ok(()),
-        false => Err(Fatal(format!(
-            "a rootless cluster does not support {}: remove that, or use sudo",
-            given.join(" and ")
-        ))),
+    let unsupported: Vec<_> =
+        given.iter().filter(|(_, is_given)| *is_given).map(|(flag, _)| *flag).collect();
+    if unsupported.is_empty() {
+        return Ok(());
     }
+    Err(Fatal(format!(
+        "a rootless cluster does not support {}: remove that, or use sudo",
+        unsupported.join(" and ")
+    )))
 }
 
 /// Changes the flags to what they mean inside the cluster's namespaces.
@@ -105,14 +106,19 @@ pub fn adapt(flags: &mut UpFlags) -> Result<(), Fatal> {
     if flags.server_number.is_some() {
         return Ok(());
     }
+
     if flags.node.dns.host_address.is_empty() {
         flags.node.dns.host_address.push(HOST.into());
     }
     replace_hidden_resolv_conf(&mut flags.node.dns.resolv_conf);
     set_parent_process_death_signal(Some(Signal::TERM))?;
-    server.tls_san.extend((!on_host.is_unspecified()).then(|| on_host.to_string()));
-    server.host_address =
-        Some(if on_host.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { on_host });
+    if on_host.is_unspecified() {
+        server.host_address = Some(Ipv4Addr::LOCALHOST.into());
+    } else {
+        server.tls_san.push(on_host.to_string());
+        server.host_address = Some(on_host);
+    }
+
     let families: Vec<_> = server.cluster_cidr.iter().map(|range| range.family()).collect();
     if families.contains(&Family::V6) && flags.nodes.max(flags.servers) == 1 {
         knarr_net::add_uplink_address(NODE_V6.into(), 64)?;

@@ -34,8 +34,9 @@ pub(crate) async fn run_control_plane(
 ) -> Result<(), Fatal> {
     let mut config = flags.control_plane()?;
     // It shares the host name with the first server. Its data directory has its own name.
-    let own = config.data_dir.file_name().unwrap_or_default().to_string_lossy();
-    config.host_name = format!("{}-{own}", config.host_name);
+    let dir_name = config.data_dir.file_name().unwrap_or_default().to_string_lossy();
+    config.host_name = format!("{}-{dir_name}", config.host_name);
+
     let plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
     let Some(mut plane) = plane else { return Ok(()) };
     plane.start_controllers(flags.controllers(), &shutdown).await?;
@@ -74,23 +75,25 @@ struct ChildServer {
 impl Servers {
     /// Configures the first server as a group member, and starts the existing members for quorum.
     pub async fn open(flags: &mut UpFlags, network: &NodeNetwork) -> Result<Self, Fatal> {
-        let mut this = Self::default();
+        let mut servers = Self::default();
         if flags.servers == 1 {
-            return Ok(this);
+            return Ok(servers);
         }
+
         let data = &flags.server.data_dir;
         let backend = &mut flags.server.backend;
         flags.server.virtual_ip = network.addresses(SERVER_OFFSET + 1).first().copied();
         backend.begin_group(&name(1));
+
         for number in 2..=flags.servers {
             let data = knarr_os::paths::server(data, &name(number));
             // Left over from a start whose first process was killed.
             pid_file::terminate_running(&data)?;
             if data.exists() && matches!(owner_of(&data)?, Owner::Member(_)) {
-                this.start(number, &data, network).await?;
+                servers.start(number, &data, network).await?;
             }
         }
-        Ok(this)
+        Ok(servers)
     }
 
     /// Starts the servers that have yet to join.
@@ -111,20 +114,22 @@ impl Servers {
         network: &NodeNetwork,
     ) -> Result<(), Fatal> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(data)?;
-        let space = network.open_namespace(SERVER_OFFSET + number, data).await?;
-        let mut child = space.spawn(command(number)?)?;
-        let (send, ready) = oneshot::channel();
+        let namespace = network.open_namespace(SERVER_OFFSET + number, data).await?;
+        let mut child = namespace.spawn(command(number)?)?;
+
+        let (ready_sender, ready) = oneshot::channel();
         let output = child.stdout.take().map(BufReader::new);
         std::thread::spawn(move || {
             let mut lines =
                 output.into_iter().flat_map(|output| output.lines().map_while(Result::ok));
             if lines.any(|line| line.starts_with(control_plane::READY)) {
                 // The receiver is gone if startup has failed.
-                let _ = send.send(());
+                let _ = ready_sender.send(());
             }
             // Keep reading, so that the child never writes to a closed pipe.
             lines.for_each(drop);
         });
+
         self.0.push(ChildServer { number, child, ready: Some(ready) });
         Ok(())
     }
@@ -187,18 +192,22 @@ fn command(number: u16) -> Result<Command, Fatal> {
 pub async fn run(flags: UpFlags, number: u16, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     let network = NodeNetwork::known(&flags)?;
     let mut server = flags.server;
-    let first = network.addresses(1)[0];
-    let own = network.addresses(SERVER_OFFSET + number)[0];
-    let first = SocketAddr::new(server.advertise_address.unwrap_or(first), server.secure_port);
+    let first_ip = network.addresses(1)[0];
+    let address = network.addresses(SERVER_OFFSET + number)[0];
+
+    let first_server =
+        SocketAddr::new(server.advertise_address.unwrap_or(first_ip), server.secure_port);
     let token =
         fs::read_to_string(knarr_os::paths::server_token(&server.data_dir)).unwrap_or_default();
-    server.backend.join_group(&name(number), format!("https://{first}"), token);
+    server.backend.join_group(&name(number), format!("https://{first_server}"), token);
+
     server.data_dir = knarr_os::paths::server(&server.data_dir, &name(number));
-    server.bind_address = own;
+    server.bind_address = address;
     server.advertise_address = None;
     server.virtual_ip = network.addresses(SERVER_OFFSET + 1).first().copied();
     server.kubeconfig = None;
     server.etcd.etcd_listen_client_urls.clear();
+
     let domain = flags.node.dns.cluster_domain;
     let registry_port = flags.registry.port();
     let local_nodes = LocalNodes { domain, registry_port, ..LocalNodes::default() };

@@ -21,10 +21,11 @@ pub fn when_serving(flags: &UpFlags) {
     if let Some(remembered) = &flags.remembered {
         log(remembered.begin(data_dir));
     }
-    let known = 1 + flags.node.paths().child_nodes().len();
-    if known > usize::from(flags.nodes) {
+
+    let node_count = 1 + flags.node.paths().child_nodes().len();
+    if node_count > usize::from(flags.nodes) {
         warn!(
-            "starting {} of this cluster's {known} nodes; set --nodes {known} for all",
+            "starting {} of this cluster's {node_count} nodes; set --nodes {node_count} for all",
             flags.nodes
         );
     }

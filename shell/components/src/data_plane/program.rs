@@ -54,10 +54,10 @@ fn proxy_command() -> Command {
 }
 
 fn variables(is_wanted: fn(&str) -> bool) -> Vec<(OsString, OsString)> {
-    let mut all: Vec<_> = std::env::vars_os().collect();
-    all.retain(|(name, _)| is_wanted(&name.to_string_lossy().to_uppercase()));
-    all.sort();
-    all
+    let mut variables: Vec<_> = std::env::vars_os().collect();
+    variables.retain(|(name, _)| is_wanted(&name.to_string_lossy().to_uppercase()));
+    variables.sort();
+    variables
 }
 
 /// What a process takes from this one, besides its settings.

@@ -228,34 +228,42 @@ fn place_for_user(
 
 /// `is_meant` is whether the cluster is the one that the command line names.
 fn add_for_command(
-    out: &mut Selected,
+    selected: &mut Selected,
     cluster: &Cluster,
     line: &Line<'_>,
     is_meant: bool,
 ) -> Result<(), Fatal> {
-    cluster.name.iter().for_each(|name| out.set("name", name));
+    if let Some(name) = &cluster.name {
+        selected.set("name", name);
+    }
+
     let command = line.command.get_name();
     let connects = matches!(command, "network" | "why" | "trace" | "dashboard");
     let is_configured = cluster.name.is_none() && line.value("kubeconfig").is_some();
-    if connects && out.allocations.is_some() && !is_configured {
-        out.set("kubeconfig", knarr_os::paths::kubeconfig(&out.data_dir));
+    if connects && selected.allocations.is_some() && !is_configured {
+        selected.set("kubeconfig", knarr_os::paths::kubeconfig(&selected.data_dir));
     }
-    if let Some((cluster, dir)) = out.allocations.clone().filter(|_| command == "host") {
+
+    if let Some((cluster, dir)) = selected.allocations.clone().filter(|_| command == "host") {
         let allocated = Allocator { cluster, dir, fixed: Default::default() }.existing();
-        allocated.unwrap_or_default().iter().for_each(|(flag, value)| out.set(flag, value));
-        out.settings = super::with_current_names(std::mem::take(&mut out.settings));
+        allocated.unwrap_or_default().iter().for_each(|(flag, value)| selected.set(flag, value));
+        selected.settings = super::with_current_names(std::mem::take(&mut selected.settings));
     }
+
     if command == "backup" && !line.own.values.contains_key("volumes-only") {
-        out.hints.extend(super::start::missing_from_backup(line.root, &out.data_dir));
+        selected.hints.extend(super::start::missing_from_backup(line.root, &selected.data_dir));
     }
+
     // As in kind, `delete cluster` does not ask about a cluster that `create cluster` made.
     if command == "reset" && line.own.values.contains_key("kind-syntax") {
-        let is_absent = !out.selection.is_explicit && out.data_dir.try_exists().is_ok_and(|it| !it);
-        let is_disposable =
-            || Remembered::read(&out.data_dir).ok().flatten().is_some_and(|it| it.is_disposable);
+        let is_absent =
+            !selected.selection.is_explicit && selected.data_dir.try_exists().is_ok_and(|it| !it);
+        let is_disposable = || {
+            Remembered::read(&selected.data_dir).ok().flatten().is_some_and(|it| it.is_disposable)
+        };
         let has_yes = line.args.iter().any(|arg| arg == "-y");
         if !has_yes && (is_absent || is_meant && is_disposable()) {
-            out.set("yes", "true");
+            selected.set("yes", "true");
         }
     }
     Ok(())
@@ -279,15 +287,19 @@ impl Search<'_> {
         if wanted.exists() || need == Need::Inspects {
             return Ok(wanted);
         }
-        let follows = wanted.name.is_none() && matches!(need, Need::Follows | Need::Reports);
-        if let Some(cluster) = follows.then(|| current(caller, &caller.own)).flatten() {
-            let hint =
-                format!("using the cluster {} of kubectl's current context", cluster.label());
-            hints.extend((top != "status").then_some(hint));
+
+        let follows_context =
+            wanted.name.is_none() && matches!(need, Need::Follows | Need::Reports);
+        if follows_context && let Some(cluster) = current(caller, &caller.own) {
+            if top != "status" {
+                let label = cluster.label();
+                hints.push(format!("using the cluster {label} of kubectl's current context"));
+            }
             return Ok(cluster);
         }
-        let own = caller.own.clusters();
-        let foreign = self.foreign(&wanted, follows, own.is_empty());
+
+        let clusters = caller.own.clusters();
+        let foreign = self.foreign(&wanted, follows_context, clusters.is_empty());
         match (need, &foreign) {
             // It reports what it can see of root's cluster.
             (Need::Reports, Some(cluster)) if !caller.is_root() => return Ok(cluster.clone()),
@@ -295,18 +307,24 @@ impl Search<'_> {
                 hints.extend(foreign.iter().map(belongs_to_another));
                 return Ok(wanted);
             }
-            (Need::Creates, _) => return self.create(wanted, foreign, &own, hints),
+            (Need::Creates, _) => return self.create(wanted, foreign, &clusters, hints),
             _ => {}
         }
-        let why = foreign.as_ref().map_or_else(|| missing(&wanted, &own), belongs_to_another);
-        let is_alone = own.is_empty() && foreign.is_none();
+
+        let message =
+            foreign.as_ref().map_or_else(|| missing(&wanted, &clusters), belongs_to_another);
+        let has_no_cluster = clusters.is_empty() && foreign.is_none();
         let may_stop = need == Need::Stops && (caller.is_root() || foreign.is_none());
         // Root may import images before the first start.
-        if wanted.name.is_none() && (may_stop || top == "images" && is_alone && caller.is_root()) {
-            hints.extend((!is_alone).then_some(why));
+        // Root may import images before the first start.
+        let may_import = top == "images" && has_no_cluster && caller.is_root();
+        if wanted.name.is_none() && (may_stop || may_import) {
+            if !has_no_cluster {
+                hints.push(message);
+            }
             return Ok(wanted);
         }
-        Err(Fatal(why))
+        Err(Fatal(message))
     }
 
     /// The other owner's cluster that the user may mean.
@@ -323,7 +341,7 @@ impl Search<'_> {
         &self,
         wanted: Cluster,
         foreign: Option<Cluster>,
-        own: &[Cluster],
+        clusters: &[Cluster],
         hints: &mut Vec<String>,
     ) -> Result<Cluster, Fatal> {
         let has_other = self.caller.other.as_ref().is_some_and(|it| !it.clusters().is_empty());
@@ -333,9 +351,9 @@ impl Search<'_> {
             (Some(cluster), false) => {
                 let flags =
                     if self.top == "up" { "--rootless or a new --name" } else { "a new name" };
-                let why = belongs_to_another(&cluster);
+                let message = belongs_to_another(&cluster);
                 return Err(Fatal(format!(
-                    "{why}; for a cluster of your own beside it, use {flags}"
+                    "{message}; for a cluster of your own beside it, use {flags}"
                 )));
             }
             (None, false) if has_other => {
@@ -343,8 +361,9 @@ impl Search<'_> {
             }
             (None, _) => {}
         }
-        if self.top != "up" && wanted.name.is_none() && !own.is_empty() {
-            hints.push(format!("creating the default cluster, beside {}", names(own)));
+
+        if self.top != "up" && wanted.name.is_none() && !clusters.is_empty() {
+            hints.push(format!("creating the default cluster, beside {}", names(clusters)));
         }
         Ok(wanted)
     }
@@ -397,24 +416,28 @@ pub(super) fn resolve_import_name(
     caller: &Caller,
 ) -> Result<Option<String>, Fatal> {
     let words = &mut args[super::command(line.root, line.args).1..];
-    let at = words.iter().position(|word| word.split('=').next() == Some("--name"));
+    let index = words.iter().position(|word| word.split('=').next() == Some("--name"));
     let is_import = (line.top, line.command.get_name()) == ("images", "import");
-    let at = at.filter(|_| is_import && !line.own.values.contains_key("image-name"));
-    let Some((at, name)) = at.zip(line.own.values.get("name")) else { return Ok(None) };
+    let index = index.filter(|_| is_import && !line.own.values.contains_key("image-name"));
+    let Some((index, name)) = index.zip(line.own.values.get("name")) else { return Ok(None) };
+
     if is_valid_name(name) {
         let mut homes = [&caller.own].into_iter().chain(&caller.other);
         if homes.any(|home| home.cluster(Some(name)).exists()) {
             return Ok(None);
         }
-        let is_placed = line.value("root-dir").is_some() || files.settings.contains_key("root-dir");
+
+        let has_root_dir =
+            line.value("root-dir").is_some() || files.settings.contains_key("root-dir");
         let is_near = |it: &Cluster| it.name.as_ref().is_some_and(|it| distance(it, name) <= 2);
-        let known = caller.own.clusters();
-        if !is_placed && !caller.own.cluster(None).exists() && known.iter().any(is_near) {
-            let why = missing(&caller.own.cluster(Some(name)), &known);
-            return Err(Fatal(format!("{why}; to name the image, use --image-name")));
+        let clusters = caller.own.clusters();
+        if !has_root_dir && !caller.own.cluster(None).exists() && clusters.iter().any(is_near) {
+            let message = missing(&caller.own.cluster(Some(name)), &clusters);
+            return Err(Fatal(format!("{message}; to name the image, use --image-name")));
         }
     }
-    words[at] = words[at].replacen("--name", "--image-name", 1);
+
+    words[index] = words[index].replacen("--name", "--image-name", 1);
     Ok(Some(format!(
         "--name {name} names the image, as no cluster has that name; use --image-name"
     )))
@@ -432,23 +455,26 @@ mod tests {
         owner: Owner,
         clusters: &[&str],
         context: fn() -> Option<String>,
-        rows: &[(&str, &str)],
+        cases: &[(&str, &str)],
     ) {
         let base = tempfile::tempdir().unwrap();
         for dir in clusters {
             fs::create_dir_all(base.path().join(dir).join("store")).unwrap();
         }
         let caller = Caller { current_context: context, ..caller(base.path(), owner) };
-        for (line, expected) in rows {
-            let found = complete(line, &caller).map(|done| {
-                let mode = if done.selection.rootless.is_some() { "rootless" } else { "plain" };
-                let remarks = [done.hints, done.notes].concat().join(" ");
-                format!("{mode} {} [{remarks}]", done.args[1..].join(" "))
+
+        for (line, expected) in cases {
+            let actual = complete(line, &caller).map(|completed| {
+                let mode =
+                    if completed.selection.rootless.is_some() { "rootless" } else { "plain" };
+                let remarks = [completed.hints, completed.notes].concat().join(" ");
+                format!("{mode} {} [{remarks}]", completed.args[1..].join(" "))
             });
-            let found = found.unwrap_or_else(|why| format!("error: {why}"));
-            let found = found.replace(&format!("{}/", base.path().display()), "");
-            assert!(found.contains(expected), "{line}: {found}");
+            let actual = actual.unwrap_or_else(|error| format!("error: {error}"));
+            let actual = actual.replace(&format!("{}/", base.path().display()), "");
+            assert!(actual.contains(expected), "{line}: {actual}");
         }
+
         assert!(
             !base.path().join("user/knarr-new").exists()
                 && !base.path().join("root/knarr-new").exists()
@@ -487,6 +513,7 @@ mod tests {
                 ("up --name new", "--data-dir=root/knarr-new"),
             ],
         );
+
         check(
             Owner::Root,
             &[],
@@ -513,6 +540,7 @@ mod tests {
                 ("restore f", "plain restore f [creating the default cluster, beside dev]"),
             ],
         );
+
         check(
             Owner::Root,
             &["root/knarr", "root/knarr-dev"],
@@ -545,12 +573,14 @@ mod tests {
                 ("server --name dev", "plain server --data-dir=root/knarr-dev"),
             ],
         );
+
         check(
             Owner::User,
             &["root/knarr", "user/knarr"],
             || None,
             &[("down", "rootless down --data-dir=user/knarr")],
         );
+
         check(
             Owner::Root,
             &["user/knarr"],

@@ -43,30 +43,39 @@ impl Start {
             state => state,
         };
         forget(line.command, given.get("forget").map_or(&[], Vec::as_slice), &mut state, hints)?;
-        let mut this = Self { data_dir, ..Self::default() };
-        let Some(mut state) = state else { return Ok(this) };
-        let is_pipe = |values: &Vec<String>| !values.iter().all(|it| Path::new(it).is_file());
-        let is_open = |name: &String| line.value(name).is_none() && !given.contains_key(name);
-        state.from_file.retain(|_, _| file.is_none());
+
+        let mut start = Self { data_dir, ..Self::default() };
+        let Some(mut state) = state else { return Ok(start) };
+        if file.is_some() {
+            state.from_file.clear();
+        }
+        let is_unset = |name: &String| line.value(name).is_none() && !given.contains_key(name);
         let mut used = state.all();
-        used.retain(|name, _| is_open(name) || name == "config" && file.is_some());
+        used.retain(|name, _| is_unset(name) || name == "config" && file.is_some());
         hints.extend(describe(line.command, &used)?);
+
         if let Some(mut file) = file {
-            state.from_file = file.flags(line.root, &this.data_dir)?;
+            state.from_file = file.flags(line.root, &start.data_dir)?;
             hints.extend(file.warnings());
             // A file that is given again overrides earlier command lines.
             state.flags.retain(|name, _| !state.from_file.contains_key(name));
-            used.extend(state.from_file.clone().into_iter().filter(|(name, _)| is_open(name)));
-            (this.cluster_file, this.registries) = (Some(file.text), file.translation.registries);
+            used.extend(state.from_file.clone().into_iter().filter(|(name, _)| is_unset(name)));
+            start.cluster_file = Some(file.text);
+            start.registries = file.translation.registries;
         }
-        given.retain(|name, it| name != "config" || this.cluster_file.is_none() && !is_pipe(it));
+        // `--config` is remembered only for a regular file that is not a cluster file.
+        let is_pipe = |values: &Vec<String>| !values.iter().all(|it| Path::new(it).is_file());
+        if start.cluster_file.is_some() || given.get("config").is_some_and(is_pipe) {
+            given.remove("config");
+        }
+
         state.flags.extend(given);
         let secrets = state.all().into_iter().filter(|(name, values)| is_secret(name, values));
         hints.extend(
             secrets.map(|(name, _)| format!("--{name} is not remembered: it may be secret")),
         );
         state.retain(|name, values| !ONE_OFF.contains(&name) && !is_secret(name, values));
-        Ok(Self { remembered: Some(state), flags: used, ..this })
+        Ok(Self { remembered: Some(state), flags: used, ..start })
     }
 
     /// The remembered configuration file.
@@ -82,30 +91,44 @@ impl Start {
         files: &Settings,
     ) -> Result<Settings, Fatal> {
         self.allocator = selected.allocations.clone().map(|(cluster, dir)| {
-            // A named cluster's API port and ranges override the machine's configuration.
-            let is_gateway = |name: &str| GATEWAY_PORTS.iter().any(|row| row.0 == name);
-            let configured = files.keys().filter(|name| cluster.name.is_none() || is_gateway(name));
-            let given = line.own.values.keys().chain(line.env.keys()).chain(self.flags.keys());
-            let mut fixed: BTreeSet<String> = given.chain(configured).cloned().collect();
-            // `chosen.yaml` keeps the old flag names, so that earlier releases can read it.
-            for (old, _) in
-                RENAMED.into_iter().filter(|(_, new)| fixed.contains(*new)).collect::<Vec<_>>()
-            {
-                fixed.insert(old.to_owned());
-            }
+            let fixed = self.fixed_flags(line, files, cluster.name.as_deref());
             Allocator { cluster, dir, fixed }
         });
+
         let allocated = self.allocator.as_ref().map(Allocator::existing).transpose()?;
         let origin = format!("the cluster in {}", self.data_dir.display());
         let allocated = allocated.into_iter().flatten();
         let allocated = allocated.map(|(name, value)| (name, Setting::one(value, origin.clone())));
         let mut settings = with_current_names(allocated.collect());
+
         for (name, values) in &self.flags {
             let values = words(line.command, name, values).into_iter().map(Into::into).collect();
             let origin = format!("the cluster's flags (`--forget {name}` drops a remembered one)");
             settings.insert(name.clone(), Setting { values, origin });
         }
         Ok(settings)
+    }
+
+    /// The flags that the user has set, and that are therefore not allocated.
+    fn fixed_flags(
+        &self,
+        line: &Line<'_>,
+        files: &Settings,
+        cluster_name: Option<&str>,
+    ) -> BTreeSet<String> {
+        // A named cluster's API port and ranges override the machine's configuration.
+        let is_gateway = |name: &str| GATEWAY_PORTS.iter().any(|(flag, ..)| *flag == name);
+        let configured = files.keys().filter(|name| cluster_name.is_none() || is_gateway(name));
+        let given = line.own.values.keys().chain(line.env.keys()).chain(self.flags.keys());
+        let mut fixed: BTreeSet<String> = given.chain(configured).cloned().collect();
+
+        // `chosen.yaml` keeps the old flag names, so that earlier releases can read it.
+        for (old, new) in RENAMED {
+            if fixed.contains(new) {
+                fixed.insert(old.to_owned());
+            }
+        }
+        fixed
     }
 
     /// Writes what the start needs. Returns flags for the newly allocated values.
@@ -132,10 +155,11 @@ fn first_state(
     let is_created = given.contains_key("kind-syntax");
     let is_local = selected.allocations.is_some();
     if has_file && !is_new && !is_local {
-        let why = "the default cluster exists, and a cluster file would change it for good: set \
+        let message = "the default cluster exists, and a cluster file would change it for good: set \
                    --name for a new cluster";
-        return Err(Fatal(why.to_owned()));
+        return Err(Fatal(message.to_owned()));
     }
+
     let remembers = match is_new {
         true => is_created || has_file || is_local,
         false => is_local && (is_created || has_file || selected.selection.rootless.is_some()),
@@ -154,13 +178,15 @@ fn forget(
     state: &mut Option<Remembered>,
     hints: &mut Vec<String>,
 ) -> Result<(), Fatal> {
-    let known = state.as_ref().map(Remembered::all).unwrap_or_default();
+    let remembered_flags = state.as_ref().map(Remembered::all).unwrap_or_default();
     for name in names.iter().map(|name| name.trim_start_matches('-')) {
-        if name != "all" && !known.contains_key(name) {
+        if name != "all" && !remembered_flags.contains_key(name) {
             flag(up, name).ok_or_else(|| Fatal(format!("--forget: there is no flag --{name}")))?;
             hints.push(format!("--forget has no effect on --{name}, which is not remembered"));
         }
-        state.iter_mut().for_each(|state| state.retain(|own, _| name != "all" && own != name));
+        if let Some(state) = state.as_mut() {
+            state.retain(|other, _| name != "all" && other != name);
+        }
     }
     Ok(())
 }
@@ -177,33 +203,33 @@ fn words(up: &Command, name: &str, values: &[String]) -> Vec<String> {
 
 /// Remembered flags as the words of a command line.
 fn command_line(up: &Command, used: &Flags) -> Result<Vec<String>, Fatal> {
-    let mut all = Vec::new();
+    let mut args = Vec::new();
     for (name, values) in used {
         let flag = flag(up, name).ok_or_else(|| {
             Fatal(format!("this version lacks the remembered flag --{name}: add --forget {name}"))
         })?;
-        all.extend(words(up, name, values).iter().filter_map(|it| format_flag(flag, name, it)));
+        args.extend(words(up, name, values).iter().filter_map(|it| format_flag(flag, name, it)));
     }
-    Ok(all)
+    Ok(args)
 }
 
 /// The hint of `knarr backup` about the remembered flags, if there are any.
 pub(super) fn missing_from_backup(root: &Command, data_dir: &Path) -> Option<String> {
     let up = root.find_subcommand("up")?;
     let state = Remembered::read(data_dir).transpose()?;
-    let rest = match state.and_then(|state| command_line(up, &state.all())) {
-        Ok(all) if all.is_empty() => return None,
-        Ok(all) => format!("after a restore, start it with {}", all.join(" ")),
-        Err(Fatal(why)) => why,
+    let advice = match state.and_then(|state| command_line(up, &state.all())) {
+        Ok(args) if args.is_empty() => return None,
+        Ok(args) => format!("after a restore, start it with {}", args.join(" ")),
+        Err(Fatal(error)) => error,
     };
-    Some(format!("the cluster's remembered flags are not in the backup; {rest}"))
+    Some(format!("the cluster's remembered flags are not in the backup; {advice}"))
 }
 
 /// The hint about the remembered flags that a start uses.
 fn describe(up: &Command, used: &Flags) -> Result<Option<String>, Fatal> {
-    let all = command_line(up, used)?;
-    let hint = format!("using the remembered flags {} (--forget FLAG drops one)", all.join(" "));
-    Ok((!all.is_empty()).then_some(hint))
+    let args = command_line(up, used)?;
+    let hint = format!("using the remembered flags {} (--forget FLAG drops one)", args.join(" "));
+    Ok((!args.is_empty()).then_some(hint))
 }
 
 #[cfg(test)]
@@ -232,21 +258,25 @@ mod tests {
     fn created_cluster_remembers_replaces_and_forgets_flags() {
         let base = tempfile::tempdir().unwrap();
         let added = |flags| start(base.path(), flags).unwrap();
+
         let first = "--kind-syntax -d --wait 1s -v 2 --nodes 2 -p 1:2 -p 3:4 --selinux \
                      --manifests-dir m --audit-policy-file /p --audit-log-path - \
                      --initial-cluster-token hunter2";
         assert!(added(first).1.contains("--initial-cluster-token is not remembered"));
+
         let manifests = std::path::absolute("m").unwrap();
-        let all = format!(
+        let expected = format!(
             "--audit-log-path=- --audit-policy-file=/p --manifests-dir={} --nodes=2 \
              --publish=1:2 --publish=3:4 --selinux",
             manifests.display()
         );
         let (flags, hints) = added("");
-        assert!(flags == all && hints.contains(&all), "{flags}\n{hints}");
+        assert!(flags == expected && hints.contains(&expected), "{flags}\n{hints}");
+
         let second = "-p 5:6 --forget selinux,manifests-dir,audit-log-path,audit-policy-file";
         assert_eq!(added(second).0, "--nodes=2");
         assert_eq!(added("").0, "--nodes=2 --publish=5:6");
+
         assert!(start(base.path(), "--forget nodse").unwrap_err().contains("no flag --nodse"));
         assert_eq!(added("--forget all"), (String::new(), String::new()));
     }
@@ -285,16 +315,19 @@ mod tests {
             fs::write(&file, format!("{head}\n{options}")).unwrap();
             start(base.path(), &format!("--config={}", file.display()))
         };
+
         let errors = with(&["--docker", "--data-dir=/a", "--node-label=a b=c"]).unwrap_err();
         for word in ["`docker`", "--data-dir", "--per-node", "warning: "] {
             assert!(errors.contains(word), "{errors}");
         }
+
         let expected = "--disable=pod-network --ingress-classes=traefik --ingress-classes=nginx \
                         --max-pods=7 --nodes=2 --storage-classes=standard";
         assert_eq!(
             with(&["--flannel-backend=none", "--kubelet-arg=max-pods=7"]).unwrap().0,
             expected
         );
+
         fs::remove_file(&file).unwrap();
         assert_eq!(start(base.path(), "").unwrap().0, expected);
     }
