@@ -216,19 +216,23 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         println!("Kubernetes {VERSION}");
         return Ok(ExitCode::SUCCESS);
     }
+
     node_components::resolve_kubelet(Cli::command, &mut args);
     let mut line = CommandLine::read(Cli::command, args, environment())?;
     upstream_flags::remove(Cli::command, &mut line)?;
     node_components::expand_config(Cli::command, &mut line)?;
+
     let caller = Caller::of_this_process();
     let mut completed = Completed::of(Cli::command(), line.args, environment(), &caller)?;
     upstream_flags::remove_switched_off(Cli::command, &mut completed.args);
     let mut cli = parse(&completed);
     std::mem::take(&mut completed.selection).publish();
+
     if std::process::id() == 1 && matches!(cli.command, Command::Up(_) | Command::Agent(_)) {
         return Ok(init::run()?);
     }
     prepare_cluster(&mut cli, &mut completed)?;
+
     if let Command::Up(flags) = &cli.command
         && flags.server_number.is_none()
     {
@@ -238,12 +242,14 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         }
         detach::begin(flags)?;
     }
+
     if let Command::Up(flags) = &mut cli.command
         && flags.nodes > 1
     {
         flags.inherited = flags.given.inherited(agent_command().get_arguments());
     }
     rootless::prepare(&mut cli.command)?;
+
     let log_filter = cli.log_filter.clone().unwrap_or_default();
     let log = logging::LogSettings::new(cli.verbosity, log_filter, cli.log_format);
     match &cli.command {
@@ -251,6 +257,7 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         _ => log.apply(),
     }
     line.notes.iter().chain(&completed.notes).for_each(|note| tracing::warn!("{note}"));
+
     if let Some(process) = zpages::process(Cli::command(), &completed.args) {
         knarr_metrics::set_process(process);
     }
@@ -262,6 +269,7 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     if matches!(cli.command, Command::Up(_) | Command::Agent(_) | Command::Kubelet(_)) {
         umask::reset();
     }
+
     dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
 }
 
@@ -297,6 +305,7 @@ fn parse(completed: &Completed) -> Cli {
         if let Some(origin) = completed.origin(&error) {
             eprintln!("knarr: invalid setting in {origin}:");
         }
+
         // The completed command line has more flags after the subcommand.
         let typed =
             upstream_flags::with_subcommand(other_tools::translate(std::env::args().collect()));
@@ -318,6 +327,7 @@ fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal
     if flags.server_number.is_some() {
         return Ok(());
     }
+
     pid_file::refuse_second(&flags.server.data_dir)?;
     completed.hints.iter().for_each(print);
     // A rootless node does not see all of the host's paths.
@@ -327,11 +337,13 @@ fn prepare_cluster(cli: &mut Cli, completed: &mut Completed) -> Result<(), Fatal
         }
         flags.check_mounts(start.remembered.as_ref())?.iter().for_each(print);
     }
+
     let allocated = start.prepare(flags)?;
     if !allocated.is_empty() {
         completed.args.extend(allocated);
         *cli = parse(completed);
     }
+
     if let Command::Up(flags) = &mut cli.command {
         flags.remembered = start.remembered;
     }

@@ -37,6 +37,7 @@ pub fn run(linkage: Linkage) -> ExitCode {
         logging::LogSettings::new(1, Default::default(), logging::LogFormat::Text).apply();
         return knarr_local_cluster::rootless::main(&raw[2..]);
     }
+
     if linkage == Linkage::Static {
         knarr_net::use_builtin_nss();
     }
@@ -44,24 +45,27 @@ pub fn run(linkage: Linkage) -> ExitCode {
     if let Some(arguments) = kubectl::arguments(&raw) {
         return kubectl::main(arguments);
     }
+
     let args: Vec<String> = std::env::args().collect();
     let args = cni::as_daemon(&args).unwrap_or(args);
     // A CNI plugin needs no threads either.
     if let Some(plugin) = args.first().and_then(|name| knarr_cni_plugins::find(name.as_ref())) {
         return plugin.main();
     }
+
     exit_on_broken_pipe();
     ALLOCATOR.give_back_soon();
     wait_for_entropy();
     if args.get(1).is_some_and(|arg| arg == data_plane::program::SUBCOMMAND) {
         return data_plane::program::main(&args[2..]);
     }
+
     match cli::run(args) {
         Ok(code) => code,
-        Err(why) => {
-            let why = Fatal(selection::qualify(&why.0));
-            sd_notify::failed(&why.to_string());
-            logging::report(&why);
+        Err(error) => {
+            let error = Fatal(selection::qualify(&error.0));
+            sd_notify::failed(&error.to_string());
+            logging::report(&error);
             ExitCode::FAILURE
         }
     }

@@ -124,6 +124,7 @@ pub(super) fn improve(error: clap::Error, root: Command, args: &[String]) -> cla
             return advice.map(|it| clap::Error::raw(error.kind(), it + "\n")).unwrap_or(error);
         }
     };
+
     lay_out(root).try_get_matches_from(args).err().unwrap_or(error)
 }
 
@@ -140,6 +141,7 @@ fn lay_out(root: Command) -> Command {
         let is_hidden = command.is_hide_set() || command.get_name() == "help";
         add_short_ending(order_flags(command, path), path).hide(is_hidden)
     });
+
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{before-help}}{}\n{{options}}\
          {{after-help}}",
@@ -147,6 +149,7 @@ fn lay_out(root: Command) -> Command {
     );
     let short = groups(&root, EVERYDAY_GROUPS);
     let long = groups(&root, GROUPS.len());
+
     root.help_template(template)
         .before_help(short)
         .before_long_help(long)
@@ -165,17 +168,18 @@ fn map_commands(command: Command, path: &str, change: fn(Command, &str) -> Comma
 fn order_flags(command: Command, path: &str) -> Command {
     let entry = entries().into_iter().find(|it| path.strip_prefix("knarr ") == Some(it.path));
     let everyday = entry.map(|entry| entry.flags).unwrap_or_default();
+
     command.mut_args(|arg: Arg| {
         let Some(name) = arg.get_long() else { return arg };
         let position = |names: &[&str]| names.iter().position(|it| *it == name);
         match (position(&everyday), position(&GLOBAL_FLAGS)) {
-            (Some(at), _) => arg.help_heading(None).display_order(at),
-            (None, Some(at)) => {
-                arg.help_heading("Global options").display_order(at).hide_short_help(true)
+            (Some(order), _) => arg.help_heading(None).display_order(order),
+            (None, Some(order)) => {
+                arg.help_heading("Global options").display_order(order).hide_short_help(true)
             }
             (None, None) => {
-                let at = everyday.len() + arg.get_display_order();
-                arg.display_order(at).hide_short_help(!everyday.is_empty())
+                let order = everyday.len() + arg.get_display_order();
+                arg.display_order(order).hide_short_help(!everyday.is_empty())
             }
         }
     })
@@ -198,8 +202,8 @@ fn paragraphs(parts: impl IntoIterator<Item = Option<String>>) -> String {
 fn add_long_examples(command: Command, path: &str) -> Command {
     let examples = examples(path);
     let lines = examples.iter().flat_map(|it| [format!("# {}", it.purpose), it.line.to_owned()]);
-    let own = command.get_after_help().map(ToString::to_string);
-    match paragraphs([own, section("Examples", lines)]) {
+    let after_help = command.get_after_help().map(ToString::to_string);
+    match paragraphs([after_help, section("Examples", lines)]) {
         text if text.is_empty() => command,
         text => command.after_long_help(text),
     }
@@ -211,12 +215,13 @@ fn add_short_ending(command: Command, path: &str) -> Command {
     examples.truncate(SHORT_EXAMPLES);
     let width = examples.iter().map(|it| it.line.len()).max().unwrap_or_default();
     let lines = examples.iter().map(|it| format!("{:width$}  # {}", it.line, it.purpose));
-    let own = command.get_after_help().map(ToString::to_string);
+
+    let after_help = command.get_after_help().map(ToString::to_string);
     let pointer = format!("Run `{path} --help` for all flags and details.");
     // Without a text of its own, the long help would repeat the short one's.
     let long = command.get_after_long_help().cloned().unwrap_or_default();
     command.after_long_help(long).after_help(paragraphs([
-        own,
+        after_help,
         section("Examples", lines),
         Some(pointer),
     ]))

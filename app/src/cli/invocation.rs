@@ -21,6 +21,7 @@ pub(super) fn of(completed: &Completed, typed: &[String]) -> Invocation {
         setting.values.iter().any(|value| is_credential(name, &value.text))
     });
     let origins: Vec<_> = secrets.filter_map(|(_, it)| it.origin.rsplit_once(", line ")).collect();
+
     Invocation {
         args: redacted(&completed.args),
         started: None,
@@ -44,21 +45,25 @@ pub(super) fn publish(completed: &Completed) {
 /// Replaces tokens and passwords, so that the command line still parses.
 fn redacted(args: &[String]) -> Vec<String> {
     let mut previous = "";
-    let word = |arg: &'_ String, previous: &str| {
-        let (flag, value) = match arg.strip_prefix("--") {
-            Some(long) => long.split_once('=').unwrap_or(("", "")),
-            None => {
-                (previous.strip_prefix("--").filter(|it| !it.contains('=')).unwrap_or(""), &**arg)
-            }
-        };
-        let value_redacted = match value.contains("://") {
-            _ if !is_credential(flag, value) => return arg.clone(),
-            true => value.split(",http").map(redact::urls).collect::<Vec<_>>().join(",http"),
-            false => "REDACTED".to_owned(),
-        };
-        format!("{}{value_redacted}", &arg[..arg.len() - value.len()])
+    args.iter().map(|arg| redact_argument(arg, std::mem::replace(&mut previous, arg))).collect()
+}
+
+/// `previous` is the argument before `arg`, which may be the flag that it is the value of.
+fn redact_argument(arg: &str, previous: &str) -> String {
+    let (flag, value) = match arg.strip_prefix("--") {
+        Some(long) => long.split_once('=').unwrap_or(("", "")),
+        None => (previous.strip_prefix("--").filter(|it| !it.contains('=')).unwrap_or(""), arg),
     };
-    args.iter().map(|arg| word(arg, std::mem::replace(&mut previous, arg))).collect()
+    if !is_credential(flag, value) {
+        return arg.to_owned();
+    }
+
+    let replacement = if value.contains("://") {
+        value.split(",http").map(redact::urls).collect::<Vec<_>>().join(",http")
+    } else {
+        "REDACTED".to_owned()
+    };
+    format!("{}{replacement}", &arg[..arg.len() - value.len()])
 }
 
 /// Reads command lines as [`super::run`] does.
@@ -68,10 +73,14 @@ pub(super) struct Parser {
 }
 
 impl CommandLines for Parser {
-    fn merge(&self, words: &[String], own: Vec<(String, String)>) -> Result<Invocation, Fatal> {
+    fn merge(
+        &self,
+        words: &[String],
+        extra_variables: Vec<(String, String)>,
+    ) -> Result<Invocation, Fatal> {
         let args = [&["knarr".to_owned()], words].concat();
         let config = self.config.iter().map(|it| ("KNARR_CONFIG".into(), it.display().to_string()));
-        let variables = environment().chain(config).chain(own);
+        let variables = environment().chain(config).chain(extra_variables);
         let caller = Caller::of_this_process();
         Ok(of(&Completed::of(Cli::command(), args.clone(), variables, &caller)?, &args))
     }
@@ -108,6 +117,7 @@ mod tests {
             let args = format!("knarr agent {line}").split(' ').map(str::to_owned).collect();
             let completed = Completed { args, ..Completed::default() };
             let invocation = of(&completed, &completed.args);
+
             assert_eq!(invocation.args[2..].join(" "), expected);
             assert!(invocation.has_secret_argument);
             assert!(matches!(Parser { config: None }.parse(&invocation), Ok(Role::Agent(_))));

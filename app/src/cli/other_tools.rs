@@ -61,18 +61,27 @@ pub(super) fn translate(mut args: Vec<String>) -> Vec<String> {
         let flags = [KIND_SYNTAX].into_iter().chain(detaches.then_some("--detach"));
         args.splice(2..3, flags.map(str::to_owned));
     }
+
     if let [_, verb, noun, ..] = &args[..]
         && verb == "load"
         && ["docker-image", "image-archive"].contains(&&**noun)
     {
         // Before the subcommand, `--name` never means the image.
-        let at = args.iter().position(|arg| arg.split('=').next() == Some("--name"));
-        let end = |at: usize| (at + if args[at] == "--name" { 2 } else { 1 }).min(args.len());
-        let range = at.map_or(0..0, |at| at..end(at));
-        let name: Vec<_> = args.drain(range).collect();
+        // Before the subcommand, `--name` never means the image.
+        let name = take_name_flag(&mut args);
         args.splice(1..3, ["images".to_owned()].into_iter().chain(name).chain(["load".to_owned()]));
     }
     args
+}
+
+/// Removes and returns `--name NAME` or `--name=NAME`.
+fn take_name_flag(args: &mut Vec<String>) -> Vec<String> {
+    let Some(start) = args.iter().position(|arg| arg.split('=').next() == Some("--name")) else {
+        return Vec::new();
+    };
+    let length = if args[start] == "--name" { 2 } else { 1 };
+    let end = args.len().min(start + length);
+    args.drain(start..end).collect()
 }
 
 /// knarr's form of `k3d cluster VERB [NAME]`.
@@ -94,22 +103,29 @@ fn instead_of_command(word: &str, rest: &[String]) -> Option<String> {
     if KUBECTL.contains(&word) {
         return Some(format!("run `kubectl {word}`, or the built-in `knarr kubectl {word}`"));
     }
-    ALTERNATIVES.iter().find(|(words, _)| words.contains(&word)).map(|row| row.1.to_owned())
+    ALTERNATIVES
+        .iter()
+        .find(|(words, _)| words.contains(&word))
+        .map(|alternative| alternative.1.to_owned())
 }
 
 fn instead_of_argument(word: &str, args: &[String]) -> Option<String> {
     let verb = args.get(1)?.as_str();
     if let Some(name) = word.strip_prefix("--") {
-        let row = CREATE_FLAGS.iter().find(|(flags, _)| flags.contains(&word));
-        if let Some((_, instead)) = row.filter(|_| ["up", "start", "create"].contains(&verb)) {
+        let alternative = CREATE_FLAGS.iter().find(|(flags, _)| flags.contains(&word));
+        if let Some((_, instead)) =
+            alternative.filter(|_| ["up", "start", "create"].contains(&verb))
+        {
             return Some(format!("there is no {word}: {instead}"));
         }
         return Some(format!("{word} is a flag of k3s: {}", k3s::instead_of_flag(name)?));
     }
+
     let is_value = word.parse::<u16>().is_ok() || word.parse::<bool>().is_ok();
     if is_value && args.windows(2).any(|pair| pair[0] == "--registry" && pair[1] == word) {
         return Some(format!("unexpected argument {word}: use --registry={word}"));
     }
+
     let is_plain = !args.iter().any(|arg| arg == KIND_SYNTAX);
     match verb {
         "create" | "delete" if is_plain => Some(format!(
@@ -158,11 +174,13 @@ mod tests {
         }
         assert!(matches!(parsed("knarr delete cluster --name a"), Ok(Command::Reset(_))));
         assert!(matches!(parsed("knarr images load a.tar"), Ok(Command::Images(_))));
+
         assert_eq!(words("knarr load docker-image a b"), words("knarr images load a b"));
         assert_eq!(
             words("knarr load docker-image a --name b"),
             words("knarr images --name b load a")
         );
+
         for (line, expected) in [
             ("knarr load a", "knarr images load"),
             ("knarr cluster create x", "`knarr create cluster --name x`"),

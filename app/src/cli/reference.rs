@@ -70,15 +70,18 @@ fn render(command: &Command, path: &str, seen: &mut BTreeMap<String, String>, ou
     let about = command.get_long_about().or(command.get_about()).map(ToString::to_string);
     let about = escape(&about.unwrap_or_default());
     *out += &format!("\n## {path}\n\n{}.\n", about.trim_end_matches('.'));
+
     let aliases: Vec<_> = command.get_visible_aliases().map(code).collect();
     if !aliases.is_empty() {
         *out += &format!("\nAliases: {}.\n", aliases.join(", "));
     }
+
     let examples = help::examples(path);
     if !examples.is_empty() && !command.has_subcommands() {
         let lines = examples.iter().map(|it| format!("# {}\n{}\n", it.purpose, it.line));
         *out += &format!("\n```sh\n{}```\n", lines.collect::<String>());
     }
+
     let prefix = if path == "knarr etcd" { "ETCD_" } else { "KNARR_" };
     let mut tables: Vec<(Option<&str>, String)> = Vec::new();
     for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
@@ -87,6 +90,7 @@ fn render(command: &Command, path: &str, seen: &mut BTreeMap<String, String>, ou
             None => tables.push((arg.get_help_heading(), row(arg, prefix))),
         }
     }
+
     for (heading, rows) in tables {
         if let Some(heading) = heading {
             *out += &format!("\n### {heading}\n");
@@ -99,6 +103,7 @@ fn render(command: &Command, path: &str, seen: &mut BTreeMap<String, String>, ou
         *out += "\n| Flag | Default | Configuration key | Environment variable | Description |\n";
         *out += &format!("| --- | --- | --- | --- | --- |\n{rows}");
     }
+
     for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
         render(inner, &format!("{path} {}", inner.get_name()), seen, out);
     }
@@ -118,6 +123,7 @@ fn reference() -> String {
          Former names still work as flags, keys and variables: {renamed}.\n\n\
          The flags of `knarr` itself apply to every subcommand.\n"
     );
+
     // Not built, so that global flags are listed once and `help` not at all.
     render(&Cli::command(), "knarr", &mut BTreeMap::new(), &mut out);
     out

@@ -19,6 +19,7 @@ pub(super) fn prepare(command: &mut Command) -> Result<(), Fatal> {
         Err(error) if Machine::new(root).has_subordinate_ids() => Err(error),
         _ => Ok(()),
     };
+
     match command {
         _ if !is_rootless() => Ok(()),
         Command::Up(flags) if is_inside => rootless::adapt(flags),

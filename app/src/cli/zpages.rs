@@ -17,15 +17,19 @@ pub(super) fn process(mut root: Command, args: &[String]) -> Option<Process> {
     let matches = root.try_get_matches_from_mut(args).ok()?;
     let (name, matches) = matches.subcommand()?;
     let command = root.find_subcommand(name).filter(|it| FeatureGates::is_flag_of(it))?;
+
     let flags_of = |component: Component| {
-        let own = root.find_subcommand(component.command).into_iter().chain([&root]);
-        let own: Vec<_> = own.flat_map(Command::get_arguments).filter_map(Arg::get_long).collect();
+        let commands = root.find_subcommand(component.command).into_iter().chain([&root]);
+        let component_flags: Vec<_> =
+            commands.flat_map(Command::get_arguments).filter_map(Arg::get_long).collect();
         let flags = command.get_arguments().filter_map(|arg| {
-            let name = arg.get_long().filter(|name| own.contains(name) && *name != "help")?;
+            let name =
+                arg.get_long().filter(|name| component_flags.contains(name) && *name != "help")?;
             Some((name.to_owned(), value(arg, matches)))
         });
         (component, flags.collect::<Flags>())
     };
+
     Some(Process {
         started: knarr_os::clock::now(),
         features: FeatureGates::from_arg_matches(matches).ok()?.enabled,

@@ -113,10 +113,12 @@ async fn join(
     let ca = cluster_ca(&servers, &token, &state, &data_plane).await?;
     let configs = version_configs(&servers, &ca, &token, &state);
     version_skew::check_node(&configs).await?;
+
     let name =
         node_name(flags.node.node_name.as_deref(), flags.node.former_node_name.as_deref(), &state)?;
     // Read once, so that later changes to the files cannot stop a running node.
     let credential_providers = flags.node.credential_providers.read()?;
+
     let bootstrap = NodeBootstrap {
         settings: flags.node.settings(),
         cluster_cidrs: flags.cluster_cidr,
@@ -134,6 +136,7 @@ async fn join(
         stop_pods,
         monitoring: flags.monitoring.addresses(),
     };
+
     let joined = bootstrap.join().await?;
     let node = bootstrap.prepare(joined, flags.node.kubelet(credential_providers)?).await?;
     Ok((bootstrap, node))

@@ -82,6 +82,7 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     let is_encrypted = encryptor.is_some();
     let past = (!flags.volumes_only).then(|| history::past(&flags.data_dir)).transpose()?;
     let volumes = find_volumes(flags)?;
+
     let write = |out: &mut dyn Write| {
         let mut out = Bar::new("Writing", None).meter(out);
         encrypted(encryptor, &mut out, |out| write(flags, past.as_ref(), &volumes, out))
@@ -92,25 +93,27 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
         None if is_stdout => write(&mut BufWriter::new(io::stdout().lock())),
         None => create(&flags.file, write),
     };
-    let flaws = written.map_err(|error| Fatal(format!("failed to write {name}: {error}")))?;
+    let warnings = written.map_err(|error| Fatal(format!("failed to write {name}: {error}")))?;
+
     if flags.volumes || flags.volumes_only {
-        warn_of_volumes(past.as_ref(), &volumes, &flaws)?;
+        warn_of_volumes(past.as_ref(), &volumes, &warnings)?;
     }
-    let mut parts = Vec::new();
-    parts.extend(
+
+    let mut summary = Vec::new();
+    summary.extend(
         past.map(|it| format!("revision {}, keys, token and configuration", it.newest().0)),
     );
-    parts.push(match volumes.len() {
+    summary.push(match volumes.len() {
         0 => "no volumes".to_owned(),
         count => format!("local volumes: {count}"),
     });
-    parts.push(match (is_encrypted, flags.volumes_only) {
+    summary.push(match (is_encrypted, flags.volumes_only) {
         (true, _) => "encrypted".to_owned(),
         (false, true) => "not encrypted".to_owned(),
         (false, false) => "not encrypted: it gives full access to the cluster".to_owned(),
     });
     if !is_stdout {
-        println!("{name}: {}", parts.join("; "));
+        println!("{name}: {}", summary.join("; "));
     }
     Ok(())
 }
@@ -119,44 +122,54 @@ fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
     if !flags.volumes && !flags.volumes_only {
         return Ok(Vec::new());
     }
+
     let root = flags.root_dir.display();
     let volumes = volumes::find(&flags.root_dir)
         .map_err(|error| Fatal(format!("failed to list the volumes below {root}: {error}")))?;
+
     let mut names = std::collections::BTreeSet::new();
     match volumes.iter().find(|volume| !names.insert(&volume.name)) {
-        Some(twice) => {
-            Err(Fatal(format!("two nodes have a volume named {}; move one of them", twice.name)))
-        }
+        Some(duplicate) => Err(Fatal(format!(
+            "two nodes have a volume named {}; move one of them",
+            duplicate.name
+        ))),
         None => Ok(volumes),
     }
 }
 
 /// Warns that the volume copies are not point-in-time snapshots, and lists changed and missing
 /// data.
-fn warn_of_volumes(past: Option<&Past>, saved: &[Volume], flaws: &Warnings) -> Result<(), Fatal> {
+fn warn_of_volumes(
+    past: Option<&Past>,
+    saved: &[Volume],
+    warnings: &Warnings,
+) -> Result<(), Fatal> {
     if !saved.is_empty() {
         eprintln!(
             "Volumes were copied file by file, not as a snapshot: a volume is consistent only if \
              nothing wrote to it meanwhile."
         );
     }
+
     let warn = |what: &str, lines: Vec<String>| {
         if !lines.is_empty() {
             let named = lines[..lines.len().min(MAX_NAMED)].join("\n  ");
             eprintln!("knarr: {what} ({}):\n  {named}", lines.len());
         }
     };
-    let changed = flaws.changed.iter().map(|path| format!("{path:?}"));
+
+    let changed = warnings.changed.iter().map(|path| format!("{path:?}"));
     warn("files changed while they were read, and may be inconsistent", changed.collect());
-    let skipped = flaws.skipped.iter().map(|(path, why)| format!("{path:?}: {why}"));
+    let skipped = warnings.skipped.iter().map(|(path, reason)| format!("{path:?}: {reason}"));
     warn("files are missing from the backup", skipped.collect());
+
     let Some(past) = past else { return Ok(()) };
     let objects = past.state(&KeyRange::prefix("/registry/persistentvolumes/"), past.newest())?;
     let missing = objects.kvs.iter().filter_map(|kv| {
         let name = String::from_utf8_lossy(kv.key.rsplit(|byte| *byte == b'/').next()?);
-        let place = effect::directory(&kv.value).map(|it| format!(" at {it}"));
+        let location = effect::directory(&kv.value).map(|it| format!(" at {it}"));
         let is_saved = saved.iter().any(|volume| volume.name == name);
-        (!is_saved).then(|| format!("{name}{}", place.unwrap_or_default()))
+        (!is_saved).then(|| format!("{name}{}", location.unwrap_or_default()))
     });
     warn("the data of PersistentVolumes is missing from the backup", missing.collect());
     Ok(())
@@ -182,11 +195,13 @@ fn upload<T>(
     if object.exists()? {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
+
     let mut upload = object.write()?;
     let id = upload.id().to_owned();
     let written = process::clean_up_on_signal(move || spare.iter().for_each(|it| it.abort(&id)))
         .and_then(|()| write(&mut upload))
         .and_then(|it| upload.finish().map(|()| it));
+
     if written.is_err() {
         upload.abort();
     }
@@ -201,16 +216,18 @@ fn write(
 ) -> io::Result<Warnings> {
     let mut writer = Writer::new(out, now().as_second().unsigned_abs());
     let mut manifest = Manifest::default();
-    let mut flaws = Warnings::default();
+    let mut warnings = Warnings::default();
+
     if let Some(past) = past {
         add_control_plane(&mut writer, flags, past)?;
         manifest.revision = past.newest().0;
         manifest.marks = past.marks().iter().map(|it| (it.revision.0, it.wall_ms)).collect();
     }
-    volumes.iter().try_for_each(|volume| volumes::save(&mut writer, volume, &mut flaws))?;
-    (manifest.kubernetes, manifest.volumes) = (KUBERNETES.to_owned(), volumes.to_vec());
+    volumes.iter().try_for_each(|volume| volumes::save(&mut writer, volume, &mut warnings))?;
+    manifest.kubernetes = KUBERNETES.to_owned();
+    manifest.volumes = volumes.to_vec();
     writer.finish(manifest)?;
-    Ok(flaws)
+    Ok(warnings)
 }
 
 fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) -> io::Result<()> {
@@ -220,11 +237,13 @@ fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) 
         false => past.etcd_snapshot(),
     };
     writer.add(STATE, snapshot.size(), SnapshotReader(snapshot, Bytes::new()))?;
+
     KEPT.iter().try_for_each(|name| add_all(writer, &data.join(name), name))?;
     for path in CONFIGURATION {
         add_all(writer, Path::new(path), path.trim_start_matches('/'))?;
     }
     version_skew::files(data)?.iter().try_for_each(|file| add_named(writer, file))?;
+
     for name in past.files().iter().filter(|_| flags.history) {
         // A file that disappears meanwhile has passed its retention.
         if let Some(bytes) = past.file(name)? {

@@ -62,65 +62,84 @@ pub(crate) fn run(flags: &CertificateFlags) -> Result<(), Fatal> {
 /// valid, or is damaged.
 pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
     let place = &flags.place;
-    let node = NodePaths::new(&place.root_dir);
-    let pki = knarr_os::paths::pki(&place.data_dir);
-    let mut dirs = vec![pki.join("peers"), pki, node.state.join("node")];
-    dirs.extend(node.child_nodes().into_values().map(|paths| paths.state.join("node")));
-    let entries = dirs.iter().flat_map(|dir| fs::read_dir(dir).into_iter().flatten().flatten());
-    let mut files: Vec<PathBuf> = entries
-        .map(|entry| entry.path())
-        .filter(|path| path.extension().is_some_and(|end| end == "crt"))
-        .collect();
-    files.sort();
+    let files = certificate_files(&place.data_dir, &place.root_dir);
     if files.is_empty() {
         let dir = place.data_dir.display();
         return Err(Fatal(format!(
             "no readable certificates in {dir}: check --data-dir, or run this with sudo"
         )));
     }
+
     let now = knarr_os::clock::now().as_second();
     let mut rows = Vec::new();
     let mut lines = Vec::new();
     let mut problems = BTreeMap::new();
+
     for file in files {
         let name = file.display().to_string();
         let bytes =
             fs::read(&file).map_err(|error| Fatal(format!("failed to read {name}: {error}")))?;
         let validity = Validity::of(&String::from_utf8_lossy(&bytes));
-        let (start, end) = validity.map_or((0, 0), |own| (own.not_before, own.not_after));
+        let (start, end) = validity.map_or((0, 0), |it| (it.not_before, it.not_after));
+
         let date = |second| Timestamp::from_second(second).unwrap_or_default().to_string();
         let days = (end - now).div_euclid(DAY);
-        let from = date(start);
-        let to = date(end);
-        let note = if start > now { format!("  (not valid before {from})") } else { String::new() };
-        lines.push(format!("{to}  {days:>5} days  {name}{note}"));
-        rows.push(json!({"file": name, "notBefore": from, "notAfter": to, "daysLeft": days}));
+        let not_before = date(start);
+        let not_after = date(end);
+        let note =
+            if start > now { format!("  (not valid before {not_before})") } else { String::new() };
+        lines.push(format!("{not_after}  {days:>5} days  {name}{note}"));
+        rows.push(
+            json!({"file": name, "notBefore": not_before, "notAfter": not_after, "daysLeft": days}),
+        );
+
         if let Some(problem) = problem(&file, validity, now) {
             problems.entry(problem).or_insert_with(Vec::new).push(name);
         }
     }
+
     flags.output.print(&json!({"certificates": rows}), &lines.join("\n"))?;
-    let describe = |((what, remedy), names): ((String, &str), Vec<String>)| {
-        format!("{what} {}: {remedy}", names.join(", "))
-    };
-    match problems.is_empty() {
-        true => Ok(()),
-        false => Err(Fatal(problems.into_iter().map(describe).collect::<Vec<_>>().join("; "))),
+    if problems.is_empty() {
+        return Ok(());
     }
+
+    let describe = |((problem, remedy), names): ((String, &str), Vec<String>)| {
+        format!("{problem} {}: {remedy}", names.join(", "))
+    };
+    Err(Fatal(problems.into_iter().map(describe).collect::<Vec<_>>().join("; ")))
+}
+
+/// The certificates of the server, the node and its child nodes, sorted by path.
+fn certificate_files(data_dir: &Path, root_dir: &Path) -> Vec<PathBuf> {
+    let node = NodePaths::new(root_dir);
+    let pki = knarr_os::paths::pki(data_dir);
+    let mut dirs = vec![pki.join("peers"), pki, node.state.join("node")];
+    dirs.extend(node.child_nodes().into_values().map(|paths| paths.state.join("node")));
+
+    let entries = dirs.iter().flat_map(|dir| fs::read_dir(dir).into_iter().flatten().flatten());
+    let mut files: Vec<PathBuf> = entries
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|end| end == "crt"))
+        .collect();
+    files.sort();
+    files
 }
 
 /// The problem with a certificate, worded to precede its path, and the remedy.
 fn problem(file: &Path, validity: Option<Validity>, now: i64) -> Option<(String, &'static str)> {
-    let what = match validity {
+    let description = match validity {
         None => "failed to parse".to_owned(),
-        Some(own) if own.not_before > now => "not yet valid:".to_owned(),
-        Some(own) if own.not_after - now < SOON * DAY => {
+        Some(validity) if validity.not_before > now => "not yet valid:".to_owned(),
+        Some(validity) if validity.not_after - now < SOON * DAY => {
             format!("expiring within {SOON} days:")
         }
         Some(_) => return None,
     };
+
     match file.ends_with("ca.crt") {
-        true => Some((what, "a CA is not renewed automatically; check the clock and the file")),
-        false => Some((what, "starting knarr renews them")),
+        true => {
+            Some((description, "a CA is not renewed automatically; check the clock and the file"))
+        }
+        false => Some((description, "starting knarr renews them")),
     }
 }

@@ -49,8 +49,8 @@ pub(crate) fn as_daemon(args: &[String]) -> Option<Vec<String>> {
     let (program, rest) = args.split_first()?;
     let is_dhcp = Path::new(program).file_name().is_some_and(|name| name == "dhcp");
     let (first, rest) = rest.split_first().filter(|_| is_dhcp)?;
-    let own = ["knarr", "cni", "dhcp"].map(str::to_owned);
-    (first == "daemon").then(|| own.into_iter().chain(rest.iter().cloned()).collect())
+    let command = ["knarr", "cni", "dhcp"].map(str::to_owned);
+    (first == "daemon").then(|| command.into_iter().chain(rest.iter().cloned()).collect())
 }
 
 pub(crate) fn run(flags: &CniFlags) -> Result<(), Fatal> {
@@ -66,27 +66,29 @@ pub(crate) fn run(flags: &CniFlags) -> Result<(), Fatal> {
 }
 
 fn install(flags: &InstallFlags) -> Result<(), Fatal> {
-    let own = std::env::current_exe()?;
+    let binary = std::env::current_exe()?;
     fs::create_dir_all(&flags.dir)?;
+
     let mut kept = Vec::new();
     for plugin in PLUGINS {
         let path = flags.dir.join(plugin.name);
         let link = |path: &Path| {
-            symlink(&own, path)
+            symlink(&binary, path)
                 .map_err(|error| Fatal(format!("failed to create {}: {error}", path.display())))
         };
         match fs::symlink_metadata(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => link(&path)?,
             // A link to knarr, perhaps at an earlier path.
             Ok(meta) if flags.replace || meta.is_symlink() && leads_to_knarr(&path) => {
-                let next = flags.dir.join(format!(".{}.next", plugin.name));
-                fs::remove_file(&next).ok();
-                link(&next)?;
-                fs::rename(&next, &path)?;
+                let temporary = flags.dir.join(format!(".{}.next", plugin.name));
+                fs::remove_file(&temporary).ok();
+                link(&temporary)?;
+                fs::rename(&temporary, &path)?;
             }
             _ => kept.push(plugin.name),
         }
     }
+
     if !kept.is_empty() {
         let kept = kept.join(", ");
         println!(

@@ -34,6 +34,7 @@ pub(crate) async fn run(flags: DashboardFlags, mut shutdown: ShutdownSignal) -> 
                 "failed to listen on 127.0.0.1:{port}: {error}; choose another --listen-port"
             ))
         })?;
+
     // Most contexts name `default`, which is no reason to hide the other namespaces.
     let namespace = flags.cluster.namespace.or(namespace.filter(|it| it != "default"));
     let link = dashboard.link(namespace.as_deref());
@@ -42,6 +43,7 @@ pub(crate) async fn run(flags: DashboardFlags, mut shutdown: ShutdownSignal) -> 
     if !flags.no_open {
         open_browser(link);
     }
+
     tokio::select! {
         () = dashboard.serve() => {}
         _ = shutdown.wait_for(|shutdown| *shutdown) => {}

@@ -27,6 +27,7 @@ pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
     if machine.exists() && (flags.stop_containers || !nodes.iter().any(|it| has_sandboxes(&it.1))) {
         machine.stop()?;
     }
+
     let has_state = stopped || nodes.iter().any(|(_, node)| node.state.exists());
     if flags.stop_containers && has_state {
         for (_, node) in nodes.iter().filter(|_| !machine.exists() && !is_rootless()) {
@@ -42,5 +43,8 @@ pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
 }
 
 fn has_sandboxes(node: &NodePaths) -> bool {
-    node.state.join("runtime/sandboxes").read_dir().is_ok_and(|mut all| all.next().is_some())
+    node.state
+        .join("runtime/sandboxes")
+        .read_dir()
+        .is_ok_and(|mut entries| entries.next().is_some())
 }

@@ -104,12 +104,13 @@ impl KeyFlags {
                 file.display()
             ))
         })?;
+
         let parse = || -> Result<Value, String> {
             let document = Document::strict(&text)?;
             document.decode_with(|tree| Configuration::read(tree))?;
             Ok(document.root.to_json()?)
         };
-        let tree = parse().map_err(|why| Fatal(format!("{}: {why}", file.display())))?;
+        let tree = parse().map_err(|error| Fatal(format!("{}: {error}", file.display())))?;
         Ok(Keys { cluster, file, text, tree })
     }
 }
@@ -123,15 +124,18 @@ impl Keys {
                     .to_owned(),
             ));
         }
+
         // Proves that this is the servers' file.
         self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
         let now = knarr_os::clock::now().as_second();
         let secret = random_bytes()?;
         self.edit(|tree| rotation::add(tree, now, &secret))?;
+
         self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
         self.edit(rotation::promote)?;
         self.cluster.replace_server_tokens().await?;
         self.rewrite("rewrite").await?;
+
         println!(
             "The old keys still read history and backups; `knarr encryption prune` deletes them."
         );
@@ -159,26 +163,28 @@ impl Keys {
     }
 
     async fn prune(mut self, confirm: ConfirmFlags) -> Result<(), Fatal> {
-        let old: Vec<_> =
+        let old_keys: Vec<_> =
             rotation::names(&self.tree).into_iter().flat_map(|it| it.into_iter().skip(1)).collect();
-        if old.is_empty() {
+        if old_keys.is_empty() {
             println!("There are no old keys.");
             return Ok(());
         }
+
         let effect = format!(
             "This deletes the keys {} from {}.\nObjects that they encrypted in history and in \
              earlier backups can then be read only with a backup's copy of the keys.",
-            old.join(", "),
+            old_keys.join(", "),
             self.file.display()
         );
         self.refuse_absent().await?;
+
         if confirm.confirm(&effect, Unattended::Refuse)? {
             self.rewrite("prune").await?;
             self.refuse_absent().await?;
             self.edit(rotation::prune)?;
             self.cluster.replace_server_tokens().await?;
             self.wait_for_servers(RELOAD_TIMEOUT, "status").await?;
-            println!("Deleted the keys {}.", old.join(", "));
+            println!("Deleted the keys {}.", old_keys.join(", "));
         }
         Ok(())
     }
@@ -194,12 +200,15 @@ impl Keys {
             let file = self.file.display();
             return Err(Fatal(format!("{file} was changed meanwhile: run the command again")));
         }
+
         self.text = match self.file.extension().is_some_and(|ending| ending == "json") {
             true => format!("{:#}\n", self.tree).into(),
             false => knarr_yaml_core::to_string(&self.tree).into(),
         };
-        let is_own = self.file == own_encryption_file(&self.cluster.data);
-        let children = knarr_os::paths::servers(&self.cluster.data).into_iter().filter(|_| is_own);
+
+        let is_managed = self.file == own_encryption_file(&self.cluster.data);
+        let children =
+            knarr_os::paths::servers(&self.cluster.data).into_iter().filter(|_| is_managed);
         for file in children.map(|data| own_encryption_file(&data)).chain([self.file.clone()]) {
             let file = std::fs::canonicalize(file)?;
             let owner = rustix::fs::stat(&file)?;
@@ -215,10 +224,12 @@ impl Keys {
         let Cluster { client, config, .. } = &self.cluster;
         let deadline = Instant::now() + timeout;
         let hash = config_hash(&self.text);
+
         for server in discovery::servers(client, &config.server).await? {
             let client = Client::connect(&Kubeconfig { server: server.clone(), ..config.clone() })?;
             let metrics = || client.send(Method::Get, "/metrics", "text/plain", Default::default());
             let failed = |error| Fatal(format!("failed to ask {server} for its keys: {error}"));
+
             while !String::from_utf8_lossy(&metrics().await.map_err(failed)?).contains(&hash) {
                 if Instant::now() >= deadline {
                     return Err(Fatal(format!(
@@ -238,24 +249,28 @@ impl Keys {
         let client = &self.cluster.client;
         let config = Configuration::read(&self.tree);
         let config = config.map_err(Fatal)?;
+
         let groups = discovery::get(client, "/apis").await?;
         let versions = items(&groups, "/groups").flat_map(|group| items(group, "/versions"));
         let versions = ["v1"].into_iter().chain(versions.map(|it| text(it, "/groupVersion")));
         let services = discovery::get(client, API_SERVICES).await?;
-        let mut done = Vec::new();
+
+        let mut rewritten = Vec::new();
         // Any failure ends the command: `prune` would delete the key of a skipped object.
         for version in versions.filter(|version| !is_aggregated(&services, version)) {
             for resource in discovery::resources(client, version).await? {
                 let name = (resource.group.clone(), resource.plural.clone());
-                let has = |verb: &str| resource.verbs.iter().any(|own| own == verb);
-                let is_listed = !config.providers(&name.0, &name.1).is_empty();
-                if is_listed && has("list") && has("patch") && !done.contains(&name) {
-                    let count = rewrite(client, &resource).await.map_err(|why| {
-                        Fatal(format!("{why}; fix that, and run `knarr encryption {command}`"))
-                    })?;
-                    println!("{}: {count} objects use the current key", resource.plural);
-                    done.push(name);
+                let has = |verb: &str| resource.verbs.iter().any(|it| it == verb);
+                let is_listed = !config.providers(&resource.group, &resource.plural).is_empty();
+                if !is_listed || !has("list") || !has("patch") || rewritten.contains(&name) {
+                    continue;
                 }
+
+                let count = rewrite(client, &resource).await.map_err(|error| {
+                    Fatal(format!("{error}; fix that, and run `knarr encryption {command}`"))
+                })?;
+                println!("{}: {count} objects use the current key", resource.plural);
+                rewritten.push(name);
             }
         }
         Ok(())
@@ -265,8 +280,8 @@ impl Keys {
 /// Whether another server, which keeps its own objects, serves an API version.
 fn is_aggregated(services: &Value, version: &str) -> bool {
     items(services, "/items").any(|it| {
-        let own = (text(it, "/spec/group"), text(it, "/spec/version"));
-        it["spec"]["service"].is_object() && version.split_once('/') == Some(own)
+        let group_version = (text(it, "/spec/group"), text(it, "/spec/version"));
+        it["spec"]["service"].is_object() && version.split_once('/') == Some(group_version)
     })
 }
 
@@ -276,6 +291,7 @@ async fn rewrite(client: &Client, resource: &Served) -> Result<usize, Fatal> {
     let mut count = 0;
     let mut token = String::new();
     let empty = json!({});
+
     loop {
         let target = format!("{}?limit=200&continue={}", resource.collection(), encoded(&token));
         let page = discovery::get(client, &target).await?;
@@ -289,6 +305,7 @@ async fn rewrite(client: &Client, resource: &Served) -> Result<usize, Fatal> {
                 Ok(_) => count += 1,
             }
         }
+
         text(&page, "/metadata/continue").clone_into(&mut token);
         if token.is_empty() {
             return Ok(count);

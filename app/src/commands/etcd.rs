@@ -103,19 +103,22 @@ async fn open_store(
     let mut random = [0; 16];
     getrandom::fill(&mut random)
         .map_err(|error| Fatal(format!("failed to get random bytes: {error}")))?;
-    let (cluster, own) = random.split_at(8);
+    let (cluster_bytes, member_bytes) = random.split_at(8);
     let id = |half: &[u8]| u64::from_le_bytes(half.try_into().expect("eight bytes"));
+
     let config = StoreConfig {
-        identity: knarr_store::Identity { cluster: id(cluster), member: id(own) },
+        identity: knarr_store::Identity { cluster: id(cluster_bytes), member: id(member_bytes) },
         command_bytes: flags.limits.max_request_bytes,
         senders_commit: true,
         ..StoreConfig::default()
     };
     let config = flags.retention.apply_to(config).map_err(Fatal)?;
+
     let unusable = |error| Fatal(format!("failed to open --data-dir {}: {error}", data.display()));
     let superseded = member.take_superseded(data)?;
     let disk = RealDisk::open(knarr_os::paths::store(data)).map_err(unusable)?;
     member.keep_site(data, owner(&disk).map_err(unusable)?);
+
     match member.open(&flags.name, None, disk, config, superseded).await? {
         Opened::Member(joined) => Ok(joined),
         Opened::Alone(disk, config) => {

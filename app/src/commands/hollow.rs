@@ -84,6 +84,7 @@ pub(crate) async fn run(flags: HollowFlags, shutdown: ShutdownSignal) -> Result<
         (Some(cert), Some(key)) => Some(Signed { certificate: read(cert)?, key: read(key)? }),
         _ => None,
     };
+
     let config = HollowConfig {
         kubeconfig: Kubeconfig::read(&flags.kubeconfig)?,
         ca,
@@ -102,6 +103,7 @@ pub(crate) async fn run(flags: HollowFlags, shutdown: ShutdownSignal) -> Result<
         report_interval: flags.report_interval,
         version: VERSION.to_owned(),
     };
+
     Ok(knarr_hollow::run(config, shutdown, |report| print_line(knarr_json_core::json!(report)))
         .await?)
 }

@@ -129,9 +129,9 @@ pub(crate) fn run(flags: ImagesFlags, sources: Sources) -> Result<(), Fatal> {
             let (node, reference) = &stores.with_image(&image)?[0];
             export(&node.store, reference, &file)
         }
-        ImagesCommand::Pull(mut own) => {
-            own.private_registry.get_or_insert(default_registries_file(&flags.root_dir));
-            pull(&stores, &own)
+        ImagesCommand::Pull(mut pull_flags) => {
+            pull_flags.private_registry.get_or_insert(default_registries_file(&flags.root_dir));
+            pull(&stores, &pull_flags)
         }
         ImagesCommand::Ls { output } => list(&stores.first().store, output),
         ImagesCommand::Tag { image, new_name } => tag(&stores, &image, &new_name),
@@ -162,8 +162,9 @@ fn remove(stores: &Stores, image: &str) -> Result<(), Fatal> {
 /// Pulls to one node after the other, all with the first node's settings.
 fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
     let paths = &stores.first().paths;
-    let wrong = || Fatal("--creds must be USER:PASSWORD".to_owned());
-    let credentials = flags.creds.as_deref().map(|text| AuthConfig::parse(text).ok_or_else(wrong));
+    let malformed = || Fatal("--creds must be USER:PASSWORD".to_owned());
+    let credentials =
+        flags.creds.as_deref().map(|text| AuthConfig::parse(text).ok_or_else(malformed));
     let display = Display::default();
     let options = PullOptions {
         credentials: credentials.transpose()?.or_else(|| node_credentials(paths, &flags.image)),
@@ -172,6 +173,7 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
         peers: None,
         loopback: host_loopback::dialer(None),
     };
+
     let pull_all = async {
         let mut image = Image::default();
         for node in stores.0.iter().rev() {
@@ -182,6 +184,7 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
         }
         Ok::<_, Fatal>(image)
     };
+
     let display = &display;
     process::run(|mut shutdown| async move {
         let image = tokio::select! {
@@ -190,6 +193,7 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
             never = display.draw() => match never {},
         };
         display.last();
+
         let image = image?;
         let digest = image.repo_digests.first().unwrap_or(&image.id);
         println!("{digest} {}", megabytes(image.size));
@@ -209,23 +213,27 @@ fn node_credentials(paths: &NodePaths, image: &str) -> Option<AuthConfig> {
 fn export(store: &Store, image: &str, file: &Path) -> Result<(), Fatal> {
     // The archive is slightly larger than the image's files.
     let size = store.status(image)?.map(|image| image.size);
-    let cannot =
+    let write_failed =
         |error: std::io::Error| Fatal(format!("failed to write {}: {error}", file.display()));
+
     // Write a temporary file and rename it, so that a failed export leaves no partial archive.
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let part = dir.join(format!(".{}.{}", std::process::id(), "part"));
-    let out = Bar::new("Writing", size).meter(File::create(&part).map_err(cannot)?);
+    let temporary = dir.join(format!(".{}.{}", std::process::id(), "part"));
+    let out = Bar::new("Writing", size).meter(File::create(&temporary).map_err(write_failed)?);
     let mut out = std::io::BufWriter::new(out);
+
     let packing = Bar::new("Packing", size);
     let written = store.export_with_progress(image, &mut out, &|bytes| packing.add(bytes));
     let written = written.map_err(Fatal::from);
-    let placed = written
-        .and_then(|()| out.flush().and_then(|()| std::fs::rename(&part, file)).map_err(cannot));
-    if placed.is_err() {
+    let result = written.and_then(|()| {
+        out.flush().and_then(|()| std::fs::rename(&temporary, file)).map_err(write_failed)
+    });
+
+    if result.is_err() {
         // Report the original error, not this one.
-        let _ = std::fs::remove_file(&part);
+        let _ = std::fs::remove_file(&temporary);
     }
-    placed
+    result
 }
 
 /// Removes from each node the images that none of its containers uses.
@@ -235,19 +243,24 @@ fn prune(stores: &Stores) -> Result<(), Fatal> {
         let store = &node.store;
         let in_use = node.in_use()?;
         for image in store.list()? {
-            let top = store.unpacked(&image.id)?.rootfs.lower.into_iter().next();
-            if top.is_some_and(|top| knarr_images::is_in_use(&in_use, top.as_ref())) {
+            let top_layer = store.unpacked(&image.id)?.rootfs.lower.into_iter().next();
+            if top_layer
+                .is_some_and(|top_layer| knarr_images::is_in_use(&in_use, top_layer.as_ref()))
+            {
                 continue;
             }
+
             store.remove(&image.id, &in_use)?;
             if !removed.contains_key(&image.id) {
                 println!("{} removed", names(&image).next().unwrap_or(&image.id));
             }
             *removed.entry(image.id).or_default() += image.size;
         }
+
         store.forget_broken_off()?;
         imported_images::forget_removed(&node.paths, store);
     }
+
     println!("{} images removed, {}", removed.len(), megabytes(removed.values().sum()));
     Ok(())
 }
@@ -265,6 +278,7 @@ fn list(store: &Store, format: Format) -> Result<(), Fatal> {
     let row = |name: &str, id: &str, size: &str| format!("{name:<60} {id:<14.12} {size:>10}\n");
     let mut text = row("IMAGE", "ID", "SIZE");
     let mut items = Vec::new();
+
     for image in store.list()? {
         let id = image.id.trim_start_matches("sha256:");
         let size = megabytes(image.size);
@@ -273,5 +287,6 @@ fn list(store: &Store, format: Format) -> Result<(), Fatal> {
         items.push(json!({"id": image.id, "repoTags": image.repo_tags,
             "repoDigests": image.repo_digests, "size": image.size}));
     }
+
     format.print(&json!({"images": items}), &text)
 }

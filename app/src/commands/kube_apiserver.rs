@@ -23,17 +23,20 @@ pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Resu
     let mut tasks = flags.server.host_tasks(None)?;
     // The machine's manifests are not for a cluster that knarr did not create.
     tasks.manifests.take_if(|_| flags.existing.is_set() && !flags.server.add_ons.names_manifests());
+
     let config = flags.server.control_plane_with(flags.existing)?;
     let plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;
     let Some(mut plane) = plane else { return Ok(()) };
     if let Some(file) = &flags.server.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }
+
     plane.start_host_tasks(tasks, &shutdown);
     plane.start_api_controllers(
         flags.server.controllers.config(flags.server.features()),
         shutdown.clone(),
     );
+
     report_ready(&plane);
     plane.finish(shutdown).await;
     Ok(())

@@ -47,10 +47,12 @@ pub(crate) async fn run(
     let component = &flags.component;
     let kubeconfig = load(component.kubeconfig.as_deref())?;
     let client = connect(component.kubeconfig.as_deref())?.named(LEASE);
+
     let gauges = Arc::<Gauges>::default();
     let access = component.health.access(kubeconfig.ca.clone())?;
     let subject = Subject { lease: LEASE, gauges: gauges.clone(), client: client.clone(), access };
     let health = health::bind(component.health.address(CONTROLLER_MANAGER_PORT), subject).await?;
+
     tokio::select! {
         result = run_controllers(flags, (client, kubeconfig), shutdown, gauges) => result,
         () = health => Ok(()),
@@ -67,21 +69,25 @@ async fn run_controllers(
     let cluster = flags.cluster.read(&kubeconfig.ca)?;
     let base = flags.controllers.config(flags.component.feature_gates.enabled);
     let base = config(&cluster.root_ca, &cluster.pod_cidrs, base);
+
     // As a static Pod, it starts before the API server, which then has yet to create its roles.
     let config = tokio::select! {
         config = retry(Duration::MAX, || discover(&client, base.clone()), |_| true) => config?,
         _ = shutdown.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
+
     let mut controllers = knarr_controllers_core::all(&config);
-    controllers.retain(|row| cluster.runs(row.name));
-    let users: BTreeSet<&str> = controllers.iter().map(|row| row.user).collect();
+    controllers.retain(|controller| cluster.runs(controller.name));
+
+    let users: BTreeSet<&str> = controllers.iter().map(|controller| controller.user).collect();
     let mut clients = std::collections::BTreeMap::new();
     for user in users {
         tokio::select! {
-            own = account_client(&client, &kubeconfig, user) => clients.insert(user, own?),
+            account = account_client(&client, &kubeconfig, user) => clients.insert(user, account?),
             _ = shutdown.wait_for(|shutdown| *shutdown) => return Ok(()),
         };
     }
+
     let build = || {
         let clients = clients.clone();
         let fallback = client.clone();
@@ -106,19 +112,26 @@ async fn account_client(
 ) -> Result<Client, Fatal> {
     let account = user.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
     let Some((namespace, name)) = account else { return Ok(client.clone()) };
+
     let manager = client.clone();
     let kubeconfig = kubeconfig.clone();
     let account = ObjectKey::new(namespace, name);
     let first = retry(Duration::MAX, || token(&manager, &kubeconfig, &account), |_| true);
     let (config, mut renew_at) = first.await?;
     let client = manager.with_credentials(&config)?;
-    let own = client.clone();
+
+    let renewed_client = client.clone();
     tokio::spawn(async move {
         loop {
             sleep_until(renew_at).await;
-            let new = token(&manager, &kubeconfig, &account).await;
-            match new.and_then(|(config, at)| Ok(own.set_credentials(&config).map(|()| at)?)) {
-                Ok(at) => renew_at = at,
+            let renewal =
+                token(&manager, &kubeconfig, &account).await.and_then(|(config, next)| {
+                    renewed_client.set_credentials(&config)?;
+                    Ok(next)
+                });
+
+            match renewal {
+                Ok(next) => renew_at = next,
                 Err(error) => {
                     warn!(%account, %error, "failed to renew a service account token; will retry");
                     tokio::time::sleep(TOKEN_RETRY).await;
@@ -142,12 +155,15 @@ async fn token(
     {
         warn!(%account, %error, "failed to create a service account");
     }
+
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
         "spec": {"expirationSeconds": TOKEN_SECONDS}});
     let status = client.create_sub(ACCOUNTS, account, "token", &request).await?["status"].take();
-    let end = status["expirationTimestamp"].as_str().and_then(|end| end.parse().ok());
-    let end: Timestamp =
-        end.ok_or_else(|| Fatal("the TokenRequest response has no expirationTimestamp".into()))?;
+
+    let expires_at =
+        status["expirationTimestamp"].as_str().and_then(|expires_at| expires_at.parse().ok());
+    let expires_at: Timestamp = expires_at
+        .ok_or_else(|| Fatal("the TokenRequest response has no expirationTimestamp".into()))?;
     let config = kubeconfig.with_token(status["token"].as_str().unwrap_or_default());
-    Ok((config, end - end.duration_since(now()) / 2))
+    Ok((config, expires_at - expires_at.duration_since(now()) / 2))
 }

@@ -85,10 +85,11 @@ async fn node_port_addresses(
             return ranges.iter().map(|range| range.0.ok_or_else(mixed)).collect();
         }
     }
+
     let key = ObjectKey::new("", node);
     let primary = || async {
         let live = client.get(NodeTable::NODES, &key).await.map_err(|error| error.to_string())?;
-        let addresses = Some(primary_addresses(&live)).filter(|found| !found.is_empty());
+        let addresses = Some(primary_addresses(&live)).filter(|it| !it.is_empty());
         addresses.ok_or_else(|| format!("the Node {node} has no IP address"))
     };
     knarr_client::retry(Duration::MAX, primary, |_| true).await.map_err(Fatal)
@@ -115,6 +116,7 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
     if flags.cleanup {
         return Ok(knarr_net::Table::open(&instance, TableKind::Services)?.remove()?);
     }
+
     let client = connect(flags.kubeconfig.as_deref())?;
     let node_name = flags.hostname_override.clone().unwrap_or_else(host_name);
     let mut stopped = shutdown.clone();
@@ -122,6 +124,7 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
         addresses = node_port_addresses(&flags, &client, &node_name) => addresses?,
         _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
+
     let cluster_cidrs = flags.cluster_cidr;
     let config = ProxyConfig {
         node_name,
@@ -130,12 +133,14 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
         node_port_addresses,
         local_node_cidrs: Vec::new(),
     };
+
     let healthz = &flags.healthz_bind_address;
     let metrics = &flags.metrics_bind_address;
     let listeners = ProxyListeners {
         healthz: listen("--healthz-bind-address", healthz, (HEALTHZ, PROXY_HEALTH_PORT)).await?,
         metrics: listen("--metrics-bind-address", metrics, (METRICS, PROXY_METRICS_PORT)).await?,
     };
+
     let events = knarr_host_network::record_events(client.clone(), config.node_name.clone());
     let informers = Informers::new(client);
     let proxy = async {

@@ -28,10 +28,12 @@ pub(crate) async fn run(flags: SchedulerRoleFlags, shutdown: ShutdownSignal) -> 
     let kubeconfig = component.kubeconfig.as_deref();
     let client = connect(kubeconfig)?.named(LEASE);
     let lease = component.leader_election.lease(LEASE, lease_holder())?;
+
     let gauges = Arc::<Gauges>::default();
     let access = component.health.access(load(kubeconfig)?.ca)?;
     let subject = Subject { lease: LEASE, gauges: gauges.clone(), client: client.clone(), access };
     let health = health::bind(component.health.address(SCHEDULER_PORT), subject).await?;
+
     tokio::select! {
         () = run_leading(client, scheduler.configuration(), lease, shutdown, gauges) => {}
         () = health => {}

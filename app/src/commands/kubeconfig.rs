@@ -30,6 +30,7 @@ pub(crate) fn run(flags: &KubeconfigFlags) -> Result<(), Fatal> {
         };
         Fatal(format!("failed to read {}: {error}; {remedy}", admin.display()))
     })?;
+
     let owner = match (&flags.file, &flags.user) {
         (Some(file), _) if file == Path::new("-") => {
             println!("{}", text.trim_end());
@@ -39,6 +40,7 @@ pub(crate) fn run(flags: &KubeconfigFlags) -> Result<(), Fatal> {
         (None, Some(name)) => KubeconfigOwner::in_passwd(&passwd(), 0, name),
         (None, None) => KubeconfigOwner::of_this_process(),
     };
+
     let unknown = "the user is not in /etc/passwd; use `sudo knarr kubeconfig - > FILE`";
     let file = install(&owner.ok_or(Fatal(unknown.to_owned()))?, &flags.place.data_dir)?;
     println!("kubeconfig: {}", file.display());

@@ -20,8 +20,8 @@ pub(crate) struct KubectlFlags {
 }
 
 /// kubectl's arguments, if the process's arguments ask for kubectl.
-pub(crate) fn arguments(all: &[OsString]) -> Option<&[OsString]> {
-    match all {
+pub(crate) fn arguments(args: &[OsString]) -> Option<&[OsString]> {
+    match args {
         [program, rest @ ..] if Path::new(program).ends_with(NAME) => Some(rest),
         [_, command, rest @ ..] if command == NAME => Some(rest),
         _ => None,

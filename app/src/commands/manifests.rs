@@ -26,18 +26,20 @@ pub(crate) async fn run(flags: ManifestsFlags) -> Result<(), Fatal> {
     let client = flags.cluster.connect()?.client;
     let selector = encoded(LABEL);
     let maps = client.list(CONFIG_MAPS, NAMESPACE, &format!("labelSelector={selector}")).await?;
-    let mut all: Vec<Status> = items(&maps, "/items").filter_map(Status::read).collect();
-    all.sort_by(|a, b| a.file.cmp(&b.file));
-    let width = all.iter().map(|status| status.file.len()).max().unwrap_or_default().max(4);
+    let mut statuses: Vec<Status> = items(&maps, "/items").filter_map(Status::read).collect();
+    statuses.sort_by(|a, b| a.file.cmp(&b.file));
+
+    let width = statuses.iter().map(|status| status.file.len()).max().unwrap_or_default().max(4);
     let mut text = format!("{:width$}  STATE    OBJECTS  MESSAGE", "FILE");
-    for Status { file, state, message, objects, .. } in &all {
+    for Status { file, state, message, objects, .. } in &statuses {
         let state = format!("{state:?}");
         let count = objects.len();
         text += format!("\n{file:width$}  {state:7}  {count:<7}  {message}").trim_end();
     }
-    flags.output.print(&json!({"manifests": all}), &text)?;
-    match all.iter().filter(|status| status.state == State::Failed).count() {
+    flags.output.print(&json!({"manifests": statuses}), &text)?;
+
+    match statuses.iter().filter(|status| status.state == State::Failed).count() {
         0 => Ok(()),
-        count => Err(Fatal(format!("{count} of {} manifests failed", all.len()))),
+        count => Err(Fatal(format!("{count} of {} manifests failed", statuses.len()))),
     }
 }

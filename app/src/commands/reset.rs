@@ -79,6 +79,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     check_data_dir(&place.data_dir, &node)?;
     let machine = Machine::new(&place.root_dir);
     check_rootless(place, &machine)?;
+
     let exists = place.data_dir.exists() || node.state.exists();
     let outcome = if exists { "Removed." } else { "There was no cluster to remove." };
     // Root goes on: links and packet rules may have outlived the directories.
@@ -86,6 +87,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
         println!("{outcome}");
         return Ok(());
     }
+
     let advice = if flags.confirm.yes { "" } else { BACKUP_ADVICE };
     let effect = match exists {
         true => effect(place, &node) + advice,
@@ -97,6 +99,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     if !flags.confirm.confirm(&effect, Unattended::Refuse)? {
         return Ok(());
     }
+
     stop(place)?;
     let _stores = lock_all(place)?;
     kubeconfig::uninstall(&place.data_dir);
@@ -110,6 +113,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
             remove_pod_dirs(&node, &place.root_dir)?;
         }
     }
+
     for file in log_file::files(&node.log).filter(|file| file.exists()) {
         fs::remove_file(&file)?;
     }
@@ -118,6 +122,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     for dir in [&node.state, &node.logs].into_iter().filter_map(|dir| dir.parent()) {
         remove_empty_parents(dir, &place.root_dir);
     }
+
     println!("{outcome}");
     Ok(())
 }
@@ -185,6 +190,7 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
             knarr_pki::remove_file(&entry.path())?;
         }
     }
+
     knarr_pki::remove_file(&dir.join(TOMBSTONE))?;
     match fs::remove_dir(dir).map_err(|error| error.kind()) {
         Err(std::io::ErrorKind::ResourceBusy | std::io::ErrorKind::NotADirectory) => Ok(()),
@@ -198,16 +204,18 @@ fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
         dirs.flat_map(fs::read_dir).flatten().flatten().collect()
     };
     let count = |dir: &str| entries(dir).iter().filter(|it| !it.path().is_symlink()).count();
+
     let linked = entries("volumes").into_iter().flat_map(|it| fs::read_link(it.path()));
-    let kept: String = linked
+    let kept_volumes: String = linked
         .map(|path| format!("\nKeeps the volume on another disk: {}", path.display()))
         .collect();
-    let counted = |dir: &str, one: &str, several: &str| match count(dir) {
-        1 => format!("1 {one}"),
-        number => format!("{number} {several}"),
+
+    let counted = |dir: &str, singular: &str, plural: &str| match count(dir) {
+        1 => format!("1 {singular}"),
+        number => format!("{number} {plural}"),
     };
     format!(
-        "This removes the cluster in {}, and {}, {} and all images in {}.{kept}",
+        "This removes the cluster in {}, and {}, {} and all images in {}.{kept_volumes}",
         place.data_dir.display(),
         counted("runtime/sandboxes", "Pod sandbox", "Pod sandboxes"),
         counted("volumes", "local volume", "local volumes"),
@@ -232,20 +240,22 @@ fn lock_all(place: &InstanceFlags) -> Result<Vec<RealDisk>, Fatal> {
 }
 
 async fn remove_kernel_state(place: &InstanceFlags, node: &NodePaths) -> Result<(), Fatal> {
-    let groups = knarr_sandbox::Hierarchies::detect()?;
+    let cgroups = knarr_sandbox::Hierarchies::detect()?;
     // The other kernel state of child nodes is in their namespaces, and ends with them.
     for (_, node) in nodes(place) {
         stop_containers(&node).await?;
         knarr_cni::unpublish(&cni_config(&node).state_dir)?;
-        groups.remove(&format!("/knarr-{}", node.instance))?;
-        groups.remove(&format!("/knarr-{}-check", node.instance))?;
+        cgroups.remove(&format!("/knarr-{}", node.instance))?;
+        cgroups.remove(&format!("/knarr-{}-check", node.instance))?;
     }
+
     let network = Network::open()?;
     network.set_pod_routes(&node.instance, &RoutePlan::default()).await?;
     remove_links(node, &network).await?;
     for kind in TableKind::ALL {
         knarr_net::Table::open(&node.instance, kind)?.remove()?;
     }
+
     if let Err(error) = knarr_host_network::remove(&node.instance).await {
         warn!(%error, "failed to undo all changes to the host's firewall and network manager");
     }
@@ -259,10 +269,12 @@ fn remove_pod_dirs(node: &NodePaths, root: &Path) -> Result<(), Fatal> {
     }
     knarr_kubelet::remove_log_links(&root.join("var/log"), &node.logs)?;
     remove_state(&node.logs)?;
+
     let checkpoints = ["cpu_manager_state", "memory_manager_state"];
     for file in ["device-plugins/kubelet.sock", DISK_CHECK_FILE].into_iter().chain(checkpoints) {
         knarr_pki::remove_file(&node.pods.join(file))?;
     }
+
     // Drivers that still run have sockets there.
     for dir in ["plugins/kubernetes.io", "plugins_registry", "device-plugins", ""] {
         remove_empty_parents(&node.pods.join(dir), root);

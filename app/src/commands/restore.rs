@@ -86,9 +86,10 @@ struct Backup<'a> {
 /// Verifies the whole backup, then creates a data directory or rolls back the running cluster.
 pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     let Some(file) = &flags.file else {
-        let at = flags.at.as_deref().unwrap_or_default();
-        return revert(flags, None, history::select(&history::past(&flags.data_dir)?, at)?);
+        let moment = flags.at.as_deref().unwrap_or_default();
+        return revert(flags, None, history::select(&history::past(&flags.data_dir)?, moment)?);
     };
+
     let mut backup = Backup::read(flags, file)?;
     if flags.volumes_only {
         return backup.restore_only_volumes();
@@ -97,6 +98,7 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     if !flags.check && flags.at.is_none() && !flags.in_place {
         return backup.begin(Selection::latest(items));
     }
+
     let files = backup.content.history.drain(..);
     let past = Past::restored(items, files).map_err(|error| failed(file, error))?;
     if flags.check {
@@ -111,15 +113,16 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
         );
         return Ok(());
     }
-    let then = match &flags.at {
-        Some(at) => history::select(&past, at)?,
+
+    let selection = match &flags.at {
+        Some(moment) => history::select(&past, moment)?,
         None => Selection::latest(past.items(past.newest())?),
     };
     if !flags.in_place {
-        return backup.begin(then);
+        return backup.begin(selection);
     }
     refuse_another(&flags.data_dir, &backup.content)?;
-    revert(flags, Some(&backup), then)
+    revert(flags, Some(&backup), selection)
 }
 
 fn failed(file: &Path, error: impl std::fmt::Display) -> Fatal {
@@ -192,25 +195,29 @@ impl<'a> Backup<'a> {
 
     /// A line for each volume, each after a line break.
     fn volumes_effect(&self) -> String {
-        let line = |volume: &Volume| {
-            let to = volumes::destination(volume, &self.flags.root_dir);
-            let is_moved = to != volume.path;
-            let was = volume.path.display();
-            let to = to.display();
-            match self.missing.contains(volume) {
-                false => format!("\nLeaves the volume {to} as it is; move it away to restore it."),
-                true if is_moved => format!(
-                    "\nRestores the volume {to}. WARNING: its PersistentVolume names {was}; check \
-                     --root-dir."
-                ),
-                true => format!("\nRestores the volume {to}."),
-            }
-        };
-        let mut lines: String = self.content.manifest.volumes.iter().map(line).collect();
+        let saved = self.content.manifest.volumes.iter();
+        let mut lines: String = saved.map(|volume| self.volume_effect(volume)).collect();
         if self.flags.at.is_some() && !self.missing.is_empty() {
             lines += "\nVolumes have their contents from the time of the backup, not from --at.";
         }
         lines
+    }
+
+    fn volume_effect(&self, volume: &Volume) -> String {
+        let destination = volumes::destination(volume, &self.flags.root_dir);
+        let path = destination.display();
+
+        if !self.missing.contains(volume) {
+            format!("\nLeaves the volume {path} as it is; move it away to restore it.")
+        } else if destination != volume.path {
+            format!(
+                "\nRestores the volume {path}. WARNING: its PersistentVolume names {}; check \
+                 --root-dir.",
+                volume.path.display()
+            )
+        } else {
+            format!("\nRestores the volume {path}.")
+        }
     }
 
     /// Restores the missing volumes, and returns the directories that it created.
@@ -219,35 +226,38 @@ impl<'a> Backup<'a> {
         if missing.is_empty() {
             return Ok(Vec::new());
         }
-        if fs::metadata(file).is_ok_and(|found| !found.is_file()) {
+        if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(failed(
                 file,
                 "a backup with volumes is read twice; save it to a file first",
             ));
         }
+
         volumes::restore(open(file, &flags.s3, keys)?, content, missing, &flags.root_dir)
             .map_err(|error| failed(file, format!("failed to restore volumes: {error}")))?;
-        let made: Vec<_> =
+
+        let created: Vec<_> =
             missing.iter().map(|it| volumes::destination(it, &flags.root_dir)).collect();
-        made.iter().for_each(|dir| println!("Restored the volume {}", dir.display()));
-        Ok(made)
+        created.iter().for_each(|dir| println!("Restored the volume {}", dir.display()));
+        Ok(created)
     }
 
     /// Creates a data directory. The revision is bumped, because clients may have seen revisions
     /// from after the backup.
-    fn begin(&self, then: Selection) -> Result<(), Fatal> {
+    fn begin(&self, selection: Selection) -> Result<(), Fatal> {
         let data = &self.flags.data_dir;
-        let Selection { mut items, description } = then;
-        let existing = KEPT.iter().map(|kept| data.join(kept)).filter(|path| path.exists());
+        let Selection { mut items, description } = selection;
+        let existing = KEPT.iter().map(|name| data.join(name)).filter(|path| path.exists());
         let existing: Vec<_> = existing.collect();
         let is_repeat = recovery::interrupted(data)?.is_some_and(|command| command == COMMAND);
-        if let Some(there) = existing.first().filter(|_| !is_repeat) {
+        if let Some(path) = existing.first().filter(|_| !is_repeat) {
             return Err(Fatal(format!(
                 "{} already exists: choose another --data-dir, use --volumes-only to get only the \
                  volumes back, or --in-place to roll back the whole cluster",
-                there.display()
+                path.display()
             )));
         }
+
         new_store::advance(&mut items);
         let mut files = self.new_files(&existing);
         let names: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
@@ -257,6 +267,7 @@ impl<'a> Backup<'a> {
         if !self.flags.confirm.confirm(&effect, Unattended::Proceed)? {
             return Ok(());
         }
+
         new_store::begin(data, COMMAND)?;
         // The interrupted restore may have been of another backup.
         for path in &existing {
@@ -264,6 +275,7 @@ impl<'a> Backup<'a> {
                 if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
             removed.map_err(|error| failed(path, error))?;
         }
+
         files.extend(self.restore_volumes()?);
         let target = NewStoreFlags { data_dir: data.to_owned(), skip_hash_check: false };
         new_store::restore_items(items, &target)?;
@@ -271,6 +283,7 @@ impl<'a> Backup<'a> {
             write_file(entry, &destination(data, entry), text)?;
         }
         new_store::finish(data)?;
+
         files.insert(0, knarr_os::paths::store(data));
         new_store::print_undo(&files);
         Ok(())
@@ -308,9 +321,9 @@ fn write_file(entry: &str, path: &Path, text: &[u8]) -> Result<(), Fatal> {
 
 /// Refuses another cluster's backup, whose Secrets and nodes would not match this cluster's keys.
 fn refuse_another(data: &Path, content: &Content) -> Result<(), Fatal> {
-    let own = fs::read(data.join("pki/ca.crt")).unwrap_or_default();
+    let local_ca = fs::read(data.join("pki/ca.crt")).unwrap_or_default();
     match content.entries.get("pki/ca.crt") {
-        Some(theirs) if *theirs != own => Err(Fatal(format!(
+        Some(backup_ca) if *backup_ca != local_ca => Err(Fatal(format!(
             "the backup belongs to a different cluster than {}: the CA certificates differ",
             data.display()
         ))),
@@ -319,40 +332,49 @@ fn refuse_another(data: &Path, content: &Content) -> Result<(), Fatal> {
 }
 
 /// Previews the rollback of the running control plane, asks for confirmation, and applies it.
-fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Selection) -> Result<(), Fatal> {
-    let again = repeat_hint(flags.at.as_ref().map(|_| &then.items[..]));
+fn revert(
+    flags: &RestoreFlags,
+    backup: Option<&Backup<'_>>,
+    selection: Selection,
+) -> Result<(), Fatal> {
+    let retry_hint = repeat_hint(flags.at.as_ref().map(|_| &selection.items[..]));
     let data = &flags.data_dir;
-    let state = in_place::encode(then.items);
+    let state = in_place::encode(selection.items);
     let table = match request(data, &[PREVIEW, &state].concat())? {
         Effect { version: 0, .. } => {
             "The running server is an earlier release and cannot preview the changes.".to_owned()
         }
-        Effect { refused: Some(why), .. } => return Err(Fatal(why)),
+        Effect { refused: Some(reason), .. } => return Err(Fatal(reason)),
         preview => preview.table(),
     };
+
     let volumes = backup.map(Backup::volumes_effect).unwrap_or_default();
-    let chosen = then.description;
+    let description = selection.description;
     let dir = data.display();
-    let effect = format!("{chosen}Rolls back the running cluster in {dir}.\n{table}{volumes}");
+    let effect = format!("{description}Rolls back the running cluster in {dir}.\n{table}{volumes}");
     if !flags.confirm.confirm(&effect, Unattended::Proceed)? {
         return Ok(());
     }
+
     // Volumes first, so that they exist when their Pods are restored.
     backup.map(Backup::restore_volumes).transpose()?;
-    let done = request(data, &state)
-        .map_err(|why| Fatal(format!("{why}. The rollback may be incomplete: {again}")))?;
-    let undo = done.undo.map_or(String::new(), |revision| {
+    let outcome = request(data, &state).map_err(|reason| {
+        Fatal(format!("{reason}. The rollback may be incomplete: {retry_hint}"))
+    })?;
+    let undo = outcome.undo.map_or(String::new(), |revision| {
         format!("\nTo undo: knarr restore --in-place --at {revision} --data-dir {}", data.display())
     });
-    if let Some(why) = done.refused {
-        let again = done.undo.map_or(String::new(), |_| format!("\nTo finish: {again}"));
-        return Err(Fatal(why + &again + &undo));
+    if let Some(reason) = outcome.refused {
+        let retry_hint =
+            outcome.undo.map_or(String::new(), |_| format!("\nTo finish: {retry_hint}"));
+        return Err(Fatal(reason + &retry_hint + &undo));
     }
-    let Effect { revision, created, changed, deleted, .. } = done;
+
+    let Effect { revision, created, changed, deleted, .. } = outcome;
     println!(
         "Rolled back, now at revision {revision}: {created} keys recreated, {changed} changed, \
          {deleted} deleted.{}{undo}",
-        done.volume_warnings()
+        outcome.volume_warnings()
     );
     Ok(())
 }

@@ -63,6 +63,7 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
         Some(SitesCommand::Demote(wanted)) => return remove::demote(&flags.data_dir, wanted).await,
         None => {}
     }
+
     let tree = match &flags.kubeconfig {
         Some(file) => fetch_from_api(&Kubeconfig::read(file)?).await?,
         None => match ask(&flags.data_dir, Request::Sites, "").await {
@@ -74,6 +75,7 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
             answer => answer?,
         },
     };
+
     check_refusal(&tree)?;
     flags.output.print(&tree, &knarr_diagnosis_core::sites::text(&tree))
 }

@@ -118,9 +118,12 @@ impl Listed {
 fn table(clusters: &[Listed]) -> String {
     let header = ["CLUSTER", "STATE", "CONTEXT", "INGRESS PORTS", "DIRECTORY"].map(str::to_owned);
     let rows: Vec<_> = [header].into_iter().chain(clusters.iter().map(Listed::cells)).collect();
-    let width = |at: usize| rows.iter().map(|row| row[at].len()).max().unwrap_or_default() + 3;
+
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or_default() + 3;
     let line = |row: &[String; 5]| {
-        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:0$}", width(at)));
+        let cells =
+            row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}", width(column)));
         cells.collect::<String>().trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -130,78 +133,99 @@ fn table(clusters: &[Listed]) -> String {
 /// Fails if none is running, or not the one that the user selected.
 pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let place = &flags.place;
-    let plane = ("control plane".to_owned(), place.data_dir.clone());
-    let further = nodes(place).into_iter();
-    let further = further.map(|(what, paths)| (State::of(&paths.pid_dir()), what, paths.state));
-    let servers = knarr_os::paths::servers(&place.data_dir).into_iter().map(|dir| {
-        let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        (name, dir)
-    });
-    let parts: Vec<_> = [plane]
-        .into_iter()
-        .chain(servers)
-        .map(|(what, dir)| (State::of(&dir), what, dir))
-        .chain(further)
-        .collect();
-    let mut lines: Vec<_> = parts.iter().map(|(state, what, dir)| state.text(what, dir)).collect();
+    let parts = processes(place);
+    let mut lines: Vec<_> = parts.iter().map(|(state, name, dir)| state.text(name, dir)).collect();
     let data_plane = data_plane(place);
-    lines.extend(data_plane.iter().map(|(state, what, dir)| state.text(what, dir)));
+    lines.extend(data_plane.iter().map(|(state, name, dir)| state.text(name, dir)));
+
     let is_running = parts.iter().any(|(state, ..)| matches!(state, State::Running(_)));
-    let known = if is_running { known_nodes(place) } else { Vec::new() };
-    let word = |is_ready: &bool| if *is_ready { "Ready" } else { "NotReady" };
-    lines.extend(known.iter().map(|(name, is_ready)| format!("{name}: {}", word(is_ready))));
-    let file = knarr_os::paths::kubeconfig(&place.data_dir).exists();
-    let file = file.then(|| kubeconfig::last_installed(&place.data_dir));
-    lines.extend(file.iter().map(|file| format!("kubeconfig: {}", file.display())));
+    let node_states = if is_running { known_nodes(place) } else { Vec::new() };
+    let readiness = |is_ready: &bool| if *is_ready { "Ready" } else { "NotReady" };
+    lines.extend(
+        node_states.iter().map(|(name, is_ready)| format!("{name}: {}", readiness(is_ready))),
+    );
+
+    let kubeconfig_file = knarr_os::paths::kubeconfig(&place.data_dir).exists();
+    let kubeconfig_file = kubeconfig_file.then(|| kubeconfig::last_installed(&place.data_dir));
+    lines.extend(
+        kubeconfig_file
+            .iter()
+            .map(|kubeconfig_file| format!("kubeconfig: {}", kubeconfig_file.display())),
+    );
     let gateway = GatewayPorts::recorded(&place.data_dir);
     let published = ports::recorded_published(&place.data_dir);
     lines.extend(ports::describe(gateway, &published));
+
     let is_explicit = selection::is_explicit();
-    let all = if is_explicit && place.name.is_some() { Vec::new() } else { Listed::all() };
-    if !all.is_empty() {
-        let is_listed = all.iter().any(|listed| listed.cluster.dir() == place.data_dir);
-        lines.retain(|_| is_listed || is_running || is_explicit);
-        lines.extend((!lines.is_empty()).then(String::new).into_iter().chain([table(&all)]));
+    let clusters = if is_explicit && place.name.is_some() { Vec::new() } else { Listed::all() };
+    if !clusters.is_empty() {
+        let is_listed = clusters.iter().any(|listed| listed.cluster.dir() == place.data_dir);
+        if !is_listed && !is_running && !is_explicit {
+            lines.clear();
+        }
+        if !lines.is_empty() {
+            lines.push(String::new());
+        }
+        lines.push(table(&clusters));
     }
-    let names: Vec<_> = all.iter().filter_map(|listed| listed.cluster.name.as_ref()).collect();
-    let states: Vec<_> = all.iter().map(Listed::json).collect();
+
+    let names: Vec<_> = clusters.iter().filter_map(|listed| listed.cluster.name.as_ref()).collect();
+    let states: Vec<_> = clusters.iter().map(Listed::json).collect();
     let ready: Vec<_> =
-        known.iter().map(|(name, ready)| json!({"name": name, "ready": ready})).collect();
-    let processes: Vec<_> = parts.iter().map(|(state, what, dir)| state.json(what, dir)).collect();
+        node_states.iter().map(|(name, ready)| json!({"name": name, "ready": ready})).collect();
+    let processes: Vec<_> = parts.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
     let data_plane: Vec<_> =
-        data_plane.iter().map(|(state, what, dir)| state.json(what, dir)).collect();
+        data_plane.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
     let tree = json!({"running": is_running, "processes": processes, "nodes": ready,
         "dataPlane": data_plane,
-        "kubeconfig": file, "gateway": gateway, "publishedPorts": published, "clusters": names,
+        "kubeconfig": kubeconfig_file, "gateway": gateway, "publishedPorts": published, "clusters": names,
         "clusterStates": states});
     flags.output.print(&tree, &lines.join("\n"))?;
-    let has_default = all.iter().any(|listed| listed.cluster.name.is_none());
-    let others = all.iter().map(|listed| listed.state).filter(|_| !is_explicit && !has_default);
+
+    let has_default = clusters.iter().any(|listed| listed.cluster.name.is_none());
+    let others =
+        clusters.iter().map(|listed| listed.state).filter(|_| !is_explicit && !has_default);
     let states = parts.iter().map(|(state, ..)| *state).chain(others);
     verdict(&states.collect::<Vec<_>>())
+}
+
+/// The control plane, the child servers and the nodes, each with its name and directory.
+fn processes(place: &InstanceFlags) -> Vec<(State, String, PathBuf)> {
+    let data_dir = &place.data_dir;
+    let mut processes = vec![(State::of(data_dir), "control plane".to_owned(), data_dir.clone())];
+
+    for dir in knarr_os::paths::servers(data_dir) {
+        let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        processes.push((State::of(&dir), name, dir));
+    }
+    for (name, paths) in nodes(place) {
+        processes.push((State::of(&paths.pid_dir()), name, paths.state));
+    }
+    processes
 }
 
 /// The processes of the data plane, each with its name and directory.
 fn data_plane(place: &InstanceFlags) -> Vec<(State, String, PathBuf)> {
     let pid = |dir: &Path, role| Some(ControlSocket::new(dir, role).pid().ok()??.as_raw_pid());
-    let mut found = Vec::new();
+    let mut processes = Vec::new();
 
     for (node, paths) in nodes(place) {
         let missing = State::of(&paths.pid_dir()).pid().map(|_| State::Stopped);
         let state = pid(&paths.state, Role::Node).map(State::Running).or(missing);
-        found.extend(state.map(|state| (state, format!("data plane of {node}"), paths.state)));
+        processes.extend(state.map(|state| (state, format!("data plane of {node}"), paths.state)));
     }
 
     if let Some(controller) = pid(&place.data_dir, Role::Gateway) {
-        let row = |pid, name: &str| (State::Running(pid), name.to_owned(), place.data_dir.clone());
-        found.push(row(controller, "gateway controller"));
+        let running =
+            |pid, name: &str| (State::Running(pid), name.to_owned(), place.data_dir.clone());
+        processes.push(running(controller, "gateway controller"));
 
         // Its main thread starts no other process.
         let children = format!("/proc/{controller}/task/{controller}/children");
         let proxy = std::fs::read_to_string(children).ok().and_then(|it| it.trim().parse().ok());
-        found.extend(proxy.map(|pid| row(pid, "gateway proxy")));
+        processes.extend(proxy.map(|pid| running(pid, "gateway proxy")));
     }
-    found
+    processes
 }
 
 fn verdict(states: &[State]) -> Result<(), Fatal> {
@@ -217,19 +241,21 @@ fn known_nodes(place: &InstanceFlags) -> Vec<(String, bool)> {
     let Ok(config) = Kubeconfig::read(&knarr_os::paths::kubeconfig(&place.data_dir)) else {
         return Vec::new();
     };
-    let mut known = Vec::new();
-    let asked = process::run(|_| async {
+
+    let mut node_states = Vec::new();
+    let result = process::run(|_| async {
         let client = Client::connect(&config)?;
         let list = tokio::time::timeout(TIMEOUT, client.list(NODES, "", "")).await;
         let list = list.ok().and_then(Result::ok).unwrap_or_default();
         for node in list["items"].as_array().into_iter().flatten() {
             let name = node.pointer("/metadata/name").and_then(Value::as_str);
-            known.push((name.unwrap_or_default().to_owned(), is_ready(node)));
+            node_states.push((name.unwrap_or_default().to_owned(), is_ready(node)));
         }
         Ok(())
     });
-    if let Err(why) = asked {
-        tracing::debug!("failed to list nodes: {why}");
+
+    if let Err(error) = result {
+        tracing::debug!("failed to list nodes: {error}");
     }
-    known
+    node_states
 }

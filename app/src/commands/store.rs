@@ -63,19 +63,21 @@ pub(crate) fn run(flags: StoreFlags) -> Result<(), Fatal> {
         StoreCommand::Restore { snapshot, from, at, target, confirm } => {
             let data = &target.data_dir;
             let is_snapshot = snapshot.is_some();
-            let (items, chosen) = match snapshot {
+            let (items, description) = match snapshot {
                 Some(file) => {
                     let items = read(&read_file(&file)?, &target, &file.display())?;
                     (items, String::new())
                 }
                 None => {
                     let past = knarr_backup::history::past(&from.unwrap_or_default())?;
-                    let mut then = knarr_backup::history::select(&past, &at.unwrap_or_default())?;
-                    new_store::advance(&mut then.items);
-                    (then.items, then.description)
+                    let mut selection =
+                        knarr_backup::history::select(&past, &at.unwrap_or_default())?;
+                    new_store::advance(&mut selection.items);
+                    (selection.items, selection.description)
                 }
             };
-            if confirm.confirm(&(chosen + &effect(&items, data)?), Unattended::Proceed)? {
+
+            if confirm.confirm(&(description + &effect(&items, data)?), Unattended::Proceed)? {
                 new_store::begin(data, "store restore")?;
                 restore_items(items, &target)?;
                 if is_snapshot {

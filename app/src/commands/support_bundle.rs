@@ -99,10 +99,11 @@ pub(crate) async fn run(flags: SupportFlags, root: clap::Command) -> Result<(), 
     let now = knarr_os::clock::now();
     let folder = format!("knarr-support-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let file = flags.file.unwrap_or_else(|| PathBuf::from(format!("{folder}.tar.gz")));
-    let cannot = |error| Fatal(format!("failed to write {}: {error}", file.display()));
+    let write_failed = |error| Fatal(format!("failed to write {}: {error}", file.display()));
     let out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file);
-    let archive = Builder::new(GzEncoder::new(out.map_err(cannot)?, Compression::default()));
+    let archive = Builder::new(GzEncoder::new(out.map_err(write_failed)?, Compression::default()));
     let mut bundle = Bundle { archive, folder, now };
+
     let version = json!({"kubernetes": KUBERNETES, "commit": version::COMMIT});
     bundle.add("version.json", version.to_string().as_bytes())?;
     FILES.iter().try_for_each(|path| bundle.add_file(Path::new(path)))?;
@@ -111,20 +112,24 @@ pub(crate) async fn run(flags: SupportFlags, root: clap::Command) -> Result<(), 
         bundle.add_file(&log)?;
     }
     bundle.add("config.json", configuration(root).to_string().as_bytes())?;
+
     for (name, words) in PROGRAMS {
         let output = Command::new(words[0]).args(&words[1..]).output();
         let output =
             output.map_or_else(|error| error.to_string().into_bytes(), |output| output.stdout);
         bundle.add(name, &output)?;
     }
+
     let objects =
         add_objects(&mut bundle, &knarr_os::paths::kubeconfig(&flags.place.data_dir)).await;
-    if let Err(why) = &objects {
-        eprintln!("knarr: failed to collect the cluster's objects: {why}");
-        bundle.add("objects/error.txt", why.to_string().as_bytes())?;
+    if let Err(error) = &objects {
+        eprintln!("knarr: failed to collect the cluster's objects: {error}");
+        bundle.add("objects/error.txt", error.to_string().as_bytes())?;
     }
-    let mut done = bundle.archive.into_inner().and_then(GzEncoder::finish).map_err(cannot)?;
-    done.flush().map_err(cannot)?;
+
+    let mut finished =
+        bundle.archive.into_inner().and_then(GzEncoder::finish).map_err(write_failed)?;
+    finished.flush().map_err(write_failed)?;
     println!("{}: contains no Secrets, but review it before you share it", file.display());
     Ok(())
 }

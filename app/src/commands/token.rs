@@ -143,8 +143,9 @@ impl Cluster {
         };
         let secrets = self.secrets().await?;
         let stale: Vec<_> = secrets.iter().filter(is_stale).map(|it| row(it, now())).collect();
-        for row in stale.iter().filter(|row| row["role"] == Role::Server.name()) {
-            let id = row["id"].as_str().unwrap_or_default();
+
+        for token in stale.iter().filter(|token| token["role"] == Role::Server.name()) {
+            let id = token["id"].as_str().unwrap_or_default();
             revoke(&self.client, id).await?;
             println!("Revoked server token {id}, which holds the old keys.");
         }
@@ -170,6 +171,7 @@ impl Cluster {
             format!("{id:<8}{role:<8}{expires:<22}{description}").trim_end().to_owned()
         };
         let mut lines = vec![line(["ID", "ROLE", "EXPIRES", "DESCRIPTION"])];
+
         for row in &rows {
             let text = |key: &str| row[key].as_str().unwrap_or_default();
             let end = row["expiration"].as_str().unwrap_or("never");
@@ -189,6 +191,7 @@ impl Cluster {
         {
             return Err(Fatal("the server has not switched to its new CA yet: try again".into()));
         }
+
         match role {
             Role::Node => {
                 Ok(JoinToken::create(client, ca, role, details, json!({})).await?.to_string())
@@ -207,6 +210,7 @@ impl Cluster {
         if !ids.iter().all(|id| id.len() == 6 && id.bytes().all(|c| c.is_ascii_alphanumeric())) {
             return Err(Fatal("a token ID has six characters; see `knarr token list`".to_owned()));
         }
+
         let mut unknown = Vec::new();
         for id in ids {
             match revoke(&self.client, id).await? {
@@ -214,9 +218,10 @@ impl Cluster {
                 false => unknown.push(id.as_str()),
             }
         }
+
         for role in [Role::Node, Role::Server] {
             let file = self.file(role);
-            if own_id(&file, role).is_ok_and(|own| own.is_some_and(|own| ids.contains(&own))) {
+            if own_id(&file, role).is_ok_and(|id| id.is_some_and(|id| ids.contains(&id))) {
                 let file = file.display();
                 let role = role.name();
                 println!(
@@ -225,6 +230,7 @@ impl Cluster {
                 );
             }
         }
+
         match unknown.is_empty() {
             true => Ok(()),
             false => Err(Fatal(format!("no such token: {}", unknown.join(", ")))),
@@ -235,6 +241,7 @@ impl Cluster {
         let file = self.file(role);
         let old = own_id(&file, role)?;
         let new = self.create(role, &TokenDetails::of_default_token(&address::host_name())).await?;
+
         // Revoke before rewriting the file: after an interruption it still names the token to
         // revoke.
         if let Some(old) = old
@@ -244,6 +251,7 @@ impl Cluster {
         }
         knarr_pki::write_private(&file, format!("{new}\n").as_bytes())?;
         println!("The new token is in {}.", file.display());
+
         // A server without a member has no address. Its next start repeats the claim.
         let sites = socket::ask(&self.data, Request::Sites, b"").await.unwrap_or_default();
         let member = knarr_diagnosis_core::sites::address(&sites["here"]);
@@ -278,8 +286,9 @@ fn row(secret: &Value, now: Timestamp) -> Value {
     let groups = field(secret, "auth-extra-groups").unwrap_or_default();
     let is_server = groups.split(',').any(|group| group == token::SERVER_GROUP);
     let role = if is_server { Role::Server } else { Role::Node };
+
     let expiration = field(secret, "expiration").filter(|text| !text.is_empty());
-    let is_past = |text: &String| !text.parse::<Timestamp>().is_ok_and(|at| at > now);
+    let is_past = |text: &String| !text.parse::<Timestamp>().is_ok_and(|time| time > now);
     json!({
         "id": name.strip_prefix("bootstrap-token-").unwrap_or(name),
         "role": role.name(),

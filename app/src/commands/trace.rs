@@ -40,6 +40,7 @@ pub(crate) async fn run(flags: TraceFlags) -> Result<(), Fatal> {
     };
     let connection = Connection { from, to, namespace: &namespace };
     let trace = cluster.ask_dated(|known| connection.trace(known)).await?;
+
     let breakage = match flags.since.as_deref() {
         Some(since) => cluster.bisect(connection, Some(since)).await?,
         None => None,
@@ -49,14 +50,16 @@ pub(crate) async fn run(flags: TraceFlags) -> Result<(), Fatal> {
     let (mut tree, mut text) = match &trace {
         Ok(trace) => (trace.to_json(), trace.to_string()),
         Err(_) if was_traced => (json!({"steps": []}), String::new()),
-        Err(why) => return Err(Fatal(why.clone())),
+        Err(error) => return Err(Fatal(error.clone())),
     };
+
     if let Some(breakage) = breakage {
         tree["breakage"] = breakage.to_json();
         text = format!("{text}\n{breakage}");
     } else if flags.since.is_some() && trace.as_ref().is_ok_and(|it| it.end().is_some()) {
         text += "\nThe history does not record listening ports. Run knarr why for the Service.";
     }
+
     flags.question.output.print(&tree, text.trim_start())?;
     match trace?.end() {
         Some(step) => Err(Fatal(format!("the connection fails ({})", step.layer))),

@@ -46,34 +46,37 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     if let Some(number) = flags.server_number {
         return servers::run(flags, number, shutdown).await;
     }
+
     let has_passed_preflight = check(&flags).await?;
     let (shutdown, stop_pods) =
         node_shutdown::after_pods(shutdown, flags.node.has_embedded_runtime());
     // Read once, so that later changes to the files cannot stop a running node.
     let providers = flags.node.credential_providers.read()?;
-    detach::logs_to(&flags).map(|path| tokio::spawn(log_file::run_rotation(path)));
+    start_log_rotation(&flags);
+
     let began = Instant::now();
     print_line(format_args!("Starting the control plane in {} …", flags.server.data_dir.display()));
     let (network, local_nodes, offline) = choose_addresses(&mut flags).await?;
     let _host_access = host_access::start(&mut flags)?;
     let data_plane = start_data_plane(&mut flags, network.as_ref(), &shutdown)?;
-    let mut servers = match &network {
-        Some(network) => Servers::open(&mut flags, network).await?,
-        None => Servers::default(),
-    };
+
+    let mut servers = open_servers(&mut flags, network.as_ref()).await?;
     let Some(plane) = start_control_plane(&flags, &local_nodes, &data_plane, &shutdown).await?
     else {
         return servers.end();
     };
     tokio::spawn(sd_notify::watchdog(plane.server.clone()));
+
     print_line(if flags.nodes == 1 { "Starting the node …" } else { "Starting the nodes …" });
     let name = first_node::name(&flags)?;
     let readiness = Readiness::new(&plane.server).await?;
     let mut names = vec![name.clone()];
-    let mut further = None;
+
+    let mut supervisor = None;
     let progress = watch::Sender::new(Progress::Joining);
-    let stop_further = stop_pods.clone();
-    let others = async {
+    let stop_children = stop_pods.clone();
+    // Runs beside the first node, and returns only with an error.
+    let finish_start = async {
         progress.subscribe().wait_for(|it| *it != Progress::Joining).await.ok();
         let mut children = Vec::new();
         if let Some(network) = &network {
@@ -81,19 +84,21 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
             children = nodes::start_children(&flags, network, &plane, &mut names).await?;
         }
         nodes::stop_surplus_data_planes(&flags, &names)?;
+
         let (fail, failed) = watch::channel(Vec::new());
-        let supervise =
-            nodes::supervise(children, fail, shutdown.clone(), stop_further.subscribe());
-        further = Some(tokio::spawn(supervise));
+        let stop = stop_children.subscribe();
+        supervisor = Some(tokio::spawn(nodes::supervise(children, fail, shutdown.clone(), stop)));
         let ready = readiness.wait(&names, failed).await?;
         let servers = servers.all_ready().await?;
         tokio::join!(data_plane.ready(), plane.wait_for_gateway());
+
         mark_control_plane(&plane.server, &names[0]).await;
         started::when_ready(&flags, &plane).await;
         print_ready(&flags, &plane, &[("node", &ready), ("server", &servers)], began);
         progress.send_replace(Progress::Ready);
         std::future::pending::<Result<(), Fatal>>().await
     };
+
     let first = FirstNode {
         flags: &flags,
         plane: &plane,
@@ -106,16 +111,34 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     };
     tokio::select! {
         result = first.run(&progress, shutdown.clone()) => result?,
-        result = others => result?,
+        result = finish_start => result?,
         () = report_slow_start(&flags, &progress, began) => {}
     }
-    if let Some(further) = further {
-        further.await.map_err(|error| Fatal(error.to_string()))?;
+
+    if let Some(supervisor) = supervisor {
+        supervisor.await.map_err(|error| Fatal(error.to_string()))?;
     }
     plane.finish(shutdown).await;
     servers.end()?;
     print_line(selection::qualify(STOPPED));
     Ok(())
+}
+
+fn start_log_rotation(flags: &UpFlags) {
+    if let Some(path) = detach::logs_to(flags) {
+        tokio::spawn(log_file::run_rotation(path));
+    }
+}
+
+/// Without a node network there are no child servers.
+async fn open_servers(
+    flags: &mut UpFlags,
+    network: Option<&NodeNetwork>,
+) -> Result<Servers, Fatal> {
+    match network {
+        Some(network) => Servers::open(flags, network).await,
+        None => Ok(Servers::default()),
+    }
 }
 
 /// Settles the host's ports, and serves the node's last state while the control plane starts.
@@ -146,16 +169,19 @@ async fn start_control_plane(
     let server = &flags.server;
     let config = server.control_plane()?;
     let tasks = server.host_tasks(Some(&flags.node.root_dir))?;
+
     let plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
     let Some(mut plane) = plane else { return Ok(None) };
     started::when_serving(flags);
     plane.start_controllers(server.controllers(), shutdown).await?;
+
     // The additional servers of `--servers` can hold the virtual IP, but run no gateway.
     let virtual_ip = server.virtual_ip.filter(|_| flags.servers == 1);
     let gateway = server.gateway.settings(&flags.node.node_ip)?.with_virtual_ip(virtual_ip);
     let gateway_process = DataPlane::of_gateway(&server.data_dir, Some(node_process), shutdown);
     data_plane::export_metrics(&[node_process, &gateway_process]);
     plane.start_gateway(gateway.on_node(first_node::name(flags)?), gateway_process, shutdown)?;
+
     plane.start_host_tasks(tasks, shutdown);
     host_access::announce(&bootstrap_client(plane.server.clone()), flags.registry.port()).await;
     Ok(Some(plane))
@@ -176,21 +202,24 @@ async fn report_slow_start(flags: &UpFlags, progress: &watch::Sender<Progress>, 
 async fn check(flags: &UpFlags) -> Result<bool, Fatal> {
     flags.check_node_numbers()?;
     if !flags.allow_host_loopback.is_empty() && !selection::is_rootless() {
-        let why = "--allow-host-loopback is only for a rootless cluster: remove it, and use \
+        let message = "--allow-host-loopback is only for a rootless cluster: remove it, and use \
                    hostNetwork for a Pod that needs the host's loopback";
-        return Err(Fatal(why.to_owned()));
+        return Err(Fatal(message.to_owned()));
     }
+
     pid_file::refuse_second(&flags.server.data_dir)?;
     state_format::check(&flags.node.paths().state)?;
     servers::check(flags)?;
+
     let result = first_node::preflight(flags).await;
     if knarr_os::paths::store(&flags.server.data_dir).exists() {
         return Ok(result.is_ok());
     }
     result?;
+
     if selection::is_rootless() {
-        let lacks = knarr_check::host::limitations();
-        for warning in lacks.limits(|_| true).into_iter().chain(lacks.users()) {
+        let limitations = knarr_check::host::limitations();
+        for warning in limitations.limits(|_| true).into_iter().chain(limitations.users()) {
             sd_notify::warning(&warning);
         }
     }
@@ -206,6 +235,7 @@ async fn choose_addresses(
     let mut local_nodes =
         LocalNodes { domain: flags.node.dns.cluster_domain.clone(), ..LocalNodes::default() };
     local_nodes.registry_port = flags.registry.port();
+
     if flags.nodes.max(flags.servers) > 1 {
         return Ok((Some(join_network(flags, &mut local_nodes).await?), local_nodes, None));
     }
@@ -213,6 +243,7 @@ async fn choose_addresses(
         join_network(flags, &mut local_nodes).await?;
         return Ok((None, local_nodes, None));
     }
+
     let families: Vec<_> = flags.server.cluster_cidr.iter().map(|range| range.family()).collect();
     let has_route = families.iter().any(|family| default_source(*family).is_some());
     let online = RestartWhen::Online(families, flags.server.ranges());
@@ -222,19 +253,25 @@ async fn choose_addresses(
     if online.reason().is_some() || is_new && has_route {
         return Ok((None, local_nodes, None));
     }
+
     let server = &mut flags.server;
     let node_ip = &mut flags.node.node_ip;
-    let given =
-        node_ip.iter().copied().chain(server.advertise_address).chain([server.bind_address]);
-    if let Some(given) = { given }.find(|ip| !ip.is_unspecified() && !ip.is_loopback()) {
+    let configured = node_ip
+        .iter()
+        .copied()
+        .chain(server.advertise_address)
+        .chain([server.bind_address])
+        .find(|ip| !ip.is_unspecified() && !ip.is_loopback());
+    if let Some(address) = configured {
         if server.bind_address.is_unspecified() {
-            server.advertise_address.get_or_insert(given);
+            server.advertise_address.get_or_insert(address);
         }
         if node_ip.is_empty() {
-            node_ip.push(given);
+            node_ip.push(address);
         }
         return Ok((None, local_nodes, None));
     }
+
     join_network(flags, &mut local_nodes).await?;
     warn!(
         address = %local_nodes.addresses[0],
@@ -260,27 +297,29 @@ async fn join_network(
 }
 
 /// Formats lists as in "node a, servers b, c, "; empty lists are left out.
-fn list(all: &[(&str, &[String])]) -> String {
-    let all = all.iter().filter(|(_, names)| !names.is_empty());
-    let words = all.map(|(what, names)| {
+fn list(lists: &[(&str, &[String])]) -> String {
+    let lists = lists.iter().filter(|(_, names)| !names.is_empty());
+    let words = lists.map(|(noun, names)| {
         let plural = if names.len() == 1 { "" } else { "s" };
-        format!("{what}{plural} {}, ", names.join(", "))
+        format!("{noun}{plural} {}, ", names.join(", "))
     });
     words.collect()
 }
 
-fn print_ready(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])], began: Instant) {
+fn print_ready(flags: &UpFlags, plane: &ControlPlane, lists: &[(&str, &[String])], began: Instant) {
     let seconds = began.elapsed().as_secs_f64();
     let kubeconfig = started::kubeconfig(flags);
     let kubeconfig = kubeconfig.display();
     let cluster = selection::node_flags();
-    let ready = format!("Ready: {}{} ({seconds:.2} s)", list(all), plane.admin_url);
+
+    let ready = format!("Ready: {}{} ({seconds:.2} s)", list(lists), plane.admin_url);
     print_line(&ready);
     sd_notify::ready(&ready);
     ports::print(flags);
     if journal::is_stderr() {
         return print_line(selection::qualify("To use kubectl, run `sudo knarr kubeconfig`"));
     }
+
     let context = flags.server.cluster_name();
     let is_rootless = selection::is_rootless();
     print_line(format_args!("context: {context}\nkubeconfig: {kubeconfig}"));
@@ -288,6 +327,7 @@ fn print_ready(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])],
     if !is_rootless {
         print_line(format_args!("images and Pods: {}", flags.node.paths().state.display()));
     }
+
     let export = match is_rootless && flags.server.kubeconfig.is_none() {
         true => String::new(),
         false => format!("\n  export KUBECONFIG={kubeconfig}"),

@@ -85,6 +85,7 @@ impl UpgradeFlags {
             ("--release-public-key", "--sha256", self.sha256.is_some()),
             ("--wait", "--no-restart", self.no_restart),
         ];
+
         match unused.into_iter().find(|&(flag, _, is_unused)| is_unused && is_typed(flag)) {
             Some((flag, other, _)) => {
                 Err(Fatal(format!("{flag} has no effect with {other}: remove one of them")))
@@ -139,6 +140,7 @@ pub(crate) fn run(flags: &UpgradeFlags) -> Result<(), Fatal> {
     if !rustix::process::geteuid().is_root() {
         return Err(Fatal("an upgrade needs root: run it with sudo".to_owned()));
     }
+
     // Every user runs the installed files.
     rustix::process::umask(Mode::from_raw_mode(0o022));
     // `process::run` would keep Ctrl-C from ending the prompt.
@@ -167,15 +169,19 @@ async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<()
         Some(record) if installed.is_err() => record.from.clone(),
         _ => installed.clone()?,
     };
+
     let downgrade = if flags.allow_downgrade { Downgrade::Allow } else { Downgrade::Refuse };
     let is_installed = |to: &Version| -> Result<bool, Fatal> {
         let is_installed = !is_needed(&from.version, to, pending.as_ref(), downgrade)?;
-        is_installed.then(|| println!("knarr {to} is already installed."));
+        if is_installed {
+            println!("knarr {to} is already installed.");
+        }
         Ok(is_installed)
     };
     if flags.to.as_ref().map_or(Ok(false), is_installed)? {
         return Ok(());
     }
+
     let source = flags.source(installation)?;
     let trust = flags.trust(installation)?;
     let staging = installation.staging()?;
@@ -184,14 +190,17 @@ async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<()
     if is_installed(to)? {
         return Ok(());
     }
+
     match trust {
         Trust::Key(_) => println!("Verified the signature and the checksum of knarr {to}."),
         Trust::Digest(_) => println!("Verified the checksum of knarr {to}."),
         Trust::Checksums => println!("Verified only the checksum of knarr {to}: no public key."),
     }
+
     let services = Services::find(flags, installation, pending.as_ref()).await?;
     let report = cluster::check_state(&package.binary(), &services.place).await;
-    print!("{}", report.map_err(|why| Fatal(format!("knarr {to} cannot take over: {why}")))?);
+    print!("{}", report.map_err(|error| Fatal(format!("knarr {to} cannot take over: {error}")))?);
+
     let files = installation.stage(&package, &staging).await?;
     let upgrade = Upgrade { flags, installation, services, staging };
     match pending.filter(|record| record.to == *to) {
@@ -230,6 +239,7 @@ impl Upgrade<'_> {
     async fn begin(self, from: Build, to: &Build, files: Vec<String>) -> Result<(), Fatal> {
         let Self { flags, installation, services, .. } = &self;
         services.check_ready().await?;
+
         let binary = installation.binary();
         let (old, new) = (&from.version, &to.version);
         let mut effect = vec![format!("This replaces knarr {old} with {new}:")];
@@ -240,11 +250,13 @@ impl Upgrade<'_> {
         if !confirm(flags, &effect)? {
             return Ok(());
         }
+
         for (place, file) in &backups {
             cluster::back_up(&binary, place, file).await?;
         }
         // The prompt and the backups may have taken long.
         services.check_ready().await?;
+
         let InstanceFlags { data_dir, root_dir, .. } = &services.place;
         let record = Record {
             from,
@@ -257,6 +269,7 @@ impl Upgrade<'_> {
             backups: backups.iter().map(|(_, file)| file.display().to_string()).collect(),
             files,
         };
+
         installation.keep_previous(&record)?;
         let untouched = services.without_restart();
         self.finish(record, Some(untouched)).await
@@ -266,6 +279,7 @@ impl Upgrade<'_> {
     async fn resume(self, mut record: Record, package: &Package) -> Result<(), Fatal> {
         // The services need not be ready: the first attempt may have left them in any state.
         self.services.check_quorum().await?;
+
         let old = &record.from.version;
         let new = &record.to;
         let mut effect = vec![format!("This repeats the interrupted upgrade from {old} to {new}:")];
@@ -273,18 +287,21 @@ impl Upgrade<'_> {
         let previous = self.installation.previous_binary();
         let is_usable = cluster::check_state(&previous, &self.services.place).await.is_ok();
         let (binary, version) = if is_usable { (previous, old) } else { (package.binary(), new) };
+
         let backups = self.plan_backups(version, &mut effect);
         effect.extend(self.services.describe());
         effect.extend(conversion_warning(&record.from, &package.build));
         if !confirm(self.flags, &effect)? {
             return Ok(());
         }
+
         for (place, file) in &backups {
             cluster::back_up(&binary, place, file).await?;
             record.backups.extend(is_usable.then(|| file.display().to_string()));
         }
         // The prompt and the backups may have taken long.
         self.services.check_quorum().await?;
+
         record.is_rollback_refused = false;
         self.installation.write_record(&record)?;
         self.finish(record, None).await
@@ -296,13 +313,17 @@ impl Upgrade<'_> {
         let Self { installation, services, staging, .. } = self;
         let installed = installation.install(&record, &staging);
         drop(staging);
-        if let Err(why) = installed.and(systemd::reload().await) {
+
+        if let Err(error) = installed.and(systemd::reload().await) {
             let services = untouched.unwrap_or(services);
-            return Err(rollback::after_failure(installation, &services, record, why.into()).await);
+            return Err(
+                rollback::after_failure(installation, &services, record, error.into()).await
+            );
         }
-        if let Err(why) = services.restart().await {
-            return Err(rollback::after_failure(installation, &services, record, why).await);
+        if let Err(error) = services.restart().await {
+            return Err(rollback::after_failure(installation, &services, record, error).await);
         }
+
         let old = record.from.version.clone();
         let new = record.to.clone();
         installation.write_record(&Record { is_pending: false, ..record })?;

@@ -17,13 +17,14 @@ pub(crate) struct VersionFlags {
 
 /// Prints the versions. JSON and YAML use the field names of upstream's `/version`.
 pub(crate) fn run(flags: &VersionFlags) -> Result<(), Fatal> {
-    let own = env!("CARGO_PKG_VERSION");
+    let version = env!("CARGO_PKG_VERSION");
     let commit = COMMIT.unwrap_or("unknown");
     let platform = format!("{}/{}", std::env::consts::OS, architecture());
+
     let tree = json!({"gitVersion": VERSION, "gitCommit": commit, "platform": platform,
-        "kubernetesVersion": KUBERNETES, "knarrVersion": own,
+        "kubernetesVersion": KUBERNETES, "knarrVersion": version,
         "stateFormat": state_format::FORMAT.to_string()});
-    let text = format!("Kubernetes {KUBERNETES}\nknarr {own}\ncommit {commit}\n{platform}");
+    let text = format!("Kubernetes {KUBERNETES}\nknarr {version}\ncommit {commit}\n{platform}");
     flags.output.print(&tree, &text)
 }
 

@@ -139,9 +139,10 @@ impl DiagnosisFlags {
 /// Explains objects, a denial or a connection.
 pub(crate) async fn run(flags: WhyFlags) -> Result<(), Fatal> {
     let (cluster, namespace) = flags.question.connect().await?;
-    let selects = flags.all_namespaces || flags.selector.is_some() || !flags.filename.is_empty();
+    let has_selector =
+        flags.all_namespaces || flags.selector.is_some() || !flags.filename.is_empty();
     let report = match flags.words.split_first() {
-        Some((first, _)) if selects && [DENIED, CONNECTION].contains(&first.as_str()) => {
+        Some((first, _)) if has_selector && [DENIED, CONNECTION].contains(&first.as_str()) => {
             return Err(Fatal(format!("`knarr why {first}` takes no -A, -l or -f")));
         }
         Some((first, message)) if first == DENIED => {
@@ -153,11 +154,12 @@ pub(crate) async fn run(flags: WhyFlags) -> Result<(), Fatal> {
             let finding = cluster.ask_dated(|known| connection(ends, &namespace, known)).await?;
             Report::of(&finding?)
         }
-        _ if !selects && Target::split(&flags.words).is_some() => {
+        _ if !has_selector && Target::split(&flags.words).is_some() => {
             explain(&flags.words, &namespace, &cluster).await?
         }
         _ => survey(&flags, &namespace, &cluster).await?,
     };
+
     flags.question.output.print(&report.tree, &report.text)?;
     if report.level.is_some_and(|level| Some(level) <= flags.fail_on) {
         std::process::exit(HAS_PROBLEMS);
@@ -185,6 +187,7 @@ async fn survey(flags: &WhyFlags, namespace: &str, cluster: &Cluster) -> Result<
     if manifests.is_empty() && !flags.filename.is_empty() {
         return Err(Fatal("the files of -f have no objects".to_owned()));
     }
+
     let selection = Selection {
         words: &flags.words,
         manifests: &manifests,
@@ -192,6 +195,7 @@ async fn survey(flags: &WhyFlags, namespace: &str, cluster: &Cluster) -> Result<
         selector: flags.selector.as_deref().unwrap_or_default(),
     };
     let survey = cluster.ask_dated(|known| selection.survey(LIMITS, known)).await??;
+
     let level = match survey.is_healthy() {
         true => survey.has_suspicion().then_some(Level::Suspicion),
         false => Some(Level::Problem),
@@ -201,34 +205,34 @@ async fn survey(flags: &WhyFlags, namespace: &str, cluster: &Cluster) -> Result<
 
 /// The objects of a file, of the manifests directly in a directory, or of standard input.
 fn read_manifests(path: &Path) -> Result<Vec<Value>, Fatal> {
-    let failed = |why: &dyn Display| Fatal(format!("failed to read {}: {why}", path.display()));
+    let failed = |error: &dyn Display| Fatal(format!("failed to read {}: {error}", path.display()));
     if path.is_dir() {
         let entries = fs::read_dir(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        let files = entries.map_err(|why| failed(&why))?.into_iter().map(|entry| entry.path());
-        let is_manifest = |file: &PathBuf| {
-            file.is_file()
-                && file
-                    .extension()
-                    .is_some_and(|it| ["yaml", "yml", "json"].iter().any(|known| it == *known))
-        };
+        let files = entries.map_err(|error| failed(&error))?.into_iter().map(|entry| entry.path());
         let objects: Result<Vec<_>, _> =
-            files.filter(is_manifest).map(|it| read_manifests(&it)).collect();
+            files.filter(|file| is_manifest(file)).map(|file| read_manifests(&file)).collect();
         return Ok(objects?.concat());
     }
+
     let input: Box<dyn Read> = match path.to_str() {
         Some("-") => Box::new(std::io::stdin()),
-        _ => Box::new(File::open(path).map_err(|why| failed(&why))?),
+        _ => Box::new(File::open(path).map_err(|error| failed(&error))?),
     };
     let mut bytes = Vec::new();
-    if input.take(MAX_FILE + 1).read_to_end(&mut bytes).map_err(|why| failed(&why))? as u64
-        > MAX_FILE
-    {
+    let size = input.take(MAX_FILE + 1).read_to_end(&mut bytes).map_err(|error| failed(&error))?;
+    if size as u64 > MAX_FILE {
         return Err(failed(&format!("it is larger than {} MiB", MAX_FILE >> 20)));
     }
+
     if bytes.trim_ascii().is_empty() {
         return Ok(Vec::new());
     }
-    knarr_manifests_core::parse(&bytes).map_err(|why| failed(&why))
+    knarr_manifests_core::parse(&bytes).map_err(|error| failed(&error))
+}
+
+fn is_manifest(file: &Path) -> bool {
+    let extension = file.extension().and_then(|it| it.to_str());
+    file.is_file() && matches!(extension, Some("yaml" | "yml" | "json"))
 }
 
 /// Advice for one of kubectl's flags that `why` lacks.
@@ -247,10 +251,11 @@ pub(crate) fn advice(error: &clap::Error) -> Option<String> {
 fn read_message() -> Result<String, Fatal> {
     let input = std::io::stdin();
     if input.is_terminal() {
-        let how = "no denial message given: pass it after `denied`, or pipe it: `kubectl … 2>&1 | \
+        let usage = "no denial message given: pass it after `denied`, or pipe it: `kubectl … 2>&1 | \
                    knarr why denied`";
-        return Err(Fatal(how.to_owned()));
+        return Err(Fatal(usage.to_owned()));
     }
+
     let mut message = String::new();
     input.take(MAX_MESSAGE).read_to_string(&mut message)?;
     Ok(message)

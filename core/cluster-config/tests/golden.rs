@@ -19,18 +19,26 @@ fn files(script: &str) -> Vec<String> {
 
 fn run(file: &str) -> String {
     assert!(is_cluster_file(file.as_bytes()), "{file}");
-    let done = read(file.as_bytes());
-    let mut lines: Vec<String> = done.name.iter().map(|name| format!("name {name}")).collect();
-    lines.extend(done.settings.iter().map(|(key, value)| match value {
+    let translation = read(file.as_bytes());
+
+    let mut lines: Vec<String> =
+        translation.name.iter().map(|name| format!("name {name}")).collect();
+    lines.extend(translation.settings.iter().map(|(key, value)| match value {
         Some(value) => format!("--{key}={value}"),
         None => format!("--{key}"),
     }));
-    lines.extend(done.kubelet_configurations.iter().map(|text| format!("kubelet {text}")));
-    lines.extend(done.registries.iter().map(|it| format!("registries {}", it.replace('\n', "|"))));
-    lines.extend(done.leaves_kubeconfig.then(|| "leaves the kubeconfig".to_owned()));
-    lines.extend(done.warnings.iter().map(|text| format!("warning: {text}")));
-    lines.extend(done.errors.iter().map(|text| format!("error: {text}")));
-    assert!(![done.warnings, done.errors].concat().concat().contains("hunter2"), "{file}");
+    lines.extend(translation.kubelet_configurations.iter().map(|text| format!("kubelet {text}")));
+    lines.extend(
+        translation.registries.iter().map(|it| format!("registries {}", it.replace('\n', "|"))),
+    );
+    lines.extend(translation.leaves_kubeconfig.then(|| "leaves the kubeconfig".to_owned()));
+    lines.extend(translation.warnings.iter().map(|text| format!("warning: {text}")));
+    lines.extend(translation.errors.iter().map(|text| format!("error: {text}")));
+
+    assert!(
+        ![translation.warnings, translation.errors].concat().concat().contains("hunter2"),
+        "{file}"
+    );
     lines.iter().fold(file.to_owned(), |out, line| format!("{out}=> {line}\n"))
 }
 
@@ -50,7 +58,7 @@ fn other_and_oversized_files_are_refused() {
 #[test]
 fn mutated_files_are_translated_or_refused() {
     let scripts = [include_str!("files/kind.txt"), include_str!("files/k3d.txt")];
-    let all = scripts.into_iter().flat_map(files).map(String::into_bytes);
-    let corpus: Vec<_> = all.filter(|file| read(file).errors.is_empty()).collect();
+    let samples = scripts.into_iter().flat_map(files).map(String::into_bytes);
+    let corpus: Vec<_> = samples.filter(|file| read(file).errors.is_empty()).collect();
     knarr_fuzz::run(20, &corpus, None, |bytes| read(bytes).errors.is_empty());
 }

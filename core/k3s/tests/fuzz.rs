@@ -29,6 +29,7 @@ fn fuzz_sqlite(seeds: u64) {
     let path = dir.path().join("db");
     assert!(Command::new("python3").args(["-c", WRITER]).arg(&path).status().unwrap().success());
     let [file, wal] = ["db", "db-wal"].map(|name| fs::read(dir.path().join(name)).unwrap());
+
     knarr_fuzz::run(seeds, &[[&file[..], &wal].concat(), file], None, |input| {
         let pages = input.chunks(512).position(|page| page.starts_with(b"\x37\x7f\x06"));
         let (file, wal) = input.split_at(pages.map_or(input.len(), |pages| pages * 512));

@@ -76,17 +76,20 @@ fn corrupt_kine_database_does_not_panic_or_hang() {
         assert!(
             Command::new("python3").args(["-c", script]).arg(&path).status().unwrap().success()
         );
+
         let intact = fs::read(path).unwrap();
         let mut generator = knarr_random_core::Random(seed);
         let mut random = |end| generator.index(end);
+
         for _ in 0..300 {
             let mut file = intact.clone();
             for _ in 0..=random(20) {
-                let at = random(file.len() / 512) * 512 + [random(16), random(512)][random(2)];
-                file[at] = [0, 1, 0xff, random(256) as u8][random(4)];
+                let offset = random(file.len() / 512) * 512 + [random(16), random(512)][random(2)];
+                file[offset] = [0, 1, 0xff, random(256) as u8][random(4)];
             }
             errors += usize::from(kine::read(&file, &[]).is_err());
         }
+
         assert!(kine::read(&intact[..intact.len() / 8], &[]).is_err());
     });
     assert!(errors > 10, "only {errors} damaged files were refused");

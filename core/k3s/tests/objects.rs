@@ -56,11 +56,13 @@ fn k3s_add_ons_and_their_pods_are_removed_but_data_is_kept() {
         ("/registry/secrets/kube-system/n.node-password.k3s".to_owned(), Value::Null),
         ("/registry/secrets/default/k3s-serving".to_owned(), Value::Null),
     ]);
+
     adapt(&mut objects);
     let kept: Vec<_> = objects.keys().collect();
     let secret = "/registry/secrets/default/k3s-serving";
     assert_eq!(kept, [secret, "claim", "shop", "shop-pod", "space", "volume"]);
     assert!(objects[secret].is_null());
+
     let owners = |name: &str| &objects[name]["metadata"]["ownerReferences"];
     assert!(["claim", "shop", "space", "volume"].iter().all(|name| *owners(name) == json!([])));
     assert_eq!(*owners("shop-pod"), json!([{"uid": "shop"}]));
@@ -92,8 +94,10 @@ middleware: {kind: Middleware, metadata: {annotations: {OF_TRAEFIK}}}
 config:
   {apiVersion: helm.cattle.io/v1, kind: HelmChartConfig,
    metadata: {name: traefik, namespace: kube-system}}";
+
     let mut objects = parse(release);
     assert_eq!((adapt(&mut objects), objects.len()), (Report::default(), 7));
+
     objects.extend(parse(TRAEFIK));
     assert_lines(&adapt(&mut objects).unsupported, &["HelmChartConfig kube-system/traefik: "]);
     assert_lines(
@@ -122,6 +126,7 @@ job:
     annotations: {objectset.rio.cattle.io/owner-gvk: 'helm.cattle.io/v1, Kind=HelmChart'}
 pod: {kind: Pod, metadata: {ownerReferences: [{uid: job}]}}",
     );
+
     assert_lines(&adapt(&mut objects).unsupported, &["HelmChart old: it was being deleted"]);
     let chart = "/registry/helm.cattle.io/helmcharts/a/shop";
     let secrets = "/registry/secrets/a/";
@@ -141,6 +146,7 @@ a: {{kind: StorageClass, provisioner: rancher.io/local-path,
     metadata: {{annotations: {{PACKAGED local-storage}}}}}}
 b: {{kind: StorageClass, provisioner: rancher.io/local-path, parameters: {{nodePath: /own}}}}"#
         ));
+
         let notes = adapt(&mut objects).unsupported.len();
         assert!(["a", "b"].iter().all(|it| objects[*it]["provisioner"] == "knarr.io/local-path"));
         assert!(!objects["a"].to_string().contains("is-default-class"));
@@ -150,6 +156,7 @@ b: {{kind: StorageClass, provisioner: rancher.io/local-path, parameters: {{nodeP
             notes
         ])
     };
+
     assert_eq!(classes(r#""/k3s/storage""#), json!([null, "/own", 0]));
     assert_eq!(classes(r#""/k3s-disk""#), json!(["/k3s-disk", "/own", 0]));
     assert_eq!(classes(r#""/ssd", "/hdd""#), json!(["/ssd", "/own", 1]));
@@ -161,11 +168,13 @@ fn built_in_class_does_not_displace_a_default() {
         let mark = json!({"ingressclass.kubernetes.io/is-default-class": is_default.to_string()});
         json!({"kind": kind, "metadata": {"name": name, "annotations": mark}})
     };
+
     let added = |other: Value, taken: &[String]| {
         let mut objects = Objects::from([("other".to_owned(), other)]);
         keep_default_class(&mut objects, "own".into(), class("IngressClass", "knarr", true), taken);
         objects.remove("own").map(|class| class["metadata"].clone())
     };
+
     assert_eq!(added(class("IngressClass", "nginx", true), &[]), Some(json!({"name": "knarr"})));
     assert_eq!(added(class("IngressClass", "nginx", true), &["nginx".into()]), None);
     assert_eq!(added(class("IngressClass", "nginx", false), &[]), None);
@@ -211,11 +220,13 @@ b: {kind: Ingress,
     metadata: {name: b, annotations: {traefik.ingress.kubernetes.io/router.entrypoints: web}}}
 c: {kind: Ingress, metadata: {name: c}, spec: {ingressClassName: nginx}}"
     ));
+
     let report = adapt(&mut objects);
     let expected = json!({"default-ssl-certificate": ["certs/wildcard"],
         "ingress-classes": ["traefik"],
         "trusted-proxies": ["192.0.2.1/32", "10.0.0.0/8", "2001:db8::/32"]});
     assert_eq!(json!(report.settings), expected);
+
     let lost = [
         "Ingress a: the middleware sso@file",
         "Ingress a: the redirect",
@@ -224,6 +235,7 @@ c: {kind: Ingress, metadata: {name: c}, spec: {ingressClassName: nginx}}"
         "Ingress b: the source ranges",
     ];
     assert_lines(&report.unprotected, &lost);
+
     let others = [
         "Traefik's certificate resolver le",
         "the address 10.0.0.240",
@@ -245,13 +257,16 @@ controller:
 /registry/configmaps/edge/own:";
         parse(&format!("{controller} {{data: {{use-forwarded-headers: 'true', {data}}}}}"))
     };
+
     let options = Options { ingress_classes: &["nginx".into()], ..Options::default() };
     let proxies = "proxy-real-ip-cidr: '10.0.0.0/8, 192.0.2.1'";
     let mut expected =
         json!({"default-ssl-certificate": ["edge/wildcard"], "ingress-classes": ["nginx"]});
     assert_eq!(json!(objects::adapt(&mut objects(""), &options).settings), expected);
+
     expected["trusted-proxies"] = json!(["10.0.0.0/8", "192.0.2.1/32"]);
     assert_eq!(json!(objects::adapt(&mut objects(proxies), &options).settings), expected);
+
     let Report { settings, notes, .. } = adapt(&mut objects(proxies));
     assert!(
         settings.is_empty() && notes.iter().any(|it| it.contains("=edge/wildcard")),
@@ -279,6 +294,7 @@ b: {{kind: Ingress, metadata: {{name: b}}, spec: {{ingressClassName: other}}}}"
         let options = Options { ingress_classes: &["internal".into()], ..Options::default() };
         objects::adapt(&mut objects, &options)
     };
+
     let lost = ["Ingress a: access only by HTTPS", "Ingress a: access only from the cluster"];
     assert_lines(&report("{}").unprotected, &lost);
     assert_lines(&report("{hostNetwork: true}").unprotected, &lost[..1]);

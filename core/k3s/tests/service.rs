@@ -35,10 +35,12 @@ fn unit_and_environment_files_are_read() {
          \\\n\t'0 */5 * * *' \\\n\t--selinux $MORE \\\n\nEnvironment=\"A=b c\" K3S_URL=\n",
     );
     service.add_environment_file("# K3S_DEBUG=1\nK3S_NODE_NAME='pi'\nexport no_proxy=\"a,b\"\r\n");
+
     let expected = ["disable:traefik", "etcd-snapshot-schedule-cron:0 */5 * * *", "selinux:true"];
     assert_eq!(joined(&service.flags), expected);
     assert_eq!(joined(&service.variable_flags()), ["node-name:pi"]);
     assert_eq!([&service.variables["A"], &service.variables["no_proxy"]], ["b c", "a,b"]);
+
     service.add_unit("ExecStart=\nExecStart=/k3s server");
     assert!(service.flags.is_empty());
 }

@@ -21,10 +21,11 @@ fn default_object<'a>(facts: &'a mut Facts, plural: &str, name: &str) -> &'a mut
 
 #[test]
 fn cluster_admin_fails_for_everyone_and_needs_a_review_for_a_user() {
-    let all = |status| POWERS.map(|name| format!("rbac-{name}={status}")).join(" ");
-    let items = changes(|it| bind(it, "cluster-admin", "User", "ann"), &all("manual"));
+    let every_power = |status| POWERS.map(|name| format!("rbac-{name}={status}")).join(" ");
+    let items = changes(|it| bind(it, "cluster-admin", "User", "ann"), &every_power("manual"));
     assert_eq!(items[0], "ClusterRoleBinding b: User ann");
-    let everyone = all("fail") + " account-default-roles=fail";
+
+    let everyone = every_power("fail") + " account-default-roles=fail";
     changes(|it| bind(it, "cluster-admin", "Group", "system:authenticated"), &everyone);
     changes(|it| bind(it, "missing", "Group", "system:authenticated"), "");
     changes(|it| bind(it, "view", "User", "ann"), "");
@@ -96,6 +97,7 @@ fn each_permission_of_a_namespaced_role_has_its_check() {
                 "subjects": [{"kind": "ServiceAccount", "name": "web"}]});
             add(it, "rolebindings", binding);
         };
+
         let items = changes(grant, expected);
         assert!(items.iter().all(|it| it == "RoleBinding shop/r: ServiceAccount shop/web"));
     }
@@ -111,6 +113,7 @@ fn default_service_accounts_have_no_role_and_no_token() {
     ] {
         changes(|it| bind(it, "view", kind, name), "account-default-roles=fail");
     }
+
     for (mounts, expected) in [(json!(false), ""), (json!(null), "account-default-tokens=manual")] {
         let account =
             json!({"metadata": {"name": "default"}, "automountServiceAccountToken": mounts});
@@ -122,6 +125,7 @@ fn default_service_accounts_have_no_role_and_no_token() {
 fn permanent_tokens_are_listed_and_their_values_dropped() {
     let bootstrap = "bootstrap.kubernetes.io/token";
     let permanent = "permanent-tokens=manual";
+
     for (kind, data, expected) in [
         (bootstrap, json!({"token-secret": "hunter2"}), permanent),
         (bootstrap, json!({"expiration": "MjAzMA=="}), ""),
@@ -140,16 +144,19 @@ fn weak_pod_security_default_fails_and_a_label_or_exemption_needs_a_review() {
     let with = |defaults: Value, exemptions: Value, expected| {
         changes(|it| server(it).pod_security = pod_security(defaults, exemptions), expected)
     };
+
     let open = "pod-security-default=fail pod-security-baseline=fail pod-security-restricted=fail";
     with(json!({}), json!({}), open);
     with(json!({"enforce": "restricted", "enforce-version": "v1.7"}), json!({}), open);
     let weak = with(json!({"enforce": "baseline"}), json!({}), "pod-security-restricted=fail");
     assert_eq!(weak, ["default: baseline:latest"]);
+
     let strict = json!({"enforce": "restricted"});
     let both = "pod-security-baseline=manual pod-security-restricted=manual";
     with(strict.clone(), json!({"namespaces": ["kube-system"]}), "");
     with(strict.clone(), json!({"namespaces": ["default"]}), both);
     with(strict, json!({"usernames": ["ann"]}), "pod-security-default=manual");
+
     let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
     changes(|it| add(it, "namespaces", json!({"metadata": {"name": "a", "labels": labels}})), both);
 }
@@ -158,6 +165,7 @@ fn weak_pod_security_default_fails_and_a_label_or_exemption_needs_a_review() {
 fn pods_are_listed_for_review() {
     let token = json!({"volumes": [{"projected": {"sources": [{"serviceAccountToken": {}}]}}]});
     let variable = json!({"initContainers": [{"envFrom": [{"secretRef": {"name": "s"}}]}]});
+
     for (namespace, spec, expected) in [
         ("shop", json!({}), ""),
         ("shop", token, "pod-tokens=manual"),

@@ -77,6 +77,7 @@ fn hardened() -> Facts {
         }),
         ..Facts::default()
     };
+
     facts.cluster.lists.extend(LISTS.map(|list| (list.resource.plural, Ok(Vec::new()))));
     for object in DEFAULT_RBAC.clone() {
         let plural = object["kind"].as_str().unwrap().to_lowercase() + "s";
@@ -107,6 +108,7 @@ fn server(facts: &mut Facts) -> &mut Server {
 fn changes(change: impl FnOnce(&mut Facts), expected: &str) -> Vec<String> {
     let mut after = hardened();
     change(&mut after);
+
     let mut changed = Vec::new();
     let mut all_items = Vec::new();
     for (check, before) in checks().zip(&*HARDENED) {
@@ -116,6 +118,7 @@ fn changes(change: impl FnOnce(&mut Facts), expected: &str) -> Vec<String> {
             all_items.extend(items);
         }
     }
+
     assert_eq!(changed.join(" "), expected);
     all_items
 }

@@ -41,9 +41,13 @@ fn anonymous_access_and_authorizers_are_checked() {
     {
         changes(|it| server(it).access.as_mut().unwrap().anonymous = anonymous, expected);
     }
+
     let with_always_allow = vec![Authorizer::Node, Authorizer::Rbac, Authorizer::AlwaysAllow];
-    for all in [vec![Authorizer::Node], vec![Authorizer::Rbac], with_always_allow] {
-        changes(|it| server(it).access.as_mut().unwrap().authorizers = all, "api-authorizers=fail");
+    for authorizers in [vec![Authorizer::Node], vec![Authorizer::Rbac], with_always_allow] {
+        changes(
+            |it| server(it).access.as_mut().unwrap().authorizers = authorizers,
+            "api-authorizers=fail",
+        );
     }
 }
 
@@ -82,13 +86,15 @@ fn audit_policy_must_log_sensitive_requests_without_bodies() {
         let policy = audit_policy(json!([first, {"level": "Metadata"}]));
         changes(|it| server(it).audit.policy = Ok(policy), expected)
     };
-    let of =
+    let rule =
         |level: &str, name: &str| json!({"level": level, "resources": [{"resources": [name]}]});
-    with(of("RequestResponse", "pods"), "");
-    let bodies = with(of("Request", "serviceaccounts/token"), "audit-policy=fail");
+
+    with(rule("RequestResponse", "pods"), "");
+    let bodies = with(rule("Request", "serviceaccounts/token"), "audit-policy=fail");
     assert_eq!(bodies, ["create serviceaccounts/token is logged with its body"]);
-    let gaps = with(of("None", "pods/exec"), "audit-policy=fail");
+    let gaps = with(rule("None", "pods/exec"), "audit-policy=fail");
     assert_eq!(gaps, ["create pods/exec is not logged", "get pods/exec is not logged"]);
+
     with(json!({"level": "None", "userGroups": ["system:masters"]}), "audit-policy=fail");
     with(json!({"level": "Metadata", "omitStages": ["RequestReceived"]}), "");
     let stages = ["RequestReceived", "ResponseComplete"];
@@ -106,8 +112,10 @@ fn audit_log_needs_a_destination_and_retention() {
         let rotation = Rotation { max_age: Duration::from_hours(24 * days), max_backups, max_size };
         changes(|it| server(it).audit.rotation = Some(rotation), expected);
     }
+
     changes(|it| server(it).audit.rotation = None, "audit-log=fail audit-retention=not-applicable");
     changes(|it| server(it).audit.policy = Ok(None), "audit-log=fail audit-policy=not-applicable");
+
     let forward = |it: &mut Facts| {
         server(it).audit.rotation = None;
         server(it).audit.is_forwarded = true;

@@ -61,11 +61,14 @@ fn hardened_facts_leave_only_reviews_that_no_fact_answers() {
 fn nothing_passes_without_its_facts() {
     let passed = |facts: &Facts| Report::new(facts, &[]).blocking(Status::Pass);
     assert_eq!(passed(&Facts::default()), ["command-line-secrets"]);
+
     let mut facts = hardened();
     facts.cluster.lists.values_mut().for_each(|list| *list = Err("refused".into()));
-    let own = server(&mut facts);
-    (own.access, own.pod_security) = (Err("unread".into()), Err("unread".into()));
-    (own.audit.policy, own.secrets_provider) = (Err("unread".into()), Err("unread".into()));
+    let unreadable = server(&mut facts);
+    (unreadable.access, unreadable.pod_security) = (Err("unread".into()), Err("unread".into()));
+    (unreadable.audit.policy, unreadable.secrets_provider) =
+        (Err("unread".into()), Err("unread".into()));
+
     let of_flags = "command-line-secrets api-token-lifetime admission-defaults \
         admission-external-ips admission-image-pulls audit-retention store-clients store-peers \
         component-ports controller-pod-gc node-seccomp node-pid-limit network-policy-enforcement";

@@ -251,15 +251,16 @@ mod tests {
 
     /// `--a-log` requires `--a-policy`, and a value that starts with `bad` fails.
     fn check(line: &str) -> (Option<String>, Vec<String>) {
-        let load = |all: &[String]| {
-            let has = |flag: &str| all.iter().any(|it| it.starts_with(flag));
-            match all.iter().find_map(|it| it.split('=').find(|it| it.starts_with("bad"))) {
+        let load = |args: &[String]| {
+            let has = |flag: &str| args.iter().any(|it| it.starts_with(flag));
+            match args.iter().find_map(|it| it.split('=').find(|it| it.starts_with("bad"))) {
                 _ if has("--a-log") && !has("--a-policy") => Err(Failure::Usage("policy".into())),
                 Some(value) => Err(Failure::Setting(value.to_owned())),
                 None if line.contains("expired") => Err(Failure::Setting("expired".into())),
-                None => Ok(all.join(" ")),
+                None => Ok(args.join(" ")),
             }
         };
+
         let mut errors = Vec::new();
         (without_failures(line.split(' ').map(Into::into).collect(), &mut errors, load), errors)
     }

@@ -54,20 +54,22 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
     let children = knarr_os::paths::servers(&cluster.data);
     let dirs: Vec<PathBuf> =
         children.iter().map(|it| knarr_os::paths::pki(it)).chain([pki.clone()]).collect();
-    let own = std::fs::read_to_string(pki.join("ca.crt"))?;
+
+    let current_ca = std::fs::read_to_string(pki.join("ca.crt"))?;
     let phase = rotation::phase(&pki);
     let has_next = pki.join(rotation::NEXT).exists();
-    let new = if has_next { rotation::next(&pki)?.certificate } else { own };
+    let new_ca = if has_next { rotation::next(&pki)?.certificate } else { current_ca };
+
     let is_interrupted = dirs.iter().any(|dir| rotation::phase(dir) == Phase::Prepared);
     match (flags.step, phase) {
         (Step::Prepare, Phase::Idle) if is_interrupted => {}
         (Step::Prepare, Phase::Idle) => refuse_second_ca(&cluster).await?,
         (Step::Prepare, Phase::Prepared) | (Step::Switch, Phase::Switched) => {}
         (Step::Switch, Phase::Prepared) | (Step::Finish, Phase::Switched) => {
-            wait_for_others(flags, &cluster, &new).await?;
+            wait_for_others(flags, &cluster, &new_ca).await?;
         }
         // A server that restarts after another one's `finish` takes this step by itself.
-        (Step::Finish, Phase::Idle) if rotation::has_predecessor(&new) => {
+        (Step::Finish, Phase::Idle) if rotation::has_predecessor(&new_ca) => {
             println!("This server has already finished the last rotation.");
             return Ok(());
         }
@@ -76,31 +78,40 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
         (_, Phase::Switched) => return Err(out_of_order("finish")),
     }
     // A repeated step restarts no server, so nothing would replace the default token.
-    if (flags.step, phase) != (Step::Switch, Phase::Switched)
-        && (flags.step, phase) != (Step::Prepare, Phase::Prepared)
-    {
+    // A repeated step restarts no server, so nothing would replace the default token.
+    let is_repeated = matches!(
+        (flags.step, phase),
+        (Step::Switch, Phase::Switched) | (Step::Prepare, Phase::Prepared)
+    );
+    if !is_repeated {
         let current = match flags.step {
             Step::Prepare => None,
-            Step::Switch => Some(ca_state(&new, Phase::Switched)?),
-            Step::Finish => Some(ca_state(&new, Phase::Idle)?),
+            Step::Switch => Some(ca_state(&new_ca, Phase::Switched)?),
+            Step::Finish => Some(ca_state(&new_ca, Phase::Idle)?),
         };
         cluster.revoke_server_tokens(current.as_deref()).await?;
     }
+
     match flags.step {
         Step::Prepare => rotation::prepare(&dirs)?,
         Step::Switch => dirs.iter().try_for_each(|dir| rotation::switch(dir))?,
         Step::Finish => dirs.iter().try_for_each(|dir| rotation::finish(dir))?,
     }
-    let new = if flags.step == Step::Prepare { rotation::next(&pki)?.certificate } else { new };
-    wait_for_restart(flags, &knarr_pki::ca_hash(&new)?).await?;
-    let next = pki.join(rotation::NEXT);
-    match flags.step {
+    let new_ca =
+        if flags.step == Step::Prepare { rotation::next(&pki)?.certificate } else { new_ca };
+    wait_for_restart(flags, &knarr_pki::ca_hash(&new_ca)?).await?;
+    print_next_steps(flags.step, &pki);
+    Ok(())
+}
+
+fn print_next_steps(step: Step, pki: &std::path::Path) {
+    match step {
         Step::Prepare => println!(
             "The new CA is trusted. Before `knarr certificate rotate-ca switch`:\n  \
              - copy {} to the same place on every other server\n  \
              - replace your copies of the kubeconfig\n  \
              - restart the Pods that use the API, unless they reload their ca.crt",
-            next.display()
+            pki.join(rotation::NEXT).display()
         ),
         Step::Switch => println!(
             "The new CA signs. Before `knarr certificate rotate-ca finish`:\n  \
@@ -112,7 +123,6 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
              back up: earlier backups have the old CA."
         ),
     }
-    Ok(())
 }
 
 fn out_of_order(step: &str) -> Fatal {
@@ -129,49 +139,63 @@ async fn refuse_second_ca(cluster: &Cluster) -> Result<(), Fatal> {
     Ok(())
 }
 
-async fn wait_for_others(flags: &RotateFlags, cluster: &Cluster, new: &str) -> Result<(), Fatal> {
+async fn wait_for_others(
+    flags: &RotateFlags,
+    cluster: &Cluster,
+    new_ca: &str,
+) -> Result<(), Fatal> {
+    if flags.force {
+        return Ok(());
+    }
+
     let deadline = Instant::now() + flags.catch_up_timeout;
     let mut is_announced = false;
     loop {
-        let behind = if flags.force {
-            Vec::new()
-        } else {
-            lagging_members(flags.step, cluster, new).await?
-        };
-        let behind = behind.join(", ");
+        let behind = lagging_members(flags.step, cluster, new_ca).await?.join(", ");
         if behind.is_empty() {
             return Ok(());
-        } else if Instant::now() > deadline {
+        }
+        if Instant::now() > deadline {
             return Err(Fatal(format!(
                 "these have not completed the previous step, so nothing was changed: {behind}; \
-                 start or upgrade them, delete Nodes that are gone, or use --force"
+                     start or upgrade them, delete Nodes that are gone, or use --force"
             )));
-        } else if !std::mem::replace(&mut is_announced, true) {
+        }
+
+        if !is_announced {
             eprintln!("Waiting for {behind} …");
+            is_announced = true;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
 /// The servers and nodes that do not trust the new CA yet or, for the last step, do not use it.
-async fn lagging_members(step: Step, cluster: &Cluster, new: &str) -> Result<Vec<String>, Fatal> {
+async fn lagging_members(
+    step: Step,
+    cluster: &Cluster,
+    new_ca: &str,
+) -> Result<Vec<String>, Fatal> {
     let (probe, annotation) = match step {
-        Step::Finish => (Kubeconfig { ca: new.to_owned(), ..cluster.config.clone() }, ISSUER),
+        Step::Finish => (Kubeconfig { ca: new_ca.to_owned(), ..cluster.config.clone() }, ISSUER),
         _ => (
             cluster.config.with_client(rotation::probe(&knarr_os::paths::pki(&cluster.data))?),
             TRUSTED,
         ),
     };
+
     let absent = cluster.absent_members().await?.into_iter();
     let mut behind: Vec<_> = absent.map(|name| format!("member {name}")).collect();
+
     for server in discovery::servers(&cluster.client, &cluster.config.server).await? {
         let client = Client::connect(&Kubeconfig { server: server.clone(), ..probe.clone() })?;
         if discovery::get(&client, "/version").await.is_err() {
             behind.push(format!("server {server}"));
         }
     }
+
     let nodes = discovery::get(&cluster.client, "/api/v1/nodes").await?;
-    let hash = knarr_pki::ca_hash(new)?;
+    let hash = knarr_pki::ca_hash(new_ca)?;
     let nodes = items(&nodes, "/items").filter(|node| {
         !node["metadata"]["annotations"][annotation].as_str().is_some_and(|it| it.contains(&hash))
     });
@@ -180,12 +204,14 @@ async fn lagging_members(step: Step, cluster: &Cluster, new: &str) -> Result<Vec
 }
 
 /// A server writes its admin kubeconfig at the end of its start.
-async fn wait_for_restart(flags: &RotateFlags, new: &str) -> Result<(), Fatal> {
+async fn wait_for_restart(flags: &RotateFlags, new_hash: &str) -> Result<(), Fatal> {
     let deadline = Instant::now() + RESTART_TIMEOUT;
     while Instant::now() < deadline {
         let cluster = flags.cluster.connect()?;
         let is_loaded = match (flags.step, &hashes(&cluster.config.ca)[..]) {
-            (Step::Prepare, [_, ca]) | (Step::Switch, [ca, _]) | (Step::Finish, [ca]) => ca == new,
+            (Step::Prepare, [_, ca]) | (Step::Switch, [ca, _]) | (Step::Finish, [ca]) => {
+                ca == new_hash
+            }
             _ => false,
         };
         if is_loaded && discovery::get(&cluster.client, "/version").await.is_ok() {
@@ -193,5 +219,6 @@ async fn wait_for_restart(flags: &RotateFlags, new: &str) -> Result<(), Fatal> {
         }
         tokio::time::sleep(POLL).await;
     }
+
     Err(Fatal("the step is saved, but the server has not restarted with it: see its log".into()))
 }

@@ -49,6 +49,7 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
     if !rustix::process::geteuid().is_root() {
         return run_rootless(&flags);
     }
+
     let paths = NodePaths::new(&flags.place.root_dir);
     let is_embedded = flags.container_runtime_endpoint.is_none();
     let mut findings = node(&paths, is_embedded, &flags.cluster_cidr).await;
@@ -56,10 +57,12 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
         // The ports, routes and firewall of a rootless node are its own.
         return report(&flags, &findings);
     }
+
     if pid_file::running(&paths.pid_dir()).or(pid_file::running(&flags.place.data_dir)).is_none() {
         findings.push(port(flags.secure_port, "--secure-port"));
         findings.push(port(flags.kubelet_port, "--kubelet-port"));
     }
+
     let ranges = [&flags.cluster_cidr[..], &flags.service_cluster_ip_range].concat();
     findings.push(overlaps(&paths, &ranges).await);
     findings.extend([firewall(&paths), bridge_netfilter(), mount_propagation()]);
@@ -68,19 +71,21 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
 
 /// Runs the checks in temporary namespaces, whose files are as near to the cluster's as possible.
 fn run_rootless(flags: &HostFlags) -> Result<(), Fatal> {
-    let real = std::path::absolute(&flags.place.root_dir)?;
+    let cluster_root = std::path::absolute(&flags.place.root_dir)?;
     let is_writable = |dir: &&Path| rustix::fs::access(*dir, Access::WRITE_OK).is_ok();
-    let near = real.ancestors().skip(1).find(is_writable).unwrap_or(Path::new("/tmp"));
-    let root = near.join(format!(".knarr-check-{}", std::process::id()));
+    let parent = cluster_root.ancestors().skip(1).find(is_writable).unwrap_or(Path::new("/tmp"));
+    let root = parent.join(format!(".knarr-check-{}", std::process::id()));
     // It is removed afterwards, so it must be new.
     let created = std::fs::DirBuilder::new().mode(0o700).create(&root);
     created.map_err(|error| Fatal(format!("failed to create {}: {error}", root.display())))?;
+
     let machine = Machine::new(&root);
     let checked = machine
-        .use_ids_of(&Machine::new(&real))
+        .use_ids_of(&Machine::new(&cluster_root))
         .map_err(Fatal::from)
         .and_then(|()| Ok(rootless::start(&root, &flags.place.data_dir)?.status()?));
     machine.remove()?;
+
     match checked {
         Ok(status) if status.success() => Ok(()),
         // The process inside has printed the findings and the error.

@@ -89,6 +89,7 @@ pub(crate) fn run(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<()
     if subjects.is_empty() {
         subjects.push(planned(flags, parser)?);
     }
+
     let mut facts = Facts::default();
     let mut sources = Vec::new();
     for subject in &subjects {
@@ -97,25 +98,29 @@ pub(crate) fn run(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<()
     // A server's data directory is also its node's.
     let files = facts.files.drain(..).map(|it| ((it.path.clone(), it.kind as u8), it));
     facts.files = files.collect::<BTreeMap<_, _>>().into_values().collect();
+
     let report = Report::new(&facts, &flags.ignore_checks);
     let heading: String = sources.iter().map(describe).collect();
     let mut tree = report.json();
     tree["sources"] = sources.into();
     flags.output.print(&tree, &format!("{heading}\n{}", report.text()))?;
-    match [Status::Fail, Status::Unknown].map(|status| report.blocking(status).join(", ")) {
-        [failed, _] if !failed.is_empty() => Err(Fatal(format!("failed checks: {failed}"))),
-        [_, unknown] if !unknown.is_empty() => {
-            eprintln!("knarr: checks that could not be decided: {unknown}");
-            std::process::exit(INCOMPLETE)
-        }
-        _ => Ok(()),
+    let failed = report.blocking(Status::Fail).join(", ");
+    if !failed.is_empty() {
+        return Err(Fatal(format!("failed checks: {failed}")));
     }
+    let unknown = report.blocking(Status::Unknown).join(", ");
+    if !unknown.is_empty() {
+        eprintln!("knarr: checks that could not be decided: {unknown}");
+        std::process::exit(INCOMPLETE);
+    }
+    Ok(())
 }
 
 fn describe(source: &Value) -> String {
     let command = text(source, "/command");
     let files: Vec<_> = items(source, "/files").filter_map(Value::as_str).collect();
     let files = if files.is_empty() { "none".to_owned() } else { files.join(", ") };
+
     let settings = match source["running"] == true {
         true => format!(
             "those that the running `knarr {command}` started with. To check later edits, add \
@@ -136,6 +141,7 @@ fn running(place: &InstanceFlags, parser: &dyn CommandLines) -> Result<Vec<Subje
     let has_root = place.root_dir != *"/";
     let data = (has_data || !has_root).then(|| place.data_dir.clone());
     let node = (has_root || !has_data).then(|| NodePaths::new(&place.root_dir).pid_dir());
+
     let mut subjects = Vec::new();
     for dir in data.into_iter().chain(node) {
         if let Some((invocation, user)) = Invocation::running(&dir)? {
@@ -171,6 +177,7 @@ fn planned(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<Subject, 
     };
     let guess = [guess.to_owned()];
     let words = if flags.command.is_empty() { &guess[..] } else { &flags.command };
+
     let given = |dir: &PathBuf, default| Some(dir.display().to_string()).filter(|it| it != default);
     let variables = [
         ("KNARR_NAME", name.clone()),
@@ -178,9 +185,10 @@ fn planned(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<Subject, 
         ("KNARR_ROOT_DIR", given(root_dir, "/")),
     ];
     let variables = variables.into_iter().filter_map(|(name, value)| Some((name.into(), value?)));
+
     let invocation = parser.merge(words, variables.collect())?;
-    let role = parser.parse(&invocation).map_err(|Fatal(why)| {
-        Fatal(format!("{why}\nName the command line: `knarr check security -- COMMAND …`"))
+    let role = parser.parse(&invocation).map_err(|Fatal(error)| {
+        Fatal(format!("{error}\nName the command line: `knarr check security -- COMMAND …`"))
     })?;
     Ok(Subject { invocation, role, user: rustix::process::geteuid().as_raw() })
 }
@@ -198,6 +206,7 @@ impl Subject {
             files: std::mem::take(&mut facts.files),
             ..Inspector::default()
         };
+
         let (command, server, node) = match &self.role {
             Role::Up(up) => {
                 ("up", Some(&up.server), up.server_number.is_none().then_some(&up.node))
@@ -209,6 +218,7 @@ impl Subject {
                 ("agent", None, Some(&agent.node))
             }
         };
+
         if let Some(server) = server {
             facts.store = Some(inspector.store(server)?);
             if !server.backend.is_witness() {
@@ -216,6 +226,7 @@ impl Subject {
             }
         }
         facts.node = node.map(|node| inspector.node(node, &invocation.missing_controllers));
+
         facts.has_secret_argument |= invocation.has_secret_argument;
         add_configuration(&mut inspector, invocation, command);
         facts.files = inspector.files;
@@ -243,6 +254,7 @@ fn inspect_server(
     facts: &mut Facts,
 ) -> Result<(), Fatal> {
     let mut server = inspector.server(flags, root);
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let client = connect(flags).await;
@@ -250,13 +262,15 @@ fn inspect_server(
         if inspector.started.is_none() {
             return;
         }
-        if let Err(why) = confirm_loaded(&client, inspector.encryption_file.as_slice()).await {
-            server.secrets_provider = Err(why);
+
+        if let Err(error) = confirm_loaded(&client, inspector.encryption_file.as_slice()).await {
+            server.secrets_provider = Err(error);
         }
-        if let Err(why) = confirm_loaded(&client, &inspector.access_files).await {
-            server.access = Err(why);
+        if let Err(error) = confirm_loaded(&client, &inspector.access_files).await {
+            server.access = Err(error);
         }
     });
+
     facts.server = Some(server);
     facts.component_addresses.push(flags.monitoring.addresses().scheduler.address.ip());
     Ok(())
@@ -279,12 +293,14 @@ async fn connect(flags: &ServerFlags) -> Readable<Client> {
     let unusable =
         |file: &Path| format!("{} is missing or unusable; start the server.", file.display());
     let read = |file: &Path| Kubeconfig::read(file).map_err(|_| unusable(file));
+
     let file = knarr_os::paths::kubeconfig(data);
     let mut config = read(&file)?;
     // The admin's kubeconfig then has the virtual IP, which another server may hold.
     if flags.virtual_ip.is_some() || !knarr_os::paths::servers(data).is_empty() {
         config.server = read(&data.join("scheduler.kubeconfig"))?.server;
     }
+
     let client = Client::connect(&config).map_err(|_| unusable(&file))?;
     get(&client, "/version", "reach the API server").await.map(|_| client)
 }
@@ -314,12 +330,13 @@ async fn read_cluster(client: &Readable<Client>) -> Cluster {
 
 async fn read_list(client: &Readable<Client>, list: List) -> Readable<Vec<Value>> {
     let client = client.as_ref()?;
-    let what = format!("list the {}", list.resource.plural);
+    let operation = format!("list the {}", list.resource.plural);
     let mut objects = Vec::new();
     let mut token = String::new();
+
     loop {
         let query = format!("limit={PAGE_SIZE}&continue={token}&{}", list.query);
-        let page = request(&what, client.list(list.resource, "", &query)).await?;
+        let page = request(&operation, client.list(list.resource, "", &query)).await?;
         objects.extend(items(&page, "/items").cloned().map(list.reduce));
         token = encoded(text(&page, "/metadata/continue"));
         if token.is_empty() {

@@ -19,40 +19,44 @@ use knarr_store::group::{Owner, owner};
 pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
     let data = &place.data_dir;
     let node = knarr_os::paths::NodePaths::new(&place.root_dir).state;
-    let mut found: Vec<_> = [data, &node].into_iter().filter(|dir| dir.exists()).collect();
-    found.dedup();
-    if found.is_empty() {
-        let none = format!("no state in {}", data.display());
+    let mut state_dirs: Vec<_> = [data, &node].into_iter().filter(|dir| dir.exists()).collect();
+    state_dirs.dedup();
+
+    if state_dirs.is_empty() {
+        let no_state = format!("no state in {}", data.display());
         // Installers run this on machines that have never had a cluster.
         if [data, &node].iter().any(|dir| *dir != Path::new("/var/lib/knarr")) {
             return Err(Fatal(format!(
-                "{none} or {}: check --data-dir and --root-dir",
+                "{no_state} or {}: check --data-dir and --root-dir",
                 node.display()
             )));
         }
-        println!("There is {none}, and nothing to upgrade.");
+        println!("There is {no_state}, and nothing to upgrade.");
         return Ok(());
     }
     if !data.exists() && data != Path::new("/var/lib/knarr") && place.root_dir == Path::new("/") {
         return Err(Fatal(format!("{} does not exist: check --data-dir", data.display())));
     }
+
     check(&place.data_dir, &[])?;
     if knarr_os::paths::store(&place.data_dir).exists() {
         check_group_version(&place.data_dir)?;
-        let unchecked = |why| vec![format!("stored objects were not checked: {why}")];
+        let unchecked = |error| vec![format!("stored objects were not checked: {error}")];
         let warnings = objects::warnings(&place.data_dir).unwrap_or_else(unchecked);
         warnings.iter().for_each(|warning| println!("warning: {warning}"));
     } else if file(&place.data_dir).exists() {
         println!("warning: objects in an external etcd were not checked: read the changelog");
     }
+
     for (name, node) in instance::nodes(place) {
         state_format::check(&node.state)?;
         if let Err(error) = knarr_sandbox::check_records(&node.state.join("runtime")) {
             println!("warning: {name}: a Pod will keep running unmanaged: {error}");
         }
     }
-    let found: Vec<_> = found.iter().map(|dir| dir.display().to_string()).collect();
-    println!("{VERSION} can use the state in {}.", found.join(" and "));
+
+    let state_dirs: Vec<_> = state_dirs.iter().map(|dir| dir.display().to_string()).collect();
+    println!("{VERSION} can use the state in {}.", state_dirs.join(" and "));
     Ok(())
 }
 

@@ -24,12 +24,14 @@ fn import(stores: &Stores, source: Source, name: Option<&str>) -> Result<(), Fat
     let names: Vec<String> =
         source.image_name.as_deref().into_iter().chain(name).map(Into::into).collect();
     let archive = source.into_archive(&first.paths.state)?;
+
     let load = |store: &Store| {
         load(store, &archive, &names)
-            .map_err(|why| Fatal(format!("failed to import {label}: {why}")))
+            .map_err(|error| Fatal(format!("failed to import {label}: {error}")))
     };
     let images = load(&first.store)?;
     stores.0[1..].iter().try_for_each(|node| load(&node.store).map(drop))?;
+
     for imported in &images {
         imported_images::mark(&first.paths, &imported.image)?;
         imported_images::forget_removed(&first.paths, &first.store);

@@ -74,6 +74,7 @@ impl Display {
             let (size, stage) = layers.known[digest];
             let _ = writeln!(text, "\r\x1b[K{}", line(digest, size, stage));
         }
+
         layers.drawn = layers.order.len();
         // A terminal that went away is no reason to stop.
         let _ = std::io::stderr().write_all(text.as_bytes());

@@ -62,20 +62,23 @@ impl Source {
     fn saved(argument: &str, image: &str) -> Result<Self, Fatal> {
         let mut reasons = String::new();
         for (program, save) in ENGINES {
-            if let Err(why) = inspect(program, image) {
-                reasons += &format!("\n  {program}: {why}");
+            if let Err(error) = inspect(program, image) {
+                reasons += &format!("\n  {program}: {error}");
                 continue;
             }
+
             let label = format!("`{program} save {image}`");
             let mut command = Command::new(program);
             let started = command.args(save).arg(image).stdin(Stdio::null()).stdout(Stdio::piped());
             let mut child = started
                 .spawn()
                 .map_err(|error| Fatal(format!("failed to run {label}: {error}")))?;
+
             let file = OwnedFd::from(child.stdout.take().expect("it is piped")).into();
             let image_name = (!is_id(image) && !image.contains('@')).then(|| image.to_owned());
             return Ok(Self { label, image_name, file, engine: Some(child) });
         }
+
         Err(Fatal(format!(
             "{argument} is neither a file nor an image of Docker or Podman:{reasons}"
         )))
@@ -92,6 +95,7 @@ impl Source {
                 Fatal(format!("failed to copy {label} to {}: {error}", dir.display()))
             })?;
         }
+
         match engine.map(|mut child| child.wait()).transpose()? {
             Some(status) if !status.success() => Err(Fatal(format!("{label} failed ({status})"))),
             _ if file.metadata()?.len() == 0 => Err(Fatal(format!(

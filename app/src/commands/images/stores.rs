@@ -74,8 +74,8 @@ impl Stores {
     pub(super) fn reach(&self, count: usize) -> Option<String> {
         match self.0.len() {
             1 => None,
-            all if all == count => Some(format!("on {all} nodes")),
-            all => Some(format!("on {count} of {all} nodes")),
+            total if total == count => Some(format!("on {total} nodes")),
+            total => Some(format!("on {count} of {total} nodes")),
         }
     }
 }

@@ -38,20 +38,23 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
     if flags.confirm.yes && !flags.others_are_off {
         return Err(Fatal("--yes needs --others-are-off".to_owned()));
     }
-    let outlook = ask(data, Request::PreviewPromotion, "").await?;
-    if outlook["site"] != flags.site {
+
+    let preview = ask(data, Request::PreviewPromotion, "").await?;
+    if preview["site"] != flags.site {
         return Err(Fatal(format!(
             "the local member is in site {}: run this on a member in site {}",
-            outlook["site"], flags.site
+            preview["site"], flags.site
         )));
     }
+
     // The command may have been interrupted before it got its answer.
-    if outlook["promoted"] == true {
+    if preview["promoted"] == true {
         println!("{} is already promoted; nothing was changed.", flags.site);
         return Ok(());
     }
-    println!("{}", text(&outlook));
-    check_refusal(&outlook)?;
+
+    println!("{}", text(&preview));
+    check_refusal(&preview)?;
     println!("{EFFECT}");
     if flags.confirm.dry_run {
         println!("Dry run: nothing was changed.");
@@ -60,11 +63,12 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
     if !flags.confirm.yes && !confirm_promotion(&flags.site)? {
         return Err(Fatal("cancelled: nothing was changed".to_owned()));
     }
-    let done = ask(data, Request::Promote, "").await?;
-    check_refusal(&done)?;
+
+    let response = ask(data, Request::Promote, "").await?;
+    check_refusal(&response)?;
     println!(
         "Promoted {} after revision {}; revisions continue from {}.\n{UNDO}",
-        flags.site, done["revision"], done["next"]
+        flags.site, response["revision"], response["next"]
     );
     Ok(())
 }
@@ -75,25 +79,28 @@ fn confirm_promotion(site: &str) -> Result<bool, Fatal> {
             "standard input is not a terminal: confirm with --yes and --others-are-off".to_owned(),
         ));
     }
+
     print!(
         "If any other voter is still running, there will be two clusters (split brain) until they \
          reconnect.\n\
          If all of them are stopped, type the name of the site to promote ({site}): "
     );
     io::stdout().flush()?;
+
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     Ok(answer.trim() == site)
 }
 
-fn text(outlook: &Value) -> String {
-    let last = format!("The last revision received is {}", outlook["revision"]);
-    let when = match outlook["at"].as_str() {
-        Some(at) => format!("{last}; this member was last in sync at {at}."),
+fn text(preview: &Value) -> String {
+    let last = format!("The last revision received is {}", preview["revision"]);
+    let when = match preview["at"].as_str() {
+        Some(time) => format!("{last}; this member was last in sync at {time}."),
         None => format!("{last}; this member has not been in sync since it started."),
     };
+
     // The leader reports its commit index, and an entry makes at most one revision.
-    let number = |name: &str| outlook[name].as_u64().unwrap_or_default();
+    let number = |name: &str| preview[name].as_u64().unwrap_or_default();
     let newest = number("revision") + number("missing");
     match number("missing") {
         0 => format!("{when}\nThe newest known revision is {newest}, so no known write is lost."),

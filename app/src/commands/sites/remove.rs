@@ -30,30 +30,36 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
     let report = ask(data, Request::Sites, "").await?;
     check_refusal(&report)?;
     let (id, effect) = plan(&report, &flags.member, Request::Remove).map_err(Fatal)?;
+
     let tokens = tokens(data, &report, id).await;
-    let revokes = match &tokens {
+    let token_effect = match &tokens {
         Ok(None) => String::new(),
         Ok(Some((_, ids))) if ids.is_empty() => {
             "\nNo default token is recorded for it: check `knarr token list`.".to_owned()
         }
         Ok(Some((_, ids))) => format!("\nRevokes its default tokens: {}.", ids.join(", ")),
         // The removal may be what repairs the API.
-        Err(why) => format!("\nWARNING: its tokens stay valid; use `knarr token revoke`: {why}"),
+        Err(error) => {
+            format!("\nWARNING: its tokens stay valid; use `knarr token revoke`: {error}")
+        }
     };
-    if !flags.confirm.confirm(&(effect + &revokes), Unattended::Refuse)? {
+
+    if !flags.confirm.confirm(&(effect + &token_effect), Unattended::Refuse)? {
         return Ok(());
     }
+
     // Revoke the tokens first, because a server that removes itself can no longer write.
     if let Ok(Some((client, ids))) = tokens {
         for id in ids {
             match server_token::revoke(&client, &id).await {
                 Ok(_) => println!("Revoked token {id}."),
-                Err(why) => {
-                    println!("WARNING: token {id} stays valid; use `knarr token revoke`: {why}");
+                Err(error) => {
+                    println!("WARNING: token {id} stays valid; use `knarr token revoke`: {error}");
                 }
             }
         }
     }
+
     check_refusal(&ask(data, Request::Remove, id).await?)?;
     println!(
         "Removed {}. Stop its process; its data directory is unchanged.\n\
@@ -102,21 +108,21 @@ fn plan<'a>(
     request: Request,
 ) -> Result<(&'a str, String), String> {
     let members = report["members"].as_array().into_iter().flatten();
-    let (found, others): (Vec<&Value>, Vec<&Value>) =
+    let (matching, others): (Vec<&Value>, Vec<&Value>) =
         members.partition(|member| member["name"] == wanted || member["id"] == wanted);
     let id = |member: &'a Value| member["id"].as_str().unwrap_or_default();
-    let member = match found[..] {
+    let member = match matching[..] {
         [member] => member,
         [] => return Err(format!("the group has no member {wanted:?}: see `knarr sites`")),
         _ => {
-            let ids: Vec<&str> = found.iter().copied().map(id).collect();
-            let at = found.iter().map(|it| format!("{} is at {}", id(it), address(it)));
-            let ids = ids.join(" or ");
-            let at = at.collect::<Vec<_>>().join(", ");
-            return Err(format!("{wanted:?} names several members: use {ids} ({at})"));
+            let ids = matching.iter().copied().map(id).collect::<Vec<_>>().join(" or ");
+            let locations = matching.iter().map(|it| format!("{} is at {}", id(it), address(it)));
+            let locations = locations.collect::<Vec<_>>().join(", ");
+            return Err(format!("{wanted:?} names several members: use {ids} ({locations})"));
         }
     };
-    let (verb, from) = match request {
+
+    let (verb, direction) = match request {
         Request::Demote if member["role"] != "voter" => {
             return Err(format!("{wanted} is not a voter with data: see `knarr sites`"));
         }
@@ -134,10 +140,11 @@ fn plan<'a>(
                 .to_owned(),
         );
     }
+
     let votes = count("voter") + count("witness");
     let quorum = votes / 2 + 1;
     let effect = format!(
-        "This {verb}s {wanted} ({}, id {}, at {}) {from}.\n\
+        "This {verb}s {wanted} ({}, id {}, at {}) {direction}.\n\
          Votes afterwards: {votes}. Quorum: {quorum}. Failures tolerated: {}.",
         member["role"].as_str().unwrap_or_default(),
         id(member),
@@ -162,8 +169,10 @@ mod tests {
         let members =
             [member("a", "1", "voter"), member("b", "2", "witness"), member("b", "3", "witness")];
         let report = json!({"leader": "a", "members": members});
+
         assert!(plan(&report, "2", Request::Demote).unwrap_err().contains("not a voter"));
         assert!(plan(&report, "a", Request::Demote).unwrap_err().contains("last voter"));
+
         let leaderless = json!({"members": members});
         let plan = |report, wanted| plan(report, wanted, Request::Remove);
         let (id, effect) = plan(&report, "2").unwrap();
@@ -171,8 +180,9 @@ mod tests {
         assert!(effect.contains("(witness, id 2, at url2)"), "{effect}");
         assert!(plan(&report, "b").unwrap_err().ends_with("(2 is at url2, 3 is at url3)"));
         assert!(effect.ends_with("afterwards: 2. Quorum: 2. Failures tolerated: 0."), "{effect}");
-        for (wanted, why) in [("a", "last voter"), ("b", "use 2 or 3"), ("c", "no member")] {
-            assert!(plan(&report, wanted).unwrap_err().contains(why), "{wanted}");
+
+        for (wanted, expected) in [("a", "last voter"), ("b", "use 2 or 3"), ("c", "no member")] {
+            assert!(plan(&report, wanted).unwrap_err().contains(expected), "{wanted}");
         }
         assert!(plan(&leaderless, "2").unwrap_err().contains("needs a quorum"));
     }

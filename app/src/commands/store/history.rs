@@ -104,6 +104,7 @@ pub(crate) fn run(command: HistoryCommand) -> Result<(), Fatal> {
     let resolved = place.resolve();
     let keys: Vec<String> = resolved.iter().map(|it| it.key.clone()).collect();
     let data = &place.data_dir;
+
     let out = &mut io::BufWriter::new(io::stdout().lock());
     let matched = match &command {
         HistoryCommand::Log { at, .. } => log(data, &keys, at.as_deref().unwrap_or_default(), out),
@@ -116,6 +117,7 @@ pub(crate) fn run(command: HistoryCommand) -> Result<(), Fatal> {
             diff(data, &keys, at, fields, out)
         }
     };
+
     match matched.and_then(|matched| out.flush().map(|()| matched).map_err(Into::into)) {
         // The reader has closed the pipe, as `head` does.
         Err(knarr_backup::Error::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -141,12 +143,14 @@ fn report_unmatched(
             None => format!("no changes in that time range: {key}"),
         });
     }
+
     // A known kind without changes is not an error.
     let is_answered = !is_show && keys.iter().all(|it| it.unknown_kind.is_none());
     if is_answered || matched.contains(&true) {
         problems.iter().for_each(|problem| eprintln!("{problem}"));
         return Ok(());
     }
+
     problems.extend(problems.is_empty().then(|| "no objects at that time".to_owned()));
     Err(Fatal(problems.join("; ")))
 }

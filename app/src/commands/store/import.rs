@@ -79,17 +79,19 @@ pub(crate) fn run(flags: &ImportFlags) -> Result<(), Fatal> {
         Some(file) => read(&read_file(file)?, target, &file.display())?,
         None => {
             let file = snapshot(flags)?;
-            let always = NewStoreFlags { skip_hash_check: false, ..target.clone() };
-            read(&file, &always, &"the snapshot from etcd")?
+            let with_hash_check = NewStoreFlags { skip_hash_check: false, ..target.clone() };
+            read(&file, &with_hash_check, &"the snapshot from etcd")?
         }
     };
     let state = state(items)?;
+
     let mut takeover = Takeover::new(Schema::builtin(), &flags.prefix);
     let mut progress = Progress::new();
-    for (done, kv) in everything(&state).enumerate() {
+    for (count, kv) in everything(&state).enumerate() {
         takeover.take(&kv);
-        progress.print(|| format!("{done} keys read"));
+        progress.print(|| format!("{count} keys read"));
     }
+
     print_report(takeover.report());
     if !flags.keep_unreadable && !takeover.report().unreadable.is_empty() {
         return Err(Fatal(format!(
@@ -102,6 +104,7 @@ pub(crate) fn run(flags: &ImportFlags) -> Result<(), Fatal> {
     if flags.dry_run {
         return Ok(());
     }
+
     begin(&target.data_dir, "store import")?;
     let state = write(takeover.items(&state), target)?;
     recovery::mark_as_copy(&target.data_dir)?;
@@ -122,13 +125,14 @@ fn print_report(report: &Report) {
     for (from, to) in &report.moved {
         println!("moved: {from} to {to}");
     }
+
     let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
-    for (key, why) in &report.unreadable {
-        println!("unreadable: {key}: {why}");
-        *reasons.entry(why).or_default() += 1;
+    for (key, reason) in &report.unreadable {
+        println!("unreadable: {key}: {reason}");
+        *reasons.entry(reason).or_default() += 1;
     }
-    for (why, count) in reasons {
-        println!("{count} unreadable: {why}");
+    for (reason, count) in reasons {
+        println!("{count} unreadable: {reason}");
     }
 }
 
@@ -162,12 +166,13 @@ async fn fetch(flags: &ImportFlags, endpoint: &str, into: &mut Vec<u8>) -> Resul
     let refused = |status: tonic::Status| Fatal(reason(&status));
     let stream = client.snapshot(SnapshotRequest::default()).await.map_err(refused)?;
     let mut stream = stream.into_inner();
+
     let mut progress = Progress::new();
-    while let Some(piece) = stream.message().await.map_err(refused)? {
-        into.extend_from_slice(&piece.blob);
-        let left = piece.remaining_bytes;
+    while let Some(chunk) = stream.message().await.map_err(refused)? {
+        into.extend_from_slice(&chunk.blob);
+        let remaining = chunk.remaining_bytes;
         progress.print(|| {
-            format!("{} MB of {} MB", into.len() >> 20, (into.len() as u64 + left) >> 20)
+            format!("{} MB of {} MB", into.len() >> 20, (into.len() as u64 + remaining) >> 20)
         });
     }
     Ok(())

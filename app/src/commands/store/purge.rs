@@ -47,7 +47,10 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
             println!("{} holds no objects.", dir.display());
             continue;
         }
-        stores.extend((!flags.confirm.dry_run).then(|| lock(&dir)).transpose()?);
+        if !flags.confirm.dry_run {
+            stores.push(lock(&dir)?);
+        }
+
         let past = history::past(&data)?;
         let oldest = past.oldest();
         let newest = past.newest();
@@ -60,6 +63,7 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
             effect.push("This is one member of a group; each has to be purged.".to_owned());
         }
     }
+
     if effect.is_empty() {
         return Ok(());
     }
@@ -67,6 +71,7 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
     if !flags.confirm.confirm(&effect.join("\n"), Unattended::Refuse)? {
         return Ok(());
     }
+
     let config = StoreConfig { memory_bytes: usize::MAX, ..StoreConfig::default() };
     for disk in stores {
         let dir = disk.path().display();
@@ -87,6 +92,7 @@ fn lock(dir: &Path) -> Result<Arc<dyn Disk>, Fatal> {
     if uid != rustix::process::geteuid().as_raw() {
         return Err(Fatal(format!("run this as the owner of {name}, user {uid}")));
     }
+
     match RealDisk::open(dir) {
         Ok(disk) => Ok(Arc::new(disk)),
         Err(OpenError::Locked { .. }) => {

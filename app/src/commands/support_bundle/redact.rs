@@ -78,12 +78,14 @@ pub(crate) fn urls(text: &str) -> String {
     for piece in text.split_inclusive(ends_word) {
         let word = piece.trim_end_matches(ends_word);
         let (mut path, query) = word.split_once('?').unwrap_or((word, ""));
+
         if let Some((scheme, rest)) = path.split_once("://")
             && let Some(at) = rest.split('/').next().and_then(|authority| authority.rfind('@'))
         {
             out.extend([scheme, "://", MARK]);
             path = &rest[at..];
         }
+
         out.push_str(path);
         if word.contains('?') {
             out.extend(["?", if query.is_empty() { "" } else { MARK }]);
@@ -114,6 +116,7 @@ mod tests {
                 {"terminated": {"exitCode": 1, "message": "hunter2"}}}]}});
         let event = json!({"reason": "Unhealthy", "message": "Liveness probe failed: hunter2"});
         let mut list = json!({"items": [pod, event]});
+
         object(&mut list);
         let text = list.to_string();
         assert!(!text.contains("hunter2"), "{text}");
@@ -128,9 +131,11 @@ mod tests {
             object(&mut event);
             assert_eq!(event["message"], MARK);
         }
+
         let mut pull = json!({"reason": "Failed", "message": "Failed to pull image \"a\": 404"});
         object(&mut pull);
         assert_ne!(pull["message"], MARK);
+
         let json = json!({"detail": message, "message": SYNC_ERROR});
         let redacted = log(&format!("{SYNC_ERROR} pod=a detail={message:?}\n{json}\nnext\n"));
         assert!(!redacted.contains("hunter2") && redacted.contains("pod=a"), "{redacted}");

@@ -65,6 +65,7 @@ pub(super) fn plan_backups(
     let mut backups = Vec::new();
     let mut omitted = Vec::new();
     let time = knarr_os::clock::now().strftime("%Y%m%dT%H%M%SZ").to_string();
+
     for place in all(selected) {
         let data = &place.data_dir;
         let dir = place.data_dir.display();
@@ -85,7 +86,7 @@ pub(super) fn plan_backups(
 pub(super) async fn back_up(binary: &Path, place: &InstanceFlags, to: &Path) -> Result<(), Fatal> {
     let dir = to.parent().unwrap_or(to);
     let partial = to.with_file_name("before-upgrade.partial");
-    let made = async {
+    let backup = async {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         knarr_pki::remove_file(&partial)?;
         let args = [arguments(&["backup"], place), vec![partial.clone().into()]].concat();
@@ -93,9 +94,10 @@ pub(super) async fn back_up(binary: &Path, place: &InstanceFlags, to: &Path) -> 
         fs::rename(&partial, to)?;
         Ok(fs::File::open(dir)?.sync_all()?)
     };
-    made.await.map_err(|why: Fatal| {
+
+    backup.await.map_err(|error: Fatal| {
         let dir = place.data_dir.display();
-        Fatal(format!("failed to back up {dir}: {why}; --no-backup upgrades without a backup"))
+        Fatal(format!("failed to back up {dir}: {error}; --no-backup upgrades without a backup"))
     })
 }
 
@@ -118,6 +120,7 @@ pub(super) async fn group(data: &Path) -> Result<Option<Value>, Error> {
 pub(super) async fn check_node(root: &Path, since: Option<Timestamp>) -> Result<(), Error> {
     let state = NodePaths::new(root).state;
     let name = knarr_node_identity::stored_name(&state).unwrap_or_default();
+
     let read = async {
         let config = Kubeconfig::read(&knarr_node_identity::file(&state, "kubeconfig"))?;
         let client = Client::connect(&config)?;
@@ -125,7 +128,9 @@ pub(super) async fn check_node(root: &Path, since: Option<Timestamp>) -> Result<
         Ok::<_, Fatal>((lease, client.get(NODES, &ObjectKey::new("", &name)).await?))
     };
     let read = timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let (lease, node) = read.map_err(|why| Error(format!("failed to read node {name}: {why}")))?;
+    let (lease, node) =
+        read.map_err(|error| Error(format!("failed to read node {name}: {error}")))?;
+
     let renewed = lease["spec"]["renewTime"].as_str().and_then(|time| time.parse().ok());
     match is_ready(&node) {
         _ if renewed < since => Err(Error(format!("node {name} has not renewed its Lease"))),

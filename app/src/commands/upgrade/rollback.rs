@@ -11,12 +11,13 @@ use super::{UpgradeFlags, cluster, confirm};
 
 /// `knarr upgrade --rollback`.
 pub(super) async fn run(flags: &UpgradeFlags, installation: &Installation) -> Result<(), Fatal> {
-    let none = "no previous version is kept: use --to or --file with --allow-downgrade";
-    let record = installation.record()?.ok_or_else(|| Fatal(none.to_owned()))?;
+    let no_record = "no previous version is kept: use --to or --file with --allow-downgrade";
+    let record = installation.record()?.ok_or_else(|| Fatal(no_record.to_owned()))?;
     // A binary that does not run is a reason to go back.
     if let Ok(installed) = program::build_of(&installation.binary()).await {
         record.check_installed(&installed.version)?;
     }
+
     let services = Services::find(flags, installation, Some(&record)).await?;
     if let Some(name) = services.left_stopped.first() {
         return Err(Fatal(format!(
@@ -26,6 +27,7 @@ pub(super) async fn run(flags: &UpgradeFlags, installation: &Installation) -> Re
     }
     check(installation, &services, &record).await?;
     services.check_quorum().await?;
+
     let mut effect = vec![format!("This goes back from {} to {}:", record.to, record.from.version)];
     effect.push(format!("restore {} and its other files", installation.binary().display()));
     effect.extend(services.describe());
@@ -44,13 +46,14 @@ pub(super) async fn after_failure(
 ) -> Fatal {
     let failure = format!("the upgrade to {} failed: {cause}", record.to);
     print_line("The upgrade failed.");
+
     let outcome = async {
-        if let Err(why) = check(installation, services, &record).await {
-            return Err(refused(installation, record, &why));
+        if let Err(error) = check(installation, services, &record).await {
+            return Err(refused(installation, record, &error));
         }
         roll_back(installation, services, record).await
     };
-    Fatal(format!("{failure}\n{}", outcome.await.unwrap_or_else(|Fatal(why)| why)))
+    Fatal(format!("{failure}\n{}", outcome.await.unwrap_or_else(|Fatal(error)| error)))
 }
 
 /// Records a failed check. The upgrade stays pending: files or restarts may be missing, and the
@@ -71,10 +74,10 @@ async fn check(
     record: &Record,
 ) -> Result<(), Fatal> {
     let checked = cluster::check_state(&installation.previous_binary(), &services.place).await;
-    checked.map(drop).map_err(|why| {
+    checked.map(drop).map_err(|error| {
         let backups = record.backups.iter().map(|file| format!("\nThe backup is {file}"));
         Fatal(format!(
-            "cannot go back to {}, so {} stays installed: {why}\nThe previous binary is {}{}",
+            "cannot go back to {}, so {} stays installed: {error}\nThe previous binary is {}{}",
             record.from.version,
             record.to,
             installation.previous_binary().display(),
@@ -95,34 +98,38 @@ async fn roll_back(
     }
     record.is_pending = true;
     let old = record.from.version.clone();
-    let unfinished = |why: Fatal| {
+
+    let unfinished = |error: Fatal| {
         let previous = installation.previous_binary();
         Fatal(format!(
-            "the rollback is incomplete, and the services may be stopped: {why}; repeat it with \
+            "the rollback is incomplete, and the services may be stopped: {error}; repeat it with \
              `{} upgrade --rollback`",
             previous.display()
         ))
     };
+
     // An upgrade that has failed is pending already, and its disk may be full.
     if installation.record()?.as_ref() != Some(&record) {
         installation.write_record(&record)?;
     }
     services.stop().await.map_err(unfinished)?;
     // The new version could convert the state until it stopped.
-    if let Err(why) = check(installation, services, &record).await {
+    if let Err(error) = check(installation, services, &record).await {
         services.request_start().await?;
-        return Err(refused(installation, record, &why));
+        return Err(refused(installation, record, &error));
     }
+
     let restored = async {
         installation.restore(&record)?;
         systemd::reload().await
     };
-    restored.await.map_err(|why| unfinished(why.into()))?;
+    restored.await.map_err(|error| unfinished(error.into()))?;
+
     let started = services.restart().await;
     // The services after one that has failed are still stopped.
     services.request_start().await.map_err(unfinished)?;
     let discarded = installation.discard_previous();
     let started = started.and(discarded.map_err(Fatal::from));
-    started.map_err(|why| Fatal(format!("knarr {old} is installed again, but {why}")))?;
+    started.map_err(|error| Fatal(format!("knarr {old} is installed again, but {error}")))?;
     Ok(format!("Rolled back to knarr {old}. {}", services.outcome()))
 }

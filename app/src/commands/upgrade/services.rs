@@ -44,18 +44,21 @@ impl Services {
         for (name, unit) in &started {
             check_unit(name, unit, &installation.binary(), &place)?;
         }
+
         let pending = earlier.filter(|record| record.is_pending);
         let is_started = |name: &String| started.iter().any(|(unit, _)| unit == name);
         let is_wanted = |name: &String| {
             is_started(name) || pending.is_some_and(|record| record.services.contains(name))
         };
         let wanted = UNITS.map(str::to_owned).into_iter().filter(is_wanted);
+
         let (names, left_stopped): (Vec<_>, Vec<_>) = if flags.no_restart {
             (Vec::new(), wanted.filter(|name| !is_started(name)).collect())
         } else {
             refuse_unmanaged(&place, &started)?;
             (wanted.collect(), Vec::new())
         };
+
         Ok(Self {
             names,
             left_stopped,
@@ -147,15 +150,18 @@ impl Services {
         let began = Instant::now();
         let mut since = knarr_os::clock::now();
         systemd::request_restart(name).await?;
+
         loop {
             let unit = systemd::show(name).await?;
             if unit.invocation != last.invocation {
                 since = knarr_os::clock::now();
             }
+
             let health = self.health(name, &unit, Some(since)).await;
             if let Some(outcome) = restart.observe(began.elapsed(), &unit, health) {
                 return Ok(outcome);
             }
+
             last = unit;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -199,8 +205,9 @@ fn check_unit(name: &str, unit: &Unit, binary: &Path, place: &InstanceFlags) -> 
         let binary = binary.display();
         return Err(Fatal(format!("{name} runs {program}, not {binary}: upgrade that one")));
     }
-    let is_there = cluster::processes(place).iter().any(|(pid, _)| *pid == unit.pid);
-    match is_there || unit.check_active().is_err() {
+
+    let uses_directories = cluster::processes(place).iter().any(|(pid, _)| *pid == unit.pid);
+    match uses_directories || unit.check_active().is_err() {
         true => Ok(()),
         false => Err(Fatal(format!(
             "{name} has no state in {}: pass its --data-dir and --root-dir",

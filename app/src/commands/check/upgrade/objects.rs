@@ -34,11 +34,13 @@ fn reserved_ports(past: &Past) -> Result<ReservedPorts, Fatal> {
     let published = objects(past, "/registry/services/specs/kube-system/reserved-ports")?;
     let mut ports = ReservedPorts::of_service(published.first().unwrap_or(&Value::Null));
     let number = |port: &Value| port.as_u64()?.try_into().ok();
+
     for service in objects(past, "/registry/services/specs/default/kubernetes")? {
         let port = number(&service["spec"]["ports"][0]["targetPort"]);
         let port = port.filter(|_| service["metadata"]["name"] == "kubernetes");
         ports.add("TCP", port.unwrap_or(0), "api-server");
     }
+
     for node in objects(past, "/registry/minions/")? {
         let port = number(&node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]);
         ports.add_kubelet(port.unwrap_or(0));
@@ -64,15 +66,16 @@ pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
                 && !ingress_annotations::is_served(class)
         })
     };
+
     for (prefix, kind, check) in CHECKS {
         for stored in past.state(&KeyRange::prefix(prefix), past.newest())?.kvs {
-            let why = match serde_json::from_slice(&stored.value) {
+            let problem = match serde_json::from_slice(&stored.value) {
                 Ok(ingress) if kind == "ingress" && is_foreign(&ingress) => None,
                 Ok(object) => check(&object, &ports),
                 Err(_) => Some("not checked: it is encrypted".to_owned()),
             };
             let name = String::from_utf8_lossy(&stored.key[prefix.len()..]);
-            warnings.extend(why.map(|why| format!("{kind} {name}: {why}")));
+            warnings.extend(problem.map(|problem| format!("{kind} {name}: {problem}")));
         }
     }
     Ok(warnings)
