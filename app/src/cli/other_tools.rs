@@ -67,7 +67,6 @@ pub(super) fn translate(mut args: Vec<String>) -> Vec<String> {
         && ["docker-image", "image-archive"].contains(&&**noun)
     {
         // Before the subcommand, `--name` never means the image.
-        // Before the subcommand, `--name` never means the image.
         let name = take_name_flag(&mut args);
         args.splice(1..3, ["images".to_owned()].into_iter().chain(name).chain(["load".to_owned()]));
     }

@@ -224,6 +224,7 @@ fn write(
         manifest.marks = past.marks().iter().map(|it| (it.revision.0, it.wall_ms)).collect();
     }
     volumes.iter().try_for_each(|volume| volumes::save(&mut writer, volume, &mut warnings))?;
+
     manifest.kubernetes = KUBERNETES.to_owned();
     manifest.volumes = volumes.to_vec();
     writer.finish(manifest)?;

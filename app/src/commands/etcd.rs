@@ -33,6 +33,7 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     let data = flags.data()?;
     recovery::check_complete(&data)?;
     state_format::check(&data)?;
+
     if flags.group.witness {
         state_format::write(&data)?;
         let superseded = member.take_superseded(&data)?;
@@ -41,9 +42,11 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
         let run = member.run_witness(&flags.name, &data, None, superseded, ready, shutdown.clone());
         return Ok(unless_shutdown(shutdown, run).await.unwrap_or(Ok(()))?);
     }
+
     let opened = unless_shutdown(shutdown.clone(), open_store(&flags, &mut member, &data)).await;
     let Some(mut joined) = opened.transpose()? else { return Ok(()) };
     state_format::write(&data)?;
+
     let store = joined.store.clone();
     let tls = flags.tls.keeper(&data)?;
     let config = EtcdConfig {
@@ -64,12 +67,14 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
         timed: flags.metrics == MetricsLevel::Extensive,
     };
     let server = EtcdServer::new(store.clone(), config)?;
+
     let pages = listen(&flags.listen_metrics_urls, tls.as_ref()).await?;
     let urls = [&flags.listen_client_urls[..], &flags.listen_client_http_urls].concat();
     let mut clients = listen_and_serve(server.clone(), &urls, tls, shutdown.clone()).await?;
     for listener in pages {
         clients.spawn(serve_pages(server.clone(), listener, shutdown.clone()));
     }
+
     if let Some(peers) = joined.peers.clone() {
         joined.spawn_tasks(&server, peers, &data, None);
         info!("waiting for quorum");
@@ -79,6 +84,7 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
         print_line(format_args!("Ready: {}", list(&flags.listen_client_urls)));
         sd_notify::ready("serving");
     }
+
     tokio::spawn(sd_notify::watchdog_of_process());
     clients.join_all().await;
     // The peers are needed until this member has handed over leadership.

@@ -177,9 +177,8 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let data_plane: Vec<_> =
         data_plane.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
     let tree = json!({"running": is_running, "processes": processes, "nodes": ready,
-        "dataPlane": data_plane,
-        "kubeconfig": kubeconfig_file, "gateway": gateway, "publishedPorts": published, "clusters": names,
-        "clusterStates": states});
+        "dataPlane": data_plane, "kubeconfig": kubeconfig_file, "gateway": gateway,
+        "publishedPorts": published, "clusters": names, "clusterStates": states});
     flags.output.print(&tree, &lines.join("\n"))?;
 
     let has_default = clusters.iter().any(|listed| listed.cluster.name.is_none());

@@ -251,8 +251,8 @@ pub(crate) fn advice(error: &clap::Error) -> Option<String> {
 fn read_message() -> Result<String, Fatal> {
     let input = std::io::stdin();
     if input.is_terminal() {
-        let usage = "no denial message given: pass it after `denied`, or pipe it: `kubectl … 2>&1 | \
-                   knarr why denied`";
+        let usage = "no denial message given: pass it after `denied`, or pipe it: `kubectl … 2>&1 \
+                     | knarr why denied`";
         return Err(Fatal(usage.to_owned()));
     }
 

@@ -118,6 +118,7 @@ impl Translation {
         self.only(root, SIMPLE);
         self.only(&root.get("metadata"), "name");
         self.name = self.text(&root.get("metadata").get("name"));
+
         let mut count = |key: &str, default: usize| {
             self.parsed::<u16>(&root.get(key), "expected a count").map_or(default, usize::from)
         };
@@ -262,6 +263,7 @@ impl Translation {
     fn k3s_options(&mut self, field: &Field<'_>, nodes: Nodes, mounts: &[Mount]) {
         self.only(field, "extraArgs nodeLabels");
         let count = nodes.count();
+
         for label in self.filtered(&field.get("nodeLabels"), "label", nodes) {
             let scope = Scope { numbers: &label.numbers, count, mounts };
             self.kubelet_arg(&label.field, "node-labels", &label.text, scope);

@@ -135,8 +135,8 @@ impl Translation {
     }
 
     fn cluster_configuration(&mut self, patch: &Field<'_>, mounts: &[Mount]) {
-        let known_keys = "apiVersion kind metadata apiServer controllerManager scheduler networking \
-                     etcd dns imageRepository";
+        let known_keys = "apiVersion kind metadata apiServer controllerManager scheduler \
+                          networking etcd dns imageRepository";
         self.only(patch, known_keys);
         for key in ["dns", "imageRepository"] {
             self.unused(&patch.get(key), "knarr's components have no images");

@@ -55,6 +55,7 @@ pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Repo
     for controller in controllers(objects, "ingress-nginx") {
         let name = describe(controller);
         let settings = nginx(objects, controller);
+
         let note = if replaced_nginx.classes.is_empty() {
             let flags: String =
                 settings.iter().map(|(flag, value)| format!(" --{flag}={value}")).collect();
@@ -114,6 +115,7 @@ fn nginx(objects: &Objects, controller: &Value) -> Vec<(&'static str, String)> {
     };
     let map = argument("--configmap=").map(|name| format!("/registry/configmaps/{name}"));
     let data = map.and_then(|key| objects.get(&key)).map_or(&Value::Null, |map| &map["data"]);
+
     let mut flags = Vec::new();
     if let Some(name) = argument("--default-ssl-certificate=") {
         flags.push((CERTIFICATE, name));

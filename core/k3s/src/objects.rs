@@ -115,6 +115,7 @@ pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
     }
     report.unsupported.extend(objects.values().filter_map(|it| unsupported(it, add_ons)));
     report.notes.extend(objects.values().filter_map(note));
+
     let gone = drop_k3s_objects(objects, add_ons, &mut report);
 
     let is_opaque = |(key, it): &(&String, &Value)| it.is_null() && !key.starts_with(SECRETS);

@@ -105,7 +105,7 @@ pub fn directory_url(
 ) -> Result<String, Error> {
     let (scheme, rest) = base.split_once("://").unwrap_or_default();
     let host = rest.split('/').next().unwrap_or_default();
-    // The messages do not repeat the URL, which may have a password.
+
     // The messages do not repeat the URL, which may have a password.
     let problem = match scheme {
         "file" if host.is_empty() && !rest.is_empty() => None,

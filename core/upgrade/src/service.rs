@@ -108,8 +108,9 @@ impl Restart {
             self.ready = Some((unit.invocation.clone(), ready_since));
             return (now >= ready_since + STABLE_FOR).then_some(Ok(()));
         };
+
         if is_new && unit.has_exited() {
-            self.exited.extend([unit.invocation.clone()]);
+            self.exited.insert(unit.invocation.clone());
         }
 
         let failure = if is_new && unit.state == "failed" {

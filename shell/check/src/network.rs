@@ -212,6 +212,7 @@ impl Check {
                 }
             }
         };
+
         let Ok(result) = tokio::time::timeout(self.timeout, follow).await else {
             let message = format!("timed out waiting for {what}: {}", states(&objects));
             return Err(CheckError::Cluster(message));

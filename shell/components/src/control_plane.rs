@@ -406,7 +406,7 @@ impl ControlPlane {
 /// Creates the join tokens and writes the kubeconfigs, if this server has the cluster's CA.
 async fn issue_admin_access(
     server: &Arc<Server>,
-    data: &std::path::Path,
+    data: &Path,
     authority: Option<&Authority>,
     sources: &CredentialSources,
     opened: &OpenStore,

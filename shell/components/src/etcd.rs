@@ -30,8 +30,8 @@ pub(crate) async fn serve_endpoint(
         urls.iter().find(|url| matches!(url, ListenUrl::Tcp { secure: false, .. }))
     {
         return Err(Fatal(format!(
-            "--etcd-listen-client-urls {insecure} would expose every Secret without authentication; \
-             use https:// or unix://"
+            "--etcd-listen-client-urls {insecure} would expose every Secret without \
+             authentication; use https:// or unix://"
         )));
     }
 

@@ -112,7 +112,7 @@ impl Gateway {
     }
 }
 
-/// For each Pod CIDR, the first of the machine's `host_addresses` addresses in its family, or else that of the
+/// For each Pod CIDR, the first of the `host_addresses` in its family, or else that of the
 /// default route: the address that a node on this machine has.
 pub fn sources(pods: &[Cidr], host_addresses: &[IpAddr]) -> Arc<[(Cidr, IpAddr)]> {
     let source = |range: &Cidr| {

@@ -270,9 +270,11 @@ impl PreparedNode {
         let (cri, cgroups) =
             self.runtime.open(pod_cgroups, self.reserved, shutdown.clone()).await?;
         let node = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
+
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let routes = async { routes.await.map_err(Fatal::from) };
         let node = async { node.await.map_err(Fatal::from) };
+
         let host = knarr_host_network::run(
             self.host_network,
             informers.client().clone(),

@@ -218,6 +218,7 @@ impl AuthFlags {
                 last_error.clear();
                 continue;
             }
+
             let replaced = match self.read(&issuers) {
                 Ok((access, authentication)) => {
                     let replaced = server.replace_access(access, authentication).await;

@@ -94,6 +94,7 @@ fn controller(entry: &str) -> Result<String, String> {
     let controllers =
         knarr_controllers_core::all(&Config { features: Features::ALL, ..Config::default() });
     let is_known = controllers.iter().any(|it| selection::names(name, it.name));
+
     let is_negated = name != entry;
     if entry == "*" || is_known || is_negated && selection::is_absent(name) {
         return Ok(entry.to_owned());

@@ -115,7 +115,8 @@ impl GatewaySettings {
 }
 
 impl GatewayFlags {
-    /// Converts the flags for a control plane. `host_addresses` are known addresses of this machine.
+    /// Converts the flags for a control plane. `host_addresses` are known addresses of this
+    /// machine.
     pub fn settings(&self, host_addresses: &[IpAddr]) -> Result<GatewaySettings, Fatal> {
         Ok(GatewaySettings {
             gateway: knarr_gateway::Settings {
@@ -130,7 +131,7 @@ impl GatewayFlags {
         })
     }
 
-    /// Converts the flags to the gateway's configuration. `known_addresses` are known addresses of this
+    /// Converts the flags to the gateway's configuration. `known_addresses` are those of this
     /// machine.
     pub fn config(&self, known_addresses: &[IpAddr]) -> Config {
         let host_addresses = match known_addresses {

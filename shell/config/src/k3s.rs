@@ -205,6 +205,7 @@ impl<'a> Translator<'a> {
         let last = |key: &str| keys.get(key)?.values.last();
         let text = |key: &str| last(key).map(|value| value.text.clone());
         let is_on = |key: &str| last(key).is_some_and(|value| normalized(value) == "true");
+
         let setting = rows()
             .filter(|(.., rule)| *rule == "snapshots")
             .find_map(|(key, ..)| keys.get(key))
@@ -229,6 +230,7 @@ impl<'a> Translator<'a> {
                 self.set("backup-endpoint-url", url);
             }
         }
+
         if let Some(dir) = dir {
             self.set("backup-dir", dir);
         }

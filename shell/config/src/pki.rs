@@ -271,7 +271,7 @@ impl PkiFiles {
         self.flags.tls_sni_cert_key.iter().map(read).collect()
     }
 
-    /// Reads the ServiceAccount token keys. The cluster's `cluster_keys` key still verifies tokens unless
+    /// Reads the ServiceAccount token keys. The `cluster_keys` still verify tokens unless
     /// other keys are listed, so that a new signing key leaves the tokens of running Pods valid.
     fn read_token_keys(&self, cluster_keys: Option<TokenKeys>) -> Result<TokenKeys, Fatal> {
         let verifying = &self.flags.service_account_key_file;

@@ -102,6 +102,7 @@ pub fn is_secret(name: &str, values: &[String]) -> bool {
 /// The flags on a command line of `up`, with absolute paths. A usage error is reported later.
 pub fn given(root: &Command, args: &[String]) -> Flags {
     let Some(up) = root.find_subcommand("up") else { return Flags::new() };
+
     let subcommand = (1..args.len()).find(|index| root.find_subcommand(&args[*index]).is_some());
     let words = args.iter().enumerate().filter(|(index, _)| Some(*index) != subcommand);
     let parsed = up.clone().ignore_errors(true).try_get_matches_from(words.map(|(_, word)| word));

@@ -305,6 +305,7 @@ fn add_derived(command: &Command, given: &GivenFlags, added: &mut Settings) {
             added.entry(name.to_owned()).or_insert(setting);
         }
     }
+
     if !given.values.contains_key("node-name")
         && let Some(node_name) = added.get("node-name")
         && let Some(former) = node_name.values.last().and_then(|it| it.former.clone())

@@ -82,6 +82,7 @@ impl Datastore {
         let resources = StorageKeys::default();
         self.objects.retain(|key, object| {
             let Some(KeyValue { value, .. }) = self.stored.get(key) else { return true };
+
             let has_key = |(config, (group, plural)): (&Configuration, _)| {
                 config.providers(group, plural).iter().any(|provider| can_decrypt(provider, value))
             };

@@ -182,6 +182,7 @@ impl<'a> Plan<'a> {
             self.config.insert("service-account-key-file", json!(file));
             self.files.insert(file, token_keys.concat().into());
         }
+
         self.add_encryption_config(settings)
     }
 

@@ -161,6 +161,7 @@ impl Sources {
         let text = environment_file(&variables);
         let existing = read_optional(&file)?;
         let path = file.display().to_string();
+
         if self.config.is_on("etcd-s3") {
             let has_keys = variables.contains_key(SECRET_KEY) || existing.contains(SECRET_KEY);
             if has_keys {

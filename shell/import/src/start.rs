@@ -235,6 +235,7 @@ fn removals<'a>(
 
     let mut suspects: Vec<&String> = arguments.iter().collect();
     suspects.sort_by_key(|argument| !error.contains(name(argument)));
+
     let single = suspects.clone().into_iter().map(|suspect| (suspect, false));
     let families = suspects.into_iter().map(|suspect| (suspect, true));
     single.chain(families).map(move |(suspect, is_family)| {

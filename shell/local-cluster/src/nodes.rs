@@ -63,8 +63,8 @@ impl NodeNetwork {
             return Err(Fatal(message.to_owned()));
         }
         if shares_host && resources.memory_manager_policy == MemoryManagerPolicy::Static {
-            let message = "--memory-manager-policy=Static cannot be combined with --nodes: the nodes \
-                       share the memory";
+            let message = "--memory-manager-policy=Static cannot be combined with --nodes: the \
+                           nodes share the memory";
             return Err(Fatal(message.to_owned()));
         }
 

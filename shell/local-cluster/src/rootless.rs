@@ -87,6 +87,7 @@ fn refuse_host_flags(flags: &UpFlags) -> Result<(), Fatal> {
         ),
         ("--container-runtime-endpoint", !node.has_embedded_runtime()),
     ];
+
     let unsupported: Vec<_> =
         given.iter().filter(|(_, is_given)| *is_given).map(|(flag, _)| *flag).collect();
     if unsupported.is_empty() {
@@ -112,6 +113,7 @@ pub fn adapt(flags: &mut UpFlags) -> Result<(), Fatal> {
     }
     replace_hidden_resolv_conf(&mut flags.node.dns.resolv_conf);
     set_parent_process_death_signal(Some(Signal::TERM))?;
+
     if on_host.is_unspecified() {
         server.host_address = Some(Ipv4Addr::LOCALHOST.into());
     } else {

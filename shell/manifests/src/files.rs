@@ -93,7 +93,8 @@ fn trusted(path: &Path) -> io::Result<Metadata> {
 
         let ancestor = ancestor.display();
         return Err(io::Error::other(format!(
-            "another user can write {ancestor}, and would control the cluster: run `{remedy} {ancestor}`"
+            "another user can write {ancestor}, and would control the cluster: run \
+             `{remedy} {ancestor}`"
         )));
     }
 

@@ -259,8 +259,8 @@ pub fn uninstall(data_dir: &Path) {
     }
 }
 
-/// Merges `admin_config`, a kubeconfig in JSON, into a file. Its context becomes current only if it is new
-/// or none is set: a restart must not override the user's choice.
+/// Merges `admin_config`, a kubeconfig in JSON, into a file. Its context becomes current only if it
+/// is new or none is set: a restart must not override the user's choice.
 fn merge(file: &Path, admin_config: &str) -> Result<(), Fatal> {
     change(file, admin_config, merged)
 }
@@ -354,7 +354,8 @@ fn merged(mut old: Value, admin_config: &Value) -> Option<Value> {
     Some(old)
 }
 
-/// Removes the entries of `admin_config` only if the CA matches: a later cluster may have taken the name.
+/// Removes the entries of `admin_config` only if the CA matches: a later cluster may have taken the
+/// name.
 fn without(mut old: Value, admin_config: &Value) -> Option<Value> {
     let authority = |tree: &Value| {
         let mut clusters = tree["clusters"].as_array().into_iter().flatten();

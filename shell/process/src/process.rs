@@ -207,13 +207,16 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
     // returned. A restart would lose such a signal.
     let last_signal = Arc::new(AtomicUsize::new(0));
     let is_in_exec = Arc::new(AtomicBool::new(false));
+
     raise_open_files_limit();
     let minor = knarr_api_core::kubernetes_version!(minor).to_string();
     let build = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
     set(component::kubernetes_build_info, &build, 1.0);
+
     let mut children = inherited_children();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.thread_stack_size(WORKER_STACK_BYTES).enable_all().build()?;
+
     let result = runtime.block_on(async {
         let (send, shutdown) = watch::channel(false);
         let mut received = tokio::task::JoinSet::new();
@@ -223,6 +226,7 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
             flag::register_usize(number, last_signal.clone(), number as usize)?;
             flag::register_conditional_shutdown(number, 0, is_in_exec.clone())?;
         }
+
         let restart = async {
             RESTART.notified().await;
             IS_RESTARTING.store(true, Ordering::Relaxed);
@@ -239,6 +243,7 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
             send.send_replace(true);
             std::future::pending::<()>().await;
         };
+
         let tidy = async {
             loop {
                 tokio::time::sleep(TIDY_EVERY).await;

@@ -51,15 +51,13 @@ pub fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
         ))
     })?;
 
-    let previous_range = record["services"].as_str().unwrap_or_default();
+    let range = record["services"].as_str().unwrap_or_default();
     match services.first().map(ToString::to_string) {
-        Some(wanted) if !previous_range.is_empty() && wanted != previous_range => {
-            Err(Fatal(format!(
-                "--service-cluster-ip-range {wanted}: existing Services have cluster IPs in {previous_range}, \
+        Some(wanted) if !range.is_empty() && wanted != range => Err(Fatal(format!(
+            "--service-cluster-ip-range {wanted}: existing Services have cluster IPs in {range}, \
              which cannot be changed; start with that range, or create a new cluster after `knarr \
              reset`"
-            )))
-        }
+        ))),
         _ => Ok(()),
     }
 }

@@ -157,6 +157,7 @@ impl Installation {
         // A link is the administrator's, such as a masked unit.
         let paths = paths.map(|path| Path::new("/").join(path)).filter(|path| !path.is_symlink());
         let paths: Vec<_> = paths.map(|path| path.display().to_string()).collect();
+
         if !paths.contains(&binary) {
             return Err(Error(format!("the tarball's install.sh does not install {binary}")));
         }
@@ -243,6 +244,7 @@ async fn refuse_package(prefix: &Path) -> Result<(), Error> {
             }
         }
     }
+
     if prefix == Path::new("/usr") && !prefix.join(UNINSTALLER).exists() {
         return refused("the distribution or a container image: upgrade that instead");
     }

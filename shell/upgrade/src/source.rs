@@ -48,6 +48,7 @@ impl Source {
         let mut hasher = Sha256::new();
         let hashed = File::open(out).and_then(|mut file| io::copy(&mut file, &mut hasher));
         hashed.map_err(failed("read", out))?;
+
         if format!("{:x}", hasher.finalize()) != expected {
             return Err(Error(format!(
                 "{name} does not match its checksum: it is incomplete or was changed; get it again"

@@ -1,7 +1,7 @@
 //! `knarr certificate rotate-ca`: checks that a step of [`knarr_pki::rotation`] locks out no node,
 //! takes it in this server's files, and waits until the server has restarted with them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
@@ -77,7 +77,7 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
         (_, Phase::Prepared) => return Err(out_of_order("switch")),
         (_, Phase::Switched) => return Err(out_of_order("finish")),
     }
-    // A repeated step restarts no server, so nothing would replace the default token.
+
     // A repeated step restarts no server, so nothing would replace the default token.
     let is_repeated = matches!(
         (flags.step, phase),
@@ -100,11 +100,12 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
     let new_ca =
         if flags.step == Step::Prepare { rotation::next(&pki)?.certificate } else { new_ca };
     wait_for_restart(flags, &knarr_pki::ca_hash(&new_ca)?).await?;
+
     print_next_steps(flags.step, &pki);
     Ok(())
 }
 
-fn print_next_steps(step: Step, pki: &std::path::Path) {
+fn print_next_steps(step: Step, pki: &Path) {
     match step {
         Step::Prepare => println!(
             "The new CA is trusted. Before `knarr certificate rotate-ca switch`:\n  \

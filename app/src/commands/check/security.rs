@@ -104,6 +104,7 @@ pub(crate) fn run(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<()
     let mut tree = report.json();
     tree["sources"] = sources.into();
     flags.output.print(&tree, &format!("{heading}\n{}", report.text()))?;
+
     let failed = report.blocking(Status::Fail).join(", ");
     if !failed.is_empty() {
         return Err(Fatal(format!("failed checks: {failed}")));

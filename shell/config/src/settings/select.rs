@@ -315,7 +315,7 @@ impl Search<'_> {
             foreign.as_ref().map_or_else(|| missing(&wanted, &clusters), belongs_to_another);
         let has_no_cluster = clusters.is_empty() && foreign.is_none();
         let may_stop = need == Need::Stops && (caller.is_root() || foreign.is_none());
-        // Root may import images before the first start.
+
         // Root may import images before the first start.
         let may_import = top == "images" && has_no_cluster && caller.is_root();
         if wanted.name.is_none() && (may_stop || may_import) {

@@ -46,6 +46,7 @@ impl Start {
 
         let mut start = Self { data_dir, ..Self::default() };
         let Some(mut state) = state else { return Ok(start) };
+
         if file.is_some() {
             state.from_file.clear();
         }
@@ -63,6 +64,7 @@ impl Start {
             start.cluster_file = Some(file.text);
             start.registries = file.translation.registries;
         }
+
         // `--config` is remembered only for a regular file that is not a cluster file.
         let is_pipe = |values: &Vec<String>| !values.iter().all(|it| Path::new(it).is_file());
         if start.cluster_file.is_some() || given.get("config").is_some_and(is_pipe) {
@@ -155,8 +157,8 @@ fn first_state(
     let is_created = given.contains_key("kind-syntax");
     let is_local = selected.allocations.is_some();
     if has_file && !is_new && !is_local {
-        let message = "the default cluster exists, and a cluster file would change it for good: set \
-                   --name for a new cluster";
+        let message = "the default cluster exists, and a cluster file would change it for good: \
+                       set --name for a new cluster";
         return Err(Fatal(message.to_owned()));
     }
 
@@ -184,6 +186,7 @@ fn forget(
             flag(up, name).ok_or_else(|| Fatal(format!("--forget: there is no flag --{name}")))?;
             hints.push(format!("--forget has no effect on --{name}, which is not remembered"));
         }
+
         if let Some(state) = state.as_mut() {
             state.retain(|other, _| name != "all" && other != name);
         }
