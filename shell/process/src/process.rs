@@ -57,19 +57,21 @@ pub async fn unless_shutdown<T>(
 
 /// Also signals shutdown at the end of standard input, that is, when the parent process is gone.
 pub fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
-    let (send, both) = watch::channel(false);
-    let send = Arc::new(send);
-    let ended = send.clone();
+    let (sender, combined) = watch::channel(false);
+    let sender = Arc::new(sender);
+    let stdin_sender = sender.clone();
+
     std::thread::spawn(move || {
         std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
         IS_PARENT_ENDING.store(true, Ordering::SeqCst);
-        ended.send_replace(true);
+        stdin_sender.send_replace(true);
     });
+
     tokio::spawn(async move {
         shutdown.wait_for(|shutdown| *shutdown).await.ok();
-        send.send_replace(true);
+        sender.send_replace(true);
     });
-    both
+    combined
 }
 
 /// Makes SIGINT and SIGTERM run `clean_up` on another thread, and then exit with a shell's status
@@ -80,6 +82,7 @@ pub fn clean_up_on_signal(clean_up: impl FnOnce() + Send + 'static) -> std::io::
     let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
     let mut interrupt = signal(kinds[0])?;
     let mut terminate = signal(kinds[1])?;
+
     std::thread::spawn(move || {
         let kind = runtime.block_on(async {
             tokio::select! {
@@ -96,9 +99,9 @@ pub fn clean_up_on_signal(clean_up: impl FnOnce() + Send + 'static) -> std::io::
 /// Keeps this process's `KNARR_*` settings and its service manager from applying to a child.
 pub fn clear_own_variables(child: &mut Command) {
     let names = std::env::vars_os().map(|(name, _)| name);
-    let own = names.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_"));
+    let settings = names.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_"));
     let selecting = [selection::ROOTLESS_VARIABLE, selection::FILE_VARIABLE];
-    for name in own.chain(sd_notify::VARIABLES.into_iter().chain(selecting).map(Into::into)) {
+    for name in settings.chain(sd_notify::VARIABLES.into_iter().chain(selecting).map(Into::into)) {
         child.env_remove(name);
     }
 }
@@ -204,13 +207,16 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
     // returned. A restart would lose such a signal.
     let last_signal = Arc::new(AtomicUsize::new(0));
     let is_in_exec = Arc::new(AtomicBool::new(false));
+
     raise_open_files_limit();
     let minor = knarr_api_core::kubernetes_version!(minor).to_string();
     let build = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
     set(component::kubernetes_build_info, &build, 1.0);
+
     let mut children = inherited_children();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.thread_stack_size(WORKER_STACK_BYTES).enable_all().build()?;
+
     let result = runtime.block_on(async {
         let (send, shutdown) = watch::channel(false);
         let mut received = tokio::task::JoinSet::new();
@@ -220,6 +226,7 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
             flag::register_usize(number, last_signal.clone(), number as usize)?;
             flag::register_conditional_shutdown(number, 0, is_in_exec.clone())?;
         }
+
         let restart = async {
             RESTART.notified().await;
             IS_RESTARTING.store(true, Ordering::Relaxed);
@@ -236,6 +243,7 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
             send.send_replace(true);
             std::future::pending::<()>().await;
         };
+
         let tidy = async {
             loop {
                 tokio::time::sleep(TIDY_EVERY).await;
