@@ -77,8 +77,10 @@ pub(crate) fn wanted<'a, C>(
         }
         _ => return None,
     };
-    let all = Vec::from_iter(listeners.iter().filter_map(|it| of_listener(it, &key.namespace)));
-    (!all.is_empty()).then_some((metadata, all))
+
+    let certificates =
+        Vec::from_iter(listeners.iter().filter_map(|it| of_listener(it, &key.namespace)));
+    (!certificates.is_empty()).then_some((metadata, certificates))
 }
 
 fn of_listener<'a>(listener: &'a ListenerSpec, namespace: &str) -> Option<Wanted<'a>> {
@@ -102,29 +104,32 @@ pub(crate) fn requests<C: Clone + PartialEq>(
         Some(ingress) => cluster.is_own_class(Kind::IngressClass, ingress.class()),
         None => cluster.listeners.contains_key(id),
     };
-    let Some((metadata, all)) = wanted(cluster, id).filter(|_| is_served) else {
+    let Some((metadata, certificates)) = wanted(cluster, id).filter(|_| is_served) else {
         return Vec::new();
     };
+
     let requester = Requester {
         api_version: kind.resource().api_version,
         kind: if *kind == Kind::Ingress { "Ingress" } else { kind.name() },
         key: ObjectKey::new(&*key.namespace, &*key.name),
         uid: metadata.uid.clone(),
     };
+
     let ownership = |host: &str| match candidates(host).find_map(|it| Some((it, owners.get(it)?))) {
         None => Ownership::Unclaimed,
         Some((_, owner)) if !owner.includes(&key.namespace) => Ownership::Foreign,
         Some((name, _)) if claims.is_recorded(name, &key.namespace) => Ownership::Owned,
         Some(_) => Ownership::Pending,
     };
+
     let request = |(secret, hosts): Wanted<'_>| {
-        let found = cluster.secrets.get(&Key::new(&key.namespace, secret));
+        let stored_secret = cluster.secrets.get(&Key::new(&key.namespace, secret));
         Request {
             requester: requester.clone(),
             secret: secret.into(),
-            has_key_pair: found.is_some_and(|secret| secret.key_pair().is_ok()),
+            has_key_pair: stored_secret.is_some_and(|secret| secret.key_pair().is_ok()),
             hosts: hosts.into_iter().map(|host| (host.into(), ownership(host))).collect(),
         }
     };
-    all.into_iter().map(request).collect()
+    certificates.into_iter().map(request).collect()
 }

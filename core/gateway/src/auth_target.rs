@@ -92,20 +92,26 @@ impl<C> Router<C> {
         head: &RequestHead<'_>,
     ) -> Option<Conflict> {
         let Check::External(auth) = &**check else { return None };
-        let is_own = |target: &WeightedBackend| {
-            protected.backends.iter().any(|own| self.is_same_backend(own, target))
+        let is_protected_backend = |target: &WeightedBackend| {
+            protected.backends.iter().any(|backend| self.is_same_backend(backend, target))
         };
+
         let Some((table, target)) = self.auth_rule(auth, arrival, head) else {
-            let is_closed = auth.backend.external.as_ref().is_some_and(|it| !it.is_reachable());
-            let own = is_own(&auth.backend).then_some(Conflict::OwnBackend);
-            return own.or(is_closed.then_some(Conflict::Unreachable));
+            let is_unreachable =
+                auth.backend.external.as_ref().is_some_and(|it| !it.is_reachable());
+            let backend_conflict =
+                is_protected_backend(&auth.backend).then_some(Conflict::OwnBackend);
+            return backend_conflict.or(is_unreachable.then_some(Conflict::Unreachable));
         };
+
         let authenticates = |it: &Arc<Check>| matches!(**it, Check::Basic(_) | Check::External(_));
         if target.rule.checks.iter().any(authenticates) {
             return Some(Conflict::Loop);
         }
-        let own = target.rule.backends.iter().any(is_own).then_some(Conflict::OwnBackend);
-        rule_conflict(table, target, check, auth).or(own)
+
+        let backend_conflict =
+            target.rule.backends.iter().any(is_protected_backend).then_some(Conflict::OwnBackend);
+        rule_conflict(table, target, check, auth).or(backend_conflict)
     }
 
     /// The rule that gets the authentication request, if that goes through the routing table.
@@ -118,17 +124,15 @@ impl<C> Router<C> {
         let host = auth.url.host.as_deref().unwrap_or(head.host);
         let port = self.auth_port(auth, arrival, host).filter(|_| !auth.is_service)?;
         let table = self.host(port, host)?;
-        let path = &*auth.url.path;
-        let method = &*auth.method;
-        let header = &|name: &str| (head.header)(name);
+
         let request = RequestHead {
             client: head.client,
             is_https: auth.url.is_https,
             host,
-            path,
+            path: &auth.url.path,
             query: "",
-            method,
-            header,
+            method: &auth.method,
+            header: &|name: &str| (head.header)(name),
         };
         Some((table, table.best_match(&request, &Steps::default())?.0))
     }
@@ -148,8 +152,12 @@ impl<C> Router<C> {
         let mut failure = None;
         let mut warning = None;
         let mut is_total = true;
+
         for ((name, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Canary) {
-            let Some(table) = self.ports.get(port).and_then(|all| all.get(name)) else { continue };
+            let Some(table) = self.ports.get(port).and_then(|hosts| hosts.get(name)) else {
+                continue;
+            };
+
             let is_wildcard = name.is_empty() || name.starts_with('.');
             let host = &format!("{}{name}", if is_wildcard { "_" } else { "" });
             let client = [0; 4].into();
@@ -163,16 +171,19 @@ impl<C> Router<C> {
                 method: "GET",
                 header,
             };
+
             for (entry, check) in &table.protected {
                 if entry.rank.origin.object != claim.origin.object {
                     continue;
                 }
+
                 let conflict = self.auth_conflict(check, &entry.rule, *port, &head);
                 is_total &= conflict.is_some();
                 failure = failure.or(conflict);
                 warning = warning.or_else(|| self.longer_foreign_path(check, *port, &head));
             }
         }
+
         failure.or(warning).map(|conflict| AuthProblem { conflict, is_total })
     }
 
@@ -200,18 +211,20 @@ fn rule_conflict<C>(
     auth: &ExternalAuth,
 ) -> Option<Conflict> {
     let matches = |entry: &Entry, path: &str| entry.path.matches(path, &Steps::default());
-    let mut protected = table.protected.iter().filter(|(_, own)| Arc::ptr_eq(own, check));
+    let mut protected = table.protected.iter().filter(|(_, other)| Arc::ptr_eq(other, check));
     if !matches(target, UNRELATED_PATH) {
         let mut paths = protected.filter_map(|(entry, _)| entry.ingress_path.as_ref());
         return paths.any(|(path, _)| matches(target, path)).then_some(Conflict::Application);
     }
+
     // Other namespaces' expressions share one budget.
     let steps = Steps::default();
-    let is_meant = |entry: &Arc<Entry>| {
+    let is_for_auth_path = |entry: &Arc<Entry>| {
         entry.path.matches(&auth.url.path, &steps) && !entry.path.matches(UNRELATED_PATH, &steps)
     };
-    if table.foreign.iter().any(is_meant) {
+    if table.foreign.iter().any(is_for_auth_path) {
         return Some(Conflict::ForeignPath);
     }
+
     (auth.url.host.is_none() || protected.next().is_some()).then_some(Conflict::Application)
 }

@@ -27,18 +27,20 @@ pub struct Canary {
 impl Canary {
     /// The index of the backend, if the request selects one.
     pub(crate) fn choose(&self, head: &RequestHead<'_>, steps: &Steps) -> Option<usize> {
-        let keyword = |value: &str| ["never", "always"].iter().position(|word| *word == value);
+        let keyword_index =
+            |value: &str| ["never", "always"].iter().position(|word| *word == value);
         let header = self.header.as_ref().and_then(|name| (head.header)(name));
         let by_header = header.and_then(|value| match &self.value {
             Some(wanted) => wanted.fits(&value, steps).then_some(1),
-            None => keyword(&value),
+            None => keyword_index(&value),
         });
+
         by_header.or_else(|| {
             let name = self.cookie.as_deref()?;
             let cookies = (head.header)("cookie")?;
             let mut pairs =
                 cookies.split([';', ',']).filter_map(|pair| pair.trim().split_once('='));
-            keyword(pairs.find(|(key, _)| *key == name)?.1)
+            keyword_index(pairs.find(|(key, _)| *key == name)?.1)
         })
     }
 }
@@ -52,6 +54,7 @@ pub(crate) fn attach<'a>(
     for canary in canaries {
         by_path.entry(&canary.ingress_path).or_insert(canary);
     }
+
     let mut used = BTreeSet::new();
     for entry in entries.iter_mut().filter(|entry| entry.ingress_path.is_some()) {
         let Some(canary) = by_path.get(&entry.ingress_path) else { continue };
@@ -71,13 +74,16 @@ fn combine(primary: &Rule, canary: &Rule) -> Option<Rule> {
     let is_covered = (canary.access == Access::Open || canary.access == primary.access)
         && canary.checks.iter().all(is_shared);
     let selection = canary.canary.as_ref().filter(|_| is_covered)?;
-    let both = [primary.backends.first()?, canary.backends.first()?];
-    let filters = &both[0].filters;
-    let backends = both.iter().zip(selection.weights).map(|(backend, weight)| WeightedBackend {
-        weight,
-        filters: filters.clone(),
-        ..WeightedBackend::clone(backend)
-    });
-    let backends: Vec<_> = backends.collect();
+
+    let primary_backend = primary.backends.first()?;
+    let canary_backend = canary.backends.first()?;
+    let weighted = [primary_backend, canary_backend].into_iter().zip(selection.weights);
+    let backends: Vec<_> = weighted
+        .map(|(backend, weight)| WeightedBackend {
+            weight,
+            filters: primary_backend.filters.clone(),
+            ..WeightedBackend::clone(backend)
+        })
+        .collect();
     Some(Rule { backends, canary: Some(selection.clone()), ..primary.clone() })
 }

@@ -50,9 +50,11 @@ pub(crate) struct Definition {
 
 impl Definition {
     pub(crate) fn new(RawDefinition { metadata, spec, status }: RawDefinition) -> Self {
-        let mut all = status["conditions"].as_array().into_iter().flatten();
-        let is_established = all.any(|one| one["type"] == "Established" && one["status"] == "True");
+        let mut conditions = status["conditions"].as_array().into_iter().flatten();
+        let is_established =
+            conditions.any(|it| it["type"] == "Established" && it["status"] == "True");
         let served = spec.versions.into_iter().filter(|version| version.served && is_established);
+
         let bundle = metadata.annotations.get(BUNDLE_VERSION);
         Self {
             is_supported: bundle.is_some_and(|version| version.starts_with(SUPPORTED)),
@@ -80,14 +82,17 @@ pub(crate) fn status(class: &Class, definitions: &Objects<Definition>) -> Option
         true => invalid_parameters(),
         false => Condition::good("Accepted"),
     };
-    let mut all = Kind::GATEWAY_API.iter().map(|(kind, _)| definition(*kind));
-    let version = match all.find(|key| definitions.get(key).is_some_and(|it| !it.is_supported)) {
+
+    let mut crd_keys = Kind::GATEWAY_API.iter().map(|(kind, _)| definition(*kind));
+    let version = match crd_keys.find(|key| definitions.get(key).is_some_and(|it| !it.is_supported))
+    {
         None => Condition::good("SupportedVersion"),
         Some(key) => {
             let message = format!("the bundle version of {} is not {SUPPORTED}x", key.name);
             Condition::bad("SupportedVersion", "UnsupportedVersion", message)
         }
     };
+
     let features: Value = FEATURES.iter().map(|name| json!({"name": name})).collect();
     Some(json!({"conditions": conditions(&[accepted, version], class.own_generation?),
         "supportedFeatures": features}))

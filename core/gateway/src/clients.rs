@@ -31,8 +31,8 @@ pub(crate) struct ResolvedClientTls {
 /// A Gateway's client validation at a port. A per-port setting replaces the default.
 fn wanted(gateway: &Gateway, port: u16) -> Option<&ClientValidation> {
     let frontend = &gateway.spec.tls.frontend;
-    let own = frontend.per_port.iter().find(|one| one.port == port).map(|one| &one.tls);
-    own.unwrap_or(&frontend.default).validation.as_ref()
+    let port_tls = frontend.per_port.iter().find(|it| it.port == port).map(|it| &it.tls);
+    port_tls.unwrap_or(&frontend.default).validation.as_ref()
 }
 
 /// Whether a Gateway configures client certificate validation.
@@ -45,8 +45,8 @@ pub(crate) fn has_authorities(gateway: &Gateway) -> bool {
 /// Whether a Gateway accepts clients with unverified certificates.
 pub(crate) fn is_insecure(gateway: &Gateway) -> bool {
     let frontend = &gateway.spec.tls.frontend;
-    let all = frontend.per_port.iter().map(|one| &one.tls).chain([&frontend.default]);
-    all.filter_map(|tls| tls.validation.as_ref()).any(|one| !is_required(one))
+    let settings = frontend.per_port.iter().map(|it| &it.tls).chain([&frontend.default]);
+    settings.filter_map(|tls| tls.validation.as_ref()).any(|it| !is_required(it))
 }
 
 fn is_required(validation: &ClientValidation) -> bool {
@@ -61,17 +61,19 @@ pub(crate) fn find<C: Clone + PartialEq>(
     references: &mut BTreeSet<Id>,
 ) -> ResolvedClientTls {
     let Some(validation) = wanted(gateway, port) else { return ResolvedClientTls::default() };
+
     let mut authorities = String::new();
     let mut problem = None;
     for reference in &validation.ca_certificate_refs {
         match authority(gateway, reference, cluster, references) {
-            Ok(text) => authorities.push_str(text),
-            Err(why) => problem = Some(why),
+            Ok(pem) => authorities.push_str(pem),
+            Err(error) => problem = Some(error),
         }
     }
     if authorities.is_empty() && problem.is_none() {
         problem = Some(("InvalidCACertificateRef", "no CA certificate is referenced".into()));
     }
+
     let is_required = is_required(validation);
     let clients = ClientTls { authorities: authorities.into(), is_required };
     ResolvedClientTls {
@@ -89,14 +91,16 @@ fn authority<'a, C: Clone + PartialEq>(
     if !reference.is(("", "ConfigMap"), ("", "")) {
         return Err(("InvalidCACertificateKind", "CA certificates must be in ConfigMaps".into()));
     }
-    let own = &gateway.metadata.namespace;
-    let key = reference.key(own);
+
+    let namespace = &gateway.metadata.namespace;
+    let key = reference.key(namespace);
     references.insert((Kind::ConfigMap, key.clone()));
-    if key.namespace != *own {
+    if key.namespace != *namespace {
         references.insert((Kind::ReferenceGrant, Key::new(&key.namespace, "")));
-        if !cluster.grants((GROUP, "Gateway", own), ("", "ConfigMap", &key)) {
+        if !cluster.grants((GROUP, "Gateway", namespace), ("", "ConfigMap", &key)) {
             return Err(("RefNotPermitted", format!("no ReferenceGrant allows ConfigMap {key}")));
         }
     }
+
     cluster.authority(&key)
 }

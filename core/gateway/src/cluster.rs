@@ -125,8 +125,8 @@ impl Kind {
 
     /// The resource to watch.
     pub fn resource(self) -> Resource {
-        let mut all = Self::all();
-        all.find(|(kind, _)| *kind == self).expect("every kind is in a table").1
+        let mut kinds = Self::all();
+        kinds.find(|(kind, _)| *kind == self).expect("every kind is in a table").1
     }
 
     /// The kinds that are watched only once an object refers to one.
@@ -403,10 +403,10 @@ impl<C: Clone + PartialEq> Cluster<C> {
             Kind::ReferenceGrant => self.grants.is_synced,
             Kind::Definition => self.definitions.is_synced,
             Kind::Middleware | Kind::LegacyMiddleware => {
-                self.middlewares.get(&kind).is_some_and(|all| all.is_synced)
+                self.middlewares.get(&kind).is_some_and(|objects| objects.is_synced)
             }
             Kind::TlsStore | Kind::LegacyTlsStore => {
-                self.tls_stores.get(&kind).is_some_and(|all| all.is_synced)
+                self.tls_stores.get(&kind).is_some_and(|objects| objects.is_synced)
             }
             Kind::IngressClass | Kind::GatewayClass => {
                 self.classes.get(&kind).is_some_and(|classes| classes.is_synced)
@@ -424,11 +424,11 @@ impl<C: Clone + PartialEq> Cluster<C> {
         &'a self,
         namespace: &'b str,
     ) -> impl Iterator<Item = &'a Middleware> + use<'a, 'b, C> {
-        self.middlewares.values().flat_map(move |all| all.of_namespace(namespace))
+        self.middlewares.values().flat_map(move |objects| objects.of_namespace(namespace))
     }
 
     pub(crate) fn middleware(&self, key: &Key) -> Option<&Middleware> {
-        self.middlewares.values().find_map(|all| all.get(key))
+        self.middlewares.values().find_map(|objects| objects.get(key))
     }
 
     /// The Secret of Traefik's default certificate. One in `kube-system` wins, so that a tenant
@@ -471,14 +471,15 @@ impl<C: Clone + PartialEq> Cluster<C> {
     ) -> bool {
         let grants = self.grants.of_namespace(&object.namespace);
         grants.into_iter().any(|grant| {
-            let from = grant.spec.from.iter().any(|from| {
+            let is_source = |from: &crate::facts::ObjectReference| {
                 from.is((group, kind), ("", "")) && from.namespace.as_deref() == Some(namespace)
-            });
-            let to = |to: &crate::facts::ObjectReference| {
+            };
+            let is_target = |to: &crate::facts::ObjectReference| {
                 to.is((to_group, to_kind), ("", ""))
                     && (to.name.is_empty() || *to.name == *object.name)
             };
-            from && grant.spec.to.iter().any(to)
+
+            grant.spec.from.iter().any(is_source) && grant.spec.to.iter().any(is_target)
         })
     }
 
@@ -495,23 +496,23 @@ impl<C: Clone + PartialEq> Cluster<C> {
         })
     }
 
-    /// Whether `allowedRoutes` or `allowedListeners` of an object in `own` includes `namespace`.
-    /// `usual` is the default of `from`.
+    /// Whether `allowedRoutes` or `allowedListeners` of an object in `home` includes `namespace`.
+    /// `default_from` is the default of `from`.
     pub(crate) fn selects(
         &self,
         selection: &NamespaceSelection,
-        usual: &str,
-        own: &str,
+        default_from: &str,
+        home: &str,
         namespace: &str,
     ) -> bool {
-        match selection.from.as_deref().unwrap_or(usual) {
+        match selection.from.as_deref().unwrap_or(default_from) {
             "All" => true,
             "Selector" => {
                 let labels = self.namespaces.get(&Key::new("", namespace)).map(|it| &it.labels);
                 let selector = selection.selector.as_ref();
                 selector.zip(labels).is_some_and(|(selector, labels)| selector.matches_map(labels))
             }
-            "Same" => own == namespace,
+            "Same" => home == namespace,
             _ => false,
         }
     }
@@ -532,8 +533,8 @@ impl<C: Clone + PartialEq> Cluster<C> {
 
     /// The listeners of a Gateway and of its served ListenerSets. Unserved sets claim no hostname.
     pub(crate) fn merged(&self, gateway: &Key) -> impl Iterator<Item = &Listener<C>> {
-        let own = self.listeners.get(&(Kind::Gateway, gateway.clone()));
-        let of_sets = self.of_sets(gateway).flatten().filter(|listener| listener.is_served);
-        own.into_iter().flatten().chain(of_sets)
+        let gateway_listeners = self.listeners.get(&(Kind::Gateway, gateway.clone()));
+        let set_listeners = self.of_sets(gateway).flatten().filter(|listener| listener.is_served);
+        gateway_listeners.into_iter().flatten().chain(set_listeners)
     }
 }

@@ -34,16 +34,20 @@ impl<'a> Listeners<'a> {
 
     /// Adds the listeners of the next object, except the conflicting ones.
     pub(crate) fn add(&mut self, specs: &'a [ListenerSpec]) {
-        let all = specs.iter().zip(self.conflicts(specs));
-        all.filter(|(_, conflict)| conflict.is_none()).for_each(|(spec, _)| self.insert(spec));
+        for (spec, conflict) in specs.iter().zip(self.conflicts(specs)) {
+            if conflict.is_none() {
+                self.insert(spec);
+            }
+        }
     }
 
     /// For each listener of a new object, its conflict with an indexed or a sibling listener.
     pub(crate) fn conflicts(&self, specs: &[ListenerSpec]) -> Vec<Option<&'static str>> {
-        let mut own = Listeners::default();
+        let mut siblings = Listeners::default();
         let distinct = specs.iter().filter(|spec| self.conflict(spec, 0).is_none());
-        distinct.for_each(|spec| own.insert(spec));
-        let conflict = |spec| self.conflict(spec, 0).or_else(|| own.conflict(spec, 1));
+        distinct.for_each(|spec| siblings.insert(spec));
+
+        let conflict = |spec| self.conflict(spec, 0).or_else(|| siblings.conflict(spec, 1));
         specs.iter().map(conflict).collect()
     }
 

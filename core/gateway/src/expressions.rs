@@ -105,18 +105,20 @@ impl Expression {
     fn new(text: &str) -> Result<Self, String> {
         let tree = parse(text)?;
         let limit = Some(weight(&tree));
-        let whole = format!("^(?:{text})$");
+        let anchored = format!("^(?:{text})$");
         let config = Regex::config().nfa_size_limit(limit).onepass_size_limit(limit);
         let config = config.hybrid(false).dfa(false).backtrack(false);
-        let regex = Regex::builder().configure(config).build(&whole);
+        let regex = Regex::builder().configure(config).build(&anchored);
         let regex = regex.map_err(|error| format!("{text}: {error}"))?;
+
         let mut prefix = String::new();
         let folds = folds(&tree);
         add_prefix(&tree, &mut prefix);
         if folds && !prefix.is_ascii() {
             prefix.clear();
         }
-        let max_states = if is_one_pass(&whole) { 1 } else { max_states(&tree) };
+
+        let max_states = if is_one_pass(&anchored) { 1 } else { max_states(&tree) };
         Ok(Self { regex, prefix: prefix.into(), folds, max_states, text: text.into() })
     }
 }
@@ -134,7 +136,7 @@ fn add_prefix(tree: &Ast, prefix: &mut String) -> bool {
     match tree {
         Ast::Literal(literal) => prefix.push(literal.c),
         Ast::Group(group) => return add_prefix(&group.ast, prefix),
-        Ast::Concat(all) => return all.asts.iter().all(|one| add_prefix(one, prefix)),
+        Ast::Concat(concat) => return concat.asts.iter().all(|part| add_prefix(part, prefix)),
         _ => return false,
     }
     true
@@ -142,15 +144,15 @@ fn add_prefix(tree: &Ast, prefix: &mut String) -> bool {
 
 /// An upper bound of the NFA states of an expression.
 fn max_states(tree: &Ast) -> usize {
-    let all = |trees: &[Ast]| trees.iter().map(max_states).fold(1, usize::saturating_add);
+    let sum = |trees: &[Ast]| trees.iter().map(max_states).fold(1, usize::saturating_add);
     match tree {
         Ast::Repetition(repetition) => {
             let once = max_states(&repetition.ast).saturating_add(1);
             once.saturating_mul(times(&repetition.op.kind))
         }
         Ast::Group(group) => max_states(&group.ast).saturating_add(1),
-        Ast::Alternation(alternation) => all(&alternation.asts),
-        Ast::Concat(concat) => all(&concat.asts),
+        Ast::Alternation(alternation) => sum(&alternation.asts),
+        Ast::Concat(concat) => sum(&concat.asts),
         _ => 1,
     }
 }
@@ -188,19 +190,20 @@ impl Expressions {
 
     /// Reapplies the limits. Returns the routes whose refusal has changed.
     pub(crate) fn settle(&mut self) -> BTreeSet<Id> {
-        let mut news = BTreeSet::new();
+        let mut changed_routes = BTreeSet::new();
         if !self.changed.is_empty() {
-            self.compiled.retain(|_, one| one.strong_count() > 0);
+            self.compiled.retain(|_, expression| expression.strong_count() > 0);
         }
+
         for namespace in core::mem::take(&mut self.changed) {
-            let now = self.weights.get(&namespace).map(beyond_limit).unwrap_or_default();
-            let before = self.refused.remove(&namespace).unwrap_or_default();
-            news.extend(before.symmetric_difference(&now).cloned());
-            if !now.is_empty() {
-                self.refused.insert(namespace, now);
+            let refused = self.weights.get(&namespace).map(beyond_limit).unwrap_or_default();
+            let previously_refused = self.refused.remove(&namespace).unwrap_or_default();
+            changed_routes.extend(previously_refused.symmetric_difference(&refused).cloned());
+            if !refused.is_empty() {
+                self.refused.insert(namespace, refused);
             }
         }
-        news
+        changed_routes
     }
 
     /// The reason why a route's expressions are refused, if they are.
@@ -306,16 +309,17 @@ fn parse(text: &str) -> Result<Ast, String> {
 
 /// Whether any part of an expression is case-insensitive.
 fn folds(tree: &Ast) -> bool {
-    let has = |flags: &regex_syntax::ast::Flags| {
+    let has_flag = |flags: &regex_syntax::ast::Flags| {
         let mut items = flags.items.iter();
         items.any(|item| item.kind == FlagsItemKind::Flag(Flag::CaseInsensitive))
     };
+
     match tree {
-        Ast::Flags(flags) => has(&flags.flags),
-        Ast::Group(group) => group.flags().is_some_and(has) || folds(&group.ast),
+        Ast::Flags(flags) => has_flag(&flags.flags),
+        Ast::Group(group) => group.flags().is_some_and(has_flag) || folds(&group.ast),
         Ast::Repetition(repetition) => folds(&repetition.ast),
-        Ast::Alternation(all) => all.asts.iter().any(folds),
-        Ast::Concat(all) => all.asts.iter().any(folds),
+        Ast::Alternation(parts) => parts.asts.iter().any(folds),
+        Ast::Concat(parts) => parts.asts.iter().any(folds),
         _ => false,
     }
 }
@@ -335,10 +339,11 @@ struct Scale {
 
 impl Scale {
     fn weigh(&self, tree: &Ast) -> usize {
-        let all = |trees: &[Ast]| {
+        let sum = |trees: &[Ast]| {
             let weights = trees.iter().map(|tree| self.weigh(tree));
             weights.fold(LETTER, usize::saturating_add)
         };
+
         match tree {
             // A case-insensitive literal becomes a class, which may have multi-byte characters.
             Ast::Literal(_) if self.folds => 4 * LETTER,
@@ -352,8 +357,8 @@ impl Scale {
                 once.saturating_mul(times(&repetition.op.kind))
             }
             Ast::Group(group) => self.weigh(&group.ast).saturating_add(LETTER),
-            Ast::Alternation(alternation) => all(&alternation.asts),
-            Ast::Concat(concat) => all(&concat.asts),
+            Ast::Alternation(alternation) => sum(&alternation.asts),
+            Ast::Concat(concat) => sum(&concat.asts),
         }
     }
 
@@ -447,11 +452,12 @@ mod tests {
             r"(\w+){3,20}",
             "[a-bd-eg-hj-km-np-qs-tв-гж-зл-м]{50}",
         ] {
-            let expression = Expression::new(text).unwrap_or_else(|why| panic!("{why}"));
-            let takes = expression.regex.memory_usage();
+            let expression = Expression::new(text).unwrap_or_else(|error| panic!("{error}"));
+            let usage = expression.regex.memory_usage();
             let weight = weigh(text);
-            assert!(takes <= weight, "{text}: {takes} of {weight}");
+            assert!(usage <= weight, "{text}: {usage} of {weight}");
         }
+
         for large in
             ["a{100000000}", "(((a{1000}){1000}){1000}){1000}", r"(?i)([\x{0}-\x{10FFFF}]){9}"]
         {

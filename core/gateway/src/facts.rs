@@ -35,9 +35,9 @@ impl ObjectReference {
             && self.kind.as_deref().unwrap_or(default.1) == kind
     }
 
-    /// The target's key. `own` is the referrer's namespace.
-    pub(crate) fn key(&self, own: &str) -> Key {
-        Key::new(self.namespace.as_deref().unwrap_or(own), &self.name)
+    /// The target's key. `referrer` is the referrer's namespace.
+    pub(crate) fn key(&self, referrer: &str) -> Key {
+        Key::new(self.namespace.as_deref().unwrap_or(referrer), &self.name)
     }
 }
 

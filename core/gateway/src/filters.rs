@@ -111,21 +111,24 @@ impl Redirect {
         if let Some(url) = &self.url {
             return from.expand(url);
         }
+
         let scheme = self.scheme.as_deref().unwrap_or(from.scheme);
-        let usual = |scheme: &str| if scheme == "https" { 443 } else { 80 };
+        let default_port = |scheme: &str| if scheme == "https" { 443 } else { 80 };
         let port = match (self.port, &self.scheme) {
             (Some(port), _) => port,
-            (None, Some(scheme)) => usual(scheme),
+            (None, Some(scheme)) => default_port(scheme),
             (None, None) => from.port,
         };
+
         let host = self.hostname.as_deref().unwrap_or(from.host);
-        let port = if port == usual(scheme) { String::new() } else { format!(":{port}") };
+        let port_suffix =
+            if port == default_port(scheme) { String::new() } else { format!(":{port}") };
         let path = match &self.path {
             Some(edit) => edit.apply(from.path, from.prefix),
             None => from.path.to_owned(),
         };
         let query = if from.query.is_empty() { String::new() } else { format!("?{}", from.query) };
-        format!("{scheme}://{host}{port}{path}{query}")
+        format!("{scheme}://{host}{port_suffix}{path}{query}")
     }
 }
 
@@ -162,20 +165,21 @@ impl Cors {
     }
 
     /// The headers of the answer to a preflight.
-    pub fn preflight(&self, origin: &str, asked: Preflight<'_>) -> Vec<(&'static str, String)> {
+    pub fn preflight(&self, origin: &str, request: Preflight<'_>) -> Vec<(&'static str, String)> {
         if !self.allows(origin) {
             return Vec::new();
         }
-        let mut answer = self.origin(origin);
-        for (name, allowed, wanted) in [
-            ("access-control-allow-methods", &self.methods, asked.method),
-            ("access-control-allow-headers", &self.headers, asked.headers),
+
+        let mut headers = self.origin(origin);
+        for (name, allowed, requested) in [
+            ("access-control-allow-methods", &self.methods, request.method),
+            ("access-control-allow-headers", &self.headers, request.headers),
         ] {
-            let list = wanted.and_then(|wanted| self.list(allowed, Some(wanted)));
-            answer.extend(list.map(|list| (name, list)));
+            let list = requested.and_then(|requested| self.list(allowed, Some(requested)));
+            headers.extend(list.map(|list| (name, list)));
         }
-        answer.push(("access-control-max-age", self.max_age.to_string()));
-        answer
+        headers.push(("access-control-max-age", self.max_age.to_string()));
+        headers
     }
 
     fn allows(&self, origin: &str) -> bool {
@@ -200,11 +204,11 @@ impl Cors {
 
     /// A list as a header value. With credentials `*` is no wildcard, so the requested value is
     /// echoed instead.
-    fn list(&self, all: &[Box<str>], wanted: Option<&str>) -> Option<String> {
-        let is_any = all.iter().any(|one| **one == *"*");
-        match (is_any && self.credentials, wanted) {
-            (true, wanted) => wanted.map(ToOwned::to_owned),
-            (false, _) => (!all.is_empty()).then(|| all.join(", ")),
+    fn list(&self, allowed: &[Box<str>], requested: Option<&str>) -> Option<String> {
+        let is_any = allowed.iter().any(|it| **it == *"*");
+        match (is_any && self.credentials, requested) {
+            (true, requested) => requested.map(ToOwned::to_owned),
+            (false, _) => (!allowed.is_empty()).then(|| allowed.join(", ")),
         }
     }
 }
@@ -215,18 +219,20 @@ fn is_origin(allowed: &str, origin: &str) -> bool {
     if allowed == "*" || allowed == origin {
         return true;
     }
-    let (Some((scheme, host)), Some((its_scheme, its_host))) =
+    let (Some((scheme, host)), Some((origin_scheme, origin_host))) =
         (allowed.split_once("://"), origin.split_once("://"))
     else {
         return false;
     };
-    let usual = if scheme == "https" { ":443" } else { ":80" };
-    let [host, its_host] = [host, its_host].map(|host| host.trim_end_matches(usual));
-    let matches = match host.strip_prefix('*') {
-        Some(end) => its_host.ends_with(end) && its_host.len() > end.len(),
-        None => its_host == host,
+
+    let default_port = if scheme == "https" { ":443" } else { ":80" };
+    let host = host.trim_end_matches(default_port);
+    let origin_host = origin_host.trim_end_matches(default_port);
+    let host_matches = match host.strip_prefix('*') {
+        Some(suffix) => origin_host.ends_with(suffix) && origin_host.len() > suffix.len(),
+        None => origin_host == host,
     };
-    scheme == its_scheme && matches
+    scheme == origin_scheme && host_matches
 }
 
 #[cfg(test)]
@@ -263,14 +269,15 @@ mod tests {
             prefix: 0,
             query: "c=d",
         };
-        let to = |scheme: &str, port| {
+        let location = |scheme: &str, port| {
             let scheme = Some(scheme).filter(|scheme| !scheme.is_empty()).map(Into::into);
             Redirect { scheme, port, ..Redirect::default() }.location(&from)
         };
-        assert_eq!(to("", None), "http://a:8080/b?c=d");
-        assert_eq!(to("", Some(80)), "http://a/b?c=d");
-        assert_eq!(to("https", None), "https://a/b?c=d");
-        assert_eq!(to("https", Some(8443)), "https://a:8443/b?c=d");
+
+        assert_eq!(location("", None), "http://a:8080/b?c=d");
+        assert_eq!(location("", Some(80)), "http://a/b?c=d");
+        assert_eq!(location("https", None), "https://a/b?c=d");
+        assert_eq!(location("https", Some(8443)), "https://a:8443/b?c=d");
     }
 
     #[test]

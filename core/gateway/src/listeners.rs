@@ -99,14 +99,15 @@ impl<C> Listener<C> {
     }
 
     /// `OverlappingTLSConfig`, if its hostname overlaps that of another listener of its Gateway.
-    pub(crate) fn overlap(&self, all: &[&Self]) -> Option<Condition> {
+    pub(crate) fn overlap(&self, listeners: &[&Self]) -> Option<Condition> {
         self.protocol.filter(|protocol| *protocol == Protocol::Tls)?;
-        let own = &self.hostname;
-        let other = all.iter().find(|other| {
+        let hostname = &self.hostname;
+        let other = listeners.iter().find(|other| {
             (other.port, other.protocol) == (self.port, self.protocol)
-                && other.hostname.len() != own.len()
-                && (covers(own, &other.hostname) || covers(&other.hostname, own))
+                && other.hostname.len() != hostname.len()
+                && (covers(hostname, &other.hostname) || covers(&other.hostname, hostname))
         })?;
+
         let message = format!("its hostname overlaps with that of the listener {}", other.name);
         Some(Condition { reason: "OverlappingHostnames", message, ..Condition::good(OVERLAPPING) })
     }
@@ -141,7 +142,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
     gateway: &Gateway,
     cluster: &Cluster<C>,
     config: &Config,
-    own: Option<IpAddr>,
+    dedicated_ip: Option<IpAddr>,
 ) -> ResolvedGateway<C> {
     let mut references = BTreeSet::new();
     let specs = &gateway.spec.listeners;
@@ -151,27 +152,27 @@ pub(crate) fn find<C: Clone + PartialEq>(
         listener(owner, spec, conflict, (cluster, config), &mut references)
     });
     let mut listeners: Vec<_> = listeners.collect();
-    let (addresses, unusable) = addresses(gateway, cluster, config, own);
+
+    let (addresses, unusable) = addresses(gateway, cluster, config, dedicated_ip);
     let accepted = accepted(gateway, &listeners, cluster);
     // Listeners stay served when their port is in use, so that binding it is retried.
     let is_refused = !matches!(accepted.reason, "Accepted" | "ListenersNotValid");
     for listener in &mut listeners {
-        listener.address = own;
+        listener.address = dedicated_ip;
         listener.is_served &= !is_refused;
     }
-    let programmed = match unusable {
-        _ if !accepted.is_true => {
-            Condition::bad("Programmed", "Invalid", "the Gateway is not accepted")
-        }
-        _ if !listeners.iter().any(|listener| listener.is_served) => {
-            Condition::bad("Programmed", "Invalid", "no listener is served")
-        }
-        Some(address) => {
-            let message = format!("{address} is not an address of the gateway");
-            Condition::bad("Programmed", "AddressNotUsable", message)
-        }
-        None => Condition::good("Programmed"),
+
+    let programmed = if !accepted.is_true {
+        Condition::bad("Programmed", "Invalid", "the Gateway is not accepted")
+    } else if !listeners.iter().any(|listener| listener.is_served) {
+        Condition::bad("Programmed", "Invalid", "no listener is served")
+    } else if let Some(address) = unusable {
+        let message = format!("{address} is not an address of the gateway");
+        Condition::bad("Programmed", "AddressNotUsable", message)
+    } else {
+        Condition::good("Programmed")
     };
+
     let mut conditions = vec![accepted, programmed];
     if clients::is_insecure(gateway) {
         let insecure = Condition::good(INSECURE);
@@ -194,7 +195,7 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
     gateway: &Gateway,
     cluster: &Cluster<C>,
     config: &Config,
-    own: Option<IpAddr>,
+    dedicated_ip: Option<IpAddr>,
 ) -> ResolvedListenerSet<C> {
     let namespace = &*set.metadata.namespace;
     let key = gateway.metadata.key();
@@ -208,16 +209,19 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
             references,
         }
     };
+
     let allowed = &gateway.spec.allowed_listeners.namespaces;
     if !cluster.selects(allowed, "None", &key.namespace, namespace) {
         let message = "the Gateway does not allow ListenerSets from this namespace";
         return refused("NotAllowed", "NotAllowed", message, references);
     }
+
     let of_gateway = cluster.listeners.get(&(Kind::Gateway, key.clone()));
     if !accepted(gateway, of_gateway.map_or(&[][..], Vec::as_slice), cluster).is_true {
         let message = "the Gateway is not accepted";
         return refused("ParentNotAccepted", "ParentNotProgrammed", message, references);
     }
+
     let origin = set.metadata.origin();
     if !cluster.sets.has_place(&key, &origin) {
         let message = format!(
@@ -226,16 +230,18 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
         );
         return refused("TooManyListenerSets", "TooManyListenerSets", &message, references);
     }
+
     let older = cluster.sets.of(&key).take_while(|other| **other < *origin);
     let older = older.filter_map(|other| cluster.listener_sets.get(&other.object));
     let mut earlier = Listeners::default();
     earlier.add(&gateway.spec.listeners);
     older.for_each(|other| earlier.add(&other.spec.listeners));
+
     let specs = &set.spec.listeners;
     let owner = Owner { kind: Kind::ListenerSet, namespace, gateway };
     let listeners = specs.iter().zip(earlier.conflicts(specs)).map(|(spec, conflict)| {
-        let found = listener(owner, spec, conflict, (cluster, config), &mut references);
-        Listener { address: own, ..found }
+        let resolved = listener(owner, spec, conflict, (cluster, config), &mut references);
+        Listener { address: dedicated_ip, ..resolved }
     });
     let listeners: Vec<_> = listeners.collect();
     let conditions = conditions_of_set(&listeners);
@@ -243,20 +249,20 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
 }
 
 fn conditions_of_set<C>(listeners: &[Listener<C>]) -> Vec<Condition> {
-    let bad: Vec<&str> =
-        listeners.iter().filter(|one| !one.is_valid()).map(|one| &*one.name).collect();
-    if bad.is_empty() {
+    let invalid: Vec<&str> =
+        listeners.iter().filter(|it| !it.is_valid()).map(|it| &*it.name).collect();
+    if invalid.is_empty() {
         return ["Accepted", "Programmed"].map(Condition::good).into();
     }
-    let message = format!("listeners that are not valid: {}", bad.join(", "));
+
+    let message = format!("listeners that are not valid: {}", invalid.join(", "));
     let not_valid = |kind| Condition::bad(kind, "ListenersNotValid", message.clone());
-    match bad.len() < listeners.len() {
-        true => {
-            let accepted = Condition { is_true: true, ..not_valid("Accepted") };
-            vec![accepted, Condition::good("Programmed")]
-        }
-        false => ["Accepted", "Programmed"].map(not_valid).into(),
+    if invalid.len() == listeners.len() {
+        return ["Accepted", "Programmed"].map(not_valid).into();
     }
+
+    let accepted = Condition { is_true: true, ..not_valid("Accepted") };
+    vec![accepted, Condition::good("Programmed")]
 }
 
 fn accepted<C: Clone + PartialEq>(
@@ -270,21 +276,23 @@ fn accepted<C: Clone + PartialEq>(
     {
         return invalid_parameters();
     }
-    let is_address = |kind: &Option<String>| kind.as_deref().is_none_or(|kind| kind == "IPAddress");
-    if let Some(address) = gateway.spec.addresses.iter().find(|address| !is_address(&address.kind))
-    {
+
+    let is_ip = |kind: &Option<String>| kind.as_deref().is_none_or(|kind| kind == "IPAddress");
+    if let Some(address) = gateway.spec.addresses.iter().find(|address| !is_ip(&address.kind)) {
         let kind = address.kind.as_deref().unwrap_or_default();
         let message = format!("addresses of type {kind} are not supported");
         return Condition::bad("Accepted", "UnsupportedAddress", message);
     }
-    let bad: Vec<&str> =
-        listeners.iter().filter(|one| one.fails("Accepted")).map(|one| &*one.name).collect();
-    if bad.is_empty() {
+
+    let rejected: Vec<&str> =
+        listeners.iter().filter(|it| it.fails("Accepted")).map(|it| &*it.name).collect();
+    if rejected.is_empty() {
         return Condition::good("Accepted");
     }
-    let message = format!("listeners that are not accepted: {}", bad.join(", "));
+
+    let message = format!("listeners that are not accepted: {}", rejected.join(", "));
     let condition = Condition::bad("Accepted", "ListenersNotValid", message);
-    Condition { is_true: bad.len() < listeners.len(), ..condition }
+    Condition { is_true: rejected.len() < listeners.len(), ..condition }
 }
 
 /// A Gateway's addresses, and the first requested one that is unavailable.
@@ -292,21 +300,25 @@ fn addresses<C>(
     gateway: &Gateway,
     cluster: &Cluster<C>,
     config: &Config,
-    own: Option<IpAddr>,
+    dedicated_ip: Option<IpAddr>,
 ) -> (Vec<IpAddr>, Option<String>) {
-    let wanted: Vec<&str> = gateway.spec.addresses.iter().map(|address| &*address.value).collect();
-    let wanted: Vec<&str> = wanted.into_iter().filter(|value| !value.is_empty()).collect();
+    let requested: Vec<&str> =
+        gateway.spec.addresses.iter().map(|address| &*address.value).collect();
+    let requested: Vec<&str> = requested.into_iter().filter(|value| !value.is_empty()).collect();
     let shared = cluster.status_addresses(config);
-    if wanted.is_empty() {
-        return (own.map_or_else(|| shared.to_vec(), |own| vec![own]), None);
+    if requested.is_empty() {
+        return (dedicated_ip.map_or_else(|| shared.to_vec(), |ip| vec![ip]), None);
     }
 
     let hosts = &cluster.published.host_addresses;
     let local = [&config.addresses, &config.own_addresses, &config.identity.host_addresses];
-    let all = || shared.iter().chain(hosts).chain(local.into_iter().flatten());
-    let own = |text: &&str| text.parse().ok().filter(|ip| all().any(|own| own == ip));
-    let unusable = wanted.iter().find(|text| own(text).is_none());
-    (wanted.iter().filter_map(own).collect(), unusable.map(|text| String::from(*text)))
+    let available = || shared.iter().chain(hosts).chain(local.into_iter().flatten());
+    let parse_available =
+        |text: &&str| text.parse().ok().filter(|ip| available().any(|it| it == ip));
+
+    let usable = requested.iter().filter_map(parse_available).collect();
+    let unusable = requested.iter().find(|text| parse_available(text).is_none());
+    (usable, unusable.map(|text| String::from(*text)))
 }
 
 /// A listener's protocol; `None` if it is unsupported.
@@ -324,22 +336,24 @@ fn listener<C: Clone + PartialEq>(
     (cluster, config): (&Cluster<C>, &Config),
     references: &mut BTreeSet<Id>,
 ) -> Listener<C> {
-    let spoken = supported_protocol(spec);
-    let is_passthrough = spoken.is_some_and(|spoken| spoken.mode == "Passthrough");
-    let (kinds, unknown_kinds) = kinds(spec, spoken.map_or(&[], |spoken| spoken.kinds));
-    let needs_certificate = spoken.is_some_and(|spoken| spoken.mode == "Terminate");
+    let support = supported_protocol(spec);
+    let is_passthrough = support.is_some_and(|support| support.mode == "Passthrough");
+    let (kinds, has_unknown_kinds) = kinds(spec, support.map_or(&[], |support| support.kinds));
+    let needs_certificate = support.is_some_and(|support| support.mode == "Terminate");
+
     let mut certificate = None;
     let mut resolved = Condition::good("ResolvedRefs");
-    if unknown_kinds {
+    if has_unknown_kinds {
         let message = "a route kind is not supported by this listener";
         resolved = Condition::bad("ResolvedRefs", "InvalidRouteKinds", message);
     }
     if needs_certificate {
         match find_certificate(owner, spec, cluster, references) {
-            Ok(found) => certificate = Some(found),
+            Ok(key_pair) => certificate = Some(key_pair),
             Err((reason, message)) => resolved = Condition::bad("ResolvedRefs", reason, message),
         }
     }
+
     let clients = match &*spec.protocol {
         "HTTPS" => clients::find(owner.gateway, spec.port, cluster, references),
         _ => clients::ResolvedClientTls::default(),
@@ -348,31 +362,32 @@ fn listener<C: Clone + PartialEq>(
     if let Some((reason, message)) = &clients.problem {
         resolved = Condition::bad("ResolvedRefs", reason, message.clone());
     }
+
     references.insert((Kind::Service, reserved_ports_key()));
-    let reserved = spoken.and_then(|it| reserved(cluster, (config.port(spec.port), it.protocol)));
+    let reserved = support.and_then(|it| reserved(cluster, (config.port(spec.port), it.protocol)));
     let mut accepted = match &reserved {
-        Some(why) => Condition::bad("Accepted", "PortUnavailable", why.clone()),
-        None => accepted_listener(spec, spoken, conflict, config),
+        Some(message) => Condition::bad("Accepted", "PortUnavailable", message.clone()),
+        None => accepted_listener(spec, support, conflict, config),
     };
     if accepted.is_true && refuses_all {
         let message = "no valid CA certificate to verify clients";
         accepted = Condition::bad("Accepted", "NoValidCACertificate", message);
     }
-    let programmed = match accepted.is_true && resolved.is_true {
-        true => Condition::good("Programmed"),
-        false => {
-            let reason = conflict.unwrap_or("Invalid");
-            Condition::bad("Programmed", reason, "see the other conditions")
-        }
+
+    let programmed = if accepted.is_true && resolved.is_true {
+        Condition::good("Programmed")
+    } else {
+        Condition::bad("Programmed", conflict.unwrap_or("Invalid"), "see the other conditions")
     };
+
     let has_certificate = certificate.is_some() || !needs_certificate;
-    let has_port = spoken.is_some() && conflict.is_none() && config.port(spec.port) != 0;
+    let has_port = support.is_some() && conflict.is_none() && config.port(spec.port) != 0;
     Listener {
         name: spec.name.clone(),
         hostname: hostname(spec.hostname.as_deref().unwrap_or_default()),
         address: None,
         port: spec.port,
-        protocol: spoken.map(|spoken| spoken.protocol),
+        protocol: support.map(|support| support.protocol),
         kinds,
         is_passthrough,
         certificate,
@@ -385,11 +400,11 @@ fn listener<C: Clone + PartialEq>(
 /// A listener's `Accepted` condition, which does not depend on its references.
 fn accepted_listener(
     spec: &ListenerSpec,
-    spoken: Option<&SupportedProtocol>,
+    supported: Option<&SupportedProtocol>,
     conflict: Option<&'static str>,
     config: &Config,
 ) -> Condition {
-    match (spoken, conflict, config.port(spec.port)) {
+    match (supported, conflict, config.port(spec.port)) {
         (None, ..) => {
             let message = format!("{} is not served", spec.protocol);
             Condition::bad("Accepted", "UnsupportedProtocol", message)
@@ -398,7 +413,7 @@ fn accepted_listener(
             Condition::bad("Accepted", reason, "another listener uses the same port")
         }
         (_, _, 0) => Condition::bad("Accepted", "PortUnavailable", "the port is disabled"),
-        (Some(spoken), _, port) if is_taken(config, (port, spoken.protocol)) => {
+        (Some(supported), _, port) if is_taken(config, (port, supported.protocol)) => {
             let message = format!("port {port} of the node is taken by another process");
             Condition::bad("Accepted", "PortUnavailable", message)
         }
@@ -440,32 +455,34 @@ fn kinds(spec: &ListenerSpec, possible: &[Kind]) -> (Vec<Kind>, bool) {
 }
 
 fn find_certificate<C: Clone + PartialEq>(
-    Owner { kind, namespace: own, .. }: Owner<'_>,
+    Owner { kind, namespace, .. }: Owner<'_>,
     spec: &ListenerSpec,
     cluster: &Cluster<C>,
     references: &mut BTreeSet<Id>,
 ) -> Result<C, (&'static str, String)> {
     let mut first = None;
-    let all = spec.tls.iter().flat_map(|tls| &tls.certificate_refs);
-    let mut why = ("InvalidCertificateRef", String::from("no certificate is referenced"));
-    for reference in all {
+    let certificate_refs = spec.tls.iter().flat_map(|tls| &tls.certificate_refs);
+    let mut problem = String::from("no certificate is referenced");
+
+    for reference in certificate_refs {
         if !reference.is(("", "Secret"), ("", "Secret")) {
             return Err(("InvalidCertificateRef", "certificates must be in Secrets".into()));
         }
-        let key = reference.key(own);
-        if key.namespace != own {
+
+        let key = reference.key(namespace);
+        if key.namespace != namespace {
             references.insert((Kind::ReferenceGrant, Key::new(&key.namespace, "")));
-            if !cluster.grants((GROUP, kind.name(), own), ("", "Secret", &key)) {
-                why = ("RefNotPermitted", format!("no ReferenceGrant allows Secret {key}"));
-                return Err(why);
+            if !cluster.grants((GROUP, kind.name(), namespace), ("", "Secret", &key)) {
+                return Err(("RefNotPermitted", format!("no ReferenceGrant allows Secret {key}")));
             }
         }
+
         references.insert((Kind::Secret, key.clone()));
         match cluster.secrets.get(&key).map(|secret| secret.key_pair()) {
-            None => why.1 = format!("there is no Secret {key} of type kubernetes.io/tls"),
-            Some(Err(error)) => why.1 = format!("Secret {key}: {error}"),
+            None => problem = format!("there is no Secret {key} of type kubernetes.io/tls"),
+            Some(Err(error)) => problem = format!("Secret {key}: {error}"),
             Some(Ok(pair)) => first = first.or(Some(pair)),
         }
     }
-    first.ok_or(why)
+    first.ok_or(("InvalidCertificateRef", problem))
 }

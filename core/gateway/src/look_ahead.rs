@@ -46,16 +46,21 @@ pub(crate) fn split(pattern: &str) -> (String, Vec<LookAhead<String>>) {
 fn try_split(pattern: &str) -> Option<(String, Vec<LookAhead<String>>)> {
     let mut main = String::new();
     let mut literal = String::new();
-    let mut found = Vec::new();
+    let mut look_aheads = Vec::new();
     let mut rest = pattern.strip_prefix('^').unwrap_or(pattern);
+
     while rest.contains("(?!") || rest.contains("(?=") {
         let is_negative = rest.starts_with("(?!");
         let length = if is_negative || rest.starts_with("(?=") {
             let end = closing_parenthesis(rest)?;
-            let groups = capture_groups(&rest[3..end]);
-            (found.len() < MAX_LOOK_AHEADS && (is_negative || groups == 0)).then_some(())?;
-            let expression = format!("{literal}(?:{})", &rest[3..end]);
-            found.push(LookAhead { expression, is_negative });
+            let body = &rest["(?=".len()..end];
+            let groups = capture_groups(body);
+            if look_aheads.len() >= MAX_LOOK_AHEADS || (!is_negative && groups > 0) {
+                return None;
+            }
+
+            let expression = format!("{literal}(?:{body})");
+            look_aheads.push(LookAhead { expression, is_negative });
             // Later groups keep their numbers.
             main.push_str(&"()".repeat(groups));
             end + 1
@@ -67,7 +72,8 @@ fn try_split(pattern: &str) -> Option<(String, Vec<LookAhead<String>>)> {
         };
         rest = &rest[length..];
     }
-    (!found.is_empty() && is_unconditional(rest)).then(|| (main + rest, found))
+
+    (!look_aheads.is_empty() && is_unconditional(rest)).then(|| (main + rest, look_aheads))
 }
 
 /// The opening of a group, or a token that matches exactly one character.

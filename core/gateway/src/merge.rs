@@ -11,15 +11,15 @@ use crate::rule::{Entry, PathMatch};
 use crate::table::{HostTable, Terms};
 
 /// Builds a hostname's routing table from one namespace, and those that share the hostname with it:
-/// that of its first primary claim, or else of its first follower. `all` also includes the claims
+/// that of its first primary claim, or else of its first follower. `all_claims` also includes the claims
 /// that the owner does not admit.
 pub(crate) fn table<C: Clone>(
     claims: &[&Claim<C>],
-    all: &[&Claim<C>],
+    all_claims: &[&Claim<C>],
     owner: Option<&Owner>,
 ) -> Option<HostTable<C>> {
-    let first = |role| claims.iter().find(|claim| claim.role == role);
-    let first = first(Role::Primary).or(first(Role::Follower))?;
+    let first_with = |role| claims.iter().find(|claim| claim.role == role);
+    let first = first_with(Role::Primary).or(first_with(Role::Follower))?;
     let is_implicit = first.role == Role::Follower;
 
     let namespace = &first.claimant.namespace;
@@ -28,47 +28,54 @@ pub(crate) fn table<C: Clone>(
         let other = &claim.claimant.namespace;
         other == namespace || owner.is_some_and(|owner| owner.includes(other))
     };
-    let own = claims.iter().copied().filter(|claim| is_merged(claim));
-    let namespaces = own.clone().map(|claim| &claim.claimant.namespace);
+    let merged = claims.iter().copied().filter(|claim| is_merged(claim));
+    let namespaces = merged.clone().map(|claim| &claim.claimant.namespace);
     let sharers = namespaces.filter(|other| *other != namespace).cloned().collect();
 
     let is_ingress = |claim: &Claim<C>| claim.terms.listener.is_none();
     let has_ingress =
-        is_implicit || own.clone().any(|claim| claim.role == Role::Primary && is_ingress(claim));
-    let (canaries, own): (Vec<_>, Vec<_>) = own
+        is_implicit || merged.clone().any(|claim| claim.role == Role::Primary && is_ingress(claim));
+    let (canaries, merged): (Vec<_>, Vec<_>) = merged
         .filter(|claim| claim.role == Role::Primary || has_ingress)
         .partition(|claim| claim.role == Role::Canary);
     let stream = match is_ingress(first) {
-        true => passthrough(&own).map(|claim| &claim.terms),
+        true => passthrough(&merged).map(|claim| &claim.terms),
         false => Some(&first.terms),
     };
 
-    let terms = Terms {
-        listener: own.iter().find_map(|claim| claim.terms.listener.clone()),
-        certificate: own.iter().find_map(|claim| claim.terms.certificate.clone()),
-        // A claim without required client certificates must not weaken the others.
-        clients: (own.iter().filter_map(|claim| claim.terms.clients.clone()))
-            .min_by_key(|clients| !clients.is_required),
-        check: own.iter().find_map(|claim| claim.terms.check.clone()),
-        expects_tls: own.iter().any(|claim| claim.terms.expects_tls),
-        alias_of: (own.iter().find_map(|claim| claim.terms.alias_of.clone()))
-            .filter(|_| own.iter().all(|claim| claim.terms.alias_of.is_some() || is_solver(claim))),
-        is_passthrough: stream.is_some_and(|terms| terms.is_passthrough),
-        stream: stream.and_then(|terms| terms.stream.clone()),
-    };
+    let terms = merge_terms(&merged, stream);
 
-    let mut entries: Vec<_> = own.iter().flat_map(|claim| &claim.entries).cloned().collect();
+    let mut entries: Vec<_> = merged.iter().flat_map(|claim| &claim.entries).cloned().collect();
     let canaries = canary::attach(&mut entries, canaries.iter().flat_map(|claim| &claim.entries));
-    let has_only_challenges = own.iter().any(|claim| is_solver(claim))
-        && own.iter().all(|claim| is_solver(claim) || claim.terms.alias_of.is_some());
+    let has_only_challenges = merged.iter().any(|claim| is_solver(claim))
+        && merged.iter().all(|claim| is_solver(claim) || claim.terms.alias_of.is_some());
 
     let mut table = HostTable::new(entries.into_iter(), terms, first.claimant.clone());
-    (table.canaries, table.is_implicit) = (canaries, is_implicit);
+    table.canaries = canaries;
+    table.is_implicit = is_implicit;
     table.sharers = sharers;
     table.has_only_challenges = has_only_challenges;
-    let foreign = all.iter().filter(|claim| !is_merged(claim));
+    let foreign = all_claims.iter().filter(|claim| !is_merged(claim));
     table.foreign = foreign.flat_map(|claim| &claim.entries).cloned().collect();
     Some(table)
+}
+
+/// Merges the terms of a hostname's claims. `stream` has the terms for TLS streams.
+fn merge_terms<C: Clone>(claims: &[&Claim<C>], stream: Option<&Terms<C>>) -> Terms<C> {
+    let terms = || claims.iter().map(|claim| &claim.terms);
+    let is_alias = claims.iter().all(|claim| claim.terms.alias_of.is_some() || is_solver(claim));
+
+    Terms {
+        listener: terms().find_map(|it| it.listener.clone()),
+        certificate: terms().find_map(|it| it.certificate.clone()),
+        // A claim without required client certificates must not weaken the others.
+        clients: terms().filter_map(|it| it.clients.clone()).min_by_key(|it| !it.is_required),
+        check: terms().find_map(|it| it.check.clone()),
+        expects_tls: terms().any(|it| it.expects_tls),
+        alias_of: terms().find_map(|it| it.alias_of.clone()).filter(|_| is_alias),
+        is_passthrough: stream.is_some_and(|terms| terms.is_passthrough),
+        stream: stream.and_then(|terms| terms.stream.clone()),
+    }
 }
 
 /// Whether a claim has only paths of ACME challenges, and no setting for the whole host.

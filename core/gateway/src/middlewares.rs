@@ -137,8 +137,8 @@ fn action(name: &str, options: &Value, namespace: &str) -> Result<Action, String
         "addPrefix" | "replacePath" | "stripPrefix" => {
             let step = path_step(name, options);
             let (length, count) = MAX_PATH;
-            let why = || format!("{name} needs valid paths: at most {count} of {length} bytes");
-            step.map(Arc::new).map(Action::Path).ok_or_else(why)
+            let error = || format!("{name} needs valid paths: at most {count} of {length} bytes");
+            step.map(Arc::new).map(Action::Path).ok_or_else(error)
         }
         _ if HARMLESS.contains(&name) => Ok(Action::Ignored(name.into())),
         _ => Err(unimplemented(name)),
@@ -150,19 +150,21 @@ fn headers(options: &Value) -> Result<Action, String> {
         let is_empty = value.as_array().is_some_and(Vec::is_empty);
         !(value.is_null() || *value == false || *value == "" || *value == 0 || is_empty)
     };
-    let mut all = CustomHeaders::default();
+
+    let mut custom = CustomHeaders::default();
     for (option, value) in options.as_object().into_iter().flatten().filter(|it| is_set(it.1)) {
         match option.as_str() {
-            "customRequestHeaders" => all.request = all.parse(value)?,
-            "customResponseHeaders" => all.response = all.parse(value)?,
+            "customRequestHeaders" => custom.request = custom.parse(value)?,
+            "customResponseHeaders" => custom.response = custom.parse(value)?,
             "allowedHosts" | "sslRedirect" | "sslTemporaryRedirect" => {
                 return Err(unimplemented(option));
             }
-            _ => all.ignored.push(format!("{option:.50}")),
+            _ => custom.ignored.push(format!("{option:.50}")),
         }
     }
-    all.ignored.truncate(16);
-    Ok(Action::Headers(all))
+
+    custom.ignored.truncate(16);
+    Ok(Action::Headers(custom))
 }
 
 impl CustomHeaders {
@@ -187,21 +189,24 @@ fn unimplemented(name: &str) -> String {
 }
 
 fn path_step(name: &str, options: &Value) -> Option<PathStep> {
-    let (length, count) = MAX_PATH;
-    let encoded = |text: &Value, allowed: &str| {
-        let text = text.as_str().filter(|text| text.len() <= length)?;
+    let (max_length, max_count) = MAX_PATH;
+    let encode = |text: &Value, allowed: &str| {
+        let text = text.as_str().filter(|text| text.len() <= max_length)?;
         Some(Box::<str>::from(percent::encode(text.trim(), allowed)))
     };
-    let prefix = |text| encoded(text, PATH_DELIMITERS);
+    let prefix = |text| encode(text, PATH_DELIMITERS);
+
     Some(match name {
         "stripPrefix" => {
-            let all = options["prefixes"].as_array().map_or(&[][..], Vec::as_slice);
-            let all = (all.len() <= count).then_some(all)?;
-            PathStep::Strip(all.iter().map(prefix).collect::<Option<_>>()?)
+            let prefixes = options["prefixes"].as_array().map_or(&[][..], Vec::as_slice);
+            if prefixes.len() > max_count {
+                return None;
+            }
+            PathStep::Strip(prefixes.iter().map(prefix).collect::<Option<_>>()?)
         }
         "addPrefix" => PathStep::Add(prefix(&options["prefix"]).filter(|it| !it.is_empty())?),
         _ => {
-            let path = encoded(&options["path"], &format!("{PATH_DELIMITERS}%"))?;
+            let path = encode(&options["path"], &format!("{PATH_DELIMITERS}%"))?;
             let path = format!("/{}", path.trim_start_matches('/'));
             PathStep::Replace(normalised_path(&path)?.into())
         }
@@ -246,12 +251,13 @@ fn allow_list(options: &Value) -> Result<Action, String> {
     Ok(Action::AllowList { ranges, needs_proxies })
 }
 
-fn chain(options: &Value, own: &str) -> Result<Action, String> {
+fn chain(options: &Value, default_namespace: &str) -> Result<Action, String> {
     let key = |member: &Value| {
         let namespace = member["namespace"].as_str().filter(|name| !name.is_empty());
         let name = member["name"].as_str().filter(|name| !name.contains('@'))?;
-        Some(Key::new(namespace.unwrap_or(own), name))
+        Some(Key::new(namespace.unwrap_or(default_namespace), name))
     };
+
     let members = options["middlewares"].as_array().into_iter().flatten();
     let members = members.map(key).collect::<Option<_>>().map(Action::Chain);
     members.ok_or("a chain must name its Middlewares without a provider".into())

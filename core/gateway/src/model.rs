@@ -134,18 +134,16 @@ pub(crate) struct Offer<C> {
 
 impl<C> Default for Offer<C> {
     fn default() -> Self {
-        let (references, claims, names, backends, attached) = Default::default();
-        let (has_status, is_refused, has_auth_url, warnings) = Default::default();
         Self {
-            references,
-            claims,
-            names,
-            backends,
-            attached,
-            has_status,
-            is_refused,
-            has_auth_url,
-            warnings,
+            references: Default::default(),
+            claims: Default::default(),
+            names: Default::default(),
+            backends: Default::default(),
+            attached: Default::default(),
+            has_status: false,
+            is_refused: false,
+            has_auth_url: false,
+            warnings: Default::default(),
         }
     }
 }
@@ -191,32 +189,28 @@ impl<C: Clone + PartialEq> Model<C> {
         read_key_pair: ReadKeyPair<C>,
         has_certificate: HasCertificate,
     ) -> Self {
-        let (offers, dependents, claimants, wanted) = Default::default();
-        let (attached, assigned, changed, regrouped) = Default::default();
-        let statuses = BTreeMap::new();
         let ingress_ports = (config.http_port, config.https_port);
         let Config { trusted_proxies, has_access_log, .. } = config.clone();
         let router = Router { ingress_ports, trusted_proxies, has_access_log, ..Router::default() };
-        let cluster = Cluster::new(read_key_pair, has_certificate);
         Self {
             config,
-            cluster,
+            cluster: Cluster::new(read_key_pair, has_certificate),
             expressions: Expressions::default(),
             owners: Owners::default(),
-            offers,
-            dependents,
-            claimants,
-            wanted,
-            attached,
-            assigned,
+            offers: Default::default(),
+            dependents: Default::default(),
+            claimants: Default::default(),
+            wanted: Default::default(),
+            attached: Default::default(),
+            assigned: Default::default(),
             is_replica: false,
-            changed,
-            regrouped,
+            changed: Default::default(),
+            regrouped: Default::default(),
             referenced: BTreeSet::new(),
             auth_problems: BTreeMap::new(),
             acme: BTreeSet::new(),
             https_services: BTreeSet::new(),
-            statuses,
+            statuses: BTreeMap::new(),
             router,
         }
     }
@@ -312,16 +306,19 @@ impl<C: Clone + PartialEq> Model<C> {
     pub fn router(&mut self) -> Router<C> {
         let mut places = BTreeSet::new();
         self.settle_expressions();
+
         // Dependents are of a later kind, so one pass in order is enough.
         while let Some(id) = self.next_changed() {
             let (mut offer, status) = self.offer(&id);
             let had_status = self.offers.get(&id).is_some_and(|offer| offer.has_status);
             offer.has_status = status.is_some();
+
             if offer.has_auth_url {
                 self.auth_problems.insert(id.1.clone(), None);
             } else if id.0 == Kind::Ingress {
                 self.auth_problems.remove(&id.1);
             }
+
             places.extend(self.replace(&id, offer));
             match status {
                 Some(status) => drop(self.statuses.insert(id, status)),
@@ -332,16 +329,21 @@ impl<C: Clone + PartialEq> Model<C> {
                 None => {}
             }
         }
+
         for host in self.owners.settle(&mut self.router.owners) {
-            let all = self.claimants.range((host.clone(), (None, (0, Protocol::Http)))..);
-            places.extend(all.map(|(place, _)| place.clone()).take_while(|place| place.0 == host));
+            let from_host = self.claimants.range((host.clone(), (None, (0, Protocol::Http)))..);
+            places.extend(
+                from_host.map(|(place, _)| place.clone()).take_while(|place| place.0 == host),
+            );
         }
+
         let mut namespaces = BTreeSet::new();
         for (host, port) in places {
             namespaces.extend(self.serving_namespaces(port, &host));
             self.merge(port, &host);
             namespaces.extend(self.serving_namespaces(port, &host));
         }
+
         namespaces.iter().for_each(|namespace| self.review_auth_urls(namespace));
         self.update_defaults();
         self.router.clone()
@@ -354,11 +356,11 @@ impl<C: Clone + PartialEq> Model<C> {
 
     /// Rechecks `auth-url` conflicts. An `auth-url` can target any host of its Ingress's namespace.
     fn review_auth_urls(&mut self, namespace: &str) {
-        let all = self.auth_problems.range_mut(Key::new(namespace, "")..);
-        for (key, known) in all.take_while(|(key, _)| key.namespace == namespace) {
+        let problems = self.auth_problems.range_mut(Key::new(namespace, "")..);
+        for (key, recorded) in problems.take_while(|(key, _)| key.namespace == namespace) {
             let id = (Kind::Ingress, key.clone());
             let problem = self.offers.get(&id).and_then(|offer| self.router.auth_problem(offer));
-            if core::mem::replace(known, problem) != problem {
+            if core::mem::replace(recorded, problem) != problem {
                 self.statuses.insert(id, Value::Null);
             }
         }
@@ -422,9 +424,10 @@ impl<C: Clone + PartialEq> Model<C> {
         self.cluster.listeners.remove(&(Kind::Gateway, key.clone()));
         self.touch(&(Kind::Gateway, key.clone()));
         match self.own_address(key) {
-            Some(own) => drop(self.assigned.insert(key.clone(), own)),
+            Some(dedicated_ip) => drop(self.assigned.insert(key.clone(), dedicated_ip)),
             None => drop(self.assigned.remove(key)),
         }
+
         let Some(gateway) = self.cluster.gateways.get(key) else { return Default::default() };
         let class = &gateway.spec.gateway_class_name;
         let mut offer = Offer::default();
@@ -432,27 +435,36 @@ impl<C: Clone + PartialEq> Model<C> {
         if !self.cluster.is_own_class(Kind::GatewayClass, class) {
             return (offer, None);
         }
-        let own = self.assigned.get(key).copied();
-        let found = listeners::find(gateway, &self.cluster, &self.config, own);
-        offer.references.extend(found.references);
-        self.claim(&mut offer, &found.listeners, &gateway.metadata, key);
-        self.cluster.listeners.insert((Kind::Gateway, key.clone()), found.listeners);
+
+        let dedicated_ip = self.assigned.get(key).copied();
+        let resolved = listeners::find(gateway, &self.cluster, &self.config, dedicated_ip);
+        offer.references.extend(resolved.references);
+        self.claim(&mut offer, &resolved.listeners, &gateway.metadata, key);
+        self.cluster.listeners.insert((Kind::Gateway, key.clone()), resolved.listeners);
         // The status counts attached routes, and is filled in later.
         (offer, Some(Value::Null))
     }
 
     /// Claims the listeners' hostnames for their owner's namespace.
-    fn claim(&self, offer: &mut Offer<C>, all: &[Listener<C>], metadata: &Metadata, gateway: &Key) {
+    fn claim(
+        &self,
+        offer: &mut Offer<C>,
+        listeners: &[Listener<C>],
+        metadata: &Metadata,
+        gateway: &Key,
+    ) {
         let origin = metadata.origin();
-        for listener in all.iter().filter(|listener| !listener.is_conflicted()) {
+        for listener in listeners.iter().filter(|listener| !listener.is_conflicted()) {
             let Some(protocol) = listener.protocol else { continue };
             let host = &listener.hostname;
             let port = (listener.port, protocol);
             let claimant = Claimant::new(host, port, &metadata.namespace, Some(gateway.clone()));
+
             // A listener without a hostname claims nothing: only routes can claim a whole port.
             if !host.is_empty() {
                 offer.names.insert(claimant.clone(), origin.clone());
             }
+
             if listener.is_served {
                 let port = (listener.address, (self.config.port(listener.port), protocol));
                 let terms = listener.terms();
@@ -489,17 +501,20 @@ impl<C: Clone + PartialEq> Model<C> {
         let gateway_key = set.gateway();
         let mut offer = Offer::default();
         offer.references.insert((Kind::Gateway, gateway_key.clone()));
+
         let gateway = self.cluster.gateways.get(&gateway_key);
         let is_ours = self.cluster.listeners.contains_key(&(Kind::Gateway, gateway_key.clone()));
         let Some(gateway) = gateway.filter(|_| is_ours) else { return (offer, None) };
-        let own = self.assigned.get(&gateway_key).copied();
-        let found = listeners::find_set(set, gateway, &self.cluster, &self.config, own);
-        offer.references.extend(found.references);
-        self.claim(&mut offer, &found.listeners, &set.metadata, &gateway_key);
-        if !found.listeners.is_empty() {
+
+        let dedicated_ip = self.assigned.get(&gateway_key).copied();
+        let resolved = listeners::find_set(set, gateway, &self.cluster, &self.config, dedicated_ip);
+        offer.references.extend(resolved.references);
+        self.claim(&mut offer, &resolved.listeners, &set.metadata, &gateway_key);
+
+        if !resolved.listeners.is_empty() {
             self.cluster.sets.insert(gateway_key, set.metadata.origin());
         }
-        self.cluster.listeners.insert((Kind::ListenerSet, key.clone()), found.listeners);
+        self.cluster.listeners.insert((Kind::ListenerSet, key.clone()), resolved.listeners);
         (offer, Some(Value::Null))
     }
 
@@ -507,13 +522,15 @@ impl<C: Clone + PartialEq> Model<C> {
         let set = self.cluster.listener_sets.get(key)?;
         let id = (Kind::ListenerSet, key.clone());
         self.cluster.listeners.get(&id)?;
+
         let gateway = set.gateway();
         let generation = set.metadata.generation;
-        let own = self.assigned.get(&gateway).copied();
+        let dedicated_ip = self.assigned.get(&gateway).copied();
         let gateway = self.cluster.gateways.get(&gateway)?;
-        let found = listeners::find_set(set, gateway, &self.cluster, &self.config, own);
-        Some(json!({"listeners": self.listener_statuses(&id, &found.listeners, generation),
-            "conditions": conditions(&found.conditions, generation)}))
+        let resolved = listeners::find_set(set, gateway, &self.cluster, &self.config, dedicated_ip);
+
+        Some(json!({"listeners": self.listener_statuses(&id, &resolved.listeners, generation),
+            "conditions": conditions(&resolved.conditions, generation)}))
     }
 
     /// The number of ListenerSets that a Gateway has accepted.
@@ -522,22 +539,25 @@ impl<C: Clone + PartialEq> Model<C> {
         sets.filter(|listeners| listeners.iter().any(Listener::is_valid)).count()
     }
 
-    fn listener_statuses(&self, id: &Id, all: &[Listener<C>], generation: i64) -> Value {
+    fn listener_statuses(&self, id: &Id, listeners: &[Listener<C>], generation: i64) -> Value {
         let attached = self.attached.get(id);
         let gateway = self.cluster.gateway_of(id);
         let merged: Vec<_> = gateway.iter().flat_map(|key| self.cluster.merged(key)).collect();
-        let listeners = all.iter().map(|listener| {
-            let mut found = listener.conditions.clone();
-            found.extend(listener.overlap(&merged));
-            let routes = attached.and_then(|all| all.get(&listener.name)).copied().unwrap_or(0);
+
+        let statuses = listeners.iter().map(|listener| {
+            let mut listener_conditions = listener.conditions.clone();
+            listener_conditions.extend(listener.overlap(&merged));
+
+            let routes =
+                attached.and_then(|counts| counts.get(&listener.name)).copied().unwrap_or(0);
             let kinds = listener.kinds.iter();
             let kinds: Value = kinds
                 .map(|kind| json!({"group": crate::facts::GROUP, "kind": kind.name()}))
                 .collect();
             json!({"name": listener.name, "attachedRoutes": routes, "supportedKinds": kinds,
-                "conditions": conditions(&found, generation)})
+                "conditions": conditions(&listener_conditions, generation)})
         });
-        listeners.collect()
+        statuses.collect()
     }
 
     /// A Gateway's dedicated address: the requested one, its previous one, or the next free one.
@@ -551,20 +571,25 @@ impl<C: Clone + PartialEq> Model<C> {
         if !self.cluster.is_own_class(Kind::GatewayClass, class) {
             return None;
         }
+
         let pool = &self.config.own_addresses;
-        let own = |all: &[Address]| all.iter().filter_map(|one| one.value.parse().ok()).next();
-        let own = |all| own(all).filter(|ip| pool.contains(ip));
+        let pool_ip = |addresses: &[Address]| {
+            let first: IpAddr = addresses.iter().find_map(|it| it.value.parse().ok())?;
+            pool.contains(&first).then_some(first)
+        };
         if !gateway.spec.addresses.is_empty() {
-            return own(&gateway.spec.addresses);
+            return pool_ip(&gateway.spec.addresses);
         }
+
         let others = || self.cluster.gateways.iter().filter(|(other, _)| *other != key);
         let is_free = |ip: &IpAddr| {
             !others().any(|(other, gateway)| {
-                self.assigned.get(other) == Some(ip) || own(&gateway.status.addresses) == Some(*ip)
+                self.assigned.get(other) == Some(ip)
+                    || pool_ip(&gateway.status.addresses) == Some(*ip)
             })
         };
-        let had = self.assigned.get(key).copied().or(own(&gateway.status.addresses));
-        had.or_else(|| pool.iter().copied().find(is_free))
+        let previous = self.assigned.get(key).copied().or(pool_ip(&gateway.status.addresses));
+        previous.or_else(|| pool.iter().copied().find(is_free))
     }
 
     fn gateway_status(&self, key: &Key) -> Option<Value> {
@@ -572,14 +597,16 @@ impl<C: Clone + PartialEq> Model<C> {
         self.cluster.listeners.get(&id)?;
         let gateway = self.cluster.gateways.get(key)?;
         let generation = gateway.metadata.generation;
-        let own = self.assigned.get(key).copied();
-        let found = listeners::find(gateway, &self.cluster, &self.config, own);
-        let addresses = found.addresses.iter();
+
+        let dedicated_ip = self.assigned.get(key).copied();
+        let resolved = listeners::find(gateway, &self.cluster, &self.config, dedicated_ip);
+
+        let addresses = resolved.addresses.iter();
         let addresses: Value =
             addresses.map(|ip| json!({"type": "IPAddress", "value": ip.to_string()})).collect();
         Some(json!({"addresses": addresses, "attachedListenerSets": self.attached_sets(key),
-            "listeners": self.listener_statuses(&id, &found.listeners, generation),
-            "conditions": conditions(&found.conditions, generation)}))
+            "listeners": self.listener_statuses(&id, &resolved.listeners, generation),
+            "conditions": conditions(&resolved.conditions, generation)}))
     }
 
     /// Replaces an object's claims. Returns the affected hostnames.
@@ -587,6 +614,7 @@ impl<C: Clone + PartialEq> Model<C> {
         let old = self.offers.remove(id).unwrap_or_default();
         let places = old.claims.keys().chain(offer.claims.keys()).cloned().collect();
         self.replace_names(&old, &offer);
+
         for reference in old.references.difference(&offer.references) {
             leave(&mut self.dependents, reference, id);
         }
@@ -599,13 +627,42 @@ impl<C: Clone + PartialEq> Model<C> {
         for place in offer.claims.keys() {
             self.claimants.entry(place.clone()).or_default().insert(id.clone());
         }
-        for name in offer.backends.difference(&old.backends) {
+        self.replace_backends(&old, &offer);
+        self.replace_attachments(&old, &offer);
+
+        let services = old.references.union(&offer.references).cloned();
+        let services: Vec<Id> = services.filter(|(kind, _)| *kind == Kind::Service).collect();
+        let has_moved = offer.attached != old.attached;
+        if !offer.references.is_empty() || offer.has_status {
+            self.offers.insert(id.clone(), offer);
+        }
+
+        for service in services {
+            if id.0 == Kind::BackendTlsPolicy {
+                self.resolve(&service.1);
+            }
+            if id.0 == Kind::BackendTlsPolicy || has_moved {
+                // A policy's status names the Gateways that use it, and whether an older policy
+                // takes precedence.
+                let policies = self.policies(&service.1).map(|(key, _)| key.clone());
+                let policies: Vec<Key> = policies.collect();
+                let policy_ids = policies.into_iter().map(|key| (Kind::BackendTlsPolicy, key));
+                self.statuses.extend(policy_ids.map(|id| (id, Value::Null)));
+            }
+        }
+        places
+    }
+
+    /// Resolves the backends that gain their first user, and drops those that lose their last.
+    fn replace_backends(&mut self, old: &Offer<C>, new: &Offer<C>) {
+        for name in new.backends.difference(&old.backends) {
             let service = backend_key(name).0;
             if count(self.wanted.entry(service.clone()).or_default(), name, true) == 1 {
                 self.resolve(&service);
             }
         }
-        for name in old.backends.difference(&offer.backends) {
+
+        for name in old.backends.difference(&new.backends) {
             let service = backend_key(name).0;
             let ports = self.wanted.entry(service.clone()).or_default();
             if count(ports, name, false) == 0 {
@@ -615,35 +672,18 @@ impl<C: Clone + PartialEq> Model<C> {
                 self.wanted.remove(&service);
             }
         }
-        for (is_more, listeners) in [
-            (true, offer.attached.difference(&old.attached)),
-            (false, old.attached.difference(&offer.attached)),
-        ] {
+    }
+
+    /// Updates the listeners' counts of attached routes, and queues their owners' statuses.
+    fn replace_attachments(&mut self, old: &Offer<C>, new: &Offer<C>) {
+        let added = new.attached.difference(&old.attached);
+        let removed = old.attached.difference(&new.attached);
+        for (is_added, listeners) in [(true, added), (false, removed)] {
             for (owner, listener) in listeners {
-                count(self.attached.entry(owner.clone()).or_default(), listener, is_more);
+                count(self.attached.entry(owner.clone()).or_default(), listener, is_added);
                 self.statuses.insert(owner.clone(), Value::Null);
             }
         }
-        let services = old.references.union(&offer.references).cloned();
-        let services: Vec<Id> = services.filter(|(kind, _)| *kind == Kind::Service).collect();
-        let moves = offer.attached != old.attached;
-        if !offer.references.is_empty() || offer.has_status {
-            self.offers.insert(id.clone(), offer);
-        }
-        for service in services {
-            if id.0 == Kind::BackendTlsPolicy {
-                self.resolve(&service.1);
-            }
-            if id.0 == Kind::BackendTlsPolicy || moves {
-                // A policy's status names the Gateways that use it, and whether an older policy
-                // takes precedence.
-                let policies = self.policies(&service.1).map(|(key, _)| key.clone());
-                let policies: Vec<Key> = policies.collect();
-                let told = policies.into_iter().map(|key| (Kind::BackendTlsPolicy, key));
-                self.statuses.extend(told.map(|id| (id, Value::Null)));
-            }
-        }
-        places
     }
 
     fn replace_names(&mut self, old: &Offer<C>, new: &Offer<C>) {
@@ -673,15 +713,18 @@ impl<C: Clone + PartialEq> Model<C> {
             if kind != Kind::Service {
                 continue;
             }
-            let ports = self.cluster.services.get(&service).into_iter().flat_map(|one| &one.ports);
+
+            let ports = self.cluster.services.get(&service).into_iter().flat_map(|it| &it.ports);
             is_used |= ports.into_iter().any(|port| {
-                let all = self.policies(&service).map(|(_, policy)| policy);
-                policies::of_port(all, (&service, port)) == Some(policy)
+                let candidates = self.policies(&service).map(|(_, policy)| policy);
+                policies::of_port(candidates, (&service, port)) == Some(policy)
             });
+
             let routes = self.dependents.get(&(Kind::Service, service)).into_iter().flatten();
             let attached = routes.filter_map(|id| Some(&self.offers.get(id)?.attached)).flatten();
             gateways.extend(attached.filter_map(|(owner, _)| self.cluster.gateway_of(owner)));
         }
+
         Some(policies::status(policy, is_used, &gateways, &self.cluster))
     }
 
@@ -704,14 +747,17 @@ impl<C: Clone + PartialEq> Model<C> {
             None => (port, Transport::Tcp),
         };
         let mut ports = service.ports.iter().filter(|p| p.protocol == protocol);
-        let found = ports.find(|p| p.name == port || p.port.to_string() == port)?;
-        let policy = policies::of_port(self.policies(key).map(|(_, policy)| policy), (key, found));
+        let service_port = ports.find(|p| p.name == port || p.port.to_string() == port)?;
+
+        let policy =
+            policies::of_port(self.policies(key).map(|(_, policy)| policy), (key, service_port));
         let tls = policy.map(|policy| policies::settings(policy, &self.cluster));
         let tls = tls.transpose().ok()?.map(Arc::new);
-        let endpoints = endpoints(&self.cluster.services, key, &found.name);
-        let is_http2 = found.app_protocol == "kubernetes.io/h2c";
-        let target_port = match &*found.target {
-            "" => found.port.to_string().into(),
+
+        let endpoints = endpoints(&self.cluster.services, key, &service_port.name);
+        let is_http2 = service_port.app_protocol == "kubernetes.io/h2c";
+        let target_port = match &*service_port.target {
+            "" => service_port.port.to_string().into(),
             target => target.into(),
         };
         Some(Backend {
@@ -728,9 +774,10 @@ impl<C: Clone + PartialEq> Model<C> {
     fn merge(&mut self, port: LocalPort, host: &str) {
         let place = (host.into(), port);
         let claimants = self.claimants.get(&place).into_iter().flatten();
-        let all: Vec<&Claim<C>> =
+        let all_claims: Vec<&Claim<C>> =
             claimants.filter_map(|id| self.offers.get(id)?.claims.get(&place)).collect();
-        let mut claims = all.clone();
+
+        let mut claims = all_claims.clone();
         let owner = self.router.owners.get(host).map(|owner| &**owner);
         if let Some(owner) = owner {
             claims.retain(|claim| owner.admits(&claim.claimant));
@@ -738,7 +785,8 @@ impl<C: Clone + PartialEq> Model<C> {
         claims.sort_by_cached_key(|&claim| {
             (!claim.has_rules(), self.owners.seniority(&claim.claimant), &claim.origin)
         });
-        let table = merge::table(&claims, &all, owner);
+
+        let table = merge::table(&claims, &all_claims, owner);
         let hosts = self.router.ports.entry(port).or_default();
         let old = hosts.get(host).map(|table| ingress::outcome(table));
         if old != table.as_ref().map(ingress::outcome) {
@@ -746,6 +794,7 @@ impl<C: Clone + PartialEq> Model<C> {
             let ingresses = ids.filter(|(kind, _)| *kind == Kind::Ingress);
             self.statuses.extend(ingresses.map(|id| (id.clone(), Value::Null)));
         }
+
         hosts.set(host, table);
         if hosts.is_empty() {
             self.router.ports.remove(&port);
@@ -754,8 +803,8 @@ impl<C: Clone + PartialEq> Model<C> {
 
     /// The status updates for the objects that [`Model::router`] processed.
     pub fn statuses(&mut self) -> Vec<StatusUpdate> {
-        let all = core::mem::take(&mut self.statuses).into_iter();
-        let updates = all.filter_map(|((kind, key), status)| {
+        let pending = core::mem::take(&mut self.statuses).into_iter();
+        let updates = pending.filter_map(|((kind, key), status)| {
             let mut warnings = Vec::new();
             let status = match kind {
                 Kind::Ingress => {
@@ -774,6 +823,7 @@ impl<C: Clone + PartialEq> Model<C> {
                 Kind::BackendTlsPolicy => self.policy_status(&key)?,
                 _ => status,
             };
+
             let object = ObjectKey::new(&*key.namespace, &*key.name);
             Some(StatusUpdate { resource: kind.resource(), object, status, warnings })
         });
@@ -810,19 +860,20 @@ fn backend_key(name: &str) -> (Key, &str) {
 /// The ready endpoints of a port, or else the terminating ones that still serve.
 fn endpoints(services: &Services, key: &Key, port: &str) -> Vec<SocketAddr> {
     let mut ready = BTreeSet::new();
-    let mut ending = BTreeSet::new();
+    let mut terminating = BTreeSet::new();
     for (_, slice) in services.slices(key) {
-        for at in slice.ports.iter().filter(|p| p.name == port && p.port != 0) {
+        for slice_port in slice.ports.iter().filter(|p| p.name == port && p.port != 0) {
             for endpoint in &slice.endpoints {
-                let address = SocketAddr::new(endpoint.address, at.port);
+                let address = SocketAddr::new(endpoint.address, slice_port.port);
                 if endpoint.ready {
                     ready.insert(address);
                 } else if endpoint.serving && endpoint.terminating {
-                    ending.insert(address);
+                    terminating.insert(address);
                 }
             }
         }
     }
-    let endpoints = if ready.is_empty() { ending } else { ready };
+
+    let endpoints = if ready.is_empty() { terminating } else { ready };
     endpoints.into_iter().collect()
 }

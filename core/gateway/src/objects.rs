@@ -65,7 +65,7 @@ impl<T: PartialEq> Objects<T> {
     pub(crate) fn apply<Raw: DeserializeOwned>(
         &mut self,
         change: &Change,
-        read: impl FnOnce(Raw) -> T,
+        convert: impl FnOnce(Raw) -> T,
     ) -> Result<Vec<Key>, serde_json::Error> {
         Ok(match change {
             Change::Restarted(_) => {
@@ -74,11 +74,11 @@ impl<T: PartialEq> Objects<T> {
             }
             Change::Put(bytes, _) => {
                 let key = serde_json::from_slice::<Named>(bytes)?.metadata.key();
-                let row = read(serde_json::from_slice(bytes)?);
+                let object = convert(serde_json::from_slice(bytes)?);
                 self.stale.remove(&key);
-                let is_new = self.rows.get(&key) != Some(&row);
-                self.rows.insert(key.clone(), row);
-                if is_new { [key].into() } else { Vec::new() }
+                let is_changed = self.rows.get(&key) != Some(&object);
+                self.rows.insert(key.clone(), object);
+                if is_changed { [key].into() } else { Vec::new() }
             }
             Change::Deleted(bytes, _) => {
                 let key = serde_json::from_slice::<Named>(bytes)?.metadata.key();
@@ -106,8 +106,8 @@ impl<T: PartialEq> Objects<T> {
     }
 
     pub(crate) fn of_namespace(&self, namespace: &str) -> impl Iterator<Item = &T> {
-        let rows = self.rows.range(Key::new(namespace, "")..);
-        let own = move |(key, _): &(&Key, &T)| key.namespace == namespace;
-        rows.take_while(own).map(|(_, row)| row)
+        let objects = self.rows.range(Key::new(namespace, "")..);
+        let is_in_namespace = move |(key, _): &(&Key, &T)| key.namespace == namespace;
+        objects.take_while(is_in_namespace).map(|(_, object)| object)
     }
 }

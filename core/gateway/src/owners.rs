@@ -154,12 +154,13 @@ impl Owners {
             text: map["data"]["claims"].as_str().unwrap_or_default().into(),
         })?;
         self.lines = parse(self.record().map_or("", |record| &record.text));
-        for (name, all) in &mut self.claims {
-            for (namespace, claims) in all.iter_mut() {
+
+        for (name, by_namespace) in &mut self.claims {
+            for (namespace, claims) in by_namespace.iter_mut() {
                 claims.seniority.line = line(&self.lines, name, namespace);
             }
             // The order matters only for contested names and for wildcard domains.
-            if all.len() > 1 || is_domain(name) {
+            if by_namespace.len() > 1 || is_domain(name) {
                 self.changed.insert(name.clone());
             }
         }
@@ -181,7 +182,7 @@ impl Owners {
 
     /// Releases an object's claim. The namespace keeps its seniority until [`Owners::settle`].
     pub(crate) fn release(&mut self, Claimant { name, namespace, gateway }: &Claimant) {
-        let claims = self.claims.get_mut(name).and_then(|all| all.get_mut(namespace));
+        let claims = self.claims.get_mut(name).and_then(|it| it.get_mut(namespace));
         let Some(claims) = claims else { return };
         claims.counts.entry(gateway.clone()).and_modify(|count| *count -= 1);
         claims.counts.retain(|_, count| *count > 0);
@@ -203,15 +204,18 @@ impl Owners {
         let changed = core::mem::take(&mut self.changed);
         self.is_unrecorded |= !changed.is_empty();
         changed.iter().for_each(|name| self.forget_released(name));
+
         let is_below = |name: &str| candidates(name).any(|above| changed.contains(above));
         let has_domain = changed.iter().any(|name| is_domain(name));
-        let below = has_domain.then(|| self.claims.keys().filter(|name| is_below(name)));
+        let subdomains = has_domain.then(|| self.claims.keys().filter(|name| is_below(name)));
+
         let mut hosts = BTreeSet::new();
-        for name in changed.iter().chain(below.into_iter().flatten()) {
+        for name in changed.iter().chain(subdomains.into_iter().flatten()) {
             if name.starts_with(':') {
                 hosts.insert(Box::default());
                 continue;
             }
+
             let owner = self.owner(name);
             if owners.get(name).map(|old| &**old) != owner.as_ref() {
                 owners.set(name, owner);
@@ -224,9 +228,9 @@ impl Owners {
     }
 
     fn forget_released(&mut self, name: &str) {
-        let Some(all) = self.claims.get_mut(name) else { return };
-        all.retain(|_, claims| !claims.counts.is_empty());
-        if all.is_empty() {
+        let Some(by_namespace) = self.claims.get_mut(name) else { return };
+        by_namespace.retain(|_, claims| !claims.counts.is_empty());
+        if by_namespace.is_empty() {
             self.claims.remove(name);
         }
     }
@@ -235,11 +239,12 @@ impl Owners {
     fn owner(&self, name: &str) -> Option<Owner> {
         self.claims.get(name)?;
         let names = candidates(name).filter(|name| !name.starts_with('.') || is_domain(name));
-        let all: Vec<_> = names.filter_map(|name| self.claims.get(name)).flatten().collect();
-        let (namespace, _) = *all.iter().min_by_key(|(_, claims)| &claims.seniority)?;
-        let own = all.iter().filter(|(other, _)| *other == namespace);
+        let claimants: Vec<_> = names.filter_map(|name| self.claims.get(name)).flatten().collect();
+        let (namespace, _) = *claimants.iter().min_by_key(|(_, claims)| &claims.seniority)?;
+
+        let owner_claims = claimants.iter().filter(|(other, _)| *other == namespace);
         let gateways =
-            own.flat_map(|(_, claims)| claims.counts.keys().flatten().cloned()).collect();
+            owner_claims.flat_map(|(_, claims)| claims.counts.keys().flatten().cloned()).collect();
         let sharers = self.shared.namespaces(name, namespace);
         Some(Owner { namespace: namespace.clone(), gateways, sharers })
     }
@@ -251,10 +256,12 @@ impl Owners {
         if !self.is_unrecorded {
             return None;
         }
+
         let maps = Kind::ConfigMap.resource();
         let key = ObjectKey::new(RECORD.0, RECORD.1);
         let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"claims": text},
             "metadata": {"namespace": RECORD.0, "name": RECORD.1}});
+
         let Some(record) = self.record() else {
             return Some(ApiRequest::new(Method::Post, maps.path(RECORD.0), Some(map)));
         };
@@ -262,21 +269,22 @@ impl Owners {
         Some(ApiRequest::patch(maps, &key, "", PatchType::Merge, map))
     }
 
-    /// Serializes the record in at most `room` bytes. If it does not fit, the namespaces with the
+    /// Serializes the record in at most `max_bytes` bytes. If it does not fit, the namespaces with the
     /// most claims lose their last ones.
-    fn text(&self, room: usize) -> String {
+    fn text(&self, max_bytes: usize) -> String {
         let mut lines = Vec::new();
         let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
-        for (name, all) in &self.claims {
+        for (name, by_namespace) in &self.claims {
             let star = if name.starts_with(['.', ':']) { "*" } else { "" };
-            for (namespace, claims) in all {
+            for (namespace, claims) in by_namespace {
                 let line = format!("{star}{name} {namespace}\n");
                 *sizes.entry(namespace).or_default() += line.len();
                 lines.push((&claims.seniority, &**namespace, line));
             }
         }
+
         lines.sort_unstable();
-        let share = fair_share(sizes.into_values().collect(), room);
+        let share = fair_share(sizes.into_values().collect(), max_bytes);
         let mut used: BTreeMap<&str, usize> = BTreeMap::new();
         let fitting = lines.into_iter().filter_map(|(_, namespace, line)| {
             let used = used.entry(namespace).or_default();
@@ -314,7 +322,7 @@ fn parse(text: &str) -> ByName<usize> {
 }
 
 fn line(lines: &ByName<usize>, name: &str, namespace: &str) -> usize {
-    lines.get(name).and_then(|all| all.get(namespace)).copied().unwrap_or(usize::MAX)
+    lines.get(name).and_then(|it| it.get(namespace)).copied().unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

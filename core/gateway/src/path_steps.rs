@@ -22,16 +22,20 @@ pub enum PathStep {
 impl PathStep {
     /// The rewritten path, and the request headers that record the original. `None` if it would
     /// have a dot segment, as `/app../secret` does without `/app`.
-    pub fn apply(all: &[Arc<Self>], path: &str) -> Option<(String, Vec<(&'static str, String)>)> {
+    pub fn apply(steps: &[Arc<Self>], path: &str) -> Option<(String, Vec<(&'static str, String)>)> {
         let mut path = String::from(path);
         let mut headers = Vec::new();
-        for step in all {
+
+        for step in steps {
             path = step.rewrite(&path, &mut headers);
             if !path.is_empty() && !path.starts_with('/') {
                 path.insert(0, '/');
             }
-            (normalised_path(&path)? == path).then_some(())?;
+            if normalised_path(&path)? != path {
+                return None;
+            }
         }
+
         Some((if path.is_empty() { "/".into() } else { path }, headers))
     }
 

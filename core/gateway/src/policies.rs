@@ -44,10 +44,11 @@ pub enum AltName {
 
 /// The objects that a policy refers to: Services, and ConfigMaps with CA certificates.
 pub(crate) fn references(policy: &Policy) -> BTreeSet<Id> {
-    let own = &policy.metadata.namespace;
-    let targets = policy.spec.target_refs.iter().map(|to| (Kind::Service, Key::new(own, &to.name)));
+    let namespace = &policy.metadata.namespace;
+    let targets =
+        policy.spec.target_refs.iter().map(|to| (Kind::Service, Key::new(namespace, &to.name)));
     let authorities = policy.spec.validation.ca_certificate_refs.iter();
-    let authorities = authorities.map(|one| (Kind::ConfigMap, Key::new(own, &one.name)));
+    let authorities = authorities.map(|it| (Kind::ConfigMap, Key::new(namespace, &it.name)));
     targets.chain(authorities).collect()
 }
 
@@ -56,17 +57,17 @@ pub(crate) fn of_port<'a>(
     policies: impl Iterator<Item = &'a Policy>,
     (service, port): (&Key, &ServicePort),
 ) -> Option<&'a Policy> {
-    let fits = policies.filter_map(|policy| {
-        let mut names = policy
+    let candidates = policies.filter_map(|policy| {
+        let mut targets = policy
             .spec
             .target_refs
             .iter()
             .filter(|to| to.is(("", "Service"), ("", "")) && *to.name == *service.name);
-        let names_port = names.clone().any(|to| to.section_name.as_deref() == Some(&port.name));
-        let is_for = names_port || names.any(|to| to.section_name.is_none());
-        is_for.then(|| (!names_port, policy.metadata.origin(), policy))
+        let names_port = targets.clone().any(|to| to.section_name.as_deref() == Some(&port.name));
+        let applies = names_port || targets.any(|to| to.section_name.is_none());
+        applies.then(|| ((!names_port, policy.metadata.origin()), policy))
     });
-    fits.min_by(|one, other| (one.0, &one.1).cmp(&(other.0, &other.1))).map(|(.., policy)| policy)
+    candidates.min_by(|(rank, _), (other, _)| rank.cmp(other)).map(|(_, policy)| policy)
 }
 
 /// A policy's TLS settings, or the reason and message of its failure.
@@ -86,6 +87,7 @@ pub(crate) fn settings<C: Clone + PartialEq>(
     if authorities.is_empty() && spec.well_known.as_deref() != Some("System") {
         return Err(("InvalidCACertificateRef", "no CA certificate is referenced".into()));
     }
+
     let names = spec.subject_alt_names.iter().filter_map(|name| {
         let dns = name.hostname.clone().filter(|name| !name.is_empty()).map(AltName::Dns);
         dns.or(name.uri.clone().map(AltName::Uri))
@@ -106,7 +108,7 @@ pub(crate) fn status<C: Clone + PartialEq>(
     gateways: &BTreeSet<Key>,
     cluster: &Cluster<C>,
 ) -> Value {
-    let found = match settings(policy, cluster) {
+    let policy_conditions = match settings(policy, cluster) {
         Ok(_) if !is_used => {
             let message = "an older policy targets the same port";
             vec![Condition::bad("Accepted", "Conflicted", message), Condition::good("ResolvedRefs")]
@@ -117,7 +119,8 @@ pub(crate) fn status<C: Clone + PartialEq>(
             vec![accepted, Condition::bad("ResolvedRefs", reason, message)]
         }
     };
-    let conditions = conditions(&found, policy.metadata.generation);
+    let conditions = conditions(&policy_conditions, policy.metadata.generation);
+
     let ancestors = gateways.iter().map(|gateway| {
         let reference = json!({"group": GROUP, "kind": "Gateway", "name": gateway.name,
             "namespace": gateway.namespace});

@@ -107,9 +107,11 @@ pub fn predict<C: Clone + PartialEq>(
     let mut problems = Vec::new();
     let mut model = model(objects, settings, &mut problems);
     model.router();
+
     let statuses = model.statuses().into_iter();
     let statuses = statuses.filter(|update| update.resource == Kind::Ingress.resource());
     let statuses: BTreeMap<_, _> = statuses.map(|it| (it.object.clone(), it)).collect();
+
     for ingress in objects.iter().filter(|it| is(it, "networking.k8s.io", "Ingress")) {
         match statuses.get(&key(ingress)) {
             Some(update) => {
@@ -119,6 +121,7 @@ pub fn predict<C: Clone + PartialEq>(
             None => problems.extend(without_class(ingress, objects)),
         }
     }
+
     problems.extend(replaced::problems(objects, settings));
     problems.extend(network_policies::problems(objects, settings));
     problems.sort();
@@ -134,12 +137,14 @@ fn model<C: Clone + PartialEq>(
     // A served Ingress is recognized by its address.
     let config = Config { addresses: [[192, 0, 2, 1].into()].into(), ..settings.config.clone() };
     let mut model = Model::new(config, settings.read_key_pair, settings.has_certificate);
+
     let names = settings.ingress_classes.iter().map(String::as_str).chain(["knarr"]);
     let class = |name| {
         json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
             "metadata": {"name": name}, "spec": {"controller": GATEWAY_CONTROLLER}})
     };
     let classes: Vec<Value> = names.map(class).collect();
+
     for object in objects.iter().copied().chain(&classes) {
         for kind in Kind::all().map(|(kind, _)| *kind).filter(|kind| is_watched(object, *kind)) {
             if let Err(error) = model.apply(kind, &Change::Put(object.to_string().into(), 0)) {
@@ -171,10 +176,10 @@ fn of_ingress(ingress: &Value, update: &StatusUpdate) -> Vec<Problem> {
         Warning::NotServed(cause) | Warning::PartlyServed(cause) => (effect, cause),
     });
 
-    let refusal = review.refusal().map(|why| (Effect::NotServed, why));
-    let ignored = review.warning().map(|why| (Effect::Warning, why));
-    let all = of_gateway.chain(refusal).chain(ignored);
-    all.map(|(effect, message)| Problem::new(ingress, effect, message)).collect()
+    let refusal = review.refusal().map(|message| (Effect::NotServed, message));
+    let ignored = review.warning().map(|message| (Effect::Warning, message));
+    let findings = of_gateway.chain(refusal).chain(ignored);
+    findings.map(|(effect, message)| Problem::new(ingress, effect, message)).collect()
 }
 
 /// An Ingress whose IngressClass exists is left to that class's controller.

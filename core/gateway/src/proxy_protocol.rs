@@ -21,13 +21,15 @@ pub enum ProxyHeader {
 
 /// Reads the header that a connection begins with.
 pub fn proxy_header(bytes: &[u8]) -> ProxyHeader {
-    let begins = |with: &[u8]| bytes.iter().zip(with).all(|(one, other)| one == other);
-    if begins(SIGNATURE) {
+    let may_start_with =
+        |prefix: &[u8]| bytes.iter().zip(prefix).all(|(byte, expected)| byte == expected);
+    if may_start_with(SIGNATURE) {
         return second(bytes);
     }
-    if !begins(b"PROXY ") {
+    if !may_start_with(b"PROXY ") {
         return ProxyHeader::Invalid;
     }
+
     let line = &bytes[..bytes.len().min(MAX_LINE)];
     match line.iter().position(|byte| *byte == b'\n') {
         Some(end) => first(&bytes[..=end]).unwrap_or(ProxyHeader::Invalid),
@@ -54,7 +56,11 @@ fn second(bytes: &[u8]) -> ProxyHeader {
     };
     let length = usize::from(u16::from_be_bytes([*high, *low]));
     let Some(addresses) = rest.get(..length) else { return ProxyHeader::Incomplete };
-    let port = |at: usize| Some(u16::from_be_bytes([*addresses.get(at)?, *addresses.get(at + 1)?]));
+
+    let port = |offset: usize| {
+        Some(u16::from_be_bytes([*addresses.get(offset)?, *addresses.get(offset + 1)?]))
+    };
+    // Command 0x21 is PROXY and 0x20 is LOCAL. Family 1 is IPv4 and 2 is IPv6.
     let client = match (command, family >> 4) {
         (0x21, 1) => addresses
             .first_chunk::<4>()
@@ -82,14 +88,16 @@ mod tests {
         let line = b"PROXY TCP6 2001:db8::1 2001:db8::2 4000 80\r\n";
         assert_eq!(proxy_header(line), ProxyHeader::Complete(44, client("[2001:db8::1]:4000")));
         assert_eq!(proxy_header(b"PROXY UNKNOWN\r\nx"), ProxyHeader::Complete(15, None));
-        let mut second = SIGNATURE.to_vec();
-        second.extend([0x21, 0x11, 0, 12, 192, 0, 2, 1, 192, 0, 2, 2, 15, 160, 0, 80]);
-        assert_eq!(proxy_header(&second), ProxyHeader::Complete(28, client("192.0.2.1:4000")));
-        for end in 0..second.len() {
-            assert_eq!(proxy_header(&second[..end]), ProxyHeader::Incomplete, "{end}");
+
+        let mut v2 = SIGNATURE.to_vec();
+        v2.extend([0x21, 0x11, 0, 12, 192, 0, 2, 1, 192, 0, 2, 2, 15, 160, 0, 80]);
+        assert_eq!(proxy_header(&v2), ProxyHeader::Complete(28, client("192.0.2.1:4000")));
+        for end in 0..v2.len() {
+            assert_eq!(proxy_header(&v2[..end]), ProxyHeader::Incomplete, "{end}");
         }
-        second[12] = 0x20;
-        assert_eq!(proxy_header(&second), ProxyHeader::Complete(28, None));
+
+        v2[12] = 0x20;
+        assert_eq!(proxy_header(&v2), ProxyHeader::Complete(28, None));
     }
 
     #[test]

@@ -59,9 +59,11 @@ impl ResponseRewrite {
             }
             "domain" => {
                 let Replacement { from, to } = self.cookie_domain.as_ref()?;
-                let [value, from, to] =
-                    [value.trim(), from, to].map(|it| it.trim_start_matches('.'));
-                value.eq_ignore_ascii_case(from).then(|| format!("{name}={to}"))
+                let domain = value.trim().trim_start_matches('.');
+                let to = to.trim_start_matches('.');
+                domain
+                    .eq_ignore_ascii_case(from.trim_start_matches('.'))
+                    .then(|| format!("{name}={to}"))
             }
             _ => None,
         }

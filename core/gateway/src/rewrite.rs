@@ -59,18 +59,24 @@ impl Rewrite {
         if !self.is_redirect() && !expanded.starts_with('/') {
             expanded.insert(0, '/');
         }
-        let (path, given) = expanded.split_once('?').unwrap_or((&expanded, ""));
+
+        let (path, inline_query) = expanded.split_once('?').unwrap_or((&expanded, ""));
         if !self.is_redirect() && normalised_path(path)? != path {
             return None;
         }
+
         let escaped = |variable| match variable {
             Variable::Capture(_) => percent::encode(&value(variable), "%/").into(),
             _ => value(variable),
         };
-        let added = self.target.query.as_ref().map(|it| it.expand(escaped)).unwrap_or_default();
-        let kept = if self.target.keeps_query && given.is_empty() { from.query } else { "" };
-        let query: Vec<&str> =
-            [given, &added, kept].into_iter().filter(|it| !it.is_empty()).collect();
+        let target_query =
+            self.target.query.as_ref().map(|it| it.expand(escaped)).unwrap_or_default();
+        let original_query =
+            if self.target.keeps_query && inline_query.is_empty() { from.query } else { "" };
+        let query: Vec<&str> = [inline_query, &target_query, original_query]
+            .into_iter()
+            .filter(|it| !it.is_empty())
+            .collect();
         Some(if query.is_empty() { path.into() } else { format!("{path}?{}", query.join("&")) })
     }
 }

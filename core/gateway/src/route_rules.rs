@@ -69,24 +69,29 @@ impl Rules {
             unsupported: None,
             partially_invalid: None,
         };
+
         let id = (context.kind, context.route.metadata.key());
-        if let Some(why) = expressions.refusal(&id) {
-            rules.unsupported = Some(unsupported(why));
+        if let Some(refusal) = expressions.refusal(&id) {
+            rules.unsupported = Some(unsupported(refusal));
             return rules;
         }
+
         let count = context.route.spec.rules.len();
-        let dropped = (0..count).filter_map(|at| {
-            let why = rules.add(context, at, expressions).err()?;
-            Some(format!("spec.rules[{at}]: {:.1000}", why.message))
+        let dropped = (0..count).filter_map(|index| {
+            let error = rules.add(context, index, expressions).err()?;
+            Some(format!("spec.rules[{index}]: {:.1000}", error.message))
         });
         let dropped: Vec<_> = dropped.collect();
+
         match dropped.len() {
             0 => {}
-            all if all == count => rules.unsupported = Some(unsupported(dropped.join("; "))),
+            dropped_count if dropped_count == count => {
+                rules.unsupported = Some(unsupported(dropped.join("; ")))
+            }
             _ => {
-                let why = unsupported(format!("Dropped Rule {}", dropped.join("; ")));
+                let condition = unsupported(format!("Dropped Rule {}", dropped.join("; ")));
                 rules.partially_invalid =
-                    Some(Condition { kind: PARTIALLY_INVALID, is_true: true, ..why });
+                    Some(Condition { kind: PARTIALLY_INVALID, is_true: true, ..condition });
             }
         }
         rules
@@ -97,23 +102,27 @@ impl Rules {
     fn add<C: Clone + PartialEq>(
         &mut self,
         context: &Context<'_, C>,
-        at: usize,
+        index: usize,
         expressions: &mut Expressions,
     ) -> Result<(), Unsupported> {
-        let spec = &context.route.spec.rules[at];
+        let spec = &context.route.spec.rules[index];
         let rule = self.rule(context, spec).map(Arc::new);
         if !matches!(context.kind, Kind::HttpRoute | Kind::GrpcRoute) {
             self.stream.get_or_insert(rule?);
             return Ok(());
         }
+
         let everything = [RouteMatch::default()];
         let matches = if spec.matches.is_empty() { &everything } else { &spec.matches[..] };
         let matches: Vec<_> = matches.iter().map(|wanted| matched(wanted, expressions)).collect();
-        let rule = matches.iter().find_map(|one| one.as_ref().err().cloned()).map_or(rule, Err);
+        let match_error = matches.iter().find_map(|it| it.as_ref().err().cloned());
+        let rule = match_error.map_or(rule, Err);
+
         let origin = context.route.metadata.origin();
         let served = rule.clone().unwrap_or_default();
-        for (of_rule, (path, conditions)) in matches.into_iter().flatten().enumerate() {
-            let entry = Entry::new(path, conditions, (&origin, (at, of_rule)), served.clone());
+        for (match_index, (path, conditions)) in matches.into_iter().flatten().enumerate() {
+            let entry =
+                Entry::new(path, conditions, (&origin, (index, match_index)), served.clone());
             self.entries.push(Arc::new(entry));
         }
         rule.map(drop)
@@ -128,19 +137,21 @@ impl Rules {
         for reference in &spec.backend_refs {
             backends.push(self.weighted(context, reference)?);
         }
-        let time = |text: &Option<Box<str>>| text.as_deref().map_or(Ok(None), duration);
+
+        let parse_duration = |text: &Option<Box<str>>| text.as_deref().map_or(Ok(None), duration);
         let retry = spec.retry.as_ref().map(|retry| -> Result<Retry, Unsupported> {
-            let backoff = time(&retry.backoff)?.unwrap_or_default();
+            let backoff = parse_duration(&retry.backoff)?.unwrap_or_default();
             let attempts = retry.attempts.unwrap_or(ATTEMPTS);
             if attempts > MAX_ATTEMPTS {
                 return Err(unsupported(format!("retry.attempts is at most {MAX_ATTEMPTS}")));
             }
             Ok(Retry { codes: retry.codes.clone(), attempts, backoff })
         });
+
         let session = spec.session_persistence.as_ref().map(|spec| -> Result<_, Unsupported> {
             let name = spec.session_name.clone().unwrap_or_else(|| SESSION.into());
             let is_permanent = spec.cookie_config.lifetime_type.as_deref() == Some("Permanent");
-            let timeout = time(&spec.absolute_timeout)?;
+            let timeout = parse_duration(&spec.absolute_timeout)?;
             let in_header = spec.kind.as_deref() == Some("Header");
             if in_header {
                 check_header(&name)?;
@@ -148,6 +159,7 @@ impl Rules {
             let attributes = "Path=/; HttpOnly; SameSite=Lax".into();
             Ok(Session { name, in_header, is_permanent, timeout, attributes })
         });
+
         let metadata = &context.route.metadata;
         Ok(Rule {
             route: Some(Arc::new(metadata.route_name(context.kind.name()))),
@@ -178,27 +190,30 @@ impl Rules {
         context: &Context<'_, C>,
         reference: &ObjectReference,
     ) -> Box<str> {
-        let own = &context.route.metadata.namespace;
-        let key = reference.key(own);
-        let why = if !reference.is(("", "Service"), ("", "Service")) {
+        let namespace = &context.route.metadata.namespace;
+        let key = reference.key(namespace);
+        let problem = if !reference.is(("", "Service"), ("", "Service")) {
             Some(("InvalidKind", format!("{} is not a Service", reference.name)))
-        } else if key.namespace != *own && !self.is_granted(context, &key) {
+        } else if key.namespace != *namespace && !self.is_granted(context, &key) {
             Some(("RefNotPermitted", format!("no ReferenceGrant allows Service {key}")))
         } else {
             self.references.insert((Kind::Service, key.clone()));
             let service = context.cluster.services.get(&key);
-            let has = |port: u16| service.is_some_and(|s| s.ports.iter().any(|p| p.port == port));
+            let has_port =
+                |port: u16| service.is_some_and(|s| s.ports.iter().any(|p| p.port == port));
             match reference.port {
-                Some(port) if has(port) => None,
+                Some(port) if has_port(port) => None,
                 _ => Some(("BackendNotFound", format!("port not found in Service {key}"))),
             }
         };
-        if let Some((reason, message)) = why {
+
+        if let Some((reason, message)) = problem {
             if self.resolved.is_true {
                 self.resolved = Condition::bad("ResolvedRefs", reason, message);
             }
             return Box::default();
         }
+
         let port = reference.port.unwrap_or_default();
         let transport = if context.kind == Kind::UdpRoute { "/udp" } else { "" };
         let name: Box<str> = format!("{key}:{port}{transport}").into();
@@ -215,10 +230,10 @@ impl Rules {
     fn filters<C: Clone + PartialEq>(
         &mut self,
         context: &Context<'_, C>,
-        all: &[RouteFilter],
+        specs: &[RouteFilter],
     ) -> Result<Option<Arc<Filters>>, Unsupported> {
         let mut filters = Filters::default();
-        for filter in all {
+        for filter in specs {
             match filter {
                 RouteFilter { request_header_modifier: Some(edit), .. } => {
                     filters.request = header_edit(edit)?;
@@ -245,7 +260,8 @@ impl Rules {
                 }
             }
         }
-        Ok((!all.is_empty()).then(|| Arc::new(filters)))
+
+        Ok((!specs.is_empty()).then(|| Arc::new(filters)))
     }
 }
 
@@ -253,22 +269,12 @@ fn matched(
     spec: &RouteMatch,
     expressions: &mut Expressions,
 ) -> Result<(PathMatch, Conditions), Unsupported> {
-    let mut texts = |all: &[TextMatchSpec], lower: bool| -> Result<Vec<_>, Unsupported> {
-        let mut found: Vec<(Box<str>, TextMatch)> = Vec::new();
-        for one in all {
-            let name = if lower { one.name.to_ascii_lowercase().into() } else { one.name.clone() };
-            // Only the first match for each name counts.
-            if !found.iter().any(|(known, _)| *known == name) {
-                found.push((name, text(one.kind.as_deref(), one.value.as_deref(), expressions)?));
-            }
-        }
-        Ok(found)
-    };
     let mut conditions = Conditions {
         method: None,
-        headers: texts(&spec.headers, true)?,
-        queries: texts(&spec.query_params, false)?,
+        headers: text_matches(&spec.headers, |name| name.to_ascii_lowercase().into(), expressions)?,
+        queries: text_matches(&spec.query_params, |name| name.into(), expressions)?,
     };
+
     let path = match (&spec.method, &spec.path) {
         (Some(MethodMatch::Grpc(method)), _) => grpc_path(method, expressions)?,
         (_, None) => PathMatch::prefix("/"),
@@ -283,10 +289,27 @@ fn matched(
             }
         }
     };
+
     if let Some(MethodMatch::Http(method)) = &spec.method {
         conditions.method = Some(method.clone());
     }
     Ok((path, conditions))
+}
+
+/// Compiles header or query matches. Only the first match for each normalized name counts.
+fn text_matches(
+    specs: &[TextMatchSpec],
+    normalize: fn(&str) -> Box<str>,
+    expressions: &mut Expressions,
+) -> Result<Vec<(Box<str>, TextMatch)>, Unsupported> {
+    let mut matches: Vec<(Box<str>, TextMatch)> = Vec::new();
+    for spec in specs {
+        let name = normalize(&spec.name);
+        if !matches.iter().any(|(earlier, _)| *earlier == name) {
+            matches.push((name, text(spec.kind.as_deref(), spec.value.as_deref(), expressions)?));
+        }
+    }
+    Ok(matches)
 }
 
 /// Converts a gRPC method match to a path match on `/SERVICE/METHOD`.
@@ -294,6 +317,7 @@ fn grpc_path(spec: &GrpcMethod, expressions: &mut Expressions) -> Result<PathMat
     if let Some(text) = expressions::of_method(spec) {
         return regex(&text, expressions).map(PathMatch::Regex);
     }
+
     let GrpcMethod { kind, service, method } = spec;
     match (kind.as_deref(), service.as_deref(), method.as_deref()) {
         (None | Some("Exact"), Some(service), Some(method)) => {
@@ -341,8 +365,8 @@ fn check_header(name: &str) -> Result<(), Unsupported> {
 
 fn header_edit(spec: &HeaderFilter) -> Result<HeaderEdit, Unsupported> {
     spec.set.iter().chain(&spec.add).try_for_each(|header| check_header(&header.name))?;
-    let pairs = |all: &[TextMatchSpec]| -> Headers {
-        all.iter().map(|one| (one.name.clone(), one.value.clone().unwrap_or_default())).collect()
+    let pairs = |headers: &[TextMatchSpec]| -> Headers {
+        headers.iter().map(|it| (it.name.clone(), it.value.clone().unwrap_or_default())).collect()
     };
     Ok(HeaderEdit { set: pairs(&spec.set), add: pairs(&spec.add), remove: spec.remove.clone() })
 }
@@ -397,16 +421,18 @@ fn timeout(text: Option<&str>) -> Result<Option<Duration>, Unsupported> {
 
 /// Parses a Gateway API duration such as `1m30s`; `None` for zero.
 fn duration(text: &str) -> Result<Option<Duration>, Unsupported> {
-    let bad = || unsupported(format!("{text} is not a valid duration"));
+    let invalid = || unsupported(format!("{text} is not a valid duration"));
     let mut rest = text;
     let mut sum = Duration::ZERO;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(bad)?;
-        let number: u64 = rest[..digits].parse().map_err(|_| bad())?;
+        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(invalid)?;
+        let number: u64 = rest[..digits].parse().map_err(|_| invalid())?;
+
         let units = [("ms", 1), ("h", 3_600_000), ("m", 60_000), ("s", 1000)];
         let after = &rest[digits..];
         let unit = units.into_iter().find_map(|(unit, ms)| Some((after.strip_prefix(unit)?, ms)));
-        let (after, milliseconds) = unit.ok_or_else(bad)?;
+        let (after, milliseconds) = unit.ok_or_else(invalid)?;
+
         sum = sum.saturating_add(Duration::from_millis(number.saturating_mul(milliseconds)));
         rest = after;
     }

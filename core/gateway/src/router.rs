@@ -89,20 +89,17 @@ impl<C> Clone for Router<C> {
 
 impl<C> Default for Router<C> {
     fn default() -> Self {
-        let (ports, backends, owners, ingress_ports) = Default::default();
-        let (has_ingresses, default_certificate, trusted_proxies, has_access_log) =
-            Default::default();
         Self {
-            ports,
-            backends,
-            owners,
-            ingress_ports,
-            has_ingresses,
+            ports: Default::default(),
+            backends: Default::default(),
+            owners: Default::default(),
+            ingress_ports: (0, 0),
+            has_ingresses: false,
             is_https_port_contested: false,
             may_forward_https_port: false,
-            default_certificate,
-            trusted_proxies,
-            has_access_log,
+            default_certificate: None,
+            trusted_proxies: Default::default(),
+            has_access_log: false,
             challenges: Arc::default(),
         }
     }
@@ -187,14 +184,16 @@ impl<C> Router<C> {
     /// The ports to listen on: UDP on its own address, TCP on all.
     pub fn ports(&self) -> BTreeSet<LocalPort> {
         let mut ports: BTreeSet<LocalPort> = self.ports.keys().map(socket).collect();
-        let at = |protocol| (None, (self.ingress_ports.1, protocol));
-        let has_listener =
-            ports.contains(&at(Protocol::Tcp)) || ports.contains(&at(Protocol::Http));
+
+        let https_port = |protocol| (None, (self.ingress_ports.1, protocol));
+        let has_listener = ports.contains(&https_port(Protocol::Tcp))
+            || ports.contains(&https_port(Protocol::Http));
         let is_unwanted = has_listener && self.is_https_implicit()
             || self.is_https_port_contested && self.is_https_optional();
         if is_unwanted {
-            ports.remove(&at(Protocol::Tls));
+            ports.remove(&https_port(Protocol::Tls));
         }
+
         let (http, _) = self.ingress_ports;
         let for_challenges = self.challenges.are_expected() && http != 0;
         ports.extend(for_challenges.then_some((None, (http, Protocol::Http))));
@@ -233,17 +232,19 @@ impl<C> Router<C> {
         port: LocalPort,
         host: &'b str,
     ) -> impl Iterator<Item = &'a HostTable<C>> + use<'a, 'b, C> {
-        let own = self.ports.get(&port).filter(|_| port.0.is_some());
-        let hosts = own.or_else(|| self.ports.get(&(None, port.1)));
+        let dedicated = self.ports.get(&port).filter(|_| port.0.is_some());
+        let hosts = dedicated.or_else(|| self.ports.get(&(None, port.1)));
         let owner = move || host::candidates(host).find_map(|name| self.owners.get(name));
+
         host::candidates(host).filter_map(move |name| {
             let table = hosts?.get(name)?;
-            let labels = || host[..host.len() - name.len()].contains('.');
-            let too_deep = table.terms.listener.is_none() && name.starts_with('.') && labels();
+            let spans_labels = || host[..host.len() - name.len()].contains('.');
+            let is_too_deep =
+                table.terms.listener.is_none() && name.starts_with('.') && spans_labels();
             let is_admitted = name == host
-                || own.is_some()
+                || dedicated.is_some()
                 || owner().is_none_or(|it| it.admits(&table.claimant));
-            (is_admitted && !too_deep).then_some(&**table)
+            (is_admitted && !is_too_deep).then_some(&**table)
         })
     }
 
@@ -291,18 +292,21 @@ impl<C> Router<C> {
         let steps = Steps::default();
         let table = self.solver(port, head, &steps).or_else(|| self.host(port, head.host));
         let table = table.ok_or(NoRoute::NotFound)?;
+
         let mut checks = Vec::new();
-        let found = table.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
-        let backend = found.and_then(|(rule, _)| rule.canary.as_ref()?.choose(head, &steps));
+        let matched = table.find(head, &steps, &mut checks).map_err(NoRoute::Denied)?;
+        let backend = matched.and_then(|(rule, _)| rule.canary.as_ref()?.choose(head, &steps));
         // If the step budget ran out, an unevaluated rule might have taken precedence.
         if !steps.are_left() {
             return Err(NoRoute::TooLong);
         }
-        let (rule, prefix) = found.ok_or(NoRoute::NotFound)?;
+        let (rule, prefix) = matched.ok_or(NoRoute::NotFound)?;
+
         if !head.is_https && self.redirects_to_https(port.0, head.host, table, rule) {
             let rule = to_https(rule);
             return Ok(Decision { rule, prefix, checks: Vec::new(), backend: None });
         }
+
         if port.1.1 == Protocol::Http && rule.https_redirect == HttpsRedirect::Exempt {
             checks.retain(|check| !matches!(**check, Check::Certificate(_)));
         }
@@ -310,6 +314,7 @@ impl<C> Router<C> {
         if conflicts.any(Conflict::is_refused) {
             return Err(NoRoute::Denied(Denial::Refused));
         }
+
         checks.sort_by_key(|check| check.order());
         Ok(Decision { rule: rule.clone(), prefix, checks, backend })
     }
@@ -324,11 +329,12 @@ impl<C> Router<C> {
         rule: &Rule,
     ) -> bool {
         let has_tls = || {
-            let secure = self.host((address, (self.ingress_ports.1, Protocol::Tls)), host);
-            secure.is_some_and(|it| it.terms.expects_tls && it.is_same_host(table))
+            let https_table = self.host((address, (self.ingress_ports.1, Protocol::Tls)), host);
+            https_table.is_some_and(|it| it.terms.expects_tls && it.is_same_host(table))
         };
         let needs_certificate =
             table.terms.check.as_deref().is_some_and(Check::requires_certificate);
+
         match rule.https_redirect {
             HttpsRedirect::Exempt => false,
             HttpsRedirect::Always => true,
@@ -349,17 +355,18 @@ impl<C> Router<C> {
         arrival: LocalPort,
         host: &str,
     ) -> Option<LocalPort> {
-        let (usual, port) = match auth.url.is_https {
+        let (default_port, port) = match auth.url.is_https {
             true => (443, (self.ingress_ports.1, Protocol::Tls)),
             false => (80, (self.ingress_ports.0, Protocol::Http)),
         };
         let table = self.host((None, port), host)?;
-        let is_meant = match auth.url.host {
+
+        let is_for_host = match auth.url.host {
             Some(_) => table.claimant.is_for(host),
             None => table.is_same_host(self.host(arrival, host)?),
         };
-        let is_at_port = [usual, port.0].contains(&auth.url.port);
-        (table.serves(&auth.namespace) && is_meant && is_at_port).then_some((None, port))
+        let is_at_port = [default_port, port.0].contains(&auth.url.port);
+        (table.serves(&auth.namespace) && is_for_host && is_at_port).then_some((None, port))
     }
 
     /// Whether a handshake for this SNI name is answered. The port of Ingresses accepts no name,
@@ -373,17 +380,18 @@ impl<C> Router<C> {
     /// The server certificate for an SNI name: the host's own, that of a wildcard or a rule without
     /// a host in its namespace, or the default certificate.
     pub fn certificate(&self, port: LocalPort, name: &str) -> Option<&C> {
-        let own = self.host(port, name).and_then(|table| {
+        let host_certificate = self.host(port, name).and_then(|table| {
             let others = self.tables(port, name);
             let mut others = others.filter(|it| table.serves(&it.claimant.namespace));
             let inherited = || others.find_map(|it| it.terms.certificate.as_ref());
+
             // An alias and a solver use another table's rules, but keep their own certificates.
             let first = self.tables(port, name).next();
             let first = first.filter(|it| it.terms.alias_of.is_some() || it.has_only_challenges);
             let of_first = first.and_then(|it| it.terms.certificate.as_ref());
             of_first.or(table.terms.certificate.as_ref()).or_else(inherited)
         });
-        own.or(self.default_certificate.as_deref())
+        host_certificate.or(self.default_certificate.as_deref())
     }
 
     /// The client certificate validation for an SNI name.
@@ -399,8 +407,8 @@ impl<C> Router<C> {
 
     /// Whether the route of a port without names leads to an endpoint.
     pub fn leads_to(&self, port: LocalPort, endpoint: SocketAddr) -> bool {
-        let all = self.stream(port, "").into_iter().flat_map(|(rule, _)| &rule.backends);
-        let mut used = all.filter(|one| one.weight > 0).filter_map(|one| self.backend(&one.name));
+        let backends = self.stream(port, "").into_iter().flat_map(|(rule, _)| &rule.backends);
+        let mut used = backends.filter(|it| it.weight > 0).filter_map(|it| self.backend(&it.name));
         used.any(|backend| backend.endpoints.binary_search(&endpoint).is_ok())
     }
 

@@ -34,16 +34,18 @@ type Attached<'a, C> = Vec<(&'a Listener<C>, BTreeSet<Box<str>>)>;
 impl<C: Clone + PartialEq> Context<'_, C> {
     /// The route's claims and status; no status if it names no Gateway of this controller.
     pub(crate) fn offer(&self, expressions: &mut Expressions) -> (Offer<C>, Option<Value>) {
-        let own = &self.route.metadata.namespace;
+        let namespace = &self.route.metadata.namespace;
         let rules = Rules::of(self, expressions);
         let mut offer = Offer { references: rules.references.clone(), ..Offer::default() };
+
         let mut parents = Vec::new();
         for parent in &self.route.spec.parent_refs {
             let mut kinds = [Kind::Gateway, Kind::ListenerSet].into_iter();
             let kind = kinds.find(|kind| parent.is((GROUP, kind.name()), (GROUP, "Gateway")));
-            let Some(id) = kind.map(|kind| (kind, parent.key(own))) else { continue };
+            let Some(id) = kind.map(|kind| (kind, parent.key(namespace))) else { continue };
             offer.references.insert(id.clone());
             let Some(listeners) = self.cluster.listeners.get(&id) else { continue };
+
             let attached = match rules.unsupported.clone() {
                 Some(condition) => Err(condition),
                 None => self.attach(parent, (&id, listeners), &mut offer.references),
@@ -58,13 +60,15 @@ impl<C: Clone + PartialEq> Context<'_, C> {
                 }
                 Err(condition) => condition,
             };
+
             let dropped = rules.partially_invalid.clone().filter(|_| accepted.is_true);
-            let mut found = Vec::from([accepted, rules.resolved.clone()]);
-            found.extend(dropped);
-            let found = conditions(&found, self.generation());
-            parents.push(json!({"parentRef": written(parent), "conditions": found,
+            let mut parent_conditions = Vec::from([accepted, rules.resolved.clone()]);
+            parent_conditions.extend(dropped);
+            let parent_conditions = conditions(&parent_conditions, self.generation());
+            parents.push(json!({"parentRef": written(parent), "conditions": parent_conditions,
                 "controllerName": GATEWAY_CONTROLLER}));
         }
+
         if !offer.claims.is_empty() {
             offer.backends = rules.backends;
         }
@@ -85,33 +89,36 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         references: &mut BTreeSet<Id>,
     ) -> Result<Attached<'a, C>, Condition> {
         let refused = |reason, message: &str| Err(Condition::bad("Accepted", reason, message));
-        let is_meant = |listener: &&Listener<C>| {
+        let is_selected = |listener: &&Listener<C>| {
             parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
                 && parent.port.is_none_or(|port| port == listener.port)
         };
-        let mut meant = listeners.iter().filter(is_meant).peekable();
-        if meant.peek().is_none() {
+        let mut selected = listeners.iter().filter(is_selected).peekable();
+        if selected.peek().is_none() {
             return refused("NoMatchingParent", "the Gateway has no such listener");
         }
-        let own = &self.route.metadata.namespace;
-        if own != &id.1.namespace {
-            references.insert((Kind::Namespace, Key::new("", own)));
+
+        let namespace = &self.route.metadata.namespace;
+        if namespace != &id.1.namespace {
+            references.insert((Kind::Namespace, Key::new("", namespace)));
         }
         let is_allowed = |listener: &&Listener<C>| {
-            listener.kinds.contains(&self.kind) && self.cluster.allows(id, &listener.name, own)
+            listener.kinds.contains(&self.kind)
+                && self.cluster.allows(id, &listener.name, namespace)
         };
-        let mut allowed = meant.filter(is_allowed).peekable();
+        let mut allowed = selected.filter(is_allowed).peekable();
         if allowed.peek().is_none() {
             return refused(
                 "NotAllowedByListeners",
                 "no listener of the Gateway allows this route",
             );
         }
+
         let gateway = self.cluster.gateway_of(id);
-        let all = gateway.iter().flat_map(|gateway| self.cluster.merged(gateway));
-        let all: Vec<&Listener<C>> = all.collect();
+        let siblings = gateway.iter().flat_map(|gateway| self.cluster.merged(gateway));
+        let siblings: Vec<&Listener<C>> = siblings.collect();
         let attached: Attached<'a, C> = allowed
-            .map(|listener| (listener, self.hosts(listener, &all)))
+            .map(|listener| (listener, self.hosts(listener, &siblings)))
             .filter(|(_, hosts)| !hosts.is_empty())
             .collect();
         match attached.is_empty() {
@@ -122,19 +129,25 @@ impl<C: Clone + PartialEq> Context<'_, C> {
 
     /// A route's hostnames at a listener: the intersection of both, without those that a more
     /// specific listener of the Gateway serves.
-    fn hosts(&self, listener: &Listener<C>, all: &[&Listener<C>]) -> BTreeSet<Box<str>> {
-        let own = &self.route.spec.hostnames;
-        let own: Vec<Box<str>> = own.iter().map(|name| hostname(name)).collect();
-        let shared: BTreeSet<Box<str>> = match own.is_empty() {
+    fn hosts(&self, listener: &Listener<C>, siblings: &[&Listener<C>]) -> BTreeSet<Box<str>> {
+        let names = &self.route.spec.hostnames;
+        let names: Vec<Box<str>> = names.iter().map(|name| hostname(name)).collect();
+        let shared: BTreeSet<Box<str>> = match names.is_empty() {
             true => [listener.hostname.clone()].into(),
-            false => own.iter().filter_map(|own| intersection(own, &listener.hostname)).collect(),
+            false => {
+                names.iter().filter_map(|name| intersection(name, &listener.hostname)).collect()
+            }
         };
-        let is_closer = |other: &Listener<C>, host: &str| {
+
+        let is_more_specific = |other: &Listener<C>, host: &str| {
             (other.port, other.protocol) == (listener.port, listener.protocol)
                 && other.hostname.len() > listener.hostname.len()
                 && covers(&other.hostname, host)
         };
-        shared.into_iter().filter(|host| !all.iter().any(|other| is_closer(other, host))).collect()
+        shared
+            .into_iter()
+            .filter(|host| !siblings.iter().any(|other| is_more_specific(other, host)))
+            .collect()
     }
 
     /// Claims hostnames at a listener's port, for the namespace of the listener's owner.
@@ -150,6 +163,7 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         };
         let port = (listener.address, (self.config.port(listener.port), protocol));
         let origin = self.route.metadata.origin();
+
         for host in hosts {
             let namespace = &owner.1.namespace;
             let gateway = self.cluster.gateway_of(owner);
@@ -158,6 +172,7 @@ impl<C: Clone + PartialEq> Context<'_, C> {
             if !listener.is_served {
                 continue;
             }
+
             let claim = Claim {
                 claimant,
                 role: Role::Primary,

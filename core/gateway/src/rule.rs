@@ -68,13 +68,13 @@ impl PathMatch {
 
     pub(crate) fn matches(&self, path: &str, steps: &Steps) -> bool {
         match self {
-            Self::Exact(own) => **own == *path,
-            Self::Prefix(own) => {
-                path.strip_prefix(&**own).is_some_and(|it| it.is_empty() || it.starts_with('/'))
+            Self::Exact(pattern) => **pattern == *path,
+            Self::Prefix(pattern) => {
+                path.strip_prefix(&**pattern).is_some_and(|it| it.is_empty() || it.starts_with('/'))
             }
-            Self::Location { path: own, is_exact } => {
-                nginx_path(path).strip_prefix(&**own).is_some_and(|it| it.is_empty() || !is_exact)
-            }
+            Self::Location { path: pattern, is_exact } => nginx_path(path)
+                .strip_prefix(&**pattern)
+                .is_some_and(|it| it.is_empty() || !is_exact),
             Self::Regex(regex) => regex.fits(path, steps),
         }
     }
@@ -177,7 +177,7 @@ impl Entry {
     pub(crate) fn new(
         path: PathMatch,
         conditions: Conditions,
-        (origin, at): (&Arc<Origin>, (usize, usize)),
+        (origin, position): (&Arc<Origin>, (usize, usize)),
         rule: Arc<Rule>,
     ) -> Self {
         let rank = Rank {
@@ -186,8 +186,9 @@ impl Entry {
             headers: Reverse(conditions.headers.len()),
             queries: Reverse(conditions.queries.len()),
             origin: origin.clone(),
-            at,
+            at: position,
         };
+
         Self {
             path,
             look_aheads: Vec::new(),

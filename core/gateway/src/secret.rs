@@ -107,18 +107,20 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     pub(crate) fn new(raw: &RawSecret, has_certificate: HasCertificate) -> Self {
-        let part = |name: &str| decode(raw.data.get(name)?);
-        let file = part("auth").unwrap_or_default();
+        let field = |name: &str| decode(raw.data.get(name)?);
+        let file = field("auth").unwrap_or_default();
         // Reversed, because the first line for a user counts.
         let user_file = htpasswd(&file).rev();
+
         let short = raw.data.iter().filter(|(_, value)| value.len() <= 256);
         let user_map = short.filter_map(|(user, value)| {
             let hash = decode(value).filter(|hash| hash.starts_with(['$', '{']))?;
             Some((user.as_str().into(), hash.trim_end().into()))
         });
-        let identity = part("tls.crt").zip(part("tls.key"));
+
+        let identity = field("tls.crt").zip(field("tls.key"));
         Self {
-            authorities: part("ca.crt").filter(|text| has_certificate(text)).map(Into::into),
+            authorities: field("ca.crt").filter(|text| has_certificate(text)).map(Into::into),
             has_revocation_list: raw.data.get("ca.crl").is_some_and(|list| !list.is_empty()),
             identity: identity.map(|(chain, key)| Redacted([chain.into(), key.into()])),
             user_file: Arc::new(Redacted(user_file.collect())),

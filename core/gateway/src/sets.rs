@@ -56,9 +56,9 @@ impl TakenSets {
 
     pub(crate) fn remove(&mut self, set: &Key) -> Option<Taken> {
         let taken = self.by_set.remove(set)?;
-        if let Some(all) = self.of_gateways.get_mut(&taken.0) {
-            all.remove(&taken.1);
-            if all.is_empty() {
+        if let Some(sets) = self.of_gateways.get_mut(&taken.0) {
+            sets.remove(&taken.1);
+            if sets.is_empty() {
                 self.of_gateways.remove(&taken.0);
             }
         }

@@ -40,8 +40,9 @@ impl SharedHosts {
     pub fn namespaces(&self, host: &str, owner: &str) -> Namespaces {
         let host = hostname(host);
         let entries = self.entries.iter();
-        let matching = entries.filter(|(name, all)| covers(name, &host) && all.contains(owner));
-        matching.flat_map(|(_, all)| all).cloned().collect()
+        let matching =
+            entries.filter(|(name, sharers)| covers(name, &host) && sharers.contains(owner));
+        matching.flat_map(|(_, sharers)| sharers).cloned().collect()
     }
 }
 

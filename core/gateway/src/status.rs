@@ -44,13 +44,13 @@ impl Condition {
 }
 
 /// Conditions as JSON, without `lastTransitionTime`.
-pub(crate) fn conditions(all: &[Condition], generation: i64) -> Value {
-    let one = |condition: &Condition| {
+pub(crate) fn conditions(conditions: &[Condition], generation: i64) -> Value {
+    let to_json = |condition: &Condition| {
         json!({"type": condition.kind, "status": if condition.is_true { "True" } else { "False" },
             "reason": condition.reason, "message": condition.message,
             "observedGeneration": generation})
     };
-    all.iter().map(one).collect()
+    conditions.iter().map(to_json).collect()
 }
 
 /// The desired status of an object.
@@ -116,9 +116,11 @@ fn merged(old: &Value, new: &Value, now: &str) -> Value {
         (key.clone(), value)
     });
     let mut merged: Map = merged.collect();
+
     if merged.contains_key("reason") {
-        let same = old["status"] == merged["status"] && old["lastTransitionTime"].is_string();
-        let time = if same { old["lastTransitionTime"].clone() } else { now.into() };
+        let is_unchanged =
+            old["status"] == merged["status"] && old["lastTransitionTime"].is_string();
+        let time = if is_unchanged { old["lastTransitionTime"].clone() } else { now.into() };
         merged.insert("lastTransitionTime".to_owned(), time);
     }
     merged.into()
@@ -127,23 +129,25 @@ fn merged(old: &Value, new: &Value, now: &str) -> Value {
 /// Merges new entries over the old ones with the same key, and keeps other controllers' entries.
 fn list(name: &str, old: &Value, new: &Value, now: &str) -> Value {
     let none = Vec::new();
-    let is = |one: &Value, other: &Value| identity(name, one) == identity(name, other);
+    let is_same = |one: &Value, other: &Value| identity(name, one) == identity(name, other);
     let old = old.as_array().unwrap_or(&none);
     let new = new.as_array().unwrap_or(&none);
-    let is_others = |entry: &&Value| match name {
+
+    let is_foreign = |entry: &&Value| match name {
         "parents" | "ancestors" => entry["controllerName"] != GATEWAY_CONTROLLER,
         "conditions" => {
             !ONLY_IF_TRUE.iter().any(|kind| entry["type"] == *kind)
-                && !new.iter().any(|new| is(new, entry))
+                && !new.iter().any(|new| is_same(new, entry))
         }
         _ => false,
     };
-    let others = old.iter().filter(is_others).cloned();
-    let own = new.iter().map(|entry| {
-        let before = old.iter().find(|old| is(old, entry) && !is_others(old));
+
+    let others = old.iter().filter(is_foreign).cloned();
+    let ours = new.iter().map(|entry| {
+        let before = old.iter().find(|old| is_same(old, entry) && !is_foreign(old));
         merged(before.unwrap_or(&Value::Null), entry, now)
     });
-    others.chain(own).collect()
+    others.chain(ours).collect()
 }
 
 #[cfg(test)]
@@ -159,19 +163,23 @@ mod tests {
 
     #[test]
     fn last_transition_time_changes_only_with_the_status() {
-        let said = |status: &str| json!({"type": "A", "status": status, "reason": "r"});
-        let with = |mut condition: Value, time: &str| {
+        let with_status = |status: &str| json!({"type": "A", "status": status, "reason": "r"});
+        let with_time = |mut condition: Value, time: &str| {
             condition["lastTransitionTime"] = time.into();
             condition
         };
+
         let other = json!({"type": "Other", "status": "True"});
-        let live = json!({"status": {"conditions": [with(said("True"), "then"), other]}});
+        let live =
+            json!({"status": {"conditions": [with_time(with_status("True"), "then"), other]}});
         assert_eq!(
-            update(&live, json!({"conditions": [said("False")]})).unwrap()["conditions"],
-            json!([other, with(said("False"), "now")])
+            update(&live, json!({"conditions": [with_status("False")]})).unwrap()["conditions"],
+            json!([other, with_time(with_status("False"), "now")])
         );
-        let live = json!({"status": {"conditions": [other, with(said("True"), "then")]}});
-        assert_eq!(update(&live, json!({"conditions": [said("True")]})), None);
+
+        let live =
+            json!({"status": {"conditions": [other, with_time(with_status("True"), "then")]}});
+        assert_eq!(update(&live, json!({"conditions": [with_status("True")]})), None);
     }
 
     #[test]
@@ -184,14 +192,16 @@ mod tests {
 
     #[test]
     fn route_status_of_other_controllers_is_preserved() {
-        let parent = |who: &str, status: &str| {
+        let parent = |controller: &str, status: &str| {
             let condition = json!({"type": "A", "status": status, "reason": "r",
                 "lastTransitionTime": "now"});
-            json!({"controllerName": who, "parentRef": {"name": "g"}, "conditions": [condition]})
+            json!({"controllerName": controller, "parentRef": {"name": "g"}, "conditions": [condition]})
         };
+
         let live = [parent("x", "True"), parent(GATEWAY_CONTROLLER, "True")];
         let live = json!({"status": {"parents": live}});
         let new = json!({"parents": [parent(GATEWAY_CONTROLLER, "False")]});
+
         assert_eq!(
             update(&live, new).unwrap()["parents"],
             json!([parent("x", "True"), parent(GATEWAY_CONTROLLER, "False")])

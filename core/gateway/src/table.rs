@@ -113,25 +113,24 @@ impl<C> HostTable<C> {
         terms: Terms<C>,
         claimant: Claimant,
     ) -> Self {
-        let (exact, prefixes, regexes, longest, guarded, is_restricted) = Default::default();
-        let (locations, is_implicit, canaries, protected, foreign) = Default::default();
         let mut table = Self {
             terms,
             claimant,
             sharers: Namespaces::new(),
             has_only_challenges: false,
-            exact,
-            prefixes,
-            locations,
-            regexes,
-            longest,
-            guarded,
-            is_restricted,
-            is_implicit,
-            canaries,
-            protected,
-            foreign,
+            exact: Default::default(),
+            prefixes: Default::default(),
+            locations: Default::default(),
+            regexes: Vec::new(),
+            longest: 0,
+            guarded: Default::default(),
+            is_restricted: false,
+            is_implicit: false,
+            canaries: Default::default(),
+            protected: Default::default(),
+            foreign: Default::default(),
         };
+
         let mut uses_regex = false;
         for entry in entries {
             uses_regex |= entry.asks_for_regex;
@@ -140,6 +139,7 @@ impl<C> HostTable<C> {
             if entry.is_guard_only {
                 continue;
             }
+
             let external = entry.rule.checks.iter().find(|it| matches!(***it, Check::External(_)));
             table.protected.extend(external.map(|check| (entry.clone(), check.clone())));
             let bucket = match &entry.path {
@@ -155,20 +155,25 @@ impl<C> HostTable<C> {
             };
             bucket.push(entry);
         }
+
         let applies = |guard: &Guard| uses_regex || !guard.needs_regex;
         table.guarded.retain(|entry| entry.guard.as_ref().is_some_and(applies));
-        let buckets = table.exact.values_mut().chain(table.prefixes.values_mut());
-        let buckets = buckets.chain(table.locations.values_mut().flat_map(BTreeMap::values_mut));
-        buckets.for_each(|bucket| bucket.sort_by(|one, other| one.rank.cmp(&other.rank)));
+        table.sort_by_precedence();
+        table
+    }
+
+    fn sort_by_precedence(&mut self) {
+        let locations = self.locations.values_mut().flat_map(BTreeMap::values_mut);
+        for bucket in self.exact.values_mut().chain(self.prefixes.values_mut()).chain(locations) {
+            bucket.sort_by(|a, b| a.rank.cmp(&b.rank));
+        }
+
         // As a heuristic, the longest expression comes first.
         let length = |entry: &Entry| match &entry.path {
             PathMatch::Regex(regex) => entry.regex_length().unwrap_or(regex.text.len()),
             _ => 0,
         };
-        table.regexes.sort_by(|one, other| {
-            length(other).cmp(&length(one)).then_with(|| one.rank.cmp(&other.rank))
-        });
-        table
+        self.regexes.sort_by(|a, b| length(b).cmp(&length(a)).then_with(|| a.rank.cmp(&b.rank)));
     }
 
     /// The namespaces that supply the rules.
@@ -177,7 +182,7 @@ impl<C> HostTable<C> {
     }
 
     pub(crate) fn serves(&self, namespace: &str) -> bool {
-        self.namespaces().any(|own| own == namespace)
+        self.namespaces().any(|it| it == namespace)
     }
 
     /// Whether both tables have the same hostname and a namespace in common.
@@ -195,12 +200,14 @@ impl<C> HostTable<C> {
         checks: &mut Vec<Arc<Check>>,
     ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
         self.terms.check.iter().try_for_each(|check| add_check(check, checks))?;
+
         for path in self.is_restricted.then(|| backend_readings(head.path)).iter().flatten() {
             let header = &|name: &str| (head.header)(name);
             let RequestHead { client, is_https, host, query, method, .. } = *head;
             let reading = RequestHead { client, is_https, host, path, query, method, header };
             self.allowed_match(&reading, steps, checks)?;
         }
+
         self.allowed_match(head, steps, checks)
     }
 
@@ -210,16 +217,17 @@ impl<C> HostTable<C> {
         steps: &Steps,
         checks: &mut Vec<Arc<Check>>,
     ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
-        let found = self.best_match(head, steps);
-        let length = found.map(|(entry, prefix)| entry.regex_length().unwrap_or(prefix));
+        let best = self.best_match(head, steps);
+        let length = best.map(|(entry, prefix)| entry.regex_length().unwrap_or(prefix));
         for entry in &self.guarded {
             let Some(guard) = &entry.guard else { continue };
             if length.is_none_or(|length| length < guard.length) && guard.covers(head.path) {
                 restrict(&entry.rule, head, checks)?;
             }
         }
-        found.map_or(Ok(()), |(entry, _)| restrict(&entry.rule, head, checks))?;
-        Ok(found.map(|(entry, prefix)| (&entry.rule, prefix)))
+        let Some((entry, prefix)) = best else { return Ok(None) };
+        restrict(&entry.rule, head, checks)?;
+        Ok(Some((&entry.rule, prefix)))
     }
 
     pub(crate) fn best_match(
@@ -228,9 +236,10 @@ impl<C> HostTable<C> {
         steps: &Steps,
     ) -> Option<(&Entry, usize)> {
         let fits = |entry: &&Arc<Entry>| entry.conditions.fit(head, steps);
-        if let Some(entry) = self.exact.get(head.path).and_then(|all| all.iter().find(fits)) {
+        if let Some(entry) = self.exact.get(head.path).and_then(|bucket| bucket.iter().find(fits)) {
             return Some((entry, head.path.len()));
         }
+
         let needs_decoding = !self.regexes.is_empty() || !self.locations.is_empty();
         let decoded = if needs_decoding { nginx_path(head.path) } else { head.path.into() };
         let regex = self.regexes.iter().find(|entry| {
@@ -243,6 +252,7 @@ impl<C> HostTable<C> {
         if let Some(entry) = regex.filter(|entry| entry.regex_length().is_none()) {
             return Some((entry, 0));
         }
+
         let prefix = boundaries(head.path).filter(|end| *end <= self.longest).find_map(|end| {
             Some((&**self.prefixes.get(&head.path[..end])?.iter().find(fits)?, end))
         });
@@ -252,26 +262,28 @@ impl<C> HostTable<C> {
         });
         let trimmed = |length: usize| decoded[..length].trim_end_matches('/').len();
         let prefix = location.map(|(entry, length)| (entry, trimmed(length))).or(prefix);
-        let goes_first = |regex: &&Arc<Entry>| {
+
+        let outranks_prefix = |regex: &&Arc<Entry>| {
             prefix.is_none_or(|(entry, end)| {
                 (Some(end), &regex.rank) < (regex.regex_length(), &entry.rank)
             })
         };
-        regex.filter(goes_first).map(|entry| (&**entry, 0)).or(prefix)
+        regex.filter(outranks_prefix).map(|entry| (&**entry, 0)).or(prefix)
     }
 
     /// The longest location that matches a decoded path, with its length.
     fn location(&self, path: &str, steps: &Steps) -> Option<(&Entry, usize)> {
         let candidates = self.locations.range(..=path.len()).rev();
-        candidates.take_while(|(length, _)| steps.spend(1 + *length / 8)).find_map(
-            |(length, all)| {
-                let is_whole = *length == path.len();
-                let fits = |entry: &&Arc<Entry>| {
-                    is_whole || matches!(entry.path, PathMatch::Location { is_exact: false, .. })
-                };
-                Some((&**all.get(path.get(..*length)?)?.iter().find(fits)?, *length))
-            },
-        )
+        let mut within_budget = candidates.take_while(|(length, _)| steps.spend(1 + *length / 8));
+
+        within_budget.find_map(|(length, by_path)| {
+            let bucket = by_path.get(path.get(..*length)?)?;
+            let is_whole = *length == path.len();
+            let entry = bucket.iter().find(|entry| {
+                is_whole || matches!(entry.path, PathMatch::Location { is_exact: false, .. })
+            })?;
+            Some((&**entry, *length))
+        })
     }
 }
 

@@ -44,11 +44,15 @@ impl UrlRedirect {
     ///
     /// # Errors
     /// The URL is too long for the regular expressions.
-    pub fn find(all: &[Arc<Self>], from: &Place<'_>) -> Result<Option<(u16, String)>, NoRoute> {
+    pub fn find(
+        redirects: &[Arc<Self>],
+        from: &Place<'_>,
+    ) -> Result<Option<(u16, String)>, NoRoute> {
         let steps = Steps::default();
-        let found =
-            all.iter().find_map(|it| Some((it.code(from.method), it.location(from, &steps)?)));
-        steps.are_left().then_some(found).ok_or(NoRoute::TooLong)
+        let first = redirects
+            .iter()
+            .find_map(|it| Some((it.code(from.method), it.location(from, &steps)?)));
+        steps.are_left().then_some(first).ok_or(NoRoute::TooLong)
     }
 
     fn code(&self, method: &str) -> u16 {
@@ -64,9 +68,10 @@ impl UrlRedirect {
         let uri = from.value(Variable::RequestUri);
         match &self.edit {
             UrlEdit::Scheme(scheme, port) => {
-                let given = from.authority.strip_prefix(from.host)?.trim_start_matches(':');
+                let request_port = from.authority.strip_prefix(from.host)?.trim_start_matches(':');
                 let new = origin(scheme, from.host, *port);
-                (new != origin(from.scheme, from.host, given.parse().ok())).then(|| new + &uri)
+                (new != origin(from.scheme, from.host, request_port.parse().ok()))
+                    .then(|| new + &uri)
             }
             UrlEdit::Replace(expression, replacement) => {
                 let old = format!("{}://{}{uri}", from.scheme, from.authority);

@@ -69,10 +69,12 @@ impl<B: BlockRewriter> Rewriter<B> {
             };
             let (piece, rest) = input.split_at(wanted.min(input.len()));
             input = rest;
+
             match self.state {
                 State::FrameHeader(_) | State::Fragment { .. } => self.buffer.extend(piece),
                 _ => output.extend(piece),
             }
+
             let is_complete = piece.len() == wanted;
             self.state = match self.state {
                 State::Preface(seen) if !PREFACE[seen..].starts_with(piece) => State::Transparent,
@@ -91,6 +93,7 @@ impl<B: BlockRewriter> Rewriter<B> {
         let length = payload_length(header);
         let kind = header[3];
         let end = self.buffer.len() + length;
+
         let is_fragment = match start {
             0 => kind == HEADERS,
             _ => kind == CONTINUATION && header[5..] == self.buffer[5..FRAME_HEADER],
@@ -101,6 +104,7 @@ impl<B: BlockRewriter> Rewriter<B> {
                 _ => State::Fragment { start, end },
             };
         }
+
         output.append(&mut self.buffer);
         match length {
             _ if is_fragment || start > 0 => State::Transparent,

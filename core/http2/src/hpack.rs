@@ -115,6 +115,7 @@ fn read_integer(rest: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     if value < mask {
         return Some(value);
     }
+
     for shift in [0, 7, 14, 21] {
         let byte = next()?;
         value += (byte & 0x7f) << shift;
@@ -159,6 +160,7 @@ fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut bits = 0;
     let mut shorter_codes = 0;
     let mut symbols = Vec::with_capacity(bytes.len() * 8 / 5);
+
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
         code = code << 1 | u32::from(bit);
         let count = CODES_BY_LENGTH.get(bits)?;
@@ -172,5 +174,6 @@ fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
             shorter_codes += count;
         }
     }
+
     (bits < 8 && code == (1 << bits) - 1).then_some(symbols)
 }

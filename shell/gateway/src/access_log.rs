@@ -31,6 +31,7 @@ impl Observation {
         let class = classes.get(usize::from(status.as_u16() / 100 - 1)).unwrap_or(&"other");
         count(gateway::knarr_gateway_requests_total, &[kind, namespace, name, class]);
         observe(gateway::knarr_gateway_request_duration_seconds, &[kind, namespace, name], seconds);
+
         let Some(request) = self.request.filter(|_| route.is_none_or(|it| it.is_logged)) else {
             return;
         };
@@ -38,6 +39,7 @@ impl Observation {
         let host = uri.host().or_else(|| host.as_ref()?.to_str().ok());
         let path = uri.path();
         let status = status.as_u16();
+
         info!(
             %client, %method, host, path, status, seconds, kind, namespace, name,
             "gateway request"

@@ -58,20 +58,22 @@ impl Trusts {
     }
 
     fn config(&self, trust: &Trust, is_http2: bool) -> Result<Arc<ClientConfig>, Error> {
-        let mut known = lock(&self.0);
-        if let Some(config) = known.get(&(trust.clone(), is_http2)) {
+        let mut cache = lock(&self.0);
+        if let Some(config) = cache.get(&(trust.clone(), is_http2)) {
             return Ok(config.clone());
         }
+
         // Drop the entries that the router no longer refers to.
-        known.retain(|(trust, _), _| Arc::strong_count(&trust.0) > 1);
+        cache.retain(|(trust, _), _| Arc::strong_count(&trust.0) > 1);
         let identity = trust.0.identity.as_ref().map(|Redacted([chain, key])| {
             keys::read(chain.as_bytes(), key.as_bytes()).map(|pair| pair.0).map_err(Error::General)
         });
         let mut config = client_config_with_policy(Verifier::new(&trust.0), identity.transpose()?)?;
         config.enable_sni = !trust.0.omits_sni;
         config.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
+
         let config = Arc::new(config);
-        known.insert((trust.clone(), is_http2), config.clone());
+        cache.insert((trust.clone(), is_http2), config.clone());
         Ok(config)
     }
 }
@@ -97,18 +99,19 @@ impl Verifier {
         &self,
         certificate: &CertificateDer<'_>,
         parsed: &ParsedCertificate<'_>,
-        asked: &ServerName<'_>,
+        server_name: &ServerName<'_>,
     ) -> Result<(), Error> {
         if self.names.is_empty() {
-            return verify_server_name(parsed, asked);
+            return verify_server_name(parsed, server_name);
         }
-        let has = |name: &AltName| match name {
+
+        let matches = |name: &AltName| match name {
             AltName::Dns(name) => ServerName::try_from(&**name)
                 .is_ok_and(|name| verify_server_name(parsed, &name).is_ok()),
             AltName::Uri(uri) => has_uri(certificate, uri),
         };
-        let is_it = self.names.iter().any(has);
-        is_it.then_some(()).ok_or(CertificateError::NotValidForName.into())
+        let has_match = self.names.iter().any(matches);
+        has_match.then_some(()).ok_or(CertificateError::NotValidForName.into())
     }
 }
 

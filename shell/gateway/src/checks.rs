@@ -57,6 +57,7 @@ impl Proxy {
                 Check::External(auth) => self.external(auth, verdict, head, &mut admission).await?,
             }
         }
+
         let hides_password = |check: &Arc<Check>| match &**check {
             Check::Basic(auth) => !auth.keeps_header,
             Check::External(auth) => auth.alternative.is_some(),
@@ -90,6 +91,7 @@ impl Proxy {
             auth.response_headers.iter().for_each(|name| replace(&mut head.headers, name, []));
             return Ok(());
         }
+
         let result = self.authenticate(auth, verdict, head, admission).await;
         result.map_err(|rejection| match password {
             Some(Err(challenge)) if rejection.status().is_client_error() => challenge,
@@ -108,6 +110,7 @@ async fn basic(auth: &BasicAuth, client: IpAddr, head: &mut Parts) -> Result<(),
         }
         return Ok(());
     }
+
     let mut rejection = reject(StatusCode::UNAUTHORIZED, "authentication required\n");
     let challenge = HeaderValue::from_bytes(auth.challenge.as_bytes());
     rejection.headers_mut().extend(challenge.ok().map(|value| (WWW_AUTHENTICATE, value)));

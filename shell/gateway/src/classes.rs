@@ -58,11 +58,13 @@ async fn sync(client: &Client, names: &[String]) -> Result<(), ClientError> {
             _ if is_listed && !is_served(class) => "adopted".into(),
             _ => continue,
         };
+
         let patch = json!({"metadata": {"annotations": {SERVED_CLASS: mark}}});
         client
             .request(&ApiRequest::patch(INGRESS_CLASSES, &key, "", PatchType::Merge, patch))
             .await?;
     }
+
     for name in names {
         let class = json!({"apiVersion": INGRESS_CLASSES.api_version, "kind": "IngressClass",
             "metadata": {"name": name, "annotations": {SERVED_CLASS: "created"}},

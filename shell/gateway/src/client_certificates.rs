@@ -48,12 +48,14 @@ impl Proxy {
     ) -> Result<(), Rejection> {
         let unusable = || reject(StatusCode::FORBIDDEN, "the host's client CA cannot be read\n");
         let verifier = self.pool.verifiers.get(&auth.authorities).ok_or_else(unusable)?;
+
         let chain =
             self.handshake.as_ref().map_or(&[][..], |handshake| &handshake.certificates[..]);
         let is_valid = chain.split_first().map(|(leaf, rest)| {
             let intermediates = &rest[..rest.len().min(auth.depth)];
             verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
         });
+
         let refusal = match (is_valid, auth.mode) {
             (None, VerifyClient::On) => Some("a client certificate is required\n"),
             (Some(false), VerifyClient::On | VerifyClient::Optional) => {
@@ -61,12 +63,13 @@ impl Proxy {
             }
             _ => None,
         };
-        if let Some(why) = refusal {
+        if let Some(message) = refusal {
             let page =
                 auth.error_page.as_ref().map(|page| self.place(verdict, &head.uri).expand(page));
             let page = page.map(|page| Box::new(redirect(302, page)));
-            return Err(page.unwrap_or_else(|| reject(StatusCode::BAD_REQUEST, why)));
+            return Err(page.unwrap_or_else(|| reject(StatusCode::BAD_REQUEST, message)));
         }
+
         let result = is_valid
             .map_or("NONE", |is_valid| if is_valid { "SUCCESS" } else { "FAILED:untrusted" });
         describe(head, result, chain.first(), auth);

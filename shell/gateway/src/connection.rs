@@ -81,7 +81,7 @@ impl AcceptedConnection {
                 // Boxed, so that an open connection does not keep the memory of this future.
                 let handshake = Box::pin(self.begin_tls(opening, &tls));
                 match tokio::time::timeout(HANDSHAKE, handshake).await {
-                    Ok(Some(begun)) => self.serve_tls(begun).await,
+                    Ok(Some(route)) => self.serve_tls(route).await,
                     Ok(None) => debug!(%client, "TLS handshake failed"),
                     Err(_) => debug!(%client, "TLS handshake timed out"),
                 }
@@ -100,13 +100,15 @@ impl AcceptedConnection {
         if router.stream(self.port, &name).is_some_and(|(_, is_passthrough)| is_passthrough) {
             return Some(TlsRoute::Closed(name, opening.replay()));
         }
+
         let clients = router.clients(self.port, &name).cloned();
         let config = tls.with(router.certificate(self.port, &name), clients.as_ref());
         let config = config
-            .inspect_err(|why| {
-                debug!(name, why, "failed to configure client certificate validation")
+            .inspect_err(|error| {
+                debug!(name, why = error, "failed to configure client certificate validation")
             })
             .ok()?;
+
         let mut stream = TlsAcceptor::from(config).accept(opening.replay()).await.ok()?;
         stream.get_mut().1.set_buffer_limit(Some(SEND_BUFFER));
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().into();

@@ -35,11 +35,11 @@ impl Description {
 /// The CRDs, with descriptions in their served versions.
 pub(crate) fn unpack() -> Vec<Value> {
     let mut crds = without_descriptions();
-    let rows = descriptions();
+    let table = descriptions();
     for (kind, root) in crds.iter_mut().flat_map(served_schemas) {
-        for row in rows.iter().filter(|row| row.applies_to(&kind)) {
-            if let Some(field) = row.field(root) {
-                field["description"] = row.text.into();
+        for description in table.iter().filter(|description| description.applies_to(&kind)) {
+            if let Some(field) = description.field(root) {
+                field["description"] = description.text.into();
             }
         }
     }
@@ -92,16 +92,19 @@ mod tests {
     fn every_row_describes_an_existing_field() {
         let mut crds = unpack();
         let mut schemas: Vec<_> = crds.iter_mut().flat_map(served_schemas).collect();
-        for row in descriptions() {
-            for kinds in row.kinds.split(',') {
-                let row = Description { kinds, ..row };
-                let mut found = false;
-                for (kind, root) in schemas.iter_mut().filter(|(kind, _)| row.applies_to(kind)) {
-                    let text = row.field(root).and_then(|field| field["description"].as_str());
-                    assert_eq!(text, Some(row.text), "{kind}.{}", row.path);
-                    found = true;
+        for description in descriptions() {
+            for kinds in description.kinds.split(',') {
+                let description = Description { kinds, ..description };
+                let mut has_match = false;
+                for (kind, root) in
+                    schemas.iter_mut().filter(|(kind, _)| description.applies_to(kind))
+                {
+                    let text =
+                        description.field(root).and_then(|field| field["description"].as_str());
+                    assert_eq!(text, Some(description.text), "{kind}.{}", description.path);
+                    has_match = true;
                 }
-                assert!(found, "no kind matches {kinds}");
+                assert!(has_match, "no kind matches {kinds}");
             }
         }
     }

@@ -111,19 +111,20 @@ fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<Target> {
 
 /// Forwards an endpoint's replies until the flow is idle or refused. Returns its client.
 async fn forward_replies(flow: Arc<Flow>, listener: Arc<Listener>) -> SocketAddr {
-    let pass = || {
-        let mut answer = lock(&listener.answer);
-        let (length, _) = recv(&flow.socket, &mut answer[..], RecvFlags::empty())?;
-        listener.socket.try_send_to(&answer[..length], flow.client).ok();
+    let forward_reply = || {
+        let mut buffer = lock(&listener.answer);
+        let (length, _) = recv(&flow.socket, &mut buffer[..], RecvFlags::empty())?;
+        listener.socket.try_send_to(&buffer[..length], flow.client).ok();
         Ok(())
     };
+
     loop {
-        let goes_on = tokio::select! {
-            sent = flow.socket.async_io(Interest::READABLE | Interest::ERROR, pass) => sent.is_ok(),
+        let is_active = tokio::select! {
+            sent = flow.socket.async_io(Interest::READABLE | Interest::ERROR, forward_reply) => sent.is_ok(),
             () = flow.used.notified() => true,
             () = tokio::time::sleep(IDLE) => false,
         };
-        if !goes_on {
+        if !is_active {
             return flow.client;
         }
     }

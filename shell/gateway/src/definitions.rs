@@ -29,6 +29,7 @@ async fn try_install(client: &Client) -> Result<(), ClientError> {
     if served(client).await.len() < Kind::GATEWAY_API.len() {
         define(client).await?;
     }
+
     let class = json!({"apiVersion": Kind::GatewayClass.resource().api_version,
         "kind": "GatewayClass", "metadata": {"name": "knarr"},
         "spec": {"controllerName": GATEWAY_CONTROLLER}});

@@ -29,11 +29,12 @@ pub(super) fn of<C: Clone + PartialEq>(
     let settings = &review.settings;
     let mut checks = Vec::from_iter(limit(settings, route));
     let mut errors = Vec::new();
+
     let mode = settings.auth_tls_verify_client.unwrap_or(VerifyClient::On);
     if let Some(secret) = settings.auth_tls_secret.as_ref().filter(|_| mode != VerifyClient::Off) {
         // An unreadable CA fails closed: it also rejects the clients of the host's other Ingresses.
-        let authorities = lookup.authorities(secret).unwrap_or_else(|why| {
-            errors.push(format!("auth-tls-secret: {why}"));
+        let authorities = lookup.authorities(secret).unwrap_or_else(|error| {
+            errors.push(format!("auth-tls-secret: {error}"));
             "".into()
         });
         checks.push(Check::Certificate(ClientAuth {
@@ -44,10 +45,12 @@ pub(super) fn of<C: Clone + PartialEq>(
             error_page: settings.auth_tls_error_page.clone(),
         }));
     }
+
     let basic = basic(settings, lookup).transpose();
-    let basic = basic.map_err(|why| errors.push(format!("auth-secret: {why}")));
+    let basic = basic.map_err(|error| errors.push(format!("auth-secret: {error}")));
     let external = settings.auth_url.as_ref().map(|url| external(url, settings, lookup));
-    let external = external.transpose().map_err(|why| errors.push(format!("auth-url: {why}")));
+    let external = external.transpose().map_err(|error| errors.push(format!("auth-url: {error}")));
+
     checks.extend(authentication(basic.ok().flatten(), external.ok().flatten(), review));
     (checks.into_iter().map(Arc::new).collect(), errors)
 }
@@ -68,12 +71,14 @@ fn authentication(
         let exempt = review.sources.has_allow_list().then(|| Arc::new(review.sources.clone()));
         match (&mut external, &mut basic) {
             (Some(external), basic) => {
-                (external.exempt, external.alternative) = (exempt, basic.take())
+                external.exempt = exempt;
+                external.alternative = basic.take();
             }
             (None, Some(basic)) => basic.exempt = exempt,
             (None, None) => {}
         }
     }
+
     basic.map(Check::Basic).into_iter().chain(external.map(Check::External))
 }
 
@@ -86,6 +91,7 @@ fn limit(settings: &Settings, route: &Arc<RouteName>) -> Option<Check> {
         let interval = Duration::from_secs(seconds) / count;
         Some(Rate { interval, burst: count.saturating_mul(multiplier) })
     });
+
     let exempt = settings.limit_allowlist.iter().chain(&settings.limit_whitelist).flatten();
     let limit = RateLimit {
         route: route.clone(),
@@ -126,6 +132,7 @@ pub(super) fn basic_auth<C: Clone + PartialEq>(
         let count = users.0.len() - usable;
         lookup.warn(format!("{count} users in Secret {key} cannot log in: use {formats}"));
     }
+
     let realm = realm.replace('\\', "\\\\").replace('"', "\\\"");
     Ok(BasicAuth {
         namespace: lookup.metadata.namespace.as_str().into(),
@@ -148,9 +155,11 @@ fn external<C: Clone + PartialEq>(
         Some(name) if !name.contains('.') => lookup.service(name, &url.port.to_string())?,
         Some(host) => lookup.host(host, url.port)?,
     };
+
     let is_service = !backend.name.is_empty();
     let hostname = url.host.clone().unwrap_or_default();
     let tls = BackendTls { hostname, skips_verification: is_service, ..BackendTls::default() };
+
     let response_headers = settings.auth_response_headers.clone().unwrap_or_default();
     if let Some(name) = response_headers.iter().find(|name| is_framing(name)) {
         return Err(format!("auth-response-headers cannot name {name}"));
@@ -159,6 +168,7 @@ fn external<C: Clone + PartialEq>(
     if method == "CONNECT" {
         return Err("auth-method cannot be CONNECT".into());
     }
+
     Ok(Box::new(ExternalAuth {
         url: AuthUrl { path, ..url.clone() },
         namespace: lookup.metadata.namespace.as_str().into(),

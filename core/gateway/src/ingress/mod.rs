@@ -151,26 +151,31 @@ impl Ingress {
         let mut lookup = Lookup::new(&self.metadata, config, cluster, expressions);
         let rules = Rules::new(self, &review, &mut lookup);
         let hosts = self.entries(&origin, &review, &rules, &mut lookup);
+
         let mut offer = lookup.offer;
         offer.is_refused = rules.shared.access == Access::Refused;
         offer.has_auth_url = review.settings.auth_url.is_some();
         if review.is_canary && offer.is_refused {
             return offer;
         }
+
         offer.references.extend(self.spec.tls.iter().map(|tls| (Kind::Secret, self.secret(tls))));
         let has_too_many_hosts = self.has_too_many_hosts();
         let aliases = self.aliases(&review, &hosts);
         let hosts = hosts.into_iter().map(|(host, entries)| (host, entries, None));
+
         for (host, entries, alias_of) in hosts.chain(aliases) {
             let tls = if has_too_many_hosts { None } else { self.tls(&host, cluster) };
-            let secure = Terms { alias_of, ..self.https_terms(tls, &entries, &rules, cluster) };
-            for (port, claim) in self.claims(&host, secure, entries, &review) {
+            let https_terms =
+                Terms { alias_of, ..self.https_terms(tls, &entries, &rules, cluster) };
+            for (port, claim) in self.claims(&host, https_terms, entries, &review) {
                 if claim.role == Role::Primary {
                     offer.names.insert(claim.claimant.clone(), origin.clone());
                 }
-                let port = (config.port(port.0), port.1);
-                if port.0 != 0 {
-                    offer.claims.insert((host.clone(), (None, port)), claim);
+                let (number, protocol) = port;
+                let local_port = config.port(number);
+                if local_port != 0 {
+                    offer.claims.insert((host.clone(), (None, (local_port, protocol))), claim);
                 }
             }
         }
@@ -182,43 +187,51 @@ impl Ingress {
     fn claims<C>(
         &self,
         host: &str,
-        secure: Terms<C>,
+        https_terms: Terms<C>,
         entries: Vec<Arc<Entry>>,
         review: &Review,
     ) -> [(Port, Claim<C>); 2] {
         let http = (80, Protocol::Http);
         let https = (443, Protocol::Tls);
         let has_https = !self.spec.tls.is_empty()
-            || secure.is_passthrough
-            || secure.check.is_some()
+            || https_terms.is_passthrough
+            || https_terms.check.is_some()
             || review.settings.force_ssl_redirect == Some(true)
             || !review.traefik.serves_http();
-        let plain = Terms {
-            check: secure.check.clone(),
-            alias_of: secure.alias_of.clone(),
+
+        let http_terms = Terms {
+            check: https_terms.check.clone(),
+            alias_of: https_terms.alias_of.clone(),
             ..Terms::default()
         };
         // An Ingress without an entry point is refused, and keeps its paths at both ports.
         let is_refused = !review.traefik.serves_http() && !review.traefik.serves_https();
+
         let claim = |port: Port, terms, is_primary: bool, is_served: bool| {
-            let role = match is_primary {
-                _ if review.is_canary => Role::Canary,
-                true => Role::Primary,
-                false => Role::Follower,
+            let role = if review.is_canary {
+                Role::Canary
+            } else if is_primary {
+                Role::Primary
+            } else {
+                Role::Follower
             };
             // A follower without a host has the seniority of its claim on the HTTP port.
-            let claimed = if is_primary { port } else { http };
-            let claimant = Claimant::new(host, claimed, &self.metadata.namespace, None);
-            let entries = match is_served || is_refused {
-                true => entries.clone(),
-                false if review.is_canary => Vec::new(),
-                false => entries.iter().filter_map(|entry| guard_only(entry)).collect(),
+            let claimed_port = if is_primary { port } else { http };
+            let claimant = Claimant::new(host, claimed_port, &self.metadata.namespace, None);
+
+            let entries = if is_served || is_refused {
+                entries.clone()
+            } else if review.is_canary {
+                Vec::new()
+            } else {
+                entries.iter().filter_map(|entry| guard_only(entry)).collect()
             };
             (port, Claim { claimant, role, origin: self.metadata.origin(), terms, entries })
         };
+
         [
-            claim(http, plain, true, review.traefik.serves_http()),
-            claim(https, secure, has_https, review.traefik.serves_https()),
+            claim(http, http_terms, true, review.traefik.serves_http()),
+            claim(https, https_terms, has_https, review.traefik.serves_https()),
         ]
     }
 
@@ -247,18 +260,21 @@ impl Ingress {
             tls.and_then(|tls| cluster.secrets.get(&self.secret(tls))?.key_pair().ok());
         let check = rules.shared.checks.iter().find(|it| matches!(***it, Check::Certificate(_)));
         // The handshake accepts any certificate, and each request is checked.
-        let any = || Arc::new(ClientTls { authorities: "".into(), is_required: false });
-        let stream = entries.iter().filter(|entry| !entry.rule.backends.is_empty());
-        let stream = stream.min_by_key(|entry| (entry.rank.is_default, &entry.ingress_path));
-        let stream = stream.filter(|_| rules.settings.ssl_passthrough == Some(true));
+        let accept_any = || Arc::new(ClientTls { authorities: "".into(), is_required: false });
+
+        let with_backends = entries.iter().filter(|entry| !entry.rule.backends.is_empty());
+        let first_entry =
+            with_backends.min_by_key(|entry| (entry.rank.is_default, &entry.ingress_path));
+        let passthrough = first_entry.filter(|_| rules.settings.ssl_passthrough == Some(true));
+
         Terms {
             listener: None,
             certificate,
-            clients: check.map(|_| any()),
+            clients: check.map(|_| accept_any()),
             check: check.cloned(),
-            expects_tls: tls.is_some() || stream.is_some(),
-            is_passthrough: stream.is_some(),
-            stream: stream.map(|entry| entry.rule.clone()),
+            expects_tls: tls.is_some() || passthrough.is_some(),
+            is_passthrough: passthrough.is_some(),
+            stream: passthrough.map(|entry| entry.rule.clone()),
             alias_of: None,
         }
     }
@@ -297,34 +313,41 @@ impl Ingress {
     ) -> Hosts {
         let mut hosts = Hosts::new();
         let asks_for_regex = self.asks_for_regex();
-        let entry = |path, at, rule| Entry::new(path, Conditions::default(), (origin, at), rule);
+        let new_entry = |path, position, rule| {
+            Entry::new(path, Conditions::default(), (origin, position), rule)
+        };
         let fallback = |rule| {
-            let mut entry = entry(PathMatch::prefix("/"), (usize::MAX, 0), rule);
+            let mut entry = new_entry(PathMatch::prefix("/"), (usize::MAX, 0), rule);
             entry.rank.is_default = true;
             entry
         };
-        for (at, rule) in self.spec.rules.iter().enumerate() {
-            for (of_rule, path) in rule.http.paths.iter().enumerate() {
-                let entry = path_entry(path, (origin, (at + 1, of_rule)), review, rules, lookup);
+
+        for (rule_index, rule) in self.spec.rules.iter().enumerate() {
+            for (path_index, path) in rule.http.paths.iter().enumerate() {
+                let entry =
+                    path_entry(path, (origin, (rule_index + 1, path_index)), review, rules, lookup);
                 let entries = hosts.entry(hostname(&rule.host)).or_default();
                 entries.extend(slash_redirect(&entry, rules));
                 entries.push(Arc::new(Entry { asks_for_regex, ..entry }));
             }
         }
+
         if let Some(backend) = &self.spec.default_backend {
             let entry = fallback(rules.of_backend(backend, "/", None, lookup));
             let entry = Arc::new(Entry { ingress_path: Some(Default::default()), ..entry });
-            let named = self.spec.rules.iter().map(|rule| hostname(&rule.host));
-            for host in named.chain([Box::default()]).collect::<BTreeSet<_>>() {
+            let rule_hosts = self.spec.rules.iter().map(|rule| hostname(&rule.host));
+            for host in rule_hosts.chain([Box::default()]).collect::<BTreeSet<_>>() {
                 hosts.entry(host).or_default().push(entry.clone());
             }
         }
+
         if let Some(url) = rules.settings.app_root.clone() {
             let rule =
                 rules.redirect(Redirect { url: Some(url), code: 302, ..Redirect::default() });
-            let root = Arc::new(entry(PathMatch::exact("/"), (0, 0), rule));
+            let root = Arc::new(new_entry(PathMatch::exact("/"), (0, 0), rule));
             hosts.values_mut().for_each(|entries| entries.push(root.clone()));
         }
+
         if rules.settings.from_to_www_redirect == Some(true) {
             for (alias, rule) in www_redirects(&hosts, rules) {
                 hosts.entry(alias).or_insert_with(|| Vec::from([Arc::new(fallback(rule))]));
@@ -341,22 +364,24 @@ fn path_entry<C: Clone + PartialEq>(
     rules: &Rules<'_>,
     lookup: &mut Lookup<'_, C>,
 ) -> Entry {
-    let (matched, look_aheads) = path.translate(rules.settings, rules.shared.is_nginx, lookup);
-    let expression = match &matched {
+    let (path_match, look_aheads) = path.translate(rules.settings, rules.shared.is_nginx, lookup);
+    let expression = match &path_match {
         PathMatch::Regex(expression) => Some(expression.clone()),
         _ => None,
     };
     let is_literal = expression.is_none();
     let rule = rules.of_backend(&path.backend, &path.path, expression, lookup);
+
     let needs_guard = is_literal && rule.is_restricted();
     // Traefik matches a `Prefix` as a string, so its Middlewares protect those paths too.
-    let is_string = path.path_type == "Prefix" && !review.traefik.middlewares.is_empty();
-    let path_type = if is_string { "ImplementationSpecific" } else { &path.path_type };
+    let is_string_prefix = path.path_type == "Prefix" && !review.traefik.middlewares.is_empty();
+    let path_type = if is_string_prefix { "ImplementationSpecific" } else { &path.path_type };
+
     Entry {
         look_aheads,
         guard: needs_guard.then(|| Guard::new(&path.path, path_type)),
         ingress_path: Some((path.path.as_str().into(), path.path_type == "Exact")),
-        ..Entry::new(matched, Conditions::default(), position, rule)
+        ..Entry::new(path_match, Conditions::default(), position, rule)
     }
 }
 

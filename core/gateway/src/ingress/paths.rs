@@ -48,8 +48,8 @@ impl HttpPath {
         let text = &self.path;
         match self.is_regex(settings).then(|| self.compile(lookup)) {
             Some(Ok((main, look_aheads))) => return (PathMatch::Regex(main), look_aheads),
-            Some(Err(why)) => {
-                lookup.warn(format!("The path {text:.100} is matched literally: {why}"))
+            Some(Err(error)) => {
+                lookup.warn(format!("The path {text:.100} is matched literally: {error}"))
             }
             None if is_nginx && !self.is_typed() => {
                 let path = if text.is_empty() { "/" } else { text }.into();
@@ -57,6 +57,7 @@ impl HttpPath {
             }
             None => {}
         }
+
         let is_exact = self.path_type == "Exact";
         (if is_exact { PathMatch::exact(text) } else { PathMatch::prefix(text) }, Vec::new())
     }

@@ -64,16 +64,18 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
     }
 
     pub(super) fn permit(&mut self, (group, kind): (&str, &str), key: Key) -> Result<Key, String> {
-        let own = &self.metadata.namespace;
-        if key.namespace == *own {
+        let namespace = &self.metadata.namespace;
+        if key.namespace == *namespace {
             return Ok(key);
         }
+
         self.offer.references.insert((Kind::ReferenceGrant, Key::new(&key.namespace, "")));
-        match self.cluster.grants(("networking.k8s.io", "Ingress", own), (group, kind, &key)) {
+        match self.cluster.grants(("networking.k8s.io", "Ingress", namespace), (group, kind, &key))
+        {
             true => Ok(key),
-            false => {
-                Err(format!("no ReferenceGrant allows Ingresses of {own} to use {kind} {key}"))
-            }
+            false => Err(format!(
+                "no ReferenceGrant allows Ingresses of {namespace} to use {kind} {key}"
+            )),
         }
     }
 
@@ -150,18 +152,22 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
         else {
             return Ok(self.endpoints(&key, port));
         };
-        let listed = alias.ports.iter().find(|it| it.name == port || it.port.to_string() == port);
-        let number = listed.map(|it| it.target.parse().unwrap_or(it.port)).or(port.parse().ok());
+
+        let service_port =
+            alias.ports.iter().find(|it| it.name == port || it.port.to_string() == port);
+        let number =
+            service_port.map(|it| it.target.parse().unwrap_or(it.port)).or(port.parse().ok());
         let number = number.ok_or_else(|| format!("Service {key} has no port {port}"))?;
+
         let host = alias.external_name.trim_end_matches('.');
         let backend = self.host(host, number)?;
-        match backend.external.is_some() && self.config.external_ranges.is_empty() {
-            true => Err(format!(
+        if backend.external.is_some() && self.config.external_ranges.is_empty() {
+            return Err(format!(
                 "Service {key} is an ExternalName outside the cluster; allow the addresses of \
-                 {host} with --gateway-external-ranges"
-            )),
-            false => Ok(backend),
+                         {host} with --gateway-external-ranges"
+            ));
         }
+        Ok(backend)
     }
 
     /// A DNS name: `SERVICE.NAMESPACE.svc` with any suffix, or a host outside the cluster.

@@ -126,12 +126,14 @@ impl<'a> Rules<'a> {
             rule.redirects.clear();
             rule.checks.retain(|check| matches!(**check, Check::Limit(_)));
         }
+
         // An Ingress written for both controllers must not be rewritten twice.
         let has_steps = rule.filters.as_ref().is_some_and(|it| !it.path_steps.is_empty());
         let target = self.settings.rewrite_target.clone().filter(|_| !has_steps);
         // As in ingress-nginx, a target that equals the path rewrites nothing.
         let target =
             target.filter(|it| it.query.is_some() || it.path.expand(|_| "$".into()) != path);
+
         let prefix = self.settings.x_forwarded_prefix.clone();
         let forwarded_prefix = prefix.filter(|prefix| prefix.literal().is_none());
         let is_decoded = rule.is_nginx;
@@ -139,12 +141,13 @@ impl<'a> Rules<'a> {
             target.map(|target| Rewrite { expression, is_decoded, target, forwarded_prefix });
         let filters =
             rewrite.is_some().then(|| Arc::new(Filters { rewrite, ..Filters::default() }));
+
         if let Some(service) = &backend.service {
             let ServicePort { name, number } = &service.port;
             let port = if name.is_empty() { number.to_string() } else { name.clone() };
             match lookup.service(&service.name, &port) {
                 Ok(backend) => rule.backends.push(WeightedBackend { filters, ..backend }),
-                Err(why) => lookup.warn(format!("A backend is not used: {why}")),
+                Err(error) => lookup.warn(format!("A backend is not used: {error}")),
             }
         }
         Arc::new(rule)
@@ -166,20 +169,20 @@ impl<'a> Rules<'a> {
     fn session(&self, path: &str) -> Option<Session> {
         let settings = self.settings;
         settings.affinity?;
-        let own = if is_plain_path(path) { path.trim_end_matches('/') } else { "" };
-        let path = settings.session_cookie_path.as_deref().unwrap_or(if own.is_empty() {
-            "/"
-        } else {
-            own
-        });
+
+        let rule_path = if is_plain_path(path) { path.trim_end_matches('/') } else { "" };
+        let default_path = if rule_path.is_empty() { "/" } else { rule_path };
+        let path = settings.session_cookie_path.as_deref().unwrap_or(default_path);
+
+        let is_secure = settings.session_cookie_secure == Some(true)
+            || settings.session_cookie_samesite == Some("None");
         let attributes = [
             Some(format!("Path={path}; HttpOnly")),
             settings.session_cookie_domain.as_ref().map(|domain| format!("Domain={domain}")),
             settings.session_cookie_samesite.map(|mode| format!("SameSite={mode}")),
-            (settings.session_cookie_secure == Some(true)
-                || settings.session_cookie_samesite == Some("None"))
-            .then(|| "Secure".into()),
+            is_secure.then(|| "Secure".into()),
         ];
+
         let timeout = settings.session_cookie_max_age.or(settings.session_cookie_expires);
         Some(Session {
             name: settings.session_cookie_name.clone().unwrap_or_else(|| "INGRESSCOOKIE".into()),
@@ -211,6 +214,7 @@ fn filters<C: Clone + PartialEq>(settings: &Settings, lookup: &mut Lookup<'_, C>
         (&settings.permanent_redirect, settings.permanent_redirect_code.unwrap_or(301)),
     ];
     let redirect = redirects.into_iter().find(|(url, _)| url.is_some());
+
     let mut filters = Filters {
         redirect: redirect.map(|(url, code)| Redirect {
             url: url.clone(),
@@ -222,11 +226,13 @@ fn filters<C: Clone + PartialEq>(settings: &Settings, lookup: &mut Lookup<'_, C>
         cors: (settings.enable_cors == Some(true)).then(|| cors(settings)),
         ..Filters::default()
     };
+
     let prefix = settings.x_forwarded_prefix.as_ref().and_then(Template::literal).map(Box::from);
     filters.request.set.extend(prefix.map(|prefix| ("x-forwarded-prefix".into(), prefix)));
+
     match settings.custom_headers.as_ref().map(|map| lookup.headers(map)) {
         Some(Ok(headers)) => filters.response.set = headers,
-        Some(Err(why)) => lookup.warn(format!("custom-headers is ignored: {why}")),
+        Some(Err(error)) => lookup.warn(format!("custom-headers is ignored: {error}")),
         None => {}
     }
     filters
@@ -255,18 +261,20 @@ fn backend_tls<C: Clone + PartialEq>(
     if !is_tls && settings.ssl_passthrough != Some(true) {
         return Ok(None);
     }
+
     let mut tls = BackendTls {
         hostname: settings.proxy_ssl_name.clone().unwrap_or_default(),
         skips_verification: settings.proxy_ssl_verify != Some(true),
         omits_sni: settings.proxy_ssl_server_name != Some(true),
         ..BackendTls::default()
     };
+
     if let Some(reference) = &settings.proxy_ssl_secret {
         let (key, secret) = lookup.secret(reference)?;
         tls.identity.clone_from(&secret.identity);
-        if let Some(why) = tls.identity.as_ref().and_then(|it| lookup.cluster.key_pair_error(&it.0))
-        {
-            return Err(format!("Secret {key}: {why}"));
+        let error = tls.identity.as_ref().and_then(|it| lookup.cluster.key_pair_error(&it.0));
+        if let Some(error) = error {
+            return Err(format!("Secret {key}: {error}"));
         }
         if !tls.skips_verification {
             tls.authorities = (*lookup.authorities(reference)?).into();
@@ -282,14 +290,15 @@ fn canary<C: Clone + PartialEq>(settings: &Settings, lookup: &mut Lookup<'_, C>)
         (Some(value), _) => Some(TextMatch::Exact(value.clone())),
         (None, Some(text)) => match lookup.compile(text, &header_pattern(text)) {
             Ok(expression) => Some(TextMatch::Regex(expression)),
-            Err(why) => {
-                lookup.warn(format!("canary-by-header-pattern matches no request: {why}"));
+            Err(error) => {
+                lookup.warn(format!("canary-by-header-pattern matches no request: {error}"));
                 header = None;
                 None
             }
         },
         (None, None) => None,
     };
+
     let total = settings.canary_weight_total.unwrap_or(0).max(100);
     let weight = settings.canary_weight.unwrap_or(0).min(total);
     let cookie = settings.canary_by_cookie.clone();

@@ -42,28 +42,31 @@ pub(crate) fn status<C>(
     let mut problem = None;
     for ((host, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Follower) {
         let table = router.ports.get(port).and_then(|hosts| hosts.get(host));
-        let own = table.filter(|table| table.serves(&claim.claimant.namespace));
+        let serving_table = table.filter(|table| table.serves(&claim.claimant.namespace));
         let is_used = |table: &HostTable<C>| {
             claim.role == Role::Primary || table.canaries.contains(&claim.origin.object)
         };
-        is_served |= own.is_some_and(|table| is_used(table));
-        problem = problem.or_else(|| host_problem(host, claim, own.map(|table| &**table), shared));
+        is_served |= serving_table.is_some_and(|table| is_used(table));
+        problem = problem
+            .or_else(|| host_problem(host, claim, serving_table.map(|table| &**table), shared));
     }
+
     let is_canary = offer.claims.values().any(|claim| claim.role == Role::Canary);
-    let unused = (!is_served).then_some(match is_canary {
-        true => {
-            "a canary needs an Ingress in its namespace with the same host and \
-                 path, and with every access restriction that the canary has"
-        }
-        false => "another namespace serves requests without a matching host",
-    });
-    let unused = unused.map(|cause| Warning::NotServed(cause.into()));
+    let cause = if is_canary {
+        "a canary needs an Ingress in its namespace with the same host and \
+             path, and with every access restriction that the canary has"
+    } else {
+        "another namespace serves requests without a matching host"
+    };
+    let unused = (!is_served).then(|| Warning::NotServed(cause.into()));
     warnings.extend(offer.warnings.iter().cloned());
     warnings.extend(problem.map(Warning::PartlyServed).or(unused));
     warnings.extend(auth.map(AuthProblem::warning));
+
     let is_bound = has_bound_port(offer, config, cluster, warnings);
     let is_refused = offer.is_refused || auth.is_some_and(|problem| problem.is_total) || !is_bound;
     warnings.extend(self_signed(offer, router, config).filter(|_| is_served && !is_refused));
+
     let addresses = cluster.status_addresses(config).iter().map(|ip| json!({"ip": ip.to_string()}));
     let addresses = (is_served && !is_refused).then(|| addresses.collect::<Value>());
     json!({"loadBalancer": {"ingress": addresses}})
@@ -73,21 +76,23 @@ pub(crate) fn status<C>(
 fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Option<Warning> {
     let mut claims = offer.claims.iter().filter(|(_, claim)| claim.role == Role::Primary);
     let ((host, _), _) = claims.find(|((host, port), claim)| {
+        let (_, (_, protocol)) = *port;
         let table = router.host(*port, host);
-        port.1.1 == Protocol::Tls
+        protocol == Protocol::Tls
             && table.is_some_and(|table| table.serves(&claim.claimant.namespace))
             && !claim.terms.is_passthrough
             && !host.is_empty()
             && router.certificate(*port, host).is_none()
     })?;
+
     let wildcard = if host.starts_with('.') { "*" } else { "" };
-    let default = match &config.default_certificate {
+    let remedy = match &config.default_certificate {
         Some(key) => format!("create the Secret {key} of --default-ssl-certificate"),
         None => "set --default-ssl-certificate".into(),
     };
     Some(Warning::SelfSigned(format!(
         "{wildcard}{host} has no valid Secret of the type kubernetes.io/tls; name \
-         one in spec.tls, or {default}"
+         one in spec.tls, or {remedy}"
     )))
 }
 
@@ -102,9 +107,11 @@ fn has_bound_port<C>(
     let ports: BTreeSet<Port> = claims.map(|((_, (_, port)), _)| *port).collect();
     let is_taken = |port: &&Port| config.taken_ports.iter().any(|(_, taken)| taken == *port);
     let taken: Vec<&Port> = ports.iter().filter(is_taken).collect();
+
     let is_bound = taken.is_empty()
         || taken.len() < ports.len()
         || taken.iter().any(|port| cluster.is_bound_elsewhere(**port));
+
     warnings.extend(taken.iter().map(|(port, protocol)| {
         let scheme = if *protocol == Protocol::Http { "http" } else { "https" };
         let cause = format!(
@@ -122,11 +129,11 @@ fn has_bound_port<C>(
 fn host_problem<C>(
     host: &str,
     claim: &Claim<C>,
-    own: Option<&HostTable<C>>,
+    serving_table: Option<&HostTable<C>>,
     shared: &SharedHosts,
 ) -> Option<String> {
     let wildcard = if host.starts_with('.') { "*" } else { "" };
-    match own {
+    match serving_table {
         _ if claim.role == Role::Canary => None,
         None if !host.is_empty() => {
             Some(foreign_host(&format!("{wildcard}{host}"), &claim.claimant.namespace, shared))

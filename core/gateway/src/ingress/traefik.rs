@@ -54,23 +54,24 @@ impl Chain {
     ) -> Result<(), String> {
         self.count += 1;
         let key = &middleware.key;
-        let invalid = |why: &str| format!("Middleware {key}: {why}");
+        let invalid = |error: &str| format!("Middleware {key}: {error}");
         if self.count > MAX_MIDDLEWARES {
             return Err(invalid(&format!("the chains have more than {MAX_MIDDLEWARES} members")));
         }
-        match middleware.action.as_ref().map_err(|why| invalid(why))? {
+
+        match middleware.action.as_ref().map_err(|error| invalid(error))? {
             Action::RedirectScheme { scheme, port, is_permanent } => {
                 self.redirect(UrlEdit::Scheme(scheme.clone(), *port), *is_permanent);
             }
             Action::RedirectRegex { regex, replacement, is_permanent } => {
                 let compiled =
                     lookup.compile_for(&(Kind::Middleware, key.clone()), regex, &pattern(regex));
-                let expression = compiled.map_err(|why| invalid(&why))?;
+                let expression = compiled.map_err(|error| invalid(&error))?;
                 self.redirect(UrlEdit::Replace(expression, replacement.clone()), *is_permanent);
             }
             Action::BasicAuth(spec) => {
                 lookup.permit(MIDDLEWARE, key.clone())?;
-                let auth = basic(&key.namespace, spec, lookup).map_err(|why| invalid(&why))?;
+                let auth = basic(&key.namespace, spec, lookup).map_err(|error| invalid(&error))?;
                 self.checks.push(Arc::new(Check::Basic(auth)));
             }
             Action::AllowList { needs_proxies: true, .. }
@@ -113,13 +114,16 @@ impl Chain {
         if self.header_bytes > MAX_HEADERS {
             return Err(format!("Middleware {key}: custom headers exceed {MAX_HEADERS} bytes"));
         }
+
         if headers.request.iter().any(|(name, _)| &**name != "x-forwarded-proto") {
             lookup.permit(MIDDLEWARE, key.clone())?;
         }
+
         self.request_headers.extend(headers.request.iter().cloned());
         for (name, value) in &headers.response {
             self.response_headers.entry(name.clone()).or_insert_with(|| value.clone());
         }
+
         if !headers.ignored.is_empty() {
             let message = format!("Middleware {key}: knarr ignores {}", headers.ignored.join(", "));
             lookup.add_warning(Warning::IgnoredMiddleware(message));
@@ -159,16 +163,22 @@ fn find<'a, C: Clone + PartialEq>(
 ) -> Result<&'a Middleware, String> {
     lookup.offer.references.insert((Kind::Middleware, Key::new("", id)));
     let cluster = lookup.cluster;
-    let own = lookup.metadata.namespace.as_str();
-    let namespaces = id.match_indices('-').map(|(at, _)| &id[..at]);
-    let is_own = namespaces.clone().any(|namespace| namespace == own);
-    let mut found = namespaces
-        .filter(|namespace| !is_own || *namespace == own)
+
+    let ingress_namespace = lookup.metadata.namespace.as_str();
+    let namespaces = id.match_indices('-').map(|(index, _)| &id[..index]);
+    let is_local = namespaces.clone().any(|namespace| namespace == ingress_namespace);
+
+    let mut candidates = namespaces
+        .filter(|namespace| !is_local || *namespace == ingress_namespace)
         .filter_map(|namespace| cluster.middlewares(namespace).find(|it| it.id == id));
-    match (found.next(), found.next()) {
+    match (candidates.next(), candidates.next()) {
         (Some(middleware), None) => Ok(middleware),
-        (Some(one), Some(other)) => Err(format!("{id} is both {} and {}", one.key, other.key)),
-        _ if is_own => Err(format!("Middleware {id} does not exist in the namespace {own}")),
+        (Some(first), Some(second)) => {
+            Err(format!("{id} is both {} and {}", first.key, second.key))
+        }
+        _ if is_local => {
+            Err(format!("Middleware {id} does not exist in the namespace {ingress_namespace}"))
+        }
         _ => Err(format!("Middleware {id} does not exist")),
     }
 }

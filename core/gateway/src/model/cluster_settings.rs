@@ -49,8 +49,8 @@ impl<C: Clone + PartialEq> Model<C> {
     }
 
     fn queue_statuses(&mut self, kinds: &[Kind]) {
-        let all =
+        let offers =
             self.offers.iter().filter(|(id, offer)| kinds.contains(&id.0) && offer.has_status);
-        self.statuses.extend(all.map(|(id, _)| (id.clone(), Value::Null)));
+        self.statuses.extend(offers.map(|(id, _)| (id.clone(), Value::Null)));
     }
 }

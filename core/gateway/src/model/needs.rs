@@ -34,10 +34,11 @@ impl<C: Clone + PartialEq> Model<C> {
             Some(_) => self.acme.insert(id.clone()),
             None => self.acme.remove(id),
         };
+
         let (kind, key) = id;
         let texts = match kind {
             Kind::HttpRoute | Kind::GrpcRoute => {
-                let route = self.cluster.routes.get(kind).and_then(|all| all.get(key));
+                let route = self.cluster.routes.get(kind).and_then(|routes| routes.get(key));
                 route.map(|route| (&route.metadata, expressions::of_route(route)))
             }
             Kind::Ingress => self.cluster.ingresses.get(key).map(|ingress| {
@@ -47,7 +48,8 @@ impl<C: Clone + PartialEq> Model<C> {
             }),
             _ => return,
         };
-        self.expressions.set(id, texts.map(|(metadata, all)| (&*metadata.creation_timestamp, all)));
+
+        self.expressions.set(id, texts.map(|(metadata, it)| (&*metadata.creation_timestamp, it)));
     }
 
     /// Records a changed Middleware's regular expression, and queues its Ingresses.

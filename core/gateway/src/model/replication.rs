@@ -24,8 +24,8 @@ impl<C: Clone + PartialEq> Model<C> {
 
     /// The objects of a kind that routes, listeners and settings refer to.
     pub(crate) fn referenced(&self, kind: Kind) -> impl Iterator<Item = &Key> {
-        let all = self.dependents.range((kind, Key::default())..);
-        let of_kind = all.take_while(move |(id, _)| id.0 == kind);
+        let from_kind = self.dependents.range((kind, Key::default())..);
+        let of_kind = from_kind.take_while(move |(id, _)| id.0 == kind);
         let in_use = of_kind.filter(|(_, dependents)| !dependents.is_empty());
 
         let default = self.config.default_certificate.as_ref().or(self.cluster.default_secret());

@@ -49,6 +49,7 @@ pub(super) fn problems<C>(objects: &[&Value], settings: &PredictionSettings<C>) 
     let policies = objects.iter().filter(|it| is(it, "networking.k8s.io", "NetworkPolicy"));
     let policies = policies.filter_map(|it| Some((*it, NetworkPolicy::deserialize(*it).ok()?)));
     let policies: Vec<_> = policies.collect();
+
     let gateway = Pod::new("kube-system", json!({"k8s-app": "knarr-gateway"}), objects);
     let admits_gateway = |object: &Value, policy: &NetworkPolicy| {
         policies.iter().any(|(other, rules)| {
@@ -57,6 +58,7 @@ pub(super) fn problems<C>(objects: &[&Value], settings: &PredictionSettings<C>) 
                 && gateway.is_admitted(other, rules)
         })
     };
+
     let mut problems = Vec::new();
     for (class, namespace, release) in CONTROLLERS.into_iter().filter(|it| settings.serves(it.0)) {
         let name = if class == "nginx" { "ingress-nginx" } else { class };
@@ -64,6 +66,7 @@ pub(super) fn problems<C>(objects: &[&Value], settings: &PredictionSettings<C>) 
             "app.kubernetes.io/part-of": name, "app.kubernetes.io/instance": release,
             "app.kubernetes.io/component": "controller"});
         let controller = Pod::new(namespace, labels, objects);
+
         let message = format!(
             "it admits the Pods of {name}, but not the gateway, so Ingresses to its Pods answer \
              502; add a peer for Pods in kube-system with the label k8s-app: knarr-gateway"

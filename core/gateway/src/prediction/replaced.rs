@@ -16,10 +16,13 @@ const SCHEME: &str = "traefik.ingress.kubernetes.io/service.serversscheme";
 
 /// The problems of the objects that only the replaced controllers read.
 pub(super) fn problems<C>(objects: &[&Value], settings: &PredictionSettings<C>) -> Vec<Problem> {
-    let replaces = |controller: &str, usual: &str| {
+    let replaces = |controller: &str, default_class: &str| {
         let classes = objects.iter().filter(|it| is(it, "networking.k8s.io", "IngressClass"));
-        let own = classes.filter(|it| text(it, "/spec/controller").contains(controller));
-        own.map(|it| text(it, "/metadata/name")).chain([usual]).any(|it| settings.serves(it))
+        let matching = classes.filter(|it| text(it, "/spec/controller").contains(controller));
+        matching
+            .map(|it| text(it, "/metadata/name"))
+            .chain([default_class])
+            .any(|it| settings.serves(it))
     };
     let replaced = (replaces("traefik", "traefik"), replaces("ingress-nginx", "nginx"));
     objects.iter().flat_map(|object| of_object(object, settings, replaced)).collect()
@@ -30,18 +33,19 @@ fn of_object<C>(
     settings: &PredictionSettings<C>,
     (replaces_traefik, replaces_nginx): (bool, bool),
 ) -> Vec<Problem> {
-    let mut found = Vec::from_iter(traefik(object).filter(|_| replaces_traefik));
+    let mut findings = Vec::from_iter(traefik(object).filter(|_| replaces_traefik));
     if is(object, "", "ConfigMap") {
         let has_proxies = !settings.config.trusted_proxies.is_empty();
-        let all = unhonoured_settings(object).into_iter();
-        let all = all.filter(|it| !(has_proxies && it.contains("--trusted-proxies")));
-        found.extend(all.map(|message| match replaces_nginx {
+        let messages = unhonoured_settings(object).into_iter();
+        let messages = messages.filter(|it| !(has_proxies && it.contains("--trusted-proxies")));
+        findings.extend(messages.map(|message| match replaces_nginx {
             true if message.contains("hsts") => (Effect::Warning, message),
             true => (Effect::LosesProtection, message),
             false => (Effect::Warning, format!("with --ingress-classes nginx, {message}")),
         }));
     }
-    found.into_iter().map(|(effect, message)| Problem::new(object, effect, message)).collect()
+
+    findings.into_iter().map(|(effect, message)| Problem::new(object, effect, message)).collect()
 }
 
 fn traefik(object: &Value) -> Option<(Effect, String)> {
@@ -89,22 +93,26 @@ pub(super) fn traefik_defaults<C: Clone + PartialEq>(
             );
             problems.push(Problem::new(ingress, Effect::SelfSignedCertificate, message));
         }
+
         for backend in items(rule, "/http/paths").map(|path| &path["backend"]["service"]) {
             let is_named = |it: &&&Value| {
                 it["metadata"]["name"] == backend["name"]
                     && it["metadata"]["namespace"] == ingress["metadata"]["namespace"]
                     && is(it, "", "Service")
             };
-            let service = objects.iter().find(is_named).filter(|_| !has_protocol);
-            let scheme = service.map(|service| scheme(service, &backend["port"]));
-            problems.extend(scheme.filter(|scheme| *scheme != "http").map(|scheme| {
+            let Some(service) = objects.iter().find(is_named).filter(|_| !has_protocol) else {
+                continue;
+            };
+
+            let scheme = scheme(service, &backend["port"]);
+            if scheme != "http" {
                 let message = format!(
                     "Traefik connects to Service {} with {scheme}; add the annotation \
-                     nginx.ingress.kubernetes.io/backend-protocol",
+                                 nginx.ingress.kubernetes.io/backend-protocol",
                     text(backend, "/name")
                 );
-                Problem::new(ingress, Effect::PartlyServed, message)
-            }));
+                problems.push(Problem::new(ingress, Effect::PartlyServed, message));
+            }
         }
     }
     problems

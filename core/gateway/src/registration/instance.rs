@@ -60,9 +60,9 @@ impl HostPorts {
         let has_default_certificate = router.has_default_certificate();
         let mut ports = Self { has_default_certificate, ..Self::default() };
 
-        let all = router.ports();
-        let is_bound = |port: LocalPort| all.contains(&port) && !taken.contains(&port);
-        for &(_, (number, protocol)) in &all {
+        let router_ports = router.ports();
+        let is_bound = |port: LocalPort| router_ports.contains(&port) && !taken.contains(&port);
+        for &(_, (number, protocol)) in &router_ports {
             let (needed, unbound, protocols): (_, _, &[Protocol]) = match protocol {
                 Protocol::Udp => (&mut ports.udp, &mut ports.unbound_udp, &[Protocol::Udp]),
                 _ => (&mut ports.tcp, &mut ports.unbound_tcp, &OVER_TCP),
@@ -169,10 +169,10 @@ impl Instance {
     /// so that all are reserved if the gateways use different ones for a listener.
     pub(super) fn service_ports(&self) -> BTreeMap<TransportPort, u16> {
         let tcp = self.ports.tcp.iter().map(|port| (*port, "TCP"));
-        let all = tcp.chain(self.ports.udp.iter().map(|port| (*port, "UDP")));
+        let host_ports = tcp.chain(self.ports.udp.iter().map(|port| (*port, "UDP")));
 
         let mut ports = BTreeMap::new();
-        for (host_port, protocol) in all {
+        for (host_port, protocol) in host_ports {
             ports.entry((host_port, protocol)).or_insert(host_port);
             ports.insert((self.listener_port(host_port), protocol), host_port);
         }

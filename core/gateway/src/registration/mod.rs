@@ -107,20 +107,26 @@ impl Registrar {
     }
 
     /// Plans the next update of `lease`, whose content is `stored`.
-    pub fn plan(&self, lease: &Value, stored: &Registry, own: &Instance, now: Duration) -> Update {
+    pub fn plan(
+        &self,
+        lease: &Value,
+        stored: &Registry,
+        instance: &Instance,
+        now: Duration,
+    ) -> Update {
         let mut next = self.clone();
         let mut registry = stored.clone();
-        next.has_served |= own.is_serving;
+        next.has_served |= instance.is_serving;
 
         let is_due = now >= self.next_renewal;
         let is_starting = !next.has_served && now < START_GRACE;
-        let entry = registry.entry(self.id.clone()).or_insert_with(|| own.clone());
+        let entry = registry.entry(self.id.clone()).or_insert_with(|| instance.clone());
         // During a handover, two processes have this ID. Neither answers the other's write at once.
-        if !is_starting && (is_due || self.registered.as_ref() != Some(own)) {
-            *entry = Instance { renewals: entry.renewals, ..own.clone() };
-            next.registered = Some(own.clone());
+        if !is_starting && (is_due || self.registered.as_ref() != Some(instance)) {
+            *entry = Instance { renewals: entry.renewals, ..instance.clone() };
+            next.registered = Some(instance.clone());
         }
-        let is_outdated = Instance { renewals: own.renewals, ..entry.clone() } != *own;
+        let is_outdated = Instance { renewals: instance.renewals, ..entry.clone() } != *instance;
 
         if is_due {
             next.next_renewal = now + RENEW_INTERVAL;

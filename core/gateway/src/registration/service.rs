@@ -129,8 +129,9 @@ fn mark_unserved(live: &Value) -> Option<ApiRequest> {
 
 /// Whether the Service has settings of a user, which its deletion would lose.
 fn is_customized(live: &Value) -> bool {
-    let has_other_key = |map: &Value, own: &[&str]| {
-        map.as_object().is_some_and(|map| map.iter().any(|(key, _)| !own.contains(&key.as_str())))
+    let has_other_key = |map: &Value, managed_keys: &[&str]| {
+        map.as_object()
+            .is_some_and(|map| map.iter().any(|(key, _)| !managed_keys.contains(&key.as_str())))
     };
     let spec = &live["spec"];
     let optional = ["loadBalancerIP", "loadBalancerSourceRanges", "externalIPs"];
@@ -146,8 +147,8 @@ fn is_customized(live: &Value) -> bool {
 fn is_current(live: &Value, wanted: &Value) -> bool {
     let is_same = |map: &str, key: &str| live["metadata"][map][key] == wanted["metadata"][map][key];
     let ports = |service: &Value| -> BTreeSet<String> {
-        let all = elements(&service["spec"]["ports"]);
-        all.map(|it| format!("{} {} {}", it["name"], it["port"], it["targetPort"])).collect()
+        let entries = elements(&service["spec"]["ports"]);
+        entries.map(|it| format!("{} {} {}", it["name"], it["port"], it["targetPort"])).collect()
     };
 
     OWN_ANNOTATIONS.iter().all(|key| is_same("annotations", key))
@@ -157,18 +158,18 @@ fn is_current(live: &Value, wanted: &Value) -> bool {
 }
 
 fn ports(registry: &Registry) -> Value {
-    let mut all = BTreeMap::new();
+    let mut targets = BTreeMap::new();
     for (port, host_port) in registry.values().flat_map(Instance::service_ports) {
         // Each host port must be some port's target, or it is not reserved.
-        if port.0 == host_port || !all.contains_key(&port) {
-            all.insert(port, host_port);
+        if port.0 == host_port || !targets.contains_key(&port) {
+            targets.insert(port, host_port);
         }
     }
-    if all.is_empty() {
-        all.insert((DISCARD_PORT, "UDP"), DISCARD_PORT);
+    if targets.is_empty() {
+        targets.insert((DISCARD_PORT, "UDP"), DISCARD_PORT);
     }
 
-    let ports = all.into_iter().map(|(port, target)| {
+    let ports = targets.into_iter().map(|(port, target)| {
         json!({"name": port_name(port), "port": port.0, "protocol": port.1, "targetPort": target})
     });
     ports.collect()
@@ -183,29 +184,30 @@ fn annotations(live: &Value, registry: &Registry, writer: Writer) -> Value {
     let bound = BTreeSet::from_iter(bound).into_iter().map(|(port, host)| format!("{port}={host}"));
     let has_certificate = listed.iter().any(|instance| instance.ports.has_default_certificate);
 
-    let mut all =
+    let mut annotations =
         json!({BOUND_PORTS: join(bound), DEFAULT_CERTIFICATE: has_certificate.to_string()});
     if writer == Writer::Unregistered {
-        return all;
+        return annotations;
     }
 
     let hosts = registry.values().flat_map(|instance| &instance.host_addresses);
-    all[HOST_ADDRESSES] = join(BTreeSet::from_iter(hosts)).into();
-    all[ADDRESSES] = join(addresses(live, registry)).into();
+    annotations[HOST_ADDRESSES] = join(BTreeSet::from_iter(hosts)).into();
+    annotations[ADDRESSES] = join(addresses(live, registry)).into();
     if has_ports(registry) {
-        all[LIVE_GATEWAYS] = registry.values().filter(|it| it.is_live()).count().to_string().into();
+        annotations[LIVE_GATEWAYS] =
+            registry.values().filter(|it| it.is_live()).count().to_string().into();
     }
-    all
+    annotations
 }
 
 /// The gateways that statuses name: those that serve and have bound the HTTP and HTTPS ports, or
 /// else those that come closest. An empty status would help no client.
 fn listed(registry: &Registry) -> Vec<&Instance> {
     let faults = |instance: &Instance| (!instance.is_serving, instance.unbound_web_ports());
-    let all = registry.values().filter(|instance| !instance.ports.is_empty());
+    let instances = registry.values().filter(|instance| !instance.ports.is_empty());
 
-    let fewest = all.clone().map(faults).min();
-    all.filter(|instance| Some(faults(instance)) == fewest).collect()
+    let fewest = instances.clone().map(faults).min();
+    instances.filter(|instance| Some(faults(instance)) == fewest).collect()
 }
 
 /// The addresses for statuses: those of `--gateway-address`, of an IPPool, the virtual IP, or the
@@ -226,8 +228,8 @@ fn addresses(live: &Value, registry: &Registry) -> Vec<IpAddr> {
 }
 
 fn pool_addresses(service: &Value) -> Vec<IpAddr> {
-    let all = items(service, "/status/loadBalancer/ingress").filter(|it| it["ipMode"] == "VIP");
-    all.filter_map(|it| text(it, "/ip").parse().ok()).collect()
+    let vips = items(service, "/status/loadBalancer/ingress").filter(|it| it["ipMode"] == "VIP");
+    vips.filter_map(|it| text(it, "/ip").parse().ok()).collect()
 }
 
 fn join(items: impl IntoIterator<Item = impl ToString>) -> String {
