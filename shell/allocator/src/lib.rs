@@ -201,12 +201,14 @@ mod tests {
                 let zeroed = server.alloc_zeroed(layout);
                 assert!(slice::from_raw_parts(zeroed, size).iter().all(|&byte| byte == 0));
                 zeroed.write_bytes(7, size);
+
                 // Allocate several: some get a free block that is aligned by chance.
                 let others: Vec<*mut u8> = (0..20).map(|_| server.alloc(layout)).collect();
                 let grown = server.realloc(zeroed, layout, 2 * size + 1);
                 assert!(slice::from_raw_parts(grown, size).iter().all(|&byte| byte == 7));
-                let fits = |block: &*mut u8| block.addr().is_multiple_of(align);
-                assert!(others.iter().all(fits) && fits(&grown), "{size} {align}");
+                let is_aligned = |block: &*mut u8| block.addr().is_multiple_of(align);
+                assert!(others.iter().all(is_aligned) && is_aligned(&grown), "{size} {align}");
+
                 others.into_iter().for_each(|block| server.dealloc(block, layout));
                 let layout = Layout::from_size_align(2 * size + 1, align).unwrap();
                 server.dealloc(grown, layout);
@@ -221,12 +223,14 @@ mod tests {
         let layout = Layout::new::<[u64; 40]>();
         let resident = || anonymous_memory("self").unwrap();
         server.give_back_soon();
+
         // SAFETY: every allocated block is freed.
         unsafe {
             let block = || server.alloc_zeroed(layout).cast::<[u64; 40]>();
             let blocks: Vec<_> = (0..100_000).map(|_| block()).collect();
             blocks.iter().for_each(|block| block.write([1; 40]));
             let full = resident();
+
             blocks.into_iter().for_each(|block| server.dealloc(block.cast(), layout));
             while resident() > full - (20 << 20) {
                 server.give_back();

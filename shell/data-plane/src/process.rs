@@ -273,7 +273,7 @@ async fn accept(state: &Arc<State>, listener: Option<UnixListener>) {
 
 /// Advances the phase as the control socket changes hands. Returns the reason to stop.
 async fn follow_socket(state: &State, mut predecessor: Option<Channel>) -> &'static str {
-    let Some(own) = state.inode else {
+    let Some(bound_inode) = state.inode else {
         while state.has_starter.load(Ordering::Relaxed) {
             if *state.is_ready.borrow() {
                 state.advance(Phase::Serving);
@@ -289,13 +289,13 @@ async fn follow_socket(state: &State, mut predecessor: Option<Channel>) -> &'sta
         let is_starting = *state.phase.borrow() == Phase::Starting;
 
         match socket.inode() {
-            Ok(inode) if inode == Some(own) && is_starting => {
+            Ok(inode) if inode == Some(bound_inode) && is_starting => {
                 if let Some(mut predecessor) = predecessor.take() {
                     timeout(STOP_TIMEOUT, predecessor.closed()).await.ok();
                 }
                 state.advance(Phase::Serving);
             }
-            Ok(inode) if inode == Some(own) => {}
+            Ok(inode) if inode == Some(bound_inode) => {}
             _ if is_starting && state.has_starter.load(Ordering::Relaxed) => {}
             // A failing disk is no reason to stop serving.
             Err(_) => {}

@@ -37,6 +37,7 @@ pub fn run(
     for input in corpus {
         assert!(check_input(input, &check), "the corpus has the invalid {}", literal(input));
     }
+
     let mut accepted = 0;
     let mut total = 0;
     seeds::for_each(seed_count, |seed| {
@@ -45,6 +46,7 @@ pub fn run(
         accepted += on_thread(seed, || inputs.filter(|input| check_input(input, &check)).count());
         total += INPUTS_PER_SEED;
     });
+
     let is_mixed = (total / 100..total - total / 100).contains(&accepted);
     assert!(is_mixed || seeds::selected().is_some(), "{accepted} of {total} inputs are accepted");
     eprintln!("{accepted} of {total} inputs are accepted");
@@ -64,11 +66,13 @@ fn check_input(input: &[u8], check: &impl Fn(&[u8]) -> bool) -> bool {
 fn on_thread<T: Send>(seed: u64, work: impl FnOnce() -> T + Send) -> T {
     let (running, finished) = channel::<()>();
     let builder = thread::Builder::new().name(format!("KNARR_SEED={seed}")).stack_size(STACK_BYTES);
+
     thread::scope(|scope| {
         let worker = builder.spawn_scoped(scope, move || {
             let _running = running;
             work()
         });
+
         if finished.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout) {
             eprintln!("KNARR_SEED={seed} hangs");
             process::abort();

@@ -98,21 +98,23 @@ impl<'a> Mutator<'a> {
 
     fn mutate_bytes(&mut self, bytes: &mut Vec<u8>) {
         let range = self.range(bytes.len());
-        let at = range.start;
+        let start = range.start;
         let length = bytes.len();
-        let overwritten = |new: &[u8]| (at..length.min(at + new.len()), new.to_vec());
+        let overwritten = |new: &[u8]| (start..length.min(start + new.len()), new.to_vec());
+
         let donor = self.pick(self.corpus);
         let donated = &donor[self.range(donor.len())];
-        let byte = bytes.get(at).copied().unwrap_or_default();
+        let byte = bytes.get(start).copied().unwrap_or_default();
+
         let (range, new) = match self.random.index(12) {
             0..=2 => overwritten(&[byte ^ 1 << self.random.index(8)]),
             3 => overwritten(&[byte.wrapping_add(*self.pick(&[1, 0xff]))]),
             4 => overwritten(self.pick::<&[u8]>(&EXTREMES)),
             5 => (range, self.pick(&EXTREMES).to_vec()),
             6 => overwritten(donated),
-            7 => (at..at, donated.to_vec()),
+            7 => (start..start, donated.to_vec()),
             8 => (range, Vec::new()),
-            9 => (at..length, Vec::new()),
+            9 => (start..length, Vec::new()),
             _ => {
                 let count = self.repetitions().min(MAX_INPUT / range.len().max(1));
                 (range.clone(), bytes[range].repeat(count))
@@ -123,21 +125,28 @@ impl<'a> Mutator<'a> {
 
     /// Picks an element in proportion to its size, and mostly descends into it.
     fn mutate_elements(&mut self, framing: Framing, elements: &mut Vec<Element>) {
-        let [first, second] = [(); 2].map(|()| self.random.index(elements.len()));
+        let first = self.random.index(elements.len());
+        let second = self.random.index(elements.len());
+
         let sizes = elements.iter().map(|(_, content)| content.len() + 1);
-        let mut left = self.random.index(sizes.clone().sum());
-        let passed = sizes.map_while(|size| left.checked_sub(size).map(|rest| left = rest));
-        let at = passed.count();
-        let (tag, content) = &mut elements[at];
+        let offset = self.random.index(sizes.clone().sum());
+        let mut end = 0;
+        let before_offset = sizes.take_while(|size| {
+            end += size;
+            end <= offset
+        });
+        let index = before_offset.count();
+
+        let (tag, content) = &mut elements[index];
         match self.random.index(40) {
-            0 => drop(elements.remove(at)),
+            0 => drop(elements.remove(index)),
             1 => elements.swap(first, second),
             2 => tag[0] ^= 1 << self.random.index(8),
             3 => elements.insert(first, self.donated_element(framing)),
             4 => {
                 let count = self.repetitions().min(MAX_INPUT / (content.len() + 2));
-                let copies = vec![elements[at].clone(); count];
-                elements.splice(at..=at, copies);
+                let copies = vec![elements[index].clone(); count];
+                elements.splice(index..=index, copies);
             }
             5 => {
                 for _ in 1..self.repetitions() {

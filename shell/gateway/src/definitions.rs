@@ -44,14 +44,15 @@ async fn try_install(client: &Client) -> Result<(), ClientError> {
 
 /// Creates the definitions that are missing, unless there are some of another release.
 async fn define(client: &Client) -> Result<(), ClientError> {
-    let own = crate::crds::unpack();
-    let there = client.list(DEFINITIONS, "", "").await?;
-    let there = there["items"].as_array().into_iter().flatten();
-    let there: Vec<&Value> = there.filter(|one| one["spec"]["group"] == GROUP).collect();
-    let bundle = own[0].pointer(BUNDLE);
+    let bundled = crate::crds::unpack();
+    let existing = client.list(DEFINITIONS, "", "").await?;
+    let existing = existing["items"].as_array().into_iter().flatten();
+    let existing: Vec<&Value> = existing.filter(|crd| crd["spec"]["group"] == GROUP).collect();
+
+    let bundle = bundled[0].pointer(BUNDLE);
     // Existing CRDs of this release may be from an interrupted earlier start.
-    if there.iter().all(|one| one.pointer(BUNDLE) == bundle) {
-        for definition in &own {
+    if existing.iter().all(|crd| crd.pointer(BUNDLE) == bundle) {
+        for definition in &bundled {
             created(client.create(DEFINITIONS, "", definition).await)?;
         }
     }
@@ -72,17 +73,18 @@ async fn served(client: &Client) -> BTreeSet<Kind> {
     let versions = Kind::GATEWAY_API.iter().map(|(_, resource)| resource.api_version);
     for version in versions.collect::<BTreeSet<_>>() {
         let target = format!("/apis/{version}");
-        let answer =
-            client.send(Method::Get, &target, "application/json", Default::default()).await;
-        let Ok(answer) = answer else { continue };
-        let list: Value = serde_json::from_slice(&answer).unwrap_or_default();
+        let body = client.send(Method::Get, &target, "application/json", Default::default()).await;
+        let Ok(body) = body else { continue };
+
+        let list: Value = serde_json::from_slice(&body).unwrap_or_default();
         let names = list["resources"].as_array().into_iter().flatten();
         let names: BTreeSet<&str> =
             names.filter_map(|resource| resource["name"].as_str()).collect();
-        let all = Kind::GATEWAY_API.iter().filter(|(_, resource)| {
+
+        let kinds = Kind::GATEWAY_API.iter().filter(|(_, resource)| {
             resource.api_version == version && names.contains(resource.plural)
         });
-        served.extend(all.map(|(kind, _)| *kind));
+        served.extend(kinds.map(|(kind, _)| *kind));
     }
     served
 }

@@ -36,6 +36,7 @@ impl Target {
         let is_v4 = self.address.is_ipv4();
         let socket = if is_v4 { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         mark(&socket);
+
         if let Some(source) = self.source {
             // The port is then chosen at `connect`, and may be shared between endpoints.
             setsockopt(&socket, IpBindAddressNoPort, &true)?;
@@ -43,6 +44,7 @@ impl Target {
                 debug!(%source, %error, "failed to bind the source address; the kernel picks one");
             }
         }
+
         let stream = tokio::time::timeout(timeout, socket.connect(self.address)).await??;
         crate::stalls::configure(&stream)?;
         Ok(stream)

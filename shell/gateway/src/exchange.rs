@@ -70,6 +70,7 @@ impl Exchange<'_> {
     /// Sends a request as often as the rule allows.
     async fn with_retries(&self, mut request: Request<RequestBody>) -> Outcome {
         let Some(retry) = &self.rule.retry else { return self.forward_attempts(request).await };
+
         let length = request.body().size_hint().upper();
         if length.is_some_and(|length| length <= MAX_KEPT) {
             let (head, body) = request.into_parts();
@@ -80,15 +81,16 @@ impl Exchange<'_> {
             })?;
             request = Request::from_parts(head, RequestBody::Whole(body.to_bytes()));
         }
+
         for _ in 0..retry.attempts {
-            let Some(again) = try_clone(&request) else { break };
+            let Some(copy) = try_clone(&request) else { break };
             let result = self.forward_attempts(request).await;
-            let is_wanted = |code: StatusCode| !retry.codes.contains(&code.as_u16());
+            let is_final = |code: StatusCode| !retry.codes.contains(&code.as_u16());
             match &result {
-                Ok((_, response)) if is_wanted(response.status()) => return result,
+                Ok((_, response)) if is_final(response.status()) => return result,
                 _ => tokio::time::sleep(retry.backoff).await,
             }
-            request = again;
+            request = copy;
         }
         self.forward_attempts(request).await
     }
@@ -99,28 +101,26 @@ impl Exchange<'_> {
 
     /// Whether the client's session is already bound to this endpoint.
     pub(crate) fn is_session_endpoint(&self, endpoint: SocketAddr) -> bool {
-        self.stays.as_ref().is_some_and(|told| sessions::is(endpoint, told))
+        self.stays.as_ref().is_some_and(|token| sessions::is(endpoint, token))
     }
 
     /// Sends a request to an endpoint, and tries the next if it does not accept it.
     async fn send(&self, mut request: Request<RequestBody>) -> Outcome {
-        let all = &self.backend.endpoints;
-        let drawn = ((u64::from(self.turn) * all.len() as u64) >> 32) as usize;
-        let kept = all.iter().position(|endpoint| self.is_session_endpoint(*endpoint));
-        let first = kept.unwrap_or(drawn);
+        let endpoints = &self.backend.endpoints;
+        let sampled = ((u64::from(self.turn) * endpoints.len() as u64) >> 32) as usize;
+        let sticky = endpoints.iter().position(|endpoint| self.is_session_endpoint(*endpoint));
+        let first = sticky.unwrap_or(sampled);
         let is_http2 = self.rule.is_grpc || self.backend.is_http2;
-        for at in 0..all.len().min(MAX_ENDPOINTS) {
-            let address = all[(first + at) % all.len()];
-            let trust = self
-                .backend
-                .tls
-                .clone()
-                .or_else(|| self.rule.transport.as_ref()?.tls.clone())
-                .map(Trust);
+
+        for attempt in 0..endpoints.len().min(MAX_ENDPOINTS) {
+            let address = endpoints[(first + attempt) % endpoints.len()];
+            let rule_tls = || self.rule.transport.as_ref()?.tls.clone();
+            let trust = self.backend.tls.clone().or_else(rule_tls).map(Trust);
             let endpoint = Endpoint { target: Target::new(self.backend, address), is_http2, trust };
+
             request = match self.send_to(endpoint, request).await {
                 Ok(response) => return Ok((address, response)),
-                Err(Failure::Retriable(again)) => again,
+                Err(Failure::Retriable(unsent)) => unsent,
                 Err(Failure::Final(refusal)) => return Err(refusal),
             };
         }

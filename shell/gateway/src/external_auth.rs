@@ -34,22 +34,25 @@ impl Proxy {
         head: &mut Parts,
         admission: &mut Admission,
     ) -> Result<(), Rejection> {
-        let failed = |(code, why): Refusal| {
-            if (code, why) == OVERLOADED {
-                return reject(code, why);
+        let failed = |(code, reason): Refusal| {
+            if (code, reason) == OVERLOADED {
+                return reject(code, reason);
             }
-            debug!(route = ?verdict.decision.rule.route, why, "external authentication failed");
+            debug!(route = ?verdict.decision.rule.route, why = reason, "external authentication failed");
             reject(StatusCode::INTERNAL_SERVER_ERROR, FAILED)
         };
+
         let uri = head.uri.clone();
         let place = self.place(verdict, &uri);
         let request = subrequest(auth, head, &place).ok_or((StatusCode::BAD_REQUEST, FAILED));
         let request = request.map_err(failed)?;
         let target = self.auth_target(auth, verdict, &request).map_err(failed)?;
         target.decision.checks.iter().try_for_each(|check| admission.limit(check, self))?;
+
         let response = tokio::time::timeout(TIMEOUT, self.send_subrequest(&target, request)).await;
         let response = response.unwrap_or(Err((StatusCode::GATEWAY_TIMEOUT, "timed out")));
         let response = response.map_err(failed)?;
+
         let values =
             |name: &str| response.headers.get_all(name).iter().cloned().collect::<Vec<_>>();
         let mut rejection = match (response.status, &auth.sign_in) {
@@ -67,6 +70,7 @@ impl Proxy {
             (StatusCode::FORBIDDEN, _) => reject(response.status, "access denied\n"),
             (status, _) => return Err(failed((status, "unexpected status"))),
         };
+
         for name in [SET_COOKIE, WWW_AUTHENTICATE] {
             replace(rejection.headers_mut(), name.as_str(), values(name.as_str()));
         }
@@ -96,6 +100,7 @@ impl Proxy {
         let host = request.headers()[HOST].clone();
         let text = host.to_str().unwrap_or_default();
         let name = normalised(text).unwrap_or_else(|| text.to_owned());
+
         if let Some(port) = router.auth_port(auth, self.port, &name).filter(|_| !auth.is_service) {
             let target = self.decide(&router, port, host, request)?;
             let is_met = |check: &Arc<Check>| match **check {
@@ -108,10 +113,12 @@ impl Proxy {
                 .then_some(target)
                 .ok_or((StatusCode::FORBIDDEN, "it needs authentication"));
         }
+
         let transport = Some(Arc::new(Transport { tls: auth.tls.clone(), ..Transport::default() }));
         let rule =
             Arc::new(Rule { backends: vec![auth.backend.clone()], transport, ..Rule::default() });
         let decision = Decision { rule, prefix: 0, checks: Vec::new(), backend: None };
+
         let backend = find_backend(&router, Some(&auth.backend));
         let method = request.method().clone();
         let turn = self.pool.next_sample().1;
@@ -130,16 +137,19 @@ fn subrequest(
     if place.authority.is_empty() {
         return None;
     }
+
     let url = &auth.url;
     let query = url.query.as_ref().map(|query| format!("?{}", place.expand(query)));
     let request = Request::builder().method(&*auth.method);
     let request = request.uri(format!("{}{}", url.path, query.unwrap_or_default()));
     let mut request = request.body(RequestBody::Whole(Bytes::new())).ok()?;
+
     // These have the case of the header names.
     request.extensions_mut().clone_from(&head.extensions);
     let headers = request.headers_mut();
     headers.clone_from(&head.headers);
     headers.remove(CONTENT_LENGTH);
+
     let uri = head.uri.path_and_query()?.as_str();
     for (name, value) in [
         ("host", url.host.as_deref().unwrap_or(place.authority)),

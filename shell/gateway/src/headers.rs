@@ -95,14 +95,14 @@ impl Forwarded {
 
 /// Removes the hop-by-hop headers, and returns the requested upgrade, if it is allowed.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
-    let mut upgrades = false;
+    let mut wants_upgrade = false;
     if headers.get_all(CONNECTION).iter().any(|value| value != "keep-alive") {
         let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
         let names: Vec<HeaderName> = values
             .flat_map(|value| value.split(','))
             .filter_map(|name| name.trim().parse().ok())
             .collect();
-        upgrades = names.contains(&UPGRADE);
+        wants_upgrade = names.contains(&UPGRADE);
         // `Connection` must not remove `Host` or `Content-Length`.
         for name in names.iter().filter(|name| **name != HOST && **name != CONTENT_LENGTH) {
             if *name != UPGRADE {
@@ -110,13 +110,14 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> 
             }
         }
     }
+
     let upgrade = headers.get(UPGRADE).cloned();
-    let trailers = headers.get(TE).is_some_and(|value| value == "trailers");
+    let accepts_trailers = headers.get(TE).is_some_and(|value| value == "trailers");
     remove_where(headers, |name| HOP_BY_HOP.contains(name));
-    if trailers {
+    if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    upgrade.filter(|protocol| upgrades && protocol.to_str().is_ok_and(is_allowed_upgrade))
+    upgrade.filter(|protocol| wants_upgrade && protocol.to_str().is_ok_and(is_allowed_upgrade))
 }
 
 /// Whether `Upgrade` names one protocol that does not carry HTTP. After `h2c`, a client could send
@@ -158,11 +159,13 @@ pub(crate) fn replace(
 
 /// Joins `Cookie` headers: HTTP/2 may split them, but HTTP/1.1 allows only one.
 fn join_cookies(headers: &mut HeaderMap) {
-    let mut all = headers.get_all(COOKIE).iter();
-    let (Some(first), Some(_)) = (all.next(), all.next()) else { return };
+    let mut cookies = headers.get_all(COOKIE).iter();
+    let (Some(first), Some(_)) = (cookies.next(), cookies.next()) else { return };
+
     let rest = headers.get_all(COOKIE).iter().skip(1);
-    let joined =
-        rest.fold(first.as_bytes().to_vec(), |all, one| [&all, one.as_bytes()].join(&b"; "[..]));
+    let joined = rest.fold(first.as_bytes().to_vec(), |text, cookie| {
+        [&text, cookie.as_bytes()].join(&b"; "[..])
+    });
     if let Ok(joined) = HeaderValue::from_bytes(&joined) {
         headers.insert(COOKIE, joined);
     }
@@ -198,8 +201,8 @@ pub(crate) fn edit(headers: &mut HeaderMap, edit: &HeaderEdit) {
 }
 
 /// Sets these headers, replacing existing values.
-pub(crate) fn put_all(headers: &mut HeaderMap, all: Vec<(&'static str, String)>) {
-    for (name, value) in all {
+pub(crate) fn put_all(headers: &mut HeaderMap, pairs: Vec<(&'static str, String)>) {
+    for (name, value) in pairs {
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.insert(name, value);
         }

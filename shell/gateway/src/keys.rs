@@ -77,12 +77,12 @@ pub(crate) struct Tls {
 
 impl Tls {
     pub(crate) fn new() -> Result<Arc<Self>, String> {
-        let made = rcgen::generate_simple_self_signed(["gateway.invalid".to_owned()]);
-        let made = made.map_err(|error| error.to_string())?;
-        let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()).into();
-        let own = key_pair(vec![made.cert.der().clone()], key)?;
-        let settings = settings(&own, WebPkiClientVerifier::no_client_auth())?;
-        Ok(Arc::new(Self { settings, validating: Mutex::default(), own }))
+        let generated = rcgen::generate_simple_self_signed(["gateway.invalid".to_owned()]);
+        let generated = generated.map_err(|error| error.to_string())?;
+        let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()).into();
+        let self_signed = key_pair(vec![generated.cert.der().clone()], key)?;
+        let settings = settings(&self_signed, WebPkiClientVerifier::no_client_auth())?;
+        Ok(Arc::new(Self { settings, validating: Mutex::default(), own: self_signed }))
     }
 
     /// The settings for a connection with this certificate, and for these clients.
@@ -115,12 +115,15 @@ impl Tls {
     }
 }
 
-fn settings(own: &KeyPair, verifier: Arc<dyn ClientCertVerifier>) -> Result<ServerConfig, String> {
+fn settings(
+    key_pair: &KeyPair,
+    verifier: Arc<dyn ClientCertVerifier>,
+) -> Result<ServerConfig, String> {
     let settings = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let chosen = Arc::new(FixedCertificate(own.0.clone()));
-    let mut settings = settings.with_client_cert_verifier(verifier).with_cert_resolver(chosen);
+    let resolver = Arc::new(FixedCertificate(key_pair.0.clone()));
+    let mut settings = settings.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
     settings.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(settings)
 }

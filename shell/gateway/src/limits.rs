@@ -47,13 +47,15 @@ pub(crate) fn admit(limit: &RateLimit, address: IpAddr) -> Result<Option<Permit>
     if !limit.applies_to(address) {
         return Ok(None);
     }
+
     let client = (limit.route.clone(), address);
     let now = EPOCH.elapsed();
     let mut state = lock(&STATE);
     let in_flight = state.requests.get(&client).copied().unwrap_or(0);
-    if limit.connections.is_some_and(|most| in_flight >= most) {
+    if limit.connections.is_some_and(|max| in_flight >= max) {
         return Err(Exceeded);
     }
+
     let filled = limit.rates.iter().map(|rate| {
         let key = (client.clone(), *rate);
         let empty_at = state.buckets.get(&key).or_else(|| state.previous.get(&key));
@@ -61,6 +63,7 @@ pub(crate) fn admit(limit: &RateLimit, address: IpAddr) -> Result<Option<Permit>
         Ok((key, next))
     });
     let filled: Vec<_> = filled.collect::<Result<_, _>>()?;
+
     if state.buckets.len() >= MAX_BUCKETS {
         state.previous = std::mem::take(&mut state.buckets);
     }

@@ -43,8 +43,10 @@ pub(crate) fn put_hsts(headers: &mut HeaderMap) {
 
 /// Rewrites the URLs and cookie scopes of a backend's response.
 pub(crate) fn rewrite(headers: &mut HeaderMap, rewrite: &ResponseRewrite, request: &Place<'_>) {
-    let all = headers.iter_mut();
-    for (name, value) in all.filter(|(name, _)| ResponseRewrite::HEADERS.contains(&name.as_str())) {
+    let entries = headers.iter_mut();
+    for (name, value) in
+        entries.filter(|(name, _)| ResponseRewrite::HEADERS.contains(&name.as_str()))
+    {
         let old = std::str::from_utf8(value.as_bytes()).ok();
         let new = old.and_then(|old| rewrite.apply(name.as_str(), old, request));
         if let Some(new) = new.and_then(|new| HeaderValue::try_from(new).ok()) {

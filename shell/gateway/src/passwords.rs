@@ -131,20 +131,23 @@ fn md5_crypt(prefix: &str, salt: &str, password: &[u8]) -> Vec<u8> {
     const ALPHABET: &[u8] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     /// The digest's bytes in the order in which they are encoded, six bits at a time.
     const ORDER: [usize; 16] = [12, 6, 0, 13, 7, 1, 14, 8, 2, 15, 9, 3, 5, 10, 4, 11];
+
     let salt = salt.as_bytes();
     let alternate = Md5::digest([password, salt, password].concat());
     let mut first = [password, prefix.as_bytes(), salt].concat();
     first.extend(alternate.iter().cycle().take(password.len()));
-    let bits = (0..usize::BITS).map(|at| password.len() >> at).take_while(|rest| *rest > 0);
+    let bits = (0..usize::BITS).map(|index| password.len() >> index).take_while(|rest| *rest > 0);
     first.extend(bits.map(|rest| if rest & 1 == 1 { 0 } else { password[0] }));
+
     let sum = (0..1000).fold(Md5::digest(first), |sum, round| {
         let (start, end) = if round % 2 == 1 { (password, &sum[..]) } else { (&sum[..], password) };
-        let [salt, middle] =
-            [(3, salt), (7, password)].map(|(n, it)| if round % n == 0 { &[] } else { it });
+        let salt: &[u8] = if round % 3 == 0 { &[] } else { salt };
+        let middle: &[u8] = if round % 7 == 0 { &[] } else { password };
         Md5::digest([start, salt, middle, end].concat())
     });
-    let number = u128::from_le_bytes(ORDER.map(|at| sum[at]));
-    (0..22).map(|at| ALPHABET[(number >> (6 * at)) as usize & 63]).collect()
+
+    let number = u128::from_le_bytes(ORDER.map(|index| sum[index]));
+    (0..22).map(|index| ALPHABET[(number >> (6 * index)) as usize & 63]).collect()
 }
 
 #[cfg(test)]

@@ -169,10 +169,10 @@ impl Pool {
         }
 
         let mut idle = self.idle();
-        let all = idle.get_mut(endpoint)?;
-        let usable = |one: &Idle| one.since.elapsed() < IDLE && one.connection.sender.is_ready();
-        let at = all.iter().rposition(usable)?;
-        Some(Sender::Http1(all.swap_remove(at).connection))
+        let connections = idle.get_mut(endpoint)?;
+        let usable = |it: &Idle| it.since.elapsed() < IDLE && it.connection.sender.is_ready();
+        let index = connections.iter().rposition(usable)?;
+        Some(Sender::Http1(connections.swap_remove(index).connection))
     }
 
     /// Keeps a connection for reuse, if there is room.
@@ -189,9 +189,9 @@ impl Pool {
 
         self.start_sweeping();
         let mut idle = self.idle();
-        let all = idle.entry(endpoint).or_default();
-        if all.len() < MAX_IDLE {
-            all.push(Idle { connection, since: Instant::now(), _slot: slot });
+        let connections = idle.entry(endpoint).or_default();
+        if connections.len() < MAX_IDLE {
+            connections.push(Idle { connection, since: Instant::now(), _slot: slot });
         }
     }
 
@@ -266,10 +266,11 @@ async fn sweep(pool: Arc<Pool>) {
     loop {
         tokio::time::sleep(IDLE).await;
         let mut idle = pool.idle();
-        idle.retain(|_, all| {
-            all.retain(|one| one.since.elapsed() < IDLE && !one.connection.sender.is_closed());
-            !all.is_empty()
+        idle.retain(|_, connections| {
+            connections.retain(|it| it.since.elapsed() < IDLE && !it.connection.sender.is_closed());
+            !connections.is_empty()
         });
+
         if !pool.multiplexed.sweep() && idle.is_empty() {
             pool.is_sweeping.store(false, Ordering::Relaxed);
             return;
@@ -301,6 +302,7 @@ impl Answer {
             backend_request: None,
             route_timeout: Duration::ZERO,
         };
+
         if answer.is_end_stream() {
             answer.release();
         }

@@ -114,19 +114,21 @@ mod tests {
         let (mut client, mut opening) = connection().await;
         let sent = [b"PROXY TCP4 192.0.2.7 192.0.2.8 4000 443\r\n", &*hello(), b"more"].concat();
         let whole = sent.clone();
-        let parts = tokio::spawn(async move {
+        let writer = tokio::spawn(async move {
             for part in whole.chunks(50) {
                 client.write_all(part).await.expect("it is read");
                 tokio::task::yield_now().await;
             }
         });
+
         let client = opening.balanced_client().await.expect("a header");
         assert_eq!(client, Some("192.0.2.7:4000".parse().expect("an address")));
         assert_eq!(opening.server_name().await.as_deref(), Some("h.example"));
+
         let mut rest = Vec::new();
         opening.replay().read_to_end(&mut rest).await.expect("it ends");
         assert!(sent.ends_with(&rest) && rest.len() == hello().len() + 4, "{}", rest.len());
-        parts.await.expect("all is sent");
+        writer.await.expect("all is sent");
     }
 
     #[tokio::test]

@@ -182,18 +182,21 @@ impl Proxy {
     async fn answer_client(&self, mut request: Request<LingeringBody>) -> Response<ResponseBody> {
         let observation = Observation::begin(&request, self.current.load().has_access_log);
         let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+
         let verdict = normalise(request.uri_mut()).and_then(|()| self.route_request(&request));
         let rule = verdict.as_ref().ok().map(Verdict::rule);
         let challenge = acme::respond(&self.current, request.uri().path(), || host(&request), rule);
         let mut response = match (challenge, &verdict) {
             (Some(response), _) => response,
             (None, Ok(verdict)) => self.respond(verdict, request).await,
-            (None, Err((code, why))) => answer(*code, why),
+            (None, Err((code, message))) => answer(*code, message),
         };
+
         // hyper drops the body in HTTP/1 only; in HTTP/2 it is a protocol error.
-        if is_head && let Either::Right(own) = response.body_mut() {
-            *own = Full::default();
+        if is_head && let Either::Right(body) = response.body_mut() {
+            *body = Full::default();
         }
+
         let route = verdict.as_ref().ok().and_then(|verdict| verdict.rule().route.as_deref());
         observation.finish(self.client, route, response.status());
         response
@@ -208,10 +211,12 @@ impl Proxy {
             self.put_hsts(verdict, &mut response);
             return response;
         }
+
         let origin = request.headers().get(ORIGIN).cloned();
-        let passed = self.check_and_forward(verdict, request).await;
-        let passed = passed.inspect_err(|it| rejections::note(verdict.rule().route.as_ref(), *it));
-        let mut response = passed.unwrap_or_else(|(code, why)| answer(code, why));
+        let result = self.check_and_forward(verdict, request).await;
+        let result = result.inspect_err(|it| rejections::note(verdict.rule().route.as_ref(), *it));
+        let mut response = result.unwrap_or_else(|(code, message)| answer(code, message));
+
         self.put_hsts(verdict, &mut response);
         for filters in verdict.filters() {
             edit(response.headers_mut(), &filters.response);
@@ -263,19 +268,23 @@ impl Proxy {
             header: &header,
         };
         let decision = router.route(port, &head).map_err(refusal)?;
+
         let (share, turn) = self.pool.next_sample();
         let rule = &decision.rule;
         let redirects = rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some());
         let token =
-            rule.session.as_ref().and_then(|one| sessions::read_token(one, request.headers()));
-        let has = |one: &WeightedBackend, token| {
-            let backend = router.backend(&one.name);
-            backend.is_some_and(|one| one.endpoints.iter().any(|at| sessions::is(*at, token)))
+            rule.session.as_ref().and_then(|it| sessions::read_token(it, request.headers()));
+        let has_session = |weighted: &WeightedBackend, token| {
+            let Some(backend) = router.backend(&weighted.name) else { return false };
+            backend.endpoints.iter().any(|endpoint| sessions::is(*endpoint, token))
         };
-        let kept = token.and_then(|token| rule.backends.iter().position(|one| has(one, token)));
+        let sticky =
+            token.and_then(|token| rule.backends.iter().position(|it| has_session(it, token)));
+
         let mut chosen =
-            kept.or(decision.backend).or_else(|| rule.backend(share)).filter(|_| !redirects);
-        let mut backend = find_backend(router, chosen.map(|at| &rule.backends[at]));
+            sticky.or(decision.backend).or_else(|| rule.backend(share)).filter(|_| !redirects);
+        let mut backend = find_backend(router, chosen.map(|index| &rule.backends[index]));
+
         // As in ingress-nginx, the primary stands in for a canary without endpoints.
         if rule.canary.is_some()
             && chosen == Some(1)
@@ -292,6 +301,7 @@ impl Proxy {
         let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
         let authority = verdict.host.to_str().ok().filter(|text| text.bytes().all(is_safe));
         let authority = authority.unwrap_or_default();
+
         Place {
             method: verdict.method.as_str(),
             scheme: self.forwarded.scheme(),
@@ -334,15 +344,16 @@ impl Proxy {
             && request.method() == Method::OPTIONS
             && let Some(method) = text(ACCESS_CONTROL_REQUEST_METHOD)
         {
-            let wanted = text(ACCESS_CONTROL_REQUEST_HEADERS);
-            let asked = Preflight { method: Some(method), headers: wanted };
+            let requested_headers = text(ACCESS_CONTROL_REQUEST_HEADERS);
+            let preflight = Preflight { method: Some(method), headers: requested_headers };
             let mut response = answer(StatusCode::NO_CONTENT, "");
-            put_all(response.headers_mut(), cors.preflight(origin, asked));
+            put_all(response.headers_mut(), cors.preflight(origin, preflight));
             return Some(response);
         }
+
         let mut response = match self.redirect_target(verdict, request.uri()).transpose()? {
             Ok((code, location)) => redirect(code, location),
-            Err((code, why)) => answer(code, why),
+            Err((code, message)) => answer(code, message),
         };
         verdict.filters().for_each(|filters| edit(response.headers_mut(), &filters.response));
         Some(response)
@@ -361,10 +372,11 @@ impl Proxy {
         if redirects.is_empty() && fixed.is_none() && rewrite.is_none() {
             return Ok(None);
         }
+
         let place = self.place(verdict, uri);
-        let found = UrlRedirect::find(redirects, &place).map_err(refusal)?;
-        let found = found.or_else(|| fixed.map(|to| (to.code, to.location(&place))));
-        Ok(found.or_else(|| Some((302, rewrite?.apply(&place)?))))
+        let target = UrlRedirect::find(redirects, &place).map_err(refusal)?;
+        let target = target.or_else(|| fixed.map(|to| (to.code, to.location(&place))));
+        Ok(target.or_else(|| Some((302, rewrite?.apply(&place)?))))
     }
 
     fn put_forwarding_headers(&self, verdict: &Verdict, headers: &mut HeaderMap) {
@@ -484,6 +496,7 @@ impl Proxy {
         {
             head.uri = uri;
         }
+
         let ambiguous = (StatusCode::BAD_REQUEST, "ambiguous rewritten path\n");
         if !filters.path_steps.is_empty() {
             let (path, headers) =
@@ -493,10 +506,12 @@ impl Proxy {
                 head.headers.append(name, value.try_into().map_err(|_| ambiguous)?);
             }
         }
+
         if let Some(rewrite) = &filters.rewrite {
             let place = self.place(verdict, &head.uri);
             let prefix = rewrite.forwarded_prefix(&place).and_then(|it| it.try_into().ok());
             head.headers.extend(prefix.map(|prefix| (FORWARDED_PREFIX, prefix)));
+
             let target = rewrite.apply(&place);
             let target = target.and_then(|target| PathAndQuery::try_from(target).ok());
             head.uri = target.ok_or(ambiguous)?.into();
@@ -553,6 +568,7 @@ impl Proxy {
         let port = self.port;
         let current = self.current.clone();
         let mut routed = self.open.routed.clone();
+
         async move {
             let Some(handshake) = handshake else { return std::future::pending().await };
             while !handshake.is_outdated(&current.load(), port) {
@@ -569,8 +585,8 @@ impl Proxy {
 fn joined_values<'a>(headers: &'a HeaderMap, name: &str) -> Option<Cow<'a, str>> {
     let mut values = headers.get_all(name).iter();
     let first = String::from_utf8_lossy(values.next()?.as_bytes());
-    Some(values.fold(first, |all, one| {
-        Cow::Owned(format!("{all},{}", String::from_utf8_lossy(one.as_bytes())))
+    Some(values.fold(first, |joined, value| {
+        Cow::Owned(format!("{joined},{}", String::from_utf8_lossy(value.as_bytes())))
     }))
 }
 

@@ -140,8 +140,8 @@ impl Reconciler {
     }
 
     /// Runs one pass. Returns when the next is due.
-    async fn reconcile(&mut self, own: &Instance) -> Option<Instant> {
-        match within(SYNC_TIMEOUT, self.sync(own)).await {
+    async fn reconcile(&mut self, instance: &Instance) -> Option<Instant> {
+        match within(SYNC_TIMEOUT, self.sync(instance)).await {
             Ok(deadline) => {
                 self.is_failing = false;
                 deadline
@@ -160,15 +160,15 @@ impl Reconciler {
         }
     }
 
-    async fn sync(&mut self, own: &Instance) -> Result<Option<Instant>, ClientError> {
+    async fn sync(&mut self, instance: &Instance) -> Result<Option<Instant>, ClientError> {
         let objects = Objects::read(&self.client).await?;
         let Some((lease, stored)) = read_lease(&self.client).await? else {
-            self.sync_unregistered(objects.service, own).await?;
+            self.sync_unregistered(objects.service, instance).await?;
             return Ok(Some(Instant::now() + RENEW_INTERVAL));
         };
         self.unregistered = None;
 
-        let update = self.registrar.plan(&lease, &stored, own, self.started.elapsed());
+        let update = self.registrar.plan(&lease, &stored, instance, self.started.elapsed());
         if let Some(request) = &update.request {
             self.client.request(request).await?;
         }
@@ -187,17 +187,21 @@ impl Reconciler {
 
     /// Reserves the ports with the permissions of an earlier release. Writes only after this
     /// gateway's own changes, so that several such gateways do not overwrite each other for ever.
-    async fn sync_unregistered(&mut self, live: Value, own: &Instance) -> Result<(), ClientError> {
-        if self.unregistered.as_ref() == Some(own) {
+    async fn sync_unregistered(
+        &mut self,
+        live: Value,
+        instance: &Instance,
+    ) -> Result<(), ClientError> {
+        if self.unregistered.as_ref() == Some(instance) {
             return Ok(());
         }
 
         if Published::of(&live).is_none() {
-            let registry = Registry::from([(own.id(), own.clone())]);
+            let registry = Registry::from([(instance.id(), instance.clone())]);
             write_service(&self.client, live, &registry, Writer::Unregistered).await?;
         }
 
-        if self.unregistered.replace(own.clone()).is_none() {
+        if self.unregistered.replace(instance.clone()).is_none() {
             warn!(
                 "the gateway may not read the Lease {NAMESPACE}/{NAME}, so it is no endpoint of \
                  {NAME}.{NAMESPACE}.svc; allow it to manage that Lease and EndpointSlices in \

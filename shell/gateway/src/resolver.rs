@@ -55,20 +55,21 @@ impl Resolver {
     }
 
     fn lookup(&self, host: &str, namespace: &str) -> Result<Lookup, Refusal> {
-        let mut known = lock(&self.known);
-        known.retain(|_, Entry { began, lookup, .. }| match &*lookup.borrow() {
+        let mut cache = lock(&self.known);
+        cache.retain(|_, Entry { began, lookup, .. }| match &*lookup.borrow() {
             Some(addresses) => began.elapsed() < if addresses.is_empty() { TTL / 10 } else { TTL },
             None => true,
         });
-        if !known.contains_key(host) {
+
+        if !cache.contains_key(host) {
             let slot = self.quota.acquire(Holder::Namespace(namespace))?;
-            let (send, lookup) = watch::channel(None);
+            let (sender, lookup) = watch::channel(None);
             let name = host.to_owned();
             tokio::spawn(async move {
-                send.send_replace(Some(lookups::lookup(name).await));
+                sender.send_replace(Some(lookups::lookup(name).await));
             });
-            known.insert(host.into(), Entry { began: Instant::now(), lookup, _slot: slot });
+            cache.insert(host.into(), Entry { began: Instant::now(), lookup, _slot: slot });
         }
-        Ok(known[host].lookup.clone())
+        Ok(cache[host].lookup.clone())
     }
 }

@@ -34,8 +34,8 @@ pub(crate) fn read_token<'a>(session: &Session, headers: &'a HeaderMap) -> Optio
 }
 
 /// Whether a token names this endpoint.
-pub(crate) fn is(endpoint: SocketAddr, told: &str) -> bool {
-    u64::from_str_radix(told, 16) == Ok(token(endpoint))
+pub(crate) fn is(endpoint: SocketAddr, text: &str) -> bool {
+    u64::from_str_radix(text, 16) == Ok(token(endpoint))
 }
 
 /// Sets the session token of an endpoint on a response. `is_secure` adds `Secure` to a cookie.
@@ -45,10 +45,11 @@ pub(crate) fn write_token(
     is_secure: bool,
     headers: &mut HeaderMap,
 ) {
-    let end = session.timeout.map(|timeout| format!("-{:x}", now() + timeout.as_secs()));
-    let mut value = format!("{:016x}{}", token(endpoint), end.unwrap_or_default());
+    let expiry = session.timeout.map(|timeout| format!("-{:x}", now() + timeout.as_secs()));
+    let mut value = format!("{:016x}{}", token(endpoint), expiry.unwrap_or_default());
     let name =
         if session.in_header { HeaderName::try_from(&*session.name) } else { Ok(SET_COOKIE) };
+
     if !session.in_header {
         value = format!("{}={value}; {}", session.name, session.attributes);
         if is_secure && !session.attributes.ends_with("; Secure") {
@@ -58,6 +59,7 @@ pub(crate) fn write_token(
             value.push_str(&format!("; Max-Age={}", timeout.as_secs()));
         }
     }
+
     if let (Ok(name), Ok(value)) = (name, HeaderValue::try_from(value)) {
         headers.append(name, value);
     }

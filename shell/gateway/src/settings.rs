@@ -83,8 +83,11 @@ mod sources {
 
     type Sources = Arc<[(Cidr, IpAddr)]>;
 
-    pub(super) fn serialize<S: Serializer>(all: &Sources, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(all.iter().map(|(range, address)| (range.to_string(), address)))
+    pub(super) fn serialize<S: Serializer>(
+        sources: &Sources,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(sources.iter().map(|(range, address)| (range.to_string(), address)))
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Sources, D::Error> {

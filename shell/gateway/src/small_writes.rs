@@ -33,6 +33,7 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for SmallWrites<W> {
         if buffers.iter().map(|buffer| buffer.len()).sum::<usize>() > MAX_JOINED {
             return Pin::new(&mut self.0).poll_write_vectored(cx, buffers);
         }
+
         let mut joined = [0; MAX_JOINED];
         let mut length = 0;
         for buffer in buffers {

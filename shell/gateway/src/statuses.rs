@@ -93,7 +93,7 @@ impl Statuses {
 
 /// Merges a status into the live object. Returns the update if it must be retried.
 async fn write(client: Client, recorder: Recorder, update: StatusUpdate) -> Option<StatusUpdate> {
-    let written = async {
+    let attempt = async {
         let live = client.get(update.resource, &update.object).await?;
         if let Some(request) = update.request(&live, &now()) {
             client.request(&request).await?;
@@ -104,7 +104,8 @@ async fn write(client: Client, recorder: Recorder, update: StatusUpdate) -> Opti
         }
         Ok::<_, ClientError>(())
     };
-    match written.await {
+
+    match attempt.await {
         Ok(()) => None,
         Err(error) if error.is(Reason::Conflict) => Some(update),
         Err(error) if is_transient(&error) => {
@@ -131,14 +132,17 @@ mod tests {
 
     #[test]
     fn status_retry_does_not_replace_a_newer_status() {
-        let of = |all: &[(&str, u8)]| -> BTreeMap<String, u8> {
-            all.iter().map(|(path, status)| ((*path).to_owned(), *status)).collect()
+        let by_path = |pairs: &[(&str, u8)]| -> BTreeMap<String, u8> {
+            pairs.iter().map(|(path, status)| ((*path).to_owned(), *status)).collect()
         };
-        let mut statuses = PendingWrites { waiting: of(&[("a", 1)]), written: BTreeSet::new() };
+
+        let mut statuses =
+            PendingWrites { waiting: by_path(&[("a", 1)]), written: BTreeSet::new() };
         let (path, first) = statuses.next().unwrap();
-        statuses.waiting.extend(of(&[("a", 2), ("b", 1)]));
+        statuses.waiting.extend(by_path(&[("a", 2), ("b", 1)]));
         assert_eq!(statuses.next(), Some(("b".to_owned(), 1)));
         assert_eq!(statuses.next(), None, "the first is still being written");
+
         statuses.finish(path, Some(first));
         assert_eq!(statuses.next(), Some(("a".to_owned(), 2)));
         statuses.finish("a".to_owned(), Some(2));

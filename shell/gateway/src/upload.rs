@@ -83,6 +83,7 @@ impl Upload {
         let mut response = pin!(response);
         let timeouts = [transport.send_timeout, transport.read_timeout];
         let shortest = timeouts.into_iter().flatten().fold(Duration::from_hours(1), Ord::min);
+
         loop {
             // A change of phase can bring the deadline forward, but to no earlier than this.
             let next = Instant::now() + shortest;

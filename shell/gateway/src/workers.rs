@@ -39,13 +39,15 @@ impl Workers {
             let handle = runtime.handle().clone();
             let mut stopped = stopped.clone();
             let until_stopped = async move { stopped.wait_for(|stop| *stop).await.map(drop) };
+
             let thread = std::thread::Builder::new().name(format!("gateway-{number}"));
             let thread =
                 thread.spawn(move || runtime.block_on(until_stopped).unwrap_or_default())?;
             Ok(Worker { runtime: handle, pool: Pool::new(quotas.clone()), thread })
         };
-        let all = (0..count()).map(start).collect::<std::io::Result<_>>()?;
-        Ok(Self { all, next: AtomicUsize::new(0), stop })
+
+        let workers = (0..count()).map(start).collect::<std::io::Result<_>>()?;
+        Ok(Self { all: workers, next: AtomicUsize::new(0), stop })
     }
 
     /// Runs a task on the next thread, with that thread's connection pool.

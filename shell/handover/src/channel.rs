@@ -57,8 +57,8 @@ impl Channel {
 
     /// A new connection, and the socket for its other end.
     pub fn pair() -> io::Result<(Self, OwnedFd)> {
-        let (own, other) = std::os::unix::net::UnixStream::pair()?;
-        Ok((Self::new(own.into())?, other.into()))
+        let (local, remote) = std::os::unix::net::UnixStream::pair()?;
+        Ok((Self::new(local.into())?, remote.into()))
     }
 
     /// Sends a message. If this is cancelled, the channel must be dropped.

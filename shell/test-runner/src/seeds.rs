@@ -12,8 +12,8 @@ pub fn selected() -> Option<u64> {
 /// Runs the selected seed, or else the seeds from 0, `default_count` of them unless configured.
 /// A panic ends the run, and prints how to replay its seed.
 pub fn for_each(default_count: u64, mut run: impl FnMut(u64)) {
-    let all = 0..variable("SEEDS").unwrap_or(default_count);
-    let seeds = selected().map_or_else(|| Vec::from_iter(all), |seed| vec![seed]);
+    let range = 0..variable("SEEDS").unwrap_or(default_count);
+    let seeds = selected().map_or_else(|| Vec::from_iter(range), |seed| vec![seed]);
     for seed in seeds {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(seed))) {
             eprintln!("to replay, run this test with KNARR_SEED={seed}");

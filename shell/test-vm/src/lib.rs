@@ -80,16 +80,19 @@ impl Guest {
     pub fn new() -> Self {
         let kernel = kernel_dir().join("vmlinuz");
         assert!(kernel.exists(), "no {}: run scripts/setup first", kernel.display());
+
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");
         for name in ["bin", "dev", "etc", "lib", "proc", "run", "sbin", "sys", "tmp"] {
             fs::create_dir_all(root.join(name)).unwrap();
         }
+
         fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();
         symlink("dash", root.join("bin/sh")).unwrap();
         symlink("../bin/busybox", root.join("sbin/modprobe")).unwrap();
         // Busybox's own shell prefers its own `ip` and `tc`, whatever there is in PATH.
         let programs = BTreeSet::from(["/bin/dash".into()]);
+
         let modules = kernel_dir().join("lib/modules");
         run(Command::new("cp").arg("-r").arg(modules).arg(root.join("lib/modules")));
         Self { dir, programs, modules: String::new(), parameters: String::new(), memory: 1024 }
@@ -118,8 +121,8 @@ impl Guest {
 
     /// Adds all programs or libraries of a directory.
     pub fn programs(&mut self, dir: impl AsRef<Path>) {
-        let all = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-        self.programs.extend(all.filter(|path| path.is_file()));
+        let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        self.programs.extend(paths.filter(|path| path.is_file()));
     }
 
     /// Writes a file.
@@ -139,12 +142,14 @@ impl Guest {
         self.file("/init", PREPARE);
         executable(&self.inside(Path::new("/init")));
         self.copy_programs();
+
         let initrd = self.dir.path().join("initrd");
         let disk = self.dir.path().join("disk");
         begin(&self.dir.path().join("first"), &initrd);
         let mut format = Command::new("/sbin/mke2fs");
         let root = self.dir.path().join("root");
         run(format.args(["-q", "-t", "ext4", "-d"]).arg(root).arg(&disk).arg("2G"));
+
         let out = Command::new("qemu-system-x86_64")
             .args(["-accel", "tcg", "-cpu", CPU, "-m"])
             .arg(self.memory.to_string())
@@ -169,14 +174,15 @@ impl Guest {
     /// # Panics
     /// A test fails, or a module has none that would run.
     pub fn run_tests(mut self, modules: &[&str]) -> String {
-        let own = std::env::current_exe().unwrap();
+        let test_binary = std::env::current_exe().unwrap();
         let mut script = String::new();
         for module in modules {
             let (name, arguments) = module.split_once(' ').unwrap_or((module, ""));
-            let tests = tests_of(&own, name).join(" ");
-            writeln!(script, "{} {arguments} --exact {tests}", own.display()).unwrap();
+            let tests = tests_of(&test_binary, name).join(" ");
+            writeln!(script, "{} {arguments} --exact {tests}", test_binary.display()).unwrap();
         }
-        self.program(own);
+
+        self.program(test_binary);
         let output = self.run(&script);
         assert_eq!(passing_runs(&output), modules.len(), "{output}");
         output
@@ -197,16 +203,19 @@ fn begin(root: &Path, archive: &Path) {
     for dir in ["bin", "dev", "disk"] {
         fs::create_dir_all(root.join(dir)).unwrap();
     }
+
     let mut init = "#!/bin/sh\nb=/bin/busybox\n".to_owned();
     for module in TO_THE_DISK.iter().flat_map(|name| with_needed(name)) {
         let name = module.file_name().unwrap().to_str().unwrap();
         fs::copy(&module, root.join(name)).unwrap();
         writeln!(init, "[ -e /{name} ] && $b insmod /{name} && $b rm /{name}").unwrap();
     }
+
     fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();
     symlink("busybox", root.join("bin/sh")).unwrap();
     fs::write(root.join("init"), init + FIND_DISK).unwrap();
     executable(&root.join("init"));
+
     let pack = "cd \"$1\" && find . | busybox cpio -o -H newc >\"$2\"";
     run(Command::new("sh").args(["-c", pack, "sh"]).arg(root).arg(archive));
 }
@@ -220,9 +229,9 @@ fn with_needed(name: &str) -> Vec<PathBuf> {
         return Vec::new();
     }
 
-    let known = fs::read_to_string(dir.join("modules.dep")).unwrap();
-    let own = format!("/{name}.ko:");
-    let line = known.lines().find(|line| line.contains(&own)).unwrap().replace(':', "");
+    let dependencies = fs::read_to_string(dir.join("modules.dep")).unwrap();
+    let needle = format!("/{name}.ko:");
+    let line = dependencies.lines().find(|line| line.contains(&needle)).unwrap().replace(':', "");
     line.split_whitespace().rev().map(|path| dir.join(path)).collect()
 }
 

@@ -61,6 +61,7 @@ impl Stock {
             Self::TAP,
             Self::MAC
         );
+
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.current_dir(dir).args(machine.split_whitespace()).stdin(Stdio::null());
         qemu.arg("-kernel").arg(cache().join("debian/kernel"));
@@ -72,11 +73,12 @@ impl Stock {
             PATIENCE.as_secs()
         ));
         let qemu = qemu.spawn().unwrap();
+
         let (commands, _) = listener.accept().unwrap();
         commands.set_read_timeout(Some(PATIENCE)).unwrap();
-        let mut this = Self { dir: dir.to_owned(), qemu, commands: BufReader::new(commands) };
-        this.answer();
-        this
+        let mut guest = Self { dir: dir.to_owned(), qemu, commands: BufReader::new(commands) };
+        guest.answer();
+        guest
     }
 
     /// Runs a script as root by `bash -e`; returns whether it succeeded, and its output.

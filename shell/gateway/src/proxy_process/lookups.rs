@@ -42,6 +42,7 @@ pub(super) fn delegate_to(channel: Channel) {
 async fn ask(mut channel: Channel, mut questions: mpsc::Receiver<Question>) -> io::Result<()> {
     let mut waiting = HashMap::new();
     let mut last_id = 0_u64;
+
     loop {
         tokio::select! {
             Some((host, answer)) = questions.recv(), if waiting.len() < MAX_CONCURRENT => {
