@@ -109,22 +109,25 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     if args.first().is_some_and(|name| name == "scale") {
         return scale::run(&args[1..]).map_err(|error| error.to_string());
     }
+
     let short = BENCHMARKS.iter().map(|(name, about, _)| (*name, *about));
     let known = short.chain(LONG.iter().map(|(name, about, ..)| (*name, *about)));
     let names = names(args);
-    let wanted = |name: &str| known.clone().any(|known| known.0 == name);
+    let is_benchmark = |name: &str| known.clone().any(|known| known.0 == name);
+
     let is_known_flag = |arg: &&String| ["--knarr", "--json", "--count"].contains(&arg.as_str());
-    let flags = args.iter().filter(|arg| arg.starts_with("--") && !is_known_flag(arg));
-    let unknown = names.iter().copied().filter(|name| !wanted(name));
-    if let Some(unknown) = unknown.chain(flags.map(String::as_str)).next() {
-        let known = known.clone().map(|(name, about)| format!("\n  {name:<12} {about}"));
-        return Err(format!("no benchmark {unknown}; there are:{}", known.collect::<String>()));
+    let unknown_flags = args.iter().filter(|arg| arg.starts_with("--") && !is_known_flag(arg));
+    let unknown = names.iter().copied().filter(|name| !is_benchmark(name));
+    if let Some(unknown) = unknown.chain(unknown_flags.map(String::as_str)).next() {
+        let usage = known.clone().map(|(name, about)| format!("\n  {name:<12} {about}"));
+        return Err(format!("no benchmark {unknown}; there are:{}", usage.collect::<String>()));
     }
-    let ran = match std::env::var_os(INSIDE) {
+
+    let result = match std::env::var_os(INSIDE) {
         Some(dir) => measure(args, &names, PathBuf::from(dir)),
         None => alone(&names),
     };
-    ran.map_err(|error| error.to_string())
+    result.map_err(|error| error.to_string())
 }
 
 /// The arguments that are neither flags nor their values.
@@ -140,6 +143,7 @@ fn alone(names: &[&str]) -> Outcome<()> {
     // Not in /tmp, which may be memory: syncing to the disk is part of what is measured.
     let dir = Path::new("/var/tmp").join(format!("knarr-bench-{}", std::process::id()));
     fs::create_dir_all(&dir)?;
+
     let status = Command::new("unshare")
         .args(["--mount", "--net", "--pid", "--ipc", "--uts", "--fork", "--mount-proc"])
         .args(["--kill-child", "sh", "-c", r#"ip link set lo up; "$0" "$@"; exit $?"#])
@@ -147,6 +151,7 @@ fn alone(names: &[&str]) -> Outcome<()> {
         .args(std::env::args().skip(1))
         .env(INSIDE, &dir)
         .status();
+
     fs::remove_dir_all(&dir)?;
     status?.success().then_some(()).ok_or("a benchmark failed (they need root)".into())
 }
@@ -155,14 +160,16 @@ fn measure(args: &[String], names: &[&str], dir: PathBuf) -> Outcome<()> {
     let knarr = fs::canonicalize(crate::flag(args, "--knarr").map_or_else(|_| built(), Into::into))
         .map_err(|error| format!("no binary ({error}); run `scripts/build`"))?;
     let site = Site { knarr, dir };
-    let mut all = Vec::new();
+
+    let mut all_rows = Vec::new();
     println!("{HEAD}");
     let mut report = |name: &str, rows: Outcome<Vec<Row>>| -> Outcome<()> {
         let rows = rows.map_err(|error| format!("{name}: {error}"))?;
         rows.iter().for_each(|row| println!("{}", row.line()));
-        all.extend(rows);
+        all_rows.extend(rows);
         Ok(())
     };
+
     for (name, _, default, benchmark) in LONG.iter().filter(|long| names.contains(&long.0)) {
         let count = crate::flag(args, "--count").map_or(Ok(*default), |count| count.parse());
         let count = count.ok().filter(|count| *count > 0).ok_or("--count must be positive")?;
@@ -173,8 +180,9 @@ fn measure(args: &[String], names: &[&str], dir: PathBuf) -> Outcome<()> {
             report(name, benchmark(&site))?;
         }
     }
+
     if let Ok(file) = crate::flag(args, "--json") {
-        let rows: Vec<Value> = all.iter().map(Row::json).collect();
+        let rows: Vec<Value> = all_rows.iter().map(Row::json).collect();
         fs::write(file, serde_json::to_vec_pretty(&rows)?)?;
     }
     Ok(())
@@ -322,19 +330,22 @@ fn pod_latency(site: &Site) -> Outcome<Vec<Row>> {
     site.import()?;
     let cluster = site.up()?;
     let mut pods = cluster.pods()?;
-    let mut times = Vec::new();
-    let mut ends = Vec::new();
+    let mut start_times = Vec::new();
+    let mut delete_times = Vec::new();
     let mut rates = Vec::new();
+
     for n in 0..PODS_ONE_BY_ONE {
         let name = format!("one-{n}");
         let before = Instant::now();
         pods.create(&name)?;
         pods.running(&name)?;
-        times.push(ms(before.elapsed()));
+        start_times.push(ms(before.elapsed()));
+
         let before = Instant::now();
         pods.delete(&name)?;
-        ends.push(ms(before.elapsed()));
+        delete_times.push(ms(before.elapsed()));
     }
+
     for round in 0..3 {
         let name = |n: usize| format!("round-{round}-{n}");
         let before = Instant::now();
@@ -343,9 +354,10 @@ fn pod_latency(site: &Site) -> Outcome<Vec<Row>> {
         rates.push(PODS_AT_ONCE as f64 / before.elapsed().as_secs_f64());
         pods.delete_all(PODS_AT_ONCE)?;
     }
+
     Ok(vec![
-        Row::new("Pod creation to Running", "ms", times).at_most(100.0),
-        Row::new("Pod deletion to gone", "ms", ends),
+        Row::new("Pod creation to Running", "ms", start_times).at_most(100.0),
+        Row::new("Pod deletion to gone", "ms", delete_times),
         Row::new("30 Pods at once", "Pods/s", rates),
     ])
 }
@@ -371,11 +383,13 @@ fn container(site: &Site) -> Outcome<Vec<Row>> {
     fs::write(&source, "int main(void) { return 0; }\n")?;
     let built = Command::new("cc").arg("-static").arg("-o").args([&program, &source]).status()?;
     built.success().then_some(()).ok_or("cc cannot make a static program")?;
+
     let mut bench = Command::new(root().join("target/release/examples/bench"));
     let output = bench.args([&site.knarr, &program]).arg(CONTAINERS.to_string()).output()?;
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    let row = |name: &str, word: &str| -> Outcome<Row> {
-        let (median, p90) = percentiles(&text, word).ok_or(format!("no figures: {text}"))?;
+
+    let row = |name: &str, label: &str| -> Outcome<Row> {
+        let (median, p90) = percentiles(&text, label).ok_or(format!("no figures: {text}"))?;
         Ok(Row { name: name.into(), unit: "ms", min: None, median, p90, max: None, target: None })
     };
     let ours = row("container's life, knarr", "knarr")?;
@@ -388,6 +402,7 @@ fn proxy(_: &Site) -> Outcome<Vec<Row>> {
     let mut rules = Command::new(root().join("target/release/examples/rules"));
     let output = rules.arg(RUNS.to_string()).output()?;
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+
     let rows = [
         ("rules of 1,000 Services", "load-1000", "ms", None),
         ("rules of 10,000 Services", "load-10000", "ms", Some(200.0)),
@@ -396,8 +411,9 @@ fn proxy(_: &Site) -> Outcome<Vec<Row>> {
         ("the same 1,000, nft -f", "nft-1000", "ms", None),
         ("the same 10,000, nft -f", "nft-10000", "ms", None),
     ];
-    let row = |(name, word, unit, target): (&str, _, _, _)| -> Outcome<Row> {
-        let (median, p90) = percentiles(&text, word).ok_or(format!("no figures: {text}"))?;
+
+    let row = |(name, label, unit, target): (&str, _, _, _)| -> Outcome<Row> {
+        let (median, p90) = percentiles(&text, label).ok_or(format!("no figures: {text}"))?;
         let factor = if unit == "µs" { 1e3 } else { 1.0 };
         let median = median * factor;
         let p90 = p90 * factor;
@@ -410,12 +426,14 @@ fn proxy(_: &Site) -> Outcome<Vec<Row>> {
 fn policies(_: &Site) -> Outcome<Vec<Row>> {
     let output = Command::new(root().join("target/release/examples/changes")).output()?;
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+
     let rows = [
         ("a change among 10,000 network policies, a tenth of the Pods here", "a-tenth", Some(5.0)),
         ("the same, all 1,000 Pods here", "all", Some(5.0)),
     ];
-    let row = |(name, word, target): (&str, _, _)| -> Outcome<Row> {
-        let (median, p90) = percentiles(&text, word).ok_or(format!("no figures: {text}"))?;
+
+    let row = |(name, label, target): (&str, _, _)| -> Outcome<Row> {
+        let (median, p90) = percentiles(&text, label).ok_or(format!("no figures: {text}"))?;
         Ok(Row { name: name.into(), unit: "ms", min: None, median, p90, max: None, target })
     };
     rows.into_iter().map(row).collect()
@@ -426,6 +444,7 @@ fn dns(_: &Site) -> Outcome<Vec<Row>> {
     let output =
         Command::new(root().join("target/release/examples/questions")).arg("5").output()?;
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+
     let figure = |server: &str, name: &str| -> Outcome<f64> {
         let line = text.lines().find(|line| line.starts_with(server));
         let figure = line.and_then(|line| line.split(' ').skip_while(|word| *word != name).nth(1));
@@ -440,6 +459,7 @@ fn dns(_: &Site) -> Outcome<Vec<Row>> {
         max: None,
         target: None,
     };
+
     let mut rows = Vec::new();
     for server in ["knarr", "unbound"] {
         let rate = figure(server, "rate")? / 1e3;
@@ -455,21 +475,24 @@ fn dns(_: &Site) -> Outcome<Vec<Row>> {
 fn gateway(_: &Site) -> Outcome<Vec<Row>> {
     let output = Command::new(root().join("target/release/examples/load")).arg("5").output()?;
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+
     let mut rows = Vec::new();
-    for what in ["knarr http", "nginx http", "knarr https", "nginx https"] {
-        let lines = text.lines().filter_map(|line| line.strip_prefix(&format!("{what}: ")));
+    for variant in ["knarr http", "nginx http", "knarr https", "nginx https"] {
+        let lines = text.lines().filter_map(|line| line.strip_prefix(&format!("{variant}: ")));
         let lines: Vec<&str> = lines.collect();
         if lines.is_empty() {
             return Err(format!("no figures: {text}").into());
         }
+
         let figures = |word: &str| -> Vec<f64> {
             let words = lines.iter().map(|line| line.split(' ').skip_while(|it| *it != word));
             words.filter_map(|mut words| words.nth(1)?.parse().ok()).collect()
         };
         let rates = figures("rate").iter().map(|rate| rate / 1e3).collect();
-        rows.push(Row::new(format!("requests, {what}"), "k/core-s", rates));
-        rows.push(Row::new(format!("p99 of requests, {what}"), "µs", figures("p99")));
+        rows.push(Row::new(format!("requests, {variant}"), "k/core-s", rates));
+        rows.push(Row::new(format!("p99 of requests, {variant}"), "µs", figures("p99")));
     }
+
     rows.extend(route_changes()?);
     Ok(rows)
 }
@@ -479,6 +502,7 @@ fn route_changes() -> Outcome<Vec<Row>> {
     if !output.status.success() {
         return Err(String::from_utf8_lossy(&output.stderr).into_owned().into());
     }
+
     let figures: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     let row = |name: &str| -> Outcome<Row> {
         let figure = figures[name].as_f64().ok_or("a figure is missing")?;
@@ -490,7 +514,8 @@ fn route_changes() -> Outcome<Vec<Row>> {
 /// Median and p90 in milliseconds from a line like `crun: p50 5.3ms p90 812.5µs p99 1.2s of 200`.
 fn percentiles(text: &str, name: &str) -> Option<(f64, f64)> {
     let line = text.lines().find(|line| line.starts_with(&format!("{name}: p50")))?;
-    let after = |word: &str| {
+
+    let millis_after = |word: &str| {
         let figure = line.split(' ').skip_while(|it| *it != word).nth(1)?;
         let (number, unit) = figure.split_at(figure.find(|c: char| c.is_alphabetic())?);
         let factor = match unit {
@@ -502,7 +527,8 @@ fn percentiles(text: &str, name: &str) -> Option<(f64, f64)> {
         };
         Some(number.parse::<f64>().ok()? * factor)
     };
-    Some((after("p50")?, after("p90")?))
+
+    Some((millis_after("p50")?, millis_after("p90")?))
 }
 
 #[cfg(test)]

@@ -65,16 +65,19 @@ fn render(list: &str, go: &str, minor: u32, old: &str) -> Result<String, String>
         let name = words.next().unwrap_or_default();
         rows.insert(name, ("- - -".to_owned(), words.nth(3).unwrap_or(NO_STATE)));
     }
+
     for gate in list.split("\n- name: ").skip(1) {
         let name = gate.lines().next().unwrap_or_default();
         let specs: Option<Vec<_>> = gate.split("\n  - ").skip(1).map(spec).collect();
         let specs = specs.filter(|specs| !specs.is_empty());
         let specs = specs.ok_or_else(|| format!("failed to parse the feature gate {name}"))?;
+
         if let Some((_, columns)) = specs.into_iter().rfind(|(since, _)| *since <= minor) {
             let name = constant(go, name).unwrap_or(name);
             rows.entry(name).or_insert((String::new(), NO_STATE)).0 = columns;
         }
     }
+
     let mut out = format!("# The feature gates of Kubernetes v1.{minor}.\n{LEGEND}");
     for (name, (columns, state)) in rows {
         writeln!(out, "{name} {columns} {state}").ok();
@@ -105,6 +108,7 @@ mod tests {
         ];
         let go = "\tNewAPI featuregate.Feature = \"NewApi\"\n";
         let old = "# Header\nKept Beta true - present\nRemoved Alpha false - missing\n";
+
         let table = render(&list.concat(), go, 36, old).unwrap();
         let rows: Vec<_> = table.lines().filter(|line| !line.starts_with('#')).collect();
         let wanted =

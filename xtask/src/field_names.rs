@@ -50,18 +50,20 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
     };
     let declarations = fs::read_to_string(root.join(DECLARATIONS)).unwrap_or_default();
     let mut checker = Checker::new(schema, &declarations);
-    let mut broken = Vec::new();
+
+    let mut violations = Vec::new();
     for file in ["app", "core", "shell"].iter().flat_map(|dir| rust_files(&root.join(dir))) {
         let name = file.strip_prefix(root).unwrap_or(&file).display().to_string();
         if name.contains("/src/") && !name.contains("/tests/") && !name.ends_with("tests.rs") {
             match fs::read_to_string(&file) {
-                Ok(source) => broken.extend(checker.check(&name, &source)),
-                Err(error) => broken.push(format!("{name}: {error}")),
+                Ok(source) => violations.extend(checker.check(&name, &source)),
+                Err(error) => violations.push(format!("{name}: {error}")),
             }
         }
     }
-    broken.extend(checker.unused());
-    broken
+
+    violations.extend(checker.unused());
+    violations
 }
 
 impl<'a> Checker<'a> {
@@ -133,9 +135,10 @@ impl<'a> Checker<'a> {
     }
 
     fn unused(&self) -> impl Iterator<Item = String> {
-        let all = self.declarations.iter().enumerate();
-        let all = all.flat_map(|(at, it)| it.names.iter().map(move |name| (at, *name)));
-        let unused = all.filter(|declared| !self.used.contains(declared));
+        let declarations = self.declarations.iter().enumerate();
+        let names =
+            declarations.flat_map(|(index, it)| it.names.iter().map(move |name| (index, *name)));
+        let unused = names.filter(|declared| !self.used.contains(declared));
         unused.map(|(_, name)| format!("{DECLARATIONS}: {name} is not needed: remove it"))
     }
 }

@@ -225,6 +225,7 @@ fn archive(tree: &Tree, config: Value, name: &str) -> io::Result<Vec<u8>> {
     let mut zip = GzBuilder::new().mtime(0).write(Vec::new(), Compression::default());
     zip.write_all(&plain)?;
     let zipped = zip.finish()?;
+
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -236,27 +237,30 @@ fn archive(tree: &Tree, config: Value, name: &str) -> io::Result<Vec<u8>> {
         "config": config,
         "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", sha(&plain))]},
     });
+
     let mut layout = Tree::default();
-    let media = |what: &str| format!("application/vnd.oci.image.{what}");
-    let mut blob = |what: &str, bytes: Vec<u8>| {
+    let media = |suffix: &str| format!("application/vnd.oci.image.{suffix}");
+    let mut add_blob = |suffix: &str, bytes: Vec<u8>| {
         let digest = sha(&bytes);
         let size = bytes.len();
         layout.file(&format!("blobs/sha256/{digest}"), 0o644, bytes);
-        json!({"mediaType": media(what), "digest": format!("sha256:{digest}"), "size": size})
+        json!({"mediaType": media(suffix), "digest": format!("sha256:{digest}"), "size": size})
     };
-    let config = blob("config.v1+json", config.to_string().into());
-    let layer = blob("layer.v1.tar+gzip", zipped);
+
+    let config = add_blob("config.v1+json", config.to_string().into());
+    let layer = add_blob("layer.v1.tar+gzip", zipped);
     let manifest = json!({
         "schemaVersion": 2,
         "mediaType": media("manifest.v1+json"),
         "config": config,
         "layers": [layer],
     });
-    let mut manifest = blob("manifest.v1+json", manifest.to_string().into());
+    let mut manifest = add_blob("manifest.v1+json", manifest.to_string().into());
     manifest["annotations"] = json!({
         "io.containerd.image.name": name,
         "org.opencontainers.image.ref.name": name,
     });
+
     let index = json!({
         "schemaVersion": 2, "mediaType": media("index.v1+json"), "manifests": [manifest],
     });
@@ -274,6 +278,7 @@ fn layer(tree: &Tree) -> io::Result<Vec<u8>> {
         header.set_gid(0);
         header.set_mtime(0);
         header.set_size(0);
+
         match entry {
             Entry::Dir(mode) => {
                 header.set_entry_type(tar::EntryType::Directory);

@@ -70,20 +70,23 @@ fn write_group_version(
     let (group, version) = group_version.split_once('/').unwrap_or(("", group_version));
     for resource in document["resources"].as_array().into_iter().flatten() {
         let text = |key: &str| resource[key].as_str().unwrap_or_default();
-        let own = |key: &str, fallback: &str| match text(key) {
+        let text_or = |key: &str, fallback: &str| match text(key) {
             "" => fallback.to_owned(),
             other => other.to_owned(),
         };
-        let served = (own("group", group), own("version", version), text("kind").to_owned());
+        let served =
+            (text_or("group", group), text_or("version", version), text("kind").to_owned());
         let api_version = match (served.0.as_str(), served.1.as_str()) {
             ("", version) => version.to_owned(),
             (group, version) => format!("{group}/{version}"),
         };
+
         if let Some((_, subresource)) = text("name").split_once('/') {
             let kind = format!("{api_version}.{}", served.2);
             writeln!(out, "  /{subresource} {kind} {}", list(&resource["verbs"])).ok();
             continue;
         }
+
         let scope = if resource["namespaced"] == true { "Namespaced" } else { "Cluster" };
         let type_name = types.get(&served).map_or("-", String::as_str);
         let dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };

@@ -52,10 +52,11 @@ fn main() -> ExitCode {
         CHORES.iter().for_each(|(name, about, _)| println!("  {name:<10} {about}"));
         return ExitCode::from(2);
     };
+
     match run(&args[1..]) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("xtask: {why}");
+        Err(error) => {
+            eprintln!("xtask: {error}");
             ExitCode::FAILURE
         }
     }

@@ -14,12 +14,14 @@ pub fn run(args: &[String]) -> Result<(), String> {
     let mut simulator = Command::new("cargo");
     simulator.args(["test", "--quiet", "--package", package, "--package", "knarr", "--test", "it"]);
     simulator.args(["--", "--ignored", "--nocapture", "--exact", &format!("{module}::replay")]);
+
     if let Ok(seeds) = flag(args, "--seeds") {
         let (from, to) = seeds.split_once("..").ok_or("--seeds needs FROM..TO")?;
         simulator.env("KNARR_SIM_FROM", from).env("KNARR_SIM_TO", to);
     } else {
         simulator.env("KNARR_SIM_FROM", flag(args, "--seed")?).env_remove("KNARR_SIM_TO");
     }
+
     let status = simulator.status().map_err(|error| format!("cargo: {error}"))?;
     if status.success() { Ok(()) } else { Err("a seed failed".into()) }
 }

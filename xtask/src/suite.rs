@@ -37,6 +37,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
     let suite = Suite { root, table: Table::load(root)? };
     let groups: Vec<&str> = suite.table.groups.keys().map(String::as_str).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
+
     let (result, selected) = match args[..] {
         [] => (suite.run("default", &suite.table.gate_filter()).map(drop), Vec::new()),
         ["--full"] => (suite.run_groups("default", "all()", &groups), groups.clone()),
@@ -54,6 +55,7 @@ pub fn run(args: &[String]) -> Result<(), String> {
             return is_success.then_some(()).ok_or(hint);
         }
     };
+
     print_left_out(groups.into_iter().filter(|group| !selected.contains(group)));
     result
 }
@@ -70,21 +72,24 @@ impl Suite<'_> {
     fn run_due(&self, minutes: f64) -> Result<(), String> {
         let began = Instant::now();
         let mut ran = Vec::new();
-        let mut unfit = Vec::new();
+        let mut skipped = Vec::new();
         let mut errors = Vec::new();
+
         for (name, reason) in due::select(self.root, &self.table)? {
             if began.elapsed().as_secs_f64() / 60.0 + self.table.groups[name].minutes > minutes {
-                unfit.push(name);
+                skipped.push(name);
                 continue;
             }
+
             println!("running the group {name}: {reason}");
             let filter =
                 format!("{} & not {}", self.table.filter(&[name]), self.table.gate_filter());
             errors.extend(self.run_groups("default", &filter, &[name]).err());
             ran.push(name);
         }
-        if !unfit.is_empty() {
-            println!("groups that were due but did not fit into the time: {}", unfit.join(" "));
+
+        if !skipped.is_empty() {
+            println!("groups that were due but did not fit into the time: {}", skipped.join(" "));
         }
         print_left_out(self.table.groups.keys().map(String::as_str).filter(|it| !ran.contains(it)));
         errors.is_empty().then_some(()).ok_or(errors.join("; "))
@@ -127,18 +132,21 @@ impl Suite<'_> {
         if code == Some(0) {
             return Ok(Verdict::Passed);
         }
+
         let failed: Vec<&Case> = cases.iter().filter(|case| case.failure.is_some()).collect();
         let names = Vec::from_iter(failed.iter().map(|case| case.name.as_str()));
         let error = format!("tests failed: {}", names.join(", "));
         if code != Some(TESTS_FAILED) || !may_rerun(&self.table, &failed) {
             return Err(error);
         }
+
         println!("running the failed end-to-end tests once more, one at a time");
         let filter = table::end_to_end(names.iter().copied());
         let (code, rerun) = self.run_once("rerun", &filter)?;
         if code != Some(0) || rerun.len() < failed.len() {
             return Err(error);
         }
+
         for case in failed {
             println!(
                 "first output of {}:\n{}",
@@ -188,6 +196,7 @@ mod tests {
             };
             may_rerun(&table, &Vec::from_iter(&Vec::from_iter(tests.iter().map(case))))
         };
+
         let e2e = |name| (table::END_TO_END, name);
         assert!(reruns(&[e2e("life::ab"), e2e("on_containerd::deploy::a")]));
         assert!(!reruns(&[]));

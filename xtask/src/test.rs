@@ -13,10 +13,12 @@ pub fn run(args: &[String]) -> Result<(), String> {
     let text = text.map_err(|error| format!("{}: {error}", manifest.display()))?;
     let name = text.lines().find_map(|line| line.strip_prefix("name = "));
     let name = name.ok_or("the manifest names no package")?.trim_matches('"');
+
     if name == "knarr-e2e" {
         execute("scripts/build", &["--debug"], &[])?;
         execute("cargo", &["build", "--workspace", "--bins"], &[])?;
     }
+
     // xtask depends on `app`, so selecting it keeps the features of a workspace build. Unlike
     // `app`, it has no library that `--lib` would build.
     let mut nextest = vec!["nextest", "run", "--package", name, "--package", "xtask"];

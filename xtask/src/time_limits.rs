@@ -37,6 +37,7 @@ fn is_limit(line: &str) -> bool {
         let seconds = rest.strip_prefix("secs(").and_then(|rest| rest.split(')').next());
         seconds.and_then(|text| text.parse().ok()).is_none_or(|seconds: u64| seconds < MIN_SECONDS)
     };
+
     let is_harmless = |rest: &str| rest.starts_with(" >") || rest.starts_with(" < PATIENCE,");
     let is_measurement = after(".elapsed()").next().is_some_and(|rest| !is_harmless(rest))
         && !["println!(", "format!(", "UNIX_EPOCH"].iter().any(|word| line.contains(word));

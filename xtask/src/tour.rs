@@ -10,6 +10,7 @@ fn missing(root: &Path) -> Vec<String> {
     let tour = fs::read_to_string(root.join(PAGE)).expect("the tour exists");
     let mut file = String::new();
     let mut missing = Vec::new();
+
     for word in tour.split('`').skip(1).step_by(2) {
         if word.ends_with(".rs") {
             word.clone_into(&mut file);

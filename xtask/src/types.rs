@@ -43,15 +43,17 @@ struct Sources {
 /// kinds come from the discovery documents, or else from the existing table.
 pub(crate) fn run(args: &[String]) -> Result<String, String> {
     let sources = parse_args(args)?;
-    let mut world = GoSources::new(go_roots(&sources));
+    let mut go_sources = GoSources::new(go_roots(&sources));
     let kinds = match &sources.discovery {
         Some(dir) => served_kinds(dir)?,
         None => known_kinds()?,
     };
+
     let roots: Vec<TypeName> = kinds.keys().cloned().collect();
-    let rows = world.rows(roots)?;
+    let rows = go_sources.rows(roots)?;
     let text = render(&rows, &kinds);
     fs::write(OUTPUT, &text).map_err(|e| format!("{OUTPUT}: {e}"))?;
+
     let mut report = format!("{OUTPUT}: {} types, {} lines\n", rows.len(), text.lines().count());
     if let Some(swagger) = &sources.swagger {
         report.push_str(&check::compare(&rows, &read_json(swagger)?));
@@ -108,11 +110,13 @@ fn served_kinds(dir: &Path) -> Result<Kinds, String> {
             }
         }
     }
+
     for resource in array(&read_json(&dir.join("api__v1.json"))?["resources"]) {
         if resource["group"].as_str().is_none() {
             add_kind(&mut kinds, "", "v1", text(&resource["kind"]));
         }
     }
+
     for (path, name) in EXTRA {
         let (group, version) = path.rsplit_once('/').unwrap_or_default();
         let group = group.rsplit('/').next().unwrap_or_default();
@@ -133,10 +137,12 @@ fn known_kinds() -> Result<Kinds, String> {
     let text = fs::read_to_string(OUTPUT).map_err(|e| format!("{OUTPUT}: {e}"))?;
     let mut kinds = Kinds::new();
     let mut path = String::new();
+
     for line in text.lines() {
         if let Some(package) = line.strip_prefix("package io.k8s.") {
             path = format!("k8s.io/{}", package.replace('.', "/"));
         }
+
         let kind = line.strip_prefix("type ").and_then(|rest| rest.split_once(" gvk="));
         if let Some((name, rest)) = kind {
             let gvk = rest.split(' ').next().and_then(|gv| gv.split_once('/'));
@@ -189,6 +195,7 @@ fn render(rows: &[Row], kinds: &Kinds) -> String {
             package = &row.name.path;
             let _ = writeln!(out, "package {}", openapi_package(package));
         }
+
         let _ = write!(out, "type {}", row.name.name);
         if let Some((group, version)) = kinds.get(&row.name) {
             let _ = write!(out, " gvk={group}/{version}");

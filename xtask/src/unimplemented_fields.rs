@@ -74,20 +74,23 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    fn visit(&mut self, kind: &str, at: &str, seen: &mut BTreeSet<String>) {
+    fn visit(&mut self, kind: &str, parent: &str, seen: &mut BTreeSet<String>) {
         if !seen.insert(kind.to_owned()) {
             return;
         }
+
         for (name, kind) in self.types.get(kind).into_iter().flatten() {
-            let path = if at.is_empty() { name.clone() } else { format!("{at}.{name}") };
+            let path = if parent.is_empty() { name.clone() } else { format!("{parent}.{name}") };
             let excused = |(field, _): &(&str, &str)| name == field;
             // The kubelet refuses unknown volume types by name.
-            let is_volume = at == "volumes";
-            let known = is_volume || self.words.contains(name) || self.words.contains(&snake(name));
+            let is_volume = parent == "volumes";
+            let is_read =
+                is_volume || self.words.contains(name) || self.words.contains(&snake(name));
+
             if self.kept.contains(&path) || EXCUSED.iter().any(excused) {
                 continue;
             }
-            if !known {
+            if !is_read {
                 self.unread.push(path);
             } else if !is_volume || self.words.contains(&snake(name)) {
                 self.visit(element(kind), &path, seen);

@@ -55,20 +55,22 @@ impl Connection {
     /// The same with a body of another type; the answer's body as it came.
     pub(super) fn send_as(
         &mut self,
-        kind: &str,
+        content_type: &str,
         method: &str,
         path: &str,
         body: &str,
     ) -> Outcome<Vec<u8>> {
-        let (code, form) = self.ask([JSON, kind], method, path, body)?;
+        let (code, framing) = self.ask([JSON, content_type], method, path, body)?;
+
         let mut answer = Vec::new();
-        match form {
+        match framing {
             Body::Sized(length) => {
                 answer.resize(length, 0);
                 self.from.read_exact(&mut answer)?;
             }
             Body::Chunked => while self.chunk(&mut answer)? {},
         }
+
         if !(200..300).contains(&code) {
             let text = String::from_utf8_lossy(&answer);
             return Err(format!("{method} {path}: {code} {text}").into());
@@ -98,9 +100,11 @@ impl Connection {
              Sec-WebSocket-Protocol: v4.channel.k8s.io\r\n\r\n"
         );
         self.to.write_all(head.as_bytes())?;
+
         let status = self.line()?;
         status.contains(" 101 ").then_some(()).ok_or(format!("{path}: {status}"))?;
         while !self.line()?.is_empty() {}
+
         loop {
             let mut head = [0; 2];
             self.from.read_exact(&mut head)?;
@@ -109,6 +113,7 @@ impl Connection {
                 self.from.read_exact(&mut head)?;
                 length = u16::from_be_bytes(head).into();
             }
+
             let mut frame = vec![0; length];
             self.from.read_exact(&mut frame)?;
             // The status has a channel of its own.
@@ -121,7 +126,7 @@ impl Connection {
     /// Sends a request and reads the head of the answer.
     fn ask(
         &mut self,
-        [accept, kind]: [&str; 2],
+        [accept, content_type]: [&str; 2],
         method: &str,
         path: &str,
         body: &str,
@@ -129,18 +134,20 @@ impl Connection {
         let length = body.len();
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: {accept}\r\n\
-             Content-Type: {kind}\r\nContent-Length: {length}\r\n\r\n{body}"
+             Content-Type: {content_type}\r\nContent-Length: {length}\r\n\r\n{body}"
         );
         self.to.write_all(head.as_bytes())?;
+
         let status = self.line()?;
         let code = status.split(' ').nth(1).ok_or("an answer without a status")?.parse()?;
-        let mut form = Body::Sized(0);
+
+        let mut framing = Body::Sized(0);
         loop {
             let line = self.line()?.to_ascii_lowercase();
             match line.split_once(": ") {
-                Some(("content-length", length)) => form = Body::Sized(length.parse()?),
-                Some(("transfer-encoding", "chunked")) => form = Body::Chunked,
-                None if line.is_empty() => return Ok((code, form)),
+                Some(("content-length", length)) => framing = Body::Sized(length.parse()?),
+                Some(("transfer-encoding", "chunked")) => framing = Body::Chunked,
+                None if line.is_empty() => return Ok((code, framing)),
                 _ => {}
             }
         }

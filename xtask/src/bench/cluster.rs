@@ -109,11 +109,13 @@ impl Cluster<'_> {
         let mut command = self.site.knarr(&format!("{words} {}", self.flags));
         command.args(["--secure-port".to_owned(), PORT.to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
+
         self.started = Instant::now();
         let mut child = command.spawn()?;
         let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped"));
         // `knarr down` and `reset` stop the process; this thread only reaps it.
         std::thread::spawn(move || child.wait());
+
         let mut line = String::new();
         while !line.starts_with("Ready") {
             line.clear();
@@ -121,6 +123,7 @@ impl Cluster<'_> {
                 return Err(format!("no Ready: {}", fs::read_to_string(log)?).into());
             }
         }
+
         self.ready = self.started.elapsed();
         std::thread::spawn(move || io::copy(&mut lines, &mut io::sink()));
         Ok(())
@@ -141,16 +144,16 @@ impl Cluster<'_> {
 
     /// Total and anonymous PSS of all knarr processes, shims included, in MB.
     pub(super) fn memory(&self) -> Outcome<(f64, f64)> {
-        let mut all = 0.0;
+        let mut total = 0.0;
         let mut anonymous = 0.0;
         for process in self.processes()? {
             // The shim of a deleted Pod may exit at any time.
             let rollup = fs::read_to_string(process.join("smaps_rollup"));
             let Some(rollup) = rollup.ok().filter(|rollup| !rollup.is_empty()) else { continue };
-            all += megabytes(&rollup, "Pss:")?;
+            total += megabytes(&rollup, "Pss:")?;
             anonymous += megabytes(&rollup, "Pss_Anon:")?;
         }
-        Ok((all, anonymous))
+        Ok((total, anonymous))
     }
 
     /// The directories in `/proc` of all processes of the binary.

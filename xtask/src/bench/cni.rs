@@ -20,15 +20,21 @@ pub(super) fn cni(site: &Site) -> Outcome<Vec<Row>> {
     run(Command::new(&site.knarr).args(["cni", "install"]).arg(&ours), "")?;
     File::create(&netns)?;
     run(Command::new("unshare").arg(format!("--net={}", netns.display())).arg("true"), "")?;
+
     let mut knarr = Vec::new();
     let mut debian = Vec::new();
     for _ in 0..ROUNDS {
         knarr.push(round(site, &ours, &netns)?);
         debian.push(round(site, DEBIAN.as_ref(), &netns)?);
     }
-    let rows = ["ADD", "DEL"].into_iter().enumerate().flat_map(|(at, verb)| {
-        let row = |whose, times: &[[f64; 2]]| {
-            Row::new(format!("CNI {verb}, {whose}"), "ms", times.iter().map(|it| it[at]).collect())
+
+    let rows = ["ADD", "DEL"].into_iter().enumerate().flat_map(|(index, verb)| {
+        let row = |label, times: &[[f64; 2]]| {
+            Row::new(
+                format!("CNI {verb}, {label}"),
+                "ms",
+                times.iter().map(|it| it[index]).collect(),
+            )
         };
         let theirs = row("Debian's plugins", &debian);
         [row("knarr", &knarr).at_most(theirs.median.floor()), theirs]
@@ -43,10 +49,12 @@ fn round(site: &Site, plugins: &Path, netns: &Path) -> Outcome<[f64; 2]> {
             "dataDir": site.dir.join("cni-addresses")}});
     let portmap = json!({"type": "portmap", "runtimeConfig": {"portMappings": [
         {"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]}});
+
     let call = |verb: &str, config: &Value, previous: &Value| {
         let mut command = Command::new(plugins.join(config["type"].as_str().unwrap_or_default()));
         command.envs([("CNI_COMMAND", verb), ("CNI_CONTAINERID", "bench"), ("CNI_IFNAME", "eth0")]);
         command.env("CNI_NETNS", netns).env("CNI_PATH", plugins);
+
         let mut config = config.clone();
         (config["name"], config["cniVersion"]) = ("bench".into(), "1.0.0".into());
         if !previous.is_null() {
@@ -54,6 +62,7 @@ fn round(site: &Site, plugins: &Path, netns: &Path) -> Outcome<[f64; 2]> {
         }
         run(&mut command, &config.to_string())
     };
+
     let began = Instant::now();
     let result = call("ADD", &portmap, &call("ADD", &bridge, &Value::Null)?)?;
     let added = Instant::now();

@@ -17,19 +17,23 @@ pub(super) fn containers(site: &Site, count: usize) -> Outcome<Vec<Row>> {
     let pods = count.div_ceil(CONTAINERS_PER_POD);
     let nodes = pods.div_ceil(PODS_PER_NODE).max(2);
     let count = (pods * CONTAINERS_PER_POD) as f64;
+
     site.import()?;
     for node in 2..=nodes {
         site.import_into(&format!("root/var/lib/knarr/nodes/bench-{node}"))?;
     }
     let cluster = site.up_with(&format!("--nodes {nodes}"))?;
     let mut watch = cluster.pods()?;
+
     let free = available_memory()?;
-    let (own, _) = cluster.memory()?;
+    let (memory_before, _) = cluster.memory()?;
+
     let started = Instant::now();
     let path = "/apis/apps/v1/namespaces/default/deployments";
     cluster.connect()?.send("POST", path, &deployment(pods).to_string())?;
     watch.all_ready(pods)?;
     let time = started.elapsed();
+
     let processes = cluster.processes()?;
     let knarr_ticks = || processes.iter().filter_map(|dir| process::ticks(dir).ok()).sum::<f64>();
     let knarr_before = knarr_ticks();
@@ -37,6 +41,7 @@ pub(super) fn containers(site: &Site, count: usize) -> Outcome<Vec<Row>> {
     std::thread::sleep(IDLE);
     let machine = process::machine_ticks()? - machine_before;
     let knarr = knarr_ticks() - knarr_before;
+
     let percent = |ticks: f64| vec![ticks * 100.0 / process::TICKS / IDLE.as_secs_f64()];
     let kilobytes = |megabytes: f64| vec![megabytes * 1e3 / count];
     Ok(vec![
@@ -44,7 +49,11 @@ pub(super) fn containers(site: &Site, count: usize) -> Outcome<Vec<Row>> {
         Row::new("time until all are ready", "s", vec![time.as_secs_f64()]),
         Row::new("time per container", "ms", vec![ms(time) / count]),
         Row::new("memory per container, with kernel", "kB", kilobytes(free - available_memory()?)),
-        Row::new("memory per container, knarr", "kB", kilobytes(cluster.memory()?.0 - own)),
+        Row::new(
+            "memory per container, knarr",
+            "kB",
+            kilobytes(cluster.memory()?.0 - memory_before),
+        ),
         Row::new("CPU afterwards, machine", "% of a core", percent(machine)),
         Row::new("CPU afterwards, knarr", "% of a core", percent(knarr)),
     ])

@@ -52,9 +52,11 @@ impl Server {
         command.arg("--data-dir").arg(site.dir.join(name));
         command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
         command.args(["--listen-peer-urls", "http://127.0.0.1:2390"]);
+
         let log = fs::File::create(site.dir.join(format!("{name}.log")))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let server = Self { child: command.spawn()?, address };
+
         // curl retries until the server listens.
         let ready = Command::new("curl")
             .args(["-s", "--retry", "50", "--retry-connrefused", "--retry-delay", "1"])
@@ -75,8 +77,9 @@ impl Server {
 
 pub(super) fn etcd(site: &Site) -> Outcome<Vec<Row>> {
     let knarr = Server::start(Command::new(&site.knarr).arg("etcd"), site, "knarr", 2401)?;
-    let other = std::env::var("KNARR_ETCD").unwrap_or_else(|_| "etcd".to_owned());
-    let etcd = Server::start(&mut Command::new(other), site, "etcd", 2402)?;
+    let etcd_binary = std::env::var("KNARR_ETCD").unwrap_or_else(|_| "etcd".to_owned());
+    let etcd = Server::start(&mut Command::new(etcd_binary), site, "etcd", 2402)?;
+
     let mut rows = Vec::new();
     for &(workload, clients, bytes, time) in WORKLOADS {
         let mut turns = Vec::new();
@@ -88,6 +91,7 @@ pub(super) fn etcd(site: &Site) -> Outcome<Vec<Row>> {
         }
         rows.extend(rows_of(&format!("{workload} {clients} × {bytes} B"), &turns, time));
     }
+
     rows.push(slow_disk()?);
     Ok(rows)
 }
@@ -104,18 +108,20 @@ fn slow_disk() -> Outcome<Row> {
 
 pub(super) fn rows_of(name: &str, turns: &[(Value, Value)], time: Option<f64>) -> Vec<Row> {
     let figure = |value: &Value, name: &str| value[name].as_f64().unwrap_or(f64::NAN);
-    let each = |name: &str| -> (Vec<f64>, Vec<f64>) {
+    let samples = |name: &str| -> (Vec<f64>, Vec<f64>) {
         turns.iter().map(|(ours, theirs)| (figure(ours, name), figure(theirs, name))).unzip()
     };
     let ratio = |name: &str| -> Vec<f64> {
         turns.iter().map(|(ours, theirs)| figure(ours, name) / figure(theirs, name)).collect()
     };
-    let rate = turns
+
+    let time_ratios = turns
         .iter()
         .map(|(ours, theirs)| figure(theirs, "ops_per_second") / figure(ours, "ops_per_second"));
-    let (ours, theirs) = each("ops_per_second");
-    let (our_cpu, their_cpu) = each("cpu_us_per_op");
-    let per_operation = Row::new(format!("{name}: time, of etcd's"), "ratio", rate.collect());
+    let (ours, theirs) = samples("ops_per_second");
+    let (our_cpu, their_cpu) = samples("cpu_us_per_op");
+    let per_operation =
+        Row::new(format!("{name}: time, of etcd's"), "ratio", time_ratios.collect());
     let mut rows = vec![
         Row::new(format!("{name}, knarr"), "ops/s", ours),
         Row::new(format!("{name}, etcd"), "ops/s", theirs),
@@ -126,10 +132,11 @@ pub(super) fn rows_of(name: &str, turns: &[(Value, Value)], time: Option<f64>) -
         Row::new(format!("{name}: server CPU, knarr"), "µs/op", our_cpu),
         Row::new(format!("{name}: server CPU, etcd"), "µs/op", their_cpu),
     ];
+
     let targets =
         [("cpu_us_per_op", "CPU", THIRD), ("p99_us", "p99", 0.5), ("memory_mb", "memory", 0.5)];
-    rows.extend(targets.map(|(field, word, target)| {
-        Row::new(format!("{name}: {word}, of etcd's"), "ratio", ratio(field)).at_most(target)
+    rows.extend(targets.map(|(field, label, target)| {
+        Row::new(format!("{name}: {label}, of etcd's"), "ratio", ratio(field)).at_most(target)
     }));
     rows
 }

@@ -22,6 +22,7 @@ pub(super) fn failover(site: &Site) -> Outcome<Vec<Row>> {
         store.push(knarr);
         ratios.push(knarr / etcd);
     }
+
     if api.iter().chain(&store).any(|pause| *pause > LIMIT_MS) {
         let pauses = format!("API {api:.0?}, store {store:.0?}");
         return Err(format!("writes paused for over {LIMIT_MS} ms: {pauses}").into());
@@ -29,6 +30,7 @@ pub(super) fn failover(site: &Site) -> Outcome<Vec<Row>> {
     if endpoint.iter().any(|pause| *pause > ENDPOINT_LIMIT_MS) {
         return Err(format!("writes paused for over {ENDPOINT_LIMIT_MS} ms: {endpoint:.0?}").into());
     }
+
     Ok(vec![
         Row::new("etcd endpoint killed to API write", "ms", endpoint).at_most(ENDPOINT_LIMIT_MS),
         Row::new("leader killed to API write through the virtual IP", "ms", api).at_most(LIMIT_MS),

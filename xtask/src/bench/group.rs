@@ -45,19 +45,22 @@ impl Group {
     fn start(program: impl Fn() -> Command, site: &Site, name: &str, port: u16) -> Outcome<Self> {
         // Each member has a client port, a peer port and an advertised relay port.
         let peer = |n: u16| port + 10 + n;
-        let told = |n: u16| port + 20 + n;
+        let advertised = |n: u16| port + 20 + n;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let all: Vec<String> = (0..MEMBERS).map(|n| format!("m{n}={}", url(told(n)))).collect();
+        let peers: Vec<String> =
+            (0..MEMBERS).map(|n| format!("m{n}={}", url(advertised(n)))).collect();
+
         let mut group = Self { members: Vec::new(), port };
         for n in 0..MEMBERS {
-            relay(told(n), peer(n))?;
+            relay(advertised(n), peer(n))?;
             let mut command = program();
-            command.args(["--name", &format!("m{n}"), "--initial-cluster", &all.join(",")]);
+            command.args(["--name", &format!("m{n}"), "--initial-cluster", &peers.join(",")]);
             command.arg("--data-dir").arg(site.dir.join(format!("{name}-{n}")));
             command.args(["--listen-client-urls", &url(port + n)]);
             command.args(["--advertise-client-urls", &url(port + n)]);
             command.args(["--listen-peer-urls", &url(peer(n))]);
-            command.args(["--initial-advertise-peer-urls", &url(told(n))]);
+            command.args(["--initial-advertise-peer-urls", &url(advertised(n))]);
+
             let log = fs::File::create(site.dir.join(format!("{name}-{n}.log")))?;
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
             group.members.push(command.spawn()?);
@@ -69,17 +72,19 @@ impl Group {
     fn leader(&self) -> Outcome<String> {
         let endpoints: Vec<String> =
             (0..MEMBERS).map(|n| format!("127.0.0.1:{}", self.port + n)).collect();
+
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(30) {
             let mut etcdctl = Command::new("etcdctl");
             etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &endpoints.join(",")]);
-            let told = etcdctl.args(["endpoint", "status", "-w", "json"]).output()?;
-            let told: Vec<Value> = serde_json::from_slice(&told.stdout).unwrap_or_default();
-            let leads = |member: &&Value| {
+            let output = etcdctl.args(["endpoint", "status", "-w", "json"]).output()?;
+            let members: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap_or_default();
+
+            let is_leader = |member: &&Value| {
                 let status = &member["Status"];
                 status["leader"].is_u64() && status["leader"] == status["header"]["member_id"]
             };
-            if let Some(leader) = told.iter().find(leads) {
+            if let Some(leader) = members.iter().find(is_leader) {
                 return Ok(leader["Endpoint"].as_str().unwrap_or_default().to_owned());
             }
             thread::sleep(Duration::from_millis(200));
@@ -159,6 +164,7 @@ pub(super) fn group(site: &Site) -> Outcome<Vec<Row>> {
         }
         rows.extend(rows_of(&format!("put to a group {clients} × 256 B"), &turns, time));
     }
+
     let mut floor = Floor::start(site, 2700)?;
     let mut floors = Vec::new();
     let mut ratios = Vec::new();
@@ -168,6 +174,7 @@ pub(super) fn group(site: &Site) -> Outcome<Vec<Row>> {
         floors.push(floor);
         ratios.push(1e3 / write.unwrap_or_default() / floor);
     }
+
     rows.push(Row::new("a round trip between members and one fdatasync", "ms", floors));
     rows.push(Row::new("a put of one client, of that", "ratio", ratios).at_most(1.1));
     Ok(rows)
@@ -183,6 +190,7 @@ impl Floor {
         let listener = TcpListener::bind(("127.0.0.1", port + 1))?;
         let file = fs::File::create(site.dir.join("floor"))?;
         relay(port, port + 1)?;
+
         thread::spawn(move || -> io::Result<()> {
             let (mut stream, _) = listener.accept()?;
             let mut message = [0; 256];
@@ -193,6 +201,7 @@ impl Floor {
                 stream.write_all(&[0])?;
             }
         });
+
         Ok(Self(TcpStream::connect(("127.0.0.1", port))?))
     }
 
@@ -226,6 +235,7 @@ fn delay(from: &TcpStream, to: &TcpStream) -> io::Result<()> {
     let mut from = from.try_clone()?;
     let mut to = to.try_clone()?;
     to.set_nodelay(true)?;
+
     let (send, arriving) = mpsc::channel::<(Instant, Vec<u8>)>();
     thread::spawn(move || {
         let mut buffer = vec![0; 64 << 10];
@@ -235,6 +245,7 @@ fn delay(from: &TcpStream, to: &TcpStream) -> io::Result<()> {
             }
         }
     });
+
     thread::spawn(move || {
         for (due, bytes) in arriving {
             thread::sleep(due.saturating_duration_since(Instant::now()));

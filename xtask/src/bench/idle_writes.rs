@@ -20,12 +20,15 @@ pub(super) fn idle_writes(site: &Site, seconds: usize) -> Outcome<Vec<Row>> {
     let output = Command::new("sh").args(["-c", script]).current_dir(&site.dir).output()?;
     let device = String::from_utf8(output.stdout)?;
     let device = device.trim().strip_prefix("/dev/").ok_or("failed to mount a loop device")?;
+
     let on_device = Site { knarr: site.knarr.clone(), dir: site.dir.join("mnt") };
     let cluster = on_device.up()?;
     sleep(SETTLE);
+
     let before = sectors_written(device)?;
     sleep(Duration::from_secs(seconds as u64));
     let bytes = (sectors_written(device)? - before) * SECTOR;
+
     drop(cluster);
     Command::new("umount").arg(&on_device.dir).status()?;
     let per_day = bytes / 1e6 * DAY / seconds as f64;

@@ -28,9 +28,11 @@ pub(super) fn ingress(site: &Site, count: usize) -> Outcome<Vec<Row>> {
     for (path, object) in objects() {
         api.send("POST", path, &object.to_string())?;
     }
+
     let mut events =
         cluster.connect()?.watch(&format!("{DEPLOYMENTS}?watch=1&timeoutSeconds=86400"))?;
     rolled_out(&mut events, 1)?;
+
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let rollouts = scope.spawn(|| roll(api, events, &stop).map_err(|error| error.to_string()));
@@ -50,8 +52,10 @@ fn objects() -> [(&'static str, Value); 4] {
         "readinessProbe": {"httpGet": {"port": 80}, "periodSeconds": 1, "timeoutSeconds": 5}});
     let spec = json!({"containers": [container],
         "volumes": [{"name": "config", "configMap": {"name": "web"}}]});
+
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let path = json!({"path": "/", "pathType": "Prefix", "backend": backend});
+
     [
         (
             "/api/v1/namespaces/default/configmaps",
@@ -81,9 +85,11 @@ fn roll(mut api: Connection, mut events: Events, stop: &AtomicBool) -> Outcome<u
         rollouts += 1;
         let annotations = json!({"rollout": rollouts.to_string()});
         let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-        let kind = "application/merge-patch+json";
+
+        let content_type = "application/merge-patch+json";
         let path = format!("{DEPLOYMENTS}/web");
-        let patched = api.send_as(kind, "PATCH", &path, &patch.to_string())?;
+        let patched = api.send_as(content_type, "PATCH", &path, &patch.to_string())?;
+
         let generation =
             serde_json::from_slice::<Value>(&patched)?["metadata"]["generation"].as_u64();
         rolled_out(&mut events, generation.ok_or("a Deployment without a generation")?)?;
@@ -108,17 +114,20 @@ fn load(cluster: &Cluster<'_>, count: usize) -> Outcome<Vec<Row>> {
     let mut failed = 0;
     let mut memory = Vec::new();
     let started = Instant::now();
+
     while sent < count {
         let arguments = ["-t1", "-c64", "--timeout", "10s", "-d", RUN_SECONDS, URL];
         let output = Command::new("wrk").args(arguments).output();
         let output = output.map_err(|error| format!("failed to run wrk: {error}"))?;
         let report = String::from_utf8_lossy(&output.stdout);
+
         let (requests, failures) = counts(&report).ok_or(format!("wrk failed: {report}"))?;
         (sent, failed) = (sent + requests, failed + failures);
         let (_, anonymous) = cluster.memory()?;
         eprintln!("{sent} requests, {failed} failed, {anonymous:.1} MB");
         memory.push(anonymous);
     }
+
     let rate = sent as f64 / started.elapsed().as_secs_f64();
     let tenth = memory.len().div_ceil(10);
     Ok(vec![

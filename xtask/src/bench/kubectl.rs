@@ -82,15 +82,18 @@ impl Kubectls<'_> {
         let mut command = Command::new(&self.programs[side]);
         command.args(words.split(' ')).env("KUBECONFIG", &self.kubeconfig);
         command.env("HOME", self.site.dir.join(format!("home-{side}")));
+
         let start = Instant::now();
         let mut process = Process::run(self.site, "kubectl", &mut command)?;
         let mut output = process.stdout()?;
+
         let mut memory = None;
         while io::copy(&mut (&mut output).take(SAMPLE_INTERVAL), &mut io::sink())?
             == SAMPLE_INTERVAL
         {
             memory = process.peak_memory().ok().or(memory);
         }
+
         if !process.wait()?.success() {
             let log = fs::read_to_string(self.site.dir.join("kubectl.log"))?;
             return Err(format!("kubectl {words}: {log}").into());
@@ -108,25 +111,29 @@ impl Kubectls<'_> {
     ) -> Outcome<Vec<Row>> {
         let mut times = Vec::new();
         let mut peaks = Vec::new();
+
         for round in 0..rounds {
-            let ours = self.run(0, &words(0, round))?;
-            let theirs = self.run(1, &words(1, round))?;
-            times.push((ours.0, theirs.0));
-            peaks.extend(ours.1.zip(theirs.1));
+            let (our_time, our_peak) = self.run(0, &words(0, round))?;
+            let (their_time, their_peak) = self.run(1, &words(1, round))?;
+            times.push((our_time, their_time));
+            peaks.extend(our_peak.zip(their_peak));
         }
-        let measured = [("time", "ms", times), ("peak memory", "MB", peaks)];
-        let rows =
-            measured.into_iter().filter(|it| !it.2.is_empty()).flat_map(|(what, unit, all)| {
-                let ratios = all.iter().map(|(ours, theirs)| ours / theirs).collect();
-                let (ours, theirs) = all.into_iter().unzip();
-                [
-                    Row::new(format!("{name}: {what}, knarr"), unit, ours),
-                    Row::new(format!("{name}: {what}, upstream"), unit, theirs),
-                    Row::new(format!("{name}: {what} of upstream's"), "ratio", ratios)
-                        .at_most(target),
-                ]
-            });
-        Ok(rows.collect())
+        let mut rows = Vec::new();
+        for (metric, unit, pairs) in [("time", "ms", times), ("peak memory", "MB", peaks)] {
+            if pairs.is_empty() {
+                continue;
+            }
+
+            let ratios = pairs.iter().map(|(ours, theirs)| ours / theirs).collect();
+            let (ours, theirs) = pairs.into_iter().unzip();
+            rows.extend([
+                Row::new(format!("{name}: {metric}, knarr"), unit, ours),
+                Row::new(format!("{name}: {metric}, upstream"), unit, theirs),
+                Row::new(format!("{name}: {metric} of upstream's"), "ratio", ratios)
+                    .at_most(target),
+            ]);
+        }
+        Ok(rows)
     }
 }
 
@@ -161,6 +168,7 @@ fn create_pods(pki: &Path, numbers: std::ops::Range<usize>) -> Outcome<()> {
         }
         Ok(())
     };
+
     thread::scope(|scope| {
         let start = |first| scope.spawn(move || create(first).map_err(|error| error.to_string()));
         let mut clients = (0..CLIENTS).map(start).collect::<Vec<_>>().into_iter();

@@ -36,10 +36,12 @@ pub(super) fn local_cluster(site: &Site) -> Outcome<Vec<Row>> {
     fs::write(path("web.yaml"), WORKLOAD)?;
     // The user may not be able to read the build directory.
     fs::copy(&site.knarr, path("knarr"))?;
+
     let mut rows = Vec::new();
     for (name, id) in [("rootless", NOBODY), ("root", 0)] {
         fs::create_dir(path(name))?;
         std::os::unix::fs::chown(path(name), Some(id), Some(id))?;
+
         let knarr = |line: &str| -> Outcome<()> {
             let mut command = Command::new(path("knarr"));
             command.args(line.split(' ')).uid(id).gid(id).current_dir(path(name)).env_clear();
@@ -50,9 +52,10 @@ pub(super) fn local_cluster(site: &Site) -> Outcome<Vec<Row>> {
                 .env("KNARR_ROOT_DIR", path(name).join("root"))
                 .stdin(Stdio::null())
                 .output()?;
-            let said = String::from_utf8_lossy(&output.stderr);
-            output.status.success().then_some(()).ok_or(format!("knarr {line}: {said}").into())
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            output.status.success().then_some(()).ok_or(format!("knarr {line}: {stderr}").into())
         };
+
         let mut created = Vec::new();
         let mut deleted = Vec::new();
         for _ in 0..RUNS {
@@ -62,10 +65,12 @@ pub(super) fn local_cluster(site: &Site) -> Outcome<Vec<Row>> {
             knarr("kubectl apply -f ../web.yaml")?;
             wait_for_response(began + PATIENCE)?;
             created.push(ms(began.elapsed()));
+
             let began = Instant::now();
             knarr("delete cluster --yes")?;
             deleted.push(ms(began.elapsed()));
         }
+
         rows.push(
             Row::new(format!("create cluster to a response, {name}"), "ms", created).at_most(1e3),
         );
@@ -82,6 +87,7 @@ fn wait_for_response(deadline: Instant) -> Outcome<()> {
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         stream.read_exact(&mut [0; 4])
     };
+
     while let Err(error) = request() {
         if Instant::now() > deadline {
             return Err(format!("the Pod does not respond: {error}").into());

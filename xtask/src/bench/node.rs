@@ -35,25 +35,30 @@ pub(super) fn node(site: &Site) -> Outcome<Vec<Row>> {
     Ok(rows)
 }
 
-fn figures(site: &Site, whose: &str, flags: &str) -> Outcome<Vec<Row>> {
+fn figures(site: &Site, runtime: &str, flags: &str) -> Outcome<Vec<Row>> {
     let cluster = site.up_with(flags)?;
     let mut pods = cluster.pods()?;
+
     let before = memory()?;
     (0..IDLE).try_for_each(|n| pods.create(&format!("idle-{n}")))?;
     pods.all_running(IDLE)?;
     let commands = (0..COMMANDS).map(|_| execute(&cluster, "idle-0"));
     let commands = commands.collect::<Outcome<Vec<_>>>()?;
+
     sleep(LOOK / 4);
-    let each = (memory()? - before) / IDLE as f64;
-    let used = processors()?;
+    let memory_per_pod = (memory()? - before) / IDLE as f64;
+    let ticks_before = processors()?;
     sleep(LOOK);
-    let busy = (processors()? - used) / TICKS_PER_SECOND / LOOK.as_secs_f64() * 100.0;
+    let cpu_percent =
+        (processors()? - ticks_before) / TICKS_PER_SECOND / LOOK.as_secs_f64() * 100.0;
+
     // The server may have closed the idle connection.
     pods = cluster.pods()?;
     pods.delete_all(IDLE)?;
+
     let mut starts = Vec::new();
     let mut slowest = Vec::new();
-    let mut together = Vec::new();
+    let mut batch_times = Vec::new();
     for round in 0..ROUNDS {
         let mut times = Vec::new();
         for n in 0..ONE_BY_ONE {
@@ -64,23 +69,26 @@ fn figures(site: &Site, whose: &str, flags: &str) -> Outcome<Vec<Row>> {
             times.push(ms(before.elapsed()));
             pods.delete(&name)?;
         }
+
         times.sort_by(f64::total_cmp);
         slowest.push(times[ONE_BY_ONE * 99 / 100 - 1]);
         starts.extend(times);
+
         let before = Instant::now();
         (0..AT_ONCE).try_for_each(|n| pods.create(&format!("many-{round}-{n}")))?;
         pods.all_running(AT_ONCE)?;
-        together.push(ms(before.elapsed()));
+        batch_times.push(ms(before.elapsed()));
         pods.delete_all(AT_ONCE)?;
     }
-    let row = |what: &str, unit, samples| Row::new(format!("{what}, {whose}"), unit, samples);
+
+    let row = |what: &str, unit, samples| Row::new(format!("{what}, {runtime}"), unit, samples);
     Ok(vec![
         row("Pod creation to Running", "ms", starts),
         row("p99 of 100 Pods' creation to Running", "ms", slowest),
-        row("100 Pods at once until all run", "ms", together),
+        row("100 Pods at once until all run", "ms", batch_times),
         row("a command in a container, there and back", "ms", commands),
-        row("memory of an idle Pod, without its program", "MB", vec![each]),
-        row("a cluster of one node with 50 idle Pods", "% of a core", vec![busy]),
+        row("memory of an idle Pod, without its program", "MB", vec![memory_per_pod]),
+        row("a cluster of one node with 50 idle Pods", "% of a core", vec![cpu_percent]),
     ])
 }
 
@@ -117,14 +125,15 @@ fn processors() -> Outcome<f64> {
 
 /// Starts containerd with a private `/run`, a bridge and the test images. Returns its socket.
 fn containerd(site: &Site) -> Outcome<(Daemon, String)> {
-    let own = Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?;
-    own.success().then_some(()).ok_or("no /run for containerd")?;
+    let mount = Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?;
+    mount.success().then_some(()).ok_or("no /run for containerd")?;
     // crun refuses hybrid cgroups, yet creates directories at the v2 mount point, which systemd
     // makes read-only. Both commands fail harmlessly on other hosts.
     Command::new("umount").args(["--lazy", "/sys/fs/cgroup/unified"]).output()?;
     Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/sys/fs/cgroup/unified"]).output()?;
+
     let dir = site.dir.join("containerd");
-    let place = |name: &str| dir.join(name).display().to_string();
+    let path = |name: &str| dir.join(name).display().to_string();
     fs::create_dir_all(dir.join("net.d"))?;
     let config = format!(
         "version = 2\nroot = '{}'\nstate = '{}'\n[grpc]\naddress = '{}'\n\
@@ -137,15 +146,16 @@ fn containerd(site: &Site) -> Outcome<(Daemon, String)> {
          BinaryName = 'crun'\n\
          [plugins.'io.containerd.grpc.v1.cri'.cni]\n\
          bin_dir = '/usr/lib/cni'\nconf_dir = '{}'\n",
-        place("root"),
-        place("state"),
-        place("sock"),
-        place("opt"),
-        place("net.d"),
+        path("root"),
+        path("state"),
+        path("sock"),
+        path("opt"),
+        path("net.d"),
     );
     fs::write(dir.join("config.toml"), config)?;
+
     let addresses = json!({
-        "type": "host-local", "dataDir": place("addresses"),
+        "type": "host-local", "dataDir": path("addresses"),
         "ranges": [[{"subnet": "10.88.0.0/24"}]], "routes": [{"dst": "0.0.0.0/0"}],
     });
     let bridge = json!({
@@ -154,16 +164,19 @@ fn containerd(site: &Site) -> Outcome<(Daemon, String)> {
     });
     let network = json!({"cniVersion": "1.0.0", "name": "bench", "plugins": [bridge]});
     fs::write(dir.join("net.d/bench.conflist"), network.to_string())?;
+
     let mut command = Command::new("containerd");
-    command.args(["--config", &place("config.toml")]);
+    command.args(["--config", &path("config.toml")]);
     let running = daemon(&mut command, "successfully booted")?;
-    let socket = place("sock");
-    for word in ["pause", "busybox"] {
-        let archive = site.dir.join(format!("{word}.tar"));
+
+    let socket = path("sock");
+    for image in ["pause", "busybox"] {
+        let archive = site.dir.join(format!("{image}.tar"));
         if !archive.exists() {
             let out = archive.display().to_string();
-            crate::image::run(&["--out".to_owned(), out, word.to_owned()])?;
+            crate::image::run(&["--out".to_owned(), out, image.to_owned()])?;
         }
+
         let mut ctr = Command::new("ctr");
         ctr.args(["--address", &socket, "--namespace", "k8s.io"]);
         let import = ctr.args(["images", "import"]).arg(archive).stdout(Stdio::null()).status()?;

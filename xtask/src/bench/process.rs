@@ -36,8 +36,9 @@ impl Process {
     pub(super) fn api_server(site: &Site, data: &Path, port: u16) -> Outcome<Self> {
         let data = format!("--data-dir={}", data.display());
         let port = port.to_string();
-        let words = [&*data, "--bind-address", "127.0.0.1", "--secure-port", &port];
-        let mut server = Self::start(site, "kube-apiserver", &words)?;
+        let args = [&*data, "--bind-address", "127.0.0.1", "--secure-port", &port];
+        let mut server = Self::start(site, "kube-apiserver", &args)?;
+
         let mut lines = BufReader::new(server.0.stdout.take().expect("stdout is piped"));
         let mut line = String::new();
         while !line.starts_with("Ready") {

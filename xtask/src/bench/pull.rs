@@ -56,14 +56,15 @@ fn push(site: &Site) -> Outcome<()> {
         );
         sh(&site.dir, &script)?;
     }
-    let rows = layers.join(",");
+
+    let layer_list = layers.join(",");
     let names = layers.join(" ").replace('"', "");
     let script = format!(
         r#"ids=$(for l in {names}; do
           printf ',"sha256:%s"' "$(sha256sum $l | cut -d' ' -f1)"; done)
         printf '{{"architecture":"amd64","os":"linux","rootfs":{{"type":"layers",' >config.json
         printf '"diff_ids":[%s]}}}}' "${{ids#,}}" >>config.json
-        printf '[{{"Config":"config.json","RepoTags":["big:1"],"Layers":[{rows}]}}]' >manifest.json
+        printf '[{{"Config":"config.json","RepoTags":["big:1"],"Layers":[{layer_list}]}}]' >manifest.json
         tar -cf big.tar config.json manifest.json {names}
         skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:big.tar \
           docker://{IMAGE}
@@ -73,16 +74,18 @@ fn push(site: &Site) -> Outcome<()> {
 }
 
 pub(super) fn pull(site: &Site) -> Outcome<Vec<Row>> {
-    let place = |name: &str| site.dir.join(name).display().to_string();
+    let path = |name: &str| site.dir.join(name).display().to_string();
     let config = format!(
         "version: 0.1\nstorage: {{filesystem: {{rootdirectory: {}}}}}\n\
          http: {{addr: 'localhost:5000'}}\n",
-        place("registry")
+        path("registry")
     );
     fs::write(site.dir.join("registry.yml"), config)?;
+
     let mut registry = Command::new("docker-registry");
-    let _registry = daemon(registry.args(["serve", &place("registry.yml")]), "listening on")?;
+    let _registry = daemon(registry.args(["serve", &path("registry.yml")]), "listening on")?;
     push(site)?;
+
     let mut ours = Vec::new();
     let mut theirs = Vec::new();
     for _ in 0..RUNS {
@@ -92,6 +95,7 @@ pub(super) fn pull(site: &Site) -> Outcome<Vec<Row>> {
         site.run("images prune @root")?;
         theirs.push(containerd(site)?);
     }
+
     let ours = Row::new("200 MB image pulled and unpacked, knarr", "ms", ours);
     let theirs = Row::new("200 MB image pulled and unpacked, containerd", "ms", theirs);
     Ok(vec![ours.at_most(theirs.median), theirs])
@@ -100,23 +104,26 @@ pub(super) fn pull(site: &Site) -> Outcome<Vec<Row>> {
 /// Times one pull by a fresh containerd.
 fn containerd(site: &Site) -> Outcome<f64> {
     let dir = site.dir.join("containerd");
-    let place = |name: &str| dir.join(name).display().to_string();
+    let path = |name: &str| dir.join(name).display().to_string();
     fs::create_dir_all(&dir)?;
     let config = format!(
         "version = 2\nroot = '{}'\nstate = '{}'\n[grpc]\naddress = '{}'\n\
          [plugins.'io.containerd.internal.v1.opt']\npath = '{}'\n",
-        place("root"),
-        place("state"),
-        place("sock"),
-        place("opt")
+        path("root"),
+        path("state"),
+        path("sock"),
+        path("opt")
     );
     fs::write(dir.join("config.toml"), config)?;
+
     let mut command = Command::new("containerd");
-    let running = daemon(command.args(["--config", &place("config.toml")]), "successfully booted")?;
+    let running = daemon(command.args(["--config", &path("config.toml")]), "successfully booted")?;
+
     let began = Instant::now();
-    let address = place("sock");
+    let address = path("sock");
     sh(&dir, &format!("ctr --address {address} images pull --plain-http {IMAGE}"))?;
     let took = ms(began.elapsed());
+
     drop(running);
     fs::remove_dir_all(dir)?;
     Ok(took)

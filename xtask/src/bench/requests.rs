@@ -88,22 +88,25 @@ impl Server {
             connection.send("GET", "/version", "")?;
             Ok(connection)
         };
+
         let step = clients;
-        let mut clients = (0..clients).map(connect).collect::<Outcome<Vec<_>>>()?;
+        let mut connections = (0..clients).map(connect).collect::<Outcome<Vec<_>>>()?;
+
         let cpu =
             || self.etcd.iter().chain([&self.process]).map(Process::cpu).sum::<Outcome<f64>>();
         let before = cpu()?;
         let request = &request;
         thread::scope(|scope| {
-            let clients = clients.iter_mut().enumerate().map(|(first, client)| {
+            let threads = connections.iter_mut().enumerate().map(|(first, client)| {
                 let mut share = (first..count).step_by(step);
                 scope.spawn(move || {
                     share.try_for_each(|n| request(client, n).map_err(|error| error.to_string()))
                 })
             });
-            let mut clients = clients.collect::<Vec<_>>().into_iter();
-            clients.try_for_each(|client| client.join().unwrap_or(Err("a client panicked".into())))
+            let mut threads = threads.collect::<Vec<_>>().into_iter();
+            threads.try_for_each(|client| client.join().unwrap_or(Err("a client panicked".into())))
         })?;
+
         then()?;
         Ok(cpu()? - before)
     }
@@ -117,11 +120,13 @@ pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
     if let Some(binary) = std::env::var_os("KNARR_KUBE_APISERVER") {
         servers.push(upstream(site, &pki, Path::new(&binary))?);
     }
+
     let account = json!({"metadata": {"name": "default"}}).to_string();
     for server in &servers {
         let path = "/api/v1/namespaces/default/serviceaccounts";
         Connection::open(&pki, server.port)?.send("POST", path, &account)?;
     }
+
     let mut rows = Vec::new();
     for (name, target, count, request) in KINDS {
         let work = |server: &Server, round: usize| {
@@ -130,11 +135,13 @@ pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
         };
         rows.extend(compare(name, *target, *count, &servers, work)?);
     }
+
     for (format, accept) in [("JSON", JSON), ("protobuf", PROTOBUF)] {
         let work = |server: &Server, round| watch_fanout_cost(&pki, server, accept, round);
         let name = format!("an event to {WATCHERS} {format} watchers");
         rows.extend(compare(&name, 0.15, EVENTS, &servers, work)?);
     }
+
     let ours = servers.swap_remove(0);
     drop(servers);
     rows.extend(many(&pki, &ours)?);
@@ -148,6 +155,7 @@ fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
     let store = format!("--data-dir={}", site.dir.join("upstream").display());
     let mut etcd = Command::new(std::env::var_os("KNARR_ETCD").unwrap_or("etcd".into()));
     let etcd = Some(Process::run(site, "etcd", etcd.arg(store).args(urls))?);
+
     let port = 6444;
     let public = pki.join("sa.pub");
     let mut openssl = Command::new("openssl");
@@ -155,6 +163,7 @@ fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
     if !openssl.status()?.success() {
         return Err("openssl cannot read the key of service accounts".into());
     }
+
     let mut command = Command::new(binary);
     command.args(["--etcd-servers=http://127.0.0.1:2379", "--bind-address=127.0.0.1"]);
     // The namespace has no default route to derive an address from.
@@ -170,6 +179,7 @@ fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
     ] {
         command.arg(flag).arg(pki.join(file));
     }
+
     let process = Process::run(site, "upstream", &mut command)?;
     let begin = Instant::now();
     while begin.elapsed() < Duration::from_secs(60) {
@@ -197,10 +207,14 @@ fn compare(
             times.push(work(server, round)? / TICKS * 1e6 / count as f64);
         }
     }
+
     let rows = ["knarr", "upstream"].iter().zip(&times);
     let mut rows: Vec<Row> = rows
-        .map(|(whose, times)| Row::new(format!("{name}: server CPU, {whose}"), "µs", times.clone()))
+        .map(|(server, times)| {
+            Row::new(format!("{name}: server CPU, {server}"), "µs", times.clone())
+        })
         .collect();
+
     if let [ours, theirs] = &times[..] {
         let ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
         rows.push(Row::new(format!("{name}: of upstream's"), "ratio", ratios).at_most(target));
@@ -220,14 +234,16 @@ fn watch_fanout_cost(
     let path = format!("{MAPS}?labelSelector=app=bench&watch=1&resourceVersion={version}");
     let watch = |_| Connection::open(pki, server.port)?.watch_as(accept, &path);
     let watchers = (0..WATCHERS).map(watch).collect::<Outcome<Vec<Events>>>()?;
-    let read = |mut events: Events| {
+
+    let spawn_reader = |mut events: Events| {
         thread::spawn(move || {
             let mut next =
                 |_| if accept == JSON { events.next().map(drop) } else { events.skip_frame() };
             (0..EVENTS).all(|n| next(n).is_ok()).then_some(events)
         })
     };
-    let readers: Vec<_> = watchers.into_iter().map(read).collect();
+    let readers: Vec<_> = watchers.into_iter().map(spawn_reader).collect();
+
     let patch = json!({"data": {"now": format!("{accept} {round}")}}).to_string();
     let change =
         |client: &mut Connection, n| client.send_as(MERGE, "PATCH", &one(n), &patch).map(drop);
@@ -235,8 +251,9 @@ fn watch_fanout_cost(
     // One client, since a server may close watches that fall behind a burst.
     server.cost(pki, (1, EVENTS), change, || {
         open.extend(readers.into_iter().filter_map(|reader| reader.join().ok().flatten()));
-        let why = format!("port {}: only {} watches of {accept} lasted", server.port, open.len());
-        (open.len() == WATCHERS).then_some(()).ok_or(why.into())
+        let message =
+            format!("port {}: only {} watches of {accept} lasted", server.port, open.len());
+        (open.len() == WATCHERS).then_some(()).ok_or(message.into())
     })
 }
 
@@ -246,17 +263,20 @@ fn many(pki: &Path, server: &Server) -> Outcome<Vec<Row>> {
     (ROUNDS * REQUESTS..MANY).try_for_each(|n| send(&mut connection, JSON, "POST", MAPS, n))?;
     let memory = vec![server.process.memory()?];
     let memory = Row::new("memory with 50,000 ConfigMaps and 12,000 Pods", "MB", memory);
+
     let mut lists = Connection::open(pki, server.port)?;
     let lister = thread::spawn(move || {
         let path = format!("{MAPS}?labelSelector=app=nobody");
         (0..LISTS).all(|_| lists.send_as(JSON, "GET", &path, "").is_ok())
     });
+
     let mut waits = Vec::new();
     while !lister.is_finished() {
         let before = Instant::now();
         send(&mut connection, JSON, "PUT", &one(waits.len()), waits.len())?;
         waits.push(ms(before.elapsed()));
     }
+
     let longest = waits.into_iter().fold(0.0, f64::max);
     let waits = Row::new("longest write beside lists that look at 50,000", "ms", vec![longest]);
     Ok(vec![memory.at_most(116.0), waits.at_most(5.0)])

@@ -41,39 +41,47 @@ pub(super) fn run(args: &[String]) -> Outcome<()> {
         .map_err(|error| format!("no binary ({error}); run `scripts/build`"))?;
     let Some(dir) = std::env::var_os(INSIDE) else { return super::alone(&["scale"]) };
     let site = Site { knarr, dir: dir.into() };
-    let mut all = Vec::new();
+
+    let mut results = Vec::new();
     for nodes in &options.nodes {
-        measure(&site, &options, *nodes, &mut all)?;
+        measure(&site, &options, *nodes, &mut results)?;
         fs::remove_dir_all(site.dir.join(control_plane::DIR))?;
     }
     Ok(())
 }
 
 /// Measures one size. Each result is printed and saved as soon as it is known.
-fn measure(site: &Site, options: &Options, nodes: usize, all: &mut Vec<Results>) -> Outcome<()> {
+fn measure(
+    site: &Site,
+    options: &Options,
+    nodes: usize,
+    results: &mut Vec<Results>,
+) -> Outcome<()> {
     let load = Load::new(nodes, options.pods_per_node, options.services_percent);
     let mut cluster = Cluster::start(site, options, nodes)?;
     let setup = fill::set_up(&mut cluster, &load, Instant::now() + options.time_limit);
     let is_set_up = setup.is_ok();
     let fill = fill::run(&mut cluster, &load, options, setup);
-    if all.is_empty() || !options.phases.is_empty() {
+
+    if results.is_empty() || !options.phases.is_empty() {
         println!("{}", fill::HEAD);
     }
     println!("{}", fill.line());
-    all.push(Results { fill, phases: Vec::new() });
-    save(options, all)?;
+    results.push(Results { fill, phases: Vec::new() });
+    save(options, results)?;
+
     for (phase, duration) in options.phases.iter().filter(|_| is_set_up) {
         let table = phase.run(&mut cluster, &load, *duration);
         println!("\n{table}");
-        all.last_mut().expect("it was added above").phases.push(table);
-        save(options, all)?;
+        results.last_mut().expect("it was added above").phases.push(table);
+        save(options, results)?;
     }
     Ok(())
 }
 
-fn save(options: &Options, all: &[Results]) -> Outcome<()> {
+fn save(options: &Options, results: &[Results]) -> Outcome<()> {
     let Some(file) = &options.json else { return Ok(()) };
-    Ok(fs::write(file, serde_json::to_vec_pretty(all)?)?)
+    Ok(fs::write(file, serde_json::to_vec_pretty(results)?)?)
 }
 
 fn show(figure: Option<f64>) -> String {

@@ -28,21 +28,23 @@ const EVENTS: &str = "/api/v1/namespaces/default/events?limit=1";
 pub(super) fn scheduler(site: &Site) -> Outcome<Vec<Row>> {
     let mut rows = alone(1_000, 100.0)?;
     rows.extend(alone(5_000, 333.0)?);
+
     let mut rates = vec![];
     let mut times = vec![];
-    let mut all = vec![];
+    let mut times_with_events = vec![];
     let mut shares = vec![];
     for _ in 0..ROUNDS {
         let round = through_the_api(site)?;
         rates.push(round.rate);
         times.push(1e6 / round.rate);
-        all.push(1e6 / round.rate_with_events);
+        times_with_events.push(1e6 / round.rate_with_events);
         shares.push(round.cpu_share);
     }
+
     let name = format!("scheduling through the API, {NODES} nodes");
     rows.push(Row::new(&name, "Pods/s", rates));
     rows.push(Row::new(format!("{name}: time of a Pod"), "µs", times).at_most(1_000.0));
-    rows.push(Row::new(format!("{name}: until its Event is there, too"), "µs", all));
+    rows.push(Row::new(format!("{name}: until its Event is there, too"), "µs", times_with_events));
     let share = Row::new(format!("{name}: the scheduler's part of the CPU"), "ratio", shares);
     rows.push(share.at_most(0.25));
     Ok(rows)
@@ -58,6 +60,7 @@ fn alone(nodes: usize, target: f64) -> Outcome<Vec<Row>> {
         let rate = text.split(' ').next().and_then(|word| word.parse::<f64>().ok());
         rates.push(rate.ok_or(format!("no figure: {text}"))?);
     }
+
     let times = rates.iter().map(|rate| 1e6 / rate).collect();
     let name = format!("scheduling alone, {nodes} nodes");
     Ok(vec![
@@ -79,6 +82,7 @@ fn through_the_api(site: &Site) -> Outcome<Round> {
     let server = Process::api_server(site, &data, PORT)?;
     let mut connection = Connection::open(&data.join("pki"), PORT)?;
     fill(&mut connection)?;
+
     let config = data.join("scheduler.kubeconfig").display().to_string();
     let scheduler = Process::start(site, "kube-scheduler", &["--kubeconfig", &config])?;
     let first = until(|scheduled| scheduled > 0)?;
@@ -86,20 +90,22 @@ fn through_the_api(site: &Site) -> Outcome<Round> {
     let before = [server.cpu()?, scheduler.cpu()?];
     let last = until(|scheduled| scheduled >= PODS)?;
     let bound = begin.elapsed();
+
     while recorded(&mut connection)? < PODS {
         if begin.elapsed() > PATIENCE {
             return Err("Events were lost".into());
         }
         thread::sleep(Duration::from_millis(20));
     }
-    let all = begin.elapsed();
+    let with_events = begin.elapsed();
     let after = [server.cpu()?, scheduler.cpu()?];
     let [theirs, ours] = [after[0] - before[0], after[1] - before[1]];
+
     drop((scheduler, server));
     fs::remove_dir_all(data)?;
     let rate = |time: Duration| (last - first) as f64 / time.as_secs_f64();
     let cpu_share = ours / (ours + theirs);
-    Ok(Round { rate: rate(bound), rate_with_events: rate(all), cpu_share })
+    Ok(Round { rate: rate(bound), rate_with_events: rate(with_events), cpu_share })
 }
 
 /// How many Events there are.
@@ -113,15 +119,18 @@ fn recorded(connection: &mut Connection) -> Outcome<usize> {
 fn fill(connection: &mut Connection) -> Outcome<()> {
     let account = json!({"metadata": {"name": "default"}}).to_string();
     connection.send("POST", "/api/v1/namespaces/default/serviceaccounts", &account)?;
+
     for number in 0..NODES {
         let name = format!("node-{number}");
         let capacity = json!({"cpu": "32", "memory": "256Gi", "pods": "110"});
         let zone = json!({"topology.kubernetes.io/zone": format!("zone-{}", number % 3)});
         let node = json!({"metadata": {"name": name, "labels": zone}});
+
         let mut node = connection.send("POST", "/api/v1/nodes", &node.to_string())?;
         node["status"]["allocatable"] = capacity;
         connection.send("PUT", &format!("/api/v1/nodes/{name}/status"), &node.to_string())?;
     }
+
     for number in 0..PODS {
         connection.send("POST", LIST, &pod(number).to_string())?;
     }

@@ -21,6 +21,7 @@ pub(super) fn quickstart(site: &Site) -> Outcome<Vec<Row>> {
         eprintln!("xtask: not measuring the quickstart, because {dir} exists");
         return Ok(Vec::new());
     }
+
     let run = |args: &[&str]| {
         let mut script = Command::new(root().join("scripts/quickstart"));
         script.args(args).env("CARGO_TARGET_DIR", site.dir.join("target"));
@@ -31,9 +32,11 @@ pub(super) fn quickstart(site: &Site) -> Outcome<Vec<Row>> {
         }
         script.stdin(Stdio::null()).output()
     };
+
     let started = Instant::now();
     let output = run(&[])?;
     let minutes = started.elapsed().as_secs_f64() / 60.0;
+
     let reset = run(&["--reset"])?;
     if let Some(failed) = [output, reset].into_iter().find(|output| !output.status.success()) {
         return Err(String::from_utf8_lossy(&failed.stderr).into());

@@ -24,6 +24,7 @@ pub(crate) fn types(text: &str) -> Types {
     let mut package = "";
     let mut current = String::new();
     let mut types = Types::new();
+
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         match (line.starts_with(' '), &words[..]) {
@@ -97,6 +98,7 @@ impl Schema {
                 add_open_api(&version["schema"]["openAPIV3Schema"], name, &mut types);
             }
         }
+
         let mut by_name = BTreeMap::<String, BTreeSet<String>>::new();
         for (name, kind) in types.values().flatten() {
             by_name.entry(name.clone()).or_default().insert(kind.clone());

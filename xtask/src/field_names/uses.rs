@@ -27,24 +27,25 @@ pub(super) enum Use<'a> {
 
 /// Collects the uses outside `#[cfg(test)]`. `callee` is the function that `tokens` are passed to.
 pub(super) fn find<'a>(tokens: &[Token<'a>], callee: &str, uses: &mut Vec<Use<'a>>) {
-    let mut at = 0;
-    while at < tokens.len() {
-        let previous = tokens[..at].last();
-        let rest = &tokens[at..];
-        let mut length = 1;
+    let mut position = 0;
+    while position < tokens.len() {
+        let previous = tokens[..position].last();
+        let rest = &tokens[position..];
+        let mut consumed = 1;
+
         match rest {
             [Punct('#'), Group('[', attribute), ..] if is_cfg_test(attribute) => {
                 let end = rest.iter().position(|it| matches!(it, Group('{', _) | Punct(';' | ',')));
-                length += end.unwrap_or(rest.len());
+                consumed += end.unwrap_or(rest.len());
             }
             [Punct('#'), Group('[', attribute), ..] => {
                 uses.extend(has(attribute, &Word("Deserialize")).then(|| derived(rest)).flatten());
-                length = 2;
+                consumed = 2;
             }
             [Word("json"), Punct('!'), Group(_, value), ..] => json(value, &[], uses),
             [Word("format"), Punct('!'), Group(_, arguments), ..] => {
                 find(arguments, callee, uses);
-                length = 3;
+                consumed = 3;
             }
             [Punct('&'), Group('[', keys), ..] if PATH_ACCESSORS.contains(&callee) => {
                 uses.push(Use::Path(split(keys).map(key).collect()));
@@ -52,7 +53,7 @@ pub(super) fn find<'a>(tokens: &[Token<'a>], callee: &str, uses: &mut Vec<Use<'a
             [Punct('.' | '?') | Group('[', _), ..]
                 if is_operand(previous) && step(rest).is_some() =>
             {
-                length = chain(rest, uses);
+                consumed = chain(rest, uses);
             }
             [Group(bracket, inner), ..] => match (previous, bracket) {
                 (Some(Word(callee)), '(') => find(inner, callee, uses),
@@ -61,7 +62,7 @@ pub(super) fn find<'a>(tokens: &[Token<'a>], callee: &str, uses: &mut Vec<Use<'a
             [Text(text), ..] => uses.push(literal(text, callee)),
             _ => {}
         }
-        at += length;
+        position += consumed;
     }
 }
 
@@ -134,10 +135,12 @@ fn json<'a>(value: &[Token<'a>], path: &[&'a str], uses: &mut Vec<Use<'a>>) {
         }
         [Group('{', members)] => {
             for member in split(members) {
-                let colon = member.iter().rposition(|token| *token == Punct(':'));
-                let colon =
-                    if matches!(member, [Text(_), Punct(':'), ..]) { Some(1) } else { colon };
+                let colon = match member {
+                    [Text(_), Punct(':'), ..] => Some(1),
+                    _ => member.iter().rposition(|token| *token == Punct(':')),
+                };
                 let Some(colon) = colon else { continue };
+
                 let path = [path, &[key(&member[..colon])]].concat();
                 json(&member[colon + 1..], &path, uses);
                 uses.push(Use::Path(path));

@@ -44,12 +44,16 @@ pub(super) fn module_times(cases: &[Case]) -> String {
     for case in cases {
         let module = case.name.split("::").next().unwrap_or_default();
         let (seconds, count) = modules.entry(format!("{} {module}", case.binary)).or_default();
-        (*seconds, *count) = (*seconds + case.seconds, *count + 1);
+        *seconds += case.seconds;
+        *count += 1;
     }
-    let mut rows = Vec::from_iter(modules.into_iter().filter(|row| row.1.0 >= LISTED_SECONDS));
-    rows.sort_by(|a, b| b.1.0.total_cmp(&a.1.0));
+
+    let mut rows = Vec::from_iter(modules);
+    rows.retain(|(_, (seconds, _))| *seconds >= LISTED_SECONDS);
+    rows.sort_by(|(_, (a, _)), (_, (b, _))| b.total_cmp(a));
     let total = cases.iter().map(|case| case.seconds).sum();
     rows.push(("in all; several run at a time".to_owned(), (total, cases.len())));
+
     let row = |(name, (seconds, count))| format!("{seconds:>7.0} {count:>6}  {name}\n");
     format!("seconds  tests  module\n{}", rows.into_iter().map(row).collect::<String>())
 }

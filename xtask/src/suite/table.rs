@@ -33,8 +33,8 @@ pub(super) struct Group {
 impl Group {
     /// The files and directories whose change makes the group due, its own tests included.
     pub(super) fn paths(&self) -> Vec<String> {
-        let own = |module| [format!("e2e/tests/{module}.rs"), format!("e2e/tests/{module}")];
-        self.modules.iter().flat_map(own).chain(self.paths.iter().cloned()).collect()
+        let test_paths = |module| [format!("e2e/tests/{module}.rs"), format!("e2e/tests/{module}")];
+        self.modules.iter().flat_map(test_paths).chain(self.paths.iter().cloned()).collect()
     }
 }
 

@@ -15,42 +15,46 @@ pub(crate) fn compare(rows: &[Row], swagger: &Value) -> String {
         .collect();
     let empty = serde_json::Map::new();
     let definitions = swagger["definitions"].as_object().unwrap_or(&empty);
-    let mut say = |line: String| {
+
+    let mut report = |line: String| {
         count += 1;
         let _ = writeln!(out, "{line}");
     };
+
     for (name, definition) in definitions {
         match by_name.get(name) {
-            Some(row) => compare_type(name, row, definition, &mut say),
+            Some(row) => compare_type(name, row, definition, &mut report),
             None if definition["properties"].is_object() && !name.ends_with("List") => {
-                say(format!("{name}: only in OpenAPI"));
+                report(format!("{name}: only in OpenAPI"));
             }
             None => {}
         }
     }
     for name in by_name.keys().filter(|name| !definitions.contains_key(*name)) {
-        say(format!("{name}: only in the table"));
+        report(format!("{name}: only in the table"));
     }
+
     let _ = writeln!(out, "{count} disagreements");
     out
 }
 
-fn compare_type(name: &str, row: &Row, definition: &Value, say: &mut impl FnMut(String)) {
+fn compare_type(name: &str, row: &Row, definition: &Value, report: &mut impl FnMut(String)) {
     let empty = serde_json::Map::new();
     let properties = definition["properties"].as_object().unwrap_or(&empty);
     let atomic = definition["x-kubernetes-map-type"] == "atomic";
     if atomic != row.atomic {
-        say(format!("{name}: atomic is {} here, {atomic} in OpenAPI", row.atomic));
+        report(format!("{name}: atomic is {} here, {atomic} in OpenAPI", row.atomic));
     }
+
     for field in &row.fields {
         match properties.get(&field.name) {
-            Some(property) => compare_field(name, field, property, definition, say),
-            None => say(format!("{name}.{}: only in the table", field.name)),
+            Some(property) => compare_field(name, field, property, definition, report),
+            None => report(format!("{name}.{}: only in the table", field.name)),
         }
     }
     for property in properties.keys() {
         if !row.fields.iter().any(|f| f.name == *property) {
-            say(format!("{name}.{property}: only in OpenAPI"));
+            report(format!("{name}.{property}: only in OpenAPI"));
         }
     }
 }
@@ -60,7 +64,7 @@ fn compare_field(
     field: &FieldRow,
     property: &Value,
     definition: &Value,
-    say: &mut impl FnMut(String),
+    report: &mut impl FnMut(String),
 ) {
     let attr = |key: &str| {
         field.attrs.iter().find(|(k, _)| *k == key).map_or(String::new(), |(_, v)| v.clone())
@@ -69,6 +73,7 @@ fn compare_field(
     let required = array(&definition["required"]).iter().any(|r| r == field.name.as_str());
     let has = |key| field.attrs.iter().any(|(k, _)| *k == key);
     let is_required = has("req") || matches!(field.presence, '!' | '~') && !has("opt");
+
     let facts = [
         ("type", expr_text(&field.expr), property_text(property)),
         ("list", attr("list"), text(&property["x-kubernetes-list-type"]).to_owned()),
@@ -79,7 +84,10 @@ fn compare_field(
     ];
     for (fact, ours, theirs) in facts {
         if ours != theirs {
-            say(format!("{name}.{}: {fact} is {ours:?} here, {theirs:?} in OpenAPI", field.name));
+            report(format!(
+                "{name}.{}: {fact} is {ours:?} here, {theirs:?} in OpenAPI",
+                field.name
+            ));
         }
     }
 }
@@ -97,6 +105,7 @@ fn property_text(property: &Value) -> String {
     if let Some(reference) = property["$ref"].as_str() {
         return scalar_of(reference.trim_start_matches("#/definitions/"));
     }
+
     match (text(&property["type"]), text(&property["format"])) {
         ("array", _) => format!("[]{}", property_text(&property["items"])),
         ("object", _) if property["additionalProperties"].is_object() => {

@@ -65,12 +65,14 @@ pub(crate) fn marker<'a>(markers: &'a [String], key: &str) -> Option<&'a str> {
 pub(crate) fn read_package(dir: &Path) -> Result<Package, String> {
     let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut package = Package { name, ..Package::default() };
+
     let mut files: Vec<_> = fs::read_dir(dir)
         .map_err(|e| format!("{}: {e}", dir.display()))?
         .filter_map(|entry| entry.ok().map(|e| e.path()))
         .filter(|p| is_source(&p.file_name().unwrap_or_default().to_string_lossy()))
         .collect();
     files.sort();
+
     for file in files {
         let text = fs::read_to_string(&file).map_err(|e| format!("{}: {e}", file.display()))?;
         read_file(&text, &mut package);
@@ -90,6 +92,7 @@ fn read_file(text: &str, package: &mut Package) {
     let imports = imports(text);
     let mut lines = text.lines();
     let mut markers = Vec::new();
+
     while let Some(line) = lines.next() {
         if let Some(comment) = line.strip_prefix("//") {
             push_marker(comment, &mut markers);
@@ -142,6 +145,7 @@ fn read_type<'a>(
             None => Body::Other(other.to_owned()),
         },
     };
+
     package.types.insert(name.to_owned(), Decl { markers, body, imports: imports.clone() });
 }
 
@@ -153,6 +157,7 @@ fn read_members<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Vec<Member> {
     let mut members = Vec::new();
     let mut markers = Vec::new();
     let mut in_block_comment = false;
+
     for line in lines.by_ref().take_while(|line| *line != "}") {
         let line = line.trim();
         if line.starts_with("/*") || in_block_comment {

@@ -101,15 +101,16 @@ impl GoSources {
 
     /// Every struct reachable from `roots`, sorted.
     pub(crate) fn rows(&mut self, roots: Vec<TypeName>) -> Result<Vec<Row>, String> {
-        let mut todo = roots;
+        let mut pending = roots;
         let mut rows = BTreeMap::new();
         let mut seen = BTreeSet::new();
-        while let Some(name) = todo.pop() {
+
+        while let Some(name) = pending.pop() {
             if !seen.insert(name.clone()) {
                 continue;
             }
             let row = self.row(&name)?;
-            row.fields.iter().for_each(|f| refs(&f.expr, &mut todo));
+            row.fields.iter().for_each(|f| refs(&f.expr, &mut pending));
             rows.insert(name, row);
         }
         Ok(rows.into_values().collect())
@@ -140,6 +141,7 @@ impl GoSources {
                 return self.flatten(&target, outer, out);
             }
         };
+
         for member in members {
             self.member(&member, name, &imports, outer, out)
                 .map_err(|e| format!("{}.{}: {e}", name.name, member.name))?;
@@ -159,6 +161,7 @@ impl GoSources {
         let (json_name, options) = json.split_once(',').unwrap_or((json, ""));
         let mut proto = outer.to_vec();
         proto.extend(member.tag("protobuf").and_then(|t| t.split(',').nth(1)?.parse::<u16>().ok()));
+
         if json_name == "-" {
             return Ok(());
         }
@@ -166,6 +169,7 @@ impl GoSources {
             if !member.name.is_empty() {
                 return Ok(()); // not serialised by name; the API has no such field
             }
+
             let inner = qualify(&member.go_type, &owner.path, imports)?;
             let before = out.len();
             self.flatten(&inner, &proto, out)?;
@@ -175,6 +179,7 @@ impl GoSources {
             }
             return Ok(());
         }
+
         if proto.len() == outer.len() {
             proto.clear();
         }
@@ -199,12 +204,14 @@ impl GoSources {
             enums: vec![],
             is_struct: false,
         };
+
         if let Some(rest) = text.strip_prefix('*') {
             return Ok(Resolved { pointer: true, ..self.resolve(rest, path, imports)? });
         }
         if text == "[]byte" {
             return Ok(plain(Expr::Scalar("bytes"), "[]uint8".into()));
         }
+
         if let Some(rest) = text.strip_prefix("[]") {
             let inner = self.resolve(rest, path, imports)?;
             return Ok(Resolved {
@@ -212,6 +219,7 @@ impl GoSources {
                 ..plain(Expr::List(Box::new(inner.expr)), format!("[]{}", inner.go))
             });
         }
+
         if let Some(rest) = text.strip_prefix("map[") {
             let (key, value) = rest.split_once(']').ok_or("bad map type")?;
             let key = self.resolve(key, path, imports)?.go;
@@ -219,6 +227,7 @@ impl GoSources {
             let go = format!("map[{key}]{}", inner.go);
             return Ok(plain(Expr::Map(Box::new(inner.expr)), go));
         }
+
         if let Some(scalar) = SCALARS.iter().find(|s| **s == text) {
             return Ok(plain(Expr::Scalar(scalar), text.to_owned()));
         }
@@ -236,6 +245,7 @@ impl GoSources {
             enums: vec![],
             is_struct,
         };
+
         if let Some((_, _, scalar)) = special {
             return Ok(simple(Expr::Scalar(scalar), !matches!(*scalar, "duration")));
         }
@@ -245,6 +255,7 @@ impl GoSources {
             Body::Alias(target) => (target.clone(), true),
             Body::Other(target) => (target.clone(), false),
         };
+
         let imports = decl.imports.clone();
         let is_enum = marker(&decl.markers, "enum").is_some();
         let inner = self.resolve(&target, &name.path, &imports)?;
@@ -254,6 +265,7 @@ impl GoSources {
         if inner.is_struct {
             return Ok(simple(Expr::Ref(name.clone()), true));
         }
+
         let enums = if is_enum { self.enum_values(name)? } else { inner.enums };
         Ok(Resolved { enums, ..simple(inner.expr, false) })
     }
@@ -324,6 +336,7 @@ fn attributes(
     let is_list = matches!(resolved.expr, Expr::List(_) | Expr::Scalar("bytes"));
     let keys: Vec<&str> =
         member.markers.iter().filter_map(|m| m.strip_prefix("listMapKey=")).collect();
+
     add("go", (resolved.go != printed(&resolved.expr)).then(|| resolved.go.clone()));
     add("list", member.marker("listType").filter(|_| is_list).map(str::to_owned));
     add("keys", (!keys.is_empty()).then(|| keys.join(",")));
@@ -333,6 +346,7 @@ fn attributes(
     add("merge", member.tag("patchMergeKey").map(str::to_owned));
     add("enum", (!resolved.enums.is_empty()).then(|| resolved.enums.join("|").replace(' ', "%20")));
     add("default", default);
+
     let omits = options.contains("omit");
     add("opt", (member.marker("optional").is_some() && !omits).then(String::new));
     add("req", (member.marker("required").is_some() && omits).then(String::new));

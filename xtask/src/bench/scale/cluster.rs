@@ -55,16 +55,18 @@ impl<'a> Cluster<'a> {
         mut is_done: impl FnMut(&Self) -> Outcome<bool>,
     ) -> Outcome<bool> {
         let started = Instant::now();
-        let mut printed = Instant::now();
+        let mut last_printed = Instant::now();
         while !is_done(self)? {
             if Instant::now() > deadline {
                 return Ok(false);
             }
+
             self.hollow.poll()?;
             self.hollow_peak_rss = self.hollow.peak_memory()?;
             self.server_peak_rss = self.server_peak_rss.max(self.control_plane.peak_memory()?);
-            if printed.elapsed() >= PROGRESS_INTERVAL {
-                printed = Instant::now();
+
+            if last_printed.elapsed() >= PROGRESS_INTERVAL {
+                last_printed = Instant::now();
                 eprintln!("{step} {} s: {}", started.elapsed().as_secs(), self.progress()?);
             }
         }
@@ -88,6 +90,7 @@ impl<'a> Cluster<'a> {
         if self.until(step, deadline, |it| Ok(creator.is_finished()? && is_done(&it.hollow)))? {
             return Ok(());
         }
+
         let nodes = self.hollow.sum(|it| it.nodes);
         let objects = creator.progress();
         Err(format!("time limit in {step}: {nodes} nodes, {objects}").into())

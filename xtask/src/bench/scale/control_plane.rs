@@ -94,6 +94,7 @@ impl<'a> ControlPlane<'a> {
             let members = (0..ETCD_MEMBERS).map(|member| etcd_url((n + member) % ETCD_MEMBERS));
             command.args(["--etcd-servers", &members.collect::<Vec<_>>().join(",")]);
         }
+
         let mut process = Process::run(self.site, &format!("server-{n}"), &mut command)?;
         let lines = BufReader::new(process.stdout()?).lines().map_while(Result::ok);
         let (send, ready) = channel();
@@ -143,10 +144,11 @@ impl<'a> ControlPlane<'a> {
 
     /// Writes an admin kubeconfig that lists all servers.
     pub(super) fn write_kubeconfig(&self) -> Outcome<PathBuf> {
-        let own = fs::read(self.data(0).join("admin.kubeconfig"))?;
-        let mut config: Value = serde_json::from_slice(&own)?;
+        let admin_config = fs::read(self.data(0).join("admin.kubeconfig"))?;
+        let mut config: Value = serde_json::from_slice(&admin_config)?;
         let urls = (FIRST_PORT..).take(self.servers()).map(|it| format!("https://127.0.0.1:{it}"));
         config["clusters"][0]["cluster"]["server"] = urls.collect::<Vec<_>>().join(",").into();
+
         let file = self.site.dir.join(DIR).join("hollow.kubeconfig");
         fs::write(&file, config.to_string())?;
         Ok(file)
@@ -179,16 +181,18 @@ fn etcd_url(n: u16) -> String {
 
 fn start_etcd(site: &Site, n: u16) -> Outcome<Process> {
     let peer = |n: u16| format!("http://127.0.0.1:{}", 2380 + 10 * n);
-    let all: Vec<String> = (0..ETCD_MEMBERS).map(|n| format!("m{n}={}", peer(n))).collect();
+    let peers: Vec<String> = (0..ETCD_MEMBERS).map(|n| format!("m{n}={}", peer(n))).collect();
     let program = std::env::var("KNARR_ETCD").unwrap_or_else(|_| "etcd".to_owned());
+
     let mut command = Command::new(&program);
     let name = format!("etcd-{n}");
     let url = etcd_url(n);
     command.arg("--data-dir").arg(site.dir.join(DIR).join(&name));
-    command.args(["--name", &format!("m{n}"), "--initial-cluster", &all.join(",")]);
+    command.args(["--name", &format!("m{n}"), "--initial-cluster", &peers.join(",")]);
     command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
     command.args(["--listen-peer-urls", &peer(n), "--initial-advertise-peer-urls", &peer(n)]);
     command.args(["--quota-backend-bytes", &(8_u64 << 30).to_string()]);
+
     let started = Process::run(site, &name, &mut command);
     started.map_err(|error| format!("failed to start {program}: {error}").into())
 }

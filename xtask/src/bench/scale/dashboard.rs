@@ -88,6 +88,7 @@ impl Dashboard {
         let url = format!("{}/data{path}", self.origin);
         let frame = curl(&self.session, &[&format!("{url}?{query}")])?;
         let names = frame.split("data-part=\"").skip(1).filter_map(|it| it.split('"').next());
+
         let load = |name| {
             curl(&self.session, &[&format!("{url}?part={name}&{query}")])
                 .map(|html| (started.elapsed(), html))
@@ -97,6 +98,7 @@ impl Dashboard {
             let parts = parts.into_iter().map(|part| part.join().expect("curl does not panic"));
             parts.collect::<Result<Vec<_>, _>>()
         })?;
+
         // The first part is the list of namespaces.
         let (main, html) = parts.get(1).ok_or("the page has no parts")?;
         if !html.contains(expected) {

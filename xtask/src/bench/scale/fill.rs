@@ -54,6 +54,7 @@ impl Figures {
             self.lease_p50_ms,
             self.lease_p99_ms,
         ];
+
         format!(
             "| {mode}{store} | {nodes} | {pods_running} of {pods} | {} | {lease_failures} \
              | {watch_relists} | {} |",
@@ -84,6 +85,7 @@ pub(super) fn run(
 ) -> Figures {
     let mut figures = Figures::default();
     let result = setup.and_then(|()| fill(cluster, load, options.time_limit, &mut figures));
+
     Figures {
         mode: options.mode().to_owned(),
         servers: cluster.control_plane.servers(),
@@ -108,16 +110,19 @@ fn fill(
     let objects = load.workloads();
     let pods = load.pods();
     cluster.hollow.latencies = Latencies::default();
+
     let started = Instant::now();
     let before = cluster.cpu_since(Cpu::default())?;
     let all_running = |hollow: &Hollow| hollow.sum(|it| it.pods_running) >= pods;
     let result = cluster.create("load", objects, started + limit, all_running);
+
     let running = cluster.hollow.sum(|it| it.pods_running);
     figures.pods_running = running;
     figures.seconds = started.elapsed().as_secs_f64();
     figures.pods_per_second = Some(running as f64 / figures.seconds);
     figures.lease_p50_ms = cluster.hollow.latencies.lease.percentile(50);
     figures.lease_p99_ms = cluster.hollow.latencies.lease.percentile(99);
+
     let cpu = cluster.cpu_since(before)?;
     let per_pod = |seconds: f64| (running > 0).then(|| seconds * 1e3 / running as f64);
     figures.server_cpu_ms_per_pod = per_pod(cpu.server);

@@ -84,10 +84,12 @@ impl Hollow {
             ("hollow", nodes - zone_nodes, if zone_nodes > 0 { ZONES - 1 } else { 3 }, "198.18"),
             ("silent", zone_nodes, 1, "198.19"),
         ];
+
         let kubeconfig = control_plane.write_kubeconfig()?;
         let pki = control_plane.pki();
         let (send, lines) = channel();
         let mut members = Vec::new();
+
         for (name, nodes, zones, network) in processes.into_iter().filter(|it| it.1 > 0) {
             let mut command = Command::new(&site.knarr);
             command.args(["hollow", "--mode", options.mode(), "--name-prefix", name]).args([
@@ -99,11 +101,13 @@ impl Hollow {
                 format!("--cluster-signing-key-file={}/ca.key", pki.display()),
                 format!("--report-interval={}ms", REPORT_INTERVAL.as_millis()),
             ]);
+
             let mut process = Process::run(site, name, &mut command)?;
             forward(&mut process, members.len(), send.clone())?;
             let log = site.dir.join(format!("{name}.log"));
             members.push(Member { process, log, latest: Report::default() });
         }
+
         Ok(Self { members, lines, latencies: Latencies::default(), zone_nodes })
     }
 
@@ -116,13 +120,14 @@ impl Hollow {
                 eprint!("{}", fs::read_to_string(&member.log)?);
                 break;
             };
+
             member.latest = serde_json::from_str(&line)?;
-            let all = &mut self.latencies;
+            let latencies = &mut self.latencies;
             let report = &member.latest;
-            all.lease.add(&report.lease);
-            all.requests.add(&report.requests);
-            all.endpoint_propagation.add(&report.endpoint_propagation);
-            all.endpoint_spread.add(&report.endpoint_spread);
+            latencies.lease.add(&report.lease);
+            latencies.requests.add(&report.requests);
+            latencies.endpoint_propagation.add(&report.endpoint_propagation);
+            latencies.endpoint_spread.add(&report.endpoint_spread);
         }
         self.peak_memory().map(drop)
     }

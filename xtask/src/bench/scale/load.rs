@@ -108,10 +108,11 @@ fn replicas(pods: usize) -> Vec<usize> {
     let medium = pods / 4 / 30;
     let rest = pods - large * 250 - medium * 30;
     let groups = [(250, large), (30, medium), (5, rest / 5), (rest % 5, 1)];
+
     let spread = |(size, count): (usize, usize)| (0..count).map(move |n| (n * pods / count, size));
-    let mut all: Vec<_> = groups.into_iter().flat_map(spread).collect();
-    all.sort_unstable();
-    all.into_iter().map(|(_, size)| size).filter(|size| *size > 0).collect()
+    let mut positioned: Vec<_> = groups.into_iter().flat_map(spread).collect();
+    positioned.sort_unstable();
+    positioned.into_iter().map(|(_, size)| size).filter(|size| *size > 0).collect()
 }
 
 pub(super) fn service(name: &str, app: &str) -> Value {

@@ -63,6 +63,7 @@ fn follow<O: Observer>(
     let mut events = opened.inspect_err(|error| {
         version.take_if(|_| error.to_string().ends_with(": 410"));
     })?;
+
     loop {
         let event = events.next()?;
         let Some(observer) = observer.upgrade() else { return Ok(()) };
@@ -136,7 +137,9 @@ impl Observer for Pods {
             && let Some((added, deleted)) = self.starting.remove(&uid)
         {
             self.start.record(added.elapsed());
-            deleted.into_iter().for_each(|at| self.replacement.record(at.elapsed()));
+            deleted
+                .into_iter()
+                .for_each(|deleted_at| self.replacement.record(deleted_at.elapsed()));
             self.victims.push_back(Victim::of(pod));
         }
     }

@@ -40,6 +40,7 @@ impl Options {
             knarr: crate::bench::built(),
             json: None,
         };
+
         let mut args = args.iter();
         while let Some(flag) = args.next() {
             let mut value = || args.next().ok_or(USAGE);

@@ -106,6 +106,7 @@ impl Phase {
             traffic,
             table,
         };
+
         let result = match self {
             Self::Services => run.services(),
             Self::Churn => run.churn(),
@@ -133,30 +134,32 @@ struct Run<'a, 'site> {
 impl Run<'_, '_> {
     /// Creates the Services, and waits until every node has them and their EndpointSlices.
     fn services(&mut self) -> Outcome<()> {
-        let had =
-            |hollow: &Hollow| [hollow.min(|it| it.services), hollow.min(|it| it.endpoint_slices)];
-        let before = had(&self.cluster.hollow);
-        let (objects, slices) = self.load.services(self.cluster.nodes, before[0]);
+        let min_services = |hollow: &Hollow| hollow.min(|it| it.services);
+        let min_slices = |hollow: &Hollow| hollow.min(|it| it.endpoint_slices);
+        let services_before = min_services(&self.cluster.hollow);
+        let slices_before = min_slices(&self.cluster.hollow);
+        let (objects, slices) = self.load.services(self.cluster.nodes, services_before);
         let services = objects.len();
+
         let mut creator = Creator::start(&self.cluster.control_plane.admin(), objects);
         let started = Instant::now();
         let mut times = [None; 3];
         let result = self.cluster.until("services", started + self.duration, |cluster| {
-            let now = had(&cluster.hollow);
             let reached = [
                 creator.is_finished()?,
-                now[0] >= before[0] + services,
-                now[1] >= before[1] + slices,
+                min_services(&cluster.hollow) >= services_before + services,
+                min_slices(&cluster.hollow) >= slices_before + slices,
             ];
             for (time, _) in times.iter_mut().zip(reached).filter(|(_, is_reached)| *is_reached) {
                 time.get_or_insert(started.elapsed());
             }
             Ok(!times.contains(&None))
         });
-        let now = had(&self.cluster.hollow);
+        let new_services = min_services(&self.cluster.hollow).saturating_sub(services_before);
+        let new_slices = min_slices(&self.cluster.hollow).saturating_sub(slices_before);
         self.table.count("Services to create", services);
-        self.table.count("Services at every node", now[0].saturating_sub(before[0]));
-        self.table.count("EndpointSlices at every node", now[1].saturating_sub(before[1]));
+        self.table.count("Services at every node", new_services);
+        self.table.count("EndpointSlices at every node", new_slices);
         self.table.seconds("until all are created", times[0]);
         self.table.seconds("until every node has the Services", times[1]);
         self.table.seconds("until every node has their EndpointSlices", times[2]);
@@ -176,14 +179,15 @@ impl Run<'_, '_> {
         let deadline = Instant::now() + self.duration;
         self.cluster.create("dashboard", dashboard::objects(), deadline, |_| true)?;
         self.cluster.observe("dashboard", self.duration)?;
+
         let dashboard = Dashboard::start(&self.cluster.control_plane)?;
         for (name, path, query, expected) in PAGES {
             let mut loads = (0..5)
                 .map(|_| dashboard.load(path, query, expected))
                 .collect::<Outcome<Vec<_>>>()?;
-            for (at, what) in ["main part", "all parts"].into_iter().enumerate() {
-                loads.sort_by_key(|times| times[at]);
-                self.table.seconds(&format!("{name}, median until {what}"), Some(loads[2][at]));
+            for (index, label) in ["main part", "all parts"].into_iter().enumerate() {
+                loads.sort_by_key(|times| times[index]);
+                self.table.seconds(&format!("{name}, median until {label}"), Some(loads[2][index]));
             }
             self.cluster.hollow.poll()?;
         }
@@ -196,6 +200,7 @@ impl Run<'_, '_> {
         let seconds = started.elapsed().as_secs_f64();
         let deadline = Instant::now() + DRAIN_LIMIT;
         let result = self.cluster.until("drain", deadline, |_| Ok(lock(pods).outstanding() == 0));
+
         let pods = lock(pods);
         let deletions = lock(&self.traffic.calls).deletions;
         self.table.add("Pods deleted a second", deletions as f64 / seconds);
@@ -213,9 +218,11 @@ impl Run<'_, '_> {
         let pods = self.traffic.churn(self.load)?;
         let started = Instant::now();
         self.cluster.observe("restart", WARM_UP)?;
+
         let reopened = |it: &Report| it.watch_resumes + it.watch_relists;
         let before = self.cluster.hollow.sum(reopened);
         self.table.count("watches before", self.cluster.hollow.sum(|it| it.watches));
+
         let killed = Instant::now();
         let mut ready = None;
         let mut resumed = None;
@@ -230,11 +237,13 @@ impl Run<'_, '_> {
             }
             Ok(false)
         });
+
         let interrupted = self.cluster.hollow.sum(|it| it.watches_interrupted);
         self.table.seconds("until the server is ready", ready);
         self.table.seconds("until all watches are open again", resumed);
         self.table.count("watches still interrupted", interrupted);
         self.table.count("nodes that became NotReady", lock(&nodes).became_not_ready.len());
+
         let churn = self.finish_churn(&pods, started);
         result?;
         within_limit(ready.is_some(), "the server is not ready")?;
@@ -245,14 +254,17 @@ impl Run<'_, '_> {
     fn zone(&mut self) -> Outcome<()> {
         let nodes = observer::watch(&self.cluster.control_plane.admin(), Nodes::default())?;
         let silent = self.cluster.hollow.zone_nodes;
+
         let stopped = Instant::now();
         self.cluster.hollow.signal_zone("STOP")?;
         let result = self.cluster.observe("zone", self.duration);
         self.traffic.stop();
+
         let not_ready = lock(&nodes).became_not_ready.len();
         self.table.count("silent nodes", silent);
         self.add_evictions(&lock(&nodes), stopped);
         self.add_latencies();
+
         self.cluster.hollow.signal_zone("CONT")?;
         result?;
         let continued = Instant::now();
@@ -260,6 +272,7 @@ impl Run<'_, '_> {
         let has_recovered = self.cluster.until("recovery", continued + self.duration, all_ready)?;
         let recovery = (has_recovered && not_ready > 0).then(|| continued.elapsed());
         self.table.seconds("from SIGCONT until all are Ready", recovery);
+
         within_limit(not_ready >= silent, "not all silent nodes became NotReady")?;
         within_limit(has_recovered, "not all nodes became Ready again")
     }
@@ -269,14 +282,16 @@ impl Run<'_, '_> {
         let tainted = nodes.tainted.values();
         let first = not_ready.clone().min();
         let last = not_ready.max();
+
         let span = tainted.clone().min().zip(tainted.max()).map(|(first, last)| *last - *first);
         let intervals = nodes.tainted.len().saturating_sub(1) as f64;
         let rate = span.filter(|_| intervals > 0.0).map(|span| intervals / span.as_secs_f64());
         let allowed =
             |first: &Instant| 1.0 + (first.elapsed().as_secs_f64() * EVICTION_RATE).floor();
+
         self.table.count("nodes that became NotReady", nodes.became_not_ready.len());
-        self.table.seconds("until the first is NotReady", first.map(|at| *at - stopped));
-        self.table.seconds("until the last is NotReady", last.map(|at| *at - stopped));
+        self.table.seconds("until the first is NotReady", first.map(|time| *time - stopped));
+        self.table.seconds("until the last is NotReady", last.map(|time| *time - stopped));
         self.table.count("nodes tainted NoExecute", nodes.tainted.len());
         self.table.add("upstream's limit for that time", first.map(allowed));
         self.table.add("nodes tainted a second", rate);
@@ -289,6 +304,7 @@ impl Run<'_, '_> {
         let hollow = &self.cluster.hollow;
         let latencies = &hollow.latencies;
         let calls = lock(&self.traffic.calls);
+
         table.p99("single-object calls of nodes", &latencies.requests);
         table.p99("single-object calls of the admin", &calls.latency);
         table.count("failed calls of the admin", calls.failures);
@@ -296,15 +312,18 @@ impl Run<'_, '_> {
             eprintln!("the last failed call of the admin: {error}");
         }
         table.p99("Lease", &latencies.lease);
+
         // For a change that has not arrived yet, its age is a lower bound of the lag.
         let lags = hollow.reports().filter_map(|it| it.endpoint_lag_ms);
         let slowest = lags.chain(latencies.endpoint_propagation.percentile(100)).reduce(f64::max);
         table.p99("endpoint at every node", &latencies.endpoint_propagation);
         table.add("endpoint at every node max, ms", slowest);
         table.p99("any EndpointSlice from first to last node", &latencies.endpoint_spread);
+
         for ((name, field), before) in COUNTERS.into_iter().zip(self.counters) {
             table.count(name, hollow.sum(field) - before);
         }
+
         let cpu = self.cluster.cpu_since(self.cpu).ok();
         let seconds = self.started.elapsed().as_secs_f64();
         table.add("server CPU, cores", cpu.map(|cpu| cpu.server / seconds));

@@ -96,6 +96,7 @@ impl Traffic {
         let calls = self.calls.clone();
         let is_stopped = self.is_stopped.clone();
         let mut next = Instant::now() + offset;
+
         thread::spawn(move || {
             let mut caller = Caller { admin, calls, connection: None };
             loop {
@@ -103,6 +104,7 @@ impl Traffic {
                 if is_stopped.load(Relaxed) {
                     return;
                 }
+
                 step(&mut caller);
                 while next < Instant::now() {
                     next += interval;
@@ -123,7 +125,7 @@ impl Caller {
     /// Sends a request and records its outcome. `body` is called just before it is sent.
     fn send(
         &mut self,
-        kind: &str,
+        content_type: &str,
         method: &str,
         path: &str,
         body: impl FnOnce() -> String,
@@ -131,11 +133,12 @@ impl Caller {
         let sent = self.take_connection().and_then(|mut connection| {
             let body = body();
             let started = Instant::now();
-            connection.send_as(kind, method, path, &body)?;
+            connection.send_as(content_type, method, path, &body)?;
             lock(&self.calls).latency.record(started.elapsed());
             self.connection = Some(connection);
             Ok(())
         });
+
         sent.inspect_err(|error| {
             let mut calls = lock(&self.calls);
             calls.failures += 1;
@@ -162,17 +165,19 @@ fn probe_patch() -> String {
 /// The Running Pods of some namespaces, in random order.
 fn victims(admin: &Admin, load: &Load) -> Outcome<Vec<Victim>> {
     let mut connection = admin.connect()?;
-    let mut all = Vec::new();
+    let mut victims = Vec::new();
     for namespace in load.sample_namespaces(VICTIM_NAMESPACES) {
         let query = "fieldSelector=status.phase%3DRunning";
         let path = format!("/api/v1/namespaces/{namespace}/pods?{query}");
         let list = connection.send("GET", &path, "")?;
         let pods = list["items"].as_array().into_iter().flatten();
         let by_uid = |pod: &Value| (pod["metadata"]["uid"].to_string(), Victim::of(pod));
-        all.extend(pods.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).map(by_uid));
+        victims
+            .extend(pods.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).map(by_uid));
     }
-    all.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-    Ok(all.into_iter().map(|(_, victim)| victim).collect())
+
+    victims.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    Ok(victims.into_iter().map(|(_, victim)| victim).collect())
 }
 
 fn delete_pod(caller: &mut Caller, pods: &Mutex<Pods>) {
@@ -184,9 +189,13 @@ fn delete_pod(caller: &mut Caller, pods: &Mutex<Pods>) {
         lock(pods).deletions.entry(victim.app.clone()).or_default().push_back(now);
         String::new()
     });
-    let Err(error) = deleted else { return lock(&caller.calls).deletions += 1 };
+    let Err(error) = deleted else {
+        lock(&caller.calls).deletions += 1;
+        return;
+    };
+
     let mut pods = lock(pods);
-    pods.deletions.entry(victim.app.clone()).or_default().retain(|at| Some(*at) != sent);
+    pods.deletions.entry(victim.app.clone()).or_default().retain(|time| Some(*time) != sent);
     if !error.to_string().contains(": 404 ") {
         pods.victims.push_back(victim);
     }
