@@ -38,12 +38,14 @@ pub fn alone_within<F: FnOnce(&Machine)>(limit: Duration, test: F) {
         fs::write(dir.join(BEGUN), "").unwrap();
         return test(&Machine::new(dir, name));
     }
+
     assert!(
         rustix::process::geteuid().is_root(),
         "end-to-end tests start containers: run them as root"
     );
     let dir = tempfile::Builder::new().prefix("knarr-e2e-").tempdir_in("/var/tmp").unwrap();
     fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+
     // Time out here, before the test runner does, so that the cleanup still runs.
     let status = Command::new("timeout")
         .args([
@@ -67,9 +69,10 @@ pub fn alone_within<F: FnOnce(&Machine)>(limit: Duration, test: F) {
         .env("KNARR_EVICTION_HARD", "memory.available<100Mi")
         .status()
         .expect("coreutils has timeout");
+
     remove_cgroups(dir.path());
-    let begun = dir.path().join(BEGUN).exists();
-    assert!(begun, "there is no test {name}: the closure has to be written in the test itself");
+    let has_begun = dir.path().join(BEGUN).exists();
+    assert!(has_begun, "there is no test {name}: the closure has to be written in the test itself");
     assert!(status.success(), "{name} failed on its machine: {status}");
 }
 
@@ -85,6 +88,7 @@ fn prepare() {
     let script = "conf=$(realpath /etc/resolv.conf); mount -t tmpfs run /run
         [ -e $conf ] || install -D -m 644 /dev/null $conf";
     assert!(Command::new("sh").args(["-ec", script]).status().unwrap().success());
+
     for line in [
         "link set lo up",
         "link add uplink type bridge",

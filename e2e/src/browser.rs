@@ -33,16 +33,19 @@ impl Browser {
         command.args(["-c", CHROMIUM]).env("HOME", home);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let answers = BufReader::new(child.stdout.take().unwrap());
-        let mut this = Self { child, answers, session: Value::Null, sent: 0, errors: Vec::new() };
-        let target = this.call("Target.createTarget", json!({"url": "about:blank"}));
+        let mut browser =
+            Self { child, answers, session: Value::Null, sent: 0, errors: Vec::new() };
+
+        let target = browser.call("Target.createTarget", json!({"url": "about:blank"}));
         let attach = json!({"targetId": target["targetId"], "flatten": true});
-        this.session = this.call("Target.attachToTarget", attach)["sessionId"].clone();
+        browser.session = browser.call("Target.attachToTarget", attach)["sessionId"].clone();
+
         for domain in ["Runtime", "Log", "Page"] {
-            this.call(&format!("{domain}.enable"), json!({}));
+            browser.call(&format!("{domain}.enable"), json!({}));
         }
-        this.call("Emulation.setFocusEmulationEnabled", json!({"enabled": true}));
-        this.resize(1280, 800);
-        this
+        browser.call("Emulation.setFocusEmulationEnabled", json!({"enabled": true}));
+        browser.resize(1280, 800);
+        browser
     }
 
     /// Calls a method of the protocol. The result is null if the call failed.
@@ -53,11 +56,13 @@ impl Browser {
             request["sessionId"] = self.session.clone();
         }
         self.child.stdin.as_mut().unwrap().write_all(format!("{request}\0").as_bytes()).unwrap();
+
         loop {
             let mut message = Vec::new();
             self.answers.read_until(0, &mut message).unwrap();
             assert_eq!(message.pop(), Some(0), "Chromium has ended");
             let mut message: Value = serde_json::from_slice(&message).unwrap();
+
             match message["method"].as_str() {
                 None if message["id"] == self.sent => return message["result"].take(),
                 Some("Log.entryAdded") if message["params"]["entry"]["source"] != "security" => {}
@@ -89,8 +94,8 @@ impl Browser {
 
     /// The visible text of the elements that a CSS selector matches, a line each.
     pub fn text(&mut self, selector: &str) -> String {
-        let all = format!("[...document.querySelectorAll({})]", json!(selector));
-        let text = self.eval(&format!("{all}.map(it => it.innerText).join('\\n')"));
+        let elements = format!("[...document.querySelectorAll({})]", json!(selector));
+        let text = self.eval(&format!("{elements}.map(it => it.innerText).join('\\n')"));
         text.as_str().unwrap_or_default().to_owned()
     }
 

@@ -23,12 +23,14 @@ impl Containerd {
         let dir = machine.path("containerd");
         fs::create_dir_all(dir.join("net.d")).unwrap();
         Outcome::of(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"])).success();
+
         // containerd always writes CNI results to /var/lib/cni, which other tests would report as a
         // leak.
         let var_lib = dir.join("var-lib");
         fs::create_dir(&var_lib).unwrap();
         Outcome::of(Command::new("mount").arg("--bind").arg(var_lib).arg("/var/lib")).success();
-        let place = |name: &str| dir.join(name).display().to_string();
+
+        let path_of = |name: &str| dir.join(name).display().to_string();
         let config = format!(
             "version = 3\nroot = '{root}'\nstate = '{state}'\n\
              [grpc]\naddress = '{socket}'\n\
@@ -39,25 +41,27 @@ impl Containerd {
              cdi_spec_dirs = ['{cdi}']\n\
              [plugins.'io.containerd.cri.v1.runtime'.cni]\n\
              bin_dirs = ['/usr/lib/cni']\nconf_dir = '{net}'\n",
-            root = place("root"),
-            state = place("state"),
-            socket = place("sock"),
-            opt = place("opt"),
+            root = path_of("root"),
+            state = path_of("state"),
+            socket = path_of("sock"),
+            opt = path_of("opt"),
             cdi = machine.path("root/var/run/cdi").display(),
-            net = place("net.d"),
+            net = path_of("net.d"),
         );
         fs::write(dir.join("config.toml"), config).unwrap();
-        fs::write(dir.join("net.d/10-test.conflist"), bridge(&place("addresses"))).unwrap();
+        fs::write(dir.join("net.d/10-test.conflist"), bridge(&path_of("addresses"))).unwrap();
+
         let mut command = Command::new(cached("containerd"));
         // containerd looks for its shim in `PATH`.
         let path = std::env::var("PATH").unwrap_or_default();
         let programs = cached("containerd").parent().unwrap().display().to_string();
         command.env("PATH", format!("{programs}:{path}:/usr/sbin:/sbin"));
         command.arg("--config").arg(dir.join("config.toml"));
+
         let process = Running::start("containerd", &mut command);
         process.line("that it is there", |line| line.contains("containerd successfully booted"));
         let this = Self { process, dir };
-        IMAGES.iter().for_each(|word| this.import(&machine.archive(word)));
+        IMAGES.iter().for_each(|image| this.import(&machine.archive(image)));
         this
     }
 

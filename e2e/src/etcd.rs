@@ -94,16 +94,17 @@ impl<'a> Etcd<'a> {
         let peers = peers.collect::<Vec<_>>().join(",");
         let url = self.url(n);
         let peer = peer(n);
-        let at = self.machine.path("").display().to_string();
+        let dir = self.machine.path("").display().to_string();
+
         let mut command = match self.whose {
             Members::Debian => Command::new("etcd"),
             Members::Knarr => self.machine.command("etcd"),
         };
-        command.arg(format!("--name=m{n}")).arg("--data-dir").arg(format!("{at}/etcd-{n}"));
+        command.arg(format!("--name=m{n}")).arg("--data-dir").arg(format!("{dir}/etcd-{n}"));
         command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--initial-cluster", &peers]);
-        command.args(self.flags.split_whitespace().map(|word| word.replace('@', &at)));
+        command.args(self.flags.split_whitespace().map(|word| word.replace('@', &dir)));
         self.members[n] = Some(Running::start(&format!("etcd {n}"), &mut command));
     }
 

@@ -74,6 +74,7 @@ impl Machine {
             self.try_kubectl(&format!("wait {object} --for=create --timeout={seconds}s"));
             outcome = self.try_kubectl(&args);
         }
+
         self.note_cgroups();
         if !outcome.status.success() {
             let state = self.try_kubectl(&format!("get {object} -o yaml")).out;

@@ -45,21 +45,24 @@ impl Neighbour {
             run(&format!("ip link add {LINK} type bridge"));
             run(&format!("ip link set {LINK} up"));
         }
+
         let script = "ip link set lo up && echo there && exec sleep 1000";
         let mut command = Command::new("unshare");
-        let space = Running::start(name, command.args(["--net", "sh", "-c", script]));
-        space.line("its namespace", |line| line == "there");
-        let process = space.pid().as_raw_nonzero();
+        let namespace = Running::start(name, command.args(["--net", "sh", "-c", script]));
+        namespace.line("its namespace", |line| line == "there");
+
+        let pid = namespace.pid().as_raw_nonzero();
         let relay = (!delay.is_zero()).then(|| relay(name, delay));
         run(&match relay {
-            Some(_) => format!("ip link set dev {INNER} netns {process} name eth0"),
-            None => format!("ip link add name {name} type veth peer name eth0 netns {process}"),
+            Some(_) => format!("ip link set dev {INNER} netns {pid} name eth0"),
+            None => format!("ip link add name {name} type veth peer name eth0 netns {pid}"),
         });
         run(&format!("ip link set dev {name} master {LINK} up"));
-        let this = Self { name: name.to_owned(), space, _relay: relay };
-        this.run(&format!("ip address add 10.9.0.{n}/24 dev eth0"));
-        this.run("ip link set eth0 up");
-        this
+
+        let neighbour = Self { name: name.to_owned(), space: namespace, _relay: relay };
+        neighbour.run(&format!("ip address add 10.9.0.{n}/24 dev eth0"));
+        neighbour.run("ip link set eth0 up");
+        neighbour
     }
 
     /// A command that runs a program in the machine's network namespace.

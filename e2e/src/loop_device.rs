@@ -14,8 +14,8 @@ impl LoopDevice {
     /// Creates a device of 1 MiB.
     pub fn new(file: &Path) -> Self {
         fs::write(file, vec![0; 1 << 20]).unwrap();
-        let made = Outcome::of(Command::new("losetup").args(["--find", "--show"]).arg(file));
-        Self(made.success().trim().to_owned())
+        let outcome = Outcome::of(Command::new("losetup").args(["--find", "--show"]).arg(file));
+        Self(outcome.success().trim().to_owned())
     }
 
     /// Its first bytes.

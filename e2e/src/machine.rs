@@ -69,8 +69,8 @@ impl Machine {
 
     /// Calls `call` with this machine's containerd, if it has one.
     fn containerd<R>(&self, call: impl FnOnce(&Containerd) -> R) -> Option<R> {
-        let mut own = self.containerd.as_ref()?.lock().unwrap();
-        Some(call(own.get_or_insert_with(|| Containerd::start(self))))
+        let mut containerd = self.containerd.as_ref()?.lock().unwrap();
+        Some(call(containerd.get_or_insert_with(|| Containerd::start(self))))
     }
 
     /// The same, as a user without any rights.
@@ -162,6 +162,7 @@ impl Machine {
         let binary = built("knarr-static");
         let dir = built("package");
         assert!(binary.exists(), "{}: run `scripts/build --debug` first", binary.display());
+
         let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts");
         let packaging = fs::read_dir(scripts.join("packaging")).unwrap();
         let sources = packaging.map(|entry| entry.unwrap().path());
@@ -171,14 +172,15 @@ impl Machine {
             Outcome::of(script.args(["--fast", "--binary"]).arg(&binary).arg(&dir)).success();
             fs::write(dir.join("stamp"), "made").unwrap();
         });
+
         let mut files = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
         files.find(|path| path.to_string_lossy().ends_with(ending)).unwrap()
     }
 
     /// Puts the images that the tests use into the node's store.
-    pub fn import(&self, word: &str) {
-        let archive = archive(word);
-        if self.containerd(|own| own.import(&archive)).is_some() {
+    pub fn import(&self, image: &str) {
+        let archive = archive(image);
+        if self.containerd(|containerd| containerd.import(&archive)).is_some() {
             return;
         }
         self.knarr(&format!("images import {} @root", archive.display())).success();

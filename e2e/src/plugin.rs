@@ -51,8 +51,8 @@ impl Plugin {
     ///
     /// # Errors
     /// The injected fault.
-    pub async fn called(&self, method: &str, what: &str) -> Result<(), Status> {
-        println!("{method} {what}");
+    pub async fn called(&self, method: &str, details: &str) -> Result<(), Status> {
+        println!("{method} {details}");
         let fault = self.dir.join("faults").join(method);
         match fs::read_to_string(&fault).unwrap_or_default().trim() {
             "error" => {
@@ -78,10 +78,12 @@ impl Plugin {
         for dir in [&self.dir.join("faults"), &self.registry] {
             fs::create_dir_all(dir).unwrap();
         }
+
         let socket = self.registry.join(format!("{}-reg.sock", self.name));
         let serving = listen(&self.endpoint());
         let registering = listen(&socket);
         let register = Server::builder().add_service(RegistrationServer::new(self));
+
         let mut end = signal(SignalKind::terminate()).unwrap();
         tokio::select! {
             served = service.serve_with_incoming(incoming(serving)) => served.unwrap(),

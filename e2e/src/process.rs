@@ -69,6 +69,7 @@ impl Running {
     pub fn start(name: &str, command: &mut Command) -> Self {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+
         let (send, lines) = channel();
         let seen = Arc::new(Mutex::new(String::new()));
         let outputs: [Box<dyn Read + Send>; 2] =
@@ -83,6 +84,7 @@ impl Running {
                 }
             });
         }
+
         Self { name: name.to_owned(), child, lines, seen }
     }
 

@@ -24,6 +24,7 @@ pub fn relay(port: u16, to: u16, delay: Duration) {
 fn pass_on(mut from: TcpStream, mut to: TcpStream, delay: Duration) {
     to.set_nodelay(true).unwrap();
     let (send, pieces) = channel::<(Instant, Vec<u8>)>();
+
     thread::spawn(move || {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(len @ 1..) = from.read(&mut buffer) {
@@ -32,6 +33,7 @@ fn pass_on(mut from: TcpStream, mut to: TcpStream, delay: Duration) {
             }
         }
     });
+
     for (due, bytes) in pieces {
         thread::sleep(due.saturating_duration_since(Instant::now()));
         if to.write_all(&bytes).is_err() {

@@ -19,6 +19,7 @@ impl Snapshot {
             let mut command = Command::new(words.next().unwrap());
             Outcome::of(command.args(words)).success().lines().map(str::to_owned).collect()
         };
+
         Self(BTreeMap::from([
             ("process", processes()),
             ("mount", mounts()),
@@ -60,14 +61,14 @@ impl Snapshot {
 
 /// All live processes except this one.
 fn processes() -> BTreeSet<String> {
-    let own = i32::try_from(std::process::id()).unwrap();
+    let self_pid = i32::try_from(std::process::id()).unwrap();
     let describe = |pid: i32| {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let dead = stat.rsplit(") ").next()?.starts_with('Z');
-        (!dead).then(|| format!("{pid} {}", String::from_utf8_lossy(&line).replace('\0', " ")))
+        let is_zombie = stat.rsplit(") ").next()?.starts_with('Z');
+        (!is_zombie).then(|| format!("{pid} {}", String::from_utf8_lossy(&line).replace('\0', " ")))
     };
-    Snapshot::pids().into_iter().filter(|pid| *pid != own).filter_map(describe).collect()
+    Snapshot::pids().into_iter().filter(|pid| *pid != self_pid).filter_map(describe).collect()
 }
 
 fn mounts() -> BTreeSet<String> {
@@ -100,20 +101,21 @@ pub(crate) fn cgroups(clusters: &BTreeSet<String>) -> impl Iterator<Item = Strin
 
 /// Files in system directories such as `/run` and `/etc`.
 fn files() -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    for place in ["/run", "/var/lib", "/etc", "/var/log", "/dev/shm", "/opt"] {
-        below(Path::new(place), 2, &mut |path| {
+    let mut files = BTreeSet::new();
+    for dir in ["/run", "/var/lib", "/etc", "/var/log", "/dev/shm", "/opt"] {
+        below(Path::new(dir), 2, &mut |path| {
             let name = path.to_string_lossy();
             if ["knarr", "kube", "cni", "netns"].iter().any(|word| name.contains(word)) {
-                found.insert(name.into_owned());
+                files.insert(name.into_owned());
             }
         });
     }
+
     // All runtimes share this directory and leave it. What counts is its content.
-    found.remove("/run/netns");
+    files.remove("/run/netns");
     let pins = fs::read_dir("/run/netns").into_iter().flatten().flatten();
-    found.extend(pins.map(|pin| pin.path().display().to_string()));
-    found
+    files.extend(pins.map(|pin| pin.path().display().to_string()));
+    files
 }
 
 fn below(dir: &Path, depth: u32, visit: &mut impl FnMut(&Path)) {

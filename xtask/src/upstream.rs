@@ -27,11 +27,13 @@ pub fn run(args: &[String]) -> Result<(), String> {
     let ([tree] | [tree, _]) = args else {
         return Err("name the root of a Kubernetes source tree".to_owned());
     };
+
     let before: Vec<Rows> = TABLES.iter().map(read).collect::<Result<_, _>>()?;
     generate(tree)?;
     for (table, before) in TABLES.iter().zip(before) {
         report(table.0, &before, &read(table)?);
     }
+
     let Some(old) = args.get(1) else {
         println!("RBAC, flags and conformance tests are not compared: name the old tree too");
         return Ok(());
@@ -95,6 +97,7 @@ fn field_rows(table: &str) -> Rows {
     let mut rows = Rows::new();
     let mut package = "";
     let mut owner = String::new();
+
     for line in table.lines() {
         if let Some(name) = line.strip_prefix("package ") {
             package = name;

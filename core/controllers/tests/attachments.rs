@@ -12,20 +12,22 @@ const PODS: Resource = Resource::new("v1", "pods");
 const NODES: usize = 3;
 
 fn controller() -> Vec<Controller> {
-    let mut all = knarr_controllers_core::all(&Config { kinds: sim::kinds(), ..Config::default() });
-    all.retain(|row| row.name == "persistentvolume-attach-detach-controller");
-    all
+    let mut controllers =
+        knarr_controllers_core::all(&Config { kinds: sim::kinds(), ..Config::default() });
+    controllers.retain(|it| it.name == "persistentvolume-attach-detach-controller");
+    controllers
 }
 
 /// Nodes, and two PersistentVolumes for one and the same disk.
 fn world() -> Sim {
     let mut sim = Sim::new(controller());
-    for at in 0..NODES {
+    for n in 0..NODES {
         let managed = json!({"volumes.kubernetes.io/controller-managed-attach-detach": "true"});
         sim.put(json!({"apiVersion": "v1", "kind": "Node",
-            "metadata": {"name": format!("n{at}"), "annotations": managed},
+            "metadata": {"name": format!("n{n}"), "annotations": managed},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
     }
+
     for name in ["one", "same"] {
         sim.put(json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
             "spec": {"accessModes": ["ReadWriteOnce"], "csi": {"driver": "d", "volumeHandle": "h"},

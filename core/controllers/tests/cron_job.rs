@@ -74,6 +74,7 @@ fn concurrency_policy_does_not_cover_a_manual_job() {
             "controller": true});
         sim.put(json!({"apiVersion": "batch/v1", "kind": "Job",
             "metadata": {"name": "manual", "namespace": "a", "ownerReferences": [owner]}}));
+
         wait(&mut sim, HOUR);
         assert_eq!(scheduled(&sim), [json!("2026-01-01T01:00:00Z"), Value::Null], "{policy}");
         let active = &sim.all("cronjobs")[0]["status"]["active"];

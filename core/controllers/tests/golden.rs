@@ -5,17 +5,17 @@ use knarr_reconcile_core::Controller;
 use crate::sim;
 
 pub fn named(name: &str) -> Vec<Controller> {
-    let mut all = knarr_controllers_core::all(&knarr_reconcile_core::Config {
+    let mut controllers = knarr_controllers_core::all(&knarr_reconcile_core::Config {
         kinds: sim::kinds(),
         ..Default::default()
     });
     if name != "all" {
-        all.push(knarr_controllers_core::cluster_trust_bundle_publisher::controller());
-        all.push(knarr_controllers_core::pod_certificate_request_cleaner::controller());
+        controllers.push(knarr_controllers_core::cluster_trust_bundle_publisher::controller());
+        controllers.push(knarr_controllers_core::pod_certificate_request_cleaner::controller());
     }
-    all.retain(|row| row.name == name || name == "all");
-    assert!(!all.is_empty(), "no controller {name}");
-    all
+    controllers.retain(|it| it.name == name || name == "all");
+    assert!(!controllers.is_empty(), "no controller {name}");
+    controllers
 }
 
 #[test]

@@ -71,13 +71,14 @@ fn cluster(size: usize) -> Sim {
     let mut sim = Sim::new(knarr_controllers_core::all(&config));
     sim.put(namespace("team"));
     sim.put(range("kubernetes", "10.96.0.0/16"));
-    for at in 0..size {
-        let name = format!("web-{at}");
-        let node_name = format!("node-{at}");
-        sim.put(node(&node_name, at % 2 == 0));
-        sim.put(namespace(&format!("team-{at}")));
+
+    for n in 0..size {
+        let name = format!("web-{n}");
+        let node_name = format!("node-{n}");
+        sim.put(node(&node_name, n % 2 == 0));
+        sim.put(namespace(&format!("team-{n}")));
         sim.put(deployment(&name));
-        sim.put(service(&name, &format!("10.96.{}.{}", at / 250, at % 250 + 1)));
+        sim.put(service(&name, &format!("10.96.{}.{}", n / 250, n % 250 + 1)));
         sim.settle();
         bind(&mut sim, &node_name);
     }
@@ -93,6 +94,7 @@ fn costs(sim: &mut Sim) -> Vec<(&'static str, u64)> {
         sim.settle();
         costs.push((what, sim.engine.view().visited() - before));
     };
+
     step("a node comes", &|sim| {
         sim.put(node("new", true));
     });
@@ -102,12 +104,14 @@ fn costs(sim: &mut Sim) -> Vec<(&'static str, u64)> {
     step("a node goes", &|sim| {
         sim.remove(NODES, &ObjectKey::new("", "node-1"));
     });
+
     step("an orphan comes", &|sim| {
         sim.put(pod("stray", "node-2"));
     });
     step("an orphan goes", &|sim| {
         sim.remove(PODS, &ObjectKey::new("team", "stray"));
     });
+
     step("a Deployment comes", &|sim| {
         sim.put(deployment("new"));
     });
@@ -115,6 +119,7 @@ fn costs(sim: &mut Sim) -> Vec<(&'static str, u64)> {
     step("a Service comes", &|sim| {
         sim.put(service("new", "10.96.9.9"));
     });
+
     step("a namespace comes", &|sim| {
         sim.put(namespace("new"));
     });
@@ -122,6 +127,7 @@ fn costs(sim: &mut Sim) -> Vec<(&'static str, u64)> {
         let resource = Resource::new("v1", "namespaces");
         sim.delete(resource, &ObjectKey::new("", "new"), &json!({}));
     });
+
     step("a range comes", &|sim| {
         sim.put(range("new", "10.97.0.0/16"));
     });
@@ -152,21 +158,24 @@ fn costs_of_addresses(given: usize) -> [u64; 2] {
         "status": {"conditions": [{"type": "Established", "status": "True"}]}}));
     sim.put(json!({"apiVersion": "network.knarr.io/v1", "kind": "IPPool",
         "metadata": {"name": "lan"}, "spec": {"addresses": ["192.0.0.0/16"]}}));
+
     let balancer = |name: &str| {
         let mut service = service(name, "10.96.9.9");
         service["spec"]["type"] = "LoadBalancer".into();
         service
     };
-    for at in 0..given {
-        sim.put(balancer(&format!("web-{at}")));
+    for n in 0..given {
+        sim.put(balancer(&format!("web-{n}")));
         sim.settle();
     }
+
     let services = Resource::new("v1", "services");
     let new = ObjectKey::new("team", "new");
     let before = sim.engine.view().visited();
     sim.put(balancer("new"));
     sim.settle();
     assert!(sim.get(services, &new).unwrap()["status"]["loadBalancer"]["ingress"].is_array());
+
     let after = sim.engine.view().visited();
     sim.remove(services, &new);
     sim.settle();
@@ -186,14 +195,16 @@ fn cost_of_a_charge(pods: usize) -> u64 {
     let mut sim = Sim::new(knarr_controllers_core::all(&config));
     sim.put(namespace("team"));
     sim.put(node("node", true));
-    for at in 0..pods {
-        sim.put(pod(&format!("web-{at}"), "node"));
+    for n in 0..pods {
+        sim.put(pod(&format!("web-{n}"), "node"));
     }
+
     sim.put(json!({"apiVersion": "v1", "kind": "ResourceQuota",
         "metadata": {"name": "q", "namespace": "team"}, "spec": {"hard": {"pods": "1k"}}}));
     sim.settle();
     let mut quota = sim.all("resourcequotas").remove(0);
     assert_eq!(quota["status"]["used"]["pods"], pods.to_string());
+
     let before = sim.engine.view().visited();
     quota["status"]["used"]["pods"] = (pods + 1).to_string().into();
     sim.put(pod("new", "node"));
@@ -219,19 +230,22 @@ fn cost_of_an_endpoint(size: usize) -> u64 {
             "conditions": [{"type": "Ready", "status": "True"}]});
         backend
     };
+
     sim.put(namespace("team"));
-    for at in 0..size {
-        let name = format!("node-{at}");
+    for n in 0..size {
+        let name = format!("node-{n}");
         sim.put(node(&name, true));
-        sim.put(backend(&format!("web-{at}"), &name));
+        sim.put(backend(&format!("web-{n}"), &name));
         sim.settle();
     }
+
     let mut balancer = service("new", "10.96.9.9");
     balancer["spec"]["selector"] = json!({"app": "shop", "component": "new"});
     balancer["spec"]["type"] = "LoadBalancer".into();
     balancer["spec"]["externalTrafficPolicy"] = "Local".into();
     sim.put(balancer);
     sim.settle();
+
     let before = sim.engine.view().visited();
     sim.put(backend("new", "node-0"));
     sim.settle();
@@ -250,15 +264,17 @@ fn cost_of_a_node_label(size: usize) -> u64 {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
     let mut sim = Sim::new(knarr_controllers_core::all(&config));
     sim.put(namespace("team"));
-    for at in 0..size {
-        sim.put(node(&format!("node-{at}"), true));
+    for n in 0..size {
+        sim.put(node(&format!("node-{n}"), true));
         sim.settle();
     }
+
     let mut daemon_set = deployment("agent");
     daemon_set["kind"] = "DaemonSet".into();
     sim.put(daemon_set);
     sim.settle();
     assert_eq!(sim.all("pods").len(), size);
+
     let mut node = sim.all("nodes").remove(0);
     let before = sim.engine.view().visited();
     node["metadata"]["labels"]["rack"] = "7".into();

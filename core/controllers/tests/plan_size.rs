@@ -15,6 +15,7 @@ fn workloads(count: i64, padding: usize) -> [Value; 4] {
         json!({"apiVersion": api_version, "kind": kind,
             "metadata": {"name": "a", "namespace": "a"}, "spec": spec})
     };
+
     let parallel = json!({"replicas": count, "podManagementPolicy": "Parallel"});
     // Validation limits an Indexed Job's parallelism.
     let indexed = json!({"parallelism": count.min(100_000), "completions": count,
@@ -30,11 +31,13 @@ fn workloads(count: i64, padding: usize) -> [Value; 4] {
 /// The number of Pods in each stage of the first plan that creates some.
 fn batches(workload: Value) -> Vec<usize> {
     let mut controllers = knarr_controllers_core::all(&Config::default());
-    let own = format!("{}-controller", workload["kind"].as_str().unwrap().to_lowercase());
-    controllers.retain(|controller| controller.name == own);
+    let name = format!("{}-controller", workload["kind"].as_str().unwrap().to_lowercase());
+    controllers.retain(|controller| controller.name == name);
+
     let mut sim = Sim::new(controllers);
     sim.refuse = Some((knarr_api_core::Resource::new("v1", "pods"), "exceeded quota".into()));
     sim.put(workload);
+
     let pods = |stage: &Vec<Write>| stage.iter().filter(|w| w.resource().plural == "pods").count();
     let sizes = |plan: Plan| plan.stages.iter().map(pods).filter(|size| *size > 0).collect();
     let mut plans = std::iter::from_fn(|| sim.step()).map(|job| sizes(job.plan));
@@ -123,15 +126,17 @@ fn service_endpoints_are_limited_by_ports_times_pods() {
     ports[0]["targetPort"] = 80.into();
     let spec = json!({"selector": {"app": "a"}, "ipFamilies": ["IPv4"], "ports": ports,
         "publishNotReadyAddresses": true});
-    let pod = |at| {
+    let pod = |n| {
         json!({"apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": format!("p{at}"), "namespace": "a", "labels": {"app": "a"}},
-            "status": {"phase": "Running", "podIPs": [{"ip": format!("10.244.0.{at}")}]}})
+            "metadata": {"name": format!("p{n}"), "namespace": "a", "labels": {"app": "a"}},
+            "status": {"phase": "Running", "podIPs": [{"ip": format!("10.244.0.{n}")}]}})
     };
     let objects = || (0..33).map(pod).chain([object("v1", "Service", spec.clone())]);
+
     let sim = settled("endpointslice-controller", objects());
     assert_eq!(sim.all("endpointslices")[0]["endpoints"].as_array().unwrap().len(), 32);
     assert!(sim.log.contains("EndpointsTruncated"));
+
     let sim = settled("endpoints-controller", objects());
     assert_eq!(sim.all("endpoints")[0]["subsets"][0]["addresses"].as_array().unwrap().len(), 32);
 }
@@ -151,15 +156,17 @@ fn stateful_set_with_too_many_claim_labels_gets_an_event() {
 
 #[test]
 fn named_ports_count_towards_the_size_of_a_network_policy() {
-    let port = |at| json!({"name": format!("p{at}"), "containerPort": at, "protocol": "TCP"});
+    let port = |n| json!({"name": format!("p{n}"), "containerPort": n, "protocol": "TCP"});
     let ports: Value = (1..=2000).map(port).collect();
     let mut pod = object("v1", "Pod", json!({"containers": [{"name": "c", "ports": ports}]}));
     pod["status"] = json!({"phase": "Running", "podIPs": [{"ip": "10.244.0.1"}]});
-    let absent = |at| json!([{"key": format!("k{at}"), "operator": "DoesNotExist"}]);
+
+    let absent = |n| json!([{"key": format!("k{n}"), "operator": "DoesNotExist"}]);
     let peers: Value =
-        (0..70).map(|at| json!({"podSelector": {"matchExpressions": absent(at)}})).collect();
+        (0..70).map(|n| json!({"podSelector": {"matchExpressions": absent(n)}})).collect();
     let spec = json!({"podSelector": {}, "policyTypes": ["Egress"],
         "egress": [{"to": peers, "ports": [{"port": "p1", "protocol": "TCP"}]}]});
+
     let mut sim = settled("network-policy-controller", [pod]);
     sim.put(object("networking.k8s.io/v1", "NetworkPolicy", spec));
     sim.step();

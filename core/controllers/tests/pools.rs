@@ -16,9 +16,10 @@ const POOLS: Resource = Resource::new("network.knarr.io/v1", "ippools");
 const ADDRESSES: usize = 5;
 
 fn controller() -> Vec<Controller> {
-    let mut all = knarr_controllers_core::all(&Config { kinds: sim::kinds(), ..Config::default() });
-    all.retain(|row| row.name == "service-lb-controller");
-    all
+    let mut controllers =
+        knarr_controllers_core::all(&Config { kinds: sim::kinds(), ..Config::default() });
+    controllers.retain(|it| it.name == "service-lb-controller");
+    controllers
 }
 
 fn definition() -> Value {
@@ -72,32 +73,33 @@ fn act() -> impl Strategy<Value = Act> {
 }
 
 fn play(sim: &mut Sim, act: &Act) {
-    let key = |at: &usize| ObjectKey::new("a", format!("s{at}"));
+    let key = |n: &usize| ObjectKey::new("a", format!("s{n}"));
     match act {
-        Act::Create(at) if sim.get(SERVICES, &key(at)).is_none() => {
-            sim.put(service(&format!("s{at}"), ""));
+        Act::Create(n) if sim.get(SERVICES, &key(n)).is_none() => {
+            sim.put(service(&format!("s{n}"), ""));
         }
-        Act::Ask(at, address) if sim.get(SERVICES, &key(at)).is_some() => {
-            let mut tree = sim.get(SERVICES, &key(at)).unwrap().clone();
+        Act::Ask(n, address) if sim.get(SERVICES, &key(n)).is_some() => {
+            let mut tree = sim.get(SERVICES, &key(n)).unwrap().clone();
             tree["spec"]["loadBalancerIP"] = format!("192.0.2.{address}").into();
             sim.put(tree);
         }
-        Act::Delete(at) if sim.get(SERVICES, &key(at)).is_some() => {
-            sim.remove(SERVICES, &key(at));
+        Act::Delete(n) if sim.get(SERVICES, &key(n)).is_some() => {
+            sim.remove(SERVICES, &key(n));
         }
         Act::Work(last_first) => {
             let mut jobs = jobs(sim);
             if *last_first {
                 jobs.reverse();
             }
+
             for job in jobs {
-                let is_there = |write: &knarr_reconcile_core::Write| match write {
+                let target_exists = |write: &knarr_reconcile_core::Write| match write {
                     knarr_reconcile_core::Write::Put { resource, object, .. } => {
                         sim.get(*resource, object).is_some()
                     }
                     _ => true,
                 };
-                if job.plan.stages.iter().flatten().all(is_there) {
+                if job.plan.stages.iter().flatten().all(target_exists) {
                     let done = sim.execute(job);
                     sim.engine.finish(&done.job, done.outcome, sim.now);
                 } else {
@@ -146,14 +148,16 @@ fn restarted_controller_waits_for_ip_pools_to_sync() {
     let bytes = |tree: &Value| serde_json::to_vec(tree).unwrap().into();
     for resource in engine.resources() {
         for ((_, _), (tree, revision)) in
-            sim.objects.iter().filter(|((own, _), _)| *own == resource)
+            sim.objects.iter().filter(|((other, _), _)| *other == resource)
         {
             engine.handle(resource, &Change::Put(bytes(tree), *revision));
         }
         engine.handle(resource, &Change::Synced(sim.revision));
     }
+
     let plan = |engine: &mut Engine, now| engine.poll(now, 0).map(|job| job.plan);
     assert_eq!(plan(&mut engine, sim.now), None);
+
     let (pool, revision) = &sim.objects[&(POOLS, ObjectKey::new("", "lan"))];
     engine.handle(POOLS, &Change::Put(bytes(pool), *revision));
     engine.handle(POOLS, &Change::Synced(sim.revision));

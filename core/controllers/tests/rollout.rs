@@ -22,9 +22,9 @@ fn deployment(replicas: i64, surge: &Value, unavailable: &Value, image: &str) ->
 
 fn cluster() -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut rows = knarr_controllers_core::all(&config);
-    rows.retain(|row| ["deployment-controller", "replicaset-controller"].contains(&row.name));
-    Sim::new(rows)
+    let mut controllers = knarr_controllers_core::all(&config);
+    controllers.retain(|it| ["deployment-controller", "replicaset-controller"].contains(&it.name));
+    Sim::new(controllers)
 }
 
 /// The numbers of non-terminating Pods, and of those that are Running.
@@ -41,11 +41,13 @@ fn roll(sim: &mut Sim, next: Value) -> (i64, i64) {
     let mut fewest = i64::MAX;
     let mut most = 0;
     sim.put(next);
+
     for _ in 0..400 {
         while sim.step().is_some() {
-            let (all, serving) = pods(sim);
-            (fewest, most) = (fewest.min(serving), most.max(all));
+            let (total, serving) = pods(sim);
+            (fewest, most) = (fewest.min(serving), most.max(total));
         }
+
         let before = sim.revision;
         sim.nodes_work(1);
         if sim.revision == before {
@@ -66,6 +68,7 @@ fn rolling_update_respects_max_surge_and_max_unavailable() {
         (3, json!("0%"), json!("1%"), 0, 1),
         (5, json!("100%"), json!(0), 5, 0),
     ];
+
     for (replicas, surge, unavailable, may_surge, may_lack) in cases {
         let mut sim = cluster();
         sim.put(deployment(replicas, &surge, &unavailable, "1"));
@@ -73,15 +76,18 @@ fn rolling_update_respects_max_surge_and_max_unavailable() {
         sim.nodes_work(usize::MAX);
         sim.settle();
         assert_eq!(pods(&sim), (replicas, replicas));
+
         let (fewest, most) = roll(&mut sim, deployment(replicas, &surge, &unavailable, "2"));
         assert!(fewest >= replicas - may_lack, "{replicas} {surge} {unavailable}: {fewest} served");
         assert!(
             most <= replicas + may_surge,
             "{replicas} {surge} {unavailable}: {most} were there"
         );
+
         assert_eq!(pods(&sim), (replicas, replicas));
         let images = sim.all("pods");
         assert!(images.iter().all(|pod| pod["spec"]["containers"][0]["image"] == "2"));
+
         let key = ObjectKey::new("a", "web");
         let live = sim.get(Resource::new("apps/v1", "deployments"), &key).unwrap();
         assert_eq!(live["status"]["updatedReplicas"], replicas);
@@ -101,11 +107,13 @@ fn rollover_converges_on_the_latest_template() {
         }
         sim.nodes_work(2);
     }
+
     for _ in 0..60 {
         sim.settle();
         sim.nodes_work(1);
     }
     sim.settle();
+
     assert_eq!(pods(&sim), (6, 6));
     assert!(sim.all("pods").iter().all(|pod| pod["spec"]["containers"][0]["image"] == "2"));
 }
@@ -119,19 +127,23 @@ fn recreate_waits_for_the_last_old_pod() {
         tree["spec"]["strategy"] = json!({"type": "Recreate"});
         tree
     };
+
     sim.put(with("1"));
     sim.settle();
     sim.nodes_work(9);
+
     sim.put(with("2"));
     sim.settle();
     let old = sim.all("pods");
     assert!(old.iter().all(|pod| pod["spec"]["containers"][0]["image"] == "1"));
     assert_eq!(pods(&sim), (0, 0));
+
     for pod in old {
         assert_eq!(sim.all("replicasets").len(), 1);
         sim.remove(PODS, &sim::key_of(&pod));
         sim.settle();
     }
+
     sim.nodes_work(9);
     sim.settle();
     assert_eq!(pods(&sim), (3, 3));

@@ -27,33 +27,39 @@ fn route(name: &str, paths: impl Iterator<Item = String>) -> String {
 
 #[test]
 fn route_with_128_typical_regexes_is_accepted() {
-    let paths = (0..128).map(|at| format!(r"/api/v[0-9]+/users/\w+/things{at}/\d+(/[^/]+)*"));
-    let told = world().line(&route("a/r", paths));
-    assert!(told.contains("a/r {\"name\":\"g\"} Accepted=True"), "{told}");
+    let paths = (0..128).map(|n| format!(r"/api/v[0-9]+/users/\w+/things{n}/\d+(/[^/]+)*"));
+    let output = world().line(&route("a/r", paths));
+    assert!(output.contains("a/r {\"name\":\"g\"} Accepted=True"), "{output}");
 }
 
 #[test]
 fn route_whose_regexes_exceed_the_memory_budget_is_refused() {
     let mut world = world();
-    let told = world.line(&route("a/r", (0..4224).map(|at| format!("a{{{}}}", 20_000 + at))));
-    assert!(told.contains(REFUSED), "{told}");
+    let output = world.line(&route("a/r", (0..4224).map(|n| format!("a{{{}}}", 20_000 + n))));
+    assert!(output.contains(REFUSED), "{output}");
     assert_eq!(world.line(&format!("GET http://h/{}", "a".repeat(20_000))), "=> 404\n");
+
     // Repeats of an expression count once.
-    let told = world.line(&route("a/r", (0..4224).map(|_| "a{1000}".to_owned())));
-    assert!(!told.contains(REFUSED), "{told}");
+    let output = world.line(&route("a/r", (0..4224).map(|_| "a{1000}".to_owned())));
+    assert!(!output.contains(REFUSED), "{output}");
 }
 
 #[test]
 fn regex_budget_is_per_namespace_and_favours_older_routes() {
     let mut world = world();
-    let large = |name: &str, at: usize| route(name, [format!("a{{{}}}", 30_000 + at)].into_iter());
-    let fits = |told: &str| !told.contains(REFUSED);
-    let accepted = (0..20).take_while(|at| fits(&world.line(&large(&format!("a/r{at}"), *at))));
+    let large = |name: &str, n: usize| route(name, [format!("a{{{}}}", 30_000 + n)].into_iter());
+    let fits = |output: &str| !output.contains(REFUSED);
+
+    let accepted = (0..20).take_while(|n| fits(&world.line(&large(&format!("a/r{n}"), *n))));
     let accepted = accepted.count();
     assert!((2..20).contains(&accepted), "{accepted}");
     assert!(fits(&world.line(&large("b/r", 0))), "another namespace has its own");
-    let told = world.line("delete http a/r0");
-    assert!(told.contains(&format!("a/r{accepted} {{\"name\":\"g\"}} Accepted=True")), "{told}");
+
+    let output = world.line("delete http a/r0");
+    assert!(
+        output.contains(&format!("a/r{accepted} {{\"name\":\"g\"}} Accepted=True")),
+        "{output}"
+    );
 }
 
 #[test]

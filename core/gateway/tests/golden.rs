@@ -56,32 +56,39 @@ fn gateway_accepts_only_the_oldest_100_listener_sets() {
         "gateway a/g {gatewayClassName: knarr, allowedListeners: {namespaces: {from: All}}, \
          listeners: [{name: http, port: 80, protocol: HTTP}]}",
     );
-    let mut set = |at: usize| {
+
+    let mut set = |n: usize| {
         world.line(&format!(
-            "set a/s{at} {{parentRef: {{name: g}}, listeners: [{{name: l, port: 80, protocol: \
-             HTTP, hostname: h{at}}}]}}"
+            "set a/s{n} {{parentRef: {{name: g}}, listeners: [{{name: l, port: 80, protocol: \
+             HTTP, hostname: h{n}}}]}}"
         ))
     };
-    let is_taken = |told: &str, at: usize| {
-        let told = told.lines().find(|line| line.contains(&format!("listenersets a/s{at} ")));
-        told.unwrap_or_else(|| panic!("nothing of {at}")).contains("Accepted=True")
+    let is_accepted = |output: &str, n: usize| {
+        let output = output.lines().find(|line| line.contains(&format!("listenersets a/s{n} ")));
+        output.unwrap_or_else(|| panic!("nothing of {n}")).contains("Accepted=True")
     };
-    for at in 0..100 {
-        assert!(is_taken(&set(at), at), "{at}");
+
+    for n in 0..100 {
+        assert!(is_accepted(&set(n), n), "{n}");
     }
     // Their names sort differently from their ages.
-    for at in [100, 101] {
-        let told = set(at);
-        assert!(told.contains("Accepted=False(TooManyListenerSets)"), "{told}");
+    for n in [100, 101] {
+        let output = set(n);
+        assert!(output.contains("Accepted=False(TooManyListenerSets)"), "{output}");
     }
-    let told = world.line("delete set a/s50");
-    assert!(is_taken(&told, 100) && !is_taken(&told, 101), "{told}");
+
+    let output = world.line("delete set a/s50");
+    assert!(is_accepted(&output, 100) && !is_accepted(&output, 101), "{output}");
+
     // Another namespace's first set ranks before this namespace's hundredth.
-    let told = world.line(
+    let output = world.line(
         "set b/s {parentRef: {name: g, namespace: a}, listeners: [{name: l, port: 80, protocol: \
          HTTP, hostname: b}]}",
     );
-    assert!(told.contains("listenersets b/s Accepted=True") && !is_taken(&told, 100), "{told}");
+    assert!(
+        output.contains("listenersets b/s Accepted=True") && !is_accepted(&output, 100),
+        "{output}"
+    );
 }
 
 #[test]

@@ -91,6 +91,7 @@ fn auth_url_is_self_referential_only_on_the_same_host_and_port() {
     let http = (80, Protocol::Http);
     let https = (443, Protocol::Tls);
     let open = || ("a", to("sso", ingress("open.example", &["/"], &[])));
+
     for (url, expected) in [
         ("http://open.example/auth", true),
         ("http://$host/auth", true),
@@ -103,6 +104,7 @@ fn auth_url_is_self_referential_only_on_the_same_host_and_port() {
         let world = world_of(&[open(), wildcard, app]);
         assert_eq!(world.authenticates_itself(http, "app.example"), expected, "{url}");
     }
+
     // The client chooses the host of a wildcard.
     let wildcard = with_tls(ingress("*.example", &["/"], &[("auth-url", "http://$host/auth")]));
     let world = world_of(&[open(), ("a", wildcard)]);
@@ -211,6 +213,7 @@ fn auth_url_is_refused_if_it_names_the_protected_backend() {
         let mut world = world_of(&[("a", to("admin", ingress("h", &["/own"], &[])))]);
         world.line(&format!("service a/admin {ports}"));
         let status = world.line(&format!("ingress a/admin {}", protected("h", "/admin", url)));
+
         assert_eq!(status.contains("the protected backend"), is_refused, "{url} {status}");
         assert_eq!(world.ask("GET", "http://h/admin") == "503", is_refused, "{url}");
     }
@@ -232,11 +235,12 @@ fn auth_url_is_refused_if_a_canary_joins_it_to_the_protected_backend() {
 
 #[test]
 fn foreign_path_refuses_an_auth_url_only_if_a_catch_all_would_answer() {
-    for (own, expected) in [("/", "503"), ("/oauth2", PROTECTED)] {
+    for (path, expected) in [("/", "503"), ("/oauth2", PROTECTED)] {
         let admin = protected("h", "/", "http://sso.example/oauth2/auth");
-        let mut world = world_of(&[("a", oauth2("sso.example", own)), ("a", admin)]);
+        let mut world = world_of(&[("a", oauth2("sso.example", path)), ("a", admin)]);
         world.line(&format!("ingress b/all {}", oauth2("sso.example", "/")));
         assert_eq!(world.ask("GET", "http://h/"), PROTECTED);
+
         let status = world.line(&format!("ingress b/o {}", oauth2("sso.example", "/oauth2/auth")));
         assert!(status.contains("auth-url: its path is in an Ingress of another"), "{status}");
         assert_eq!(world.ask("GET", "http://h/"), expected);
@@ -258,6 +262,7 @@ fn nginx_configuration_in_an_annotation_refuses_the_ingress() {
         let world = world_of(&[("a", ingress("h", &["/"], &[(name, text)]))]);
         assert_eq!(world.ask("GET", "http://h/"), "503", "{name}");
     }
+
     for name in ["mirror-target", "upstream-vhost", "x-forwarded-prefix", "rewrite-target"] {
         let key = format!("nginx.ingress.kubernetes.io/{name}");
         let value = text;
@@ -284,6 +289,7 @@ fn cert_manager_solver_is_neither_redirected_nor_authenticated() {
         (format!("traefik.ingress.kubernetes.io/{name}"), value.to_owned())
     };
     let nginx = [("force-ssl-redirect", "true"), ("auth-url", "http://sso/auth"), REGEX];
+
     for (class, (key, value)) in [
         ("nginx", ("nginx.ingress.kubernetes.io/auth-tls-secret".to_owned(), "ca".to_owned())),
         ("traefik", traefik("router.entrypoints", "websecure")),
@@ -300,10 +306,12 @@ fn cert_manager_solver_is_neither_redirected_nor_authenticated() {
             solver["rules"][0]["http"]["paths"][0]["pathType"] = path_type.into();
             site["annotations"][&key] = value.as_str().into();
             [site["ingressClassName"], solver["ingressClassName"]] = [class.into(), class.into()];
+
             let mut world = world_of(&[("a", site), ("a", solver)]);
             world.line("middleware a/https {redirectScheme: {scheme: https}}");
             world.line("middleware a/lan {ipAllowList: {sourceRange: [10.0.0.0/8]}}");
             world.line("class traefik knarr.io/gateway");
+
             let answer = world.ask("GET", &format!("http://h{challenge}"));
             assert_eq!(answer, "a/solver:80 (no such port)", "{key} {path_type}");
             assert!(["308", "403", "404"].contains(&&*world.ask("GET", "http://h/")), "{key}");
@@ -335,9 +343,11 @@ fn host_without_tls_answers_https_unless_a_gateway_listener_covers_it() {
         ("a", ingress("h.y.example", &["/"], &[])),
     ]);
     world.line("secret a/s d2lsZA==");
+
     assert_eq!(world.ask("GET", "https://h.x.example/"), SERVED);
     assert_eq!(world.line("certificate h.x.example"), "=> wild\n");
     assert_eq!(world.ask("GET", "https://h.y.example/"), SERVED);
+
     world.line("gatewayclass knarr knarr.io/gateway");
     world.line(
         "gateway a/g {gatewayClassName: knarr, listeners: [{name: l, port: 443, protocol: HTTPS, \

@@ -35,8 +35,11 @@ impl Nginx {
     fn start(locations: &[String]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let dir = directory.path().display();
-        let location = |(at, location)| {
-            format!("location {location} {{ proxy_set_header Host {at}; proxy_pass http://echo; }}")
+
+        let location = |(index, location)| {
+            format!(
+                "location {location} {{ proxy_set_header Host {index}; proxy_pass http://echo; }}"
+            )
         };
         let locations: String = locations.iter().enumerate().map(location).collect();
         let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
@@ -48,6 +51,7 @@ impl Nginx {
              server {{ listen unix:{dir}/front; root {dir}/none; {locations} }} }}"
         );
         std::fs::write(directory.path().join("conf"), config).unwrap();
+
         let mut nginx = Command::new("/usr/sbin/nginx");
         nginx.args(["-e", "stderr", "-c", &format!("{dir}/conf")]).stderr(Stdio::null());
         Self { process: nginx.spawn().expect("nginx is installed by scripts/setup"), directory }
@@ -62,6 +66,7 @@ impl Nginx {
                 Err(_) => std::thread::sleep(Duration::from_millis(10)),
             }
         };
+
         stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: h\r\n\r\n").as_bytes()).unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
@@ -84,11 +89,13 @@ fn compare(paths: &[&str], annotations: &[(&str, &str)], location: fn(&str) -> S
     let mut paths = paths.to_vec();
     paths.sort_by_key(|path| std::cmp::Reverse(path.len()));
     let mut nginx = Nginx::start(&paths.iter().map(|path| location(path)).collect::<Vec<_>>());
+
     let ingresses = paths.iter().enumerate();
     let ingresses: Vec<(&str, Value)> = ingresses
-        .map(|(at, path)| ("a", to(&format!("s{at}"), ingress("h", &[path], annotations))))
+        .map(|(index, path)| ("a", to(&format!("s{index}"), ingress("h", &[path], annotations))))
         .collect();
     let world = world_of(&ingresses);
+
     let requests = STARTS.split(' ').flat_map(|start| ENDS.map(|end| format!("{start}{end}")));
     let differences = requests.filter_map(|path| {
         let ours = world.ask("GET", &format!("http://h{}", normalised_path(&path).unwrap()));

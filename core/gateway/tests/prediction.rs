@@ -15,6 +15,7 @@ fn problems(classes: &[&str], default_certificate: Option<Key>) -> Vec<String> {
             object["apiVersion"] = "networking.k8s.io/v1".into();
         }
     }
+
     let settings = PredictionSettings {
         config: Config { http_port: 80, https_port: 443, default_certificate, ..Config::default() },
         ingress_classes: classes.iter().map(ToString::to_string).collect(),
@@ -45,9 +46,10 @@ fn prediction_lists_every_outage_and_lost_protection() {
         "Warning Ingress buffers: knarr does not implement and ignores",
         "Warning Ingress gzip: Middleware a/gzip is ignored",
     ];
-    let found = problems(&["nginx", "traefik"], None);
-    let fits = found.iter().zip(expected).all(|(found, start)| found.starts_with(start));
-    assert!(fits && found.len() == expected.len(), "{found:#?}");
+
+    let actual = problems(&["nginx", "traefik"], None);
+    let fits = actual.iter().zip(expected).all(|(actual, start)| actual.starts_with(start));
+    assert!(fits && actual.len() == expected.len(), "{actual:#?}");
 }
 
 #[test]

@@ -100,9 +100,11 @@ impl Api {
         self.writes = 0;
         for _ in 0..seconds {
             for gateway in &mut *gateways {
-                let own = gateway.instance.with_state(gateway.ports.clone(), gateway.is_serving);
+                let instance =
+                    gateway.instance.with_state(gateway.ports.clone(), gateway.is_serving);
                 let stored = decode(&self.lease).unwrap();
-                let update = gateway.registrar.plan(&self.lease, &stored, &own, gateway.uptime);
+                let update =
+                    gateway.registrar.plan(&self.lease, &stored, &instance, gateway.uptime);
 
                 gateway.registrar = self.commit(update, Writer::Registered);
                 gateway.uptime += Duration::from_secs(1);

@@ -55,6 +55,7 @@ fn redirects_have_traefiks_status_and_location() {
     let regex = "{redirectRegex: {regex: '^https?://([^/]+)/old/(?P<rest>.*)', \
                  replacement: 'https://${1}/new/${rest}'}}";
     let unanchored = "{redirectRegex: {regex: '/a(b)', replacement: '/$1x/$1/$$'}}";
+
     for (spec, method, url, expected) in [
         (scheme, "GET", "http://h/a?b", "301 https://h/a?b"),
         (scheme, "POST", "http://h/a", "308 https://h/a"),
@@ -95,6 +96,7 @@ fn unusable_middleware_refuses_the_ingress() {
         assert_eq!(world.ask("GET", "http://h/"), "503");
         assert!(world.line("middleware a/m {compress: {}}").contains("Middleware a/m is ignored"));
         assert_eq!(world.ask("GET", "http://h/"), SERVED);
+
         let status = world.line(&format!("middleware a/m {spec}"));
         assert!(
             status.contains("Not served: router.middlewares") && status.contains(cause),
@@ -112,11 +114,13 @@ fn chain_protects_every_path_that_traefik_would_match() {
     world.line("middleware a/lan {ipWhiteList: {sourceRange: [10.0.0.0/8]}}");
     world.line("middleware a/login {basicAuth: {secret: users}}");
     world.line(&format!("credentials a/users {{any: {USERS}}}"));
+
     for path in ["/admin", "/admin.php", "//admin"] {
         assert_eq!(world.ask("GET", &format!("https://h{path}")), "403");
         let answer = world.ask("GET", &format!("https://h{path} client=10.0.0.1"));
         assert_eq!(answer, format!("Basic check, {SERVED}"));
     }
+
     world.line("delete middleware a/lan");
     assert_eq!(world.ask("GET", "https://h/admin client=10.0.0.1"), "503");
 }
@@ -178,6 +182,7 @@ fn paths_are_rewritten_as_in_traefik() {
         world.line("middleware b/add {addPrefix: {prefix: /v1}}");
         world.line("middleware b/relative {addPrefix: {prefix: 'v 1/'}}");
         world.line("middleware b/replace {replacePath: {path: /new}}");
+
         assert_eq!(world.ask("GET", &format!("http://h{path}")), expected, "{names} {path}");
     }
 }

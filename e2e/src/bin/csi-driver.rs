@@ -126,10 +126,12 @@ impl Node for Driver {
     ) -> Answer<NodePublishVolumeResponse> {
         let request = request.into_inner();
         self.0.called("NodePublishVolume", &request.volume_id).await?;
+
         let staging = &*request.staging_target_path;
         let target = &*request.target_path;
         let is_new = !is_mounted(target);
-        if request.volume_capability.is_some_and(|asked| asked.block.is_some()) {
+
+        if request.volume_capability.is_some_and(|capability| capability.block.is_some()) {
             let device = self.0.dir.join("volumes").join(&request.volume_id).join("device");
             let device = fs::read_to_string(device).map_err(failed)?;
             if is_new {
@@ -138,6 +140,7 @@ impl Node for Driver {
             }
             return Ok(Response::new(NodePublishVolumeResponse {}));
         }
+
         fs::create_dir_all(target).map_err(failed)?;
         if staging.is_empty() {
             if is_new {
@@ -231,10 +234,12 @@ impl Controller for Driver {
         if size > CAPACITY {
             return Err(Status::resource_exhausted("there is not so much"));
         }
+
         let folder = self.0.dir.join("volumes").join(&request.name);
         fs::create_dir_all(folder).map_err(failed)?;
         println!("parameters {:?} secrets {:?}", request.parameters, request.secrets);
         self.0.called("CreateVolume", &request.name).await?;
+
         Ok(Response::new(CreateVolumeResponse {
             volume: Some(Volume {
                 capacity_bytes: size,
@@ -287,8 +292,9 @@ impl Controller for Driver {
         if capacity_bytes > CAPACITY {
             return Err(Status::out_of_range("there is not so much"));
         }
-        let what = format!("{} {capacity_bytes}", request.volume_id);
-        self.0.called("ControllerExpandVolume", &what).await?;
+
+        let details = format!("{} {capacity_bytes}", request.volume_id);
+        self.0.called("ControllerExpandVolume", &details).await?;
         let node_expansion_required = true;
         Ok(Response::new(ControllerExpandVolumeResponse {
             capacity_bytes,

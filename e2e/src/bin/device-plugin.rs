@@ -40,7 +40,7 @@ impl Plugin {
         let broken = std::fs::read_to_string(&self.broken).unwrap_or_default();
         let device = |id: &String| Device {
             id: id.clone(),
-            health: match broken.lines().any(|own| own == id) {
+            health: match broken.lines().any(|line| line == id) {
                 true => "Unhealthy".to_owned(),
                 false => "Healthy".to_owned(),
             },
@@ -66,15 +66,15 @@ impl DevicePlugin for Plugin {
 
     async fn list_and_watch(&self, _: Request<Empty>) -> Answer<Self::ListAndWatchStream> {
         let plugin = self.clone();
-        let mut told = None;
-        let looks = IntervalStream::new(tokio::time::interval(LOOK));
-        let news = looks.filter_map(move |_| {
+        let mut last_sent = None;
+        let ticks = IntervalStream::new(tokio::time::interval(LOOK));
+        let updates = ticks.filter_map(move |_| {
             let devices = plugin.devices();
-            let is_new = told.as_ref() != Some(&devices);
-            told = Some(devices.clone());
+            let is_new = last_sent.as_ref() != Some(&devices);
+            last_sent = Some(devices.clone());
             is_new.then_some(Ok(devices))
         });
-        Ok(Response::new(Box::pin(news)))
+        Ok(Response::new(Box::pin(updates)))
     }
 
     /// Prefers the last devices in sorted order.
@@ -82,27 +82,35 @@ impl DevicePlugin for Plugin {
         &self,
         request: Request<PreferredAllocationRequest>,
     ) -> Answer<PreferredAllocationResponse> {
-        let choose = |mut own: Vec<String>, count: i32| {
-            own.sort();
-            let first = own.len() - usize::try_from(count).unwrap();
-            ContainerPreferredAllocationResponse { device_i_ds: own.split_off(first) }
+        let choose = |mut ids: Vec<String>, count: i32| {
+            ids.sort();
+            let first = ids.len() - usize::try_from(count).unwrap();
+            ContainerPreferredAllocationResponse { device_i_ds: ids.split_off(first) }
         };
+
         let requests = request.into_inner().container_requests.into_iter();
-        let container_responses =
-            requests.map(|own| choose(own.available_device_i_ds, own.allocation_size)).collect();
+        let container_responses = requests
+            .map(|container| choose(container.available_device_i_ds, container.allocation_size))
+            .collect();
         Ok(Response::new(PreferredAllocationResponse { container_responses }))
     }
 
     async fn allocate(&self, request: Request<AllocateRequest>) -> Answer<AllocateResponse> {
         let requests = request.into_inner().container_requests;
-        if requests.iter().flat_map(|own| &own.devices_ids).any(|id| id.starts_with("refused")) {
+        if requests
+            .iter()
+            .flat_map(|container| &container.devices_ids)
+            .any(|id| id.starts_with("refused"))
+        {
             return Err(Status::internal("it is on fire"));
         }
-        let container_responses = requests.into_iter().map(|own| {
-            let ids = own.devices_ids.join(",");
+
+        let container_responses = requests.into_iter().map(|container| {
+            let ids = container.devices_ids.join(",");
             println!("Allocate {ids}");
             let cdi = ("cdi.k8s.io/test".to_owned(), "test.io/thing=cdi".to_owned());
             let variable = if ids == "nvidia" { "NVIDIA_VISIBLE_DEVICES" } else { "THINGS" };
+
             ContainerAllocateResponse {
                 annotations: (ids == "cdi").then_some(cdi).into_iter().collect(),
                 envs: [(variable.to_owned(), ids)].into(),
@@ -153,6 +161,7 @@ async fn main() {
     let ids: Vec<String> = args.collect();
     let socket = folder.join(format!("{resource}.sock"));
     let plugin = Plugin { ids, broken: folder.join(format!("{resource}.broken")) };
+
     // A starting kubelet removes the socket, which tells plugins to register again.
     loop {
         std::fs::remove_file(&socket).ok();
@@ -160,8 +169,10 @@ async fn main() {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
+
         let service = Server::builder().add_service(DevicePluginServer::new(plugin.clone()));
         let served = tokio::spawn(service.serve_with_incoming(UnixListenerStream::new(listener)));
+
         let mut is_registered = false;
         while socket.exists() {
             is_registered = is_registered || register(&folder, &resource).await.is_ok();

@@ -58,26 +58,30 @@ impl Driver {
         command.args(["get", "resourceclaim", &claim.name, "-n", &claim.namespace, "-o", "json"]);
         let claimed: Value = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
         assert_eq!(claimed["metadata"]["uid"], claim.uid);
+
         let results = claimed["status"]["allocation"]["devices"]["results"].as_array().unwrap();
-        let word = |result: &Value, key: &str| result[key].as_str().unwrap().to_owned();
+        let field = |result: &Value, key: &str| result[key].as_str().unwrap().to_owned();
         let id = |name: &str| format!("{}-{name}", claim.uid);
+
         let edits = results.iter().map(|result| {
-            let name = word(result, "device");
+            let name = field(result, "device");
             let node = json!({"path": format!("/dev/{name}"), "hostPath": "/dev/null"});
-            let env = format!("{}={name}", word(result, "request").to_uppercase());
+            let env = format!("{}={name}", field(result, "request").to_uppercase());
             let hook = json!({"hookName": "createContainer", "path": "/usr/bin/python3",
                 "args": ["python3", "-c", HOOK]});
             let edits = json!({"env": [env], "deviceNodes": [node], "hooks": [hook]});
             json!({"name": id(&name), "containerEdits": edits})
         });
+
         let devices: Vec<Value> = edits.collect();
         let specification = json!({"cdiVersion": "0.6.0", "kind": self.kind(), "devices": devices});
         fs::write(self.specification(claim), specification.to_string()).unwrap();
+
         let prepared = results.iter().map(|result| Device {
-            request_names: vec![word(result, "request")],
-            pool_name: word(result, "pool"),
-            device_name: word(result, "device"),
-            cdi_device_ids: vec![format!("{}={}", self.kind(), id(&word(result, "device")))],
+            request_names: vec![field(result, "request")],
+            pool_name: field(result, "pool"),
+            device_name: field(result, "device"),
+            cdi_device_ids: vec![format!("{}={}", self.kind(), id(&field(result, "device")))],
             share_id: None,
         });
         prepared.collect()
@@ -125,11 +129,12 @@ impl DraResourceHealth for Driver {
         _: Request<NodeWatchResourcesRequest>,
     ) -> Result<Response<Self::NodeWatchResourcesStream>, Status> {
         let file = self.0.dir.join("broken");
-        let mut told = None;
-        let looks = IntervalStream::new(tokio::time::interval(Duration::from_millis(20)));
-        let news = looks.filter_map(move |_| {
+        let mut last_sent = None;
+        let ticks = IntervalStream::new(tokio::time::interval(Duration::from_millis(20)));
+        let updates = ticks.filter_map(move |_| {
             let broken = fs::read_to_string(&file).unwrap_or_default();
-            let is_new = told.as_ref() != Some(&broken);
+            let is_new = last_sent.as_ref() != Some(&broken);
+
             let device = |name: &str| DeviceHealth {
                 device: Some(DeviceIdentifier {
                     pool_name: "node-1".to_owned(),
@@ -139,10 +144,10 @@ impl DraResourceHealth for Driver {
                 ..DeviceHealth::default()
             };
             let devices = ["gpu-0", "gpu-1"].map(device).to_vec();
-            told = Some(broken);
+            last_sent = Some(broken);
             is_new.then_some(Ok(NodeWatchResourcesResponse { devices }))
         });
-        Ok(Response::new(Box::pin(news)))
+        Ok(Response::new(Box::pin(updates)))
     }
 }
 

@@ -40,6 +40,7 @@ pub(super) fn read(
         if files.is_empty() {
             return Err(format!("{} has no .{extension} files in {directory}", tree.display()));
         }
+
         let prefix = if directories.len() > 1 { format!("{directory} ") } else { String::new() };
         for file in files.iter().filter(|file| !file.to_string_lossy().ends_with("_test.go")) {
             let text = fs::read_to_string(file).map_err(|e| format!("{}: {e}", file.display()))?;

@@ -22,6 +22,7 @@ pub fn request(
     sent.user = user.to_owned();
     sent.content_type = request.content_type.to_owned();
     sent.body = request.body.as_ref().map(Value::to_string).unwrap_or_default();
+
     let response = cluster.respond(&sent);
     let body = response.bytes().expect("it is no stream");
     match response.code {
@@ -85,10 +86,11 @@ impl Reflector {
     /// The next watch event, if there is one.
     pub fn next(&mut self, cluster: &mut Cluster) -> Option<Change> {
         let Some(stream) = &mut self.stream else {
-            let (query, begins) = self.cursor.begin(self.asked);
+            let (query, first_change) = self.cursor.begin(self.asked);
             self.stream = Some(self.open(cluster, &query));
-            return begins.or_else(|| self.next(cluster));
+            return first_change.or_else(|| self.next(cluster));
         };
+
         if stream.items.is_empty() {
             stream.follow(cluster);
         }
@@ -108,6 +110,7 @@ impl Reflector {
         sent.user = self.user.clone();
         let response = cluster.respond(&sent);
         let Body::Watch(spec) = response.body else { panic!("{} may not watch {path}", self.user) };
+
         let mut items = VecDeque::new();
         let after = match spec.start {
             WatchStart::After(after) => after,

@@ -49,8 +49,10 @@ struct Replay {
 pub fn check(cluster: &Cluster) -> usize {
     let keyspace = cluster.keyspace();
     let mut replay = Replay::default();
-    let all = KeyRange::prefix(Bytes::from_static(b"/registry/"));
-    for event in keyspace.events(&all, Revision(0), keyspace.revision(), usize::MAX).unwrap().events
+    let registry = KeyRange::prefix(Bytes::from_static(b"/registry/"));
+
+    for event in
+        keyspace.events(&registry, Revision(0), keyspace.revision(), usize::MAX).unwrap().events
     {
         let apply = match event.key.split(|byte| *byte == b'/').nth(2) {
             Some(b"deployments") => Replay::deployment,
@@ -58,6 +60,7 @@ pub fn check(cluster: &Cluster) -> usize {
             Some(b"pods") => Replay::pod,
             _ => continue,
         };
+
         let stored = event.new.as_ref().or(event.old.as_ref()).unwrap();
         let mut object: Value = serde_json::from_slice(&stored.value).unwrap();
         if event.new.is_none() {
@@ -116,8 +119,10 @@ impl Replay {
         let is_observed =
             object["status"]["observedGeneration"] == object["metadata"]["generation"];
         let is_new = set.object.is_null();
+
         set.lowest = if is_observed || is_new { replicas } else { replicas.min(set.lowest) };
         set.object.clone_from(&object);
+
         self.note_disruption(&uid);
         if replicas < reported && is_rollout_step {
             self.check_scale_down(&object);
@@ -130,10 +135,12 @@ impl Replay {
         let Some(strategy) = strategy.filter(|_| !self.disrupted.contains(deployment)) else {
             return;
         };
+
         let replicas = text(set, DESIRED).parse().unwrap();
         let minimum = replicas - max_unavailable(strategy, replicas);
-        let own = self.sets.values().filter(|own| controller(&own.object) == deployment);
-        let retained: i64 = own.map(ReplicaSet::retained).sum();
+        let siblings = self.sets.values().filter(|it| controller(&it.object) == deployment);
+        let retained: i64 = siblings.map(ReplicaSet::retained).sum();
+
         assert!(
             retained >= minimum,
             "scaling {} to {} leaves {retained} available Pods, but {replicas} replicas with \

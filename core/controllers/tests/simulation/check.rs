@@ -24,18 +24,22 @@ pub fn always(cluster: &mut Cluster) {
     let nodes = list(cluster, NODES);
     let mut addresses = BTreeSet::new();
     let mut ranges = BTreeSet::new();
+
     for node in &nodes {
         let name = text(node, "/metadata/name");
         let range = text(node, "/spec/podCIDR");
         assert!(range.is_empty() || ranges.insert(range), "two nodes have {range}");
-        let here = pods.iter().filter(|pod| pod["spec"]["nodeName"] == name);
-        let here: Vec<&Value> = here.filter(|pod| pod["status"]["phase"] != "Failed").collect();
-        assert!(here.len() <= MAX_PODS, "{name} has too many Pods: {here:#?}");
+
+        let node_pods = pods.iter().filter(|pod| pod["spec"]["nodeName"] == name);
+        let node_pods: Vec<&Value> =
+            node_pods.filter(|pod| pod["status"]["phase"] != "Failed").collect();
+        assert!(node_pods.len() <= MAX_PODS, "{name} has too many Pods: {node_pods:#?}");
+
         // Pods of an earlier node with the same name have addresses in another range.
-        let own = range.strip_suffix("0/24").unwrap_or("none");
-        for address in here.iter().map(|pod| text(pod, "/status/podIP")) {
-            let new = !address.starts_with(own) || addresses.insert(address);
-            assert!(new, "two Pods have {address}");
+        let prefix = range.strip_suffix("0/24").unwrap_or("none");
+        for address in node_pods.iter().map(|pod| text(pod, "/status/podIP")) {
+            let is_unique = !address.starts_with(prefix) || addresses.insert(address);
+            assert!(is_unique, "two Pods have {address}");
         }
     }
 }
@@ -47,42 +51,52 @@ pub fn settled(cluster: &mut Cluster) {
     let nodes = list(cluster, NODES);
     // As upstream, Failed Pods of a node that was temporarily gone may remain.
     pods.retain(|pod| pod["status"]["phase"] != "Failed");
+
     let namespaces = list(cluster, Resource::new("v1", "namespaces"));
     for object in [&sets, &deployments, &pods, &nodes, &namespaces].into_iter().flatten() {
         assert!(object["metadata"]["deletionTimestamp"].is_null(), "it never goes: {object}");
     }
+
     for node in &nodes {
-        let fine = !text(node, "/spec/podCIDR").is_empty() && node["spec"]["taints"].is_null();
-        assert!(fine, "a node that is heard can be used: {node}");
+        let is_usable = !text(node, "/spec/podCIDR").is_empty() && node["spec"]["taints"].is_null();
+        assert!(is_usable, "a node that is heard can be used: {node}");
     }
+
     for pod in &pods {
-        let on = |node: &Value| {
+        let pods_on = |node: &Value| {
             pods.iter().filter(|pod| pod["spec"]["nodeName"] == node["metadata"]["name"]).count()
         };
         let runs = !text(pod, "/status/podIP").is_empty();
-        assert!(runs || nodes.iter().all(|node| on(node) == MAX_PODS), "it has room: {pod}");
+        assert!(runs || nodes.iter().all(|node| pods_on(node) == MAX_PODS), "it has room: {pod}");
     }
+
     check_owners(&pods, &sets, "/status/replicas");
     for deployment in &deployments {
-        let own = |set: &&Value| controller(set) == text(deployment, "/metadata/uid");
-        let sets: Vec<&Value> = sets.iter().filter(own).collect();
+        let is_owned = |set: &&Value| controller(set) == text(deployment, "/metadata/uid");
+        let sets: Vec<&Value> = sets.iter().filter(is_owned).collect();
         let used = sets.iter().filter(|set| set["spec"]["replicas"] != 0);
+
         let image = "/spec/template/spec/containers/0/image";
-        let right = used.clone().all(|set| text(set, image) == text(deployment, image));
+        let has_image = used.clone().all(|set| text(set, image) == text(deployment, image));
         let count: i64 = used.filter_map(|set| set["spec"]["replicas"].as_i64()).sum();
-        assert!(right && deployment["spec"]["replicas"] == count, "{deployment} {sets:#?}");
+        assert!(has_image && deployment["spec"]["replicas"] == count, "{deployment} {sets:#?}");
     }
     check_endpoints(cluster, &pods);
 }
 
 /// Checks that every object has its owner, and that each owner's spec and status match the count.
-fn check_owners(pods: &[Value], sets: &[Value], told: &str) {
+fn check_owners(pods: &[Value], sets: &[Value], status_pointer: &str) {
     let mut counts: BTreeMap<&str, i64> = BTreeMap::new();
     pods.iter().for_each(|pod| *counts.entry(controller(pod)).or_default() += 1);
+
     for set in sets {
         let count = counts.remove(text(set, "/metadata/uid")).unwrap_or(0);
         assert_eq!(set["spec"]["replicas"], count, "{set}");
-        assert_eq!(set.pointer(told).and_then(Value::as_i64).unwrap_or(0), count, "{set}");
+        assert_eq!(
+            set.pointer(status_pointer).and_then(Value::as_i64).unwrap_or(0),
+            count,
+            "{set}"
+        );
     }
     assert!(counts.is_empty(), "nobody wants the Pods of {counts:?}");
 }
@@ -91,6 +105,7 @@ fn check_owners(pods: &[Value], sets: &[Value], told: &str) {
 fn check_endpoints(cluster: &mut Cluster, pods: &[Value]) {
     let slices = list(cluster, Resource::new("discovery.k8s.io/v1", "endpointslices"));
     let services = list(cluster, Resource::new("v1", "services"));
+
     for service in services.iter().filter(|service| service["spec"]["selector"].is_object()) {
         let key = key_of(service);
         let selector = LabelSelector::from_map(&service["spec"]["selector"]);
@@ -100,10 +115,12 @@ fn check_endpoints(cluster: &mut Cluster, pods: &[Value]) {
         });
         let wanted: BTreeSet<&str> =
             selected.map(|pod| text(pod, "/status/podIP")).filter(|ip| !ip.is_empty()).collect();
-        let own = slices.iter().filter(|slice| controller(slice) == text(service, "/metadata/uid"));
-        let endpoints = own.flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
-        let found: BTreeSet<&str> =
+
+        let owned =
+            slices.iter().filter(|slice| controller(slice) == text(service, "/metadata/uid"));
+        let endpoints = owned.flat_map(|slice| slice["endpoints"].as_array().into_iter().flatten());
+        let actual: BTreeSet<&str> =
             endpoints.map(|endpoint| text(endpoint, "/addresses/0")).collect();
-        assert_eq!(found, wanted, "{key}");
+        assert_eq!(actual, wanted, "{key}");
     }
 }

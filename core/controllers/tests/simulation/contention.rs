@@ -210,6 +210,7 @@ impl Contention {
         for claim in &claims {
             assert_ne!(claim["status"]["phase"], "Lost", "{claim}");
         }
+
         for pod in api::list(&mut self.0.cluster, PODS) {
             let name = text(&pod, "/spec/volumes/0/persistentVolumeClaim/claimName");
             let is_usable = |claim: &Value| {

@@ -58,6 +58,7 @@ impl Machine {
         if !self.up || self.heartbeat.is_some_and(|last| now.duration_since(last) < HEARTBEAT) {
             return;
         }
+
         let stamp = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let resources = json!({"cpu": "2", "memory": "4Gi", "pods": "10"});
         let status = json!({"status": {"capacity": resources, "allocatable": resources,
@@ -65,6 +66,7 @@ impl Machine {
                 "lastTransitionTime": stamp}]}});
         let key = ObjectKey::new("", &*self.name);
         let patch = ApiRequest::patch(NODES, &key, "status", PatchType::Strategic, status);
+
         let mut node = self.ask(cluster, &patch);
         if node.as_ref().is_err_and(|error| error.is(Reason::NotFound)) {
             let object =
@@ -74,6 +76,7 @@ impl Machine {
             // The old Pod CIDR belonged to the deleted Node.
             (self.range, node) = (None, self.ask(cluster, &patch));
         }
+
         let node = node.expect("a node may say how it is");
         self.range = node["spec"]["podCIDR"].as_str().map(str::to_owned);
         self.heartbeat = Some(now);
@@ -122,6 +125,7 @@ impl Machine {
         let Some(pod) = self.pods.values().find(|pod| !is_done(pod)).cloned() else {
             return false;
         };
+
         let answer = match pod["metadata"]["deletionTimestamp"].is_null() {
             true => self.run(cluster, &pod),
             false => self.end(cluster, &pod),

@@ -63,13 +63,18 @@ const KINDS: [(&str, &str, &str, bool); 16] = [
 ];
 
 fn config() -> Config {
-    let row = |&(api_version, kind, plural, namespaced): &(&'static str, &str, &'static str, _)| {
-        KindRow { kind: kind.to_owned(), resource: Resource::new(api_version, plural), namespaced }
-    };
+    let kind_row =
+        |&(api_version, kind, plural, namespaced): &(&'static str, &str, &'static str, _)| {
+            KindRow {
+                kind: kind.to_owned(),
+                resource: Resource::new(api_version, plural),
+                namespaced,
+            }
+        };
     Config {
         root_ca: "CA".to_owned(),
         cluster_cidrs: vec!["10.244.0.0/16".to_owned()],
-        kinds: KINDS.iter().map(row).collect(),
+        kinds: KINDS.iter().map(kind_row).collect(),
         node_monitor_grace_period: None,
         ..Config::default()
     }
@@ -215,9 +220,10 @@ impl Simulation {
 
     /// Injects a random change or fault.
     fn disturb(&mut self) {
-        let what = self.random.index(25);
-        self.log.line(format_args!("disturbance {what}"));
-        match what {
+        let disturbance = self.random.index(25);
+        self.log.line(format_args!("disturbance {disturbance}"));
+
+        match disturbance {
             0..=4 => self.create_deployment(),
             5..=10 => self.change_deployment(5),
             11 => self.delete(DEPLOYMENTS),
@@ -234,8 +240,8 @@ impl Simulation {
             14 => self.delete(NAMESPACES),
             15 => self.delete(NODES),
             16 => {
-                let at = self.random.index(self.machines.len());
-                self.machines[at].up = !self.machines[at].up;
+                let index = self.random.index(self.machines.len());
+                self.machines[index].up = !self.machines[index].up;
             }
             17 => self.ring.restart(&config()),
             18 => self.scheduling = Scheduling::new(self.random.draw()),
@@ -268,10 +274,10 @@ impl Simulation {
         (0..7).any(|turn| self.act((first + turn) % 7, trouble))
     }
 
-    fn act(&mut self, who: usize, trouble: usize) -> bool {
+    fn act(&mut self, actor: usize, trouble: usize) -> bool {
         let now = self.cluster.now();
         let Self { random, cluster, ring, scheduling, machines, log, .. } = self;
-        match who {
+        match actor {
             0 => ring.deliver_event(cluster, random),
             1 => ring.poll(now, random.draw(), log),
             2 => ring.answer(cluster, random, trouble, now),
@@ -279,9 +285,9 @@ impl Simulation {
             4 => scheduling.poll(now, log),
             5 => scheduling.answer(cluster, random, trouble, now),
             _ => {
-                let at = random.index(machines.len());
-                machines[at..].iter_mut().any(|machine| machine.work(cluster))
-                    || machines[..at].iter_mut().any(|machine| machine.work(cluster))
+                let first = random.index(machines.len());
+                machines[first..].iter_mut().any(|machine| machine.work(cluster))
+                    || machines[..first].iter_mut().any(|machine| machine.work(cluster))
             }
         }
     }
@@ -300,11 +306,13 @@ impl Simulation {
         self.calm = true;
         self.ring.stray.clear();
         self.ring.delays_replica_sets = false;
+
         // Add nodes so that every Pod can be scheduled.
         self.machines.extend((10..15).map(Machine::new));
         for machine in &mut self.machines {
             (machine.up, machine.pulls_every_image) = (true, true);
         }
+
         let end = self.cluster.now() + SignedDuration::from_mins(10);
         while self.cluster.now() < end {
             while self.step() {}
@@ -318,6 +326,7 @@ impl Simulation {
     fn run(seed: u64, steps: usize, log: Log) -> String {
         let mut simulation = Self::new(seed, log);
         simulation.wait(1);
+
         for _ in 0..steps {
             if simulation.random.one_in(25) {
                 simulation.disturb();
@@ -325,6 +334,7 @@ impl Simulation {
             }
             simulation.step();
         }
+
         simulation.settle();
         check::always(&mut simulation.cluster);
         check::settled(&mut simulation.cluster);
@@ -341,12 +351,15 @@ impl Simulation {
         let only = ["deployment", "replicaset", "serviceaccount", "node-ipam", "node-lifecycle"];
         let controllers = only.map(|name| format!("{name}-controller")).into();
         simulation.ring = ControllerManager::new(&Config { controllers, ..config() });
+
         simulation.wait(1);
         simulation.run_until_idle();
         // The nodes learn their Pod CIDRs with their next heartbeat.
         simulation.wait(20);
+
         let strategy = simulation.rolling_update();
         simulation.create_app(("default", "web"), 6, &strategy);
+
         for change in 0..changes {
             // Most changes are made to an idle cluster, the rest while it is still reacting.
             if change == 0 || !simulation.random.one_in(3) {
@@ -393,13 +406,15 @@ fn no_duplicate_pods_are_created_with_delayed_watches() {
         simulation.wait(1);
         (0..3).for_each(|_| simulation.create_deployment());
         simulation.settle();
+
         let deployments = api::list(&mut simulation.cluster, DEPLOYMENTS);
-        let wanted = deployments.iter().filter_map(|found| found["spec"]["replicas"].as_u64());
+        let wanted = deployments.iter().filter_map(|it| it["spec"]["replicas"].as_u64());
+
         let keyspace = simulation.cluster.keyspace();
         let pods = KeyRange::prefix(Bytes::from_static(b"/registry/pods/"));
         let changes = keyspace.events(&pods, Revision(0), keyspace.revision(), usize::MAX);
-        let made = changes.unwrap().events.iter().filter(|change| change.old.is_none()).count();
-        assert_eq!(made as u64, wanted.sum::<u64>(), "seed {seed}");
+        let created = changes.unwrap().events.iter().filter(|change| change.old.is_none()).count();
+        assert_eq!(created as u64, wanted.sum::<u64>(), "seed {seed}");
     }
 }
 

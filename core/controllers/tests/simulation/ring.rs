@@ -117,9 +117,10 @@ impl ControllerManager {
     pub fn deliver_event(&mut self, cluster: &mut Cluster, random: &mut Random) -> bool {
         let count = self.reflectors.len();
         let first = random.index(count);
-        for at in (0..count).map(|at| (first + at) % count) {
+
+        for index in (0..count).map(|index| (first + index) % count) {
             let (resource, reflector) =
-                self.reflectors.iter_mut().nth(at).expect("it is one of them");
+                self.reflectors.iter_mut().nth(index).expect("it is one of them");
             if let Some(change) = reflector.next(cluster) {
                 self.engine.handle(*resource, &change);
                 if *resource == knarr_reconcile_core::DEFINITIONS {
@@ -144,9 +145,11 @@ impl ControllerManager {
         if self.flights.len() >= MAX_JOBS {
             return false;
         }
+
         let Some(job) = self.engine.poll(now, seed) else { return false };
         let controller = &self.engine.controllers()[job.controller];
         log.line(format_args!("{} {}: {:?}", controller.name, job.key.object, job.plan));
+
         let groups = "system:serviceaccounts system:serviceaccounts:kube-system";
         let user = match job.plan.asks[..] {
             [Ask::Watched { .. }] => MANAGER.to_owned(),
@@ -165,16 +168,17 @@ impl ControllerManager {
         trouble: usize,
         now: Timestamp,
     ) -> bool {
-        let is_delayed = |at: &usize| {
-            self.delays_replica_sets && self.flights[*at].user.contains(":replicaset-controller")
+        let is_delayed = |index: &usize| {
+            self.delays_replica_sets && self.flights[*index].user.contains(":replicaset-controller")
         };
-        let mut due = (0..self.flights.len()).filter(|at| !is_delayed(at)).collect();
-        let Some(at) = random.remove(&mut due) else { return false };
-        let flight = &mut self.flights[at];
-        let open = |at: &usize| flight.answers[*at].is_none();
-        let open: Vec<usize> = (0..flight.answers.len()).filter(open).collect();
-        if !open.is_empty() {
-            let which = open[random.index(open.len())];
+        let mut due = (0..self.flights.len()).filter(|index| !is_delayed(index)).collect();
+        let Some(index) = random.remove(&mut due) else { return false };
+
+        let flight = &mut self.flights[index];
+        let is_unanswered = |index: &usize| flight.answers[*index].is_none();
+        let unanswered: Vec<usize> = (0..flight.answers.len()).filter(is_unanswered).collect();
+        if !unanswered.is_empty() {
+            let which = unanswered[random.index(unanswered.len())];
             let sent = &flight.requests[which];
             let unknown = Err(ClientError::Unknown("trouble".to_owned()));
             let answer = match trouble {
@@ -187,21 +191,23 @@ impl ControllerManager {
             };
             flight.answers[which] = Some(answer);
         }
+
         if flight.answers.iter().all(Option::is_some) {
-            self.resume(at, now);
+            self.resume(index, now);
         }
         true
     }
 
-    fn resume(&mut self, at: usize, now: Timestamp) {
-        let flight = &mut self.flights[at];
+    fn resume(&mut self, index: usize, now: Timestamp) {
+        let flight = &mut self.flights[index];
         if !flight.requests.is_empty() {
             let answers = std::mem::take(&mut flight.answers).into_iter().flatten().collect();
             flight.execution.handle(answers);
             flight.next();
         }
+
         if flight.requests.is_empty() {
-            let Finished { job, outcome, .. } = self.flights.swap_remove(at).execution.finish();
+            let Finished { job, outcome, .. } = self.flights.swap_remove(index).execution.finish();
             if let Outcome::Unknown(_, resources) = &outcome {
                 for resource in resources {
                     if let Some(reflector) = self.reflectors.get_mut(resource) {

@@ -59,7 +59,7 @@ impl Scheduling {
                 match change {
                     Change::Restarted(_) => scheduler.handle_restarted(kind),
                     Change::Synced(_) => scheduler.handle_synced(kind),
-                    Change::Put(bytes, at) => scheduler.handle_put(kind, &bytes, at),
+                    Change::Put(bytes, revision) => scheduler.handle_put(kind, &bytes, revision),
                     Change::Deleted(bytes, _) => scheduler.handle_deleted(kind, &bytes),
                 }
                 return true;

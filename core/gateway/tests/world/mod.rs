@@ -112,13 +112,14 @@ fn endpoint(word: &str) -> Value {
 }
 
 /// Formats conditions in one line, with the reason if it differs from the type.
-fn conditions(all: &Value) -> String {
-    let one = |condition: &Value| {
+fn conditions(list: &Value) -> String {
+    let describe = |condition: &Value| {
         assert_eq!(condition["observedGeneration"], GENERATION, "{condition}");
         let text = |key: &str| condition[key].as_str().unwrap().to_owned();
         let kind = text("type");
         let status = text("status");
         let reason = text("reason");
+
         if kind == "PartiallyInvalid" {
             format!("{kind}={status}({reason}: {})", text("message"))
         } else if reason == kind {
@@ -127,23 +128,24 @@ fn conditions(all: &Value) -> String {
             format!("{kind}={status}({reason})")
         }
     };
-    all.as_array().unwrap().iter().map(one).collect::<Vec<_>>().join(" ")
+    list.as_array().unwrap().iter().map(describe).collect::<Vec<_>>().join(" ")
 }
 
 fn status(update: &StatusUpdate) -> String {
     let request = update.request(&json!({}), "now").unwrap();
     let status = &request.body.unwrap()["status"];
-    let mut told = String::new();
+    let mut output = String::new();
     let name =
         format!("{} {}/{}", update.resource.plural, update.object.namespace, update.object.name);
-    if let Some(all) = status.get("conditions") {
-        writeln!(told, "=> {name} {}", conditions(all)).unwrap();
+
+    if let Some(list) = status.get("conditions") {
+        writeln!(output, "=> {name} {}", conditions(list)).unwrap();
     }
     for listener in status["listeners"].as_array().into_iter().flatten() {
         let kinds = listener["supportedKinds"].as_array().unwrap().iter();
         let kinds: Vec<_> = kinds.map(|kind| kind["kind"].as_str().unwrap()).collect();
         writeln!(
-            told,
+            output,
             "=>   {} {} [{}] {}",
             listener["name"].as_str().unwrap(),
             listener["attachedRoutes"],
@@ -152,19 +154,21 @@ fn status(update: &StatusUpdate) -> String {
         )
         .unwrap();
     }
+
     for ancestor in status["ancestors"].as_array().into_iter().flatten() {
-        let of = &ancestor["ancestorRef"]["name"];
-        writeln!(told, "=> {name} {of} {}", conditions(&ancestor["conditions"])).unwrap();
+        let gateway = &ancestor["ancestorRef"]["name"];
+        writeln!(output, "=> {name} {gateway} {}", conditions(&ancestor["conditions"])).unwrap();
     }
     for parent in status["parents"].as_array().into_iter().flatten() {
-        let to = &parent["parentRef"];
-        writeln!(told, "=> {name} {to} {}", conditions(&parent["conditions"])).unwrap();
+        let parent_ref = &parent["parentRef"];
+        writeln!(output, "=> {name} {parent_ref} {}", conditions(&parent["conditions"])).unwrap();
     }
-    if told.is_empty() {
-        writeln!(told, "=> {name} {status}").unwrap();
+
+    if output.is_empty() {
+        writeln!(output, "=> {name} {status}").unwrap();
     }
-    update.warnings.iter().for_each(|warning| writeln!(told, "=>   event: {warning}").unwrap());
-    told
+    update.warnings.iter().for_each(|warning| writeln!(output, "=>   event: {warning}").unwrap());
+    output
 }
 
 impl Fixture {
@@ -182,6 +186,7 @@ impl Fixture {
             own_addresses,
             ..Config::default()
         };
+
         Self {
             model: Model::new(config.clone(), key_pair, has_certificate),
             replica: Replica::default(),
@@ -223,8 +228,8 @@ impl Fixture {
                 self.model.set_taken_ports([port].into());
                 self.proxy.set_taken_ports([port].into());
                 self.route();
-                let told: String = self.model.statuses().iter().map(status).collect();
-                format!("{told}=> wanted: {}\n", self.router.ports().contains(&port))
+                let statuses: String = self.model.statuses().iter().map(status).collect();
+                format!("{statuses}=> wanted: {}\n", self.router.ports().contains(&port))
             }
             "secrets" => format!("=> {:?}\n", self.secrets),
             "at" => {
@@ -252,6 +257,7 @@ impl Fixture {
             }
         };
         let Some(map) = map else { return "=> unchanged\n".to_owned() };
+
         let change = self.record.insert(Change::Put(map.to_string().into(), 1));
         self.model.apply_record(change).unwrap();
         self.replica.apply(Topic::Record, change);
@@ -293,20 +299,22 @@ impl Fixture {
         self.model.statuses();
     }
 
-    fn put(&mut self, word: &str, name: &str, rest: &str, gone: bool) -> String {
-        let kind = KINDS.iter().find(|(known, _)| *known == word);
-        let kind = kind.unwrap_or_else(|| panic!("no kind {word}")).1;
+    fn put(&mut self, kind_name: &str, name: &str, rest: &str, is_deleted: bool) -> String {
+        let kind = KINDS.iter().find(|(known, _)| *known == kind_name);
+        let kind = kind.unwrap_or_else(|| panic!("no kind {kind_name}")).1;
         let (namespace, name) = name.split_once('/').unwrap_or(("", name));
-        let mut object = if gone { json!({}) } else { object(kind, name, rest) };
+        let mut object = if is_deleted { json!({}) } else { object(kind, name, rest) };
+
         let age = self.ages.len();
-        let age = *self.ages.entry(format!("{word} {namespace}/{name}")).or_insert(age);
+        let age = *self.ages.entry(format!("{kind_name} {namespace}/{name}")).or_insert(age);
         object["metadata"]["namespace"] = namespace.into();
         object["metadata"]["name"] = name.into();
         object["metadata"]["generation"] = GENERATION.into();
         object["metadata"]["creationTimestamp"] =
             format!("2026-01-01T00:{:02}:{:02}Z", age / 60, age % 60).into();
+
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap());
-        let change = if gone { Change::Deleted(bytes, 1) } else { Change::Put(bytes, 1) };
+        let change = if is_deleted { Change::Deleted(bytes, 1) } else { Change::Put(bytes, 1) };
         self.model.apply(kind, &change).unwrap();
         self.replica.apply(Topic::Objects(kind), &change);
         self.history.push((kind, change));
@@ -319,9 +327,9 @@ impl Fixture {
             _ if name.is_empty() => "500".to_owned(),
             None => format!("{name} (no such port)"),
             Some(backend) => {
-                let all: Vec<_> = backend.endpoints.iter().map(ToString::to_string).collect();
+                let endpoints: Vec<_> = backend.endpoints.iter().map(ToString::to_string).collect();
                 let tls = backend.tls.as_ref().map(|tls| format!(" as {}", tls.hostname));
-                format!("{name} [{}]{}", all.join(" "), tls.unwrap_or_default())
+                format!("{name} [{}]{}", endpoints.join(" "), tls.unwrap_or_default())
             }
         }
     }
@@ -358,6 +366,7 @@ impl Fixture {
             method: "GET",
             header: &|_| None,
         };
+
         let decision = self.router.route((None, port), &head).unwrap();
         let Check::External(auth) = &*decision.checks[0] else { panic!("{decision:?}") };
         let target = auth.url.host.as_deref().unwrap_or(host);
@@ -374,12 +383,14 @@ impl Fixture {
         };
         let name = words.get(2).copied().unwrap_or_default();
         let port = (self.at, (words[1].parse().unwrap(), protocol));
+
         match self.router.stream(port, name) {
             None => "nowhere".to_owned(),
             Some((rule, is_passthrough)) => {
-                let to: Vec<_> = rule.backends.iter().map(|one| self.backend(&one.name)).collect();
-                let how = if is_passthrough { " as it is" } else { "" };
-                format!("{}{how}", to.join(", "))
+                let backends: Vec<_> =
+                    rule.backends.iter().map(|it| self.backend(&it.name)).collect();
+                let suffix = if is_passthrough { " as it is" } else { "" };
+                format!("{}{suffix}", backends.join(", "))
             }
         }
     }
@@ -392,10 +403,11 @@ impl Fixture {
         let (host, path) = rest.split_at(rest.find('/').unwrap());
         let (host, port) =
             host.split_once(':').map_or((host, None), |(host, port)| (host, Some(port)));
-        let (protocol, usual) =
+        let (protocol, default_port) =
             if scheme == "https" { (Protocol::Tls, 443) } else { (Protocol::Http, 80) };
-        let port = port.map_or(usual, |port| port.parse().unwrap());
+        let port = port.map_or(default_port, |port| port.parse().unwrap());
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
+
         let header = |name: &str| {
             let found = headers.iter().find(|(key, _)| *key == name);
             found.map(|(_, value)| Cow::Borrowed(*value))
@@ -405,6 +417,7 @@ impl Fixture {
         let client = header("client").as_deref().unwrap_or("203.0.113.1").parse().unwrap();
         let is_https = scheme == "https";
         let head = RequestHead { client, is_https, host, path, query, method, header: &header };
+
         let decision = match self.router.route((self.at, (port, protocol)), &head) {
             Ok(decision) => decision,
             Err(NoRoute::NotFound) => return "404".to_owned(),
@@ -412,6 +425,7 @@ impl Fixture {
             Err(NoRoute::Denied(Denial::Source)) => return "403".to_owned(),
             Err(NoRoute::Denied(Denial::Refused)) => return "503".to_owned(),
         };
+
         let authority = host;
         let place =
             Place { method, scheme, host, authority, port, path, prefix: decision.prefix, query };
@@ -423,11 +437,14 @@ impl Fixture {
             let Some((path, headers)) = PathStep::apply(&filters.path_steps, path) else {
                 return "400".to_owned();
             };
-            return headers.iter().fold(path, |all, (name, value)| format!("{all} {name}={value}"));
+            return headers
+                .iter()
+                .fold(path, |text, (name, value)| format!("{text} {name}={value}"));
         }
-        let backends = decision.rule.backends.iter().map(|one| {
-            let weight = if one.weight == 1 { String::new() } else { format!("{}x ", one.weight) };
-            format!("{weight}{}", self.backend(&one.name))
+
+        let backends = decision.rule.backends.iter().map(|it| {
+            let weight = if it.weight == 1 { String::new() } else { format!("{}x ", it.weight) };
+            format!("{weight}{}", self.backend(&it.name))
         });
         let backends: Vec<_> = backends.collect();
         let redirect = decision.rule.filters.as_ref().and_then(|it| it.redirect.as_ref());
@@ -436,6 +453,7 @@ impl Fixture {
             None if backends.is_empty() => "500".to_owned(),
             None => backends.join(", "),
         };
+
         let kind = |check| format!("{check:?}").split('(').next().unwrap().to_owned() + " check, ";
         decision.checks.iter().map(kind).chain([target]).collect()
     }
