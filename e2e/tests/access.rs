@@ -8,11 +8,12 @@ use crate::manifests::nginx;
 
 /// A kubeconfig with nothing in it but the server and a token.
 fn kubeconfig_of(machine: &Machine, token: &str) -> String {
-    let of = |field: &str| {
+    let cluster_field = |field: &str| {
         machine.kubectl(&format!("config view --raw -o jsonpath={{.clusters[0].cluster.{field}}}"))
     };
-    let server = of("server");
-    let ca = of("certificate-authority-data");
+    let server = cluster_field("server");
+    let ca = cluster_field("certificate-authority-data");
+
     let text = format!(
         "apiVersion: v1
 kind: Config
@@ -38,14 +39,16 @@ fn service_account_lists_secrets_only_with_a_role_binding() {
         machine.wait("serviceaccount/default", "create");
         let token = machine.kubectl("create token default");
         let config = kubeconfig_of(machine, token.trim());
-        let who = as_other(machine, &config, "auth whoami").success();
-        assert!(who.contains("system:serviceaccount:default:default"), "{who}");
+
+        let whoami = as_other(machine, &config, "auth whoami").success();
+        assert!(whoami.contains("system:serviceaccount:default:default"), "{whoami}");
         let refused = as_other(machine, &config, "get secrets").failure();
         assert!(
             refused.contains("Error from server (Forbidden)")
                 && refused.contains("User \"system:serviceaccount:default:default\" cannot list"),
             "{refused}"
         );
+
         machine.kubectl("create role reader --verb=list --resource=secrets");
         machine.kubectl("create rolebinding reader --role=reader --serviceaccount=default:default");
         as_other(machine, &config, "get secrets").success();
@@ -67,12 +70,14 @@ metadata: {name: lasting, annotations: {kubernetes.io/service-account.name: defa
 "#,
         );
         machine.wait("secret/lasting", "jsonpath={.data.token}");
+
         let encoded = "-o go-template={{.data.token|base64decode}}";
         let token = machine.kubectl(&format!("get secret lasting {encoded}"));
         let config = kubeconfig_of(machine, &token);
-        let who = as_other(machine, &config, "auth whoami").success();
-        assert!(who.contains("system:serviceaccount:default:default"), "{who}");
+        let whoami = as_other(machine, &config, "auth whoami").success();
+        assert!(whoami.contains("system:serviceaccount:default:default"), "{whoami}");
         assert_ne!(machine.value("secret/lasting", r".data.ca\.crt"), "");
+
         machine.kubectl("delete secret lasting");
         let refused = as_other(machine, &config, "auth whoami").failure();
         assert!(refused.contains("You must be logged in to the server"), "{refused}");
@@ -159,6 +164,7 @@ fn startup_restores_missing_parts_of_bootstrap_objects() {
             let file = machine.path("data/admin.kubeconfig");
             machine.kubectl(&format!("--kubeconfig {} {args}", file.display()))
         };
+
         let server = serve();
         let field = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/peerPort";
         let objects = [
@@ -174,15 +180,17 @@ fn startup_restores_missing_parts_of_bootstrap_objects() {
                 tree.pointer(path).cloned()
             })
         };
+
         let mut expected = read();
         for (object, path) in objects {
             kubectl(&format!(
                 r#"patch {object} --type json -p [{{"op":"remove","path":"{path}"}}]"#
             ));
         }
-        let never = "rbac.authorization.kubernetes.io/autoupdate=false --overwrite";
-        kubectl(&format!("annotate {} {never}", objects[3].0));
+        let no_autoupdate = "rbac.authorization.kubernetes.io/autoupdate=false --overwrite";
+        kubectl(&format!("annotate {} {no_autoupdate}", objects[3].0));
         expected[3] = None;
+
         drop(server);
         let server = serve();
         assert_eq!(read(), expected);

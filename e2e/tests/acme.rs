@@ -27,6 +27,7 @@ impl Ca {
             "managementListenAddress": format!("{HOST}:15000"), "httpPort": 80, "tlsPort": 443,
             "certificate": machine.path("api.pem"), "privateKey": machine.path("api.key")}});
         fs::write(machine.path("pebble.json"), config.to_string()).unwrap();
+
         let mut dns = Command::new("pebble-challtestsrv");
         dns.args([
             "-http01=",
@@ -36,6 +37,7 @@ impl Ca {
             "-defaultIPv4",
             gateway,
         ]);
+
         let mut pebble = Command::new("pebble");
         pebble.args(["-strict", "-dnsserver", "127.0.0.1:8053", "-config"]);
         pebble.arg(machine.path("pebble.json")).env("PEBBLE_VA_NOSLEEP", "1");
@@ -44,6 +46,7 @@ impl Ca {
             _dns: Running::start("pebble's DNS", &mut dns),
             pebble: Running::start("pebble", &mut pebble),
         };
+
         for port in [8053, 8055, 14000, 15000] {
             eventually(PATIENCE, "pebble listens", || TcpStream::connect((HOST, port)).is_ok());
         }
@@ -170,9 +173,11 @@ fn three_servers_share_one_account_and_order_each_certificate_once() {
         let gateway = "10.44.0.1";
         let ca = Ca::start(machine, gateway);
         let _up = up(machine, "--servers 3");
+
         let hosts = ["a.example.com", "b.example.com", "c.example.com"];
         machine.apply(&hosts.map(|host| ingress("default", host)).join("\n---\n"));
         hosts.iter().for_each(|host| wait_for_trusted_certificate(machine, host, gateway));
+
         let log = eventually_some(PATIENCE, "the last order ends", || {
             let log = machine.value("configmap/acme-orders -n kube-system", ".data.attempts");
             (!log.contains("\"isFinished\":false")).then_some(log)

@@ -130,6 +130,7 @@ fn common_setup_errors_suggest_a_fix() {
     alone(|machine| {
         let token = format!("K10{}::abcdef.0123456789abcdef", "0".repeat(64));
         let agent = |server, token| format!("agent @root --server {server} --token {token}");
+
         for (args, expected) in [
             (agent("127.0.0.1:6443", &*token), "use https://127.0.0.1:6443"),
             (agent("https://127.0.0.1:6443", &token[..85]), "the join token is cut off"),
@@ -139,6 +140,7 @@ fn common_setup_errors_suggest_a_fix() {
             let error = machine.knarr(&args).failure();
             assert!(error.contains(expected) && !error.contains("0123456"), "{error}");
         }
+
         fs::create_dir(machine.path("data")).unwrap();
         assert!(machine.knarr("check upgrade @data @root").success().contains("can use the state"));
     });

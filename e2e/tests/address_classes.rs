@@ -18,6 +18,7 @@ fn unusable_ranges_and_addresses_are_refused_with_the_reason() {
             let refused = machine.knarr(&format!("{SERVER} {flags}")).failure();
             assert!(refused.contains(reason), "{range}: {refused}");
         }
+
         let server = machine.start(SERVER);
         server.line("Ready", |line| line.starts_with("Ready"));
         machine.kubectl("create service clusterip web --tcp 80");

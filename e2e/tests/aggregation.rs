@@ -329,8 +329,10 @@ fn redirect_of_an_aggregated_api_does_not_reach_the_client() {
 "#,
         );
         let _server = machine.serve("extension", &redirecting, "DNS:localhost");
+
         machine.apply(EXTERNAL_API);
         machine.wait("apiservice/v1alpha1.wardle.example.com", "condition=Available");
+
         let path = "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders/moved";
         let refusal = machine.try_kubectl(&format!("get --raw {path}")).failure();
         assert!(refusal.contains("attempted to redirect this request"), "{refusal}");

@@ -27,12 +27,12 @@ impl Neighbour {
     /// A machine without links.
     fn new() -> Self {
         let script = "ip link set lo up && echo there && exec sleep 1000";
-        let own = Running::start(
+        let process = Running::start(
             "neighbour",
             Command::new("unshare").args(["--net", "sh", "-c", script]),
         );
-        own.line("namespace", |line| line == "there");
-        Self(own)
+        process.line("namespace", |line| line == "there");
+        Self(process)
     }
 
     /// A machine that is connected to a bridge.
@@ -81,8 +81,8 @@ impl Neighbour {
 
     /// The MAC address in the machine's neighbour table for an IP address.
     fn neighbour(&self, address: &str) -> String {
-        let told = self.run(&format!("ip neigh show {address}"));
-        let mut words = told.split_whitespace().skip_while(|word| *word != "lladdr");
+        let output = self.run(&format!("ip neigh show {address}"));
+        let mut words = output.split_whitespace().skip_while(|word| *word != "lladdr");
         words.nth(1).unwrap_or_default().to_owned()
     }
 }
@@ -138,6 +138,7 @@ fn load_balancer_ip_range_flag_updates_the_pool_at_each_start() {
         let server = "server @data @kubeconfig --load-balancer-ip-range";
         let refused = machine.knarr(&format!("{server} 127.0.0.0/24")).failure();
         assert!(refused.contains("loopback"), "{refused}");
+
         for address in ["192.0.2.7", "192.0.2.8"] {
             let mut running = machine.start(&format!("{server} {address}/32"));
             running.line("Ready", |line| line.starts_with("Ready"));
@@ -158,39 +159,46 @@ fn layer_2_address_fails_over_when_its_node_dies() {
             let path = format!("/proc/sys/net/bridge/bridge-nf-call-{family}tables");
             std::fs::write(path, "0").ok();
         }
+
         let _up = two_nodes(machine);
         machine.import("busybox");
         let bridge = run("ip -o link show type bridge");
         let bridge = bridge.split(": ").find(|word| word.starts_with("kn")).unwrap().to_owned();
         let client = Neighbour::plug(&bridge, &["10.9.0.200/24", "fd09::200/64"]);
+
         let both = "ipFamilyPolicy: RequireDualStack";
-        let services: String = (0..6).map(|at| service(&format!("web-{at}"), both)).collect();
+        let services: String = (0..6).map(|n| service(&format!("web-{n}"), both)).collect();
         let addresses = "{addresses: [10.9.0.100-10.9.0.120, 'fd09::1:0/112']}";
         machine.apply(&(BOTH_FAMILIES.to_owned() + &pool(addresses) + &services));
         machine.wait("ippool/lan", "condition=Ready");
         machine.wait("pod/web", "condition=Ready");
+
         let ingress = ".status.loadBalancer.ingress[*].ip";
-        let mut all = Vec::new();
-        for at in 0..6 {
-            let name = format!("service/web-{at}");
+        let mut ingress_ips = Vec::new();
+        for n in 0..6 {
+            let name = format!("service/web-{n}");
             machine.wait(&name, "jsonpath={.status.loadBalancer.ingress[1].ip}");
-            all.extend(machine.values(&name, ingress));
+            ingress_ips.extend(machine.values(&name, ingress));
         }
-        let first = run(&format!("ip -o link show {bridge}"));
-        for address in &all {
+
+        let first_link = run(&format!("ip -o link show {bridge}"));
+        for address in &ingress_ips {
             eventually(PATIENCE, address, || client.gets_page(address));
         }
-        let on_second = |address: &&String| !first.contains(&client.neighbour(address));
-        let moving: Vec<&String> = all.iter().filter(on_second).collect();
-        let has = |v6: bool| moving.iter().any(|address| address.contains(':') == v6);
-        assert!(has(false) && has(true), "the second node answers for some: {all:?}");
+        let on_second = |address: &&String| !first_link.contains(&client.neighbour(address));
+        let moving: Vec<&String> = ingress_ips.iter().filter(on_second).collect();
+        let has_family = |v6: bool| moving.iter().any(|address| address.contains(':') == v6);
+        assert!(
+            has_family(false) && has_family(true),
+            "the second node answers for some: {ingress_ips:?}"
+        );
 
         // The node is gone from the link, as if its power had failed.
         let ports = run("ip -o link show type veth");
         let port = ports.split(": ").find(|word| word.starts_with("kn") && word.contains("n2"));
         let port = port.unwrap().split('@').next().unwrap();
-        under_load(&client, &all, || drop(run(&format!("ip link set {port} down"))));
-        assert!(!all.iter().any(|address| on_second(&address)));
+        under_load(&client, &ingress_ips, || drop(run(&format!("ip link set {port} down"))));
+        assert!(!ingress_ips.iter().any(|address| on_second(&address)));
         let ready = ".status.conditions[?(@.type=='Ready')].status";
         assert_eq!(machine.value("node/node-1-2", ready), "True", "they moved before the API knew");
     });
@@ -202,8 +210,9 @@ fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
     let netns = File::open(format!("/proc/{}/ns/net", client.0.pid().as_raw_nonzero())).unwrap();
     // The start time of each successful request.
     let answered: Vec<Mutex<Vec<Instant>>> = addresses.iter().map(|_| Mutex::default()).collect();
-    let all_since = |at| answered.iter().all(|all| all.lock().unwrap().last() > Some(&at));
+    let all_since = |time| answered.iter().all(|times| times.lock().unwrap().last() > Some(&time));
     let began = Instant::now();
+
     std::thread::scope(|scope| {
         let running = Arc::new(());
         for (address, answered) in addresses.iter().zip(&answered) {
@@ -212,19 +221,21 @@ fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
             scope.spawn(move || {
                 move_into_link_name_space(netns, None).unwrap();
                 while running.strong_count() > 0 {
-                    let at = Instant::now();
+                    let time = Instant::now();
                     let is_page = page(address).is_ok_and(|page| page.ends_with("web\n"));
-                    answered.lock().unwrap().extend(is_page.then_some(at));
+                    answered.lock().unwrap().extend(is_page.then_some(time));
                 }
             });
         }
+
         eventually(PATIENCE, "all get pages", || all_since(began));
         fail();
         let failed = Instant::now();
         eventually(PATIENCE, "all get pages again", || all_since(failed));
     });
-    let answered: Vec<_> = answered.into_iter().map(|all| all.into_inner().unwrap()).collect();
-    let gap = answered.iter().flat_map(|all| all.windows(2).map(|two| two[1] - two[0])).max();
+
+    let answered: Vec<_> = answered.into_iter().map(|times| times.into_inner().unwrap()).collect();
+    let gap = answered.iter().flat_map(|times| times.windows(2).map(|two| two[1] - two[0])).max();
     let pages = answered.concat().len();
     eprintln!("{pages} pages in {:?}; the longest gap: {:?}", began.elapsed(), gap.unwrap());
 }
@@ -261,6 +272,7 @@ fn bgp_route_of_a_service_is_announced_and_withdrawn() {
         let socket = machine.path("bird.ctl");
         let _up = machine.up();
         machine.import("nginx");
+
         let peer = "---
 apiVersion: network.knarr.io/v1
 kind: BGPPeer
@@ -270,6 +282,7 @@ spec: {peerAddress: 198.51.100.1, peerASN: 64512, myASN: 64513}
         let far = "{addresses: [203.0.113.10-203.0.113.10], announcement: BGP, \
                    bgp: {communities: ['64513:7']}}";
         machine.apply(&(nginx(1) + &pool(far) + peer + &service("web", "")));
+
         let route = || {
             let mut birdc = Command::new("birdc");
             let question = ["show", "route", "all", "203.0.113.10/32"];
@@ -278,6 +291,7 @@ spec: {peerAddress: 198.51.100.1, peerASN: 64512, myASN: 64513}
         eventually(PATIENCE, "the route", || route().contains("via 198.51.100.10"));
         assert!(route().contains("BGP.community: (64513,7)"), "{}", route());
         eventually(PATIENCE, "a page", || router.gets_page("203.0.113.10"));
+
         machine.kubectl("scale deployment/web --replicas 0");
         eventually(PATIENCE, "no route", || !route().contains("203.0.113.10"));
     });
@@ -309,6 +323,7 @@ fn behind(router: &Neighbour) -> Neighbour {
 fn start_two_nodes(machine: &Machine, far: &Neighbour) -> [Running; 2] {
     let up = machine.start("up @data @root @kubeconfig --node-name near");
     up.line("Ready", |line| line.starts_with("Ready"));
+
     let token = std::fs::read_to_string(machine.path("data/token")).unwrap();
     let agent = machine.command(&format!(
         "agent --server https://198.51.100.10:6443 --token {token} --root-dir @far \
@@ -316,9 +331,11 @@ fn start_two_nodes(machine: &Machine, far: &Neighbour) -> [Running; 2] {
     ));
     let mut inside = far.command("env");
     let agent = Running::start("agent", inside.arg(agent.get_program()).args(agent.get_args()));
+
     machine.import("busybox");
     let archive = machine.archive("busybox");
     machine.knarr(&format!("images import {} --root-dir @far", archive.display())).success();
+
     machine.wait("node/far", "create");
     for name in ["near", "far"] {
         machine.apply(&BOTH_FAMILIES.replace("web", name).replace("node-1", name));

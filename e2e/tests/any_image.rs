@@ -42,6 +42,7 @@ fn layer(rows: Vec<Row>) -> Vec<u8> {
         if matches!(kind, Link | Symlink) {
             fields.linkname[..text.len()].copy_from_slice(&text);
         }
+
         header.set_size(data.len() as u64);
         header.set_mode(mode);
         header.set_uid(owner);
@@ -60,11 +61,13 @@ fn import(machine: &Machine, name: &str, config: &Value, layers: &[Vec<u8>]) {
         format!("sha256:{}", sum.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
     };
     let ids: Vec<String> = layers.iter().map(digest).collect();
+
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let config = json!({"architecture": architecture, "os": "linux", "config": config,
         "rootfs": {"type": "layers", "diff_ids": ids}});
     let names: Vec<String> = (0..layers.len()).map(|number| format!("{number}.tar")).collect();
     let manifest = json!([{"Config": "config.json", "RepoTags": [name], "Layers": names}]);
+
     let mut out = tar::Builder::new(Vec::new());
     let mut add = |name: &str, bytes: &[u8]| {
         let mut header = tar::Header::new_gnu();
@@ -75,9 +78,11 @@ fn import(machine: &Machine, name: &str, config: &Value, layers: &[Vec<u8>]) {
         header.set_mtime(0);
         out.append_data(&mut header, name, bytes).unwrap();
     };
+
     add("config.json", config.to_string().as_bytes());
     add("manifest.json", manifest.to_string().as_bytes());
     names.iter().zip(layers).for_each(|(name, layer)| add(name, layer));
+
     let archive = machine.path("image.tar");
     fs::write(&archive, out.into_inner().unwrap()).unwrap();
     machine.knarr(&format!("images import {} @root", archive.display())).success();
@@ -109,6 +114,7 @@ fn nginx_unprivileged(machine: &Machine) {
             file("html/index.html", 0o644, "served\n"),
         ]),
     ];
+
     let config = json!({"User": "101", "Entrypoint": ["/docker-entrypoint.sh"],
         "Env": ["PATH=/bin"], "ExposedPorts": {"80/tcp": {}}, "StopSignal": "SIGQUIT"});
     import(machine, "nginx-unprivileged", &config, &layers);
@@ -125,6 +131,7 @@ fn distroless(machine: &Machine) {
         file("./etc/group", 0o644, "root:x:0:\nnonroot:x:65532:\n"),
         file("./busybox", 0o755, busybox()),
     ])];
+
     let config = json!({"User": "nonroot", "Entrypoint": ["/busybox", "env"], "Cmd": null,
         "Env": ["PATH=/usr/bin", "SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt"],
         "WorkingDir": "/home/nonroot"});
@@ -159,6 +166,7 @@ fn bitnami(machine: &Machine) {
         dir("bitnami/app/", 0o777, 1001),
         file("bitnami/app/conf", 0o664, "kept\n"),
     ])];
+
     let config = json!({"User": "1001", "Cmd": ["/bin/sh", "-c", script], "Env": ["PATH=/bin"],
         "Volumes": {"/bitnami": {}}, "WorkingDir": "/opt/bitnami/app"});
     import(machine, "bitnami", &config, &layers);
@@ -181,6 +189,7 @@ fn kaniko(machine: &Machine) {
             link(Link, "/bin/su", "/bin/busybox-suid"),
         ]),
     ];
+
     let script = "/bin/busybox stat -c '%a %u' /tmp /srv /bin/su; /bin/busybox ls /srv; \
                   echo x >/tmp/new && echo written";
     let config = json!({"User": "1000:1000", "Cmd": ["/bin/sh", "-c", script]});
@@ -219,6 +228,7 @@ fn images_from_different_builders_run_unmodified() {
         let _up = machine.up();
         let images = ["nginx-unprivileged", "distroless", "nix", "bitnami", "kaniko"];
         machine.apply(&images.map(|image| pod(image, image == "bitnami")).concat());
+
         let output = |image: &str| {
             let ended = "jsonpath={.status.containerStatuses[0].state.terminated}";
             machine.wait(&format!("pod/{image}"), ended);
@@ -231,6 +241,7 @@ fn images_from_different_builders_run_unmodified() {
             let sorted = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
             assert_eq!(sorted(&output(image)), sorted(expected), "{image}");
         }
+
         let env = output("distroless");
         let lines = ["HOME=/home/nonroot", "PATH=/usr/bin", "HOSTNAME=distroless"];
         assert!(lines.iter().all(|line| env.lines().any(|known| known == *line)), "{env}");

@@ -74,9 +74,11 @@ fn server_side_diff_shows_changes_without_applying_them() {
         let _server = machine.server();
         let path = deployment(machine, 0, "a:1");
         machine.kubectl(&format!("apply --server-side -f {path}"));
+
         let diff = |path: &str| machine.try_kubectl(&format!("diff --server-side -f {path}"));
         let same = diff(&path);
         assert!(same.status.success() && same.out.is_empty(), "{same}");
+
         let path = deployment(machine, 0, "a:2");
         let differs: Outcome = diff(&path);
         assert_eq!(differs.status.code(), Some(1), "{differs}");
@@ -126,9 +128,10 @@ fn apply_set_prunes_removed_objects() {
             let args = format!("apply -n default --server-side --prune --applyset=mine -f {path}");
             Outcome::of(machine.kubectl_command(&args).env("KUBECTL_APPLYSET", "true")).success()
         };
+
         apply(&(map("a") + &map("b")));
-        let told = apply(&map("a"));
-        assert!(told.contains("configmap/b pruned"), "{told}");
+        let output = apply(&map("a"));
+        assert!(output.contains("configmap/b pruned"), "{output}");
         let left = machine.kubectl("get configmaps -o name");
         assert!(left.contains("/a\n") && !left.contains("/b\n"), "{left}");
     });
@@ -143,6 +146,7 @@ fn preinstalled_crd_is_replaced_without_conflicts() {
             let mut crd = machine.json(&format!("get crd {name}"));
             crd["metadata"] = serde_json::json!({"name": name,
                 "annotations": crd["metadata"]["annotations"]});
+
             let mut apply = |manager: &str| {
                 crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["description"] =
                     manager.into();
@@ -151,6 +155,7 @@ fn preinstalled_crd_is_replaced_without_conflicts() {
                 let flags = format!("--server-side --field-manager {manager}");
                 machine.try_kubectl(&format!("apply {flags} -f {}", file.display()))
             };
+
             apply("installer").success();
             let refusal = apply("other").failure();
             assert!(refusal.contains(r#"with "installer""#), "{refusal}");
@@ -166,6 +171,7 @@ fn built_in_crds_are_valid() {
         machine.wait("crd/gatewayclasses.gateway.networking.k8s.io", "create");
         // The class is created after the last CRD.
         machine.wait("gatewayclass/knarr", "create");
+
         let mut copies = machine.json("get crd");
         let mut groups = std::collections::BTreeSet::new();
         for crd in copies["items"].as_array_mut().unwrap() {
@@ -176,12 +182,14 @@ fn built_in_crds_are_valid() {
             groups.insert(group);
         }
         assert_eq!(groups.len(), 5, "{groups:?}");
+
         let file = machine.path("copies.json");
         let flags = "--dry-run=server --validate=false --warnings-as-errors";
         let create = |list: &str| {
             std::fs::write(&file, list).unwrap();
             machine.try_kubectl(&format!("create {flags} -f {}", file.display()))
         };
+
         create(&copies.to_string()).success();
         let refusal = create(&copies.to_string().replace("self.", "other.")).failure();
         assert!(refusal.contains("undeclared reference to 'other'"), "{refusal}");

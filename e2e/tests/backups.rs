@@ -156,23 +156,28 @@ fn purge_history_removes_plaintext_secrets_from_disk() {
             grep.args(["-rq", "cGxhaW4tdGV4dA=="]).arg(machine.path("data/store"));
             grep.status().unwrap().success()
         };
+
         let mut plane = server(machine, "--site a");
         machine.kubectl("create secret generic old --from-literal=a=plain-text");
         plane.end(Signal::TERM);
+
         fs::write(machine.path("encryption.yaml"), ENCRYPTION).unwrap();
         let flags = "--site a --encryption-provider-config @encryption.yaml";
         let mut plane = server(machine, flags);
         let effect = machine.knarr("store purge-history @data --dry-run").success();
         assert!(effect.contains("current objects are not encrypted"), "{effect}");
+
         machine.kubectl_with("replace -f -", &machine.kubectl("get secrets -A -o json"));
         let error = machine.knarr("store purge-history @data --yes").failure();
         assert!(error.contains("stop it first"), "{error}");
+
         machine.kubectl("create configmap last");
         plane.end(Signal::TERM);
         machine.knarr("store purge-history @data").failure();
         assert!(has_plaintext());
         let done = machine.knarr("store purge-history @data --yes").success();
         assert!(!has_plaintext() && !done.contains("WARNING"), "{done}");
+
         let _plane = server(machine, flags);
         assert_eq!(machine.value("secret/old", ".data.a"), "cGxhaW4tdGV4dA==");
         machine.kubectl("get configmap last");
@@ -192,14 +197,17 @@ fn no_way_of_recovery_reuses_a_revision() {
             Outcome::of(Command::new("sh").args(["-ec", script]).current_dir(machine.path("")))
                 .success()
         };
+
         let mut plane = server(machine, "");
         let first = create(machine, "first");
         machine.knarr("backup @a.knarr @data").success();
         plane.end(Signal::TERM);
         sh("cp -a data copy");
+
         let mut plane = server(machine, "");
-        let mut seen = create(machine, "lost");
-        assert!(seen < first + 1000, "a restart does not advance the revision");
+        let mut revision = create(machine, "lost");
+        assert!(revision < first + 1000, "a restart does not advance the revision");
+
         let from_history = format!("store restore --from=@copy --at {first} @data");
         for recovery in ["restore @a.knarr @data", "restore @a.knarr @data", &from_history, ""] {
             plane.end(Signal::TERM);
@@ -208,12 +216,13 @@ fn no_way_of_recovery_reuses_a_revision() {
                 "" => sh("cp -a copy data"),
                 command => machine.knarr(command).success(),
             };
+
             plane = server(machine, "");
             let watch =
-                format!("/api/v1/configmaps?watch=1&resourceVersion={seen}&timeoutSeconds=5");
+                format!("/api/v1/configmaps?watch=1&resourceVersion={revision}&timeoutSeconds=5");
             let events = machine.kubectl(&format!("get --raw {watch}"));
             assert!(events.contains(r#""code":410"#), "{recovery}: {events}");
-            seen = create(machine, "lost");
+            revision = create(machine, "lost");
         }
     });
 }
@@ -226,13 +235,16 @@ fn interrupted_restore_can_be_repeated_and_never_gets_a_new_ca() {
         machine.kubectl("create secret generic s --from-literal=a=b");
         machine.knarr("backup @a.knarr @data").success();
         plane.end(Signal::TERM);
+
         let ca = || fs::read(machine.path("data/pki/ca.crt")).unwrap();
         let original = ca();
         fs::remove_dir_all(machine.path("data/pki")).unwrap();
         assert!(machine.knarr(start).failure().contains("the store holds a cluster"));
+
         fs::write(machine.path("data/new-ca"), "").unwrap();
         server(machine, "").end(Signal::TERM);
         assert!(ca() != original && !machine.path("data/new-ca").exists());
+
         fs::remove_dir_all(machine.path("data")).unwrap();
         assert!(interrupt_at_each_rename(machine, "restore @a.knarr @data") > 5);
         let _plane = server(machine, "--secrets-encryption");
@@ -251,6 +263,7 @@ pub fn interrupt_at_each_rename(machine: &Machine, args: &str) -> usize {
         strace.args(["-f", "-o", "/dev/null", "-e", &kill]).arg(command.get_program());
         let outcome = Outcome::of(strace.args(command.get_args()));
         assert!(outcome.status.success() || outcome.status.code().is_none(), "{outcome}");
+
         // The first renames are the marker's, and those of an import's temporary files.
         let is_written = |name: &&str| machine.path("data").join(name).exists();
         if !outcome.status.success()
@@ -269,13 +282,15 @@ fn interrupted_store_restore_and_store_import_can_be_repeated() {
     alone(|machine| {
         let socket = format!("unix://{}", machine.path("etcd.sock").display());
         let mut plane = server(machine, &format!("--etcd-listen-client-urls {socket}"));
-        let at = create(machine, "kept");
+        let revision = create(machine, "kept");
+
         let mut etcdctl = Command::new("etcdctl");
         etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &socket, "snapshot", "save"]);
         Outcome::of(etcdctl.arg(machine.path("snapshot"))).success();
         plane.end(Signal::TERM);
         fs::rename(machine.path("data"), machine.path("old")).unwrap();
-        let from_history = format!("restore --from=@old --at {at}");
+
+        let from_history = format!("restore --from=@old --at {revision}");
         for command in ["restore @snapshot", &from_history, "import --snapshot @snapshot"] {
             assert!(interrupt_at_each_rename(machine, &format!("store {command} @data")) > 1);
             let mut plane = server(machine, "");

@@ -45,6 +45,7 @@ fn certificates_are_renewed_when_the_clock_is_set_back_at_runtime() {
         set_clock(machine, 2);
         let up = start(machine);
         set_clock(machine, 0);
+
         // The renewals may be logged in either order.
         let is_renewal = |line: &str| line.contains("renewed the control plane's certificates");
         let is_node_s = |line: &str| line.contains("renewed the node's certificates");
@@ -52,6 +53,7 @@ fn certificates_are_renewed_when_the_clock_is_set_back_at_runtime() {
             true => up.line("the node's", is_node_s),
             false => up.line("the control plane's", is_renewal),
         };
+
         machine.knarr("certificate check @data @root").success();
         machine.kubectl("get node node-1");
     });
@@ -66,12 +68,14 @@ fn client_certificate_signed_with_openssl_is_accepted() {
             openssl x509 -req -CA data/pki/ca.crt -CAkey data/pki/ca.key -days 1 -out alice.crt";
         Outcome::of(Command::new("sh").args(["-c", script]).current_dir(machine.path("")))
             .success();
+
         let path = |name: &str| machine.path(name).display().to_string();
         let certificate = path("alice.crt");
         let key = path("alice.key");
         machine.kubectl(&format!(
             "config set-credentials alice --client-certificate {certificate} --client-key {key}"
         ));
+
         let user = machine.json("auth whoami --user alice");
         assert_eq!(user["status"]["userInfo"]["username"], "alice");
     });
@@ -94,6 +98,7 @@ fn user_uid_is_read_from_the_client_certificate() {
             let answer = Outcome::of(shell.args(["-c", &script]).current_dir(machine.path("")));
             serde_json::from_str::<serde_json::Value>(&answer.success()).unwrap()
         };
+
         assert_eq!(whoami("/CN=a/userUid=7")["status"]["userInfo"]["uid"], "7");
         assert_eq!(whoami("/CN=a/userUid=7/userUid=8")["code"], 401);
     });

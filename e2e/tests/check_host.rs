@@ -119,6 +119,7 @@ fn propagation_on_a_private_host_works_for_an_empty_dir_and_is_refused_elsewhere
         sh(machine, "mkdir private; mount -t tmpfs none private; mount --make-private private");
         let _up = machine.up();
         machine.import("busybox");
+
         let pod = |name: &str, volume: &str| {
             format!(
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{\
@@ -131,6 +132,7 @@ fn propagation_on_a_private_host_works_for_an_empty_dir_and_is_refused_elsewhere
         let private = format!("hostPath: {{path: {}}}", machine.path("private").display());
         machine.apply(&pod("private", &private));
         machine.apply(&pod("disk", "emptyDir: {}"));
+
         eventually(PATIENCE, "the node sees the container's mount", || {
             std::fs::read_to_string("/proc/self/mounts").unwrap().contains("from-disk")
         });

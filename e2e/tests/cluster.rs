@@ -18,12 +18,13 @@ fn with_web(machine: &Machine) -> Running {
 
 /// The state that a restart must preserve: Pod UIDs, IPs, container IDs and restart counts.
 fn identities(machine: &Machine) -> Vec<String> {
-    let row = "{.metadata.uid}/{.status.podIP}/{.status.containerStatuses[0].containerID}\
+    let template = "{.metadata.uid}/{.status.podIP}/{.status.containerStatuses[0].containerID}\
                /{.status.containerStatuses[0].restartCount}/{.status.phase}";
-    let pods = machine.kubectl(&format!("get pods -o jsonpath={{range.items[*]}}{row},{{end}}"));
-    let mut rows: Vec<_> = pods.trim_end_matches(',').split(',').map(str::to_owned).collect();
-    rows.sort();
-    rows
+    let pods =
+        machine.kubectl(&format!("get pods -o jsonpath={{range.items[*]}}{template},{{end}}"));
+    let mut identities: Vec<_> = pods.trim_end_matches(',').split(',').map(str::to_owned).collect();
+    identities.sort();
+    identities
 }
 
 #[track_caller]
@@ -54,30 +55,40 @@ fn sigkill_loses_neither_pods_nor_acknowledged_writes() {
     alone(|machine| {
         let mut up = with_web(machine);
         let before = identities(machine);
+
         let many: String = (0..2000)
             .map(|n| format!("---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: map-{n}}}\n"))
             .collect();
         std::fs::write(machine.path("many.yaml"), many).unwrap();
         let file = machine.path("many.yaml").display().to_string();
+
         let mut creating = machine.follow(&format!("create -f {file}"));
         creating.line("the hundredth", |line| line == "configmap/map-100 created");
         up.end(Signal::KILL);
         creating.wait();
-        let told = creating.output();
-        let told: Vec<_> = told.lines().filter_map(|line| line.strip_suffix(" created")).collect();
-        assert!(told.len() > 100 && told.len() < 2000, "killed at the wrong time: {}", told.len());
+
+        let output = creating.output();
+        let acknowledged: Vec<_> =
+            output.lines().filter_map(|line| line.strip_suffix(" created")).collect();
+        assert!(
+            acknowledged.len() > 100 && acknowledged.len() < 2000,
+            "killed at the wrong time: {}",
+            acknowledged.len()
+        );
         let processes = machine.running_containers();
         assert_eq!(processes, 3, "containers died with knarr");
 
         let mut up = machine.up();
-        let kept = machine.kubectl("get configmaps -o name");
-        let lost: Vec<_> = told.iter().filter(|name| !kept.lines().any(|k| k == **name)).collect();
+        let stored = machine.kubectl("get configmaps -o name");
+        let lost: Vec<_> =
+            acknowledged.iter().filter(|name| !stored.lines().any(|k| k == **name)).collect();
         assert!(lost.is_empty(), "acknowledged, and gone: {lost:?}");
+
         // A completed scale-up shows that the kubelet has synced its Pods.
         machine.kubectl("scale deployment/web --replicas=4");
         machine.wait("deployment/web", "jsonpath={.status.readyReplicas}=4");
         let after = identities(machine);
-        let missing: Vec<_> = before.iter().filter(|row| !after.contains(row)).collect();
+        let missing: Vec<_> = before.iter().filter(|identity| !after.contains(identity)).collect();
         assert!(missing.is_empty(), "{missing:?} not among {after:?}");
 
         assert!(up.end(Signal::TERM).success(), "a stop is no error");
@@ -106,12 +117,15 @@ fn down_keeps_containers_unless_drain_is_given() {
     alone(|machine| {
         let mut up = with_web(machine);
         machine.knarr("status @data @root").success();
+
         machine.knarr("down @data @root").success();
         assert!(up.wait().success(), "a stop is no error");
         assert_eq!(machine.running_containers(), 3);
         machine.knarr("status @data @root").failure();
+
         machine.knarr("down --drain @data @root").success();
         assert_eq!(machine.running_containers(), 0);
+
         let _up = machine.up();
         machine.wait("deployment/web", READY_3);
         machine.knarr("reset --yes @data @root").success();
@@ -209,11 +223,13 @@ fn images_are_imported_listed_and_removed() {
         machine.import("busybox");
         let list = machine.knarr("images ls @root").success();
         assert!(list.contains("docker.io/library/nginx") && list.contains("busybox"), "{list}");
+
         machine.knarr("images rm nginx:1 @root").success();
         let list = machine.knarr("images ls @root").success();
         assert!(!list.contains("nginx"), "{list}");
         let text = machine.knarr("images rm nginx:1 @root").failure();
         assert!(text.contains("nginx:1"), "{text}");
+
         let mut find = Command::new("find");
         let marks = find.arg(machine.path("root")).args(["-path", "*/imported-images/*"]);
         assert_eq!(Outcome::of(marks).success().lines().count(), 1);
@@ -226,15 +242,18 @@ fn kubectl_validates_and_creates_a_list_of_objects() {
     alone(|machine| {
         let server = machine.start("kube-apiserver @data @kubeconfig --bind-address 127.0.0.1");
         server.line("Ready", |line| line.starts_with("Ready"));
+
         let list = include_str!("manifests/list.yaml");
         let created = machine.kubectl_with("create -f -", list);
         assert_eq!(created, "configmap/c created\ndeployment.apps/d created\n");
         let applied = machine.kubectl_with("apply -f -", list);
         assert!(applied.contains("deployment.apps/d "), "{applied}");
+
         std::fs::write(machine.path("bad.yaml"), list.replace("data:", "date:")).unwrap();
         let bad = machine.path("bad.yaml").display().to_string();
         let refused = machine.try_kubectl(&format!("create -f {bad}")).failure();
         assert!(refused.contains("unknown field \"date\""), "{refused}");
+
         let paths = machine.kubectl("get --raw /openapi/v2");
         assert!(paths.starts_with("{"), "{}", &paths[..20]);
     });

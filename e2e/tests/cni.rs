@@ -174,15 +174,18 @@ fn further_networks(machine: &Machine) {
             ),
         )
     ));
+
     machine.wait("pod/two", "condition=Ready");
     let inside = machine.kubectl("exec two -- ip -4 addr show net1");
     assert!(inside.contains("inet 10.89.0.9/24"), "{inside}");
+
     let path = r".metadata.annotations.k8s\.v1\.cni\.cncf\.io/network-status";
     let status: Value = serde_json::from_str(&machine.value("pod/two", path)).unwrap();
-    let own = machine.value("pod/two", ".status.podIP");
-    assert_eq!((&status[0]["default"], &status[0]["ips"][0]), (&json!(true), &json!(own)));
+    let pod_ip = machine.value("pod/two", ".status.podIP");
+    assert_eq!((&status[0]["default"], &status[0]["ips"][0]), (&json!(true), &json!(pod_ip)));
     assert_eq!(status[1]["name"], "default/back");
     assert_eq!(status[1]["ips"], json!(["10.89.0.9"]));
+
     machine.kubectl("delete pod two --wait");
     said("ip", "link del cnitest");
 }
@@ -231,38 +234,42 @@ fn cni_failures_are_reported_and_no_config_uses_the_built_in_network() {
 fn interrupted_cni_add_is_deleted_and_retried_in_a_new_sandbox() {
     alone(|machine| {
         let path = |name: &str| machine.path(name).display().to_string();
-        let begun = path("begun");
+        let add_log = path("begun");
         let stuck = path("stuck");
-        let undone = path("undone");
+        let del_log = path("undone");
         fs::write(&stuck, "").unwrap();
         let script = format!(
-            "[ $CNI_COMMAND = DEL ] && echo $CNI_CONTAINERID >>{undone} && exit 0\n\
-             echo $CNI_CONTAINERID >>{begun}\nwhile [ -e {stuck} ]; do sleep 0.05; done\n\
+            "[ $CNI_COMMAND = DEL ] && echo $CNI_CONTAINERID >>{del_log} && exit 0\n\
+             echo $CNI_CONTAINERID >>{add_log}\nwhile [ -e {stuck} ]; do sleep 0.05; done\n\
              echo '{{\"cniVersion\": \"1.0.0\", \"ips\": [{{\"address\": \"10.9.0.9/24\"}}]}}'"
         );
         plugin(machine, "slow", &script);
         configure(machine, "x.conf", r#"{"cniVersion":"1.0.0","name":"x","type":"slow"}"#);
+
         let start = || {
             let up = machine.start(&format!("{UP} --cni-bin-dir @bin"));
             up.line("Ready", |line| line.starts_with("Ready"));
             up
         };
+
         let up = start();
         machine.import("busybox");
         machine.apply(&busybox("one", "sleep 3600"));
         let lines = |path: &str| -> Vec<String> {
             fs::read_to_string(path).unwrap_or_default().lines().map(str::to_owned).collect()
         };
-        eventually(PATIENCE, "a plugin is called", || lines(&begun).len() == 1);
+        eventually(PATIENCE, "a plugin is called", || lines(&add_log).len() == 1);
+
         drop(up);
         fs::remove_file(&stuck).unwrap();
         let up = start();
         machine.wait("pod/one", "condition=Ready");
         assert_eq!(machine.value("pod/one", ".status.podIP"), "10.9.0.9");
-        assert_eq!(lines(&undone), lines(&begun)[..1]);
+        assert_eq!(lines(&del_log), lines(&add_log)[..1]);
+
         drop(up);
         machine.knarr("reset --yes @data @root").success();
-        assert_eq!(lines(&undone), lines(&begun));
+        assert_eq!(lines(&del_log), lines(&add_log));
         fs::remove_dir_all(machine.path("root/etc")).unwrap();
         machine.assert_as_before();
     });
@@ -272,8 +279,8 @@ fn interrupted_cni_add_is_deleted_and_retried_in_a_new_sandbox() {
 fn installed_cni_plugins_support_gc_and_status() {
     alone(|machine| {
         plugin(machine, "ptp", "exit 1");
-        let told = machine.knarr("cni install @bin").success();
-        assert!(told.contains(": ptp (use --replace"), "{told}");
+        let output = machine.knarr("cni install @bin").success();
+        assert!(output.contains(": ptp (use --replace"), "{output}");
         assert!(machine.path("bin/bridge").is_symlink() && !machine.path("bin/ptp").is_symlink());
         machine.knarr("cni install @bin --replace").success();
 
@@ -287,12 +294,14 @@ fn installed_cni_plugins_support_gc_and_status() {
             {"type": "macvlan", "master": "uplink", "ipam": {"type": "dhcp",
                 "daemonSocketPath": machine.path("nobody.sock")}}]});
         configure(machine, "10-test.conflist", &network.to_string());
+
         let _up = machine.start(&format!("{UP} --cni-bin-dir @bin"));
         eventually(PATIENCE, "a kubeconfig", || machine.kubeconfig().exists());
         machine.wait("node/node-1", "create");
         machine.wait("node/node-1", "condition=Ready=False");
-        let why = machine.value("node/node-1", ".status.conditions[?(@.type=='Ready')].message");
-        assert!(why.contains(r#"plugin type="macvlan" failed (status)"#), "{why}");
+        let message =
+            machine.value("node/node-1", ".status.conditions[?(@.type=='Ready')].message");
+        assert!(message.contains(r#"plugin type="macvlan" failed (status)"#), "{message}");
         assert!(!lost.exists());
     });
 }
@@ -415,6 +424,7 @@ print(json.dumps(previous))
     );
     plugin(machine, "mesh", "");
     fs::write(machine.path("bin/mesh"), script).unwrap();
+
     let first = machine.path("root/etc/cni/net.d").join(&configurations(machine)[0]);
     let mut list: Value = serde_json::from_slice(&fs::read(&first).unwrap()).unwrap();
     let tuning = json!({"type": "tuning", "sysctl": {"net.core.somaxconn": "777"},

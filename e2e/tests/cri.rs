@@ -215,10 +215,11 @@ fn cri_client_sees_the_pods_of_the_embedded_runtime() {
         machine.import("busybox");
         machine.apply(POD);
         machine.wait("pod/p", "jsonpath={.status.phase}=Running");
+
         let socket = machine.path("root/var/lib/knarr/cri.sock");
         let mut client = Command::new("timeout");
         client.args(["60", "/usr/bin/python3", "-c", CLIENT]).arg(socket);
-        let said = Outcome::of(client.arg(machine.value("pod/p", ".metadata.uid"))).success();
+        let output = Outcome::of(client.arg(machine.value("pod/p", ".metadata.uid"))).success();
         let expected = "version knarr v1
 status ('RuntimeReady', 1) ('NetworkReady', 1)
 sandbox 1 p default None
@@ -235,7 +236,7 @@ missing NOT_FOUND UNIMPLEMENTED UNKNOWN
 invalid INVALID_ARGUMENT INVALID_ARGUMENT INVALID_ARGUMENT 
 event True 2
 ";
-        assert_eq!(said, expected);
+        assert_eq!(output, expected);
         machine.wait("pod/p", "jsonpath={.status.containerStatuses[0].restartCount}=1");
     });
 }

@@ -28,9 +28,9 @@ fn registered(driver: &Running) {
 }
 
 /// Injects a fault into the driver's next call of a method.
-fn fault(machine: &Machine, method: &str, how: &str) -> PathBuf {
+fn fault(machine: &Machine, method: &str, kind: &str) -> PathBuf {
     let path = machine.path("driver/faults").join(method);
-    fs::write(&path, how).unwrap();
+    fs::write(&path, kind).unwrap();
     path
 }
 
@@ -185,16 +185,19 @@ fn volume_of_a_deleted_node_stays_attached_until_unmounted() {
         machine.import("busybox");
         let driver = driver(machine);
         registered(&driver);
+
         machine.apply(&objects(true));
         machine.apply(&pod(SLEEP, CLAIM));
         attach(machine);
         machine.wait("pod/p", "condition=Ready");
+
         machine.kubectl("delete node node-1");
         // As the Pod garbage collector does after 40 seconds.
         machine.kubectl("delete pod p --force");
         let since = "{.metadata.annotations.attach-detach\\.knarr\\.io/unmount-awaited-since}";
         machine.wait("volumeattachments --all", &format!("jsonpath={since}"));
         driver.line("unstage", |line| line == "NodeUnstageVolume one");
+
         // The restarted agent reports on the new Node that no volume is in use.
         up.end(Signal::KILL);
         let _up = machine.up();
@@ -210,21 +213,24 @@ fn ephemeral_csi_volume_gets_pod_info_secrets_and_tokens() {
         machine.import("busybox");
         let driver = driver(machine);
         registered(&driver);
+
         machine.apply(&objects(false));
         machine.kubectl("create secret generic key --from-literal=word=hidden");
         let volume = "csi: {driver: test.csi, volumeAttributes: {colour: red}, \
                       nodePublishSecretRef: {name: key}}";
         machine.apply(&pod(SLEEP, volume));
         machine.wait("pod/p", "condition=Ready");
-        let told = |name: &str| machine.kubectl(&format!("exec p -- cat /v/{name}"));
+
+        let read = |name: &str| machine.kubectl(&format!("exec p -- cat /v/{name}"));
         let uid = machine.value("pod/p", ".metadata.uid");
         assert_eq!(
-            [told("attributes/colour"), told("attributes/pod.name"), told("attributes/pod.uid")],
+            [read("attributes/colour"), read("attributes/pod.name"), read("attributes/pod.uid")],
             ["red", "p", &uid]
         );
-        assert_eq!([told("attributes/ephemeral"), told("secrets/word")], ["true", "hidden"]);
+        assert_eq!([read("attributes/ephemeral"), read("secrets/word")], ["true", "hidden"]);
+
         let tokens: serde_json::Value =
-            serde_json::from_str(&told("attributes/serviceAccount.tokens")).unwrap();
+            serde_json::from_str(&read("attributes/serviceAccount.tokens")).unwrap();
         let review = format!(
             "{{\"apiVersion\": \"authentication.k8s.io/v1\", \"kind\": \"TokenReview\", \
              \"spec\": {{\"token\": {}, \"audiences\": [\"vault\"]}}}}",
@@ -232,6 +238,7 @@ fn ephemeral_csi_volume_gets_pod_info_secrets_and_tokens() {
         );
         let answer = machine.kubectl_with("create --validate=false -o json -f -", &review);
         assert!(answer.contains("system:serviceaccount:default:default"), "{answer}");
+
         machine.kubectl("delete pod p --timeout=60s");
         driver.line("unpublish", |line| line.starts_with("NodeUnpublishVolume csi-"));
         assert_gone(machine);
@@ -291,21 +298,25 @@ fn csi_volume_is_expanded_online() {
         machine.import("busybox");
         let driver = driver(machine);
         registered(&driver);
+
         // Turn off `requiresRepublish`: the check for expansion runs more often than a republish.
         let objects = objects(false).replace("requiresRepublish: true", "requiresRepublish: false");
         machine.apply(&objects);
         machine.apply(&pod(SLEEP, CLAIM));
         machine.wait("pod/p", "condition=Ready");
         assert_eq!(machine.value("pvc/data", ".status.capacity.storage"), "1Gi");
+
         grow(machine);
         driver.line("the new size", |line| line == "NodeExpandVolume one 3221225472");
         machine.wait("pvc/data", "jsonpath={.status.capacity.storage}=3Gi");
         let status = machine.json("get pvc data")["status"].clone();
         assert_eq!(status["conditions"], serde_json::Value::Null, "{status}");
         assert_eq!(status["allocatedResourceStatuses"], serde_json::Value::Null, "{status}");
+
         let events = machine.follow("events --for pvc/data --watch");
         let text = "MountVolume.NodeExpandVolume succeeded for volume \"one\" node-1";
         events.line("the expansion", |line| line.contains(text));
+
         machine.kubectl("delete pod p --timeout=60s");
         assert_gone(machine);
     });
@@ -330,12 +341,14 @@ parameters: {{colour: red, {secret}-name: '${{pvc.name}}-key', {secret}-namespac
 ---
 "
     );
+
     let annotation = "annotations: {csi.knarr.io/local-controller: ''}";
     let driver =
         objects(true).replace("{name: test.csi}", &format!("{{name: test.csi, {annotation}}}"));
     let republish = "requiresRepublish: true";
     let capacity = "storageCapacity: true";
     let driver = driver.split("---\n").next().unwrap().replace(republish, capacity);
+
     let claim = "apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: data}
@@ -447,10 +460,12 @@ fn csi_block_volume_is_exposed_as_a_device() {
         machine.import("busybox");
         let driver = driver(machine);
         registered(&driver);
+
         let disk = LoopDevice::new(&machine.path("disk"));
         fs::write(machine.path("driver/volumes/one/device"), &disk.0).unwrap();
         let block = "storageClassName: ''\n  volumeMode: Block";
         machine.apply(&objects(false).replace("storageClassName: ''", block));
+
         let write = "echo word > /dev/disk; exec sleep 1000";
         let mounted = pod(write, CLAIM);
         let device = mounted.replace(
@@ -458,17 +473,19 @@ fn csi_block_volume_is_exposed_as_a_device() {
             "volumeDevices: [{name: v, devicePath: /dev/disk}]",
         );
         assert_ne!(mounted, device);
+
         machine.apply(&device);
         machine.wait("pod/p", "condition=Ready");
         eventually(PATIENCE, "the Pod has written to the device", || disk.head() == *b"word\n");
         assert_eq!(machine.kubectl("exec p -- head -c 5 /dev/disk"), "word\n");
         machine.kubectl("delete pod p --timeout=60s");
         assert_gone(machine);
+
         // A block volume cannot be mounted as a directory.
         machine.apply(&mounted);
         let events = machine.follow("events --for pod/p --watch");
-        let why = "volume v has volumeMode Block, but is specified in volumeMounts";
-        events.line("why not", |line| line.contains(why));
+        let message = "volume v has volumeMode Block, but is specified in volumeMounts";
+        events.line("why not", |line| line.contains(message));
     });
 }
 
@@ -478,14 +495,17 @@ fn csi_driver_in_a_pod_mounts_volumes_for_other_pods() {
         // Make mounts shared, as systemd does; the test's are private.
         let shared = Command::new("mount").args(["--make-rshared", "/"]).status();
         assert!(shared.unwrap().success());
+
         let _up = machine.up();
         machine.import("busybox");
         fs::create_dir_all(machine.path("driver/volumes/one")).unwrap();
         machine.apply(&objects(false));
         machine.apply(&driver_pod(machine));
+
         machine.apply(&pod("echo well > /v/file; exec sleep 1000", CLAIM));
         machine.wait("pod/p", "condition=Ready");
         until_written(&machine.path("driver/volumes/one/file"));
+
         machine.kubectl("delete pod p --timeout=60s");
         let drivers = machine
             .follow("get csinode node-1 --watch -o custom-columns=DRIVERS:.spec.drivers[*].name");
@@ -510,12 +530,14 @@ fn driver_pod(machine: &Machine) -> String {
         ("lib", "/lib".to_owned(), "readOnly: true"),
         ("lib64", "/lib64".to_owned(), "readOnly: true"),
     ];
+
     let volumes = paths
         .each_ref()
         .map(|(name, path, _)| format!("{{name: {name}, hostPath: {{path: {path}}}}}"));
     let mounts = paths
         .each_ref()
         .map(|(name, path, more)| format!("{{name: {name}, mountPath: {path}, {more}}}"));
+
     format!(
         "apiVersion: v1
 kind: Pod
@@ -550,6 +572,7 @@ fn volume_limit_in_the_csi_node_is_updated_periodically() {
             "csinode/node-1",
             r"jsonpath={.metadata.annotations.csi\.knarr\.io/capabilities}",
         );
+
         fs::write(machine.path("driver/limit"), "3").unwrap();
         machine.apply(&format!(
             "{{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {{name: {NAME}}}, \

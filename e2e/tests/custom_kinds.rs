@@ -191,8 +191,9 @@ fn conversion_webhook_converts_between_versions() {
         assert_eq!(machine.value("sites.v2.example.com/a", ".host"), "localhost");
         machine.apply(&site("v2", "b", "host: other, port: '80'"));
         assert_eq!(machine.value("sites.v1.example.com/b", ".hostPort"), "other:80");
-        let all = machine.values("sites.v2.example.com", ".items[*].port");
-        assert_eq!(all, ["8080", "80"]);
+        let ports = machine.values("sites.v2.example.com", ".items[*].port");
+        assert_eq!(ports, ["8080", "80"]);
+
         // A watcher sees the version that it asks for.
         let watched = "jsonpath={.host}=third";
         machine.apply(&site("v1", "b", "hostPort: 'third:1'"));
@@ -214,16 +215,19 @@ impl Operator {
         let file = Kubeconfig::read_from(machine.kubeconfig()).unwrap();
         let kind = GroupVersionKind::gvk("example.com", version, "Site");
         let kind = ApiResource::from_gvk(&kind);
+
         runtime.spawn(async move {
             let options = KubeConfigOptions::default();
             let config = Config::from_custom_kubeconfig(file, &options).await.unwrap();
             let client = Client::try_from(config).unwrap();
             let sites = Api::<DynamicObject>::all_with(client.clone(), &kind);
             let operator = Arc::new(Operator { client, kind: kind.clone() });
+
             let controller = Controller::new_with(sites, watcher::Config::default(), kind);
-            let again = |_, _: &_, _| Action::requeue(std::time::Duration::from_secs(1));
-            let done = controller.run(|site, operator| operator.reconcile(site), again, operator);
-            done.for_each(|_| async {}).await;
+            let requeue = |_, _: &_, _| Action::requeue(std::time::Duration::from_secs(1));
+            let results =
+                controller.run(|site, operator| operator.reconcile(site), requeue, operator);
+            results.for_each(|_| async {}).await;
         });
         runtime
     }
@@ -234,8 +238,9 @@ impl Operator {
     ) -> Result<Action, kube::runtime::finalizer::Error<kube::Error>> {
         let namespace = site.namespace().unwrap();
         let sites = Api::namespaced_with(self.client.clone(), &namespace, &self.kind);
-        let own = self.maps(&namespace);
+        let local_maps = self.maps(&namespace);
         let notes = self.maps("kube-public");
+
         finalizer(&sites, "example.com/notes", site, |event| async move {
             match event {
                 Event::Apply(site) => {
@@ -249,10 +254,11 @@ impl Operator {
                         })
                         .collect();
                     let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": data});
+
                     let apply = PatchParams::apply("operator").force();
                     notes.patch(&name, &apply, &Patch::Apply(&map)).await?;
                     map["metadata"] = json!({"ownerReferences": [owner]});
-                    own.patch(&name, &apply, &Patch::Apply(&map)).await?;
+                    local_maps.patch(&name, &apply, &Patch::Apply(&map)).await?;
                 }
                 Event::Cleanup(site) => {
                     notes.delete(&site.name_any(), &Default::default()).await?;
@@ -324,6 +330,7 @@ fn admission_policies_are_type_checked() {
     alone(|machine| {
         let _up = machine.up();
         machine.apply(FOO);
+
         let fine = json!([{"expression": "object.spec.replicas > 1"}]);
         let confused = json!([{"expression": "object.spec.replicas > '1'",
             "messageExpression": "'wants replicas > 1, got ' + object.spec.replicas"}]);
@@ -331,24 +338,27 @@ fn admission_policies_are_type_checked() {
         machine.apply(&policy("fine", ["apps", "deployments"], &fine));
         machine.apply(&policy("confused", ["apps", "deployments"], &confused));
         machine.apply(&policy("custom", ["example.com", "foos"], &custom));
+
         let warnings = |name: &str| {
             let policy = format!("validatingadmissionpolicy/{name}");
             machine.wait(&policy, "jsonpath={.status.typeChecking}");
             let warnings = ".status.typeChecking.expressionWarnings[*]['fieldRef','warning']";
             machine.value(&policy, warnings)
         };
+
         assert_eq!(warnings("fine"), "");
-        let found = warnings("confused");
+        let text = warnings("confused");
         for part in [
             "spec.validations[0].expression",
             "found no matching overload for '_>_' applied to '(int, string)'",
             "spec.validations[0].messageExpression",
             "found no matching overload for '_+_' applied to '(string, int)'",
         ] {
-            assert!(found.contains(part), "{part}: {found}");
+            assert!(text.contains(part), "{part}: {text}");
         }
-        let found = warnings("custom");
-        assert!(found.contains("example.com/v1, Kind=Foo: ERROR"), "{found}");
-        assert!(found.contains("applied to '(string, int)'"), "{found}");
+
+        let text = warnings("custom");
+        assert!(text.contains("example.com/v1, Kind=Foo: ERROR"), "{text}");
+        assert!(text.contains("applied to '(string, int)'"), "{text}");
     });
 }

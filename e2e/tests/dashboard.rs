@@ -45,8 +45,8 @@ impl Dashboard {
 #[track_caller]
 pub(crate) fn open_cause(browser: &mut Browser, headline: &str, part: &str) -> String {
     browser.wait_for(".cause h3", headline);
-    let all = "[...document.querySelectorAll('.cause summary')]";
-    browser.eval(&format!("{all}.find(it => it.innerText.includes({headline:?})).click()"));
+    let summaries = "[...document.querySelectorAll('.cause summary')]";
+    browser.eval(&format!("{summaries}.find(it => it.innerText.includes({headline:?})).click()"));
     browser.wait_for(".cause", part)
 }
 
@@ -61,13 +61,16 @@ fn check_layout(browser: &mut Browser, name: &str) {
     let background = "getComputedStyle(document.body).backgroundColor";
     browser.screenshot(name);
     let light = browser.eval(background);
+
     browser.prefer("dark");
     assert_ne!(browser.eval(background), light);
     browser.screenshot(&format!("{name}-dark"));
+
     browser.resize(390, 800);
     browser.screenshot(&format!("{name}-narrow-dark"));
     browser.prefer("light");
     browser.screenshot(&format!("{name}-narrow"));
+
     browser.resize(360, 800);
     assert_eq!(browser.eval("document.documentElement.scrollWidth"), 360, "{name}");
     browser.resize(1280, 800);
@@ -132,6 +135,7 @@ fn overview_groups_causes_and_links_to_each_object() {
 fn overview_finds_problems_beyond_its_first_page_from_warnings() {
     alone(|machine| {
         let _up = machine.up();
+
         let idle = |n: u32| {
             let labels = json!({"app": "idle"});
             let pod = json!({"containers": [{"name": "c", "image": "none"}]});
@@ -143,9 +147,11 @@ fn overview_finds_problems_beyond_its_first_page_from_warnings() {
         let items = Vec::from_iter((0..500).map(idle));
         let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
         machine.kubectl_with("create --validate=false -f -", &list.to_string());
+
         machine.kubectl("create namespace zoo");
         machine.kubectl("label namespace zoo pod-security.kubernetes.io/enforce=restricted");
         machine.kubectl("create deployment last -n zoo --image none");
+
         let dashboard = Dashboard::start(machine, "@kubeconfig");
         let browser = &mut dashboard.browser(machine);
         browser.wait_for(".cause summary", "deployment/last");
@@ -353,10 +359,12 @@ fn dashboard_works_against_a_server_without_history() {
         let proxy = "proxy --port 8001 --reject-paths ^/(at/|sites|apis/metrics)";
         let proxy = Running::start("proxy", &mut machine.kubectl_command(proxy));
         proxy.line("its address", |line| line.starts_with("Starting to serve"));
+
         let config = json!({"current-context": "c",
             "clusters": [{"name": "c", "cluster": {"server": "http://127.0.0.1:8001"}}],
             "contexts": [{"name": "c", "context": {"cluster": "c"}}]});
         std::fs::write(machine.path("plain"), config.to_string()).unwrap();
+
         let dashboard = Dashboard::start(machine, "--kubeconfig @plain");
         let browser = &mut dashboard.browser(machine);
         assert_has(&browser.text("main"), &["1 of 1 node Ready"]);
@@ -364,9 +372,10 @@ fn dashboard_works_against_a_server_without_history() {
         for path in ["/objects/nodes?at=-1m", "/objects/nodes/node-1?tab=revisions"] {
             assert_has(&dashboard.visit(browser, path), &["keeps no history"]);
         }
+
         let nodes = dashboard.visit(browser, "/objects/nodes?sort=-CPU");
         assert_has(&nodes, &["node-1", "CPU and memory: "]);
-        let why = machine.knarr("why node/node-1 --at -1m --kubeconfig @plain").failure();
-        assert_has(&why, &["keeps no history"]);
+        let error = machine.knarr("why node/node-1 --at -1m --kubeconfig @plain").failure();
+        assert_has(&error, &["keeps no history"]);
     });
 }

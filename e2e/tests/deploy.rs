@@ -43,10 +43,12 @@ fn kubectl_get_supports_table_wide_name_json_and_yaml_output(machine: &Machine) 
         assert!(table.contains(heading), "no {heading} in\n{table}");
     }
     assert!(table.contains("1/1     Running   0"), "{table}");
+
     let wide = machine.kubectl("get pods,nodes -o wide");
     assert!(wide.contains("NOMINATED NODE") && wide.contains("CONTAINER-RUNTIME"), "{wide}");
     let names = machine.kubectl("get deploy,nodes -o name");
     assert_eq!(names, "deployment.apps/web\nnode/node-1\n");
+
     assert_eq!(machine.value("deploy/web", ".spec.replicas"), "1");
     assert_eq!(machine.json("get deploy/web")["spec"]["replicas"], 1);
     let yaml = machine.kubectl("get deploy web -o yaml");
@@ -87,6 +89,7 @@ fn killed_container_is_restarted_and_counted() {
         let pod = format!("pod/{pod}");
         let status = ".status.containerStatuses[0]";
         let first = machine.value(&pod, &format!("{status}.containerID"));
+
         machine.signal_container(&first, Signal::KILL);
         machine.wait(&pod, &format!("jsonpath={{{status}.restartCount}}=1"));
         machine.wait(&pod, "condition=Ready");
@@ -122,14 +125,17 @@ fn rollout_update_undo_and_restart_complete() {
     alone(|machine| {
         let _up = with_web(machine, 2);
         let image = ".spec.template.spec.containers[0].env[0].value";
+
         machine.kubectl("set env deployment/web EDITION=second");
         machine.kubectl("rollout status deployment/web --timeout=60s");
         assert_eq!(machine.value("deployment/web", image), "second");
         let history = machine.kubectl("rollout history deployment/web");
         assert!(history.contains("\n1 ") && history.contains("\n2 "), "{history}");
+
         machine.kubectl("rollout undo deployment/web");
         machine.kubectl("rollout status deployment/web --timeout=60s");
         assert_eq!(machine.value("deployment/web", image), "");
+
         machine.kubectl("rollout restart deployment/web");
         let done = machine.kubectl("rollout status deployment/web --timeout=60s");
         assert!(done.contains("successfully rolled out"), "{done}");
@@ -158,6 +164,7 @@ fn unschedulable_pod_reports_the_reason() {
         let _up = machine.up();
         let pod = manifests::busybox("lost", "sleep 1000");
         machine.apply(&pod.replace("spec:\n", "spec:\n  nodeSelector: {disk: none}\n"));
+
         machine.wait("pod/lost", "condition=PodScheduled=false");
         let message = machine.value("pod/lost", ".status.conditions[0].message");
         assert_eq!(
@@ -201,6 +208,7 @@ fn kubectl_shows_the_states_and_events_of_a_deployment() {
         let _up = machine.up();
         machine.import("busybox");
         machine.import("nginx");
+
         cases!(
             machine,
             kubectl_get_supports_table_wide_name_json_and_yaml_output,

@@ -27,8 +27,8 @@ fn up(machine: &Machine) -> Running {
 fn assert_refused(machine: &Machine, name: &str, count: u32, reason: &str, message: &str) {
     machine.apply(&pod(name, count).replace("limits: {test.io/thing", "limits: {test.io/odd"));
     machine.wait(&format!("pod/{name}"), "jsonpath={.status.phase}=Failed");
-    let told = |field: &str| machine.value(&format!("pod/{name}"), &format!(".status.{field}"));
-    assert_eq!((&*told("reason"), &*told("message")), (reason, message));
+    let status = |field: &str| machine.value(&format!("pod/{name}"), &format!(".status.{field}"));
+    assert_eq!((&*status("reason"), &*status("message")), (reason, message));
 }
 
 pub(crate) fn pod(name: &str, count: u32) -> String {
@@ -66,14 +66,15 @@ fn listed(machine: &Machine) -> Vec<String> {
         let mut client = PodResourcesListerClient::new(endpoint.connect().await.unwrap());
         client.list(ListPodResourcesRequest {}).await.unwrap().into_inner().pod_resources
     });
-    let told = listed.into_iter().map(|pod| {
-        let devices = pod.containers.into_iter().flat_map(|own| own.devices);
-        let ids: Vec<String> = devices.flat_map(|own| own.device_ids).collect();
+
+    let lines = listed.into_iter().map(|pod| {
+        let devices = pod.containers.into_iter().flat_map(|it| it.devices);
+        let ids: Vec<String> = devices.flat_map(|it| it.device_ids).collect();
         format!("{}/{} {}", pod.namespace, pod.name, ids.join(","))
     });
-    let mut told: Vec<String> = told.collect();
-    told.sort();
-    told
+    let mut lines: Vec<String> = lines.collect();
+    lines.sort();
+    lines
 }
 
 /// Replaces the list of unhealthy devices atomically: while it is empty, all are offered.
@@ -91,25 +92,28 @@ fn device_plugin_devices_are_allocated_to_containers() {
         set_broken(machine, "broken");
         let mut things = plugin(machine, "thing", &["one", "two", "three", "broken"]);
         offered(machine, 4, 3);
+
         machine.apply(&(pod("a", 2) + &pod("b", 1)));
         machine.wait("pod/a", "condition=Ready");
         machine.wait("pod/b", "condition=Ready");
         let log = machine.logs("a", 2);
-        let own = log.lines().next().unwrap().to_owned();
-        assert!(log.ends_with("\n1\n") && own.contains(','), "{log}");
-        things.line("its start", |line| line == format!("PreStartContainer {own}"));
-        let mut all: Vec<String> = ["a", "b"]
+        let ids_of_a = log.lines().next().unwrap().to_owned();
+        assert!(log.ends_with("\n1\n") && ids_of_a.contains(','), "{log}");
+        things.line("its start", |line| line == format!("PreStartContainer {ids_of_a}"));
+
+        let mut allocated: Vec<String> = ["a", "b"]
             .iter()
             .flat_map(|name| {
                 let log = machine.logs(name, 2);
                 log.lines().next().unwrap().split(',').map(str::to_owned).collect::<Vec<_>>()
             })
             .collect();
-        all.sort();
-        assert_eq!(all, ["one", "three", "two"], "no device is given twice");
+        allocated.sort();
+        assert_eq!(allocated, ["one", "three", "two"], "no device is given twice");
+
         machine.apply(&pod("c", 1));
-        let why = machine.follow("events --for pod/c --watch");
-        why.line("that there is none left", |line| line.contains("Insufficient test.io/thing"));
+        let events = machine.follow("events --for pod/c --watch");
+        events.line("that there is none left", |line| line.contains("Insufficient test.io/thing"));
 
         // An unhealthy device is shown in the status of the container that uses it.
         let health = |id: &str, health: &str| {
@@ -117,7 +121,7 @@ fn device_plugin_devices_are_allocated_to_containers() {
             let status = ".status.containerStatuses[0].allocatedResourcesStatus[0].resources";
             machine.wait("pod/a", &format!("jsonpath={{{status}[{device}].health}}={health}"));
         };
-        let first = own.split(',').next().unwrap();
+        let first = ids_of_a.split(',').next().unwrap();
         health(first, "Healthy");
         set_broken(machine, &format!("broken\n{first}"));
         health(first, "Unhealthy");
@@ -127,26 +131,32 @@ fn device_plugin_devices_are_allocated_to_containers() {
         // Allocating `refused` fails, and `far` is on a NUMA node that does not exist.
         let _odd = plugin(machine, "odd", &["far", "refused"]);
         machine.wait("node/node-1", "jsonpath={.status.allocatable.test\\.io/odd}=2");
-        let why = "Pod was rejected: Allocate failed due to rpc error: code = Internal desc = \
+        let message = "Pod was rejected: Allocate failed due to rpc error: code = Internal desc = \
                    it is on fire, which is unexpected";
-        assert_refused(machine, "d", 1, "UnexpectedAdmissionError", why);
-        let why = "Pod was rejected: Resources cannot be allocated with Topology locality";
-        assert_refused(machine, "e", 2, "TopologyAffinityError", why);
+        assert_refused(machine, "d", 1, "UnexpectedAdmissionError", message);
+        let message = "Pod was rejected: Resources cannot be allocated with Topology locality";
+        assert_refused(machine, "e", 2, "TopologyAffinityError", message);
 
         // Allocations survive a restart of the kubelet and a new registration.
         assert!(up.end(Signal::TERM).success());
         let _up = self::up(machine);
         things.line("that it registers again", |line| line == "registered");
         offered(machine, 4, 3);
-        assert!(listed(machine).contains(&format!("default/a {own}")), "{:?}", listed(machine));
+        assert!(
+            listed(machine).contains(&format!("default/a {ids_of_a}")),
+            "{:?}",
+            listed(machine)
+        );
+
         things.end(Signal::KILL);
         offered(machine, 4, 0);
         let mut things = plugin(machine, "thing", &["one", "two", "three", "broken"]);
         offered(machine, 4, 3);
+
         machine.kubectl("delete pod a --timeout=60s");
         machine.wait("pod/c", "condition=Ready");
         let log = machine.logs("c", 2);
-        assert!(own.split(',').any(|id| log.starts_with(id)), "{log} of {own}");
+        assert!(ids_of_a.split(',').any(|id| log.starts_with(id)), "{log} of {ids_of_a}");
         things.end(Signal::KILL);
     });
 }

@@ -50,18 +50,21 @@ fn assert_answers(machine: &Machine) {
     let has_address = |reply: &[u8]| reply.windows(4).any(|bytes| bytes == [10, 43, 0, 1]);
     for address in ADDRESSES {
         assert!(has_address(&receive(&send(address, API))), "{address} by UDP");
+
         let mut stream = TcpStream::connect((address, 53)).unwrap();
         let query = query(API);
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         stream.write_all(&[&[0, query.len() as u8], &query[..]].concat()).unwrap();
+
         let mut length = [0; 2];
         stream.read_exact(&mut length).unwrap();
         let mut reply = vec![0; u16::from_be_bytes(length).into()];
         stream.read_exact(&mut reply).unwrap();
         assert!(has_address(&reply), "{address} by TCP");
     }
-    let found = machine.kubectl(&format!("exec one -- nslookup -type=a {API}. {}", ADDRESSES[0]));
-    assert!(found.contains("Address: 10.43.0.1\n"), "{found}");
+
+    let output = machine.kubectl(&format!("exec one -- nslookup -type=a {API}. {}", ADDRESSES[0]));
+    assert!(output.contains("Address: 10.43.0.1\n"), "{output}");
 }
 
 fn nft(rules: &str) {
@@ -145,20 +148,22 @@ fn pods_and_the_forwarder_handle_the_systemd_resolved_stub() {
 fn custom_records_and_node_names_resolve_without_a_restart() {
     alone(|machine| {
         let _running = up(machine, "");
-        let has = |name: &str, address: [u8; 4]| {
+        let resolves_to = |name: &str, address: [u8; 4]| {
             receive(&send(ADDRESSES[0], name)).windows(4).any(|bytes| bytes == address)
         };
-        eventually(PATIENCE, "the node's name", || has("node-1", [198, 51, 100, 10]));
+        eventually(PATIENCE, "the node's name", || resolves_to("node-1", [198, 51, 100, 10]));
+
         for last in [1, 2] {
             let text = format!("hosts {{\n192.0.2.{last} nas.lan\n}}\nrewrite name api.lan {API}");
             let config_map = json!({"apiVersion": "v1", "kind": "ConfigMap",
                 "metadata": {"name": "coredns-custom", "namespace": "kube-system"},
                 "data": {"lan.override": text}});
             machine.apply(&config_map.to_string());
-            eventually(PATIENCE, "the record", || has("nas.lan", [192, 0, 2, last]));
+            eventually(PATIENCE, "the record", || resolves_to("nas.lan", [192, 0, 2, last]));
         }
-        assert!(has("api.lan", [10, 43, 0, 1]));
+        assert!(resolves_to("api.lan", [10, 43, 0, 1]));
+
         machine.kubectl("delete configmap coredns-custom -n kube-system");
-        eventually(PATIENCE, "the record is gone", || !has("nas.lan", [192, 0, 2, 2]));
+        eventually(PATIENCE, "the record is gone", || !resolves_to("nas.lan", [192, 0, 2, 2]));
     });
 }

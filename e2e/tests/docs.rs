@@ -67,13 +67,14 @@ fn docs() -> PathBuf {
 }
 
 /// A page's code blocks with this language tag.
-pub(crate) fn blocks(page: &str, mark: &str) -> Vec<String> {
+pub(crate) fn blocks(page: &str, language: &str) -> Vec<String> {
     let text = fs::read_to_string(docs().join(format!("{page}.md"))).unwrap();
     let mut blocks = Vec::new();
     let mut open = None::<(bool, String)>;
+
     for line in text.lines() {
         match (&mut open, line.strip_prefix("```")) {
-            (None, Some(of)) => open = Some((of.trim() == mark, String::new())),
+            (None, Some(tag)) => open = Some((tag.trim() == language, String::new())),
             (Some(_), Some(_)) => {
                 let (is_wanted, block) = open.take().unwrap();
                 blocks.extend(is_wanted.then_some(block));
@@ -87,7 +88,7 @@ pub(crate) fn blocks(page: &str, mark: &str) -> Vec<String> {
 
 /// Gives the machine private copies of knarr's default directories.
 fn isolate_default_dirs(machine: &Machine) {
-    let at = |name: &str| machine.path(name).display().to_string();
+    let path = |name: &str| machine.path(name).display().to_string();
     let kubectl = machine.kubectl_command("").get_program().to_owned();
     let script = format!(
         "mkdir -p {home} {bin} {lib} {log} {etc} {work}
@@ -96,12 +97,12 @@ fn isolate_default_dirs(machine: &Machine) {
          ln -s {knarr} {bin}/knarr; ln -s \"$0\" {bin}/kubectl
          printf '#!/bin/sh\\nexec \"$@\"\\n' > {bin}/sudo; chmod +x {bin}/sudo
          cp {busybox} {home}/busybox.tar; cp {stand_ins}/ssh {stand_ins}/systemctl {bin}",
-        home = at("home"),
-        bin = at("bin"),
-        lib = at("lib"),
-        log = at("log"),
-        etc = at("etc"),
-        work = at("etc-work"),
+        home = path("home"),
+        bin = path("bin"),
+        lib = path("lib"),
+        log = path("log"),
+        etc = path("etc"),
+        work = path("etc-work"),
         knarr = machine.binary().display(),
         busybox = machine.archive("busybox").display(),
         stand_ins = docs().with_file_name("e2e/tests/docs").display(),
@@ -127,10 +128,12 @@ fn follow(machine: &Machine, page: &str) {
     }
     let nginx = machine.archive("nginx");
     typed(machine, &format!("knarr images import busybox.tar {}", nginx.display())).success();
+
     let has_output = WITH_OUTPUT.contains(&page);
     // The expected output is a terminal's: with standard error, and without bash's trace.
     let terminal = if has_output { "set +x; exec 2>&1\n" } else { "" };
     let outcome = typed(machine, &format!("{terminal}{}", blocks(page, "sh").concat()));
+
     machine.note_cgroups();
     let reset = "for host in $(ls hosts); do ssh $host knarr reset --yes; done; knarr reset --yes";
     typed(machine, reset).success();
@@ -254,8 +257,8 @@ fn lines(script: &str) -> Vec<String> {
         let line = line.split("  #").next().unwrap_or_default().to_owned();
         line.split(['|', ';', '&']).map(|part| part.trim().to_owned()).collect::<Vec<_>>()
     });
-    let own = parts.map(|part| part.trim_start_matches("sudo ").to_owned());
-    own.filter(|part| part.starts_with("knarr ")).collect()
+    let commands = parts.map(|part| part.trim_start_matches("sudo ").to_owned());
+    commands.filter(|part| part.starts_with("knarr ")).collect()
 }
 
 #[test]
@@ -270,6 +273,7 @@ fn documented_commands_that_are_not_run_are_parsed() {
                 count += 1;
             }
         }
+
         assert!(count > 10, "{count} lines");
         let wrong = typed(machine, "knarr up --no-such-flag --help");
         assert!(!wrong.status.success(), "{wrong}");
@@ -284,9 +288,10 @@ fn every_docs_page_is_listed_and_its_commands_have_a_test() {
         let name = page.file_stem().unwrap().to_string_lossy().into_owned();
         assert!(PAGES.contains(&&*name), "{name} is not in PAGES");
     }
-    let own = include_str!("docs.rs");
+
+    let source = include_str!("docs.rs");
     for page in PAGES {
-        let has_test = own.contains(&format!("follow(machine, \"{page}\")"));
+        let has_test = source.contains(&format!("follow(machine, \"{page}\")"));
         assert_eq!(
             has_test,
             !blocks(page, "sh").is_empty(),

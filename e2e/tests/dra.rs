@@ -91,13 +91,14 @@ fn claimed(machine: &Machine) -> Vec<String> {
         let mut client = PodResourcesListerClient::new(endpoint.connect().await.unwrap());
         client.list(ListPodResourcesRequest {}).await.unwrap().into_inner().pod_resources
     });
+
     let containers = pods.into_iter().flat_map(|pod| pod.containers);
-    let claims = containers.flat_map(|own| own.dynamic_resources).flat_map(|claim| {
+    let claims = containers.flat_map(|it| it.dynamic_resources).flat_map(|claim| {
         // Strip the generated suffix.
         let name = claim.claim_name.rsplit_once('-').unwrap().0.to_owned();
         let devices = claim.claim_resources.into_iter();
-        devices.map(move |own| {
-            let device = format!("{} {}/{}", own.driver_name, own.pool_name, own.device_name);
+        devices.map(move |it| {
+            let device = format!("{} {}/{}", it.driver_name, it.pool_name, it.device_name);
             format!("{}/{name} {device}", claim.claim_namespace)
         })
     });
@@ -172,9 +173,11 @@ spec:
     command: [sh, -c, 'test -e /dev/gpu-0 || echo none; exec sleep 1000']
 ",
         );
+
         machine.wait("pod/plain", "condition=Ready");
         assert_eq!(machine.logs("plain -c main", 1), "gpu-0\n");
         assert_eq!(machine.logs("plain -c other", 1), "none\n");
+
         machine.kubectl("delete pod plain --timeout=60s");
         machine.kubectl("wait --for=delete resourceclaims --all --timeout=60s");
         assert_let_go(machine);
@@ -188,13 +191,16 @@ fn device_is_unprepared_after_the_agent_is_killed_during_prepare() {
         machine.import("busybox");
         let driver = driver(machine);
         machine.apply(OBJECTS);
+
         let late = machine.path("driver/faults/NodePrepareResources");
         fs::write(&late, "late").unwrap();
         machine.apply(&pod("a"));
         driver.line("that it prepares", |line| line == "NodePrepareResources waits");
+
         machine.kubectl("delete pod a --force --grace-period=0 --wait=false");
         up.end(Signal::KILL);
         fs::remove_file(late).unwrap();
+
         let up = machine.up();
         driver.line("that it is let go", |line| line.starts_with("NodeUnprepareResources a-gpu-"));
         up.until_output("removed the directories of an orphaned Pod", 1);

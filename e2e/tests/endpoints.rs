@@ -64,8 +64,8 @@ fn three<'a>(machine: &'a Machine, flags: &str) -> [Server<'a>; 3] {
 /// The output of `knarr sites` for the member with this data directory.
 fn sites(machine: &Machine, data: &str) -> Value {
     let dir = machine.path(data);
-    let told = machine.knarr(&format!("sites --data-dir={} -o json", dir.display())).success();
-    serde_json::from_str(&told).unwrap()
+    let output = machine.knarr(&format!("sites --data-dir={} -o json", dir.display())).success();
+    serde_json::from_str(&output).unwrap()
 }
 
 /// Repeats a request until it succeeds. An attempt without a response may have created the object.
@@ -153,8 +153,8 @@ fn server_with_a_full_disk_leaves_the_service_and_the_virtual_ip() {
             let path = "jsonpath={.endpoints[*].addresses[0]}";
             kubectl(&format!("get endpointslice kubernetes -o {path}")).out == expected
         };
-        let all = "10.9.0.1 10.9.0.2 10.9.0.3";
-        eventually(PATIENCE, "all are endpoints", || has_endpoints(all));
+        let all_servers = "10.9.0.1 10.9.0.2 10.9.0.3";
+        eventually(PATIENCE, "all are endpoints", || has_endpoints(all_servers));
 
         // The log is preallocated, so writes have to use that space up.
         fs::write(machine.path("large"), "x".repeat(900_000)).unwrap();
@@ -170,7 +170,7 @@ fn server_with_a_full_disk_leaves_the_service_and_the_virtual_ip() {
         assert!(!servers[0].has(SHARED));
 
         fs::remove_file(disk.join("filler")).unwrap();
-        eventually(PATIENCE, "it has returned", || has_endpoints(all));
+        eventually(PATIENCE, "it has returned", || has_endpoints(all_servers));
 
         // The last server stops without waiting for the others.
         servers[1..].iter_mut().for_each(|server| _ = server.process.end(Signal::KILL));
@@ -191,16 +191,18 @@ fn dns_name_with_all_server_addresses_survives_any_server_loss() {
             .unwrap();
         Outcome::of(Command::new("mount").args(["--bind", hosts.to_str().unwrap(), "/etc/hosts"]))
             .success();
+
         let kubectl = |args: &str| {
             let mut command = client.inside(machine.kubectl_binary().to_str().unwrap());
             command.env("KUBECONFIG", machine.path("a/admin.kubeconfig"));
             command.args(["--server", "https://api.example.org:6443"]);
             Outcome::of(command.args(args.split(' ')))
         };
+
         kubectl("create configmap first").success();
-        for (dies, server) in servers.iter_mut().enumerate() {
+        for (killed, server) in servers.iter_mut().enumerate() {
             server.process.end(Signal::KILL);
-            retry(|| kubectl(&format!("create configmap without-{dies}")));
+            retry(|| kubectl(&format!("create configmap without-{killed}")));
             server.restart();
         }
     });
@@ -230,30 +232,34 @@ fn three_local_servers_survive_the_loss_of_the_leader() {
             let leader = leader(machine);
             let pid = fs::read_to_string(machine.path(&leader).join("pid")).unwrap();
             let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
-            let mut kept = Vec::new();
+
+            let mut names = Vec::new();
             for n in 0..20 {
                 if n == 10 {
                     kill_process(pid, Signal::KILL).unwrap();
                 }
                 let name = format!("kept-{round}-{n}");
                 retry(|| machine.try_kubectl(&format!("create configmap {name}")));
-                kept.push(name);
+                names.push(name);
             }
-            machine.kubectl(&format!("get configmap {}", kept.join(" ")));
+
+            machine.kubectl(&format!("get configmap {}", names.join(" ")));
             assert_eq!(sites(machine, "data")["members"].as_array().unwrap().len(), 3);
-            let told = machine.knarr("status @data @root").success();
-            assert!(told.contains("server-3: "), "{told}");
+            let status = machine.knarr("status @data @root").success();
+            assert!(status.contains("server-3: "), "{status}");
+
             if leader == "data" {
                 running.wait();
             } else {
                 assert!(running.end(Signal::INT).success());
             }
             running = up(machine);
-            machine.kubectl(&format!("get configmap {}", kept.join(" ")));
+            machine.kubectl(&format!("get configmap {}", names.join(" ")));
         }
+
         assert!(running.end(Signal::INT).success(), "a stop is no error");
-        let told = machine.knarr("status @data @root").failure();
-        assert!(told.contains("not running"), "{told}");
+        let status = machine.knarr("status @data @root").failure();
+        assert!(status.contains("not running"), "{status}");
         let refused = machine.knarr("up @data @root").failure();
         assert!(refused.contains("start it with --servers 3"), "{refused}");
         machine.knarr("reset --yes @data @root").success();

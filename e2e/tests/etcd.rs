@@ -60,23 +60,23 @@ fn restored(items: impl IntoIterator<Item = Item>) -> Keyspace {
 }
 
 /// All key-values at a revision, in etcdctl's JSON format.
-fn key_values_json(keyspace: &Keyspace, at: u64) -> Value {
+fn key_values_json(keyspace: &Keyspace, revision: u64) -> Value {
     let text = |bytes: &Bytes| json!(BASE64_STANDARD.encode(bytes));
-    let all = keyspace.range(&KeyRange::prefix(""), Revision(at), 0).unwrap();
-    let kvs = all.kvs.iter().map(|kv| {
-        let mut told = json!({
+    let range = keyspace.range(&KeyRange::prefix(""), Revision(revision), 0).unwrap();
+    let kvs = range.kvs.iter().map(|kv| {
+        let mut entry = json!({
             "key": text(&kv.key),
             "create_revision": kv.create_revision.0,
             "mod_revision": kv.mod_revision.0,
             "version": kv.version,
         });
         if !kv.value.is_empty() {
-            told["value"] = text(&kv.value);
+            entry["value"] = text(&kv.value);
         }
         if kv.lease != LeaseId(0) {
-            told["lease"] = json!(kv.lease.0);
+            entry["lease"] = json!(kv.lease.0);
         }
-        told
+        entry
     });
     kvs.collect()
 }
@@ -88,18 +88,24 @@ fn agree(keyspace: &Keyspace) {
     assert_eq!(newest["header"]["revision"], json!(keyspace.revision().0));
     let image = Image::new(keyspace.snapshot());
     let oldest = keyspace.oldest_readable().0.max(1);
-    for at in (oldest..=keyspace.revision().0).rev().take(60) {
-        let theirs = answer(&format!("get '' --prefix --rev={at}"));
+
+    for revision in (oldest..=keyspace.revision().0).rev().take(60) {
+        let theirs = answer(&format!("get '' --prefix --rev={revision}"));
         assert_eq!(
             theirs.get("kvs").unwrap_or(&json!([])),
-            &key_values_json(keyspace, at),
-            "at {at}"
+            &key_values_json(keyspace, revision),
+            "at {revision}"
         );
-        if at > oldest {
-            let hash = answer(&format!("endpoint hashkv --rev={at}"));
-            assert_eq!(hash[0]["HashKV"]["hash"], json!(image.hash_kv(Revision(at))), "at {at}");
+        if revision > oldest {
+            let hash = answer(&format!("endpoint hashkv --rev={revision}"));
+            assert_eq!(
+                hash[0]["HashKV"]["hash"],
+                json!(image.hash_kv(Revision(revision))),
+                "at {revision}"
+            );
         }
     }
+
     let theirs = answer("lease list");
     let theirs: Vec<i64> = theirs["leases"]
         .as_array()
@@ -122,6 +128,7 @@ fn etcd_snapshot_is_read_with_history_leases_and_users() {
         let lease = etcdctl("lease grant 500");
         let lease = lease.split_whitespace().nth(1).unwrap();
         etcdctl(&format!("put c leased --lease={lease}"));
+
         etcdctl_fed("txn", b"\nput x 1\nput y 2\nput z 3\n\n\n");
         etcdctl("del b");
         etcdctl("del a");
@@ -129,17 +136,20 @@ fn etcd_snapshot_is_read_with_history_leases_and_users() {
         etcdctl("put a again");
         etcdctl_fed("txn", b"\nput z 4\ndel c\nput b 5\n\n\n");
         etcdctl(&format!("put e leased --lease={lease}"));
+
         etcdctl("role add reader");
         etcdctl("role grant-permission reader read a b");
         etcdctl("user add alice:secret");
         etcdctl("user grant-role alice reader");
         (0..30).for_each(|number| drop(etcdctl(&format!("put many-{} {number}", number % 9))));
+
         let file = machine.path("saved");
         etcdctl(&format!("snapshot save {}", file.display()));
         let items = read_etcd_snapshot(&fs::read(&file).unwrap(), HashCheck::Required).unwrap();
         let keyspace = restored(items);
         assert_eq!(keyspace.compacted(), Revision(7));
         agree(&keyspace);
+
         // etcd also restores from the imported state, with the same users.
         let users = || ["user get alice", "role get reader"].map(etcdctl);
         let before = users();
@@ -170,6 +180,7 @@ fn history() -> Keyspace {
         Entry::LeaseGrant { id: LeaseId(77), ttl_secs: 600, now: 0 },
         Entry::LeaseGrant { id: LeaseId(78), ttl_secs: 600, now: 0 },
     ];
+
     for number in 0..6000_u64 {
         let size = if number % 1000 == 7 { 100_000 } else { number % 90 };
         let put = |key: String| Op::Put {
@@ -184,6 +195,7 @@ fn history() -> Keyspace {
         };
         commands.push(Entry::Txn(Txn { success, ..Txn::default() }));
     }
+
     commands.push(Entry::Compact { revision: Revision(4500) });
     for (index, command) in (1..).zip(&commands) {
         keyspace.apply(index, command).unwrap();
@@ -198,17 +210,20 @@ fn etcd_restores_a_snapshot_written_from_a_keyspace() {
         restore(machine, &keyspace, "etcd");
         let etcd = etcd(machine, "etcd");
         agree(&keyspace);
+
         let compacted = Outcome::of(Command::new("etcdctl").env("ETCDCTL_API", "3").args([
             "get",
             "x",
             "--rev=4499",
         ]));
         assert!(compacted.failure().contains("required revision has been compacted"));
+
         // Make etcd rewrite its pages.
         etcdctl("put more x");
         etcdctl("del --prefix key-");
         etcdctl(&format!("compact {}", keyspace.revision().0 + 2));
         etcdctl("defrag");
+
         drop(etcd);
         let _etcd = self::etcd(machine, "etcd");
         assert_eq!(answer("get more")["count"], json!(1));
@@ -223,35 +238,42 @@ fn etcd_restores_a_snapshot_saved_from_knarr_etcd() {
         let line = format!("etcd @data --listen-client-urls {url} --advertise-client-urls {url}");
         let knarr = machine.start(&line);
         knarr.line("that it serves", |line| line.starts_with("Ready"));
+
         for number in 0..40 {
             etcdctl(&format!("put key-{} {number}", number % 7));
         }
         etcdctl_fed("txn", b"\nput z 1\ndel key-3\nput b 5\n\n\n");
         etcdctl("compact 20");
-        let sums = || -> Vec<Value> {
-            let sum =
-                |at| answer(&format!("endpoint hashkv --rev={at}"))[0]["HashKV"]["hash"].clone();
-            (21..=42).map(sum).collect()
+
+        let hashes = || -> Vec<Value> {
+            let hash = |revision| {
+                answer(&format!("endpoint hashkv --rev={revision}"))[0]["HashKV"]["hash"].clone()
+            };
+            (21..=42).map(hash).collect()
         };
         let kvs = answer("get '' --prefix")["kvs"].clone();
-        let ours = sums();
+        let ours = hashes();
+
         let file = machine.path("saved").display().to_string();
         etcdctl(&format!("snapshot save {file}"));
         drop(knarr);
+
         let dir = machine.path("etcd");
         etcdctl(&format!("snapshot restore {file} --data-dir={}", dir.display()));
         let etcd = etcd(machine, "etcd");
         assert_eq!(answer("get '' --prefix")["kvs"], kvs);
-        assert_eq!(sums(), ours);
+        assert_eq!(hashes(), ours);
+
         drop(etcd);
         let migrated = etcdctl(&format!("migrate --data-dir={}", dir.display()));
         assert!(migrated.contains("finished transforming keys"), "{migrated}");
+
         // knarr restores from it too.
         machine.knarr(&format!("store restore {file} --data-dir @again")).success();
         let knarr = machine.start(&line.replace("@data", "--data-dir @again"));
         knarr.line("that it serves", |line| line.starts_with("Ready"));
         assert_eq!(answer("get '' --prefix")["kvs"], kvs);
-        assert_eq!(sums(), ours);
+        assert_eq!(hashes(), ours);
     });
 }
 
@@ -272,6 +294,7 @@ fn upstream() -> Vec<(&'static str, Value)> {
     let boats = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
     let names =
         json!({"plural": "boats", "singular": "boat", "kind": "Boat", "listKind": "BoatList"});
+
     vec![
         (
             "namespaces/shop",
@@ -328,13 +351,14 @@ fn cluster_is_imported_from_a_running_etcd() {
     alone(|machine| {
         let pki = machine.path("pki");
         let authority = Authority::load_or_create(&pki).unwrap();
-        let who = |name: &str| Identity {
+        let identity = |name: &str| Identity {
             name: name.to_owned(),
             addresses: vec![[127, 0, 0, 1].into()],
             ..Identity::default()
         };
-        authority.issue_to(&pki, "server", &who("etcd"), Usage::Server).unwrap();
-        authority.issue_to(&pki, "client", &who("apiserver"), Usage::Client).unwrap();
+        authority.issue_to(&pki, "server", &identity("etcd"), Usage::Server).unwrap();
+        authority.issue_to(&pki, "client", &identity("apiserver"), Usage::Client).unwrap();
+
         let path = |name: &str| pki.join(name).display().to_string();
         let [ca, cert, key] = ["ca.crt", "client.crt", "client.key"].map(path);
         let url = "https://127.0.0.1:2379";
@@ -344,6 +368,7 @@ fn cluster_is_imported_from_a_running_etcd() {
             path("server.key")
         );
         let running = etcd_at(machine, "etcd", url, &flags);
+
         let tls = format!("--cacert {ca} --cert {cert} --key {key}");
         let put = |key: &str, value: &[u8]| {
             etcdctl_fed(&format!("--endpoints {url} {tls} put /registry/{key}"), value)
@@ -362,11 +387,12 @@ fn cluster_is_imported_from_a_running_etcd() {
         let hidden = "/registry/secrets/shop/hidden: encrypted (aescbc)";
         assert!(refused.out.contains(hidden), "{refused}");
         assert!(refused.failure().contains("1 values are unreadable"));
+
         etcdctl(&format!("--endpoints {url} {tls} del /registry/secrets/shop/hidden"));
         machine.knarr(&format!("{import} --dry-run")).success();
         assert!(!machine.path("data").exists(), "nothing was to be written");
-        let told = machine.knarr(&import).success();
-        assert!(told.contains("left out: 1 of API server leases"), "{told}");
+        let summary = machine.knarr(&import).success();
+        assert!(summary.contains("left out: 1 of API server leases"), "{summary}");
         assert!(machine.knarr(&import).failure().contains("store already exists"));
         drop(running);
 
@@ -383,6 +409,7 @@ fn cluster_is_imported_from_a_running_etcd() {
         );
         assert_eq!(machine.value("-n shop boat/knarr", ".spec.oars"), "8");
         assert_eq!(machine.value("-n shop service/front", ".spec.clusterIP"), "10.43.0.77");
+
         // The cluster IP is allocated by the controller, and the node port by the import.
         machine.wait("ipaddress/10.43.0.77", "create");
         let taken = machine.try_kubectl("create service nodeport other --tcp=80 --node-port=30123");

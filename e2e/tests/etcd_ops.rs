@@ -50,29 +50,31 @@ fn flags_in_help() -> Vec<String> {
 #[test]
 fn every_etcd_flag_is_accepted() {
     alone(|machine| {
-        let known = flags_in_help();
-        assert!(known.len() > 70, "{known:?}");
+        let documented = flags_in_help();
+        assert!(documented.len() > 70, "{documented:?}");
         let newer = include_str!("etcdctl/flags.txt").lines().filter(|line| line.starts_with("--"));
+
         let mut command = machine.command("etcd @data");
-        command.args(known.iter().map(String::as_str).chain(newer));
+        command.args(documented.iter().map(String::as_str).chain(newer));
         let running = Running::start("etcd", &mut command);
         running.line("that it serves", |line| line.starts_with("Ready"));
         running.until_output("ignoring --", 61);
         running.until_output("ignoring --max-snapshots", 1);
-        let told = running.output();
-        let told = |what: &str| told.lines().filter(|line| line.contains(what)).count();
+
+        let output = running.output();
+        let count_lines = |what: &str| output.lines().filter(|line| line.contains(what)).count();
         assert_eq!(
-            told("ignoring --max-snapshots=5: the store does not use etcd's file format"),
+            count_lines("ignoring --max-snapshots=5: the store does not use etcd's file format"),
             1
         );
-        assert_eq!(told("ignoring --max-snapshots=5: \""), 0);
+        assert_eq!(count_lines("ignoring --max-snapshots=5: \""), 0);
     });
 }
 
 #[test]
 fn invalid_or_unsafe_to_ignore_etcd_flags_are_rejected() {
     alone(|machine| {
-        for (flags, why) in [
+        for (flags, message) in [
             ("--initial-cluster a=http://h:1,b=http://h:2", "does not name"),
             (
                 "--initial-cluster default=http://h:1,b=http://h:2",
@@ -94,8 +96,9 @@ fn invalid_or_unsafe_to_ignore_etcd_flags_are_rejected() {
             ("--unknown", "unexpected argument"),
         ] {
             let refused = machine.knarr(&format!("etcd @data {flags}")).failure();
-            assert!(refused.contains(why), "{flags}: {refused}");
+            assert!(refused.contains(message), "{flags}: {refused}");
         }
+
         fs::create_dir_all(machine.path("theirs/member/snap")).unwrap();
         fs::write(machine.path("theirs/member/snap/db"), "").unwrap();
         let refused = machine.knarr("etcd --data-dir @theirs").failure();
@@ -110,9 +113,9 @@ fn idle_client_frames() -> Vec<u8> {
     let mut stream = TcpStream::connect("127.0.0.1:2379").unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
-    let mut told = Vec::new();
-    stream.read_to_end(&mut told).unwrap();
-    told
+    let mut frames = Vec::new();
+    stream.read_to_end(&mut frames).unwrap();
+    frames
 }
 
 #[test]
@@ -121,13 +124,18 @@ fn grpc_keepalive_stream_and_gateway_flags_take_effect() {
         let times = "--grpc-keepalive-interval 1s --grpc-keepalive-timeout 1s";
         let limits = "--max-concurrent-streams 7 --enable-grpc-gateway=false";
         let _knarr = serve(machine, &format!("@data {times} {limits}"));
+
         let begun = Instant::now();
-        let told = idle_client_frames();
+        let frames = idle_client_frames();
         assert!(begun.elapsed() >= Duration::from_secs(2));
+
         let ping = &[0, 0, 8, 6, 0][..];
         let limit = &[0, 3, 0, 0, 0, 7][..];
         for part in [ping, limit] {
-            assert!(told.windows(part.len()).any(|said| said == part), "{part:?} in {told:?}");
+            assert!(
+                frames.windows(part.len()).any(|window| window == part),
+                "{part:?} in {frames:?}"
+            );
         }
         assert_eq!(page(&format!("{URL}/v3/kv/range")).0, 404);
     });
@@ -145,28 +153,33 @@ fn kubeadm_etcd_static_pod_command_runs_and_passes_probes() {
         };
         authority.issue_to(&pki, "server", &identity, Usage::Server).unwrap();
         authority.issue_to(&pki, "client", &identity, Usage::Client).unwrap();
-        let at = |name: &str| machine.path(name).display().to_string();
+
+        let path = |name: &str| machine.path(name).display().to_string();
         let manifest = include_str!("manifests/kubeadm-etcd.yaml")
-            .replace("/etc/kubernetes/pki/etcd", &at("pki"))
-            .replace("/var/lib/etcd", &at("data"));
+            .replace("/etc/kubernetes/pki/etcd", &path("pki"))
+            .replace("/var/lib/etcd", &path("data"));
         let pod: Value = serde_saphyr::from_str(&manifest).unwrap();
         let container = &pod["spec"]["containers"][0];
         let words: Vec<&str> =
             container["command"].as_array().unwrap().iter().map(|w| w.as_str().unwrap()).collect();
+
         symlink(machine.command("").get_program(), machine.path(words[0])).unwrap();
         let mut command = Command::new(machine.path(words[0]));
         let running = Running::start("etcd", command.args(&words[1..]));
         running.line("that it serves", |line| line.starts_with("Ready"));
+
         for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
             let get = &container[probe]["httpGet"];
             let url = format!("http://127.0.0.1:{}{}", get["port"], get["path"].as_str().unwrap());
             assert_eq!(page(&url), (200, "ok\n".to_owned()), "{probe}");
         }
+
         let tls = ["--cacert", "ca.crt", "--cert", "client.crt", "--key", "client.key"];
         let mut secured = Command::new("etcdctl");
         secured.current_dir(&pki).env("ETCDCTL_API", "3").args(tls);
         secured.args(["--endpoints", "https://198.51.100.10:2379", "put", "a", "1"]);
         Outcome::of(&mut secured).success();
+
         // The unauthenticated listener serves metrics and health, never keys.
         assert!(page("http://127.0.0.1:2381/metrics").1.contains("\netcd_server_has_leader 1\n"));
         assert_eq!(page("http://127.0.0.1:2381/health").0, 200);
@@ -217,8 +230,8 @@ fn metrics(page: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
         if let Some(family) = line.strip_prefix("# TYPE ") {
             let (name, kind) = family.split_once(' ').unwrap();
             metrics.entry(name.to_owned()).or_default().0 = kind.to_owned();
-        } else if let Some((row, labels)) = line.split_once('{') {
-            let family = row.strip_suffix("_bucket").unwrap_or(row);
+        } else if let Some((series, labels)) = line.split_once('{') {
+            let family = series.strip_suffix("_bucket").unwrap_or(series);
             let labels = labels.split('}').next().unwrap().split(',');
             let names = labels.map(|label| label.split('=').next().unwrap().to_owned());
             metrics.entry(family.to_owned()).or_default().1.extend(names);
@@ -233,9 +246,9 @@ fn said_to_be_missing(name: &str) -> bool {
     let table = text.split("| not there | because |").nth(1).unwrap().split("\n\n").next().unwrap();
     let first = table.lines().filter_map(|row| row.split('|').nth(1));
     let mut names = first.flat_map(|cell| cell.split('`').skip(1).step_by(2));
-    names.any(|said| match said.strip_suffix('*') {
+    names.any(|pattern| match pattern.strip_suffix('*') {
         Some(prefix) => name.starts_with(prefix),
-        None => said == name,
+        None => pattern == name,
     })
 }
 
@@ -267,18 +280,20 @@ const MIXIN: &[&str] = &[
 #[test]
 fn metric_names_types_and_labels_match_etcd() {
     alone(|machine| {
-        let use_it = || {
+        let exercise = || {
             etcdctl("put a 1").success();
             etcdctl("get a").success();
             etcdctl("lease grant 100").success();
             assert!(!etcdctl("compact 99").status.success());
             page(&format!("{URL}/metrics")).1
         };
+
         let etcd = Etcd::start(machine, 1, "http", "--metrics extensive");
-        let their_text = use_it();
+        let their_text = exercise();
         drop(etcd);
         let _knarr = serve(machine, "@data --metrics extensive");
-        let text = use_it();
+        let text = exercise();
+
         let theirs = metrics(&their_text);
         let ours = metrics(&text);
         for (name, metric) in &theirs {
@@ -290,15 +305,17 @@ fn metric_names_types_and_labels_match_etcd() {
         for name in MIXIN {
             assert!(ours.contains_key(*name) != said_to_be_missing(name), "{name}");
         }
-        let value_in = |text: &str, row: &str| {
-            let line = text.lines().find_map(|line| line.strip_prefix(row)).expect(row);
+
+        let value_in = |text: &str, series: &str| {
+            let line = text.lines().find_map(|line| line.strip_prefix(series)).expect(series);
             line.trim().parse::<f64>().unwrap()
         };
-        let value = |row: &str| value_in(&text, row);
-        for row in ["etcd_network_client_grpc_received_bytes_total ", "etcd_mvcc_put_total "] {
-            assert_eq!(value(row), value_in(&their_text, row), "{row}");
+        let value = |series: &str| value_in(&text, series);
+        for series in ["etcd_network_client_grpc_received_bytes_total ", "etcd_mvcc_put_total "] {
+            assert_eq!(value(series), value_in(&their_text, series), "{series}");
         }
-        for (row, least, most) in [
+
+        for (series, least, most) in [
             ("etcd_mvcc_put_total ", 1.0, 1.0),
             ("etcd_debugging_lease_granted_total ", 1.0, 1.0),
             ("etcd_disk_wal_fsync_duration_seconds_count ", 2.0, 9.0),
@@ -310,9 +327,10 @@ fn metric_names_types_and_labels_match_etcd() {
             ("process_start_time_seconds ", 1.7e9, 1e11),
             ("process_cpu_seconds_total ", 0.0, 60.0),
         ] {
-            let value = value(row);
-            assert!((least..=most).contains(&value), "{row}{value}");
+            let value = value(series);
+            assert!((least..=most).contains(&value), "{series}{value}");
         }
+
         for method in ["KV\",grpc_method=\"Put", "Lease\",grpc_method=\"LeaseGrant"] {
             let labels = format!("grpc_service=\"etcdserverpb.{method}\",grpc_type=\"unary\"");
             for way in ["received", "sent"] {

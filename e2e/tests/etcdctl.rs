@@ -25,6 +25,7 @@ fn serve(machine: &Machine, which: Which, name: &str, flags: &str) -> Running {
         "--data-dir @{name} --listen-client-urls {URL} --advertise-client-urls {URL} \
          --max-txn-ops 16 --bcrypt-cost 4 {flags}"
     );
+
     match which {
         Which::Knarr => {
             let running = machine.start(&format!("etcd {line}"));
@@ -33,8 +34,8 @@ fn serve(machine: &Machine, which: Which, name: &str, flags: &str) -> Running {
         }
         Which::Etcd => {
             let mut command = Command::new("etcd");
-            let at = machine.path("").display().to_string();
-            command.args(line.split_whitespace().map(|word| word.replace('@', &at)));
+            let dir = machine.path("").display().to_string();
+            command.args(line.split_whitespace().map(|word| word.replace('@', &dir)));
             command.args(["--listen-peer-urls", "http://127.0.0.1:2380"]);
             let running = Running::start("etcd", &mut command);
             running.line("that it serves", |line| line.contains("ready to serve"));
@@ -81,7 +82,7 @@ fn curl(rest: &str) -> String {
 /// Normalizes what differs between servers: IDs, terms, sizes and times. Lease IDs are numbered in
 /// order of appearance.
 fn plain(text: &str, leases: &mut Vec<String>) -> String {
-    let mut json = |line: &str| match serde_json::from_str::<Value>(line) {
+    let mut normalize_json = |line: &str| match serde_json::from_str::<Value>(line) {
         // Later gateways answer 400 where 3.4's answered 412.
         Ok(value) if value == 412 => "400".to_owned(),
         // The gateway of Debian 13's build answers an unknown path in JSON.
@@ -92,6 +93,7 @@ fn plain(text: &str, leases: &mut Vec<String>) -> String {
         }
         Err(_) => line.to_owned(),
     };
+
     // Of a binary response keep only the last key and value; the header identifies the server.
     let text = text.rsplit('\u{12}').next().unwrap_or_default();
     let hidden = [
@@ -107,8 +109,9 @@ fn plain(text: &str, leases: &mut Vec<String>) -> String {
         "+-", // a table is as wide as what is in it
     ];
     let lines = text.lines().filter(|line| !hidden.iter().any(|name| line.starts_with(name)));
-    let text = lines.map(&mut json).collect::<Vec<_>>().join("\n");
+    let text = lines.map(&mut normalize_json).collect::<Vec<_>>().join("\n");
     let text = text.split(" took = ").next().unwrap_or_default().to_owned();
+
     let mut word = |word: &str| {
         let lease = word.trim_matches(|c: char| !c.is_ascii_hexdigit());
         if lease.len() == 16 && lease.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -167,19 +170,22 @@ fn compare(machine: &Machine, script: &str, flags: &str) {
         let mut running = serve(machine, which, name, flags);
         let member: Value = serde_json::from_str(&must("member list -w json")).unwrap();
         let member = member["members"][0]["ID"].as_u64().unwrap();
-        let hidden = |text: String| {
+        let hide_member = |text: String| {
             text.replace(&format!("{member:x}"), "MEMBER").replace(&member.to_string(), "0")
         };
+
         let mut leases = Vec::new();
         let lines = script.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         let answers: Vec<(String, String)> = lines
-            .map(|line| (line.to_owned(), plain(&hidden(answer(line)), &mut leases)))
+            .map(|line| (line.to_owned(), plain(&hide_member(answer(line)), &mut leases)))
             .collect();
         running.end(Signal::TERM);
         answers
     };
+
     let theirs = play(Which::Etcd, "theirs");
     let ours = play(Which::Knarr, "ours");
+
     let differing: Vec<String> = theirs
         .iter()
         .zip(&ours)
@@ -229,34 +235,43 @@ fn must(line: &str) -> String {
 #[test]
 fn watch_output_matches_etcd() {
     alone(|machine| {
-        let mut told = Vec::new();
+        let mut outputs = Vec::new();
         for (which, name) in [(Which::Etcd, "theirs"), (Which::Knarr, "ours")] {
             let mut running = serve(machine, which, name, "");
             must("put a 1");
             must("put b 1");
             must("put a 2");
             must("del a");
-            let old = follow("watch a --rev 2 --prev-kv");
-            let all = follow("watch '' --prefix --rev 3");
-            old.line("the last of the past", |line| line == "DELETE");
+
+            let key_watch = follow("watch a --rev 2 --prev-kv");
+            let prefix_watch = follow("watch '' --prefix --rev 3");
+            key_watch.line("the last of the past", |line| line == "DELETE");
             must("put a 3");
             etcdctl(&["txn"], "\nput a 4\nput c 1\n\n\n").success();
             must("put end 1");
-            old.line("what came later", |line| line == "4");
-            all.line("what came later", |line| line == "end");
+            key_watch.line("what came later", |line| line == "4");
+            prefix_watch.line("what came later", |line| line == "end");
+
             // `etcdctl watch -i` exits at EOF, even with answers pending.
-            let mut asks = Command::new("sh");
-            asks.args(["-c", "(printf 'watch a\nprogress\n'; sleep 30) | etcdctl watch -i"]);
-            let asks = Running::start("watch -i", asks.env("ETCDCTL_API", "3"));
-            asks.line("how far it has come", |line| line == "progress notify: 8");
+            let mut interactive = Command::new("sh");
+            interactive.args(["-c", "(printf 'watch a\nprogress\n'; sleep 30) | etcdctl watch -i"]);
+            let interactive = Running::start("watch -i", interactive.env("ETCDCTL_API", "3"));
+            interactive.line("how far it has come", |line| line == "progress notify: 8");
+
             must("compact 7");
             let gone = etcdctl(&words("watch a --rev 3"), "");
-            told.push((old.output(), all.output(), gone.out, gone.err.contains("compacted")));
-            drop((old, all));
+            outputs.push((
+                key_watch.output(),
+                prefix_watch.output(),
+                gone.out,
+                gone.err.contains("compacted"),
+            ));
+            drop((key_watch, prefix_watch));
             running.end(Signal::TERM);
         }
-        assert_eq!(told[0], told[1]);
-        assert!(told[0].3, "{told:?}");
+
+        assert_eq!(outputs[0], outputs[1]);
+        assert!(outputs[0].3, "{outputs:?}");
     });
 }
 
@@ -267,14 +282,16 @@ fn lease_expires_once_keep_alive_stops() {
         let lease = must("lease grant 5");
         let lease = lease.split_whitespace().nth(1).unwrap();
         must(&format!("put a 1 --lease {lease}"));
-        let mut kept = follow(&format!("lease keep-alive {lease}"));
+
+        let mut keep_alive = follow(&format!("lease keep-alive {lease}"));
         // Keep-alives are a third of the TTL apart.
         for _ in 0..5 {
-            kept.line("that it is kept", |line| line.contains("keepalived with TTL(5)"));
+            keep_alive.line("that it is kept", |line| line.contains("keepalived with TTL(5)"));
         }
         assert_eq!(must("get a --print-value-only"), "1\n");
+
         let watch = follow("watch a --rev 1");
-        kept.end(Signal::INT);
+        keep_alive.end(Signal::INT);
         watch.line("its end", |line| line == "DELETE");
         assert!(must("get a").is_empty());
         let once = etcdctl(&["lease", "keep-alive", "--once", lease], "");
@@ -286,9 +303,9 @@ fn lease_expires_once_keep_alive_stops() {
 fn etcdctl_check_datascale_passes() {
     alone(|machine| {
         let _knarr = serve(machine, Which::Knarr, "ours", "");
-        let told = must("check datascale --load s --auto-compact --auto-defrag");
-        assert!(told.contains("PASS: Approximate system memory used : "), "{told}");
-        assert!(told.contains("Compacted with revision 100"), "{told}");
+        let output = must("check datascale --load s --auto-compact --auto-defrag");
+        assert!(output.contains("PASS: Approximate system memory used : "), "{output}");
+        assert!(output.contains("Compacted with revision 100"), "{output}");
     });
 }
 
@@ -298,14 +315,16 @@ fn unix_socket_serves_grpc_and_the_json_gateway() {
         let line = format!("etcd @data --listen-client-urls unix://@s.sock,{URL}");
         let knarr = machine.start(&line);
         knarr.line("that it serves", |line| line.starts_with("Ready"));
+
         let socket = machine.path("s.sock").display().to_string();
         must(&format!("--endpoints unix://{socket} put a 1"));
         let mut curl = Command::new("curl");
         curl.args(["-s", "--unix-socket", &socket, "http://x/v3/kv/range", "-d"]);
         let kv = Outcome::of(curl.arg(r#"{"key":"YQ=="}"#)).success();
         assert!(kv.contains(r#""value":"MQ==""#), "{kv}");
-        let told = must("endpoint status --cluster");
-        assert_eq!(told.lines().count(), 2, "{told}");
+
+        let status = must("endpoint status --cluster");
+        assert_eq!(status.lines().count(), 2, "{status}");
     });
 }
 
@@ -323,17 +342,19 @@ fn auto_tls_generates_and_reuses_a_certificate() {
             let tls = ["--endpoints", URL_TLS, "--cacert", ca.to_str().unwrap()];
             etcdctl(&[&tls[..], &words(line)].concat(), "")
         };
+
         let first = start();
         ask("put a 1").success();
         let unchecked = "--insecure-transport=false --insecure-skip-tls-verify get a";
         etcdctl(&[&["--endpoints", URL_TLS][..], &words(unchecked)].concat(), "").success();
         let plain = ["--endpoints", URL, "--command-timeout", "1s", "get", "a"];
         assert!(!etcdctl(&plain, "").status.success());
-        let made = fs::read(&ca).unwrap();
+
+        let original_ca = fs::read(&ca).unwrap();
         drop(first);
         let _again = start();
         assert_eq!(ask("get a --print-value-only").success(), "1\n");
-        assert_eq!(fs::read(&ca).unwrap(), made);
+        assert_eq!(fs::read(&ca).unwrap(), original_ca);
     });
 }
 
@@ -348,10 +369,12 @@ fn locks_and_elections_have_one_owner() {
         _waiting.line("the second in the queue", |line| line.starts_with("mutex/") && line != key);
         first.end(Signal::INT);
         assert!(second.wait().success(), "{}", second.output());
+
         let mut leader = follow("elect crown one");
         leader.line("its key", |line| line.starts_with("crown/"));
         let observer = follow("elect -l crown");
         observer.line("the leader", |line| line == "one");
+
         let next = follow("elect crown two");
         leader.end(Signal::INT);
         next.line("its turn", |line| line.starts_with("crown/"));
@@ -371,12 +394,14 @@ fn make_mirror_works_to_and_from_etcd() {
         other.args(["--listen-peer-urls", peer]);
         let other = Running::start("etcd", &mut other);
         other.line("that it serves", |line| line.contains("ready to serve"));
+
         must("put there/1 x");
         let there = follow("make-mirror --prefix there/ 127.0.0.1:3379");
         let seen = follow("--endpoints 127.0.0.1:3379 watch there/ --prefix --rev 1");
         seen.line("the key that was there", |line| line == "there/1");
         must("put there/2 y");
         seen.line("the new key", |line| line == "there/2");
+
         let back = follow("--endpoints 127.0.0.1:3379 make-mirror --prefix back/ 127.0.0.1:2379");
         let seen = follow("watch back/ --prefix --rev 1");
         must("--endpoints 127.0.0.1:3379 put back/1 z");
@@ -459,6 +484,7 @@ fn cluster_store_allows_reads_and_snapshots_but_no_registry_writes() {
              http://127.0.0.1:2379",
         );
         assert!(refused.failure().contains("every Secret"));
+
         let server = machine.start(
             "server @data @kubeconfig --bind-address 127.0.0.1 --etcd-listen-client-urls \
              https://127.0.0.1:2379,unix://@etcd.sock",
@@ -469,9 +495,10 @@ fn cluster_store_allows_reads_and_snapshots_but_no_registry_writes() {
             let ca = file("ca.crt");
             let crt = file("client.crt");
             let key = file("client.key");
-            let at = ["--endpoints", URL_TLS, "--cacert", &ca, "--cert", &crt, "--key", &key];
-            etcdctl(&[&at[..], &words(line)].concat(), "")
+            let tls = ["--endpoints", URL_TLS, "--cacert", &ca, "--cert", &crt, "--key", &key];
+            etcdctl(&[&tls[..], &words(line)].concat(), "")
         };
+
         let namespaces = ask("get /registry/namespaces/ --prefix --keys-only").success();
         assert!(namespaces.contains("/registry/namespaces/kube-system"), "{namespaces}");
         for line in
@@ -479,10 +506,12 @@ fn cluster_store_allows_reads_and_snapshots_but_no_registry_writes() {
         {
             assert!(ask(line).failure().contains("--unsafe-registry-writes"), "{line}");
         }
+
         ask("put elsewhere x").success();
         let saved = machine.path("saved.db").display().to_string();
         ask(&format!("snapshot save {saved}")).success();
         assert!(ask(&format!("snapshot status {saved}")).status.success());
+
         // Certificates of the cluster CA are not accepted here.
         let cluster = machine.path("data/pki");
         let crt = cluster.join("admin.crt");
@@ -490,8 +519,9 @@ fn cluster_store_allows_reads_and_snapshots_but_no_registry_writes() {
         let crt = crt.display().to_string();
         let key = key.display().to_string();
         let ca = file("ca.crt");
-        let at = ["--endpoints", URL_TLS, "--cacert", &ca, "--cert", &crt, "--key", &key];
-        assert!(!etcdctl(&[&at[..], &["get", "a"]].concat(), "").status.success());
+        let tls = ["--endpoints", URL_TLS, "--cacert", &ca, "--cert", &crt, "--key", &key];
+        assert!(!etcdctl(&[&tls[..], &["get", "a"]].concat(), "").status.success());
+
         let mode = fs::metadata(machine.path("etcd.sock")).unwrap();
         assert_eq!(std::os::unix::fs::PermissionsExt::mode(&mode.permissions()) & 0o777, 0o600);
     });
@@ -503,11 +533,13 @@ fn nospace_alarm_clears_automatically_after_deletions() {
         let _knarr = serve(machine, Which::Knarr, "ours", "--quota-backend-bytes 4000000");
         let value = "v".repeat(100_000);
         let put = |n: usize| etcdctl(&["put", &format!("key{n}")], &value);
+
         let full = (0..60).find(|&n| !put(n).status.success()).expect("the quota is reached");
         assert!(put(full).failure().contains("database space exceeded"));
         assert!(must("alarm list").contains("NOSPACE"));
         assert!(must("endpoint status").contains("NOSPACE"));
         assert!(curl("/health x").contains("ALARM NOSPACE"));
+
         must("get key0");
         must("del key --prefix");
         // Deleted data is archived and leaves memory without a manual compaction.
@@ -515,6 +547,7 @@ fn nospace_alarm_clears_automatically_after_deletions() {
         while !must("alarm list").is_empty() {
             assert!(Instant::now() < deadline, "the store is still full");
         }
+
         put(0).success();
         assert!(curl("/health x").contains(r#""health":"true""#));
     });

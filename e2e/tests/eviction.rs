@@ -149,6 +149,7 @@ fn memory_of_pods(machine: &Machine, container: &str) -> i64 {
         let row = rows.find(|row| row[1].split(',').any(|name| name == controller));
         row.map(|row| row[2].split_once("/kubepods").unwrap().0.to_owned())
     };
+
     let file = match path("memory") {
         Some(top) => format!("/sys/fs/cgroup/memory{top}/kubepods/memory.limit_in_bytes"),
         None => format!("/sys/fs/cgroup{}/kubepods/memory.max", path("").unwrap()),

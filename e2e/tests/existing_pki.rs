@@ -72,6 +72,7 @@ fn api_server(machine: &Machine) -> (Running, Etcd<'_>) {
             "contexts": [{"name": "c", "context": {"cluster": "c", "user": "c"}}]});
         fs::write(file(name, "conf"), config.to_string()).unwrap();
     }
+
     fs::copy(machine.path("admin.conf"), machine.kubeconfig()).unwrap();
     let etcd = Etcd::start(machine, 1, "http", "");
     (start(machine, &format!("{API_SERVER} --etcd-servers {}", etcd.servers())), etcd)
@@ -232,6 +233,7 @@ fn serving_certificates_need_approval(machine: &Machine) {
         "key n; openssl req -new -key n.key -subj /O=system:nodes/CN=system:node:n \
          -addext subjectAltName=DNS:n | base64 -w0",
     );
+
     for name in ["first", "second"] {
         let csr = json!({"apiVersion": "certificates.k8s.io/v1", "metadata": {"name": name},
             "kind": "CertificateSigningRequest", "spec": {"request": request,
@@ -239,6 +241,7 @@ fn serving_certificates_need_approval(machine: &Machine) {
             "usages": ["digital signature", "server auth"]}});
         machine.kubectl_with(&format!("create -f - {node}"), &csr.to_string());
     }
+
     machine.kubectl("certificate approve second");
     machine.wait("csr/second", "jsonpath={.status.certificate}");
     let certificate = machine.value("csr/second", ".status.certificate");
@@ -254,6 +257,7 @@ fn server_accepts_a_custom_serving_certificate_and_token_issuer() {
         machine.kubectl("create serviceaccount robot");
         let old = machine.kubectl("create token robot");
         first.end(Signal::TERM);
+
         shell(
             machine,
             "ca public; issue api public /CN=api 'DNS:*.example.com,DNS:localhost'; key sa",
@@ -262,15 +266,18 @@ fn server_accepts_a_custom_serving_certificate_and_token_issuer() {
             --service-account-signing-key-file @sa.key --service-account-issuer https://id.example \
             --service-account-issuer https://kubernetes.default.svc.cluster.local";
         let _second = start(machine, &format!("{server} {flags}"));
+
         for (ca, name) in [("public", "api.example.com"), ("data/pki/ca", "localhost")] {
-            let at = format!("--resolve {name}:6443:127.0.0.1 https://{name}:6443/livez");
-            assert_eq!(shell(machine, &format!("curl -fsS --cacert {ca}.crt {at}")), "ok");
+            let target = format!("--resolve {name}:6443:127.0.0.1 https://{name}:6443/livez");
+            assert_eq!(shell(machine, &format!("curl -fsS --cacert {ca}.crt {target}")), "ok");
         }
+
         let new = machine.kubectl("create token robot");
         assert_eq!(part(machine, new.trim(), 2)["iss"], "https://id.example");
         for token in [old, new] {
             assert_eq!(bearer(machine, &token), "system:serviceaccount:default:robot");
         }
+
         let discovery = machine.kubectl("get --raw /.well-known/openid-configuration");
         let discovery: Value = serde_json::from_str(&discovery).unwrap();
         assert_eq!(discovery["jwks_uri"], "https://id.example/openid/v1/jwks");

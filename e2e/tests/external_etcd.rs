@@ -54,10 +54,11 @@ fn two_api_servers_share_state_through_knarr_etcd() {
     alone(|machine| servers_share(machine, Members::Knarr));
 }
 
-fn servers_share(machine: &Machine, whose: Members) {
-    let etcd = Etcd::start_of(whose, machine, 3, "http", "");
+fn servers_share(machine: &Machine, implementation: Members) {
+    let etcd = Etcd::start_of(implementation, machine, 3, "http", "");
     let _servers = two_servers(machine, &etcd, &Default::default());
     let other = |args: &str| Outcome::of(&mut at_other(machine, args));
+
     for n in 0..10 {
         machine.kubectl(&format!("create configmap from-one-{n}"));
         other(&format!("get configmap from-one-{n}")).success();
@@ -65,18 +66,21 @@ fn servers_share(machine: &Machine, whose: Members) {
         let gone = machine.try_kubectl(&format!("get configmap from-one-{n}")).failure();
         assert!(gone.contains("NotFound"), "{gone}");
     }
+
     // An RBAC change on one server applies on the other at once.
     machine.kubectl("create clusterrolebinding viewer --clusterrole view --user eve");
     let can = other("auth can-i list pods --as eve");
     assert_eq!(can.out.trim(), "yes", "{can}");
+
     // The second server's start recreated nothing, and one server holds the leases.
     let elected = "leases -n kube-system kube-controller-manager kube-scheduler";
     let holders = machine.values(elected, ".items[*].spec.holderIdentity");
     assert_eq!(holders.len(), 2);
     assert_eq!(holders[0], holders[1]);
-    let started = |args: &str| machine.kubectl(args).lines().count();
-    assert_eq!(started("get namespaces -o name"), 4);
-    assert_eq!(started("get services -o name"), 1);
+    let count_lines = |args: &str| machine.kubectl(args).lines().count();
+    assert_eq!(count_lines("get namespaces -o name"), 4);
+    assert_eq!(count_lines("get services -o name"), 1);
+
     // An object written by upstream's API server can be read and updated at its revision.
     foreign(&etcd);
     assert_eq!(machine.value("configmap/foreign", ".data.k"), "v");
@@ -92,12 +96,15 @@ fn kubernetes_endpoints_list_only_running_api_servers() {
         let [one, other] = ["198.51.100.10", "198.51.100.11"];
         let advertise = [one, other].map(|ip| format!("--advertise-address {ip}"));
         let [_one, mut other_runs] = two_servers(machine, &etcd, &advertise);
+
         let column = "custom-columns=A:.subsets[*].addresses[*].ip";
         let here = "-s https://127.0.0.1:6443";
-        let leads = machine.follow(&format!("{here} get endpoints -w --no-headers -o {column}"));
-        leads.line("both", |line| line == format!("{one},{other}"));
+        let endpoints =
+            machine.follow(&format!("{here} get endpoints -w --no-headers -o {column}"));
+        endpoints.line("both", |line| line == format!("{one},{other}"));
+
         other_runs.end(Signal::TERM);
-        leads.line("the one that is left", |line| line == one);
+        endpoints.line("the one that is left", |line| line == one);
         let slice = "get endpointslice kubernetes -o jsonpath={.endpoints[*].addresses[0]}";
         assert_eq!(machine.kubectl(&format!("{here} {slice}")), one);
     });
@@ -109,10 +116,12 @@ fn foreign(etcd: &Etcd<'_>) {
         let body = parts.concat();
         [&[tag << 3 | 2, u8::try_from(body.len()).unwrap()][..], &body].concat()
     };
+
     let kind = field(1, &[&field(1, &[b"v1"]), &field(2, &[b"ConfigMap"])]);
     let metadata = field(1, &[&field(1, &[b"foreign"]), &field(3, &[b"default"])]);
     let data = field(2, &[&field(1, &[b"k"]), &field(2, &[b"v"])]);
     let value = [&b"k8s\0"[..], &kind, &field(2, &[&metadata, &data])].concat();
+
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), value).unwrap();
     let mut etcdctl = etcdctl(&etcd.servers(), "put /registry/configmaps/default/foreign");
@@ -131,6 +140,7 @@ fn follow(command: &mut Command) -> Seen {
         let line = watcher.line("a change", |line| !line.is_empty());
         let event: Value = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{line}"));
         assert_eq!(event["type"], "ADDED", "{line}");
+
         let text = |pointer: &str| event.pointer(pointer).unwrap().as_str().unwrap().to_owned();
         let revision = text("/object/metadata/resourceVersion").parse().unwrap();
         seen.push((revision, text("/object/metadata/name"), Instant::now()));
@@ -148,12 +158,14 @@ fn write(make: impl Fn(&str) -> Command, writer: usize, stop: &AtomicBool) -> Ve
             let name = format!("w{writer}-{round}-{n}");
             format!("kind: ConfigMap\napiVersion: v1\nmetadata: {{name: {name}}}\n---\n")
         };
+
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), (0..20).map(object).collect::<String>()).unwrap();
         let mut command = make("create -n load -f");
         let outcome = Outcome::of(command.arg(file.path()));
-        let made = outcome.out.lines().filter_map(|line| line.strip_suffix(" created"));
-        acknowledged.extend(made.map(|line| line.trim_start_matches("configmap/").to_owned()));
+
+        let created = outcome.out.lines().filter_map(|line| line.strip_suffix(" created"));
+        acknowledged.extend(created.map(|line| line.trim_start_matches("configmap/").to_owned()));
     }
     acknowledged
 }
@@ -168,11 +180,12 @@ fn api_server_survives_knarr_etcd_member_failures_under_load() {
     alone(|machine| die_under_load(machine, Members::Knarr));
 }
 
-fn die_under_load(machine: &Machine, whose: Members) {
-    let mut etcd = Etcd::start_of(whose, machine, 3, "http", "");
+fn die_under_load(machine: &Machine, implementation: Members) {
+    let mut etcd = Etcd::start_of(implementation, machine, 3, "http", "");
     let _servers = two_servers(machine, &etcd, &Default::default());
     machine.kubectl("create namespace load");
     machine.wait("configmap/kube-root-ca.crt -n load", "create");
+
     let path = "/api/v1/namespaces/load/configmaps";
     // Use the raw list: kubectl's has no resourceVersion, and a watch without one starts with
     // existing objects in name order.
@@ -180,6 +193,7 @@ fn die_under_load(machine: &Machine, whose: Members) {
     let from = list["metadata"]["resourceVersion"].as_str().unwrap();
     assert!(!from.is_empty(), "{list}");
     let watch = format!("get --raw {path}?watch=true&resourceVersion={from}");
+
     let one = |args: &str| machine.kubectl_command(args);
     let other = |args: &str| at_other(machine, args);
     let stop = AtomicBool::new(false);
@@ -195,6 +209,7 @@ fn die_under_load(machine: &Machine, whose: Members) {
                 })
             })
             .collect();
+
         let mut killed = Vec::new();
         for member in [0, 1, 2] {
             thread::sleep(Duration::from_secs(1));
@@ -203,6 +218,7 @@ fn die_under_load(machine: &Machine, whose: Members) {
             thread::sleep(Duration::from_secs(1));
             etcd.restart(member);
         }
+
         stop.store(true, Ordering::Relaxed);
         let acknowledged: Vec<String> =
             writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect();
@@ -211,12 +227,13 @@ fn die_under_load(machine: &Machine, whose: Members) {
         seen.iter().for_each(|seen| report(seen, &killed));
         (acknowledged, seen)
     });
+
     assert!(acknowledged.len() > 50, "only {} writes", acknowledged.len());
     println!("{} writes acknowledged", acknowledged.len());
     check(&acknowledged, &seen);
-    let there = machine.kubectl("get configmaps -n load -o name");
+    let stored = machine.kubectl("get configmaps -n load -o name");
     for name in &acknowledged {
-        assert!(there.lines().any(|line| line.ends_with(&format!("/{name}"))), "{name} is lost");
+        assert!(stored.lines().any(|line| line.ends_with(&format!("/{name}"))), "{name} is lost");
     }
 }
 
@@ -230,15 +247,16 @@ fn report(seen: &Seen, killed: &[Instant]) {
 
 /// Asserts that both watchers saw the same events in order, with none lost or duplicated.
 fn check(acknowledged: &[String], seen: &[Seen; 2]) {
-    let told = seen.each_ref().map(|seen| {
+    let revisions = seen.each_ref().map(|seen| {
         assert!(seen.is_sorted_by(|a, b| a.0 < b.0), "out of order");
-        let told: BTreeMap<&str, u64> = seen.iter().map(|(at, name, _)| (&**name, *at)).collect();
-        assert_eq!(told.len(), seen.len(), "told twice");
-        told
+        let revisions: BTreeMap<&str, u64> =
+            seen.iter().map(|(revision, name, _)| (&**name, *revision)).collect();
+        assert_eq!(revisions.len(), seen.len(), "told twice");
+        revisions
     });
-    assert_eq!(told[0], told[1]);
+    assert_eq!(revisions[0], revisions[1]);
     for name in acknowledged {
-        assert!(told[0].contains_key(&**name), "nobody was told of {name}");
+        assert!(revisions[0].contains_key(&**name), "nobody was told of {name}");
     }
 }
 
@@ -252,7 +270,7 @@ fn api_server_uses_etcd_with_tls_and_a_prefix_restricted_user() {
                  -CAkey ca.key -days 2 -extfile san -out {name}.crt"
             )
         };
-        let make = format!(
+        let script = format!(
             "cd {} && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
              -days 2 -subj /CN=ca -keyout ca.key -out ca.crt && \
              echo subjectAltName=IP:127.0.0.1 > san && {} && {} && {}",
@@ -261,7 +279,8 @@ fn api_server_uses_etcd_with_tls_and_a_prefix_restricted_user() {
             issue("knarr"),
             issue("root"),
         );
-        Outcome::of(Command::new("sh").args(["-c", &make])).success();
+        Outcome::of(Command::new("sh").args(["-c", &script])).success();
+
         let flags = "--cert-file @etcd.crt --key-file @etcd.key --trusted-ca-file @ca.crt \
                      --client-cert-auth";
         let etcd = Etcd::start(machine, 1, "https", flags);
@@ -270,6 +289,7 @@ fn api_server_uses_etcd_with_tls_and_a_prefix_restricted_user() {
             let mut etcdctl = etcdctl(&servers, "--cacert=ca.crt --cert=root.crt --key=root.key");
             Outcome::of(etcdctl.current_dir(machine.path("")).args(args.split(' '))).success()
         };
+
         for name in ["root", "knarr"] {
             as_root(&format!("user add {name} --no-password"));
             as_root(&format!("role add {name}"));
@@ -277,29 +297,35 @@ fn api_server_uses_etcd_with_tls_and_a_prefix_restricted_user() {
         }
         as_root("role grant-permission knarr --prefix readwrite /elsewhere/");
         as_root("auth enable");
+
         let words = format!("server @data --bind-address 127.0.0.1 --etcd-servers {servers}");
         let stranger = machine.start(&format!("{words} --etcd-cafile @san"));
         stranger.line("why", |line| line.contains(&servers) && line.contains("certificate"));
         drop(stranger);
-        let proof = "--etcd-cafile @ca.crt --etcd-certfile @knarr.crt --etcd-keyfile @knarr.key";
+
+        let tls_flags =
+            "--etcd-cafile @ca.crt --etcd-certfile @knarr.crt --etcd-keyfile @knarr.key";
         let server = serve(
             machine,
             &format!(
-                "@data @kubeconfig --etcd-servers {servers} {proof} --etcd-prefix elsewhere \
+                "@data @kubeconfig --etcd-servers {servers} {tls_flags} --etcd-prefix elsewhere \
                  --etcd-compaction-interval 0"
             ),
         );
         machine.kubectl("create configmap a");
         assert!(!server.output().contains("PRIVATE"), "a key is logged");
+
         // The server's user cannot watch this revision, and a read has to wait for it.
         as_root("put /elsewhere-not 1");
         as_root("del /elsewhere-not");
         machine.kubectl("get configmap a");
+
         // As JSON it is larger than etcd's limit for a request.
         fs::write(machine.path("quotes"), "\"".repeat(1_000_000)).unwrap();
         let file = machine.path("quotes").display().to_string();
         machine.kubectl(&format!("create configmap quotes --from-file {file}"));
         assert_eq!(machine.value("configmap/quotes", ".data.quotes").len(), 1_000_000);
+
         let keys = as_root("get  --from-key --keys-only");
         let mut keys = keys.lines().filter(|line| !line.is_empty());
         assert!(keys.all(|key| key.starts_with("/elsewhere/")), "a key is outside of the prefix");

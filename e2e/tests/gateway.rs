@@ -59,10 +59,12 @@ fn certificate(machine: &Machine, name: &str) {
 fn browse(machine: &Machine) -> String {
     let hash = "openssl pkey -in \"$0\" -pubout -outform der | openssl sha256 -binary | base64";
     let hash = Outcome::of(Command::new("sh").args(["-c", hash]).arg(machine.path("key.pem"))).out;
+
     let flags = "--headless --disable-gpu --disable-quic --no-first-run --no-proxy-server \
                  --disable-background-networking --disable-component-update --disable-sync";
     let home = machine.path("chromium");
     std::fs::create_dir(&home).unwrap();
+
     let mut chromium = Command::new("chromium");
     chromium.args(flags.split(' ')).env("HOME", &home);
     // Chromium's sandbox does not work as root.
@@ -70,6 +72,7 @@ fn browse(machine: &Machine) -> String {
     chromium.arg(format!("--user-data-dir={}", home.display()));
     chromium.arg(format!("--ignore-certificate-errors-spki-list={}", hash.trim()));
     chromium.arg("--host-resolver-rules=MAP web.example 198.51.100.10, MAP * ~NOTFOUND");
+
     let outcome = Outcome::of(chromium.args(["--dump-dom", "https://web.example/"]));
     outcome.out + &outcome.err
 }
@@ -132,18 +135,20 @@ fn ask_on(method: &str, body: &str, stop: &AtomicBool) -> Result<usize, String> 
     let stream = TcpStream::connect("198.51.100.10:80").unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
-    let told = |error: std::io::Error| error.to_string();
-    let mut asked = 0;
+    let to_message = |error: std::io::Error| error.to_string();
+    let mut requests = 0;
+
     while !stop.load(Ordering::Relaxed) {
         let length = body.len();
         let head = format!("{method} / HTTP/1.1\r\nhost: web.example\r\ncontent-length: {length}");
-        (&stream).write_all(format!("{head}\r\n\r\n{body}").as_bytes()).map_err(told)?;
+        (&stream).write_all(format!("{head}\r\n\r\n{body}").as_bytes()).map_err(to_message)?;
+
         let mut status = String::new();
         let mut length = 0;
-        reader.read_line(&mut status).map_err(told)?;
+        reader.read_line(&mut status).map_err(to_message)?;
         loop {
             let mut line = String::new();
-            reader.read_line(&mut line).map_err(told)?;
+            reader.read_line(&mut line).map_err(to_message)?;
             let line = line.trim_end().to_ascii_lowercase();
             if let Some(number) = line.strip_prefix("content-length: ") {
                 length = number.parse().unwrap();
@@ -152,14 +157,15 @@ fn ask_on(method: &str, body: &str, stop: &AtomicBool) -> Result<usize, String> 
                 break;
             }
         }
+
         let mut page = vec![0; length];
-        reader.read_exact(&mut page).map_err(told)?;
+        reader.read_exact(&mut page).map_err(to_message)?;
         if !status.contains("200") {
-            return Err(format!("after {asked}: {status}{}", String::from_utf8_lossy(&page)));
+            return Err(format!("after {requests}: {status}{}", String::from_utf8_lossy(&page)));
         }
-        asked += 1;
+        requests += 1;
     }
-    Ok(asked)
+    Ok(requests)
 }
 
 #[test]
@@ -171,16 +177,19 @@ fn rolling_update_behind_an_ingress_loses_no_request() {
         machine.apply(SERVICE);
         machine.apply(INGRESS);
         machine.wait("deployment/web", READY_3);
+
         let page = "--resolve web.example:80:198.51.100.10 http://web.example/";
         eventually(PATIENCE, "a page", || curl(page).status.success());
+
         let stop = Arc::new(AtomicBool::new(false));
         let clients: Vec<_> = (0..8)
-            .map(|at| {
+            .map(|n| {
                 let stop = stop.clone();
-                let (method, body) = if at % 4 == 0 { ("POST", "a=b") } else { ("GET", "") };
+                let (method, body) = if n % 4 == 0 { ("POST", "a=b") } else { ("GET", "") };
                 thread::spawn(move || ask_on(method, body, &stop))
             })
             .collect();
+
         for colour in ["red", "green"] {
             machine.kubectl(&format!("set env deployment/web COLOUR={colour}"));
             machine.kubectl("rollout status deployment/web --timeout=60s");
@@ -188,10 +197,11 @@ fn rolling_update_behind_an_ingress_loses_no_request() {
         eventually(PATIENCE, "only new Pods", || {
             machine.values("pods -l app=web", ".items[*].metadata.name").len() == 3
         });
+
         stop.store(true, Ordering::Relaxed);
         for client in clients {
-            let asked = client.join().unwrap().unwrap();
-            assert!(asked > 100, "{asked} requests are no load");
+            let requests = client.join().unwrap().unwrap();
+            assert!(requests > 100, "{requests} requests are no load");
         }
     });
 }

@@ -47,8 +47,8 @@ fn ready(member: &Running) {
 
 /// The output of `knarr sites` at member `n`.
 fn sites(machine: &Machine, n: usize) -> Value {
-    let told = machine.knarr(&format!("sites --data-dir @etcd-{n} -o json")).success();
-    serde_json::from_str(&told).unwrap()
+    let output = machine.knarr(&format!("sites --data-dir @etcd-{n} -o json")).success();
+    serde_json::from_str(&output).unwrap()
 }
 
 /// Waits until member `n`'s view of the group satisfies `is_so`.
@@ -56,8 +56,8 @@ fn sites(machine: &Machine, n: usize) -> Value {
 fn wait_for_status(machine: &Machine, n: usize, what: &str, is_so: impl Fn(&Value) -> bool) {
     let began = Instant::now();
     while !is_so(&sites(machine, n)) {
-        let told = sites(machine, n);
-        assert!(began.elapsed() < PATIENCE, "m{n} does not say {what}: {told:#}");
+        let status = sites(machine, n);
+        assert!(began.elapsed() < PATIENCE, "m{n} does not say {what}: {status:#}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -66,18 +66,20 @@ fn wait_for_status(machine: &Machine, n: usize, what: &str, is_so: impl Fn(&Valu
 fn replace(machine: &Machine) -> [Running; 2] {
     let new = [3, 4].map(|n| {
         etcdctl(0, &format!("member add m{n} --peer-urls http://127.0.0.1:{}", 2380 + 10 * n));
-        let own = format!("{FIRST},m{n}=http://127.0.0.1:{}", 2380 + 10 * n);
-        let new = member(machine, n, &format!("{own} --initial-cluster-state existing"));
+        let peers = format!("{FIRST},m{n}=http://127.0.0.1:{}", 2380 + 10 * n);
+        let new = member(machine, n, &format!("{peers} --initial-cluster-state existing"));
         ready(&new);
         new
     });
-    wait_for_status(machine, 3, "that both vote", |told| {
+
+    wait_for_status(machine, 3, "that both vote", |status| {
         let votes = |name: &str| {
-            let mut members = told["members"].as_array().unwrap().iter();
+            let mut members = status["members"].as_array().unwrap().iter();
             members.any(|member| member["name"] == name && member["role"] == "voter")
         };
         votes("m3") && votes("m4")
     });
+
     for (n, name) in ["m0", "m1"].into_iter().enumerate() {
         let members = etcdctl(3, "member list");
         let line = members.lines().find(|line| line.contains(&format!(", {name}, "))).unwrap();
@@ -106,18 +108,21 @@ fn witness_rejoins_after_all_its_known_peers_were_replaced() {
     alone(|machine| {
         let mut old = [0, 1].map(|n| member(machine, n, FIRST));
         old.iter().for_each(ready);
+
         let witness = || member(machine, 2, &format!("{FIRST} --witness"));
-        let mut room = witness();
-        ready(&room);
-        room.end(Signal::KILL);
+        let mut running_witness = witness();
+        ready(&running_witness);
+        running_witness.end(Signal::KILL);
+
         let mut new = replace(machine);
         old.iter_mut().for_each(|member| _ = member.end(Signal::KILL));
-        let room = witness();
-        ready(&room);
-        wait_for_status(machine, 3, "that the witness votes", |told| {
-            let mut members = told["members"].as_array().unwrap().iter();
+        let running_witness = witness();
+        ready(&running_witness);
+        wait_for_status(machine, 3, "that the witness votes", |status| {
+            let mut members = status["members"].as_array().unwrap().iter();
             members.any(|member| member["role"] == "witness" && member["late"] == false)
         });
+
         // With this member down, quorum needs the witness's vote.
         new[0].end(Signal::KILL);
         etcdctl(4, "put greeting hello");

@@ -53,12 +53,13 @@ fn pods_are_marked_at_once_after_a_restart() {
 
 #[test]
 fn node_does_not_wait_for_the_pods_of_another() {
-    let mut sim = started((0..100).map(|at| ready_pod(&format!("p{at}"))).chain([node("True")]));
+    let mut sim = started((0..100).map(|n| ready_pod(&format!("p{n}"))).chain([node("True")]));
     sim.wait(1);
     let mut late = node("True");
     late["metadata"]["name"] = "late".into();
     sim.put(late);
     sim.settle();
+
     let step_until_tainted = |sim: &mut Sim, count: usize| {
         while sim.all("nodes").iter().filter(|it| it["spec"]["taints"].is_array()).count() < count {
             sim.step().unwrap();
@@ -68,6 +69,7 @@ fn node_does_not_wait_for_the_pods_of_another() {
     step_until_tainted(&mut sim, 1);
     sim.wait(1);
     step_until_tainted(&mut sim, 2);
+
     let pods = sim.all("pods");
     let marked = pods.iter().filter(|it| it["status"]["conditions"][0]["status"] == "False");
     assert!(marked.count() < 10);

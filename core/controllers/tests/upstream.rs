@@ -59,13 +59,14 @@ fn refused_plan_reports_its_created_pods_and_the_generate_name() {
     sim.put(workload("ReplicaSet", 3));
     let mut execution = Execution::new(sim.engine.poll(sim.now, 1).unwrap());
     let mut created = Vec::new();
+
     while let Some(Step::Write(writes)) = execution.next() {
         let answers = writes.iter().map(|write| {
             let Write::Create { object, .. } = write else { return Ok(Value::Null) };
             let name = &object["metadata"]["name"];
             if created.len() == 2 {
-                let why = format!("pods {name} is forbidden");
-                return Err(ClientError::Refused(Status::new(Reason::Forbidden, why)));
+                let message = format!("pods {name} is forbidden");
+                return Err(ClientError::Refused(Status::new(Reason::Forbidden, message)));
             }
             created.push(format!("Created pod: {}", name.as_str().unwrap()));
             Ok(Value::Null)
@@ -73,6 +74,7 @@ fn refused_plan_reports_its_created_pods_and_the_generate_name() {
         let answers = answers.collect();
         execution.handle(answers);
     }
+
     let messages: Vec<_> = execution.finish().events.into_iter().map(|it| it.message).collect();
     assert_eq!(messages[..2], created);
     assert_eq!(messages[2..], ["Error creating: pods \"a-\" is forbidden"]);
@@ -80,11 +82,13 @@ fn refused_plan_reports_its_created_pods_and_the_generate_name() {
 
 #[test]
 fn event_sources_are_upstreams() {
-    let all = controllers::all(&Default::default());
-    let mut renamed: Vec<_> = all.iter().filter(|it| it.event_source() != it.name).collect();
+    let controllers = controllers::all(&Default::default());
+    let mut renamed: Vec<_> =
+        controllers.iter().filter(|it| it.event_source() != it.name).collect();
     renamed.sort_by_key(|it| it.event_source());
     renamed.dedup_by_key(|it| it.event_source());
     let sources: Vec<_> = renamed.iter().map(|it| it.event_source()).collect();
+
     let expected = "attachdetach-controller cidrAllocator controllermanager \
                     endpoint-slice-controller endpoint-slice-mirroring-controller \
                     ephemeral_volume node-controller persistentvolume-controller resource_claim \
@@ -103,6 +107,7 @@ fn budgets_report_missing_unmanaged_and_shared_pods() {
     let budgets = [by_label, budget("y", json!({})), budget("z", Value::Null)];
     let mut sim = cluster([controllers::disruption::controller()], &budgets);
     assert_eq!(events(&mut sim), ["Normal NoPods: No matching pods found"; 3]);
+
     sim.put(object("v1", "Pod", "p", json!({})));
     sim.settle();
     let mut events = events(&mut sim);
@@ -141,6 +146,7 @@ fn budget_fails_when_a_controller_has_no_scale() {
         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": api_version, "kind": kind,
             "name": "o", "uid": "o", "controller": true}]);
         let sim = cluster([controllers::disruption::controller()], &[pod, budget("x", json!({}))]);
+
         let status = &sim.all("poddisruptionbudgets")[0]["status"];
         assert_eq!(status["conditions"][0]["message"], message);
         assert_eq!(status["conditions"][0].get("observedGeneration"), None);
@@ -153,12 +159,14 @@ fn owner_in_another_namespace_is_reported() {
     let mut owner = object("v1", "ConfigMap", "o", Value::Null);
     owner["metadata"]["uid"] = "u".into();
     let objects = [object("v1", "Namespace", "ns", json!({})), owner];
+
     for (kind, namespace) in [("PersistentVolume", ""), ("Secret", "other")] {
         let mut sim = cluster([controllers::garbage_collector::controller(&resources)], &objects);
         sim.put(json!({"apiVersion": "v1", "kind": kind,
             "metadata": {"name": "d", "namespace": namespace, "ownerReferences": [
                 {"apiVersion": "v1", "kind": "ConfigMap", "name": "o", "uid": "u"}]}}));
         sim.settle();
+
         let expected = format!(
             "Warning OwnerRefInvalidNamespace: ownerRef [v1/ConfigMap, namespace: {namespace}, \
              name: o, uid: u] does not exist in namespace {namespace:?}"
@@ -234,6 +242,7 @@ fn first_pod_of_a_rollout_or_rollback_is_progress() {
             sim.nodes_work(usize::MAX);
             sim.settle();
         }
+
         // The ReplicaSet controller is faster than the Deployment's next reconcile.
         let mut deployment = sim.all("deployments").remove(0);
         with_image(image)(&mut deployment);
@@ -241,11 +250,13 @@ fn first_pod_of_a_rollout_or_rollback_is_progress() {
         while sim.all("replicasets").iter().filter(|it| it["spec"]["replicas"] == 1).count() < 2 {
             sim.step().unwrap();
         }
+
         for mut set in sim.all("replicasets") {
             set["status"]["replicas"] = 1.into();
             sim.put(set);
         }
         sim.settle();
+
         let conditions = sim.all("deployments")[0]["status"]["conditions"].clone();
         let mut conditions = conditions.as_array().unwrap().iter();
         let progressing = conditions.find(|it| it["type"] == "Progressing").unwrap();
@@ -286,9 +297,10 @@ fn backend(number: u32, named_port: i64) -> Value {
 fn endpoints_are_grouped_by_port_and_truncated_in_proportion() {
     let ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 81, "targetPort": "web"}]);
     for (pods, each) in [(2, 1), (1000, 250)] {
-        let mut objects: Vec<_> = (0..pods).map(|at| backend(at, 1 + i64::from(at % 2))).collect();
+        let mut objects: Vec<_> = (0..pods).map(|n| backend(n, 1 + i64::from(n % 2))).collect();
         objects.push(service(ports.clone()));
         let sim = cluster([controllers::endpoints::controller()], &objects);
+
         let endpoints = sim.all("endpoints").remove(0);
         let subsets = endpoints["subsets"].as_array().unwrap().iter().map(|subset| {
             assert_eq!(subset["ports"].as_array().unwrap().len(), 1);
@@ -312,12 +324,15 @@ fn trigger_time_is_the_service_creation_or_a_pod_transition() {
             assert_eq!(annotations[TRIGGER_TIME], expected, "{plural}");
         }
     };
+
     check(&sim, "2026-01-01T00:00:00Z".into());
     let empty = sim.all("endpointslices").remove(0);
     assert_eq!([&empty["endpoints"], &empty["ports"]], [&Value::Null; 2]);
+
     sim.put(backend(1, 1));
     sim.settle();
     check(&sim, "2026-01-01T00:00:07Z".into());
+
     edit(&mut sim, "services", |service| service["spec"]["ports"][0]["port"] = 81.into());
     check(&sim, Value::Null);
 }
@@ -330,6 +345,7 @@ fn endpoints_and_slices_of_earlier_releases_are_not_rewritten() {
         let objects = [vec![object("v1", "Node", "n", json!({})), service(ports.clone())], pods];
         let mut objects = objects.concat();
         let sim = cluster(both(), &objects);
+
         let mut endpoints = sim.all("endpoints").remove(0);
         endpoints["metadata"].as_object_mut().unwrap().remove("annotations");
         let mut slice = sim.all("endpointslices").remove(0);
@@ -339,6 +355,7 @@ fn endpoints_and_slices_of_earlier_releases_are_not_rewritten() {
         } else {
             assert_eq!(endpoints["subsets"][0]["ports"][0]["name"], "z", "the Service's order");
         }
+
         objects.extend([endpoints, slice]);
         assert_eq!(cluster(both(), &objects).log, "");
     }
@@ -352,6 +369,7 @@ fn quota_has_no_usage_for_a_resource_until_it_is_defined() {
     let quota = object("v1", "ResourceQuota", "q", hard);
     let mut sim = cluster([controllers::resource_quota::controller(&resources)], &[quota]);
     assert_eq!(sim.all("resourcequotas")[0]["status"]["used"], json!({"count/pods": "0"}));
+
     let names = json!({"kind": "Widget", "plural": "widgets"});
     sim.put(json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "widgets.example.com"},

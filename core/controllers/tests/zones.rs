@@ -24,12 +24,14 @@ fn fully_disrupted_zone_switches_to_the_normal_taint_rate() {
     let controllers = knarr_controllers_core::all(&Config::default()).into_iter();
     let lifecycle = controllers.filter(|it| it.name == "node-lifecycle-controller");
     let mut sim = Sim::new(lifecycle.collect());
+
     sim.put(node("other", "b", "True"));
     sim.put(node("last", "a", "True"));
-    for at in 0..60 {
-        sim.put(node(&format!("a-{at}"), "a", "False"));
+    for n in 0..60 {
+        sim.put(node(&format!("a-{n}"), "a", "False"));
     }
     sim.settle();
+
     let wait_and_count = |sim: &mut Sim| {
         for _ in 0..30 {
             sim.wait(1);
@@ -38,6 +40,7 @@ fn fully_disrupted_zone_switches_to_the_normal_taint_rate() {
         tainted(sim)
     };
     assert_eq!(wait_and_count(&mut sim), 1);
+
     sim.put(node("last", "a", "False"));
     sim.settle();
     assert_eq!(wait_and_count(&mut sim), 4);

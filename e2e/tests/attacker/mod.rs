@@ -23,12 +23,14 @@ impl<'m> Attacker<'m> {
     pub fn account(machine: &'m Machine, name: &str) -> Self {
         machine.kubectl(&format!("create serviceaccount {name}"));
         let token = machine.kubectl(&format!("create token {name}"));
-        let of = |field: &str| {
+
+        let cluster_field = |field: &str| {
             let path = format!("jsonpath={{.clusters[0].cluster.{field}}}");
             machine.kubectl(&format!("config view --raw -o {path}"))
         };
-        let server = of("server");
-        let ca = of("certificate-authority-data");
+        let server = cluster_field("server");
+        let ca = cluster_field("certificate-authority-data");
+
         let config = serde_json::json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "it",
             "clusters": [{"name": "it",

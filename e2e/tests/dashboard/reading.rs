@@ -18,9 +18,11 @@ fn cluster_is_read_through_descriptions_lists_search_and_logs() {
         let dashboard = Dashboard::start(machine, "@kubeconfig");
         let browser = dashboard.browser(machine);
         let mut session = Session { machine, dashboard, browser };
+
         session.default_cluster_raises_no_alarm();
         machine.apply(include_str!("front.yaml"));
         machine.wait("deploy/front -n shop", "condition=Available");
+
         session.charts_grow();
         session.path_and_descriptions_link_their_objects();
         session.lists_sort_and_filter_while_typing();
@@ -62,24 +64,29 @@ impl Session<'_> {
         assert_has(&path, &["shop.example/api", "80 → 8080", "deployment/front", "pod/front-"]);
         assert_has(&browser.text(".hop.bad"), &["service/api does not exist"]);
         check_layout(browser, "ingress");
+
         browser.follow("service/front");
         let words = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
         let (described, _) = described.split_once("Endpoints:").unwrap();
         assert_has(&words(&browser.text(".description")), &[&words(described)]);
         check_layout(browser, "service");
+
         browser.follow("deployment/front");
         assert_has(&browser.text(".description"), &["busybox:1", "NewReplicaSet"]);
         check_layout(browser, "deployment");
+
         browser.follow("Its Pods");
         browser.press("j\r");
         assert_has(&browser.text(".description"), &["Restart Count", "Last State"]);
         browser.wait_for("[data-part=usage]", "request 16Mi · limit 64Mi");
         check_layout(browser, "pod");
+
         browser.follow("front");
         assert_has(&browser.text(".data"), &["\tworkers 2", "invoice\\u202Efdp.exe"]);
         check_layout(browser, "configmap");
         browser.follow("YAML");
         assert!(!browser.text("body").contains('\u{202e}'));
+
         let browser = self.visit("/objects/nodes/node-1");
         assert_has(&browser.text(".description"), &["Allocatable"]);
         assert_has(&browser.text(".description td a"), &["front-", "db-"]);
@@ -107,12 +114,14 @@ impl Session<'_> {
         let kinds = ["ConfigMap", "Deployment", "EndpointSlice", "Ingress", "Pod", "Service"];
         assert_has(&browser.text("tbody"), &kinds);
         check_layout(browser, "search");
+
         browser.press("t-\x1bjy");
         assert_has(&browser.text(".yaml"), &["kind: Pod"]);
         browser.press("r");
         assert_has(&browser.text("main"), &["status updates", "created by"]);
         assert!(!browser.text("main").contains("containerID"));
         check_layout(browser, "pod-revisions");
+
         browser.press("\x1b?");
         assert_eq!(browser.text("h1"), "Pods");
         assert_has(&browser.text(":popover-open"), &["Keyboard shortcuts"]);

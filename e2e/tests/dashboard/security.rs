@@ -22,25 +22,33 @@ fn tenant_objects(machine: &Machine) {
             json!({"apiVersion": "a.example/v1", "kind": MARKUP, "name": MARKUP, "uid": "u"});
         json!({"name": name, "annotations": {"note": MARKUP}, "ownerReferences": [owner]})
     };
+
     let script = "echo \"$0\"; echo \"$0\" >/dev/termination-log; exit 1";
     let container = json!({"name": "main", "image": "busybox:1", "imagePullPolicy": "Never",
         "command": ["sh", "-c", script, MARKUP]});
     let spec = json!({"containers": [container], "restartPolicy": "Never"});
-    let own = json!({"name": "failed", "annotations": {"note": MARKUP}});
-    create(machine, json!({"apiVersion": "v1", "kind": "Pod", "metadata": own, "spec": spec}));
+    let failed_metadata = json!({"name": "failed", "annotations": {"note": MARKUP}});
+    create(
+        machine,
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": failed_metadata, "spec": spec}),
+    );
+
     let spec = json!({"containers": [{"name": "main", "image": MARKUP}]});
     let pod =
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata("image"), "spec": spec});
     machine.kubectl_with(&format!("create -f - --field-manager={}", "<b>m</b>"), &pod.to_string());
+
     let name = MARKUP.replace('/', "");
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role",
         "metadata": metadata(&name)});
     create(machine, role);
+
     let about = json!({"kind": MARKUP, "apiVersion": "v1", "namespace": "default", "name": MARKUP});
     let event = json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e"},
         "involvedObject": about, "type": "Warning", "reason": MARKUP, "message": MARKUP,
         "lastTimestamp": "2100-01-01T00:00:00Z"});
     create(machine, event);
+
     machine.apply(&include_str!("widgets.yaml").replace("Size", &json!(MARKUP).to_string()));
     machine.wait("crd/widgets.example.com", "condition=Established");
     let condition =
@@ -130,17 +138,20 @@ fn namespaced_user_sees_only_their_namespace() {
         ] {
             machine.kubectl(command);
         }
+
         let token = machine.kubectl("create token jane -n team");
         let mut config = machine.json("config view --raw");
         config["users"][0]["user"] = json!({"token": token.trim()});
         config["contexts"][0]["context"]["namespace"] = "team".into();
         std::fs::write(machine.path("jane"), config.to_string()).unwrap();
+
         let dashboard = Dashboard::start(machine, "--kubeconfig @jane");
         let browser = &mut dashboard.browser(machine);
         super::open_cause(browser, "A registry cannot be reached", "missing.invalid/a");
         assert_has(&browser.text("[data-part=capacity]"), &["Forbidden", "team:jane"]);
         assert_has(&browser.text("[data-part=causes]"), &["Not checked: ", " (forbidden)"]);
         check_layout(browser, "forbidden");
+
         for path in [
             "/objects/configmaps",
             "/objects/configmaps/default/foreign?tab=yaml",
@@ -152,10 +163,11 @@ fn namespaced_user_sees_only_their_namespace() {
             assert_has(&dashboard.visit(browser, path), &["Forbidden"]);
             assert!(browser.text("tbody, pre").is_empty(), "{path}");
         }
-        let own = dashboard.visit(browser, "/objects/deployments.apps/team/own?at=0s");
-        assert_has(&own, &["missing.invalid/a", "NewReplicaSet", "No Service selects"]);
-        let found = dashboard.visit(browser, "/search?namespace=team&q=n");
-        assert!(found.contains("forbidden kinds") && !found.contains("hidden"), "{found}");
+
+        let deployment = dashboard.visit(browser, "/objects/deployments.apps/team/own?at=0s");
+        assert_has(&deployment, &["missing.invalid/a", "NewReplicaSet", "No Service selects"]);
+        let results = dashboard.visit(browser, "/search?namespace=team&q=n");
+        assert!(results.contains("forbidden kinds") && !results.contains("hidden"), "{results}");
         assert_has(&browser.text("tbody"), &["own", "jane"]);
         let history = dashboard.visit(browser, "/objects/deployments.apps/team/own?tab=revisions");
         assert_has(&history, &["created by kubectl-create"]);

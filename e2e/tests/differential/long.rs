@@ -84,6 +84,7 @@ fn proxy_records_are_upstreams_answers() {
         // The size of the conntrack table belongs to the host.
         kube_proxy.args(["--proxy-mode=nftables", "--conntrack-max-per-core=0"]);
         let (proxy, _server) = start_proxy(machine, &mut kube_proxy);
+
         // Upstream registers its topology handler on a running informer, so it can miss the
         // Node's initial zone. It sees a later change.
         proxy.line("that it watches its Node", |line| line.contains("Starting node config"));
@@ -118,11 +119,13 @@ fn csi_driver(machine: &Machine, root: &Path, device: &LoopDevice) -> Running {
         fs::create_dir_all(directory.join("volumes").join(volume)).unwrap();
     }
     fs::write(directory.join("volumes/block/device"), &device.0).unwrap();
+
     machine.apply(
         "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: test.csi},
          spec: {attachRequired: false, podInfoOnMount: true, fsGroupPolicy: File,
                 volumeLifecycleModes: [Persistent, Ephemeral]}}",
     );
+
     let mut command = Command::new(machine.program("csi-driver"));
     command.arg("test.csi").arg(directory).arg(root.join("var/lib/kubelet/plugins_registry"));
     let driver = Running::start("the CSI driver", &mut command);

@@ -55,15 +55,15 @@ impl Drop for Server {
 impl Server {
     /// The CPU seconds of the process and its children.
     fn time(&self) -> f64 {
-        let own = self.0.id().to_string();
-        let children = fs::read_to_string(format!("/proc/{own}/task/{own}/children"));
+        let server_pid = self.0.id().to_string();
+        let children = fs::read_to_string(format!("/proc/{server_pid}/task/{server_pid}/children"));
         let children = children.unwrap_or_default();
         let ticks = |pid: &str| -> f64 {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             let after_name = stat.rsplit(") ").next().unwrap_or_default().to_owned();
             after_name.split(' ').skip(11).take(2).filter_map(|t| t.parse::<f64>().ok()).sum()
         };
-        (ticks(&own) + children.split_whitespace().map(ticks).sum::<f64>()) / TICKS
+        (ticks(&server_pid) + children.split_whitespace().map(ticks).sum::<f64>()) / TICKS
     }
 }
 
@@ -86,6 +86,7 @@ fn serve(dir: &Path) -> Outcome<()> {
     let cert = file("cert.pem")?;
     let key = file("key.pem")?;
     let [http, https] = OURS;
+
     let mut model = Model::new(Config::default(), read_key_pair, has_certificate);
     let objects = [
         (
@@ -116,10 +117,12 @@ fn serve(dir: &Path) -> Outcome<()> {
                 .into(),
         ),
     ];
+
     for (kind, rest) in objects {
         let text: String = format!(r#"{{"metadata":{{{rest}}}"#);
         model.apply(kind, &Change::Put(text.into(), 1))?;
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let current = Current::default();
@@ -143,19 +146,21 @@ async fn ask<S: AsyncRead + AsyncWrite + Unpin>(
     let mut times = Vec::new();
     let mut answer = vec![0; 4096];
     let mut length = 0;
+
     while Instant::now() < end {
         let began = Instant::now();
         stream.write_all(REQUEST).await?;
-        let mut got = 0;
+
+        let mut received = 0;
         loop {
-            let more = stream.read(&mut answer[got..]).await?;
-            got += more;
-            let is_whole = length > 0 && got >= length;
-            if more == 0 {
+            let count = stream.read(&mut answer[received..]).await?;
+            received += count;
+            let is_whole = length > 0 && received >= length;
+            if count == 0 {
                 return Err("the connection was closed".into());
             }
-            if is_whole || (length == 0 && answer[..got].ends_with(b"hello\n")) {
-                length = got;
+            if is_whole || (length == 0 && answer[..received].ends_with(b"hello\n")) {
+                length = received;
                 break;
             }
         }
@@ -178,6 +183,7 @@ async fn round(port: u16, tls: Option<&TlsConnector>) -> Outcome<Vec<Duration>> 
             }
         };
     }
+
     let mut times = Vec::new();
     while let Some(done) = clients.join_next().await {
         times.extend(done??);
@@ -205,9 +211,11 @@ fn compare(dir: &PathBuf, rounds: usize) -> Outcome<()> {
     openssl.args(["-addext", "basicConstraints=critical,CA:FALSE"]);
     openssl.args(["-out", "cert.pem", "-keyout", "key.pem"]).current_dir(dir).stderr(Stdio::null());
     openssl.status()?;
+
     let answer = "default_type text/plain; return 200 \"hello\\n\";";
     let endpoint = format!("server {{ listen 127.0.0.1:{ENDPOINT}; location / {{ {answer} }} }}");
     let _endpoint = nginx(dir, "endpoint", &endpoint)?;
+
     let [http, https] = THEIRS;
     let proxy = format!(
         "upstream e {{ server 127.0.0.1:{ENDPOINT}; keepalive 256; keepalive_requests \
@@ -219,9 +227,11 @@ fn compare(dir: &PathBuf, rounds: usize) -> Outcome<()> {
         dir.display()
     );
     let theirs = nginx(dir, "proxy", &proxy)?;
-    let mut own = Command::new(std::env::current_exe()?);
-    let ours = Server(own.arg("serve").arg(dir).spawn()?);
+
+    let mut command = Command::new(std::env::current_exe()?);
+    let ours = Server(command.arg("serve").arg(dir).spawn()?);
     std::thread::sleep(Duration::from_secs(1));
+
     let mut roots = RootCertStore::empty();
     roots.add(rustls::pki_types::CertificateDer::from_pem_file(dir.join("cert.pem"))?)?;
     let provider = rustls::crypto::aws_lc_rs::default_provider().into();
@@ -229,19 +239,20 @@ fn compare(dir: &PathBuf, rounds: usize) -> Outcome<()> {
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let config = config.with_root_certificates(roots).with_no_client_auth();
     let tls = TlsConnector::from(Arc::new(config));
+
     let runtime = tokio::runtime::Runtime::new()?;
     for _ in 0..rounds {
-        for (at, what) in ["http", "https"].into_iter().enumerate() {
-            for (who, server, ports) in [("knarr", &ours, OURS), ("nginx", &theirs, THEIRS)] {
+        for (index, scheme) in ["http", "https"].into_iter().enumerate() {
+            for (name, server, ports) in [("knarr", &ours, OURS), ("nginx", &theirs, THEIRS)] {
                 let before = server.time();
-                let tls = (at == 1).then_some(&tls);
-                let times = runtime.block_on(round(ports[at], tls))?;
+                let tls = (index == 1).then_some(&tls);
+                let times = runtime.block_on(round(ports[index], tls))?;
                 let rate = times.len() as f64 / (server.time() - before);
                 let p50 = times[times.len() / 2];
                 let p99 = times[times.len() * 99 / 100];
                 let p50 = p50.as_micros();
                 let p99 = p99.as_micros();
-                println!("{who} {what}: rate {rate:.0} p50 {p50} p99 {p99}");
+                println!("{name} {scheme}: rate {rate:.0} p50 {p50} p99 {p99}");
             }
         }
     }

@@ -57,20 +57,23 @@ fn main() {
     let new = echo();
     gateway.service("old", &[echo()]);
     gateway.service("new", &[new]);
-    (0..ROUTES).for_each(|at| put(&gateway, at, "old"));
+    (0..ROUTES).for_each(|n| put(&gateway, n, "old"));
+
     let clients = [(); CLIENTS].map(|()| gateway.connect());
     let clients = clients.map(|stream| std::thread::spawn(|| load(stream)));
     let mut connection = BufReader::new(gateway.connect());
-    let change = |at| {
+
+    let change = |n| {
         let began = Instant::now();
-        put(&gateway, at, "new");
-        assert!(ask(&mut connection, at).contains(&format!("served-by: {new}")));
-        CHANGING.store(at + 1, Ordering::Relaxed);
+        put(&gateway, n, "new");
+        assert!(ask(&mut connection, n).contains(&format!("served-by: {new}")));
+        CHANGING.store(n + 1, Ordering::Relaxed);
         began.elapsed()
     };
     let mut times: Vec<Duration> = (0..ROUTES).map(change).collect();
-    let asked: usize = clients.into_iter().map(|client| client.join().unwrap()).sum();
+
+    let requests: usize = clients.into_iter().map(|client| client.join().unwrap()).sum();
     times.sort();
     let ms = |percent: usize| times[(ROUTES - 1) * percent / 100].as_secs_f64() * 1e3;
-    println!("{}", json!({"p50": ms(50), "p99": ms(99), "max": ms(100), "requests": asked}));
+    println!("{}", json!({"p50": ms(50), "p99": ms(99), "max": ms(100), "requests": requests}));
 }

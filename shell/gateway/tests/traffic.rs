@@ -35,12 +35,13 @@ fn forwarding_headers_are_replaced_and_hop_by_hop_headers_removed() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
-    let asked = gateway.ask(
+
+    let response = gateway.ask(
         "GET /a?b=c HTTP/1.1\r\nHost: h.example:8080\r\nX-Forwarded-For: 6.6.6.6\r\n\
          X-Real-IP: 6.6.6.6\r\nForwarded: for=6.6.6.6\r\nConnection: close, X-Secret\r\n\
          X-Secret: 1\r\nKeep-Alive: 5\r\nTE: gzip\r\nX-Kept: 2\r\n\r\n",
     );
-    assert!(asked.starts_with("HTTP/1.1 200"), "{asked}");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     for line in [
         "GET /a?b=c HTTP/1.1",
         "Host: h.example:8080",
@@ -50,11 +51,12 @@ fn forwarding_headers_are_replaced_and_hop_by_hop_headers_removed() {
         "x-forwarded-host: h.example:8080",
         "X-Kept: 2",
     ] {
-        assert!(asked.lines().any(|it| it == line), "no {line} in {asked}");
+        assert!(response.lines().any(|it| it == line), "no {line} in {response}");
     }
-    assert!(!asked.contains("6.6.6.6"), "{asked}");
+
+    assert!(!response.contains("6.6.6.6"), "{response}");
     for gone in ["x-secret", "keep-alive", "te:", "forwarded: "] {
-        assert!(!asked.to_lowercase().contains(&format!("\n{gone}")), "{gone} in {asked}");
+        assert!(!response.to_lowercase().contains(&format!("\n{gone}")), "{gone} in {response}");
     }
 }
 
@@ -63,14 +65,17 @@ fn proxy_protocol_sets_the_client_only_from_trusted_addresses() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
+
     let request = "GET / HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n";
     let header = "PROXY TCP4 192.0.2.7 192.0.2.8 4000 80\r\n";
-    let asked = gateway.ask_from("127.0.0.9", &format!("{header}{request}"));
-    assert!(asked.contains("\nx-forwarded-for: 192.0.2.7\n"), "{asked}");
+    let response = gateway.ask_from("127.0.0.9", &format!("{header}{request}"));
+    assert!(response.contains("\nx-forwarded-for: 192.0.2.7\n"), "{response}");
+
     // Version 2: signature, PROXY over TCP and IPv4, length, addresses, ports.
     let binary = "\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x07\x0a\0\0\x08\x10\0\0\x50";
-    let asked = gateway.ask_from("127.0.0.9", &format!("{binary}{request}"));
-    assert!(asked.contains("\nx-forwarded-for: 10.0.0.7\n"), "{asked}");
+    let response = gateway.ask_from("127.0.0.9", &format!("{binary}{request}"));
+    assert!(response.contains("\nx-forwarded-for: 10.0.0.7\n"), "{response}");
+
     assert_eq!(gateway.ask_from("127.0.0.9", request), "");
     assert!(gateway.ask(&format!("{header}{request}")).starts_with("HTTP/1.1 400"));
 }
@@ -80,6 +85,7 @@ fn ambiguous_requests_cannot_be_smuggled() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
+
     for lines in [
         "Host: a\r\nHost: b",
         "Host: a\r\nContent-Length: 4\r\nContent-Length: 5",
@@ -90,13 +96,17 @@ fn ambiguous_requests_cannot_be_smuggled() {
         assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 400"), "{lines}: {answer}");
     }
     assert!(gateway.ask("GET / HTTP/1.1\r\nConnection: close\r\n\r\n").starts_with("HTTP/1.1 400"));
+
     // With both length headers, the endpoint gets only the one that applies.
-    let asked = gateway.ask(
+    let response = gateway.ask(
         "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\
          Connection: close\r\n\r\n0\r\n\r\nGET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n",
     );
-    assert!(asked.contains("\nTransfer-Encoding: chunked") && !asked.contains("Content-Length: 4"));
-    assert!(!asked.contains("smuggled"), "{asked}");
+    assert!(
+        response.contains("\nTransfer-Encoding: chunked")
+            && !response.contains("Content-Length: 4")
+    );
+    assert!(!response.contains("smuggled"), "{response}");
 }
 
 /// Each rule, with the expected response lines for `GET /foo/bar?q`.
@@ -159,16 +169,18 @@ fn route_filters_timeouts_and_retries_are_applied() {
     gateway.service("empty", &[]);
     gateway.service("gone", &[unused]);
     gateway.service("silent", &[silent.local_addr().unwrap()]);
-    let mut asked = 0;
+
+    let mut requests = 0;
     gateway.service(
         "third",
         &[endpoint(move |stream| {
-            asked += 1;
+            requests += 1;
             world::read_head(stream);
-            let code = if asked == 3 { "200 OK" } else { "503 Later" };
+            let code = if requests == 3 { "200 OK" } else { "503 Later" };
             write!(stream, "HTTP/1.1 {code}\r\ncontent-length: 0\r\n\r\n").ok();
         })],
     );
+
     for (rule, lines) in RULES {
         gateway.put(Kind::HttpRoute, "r", &route(rule));
         let answer = gateway.ask(
@@ -209,8 +221,10 @@ fn mirror_gets_a_copy_of_the_request_with_its_body() {
             send.send(copy).ok();
         })],
     );
+
     let mirror = "{type: RequestMirror, requestMirror: {backendRef: {name: mirror, port: 80}}}";
     gateway.put(Kind::HttpRoute, "r", &route(&format!("filters: [{mirror}], {TO_ECHO}")));
+
     let answer = gateway
         .ask("POST /m HTTP/1.1\r\nHost: h\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhello");
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
@@ -224,13 +238,15 @@ fn session_cookie_pins_a_client_to_its_endpoint() {
     gateway.service("echo", &[echo(), echo(), echo()]);
     let rule = format!("sessionPersistence: {{sessionName: s}}, {TO_ECHO}");
     gateway.put(Kind::HttpRoute, "r", &route(&rule));
+
     let ask = |cookie: &str| {
         gateway.ask(&format!("GET / HTTP/1.1\r\nHost: h\r\n{cookie}Connection: close\r\n\r\n"))
     };
-    let line = |answer: &str, begin: &str| -> String {
-        let found = answer.lines().find_map(|line| line.strip_prefix(begin));
-        found.unwrap_or_else(|| panic!("no {begin} in {answer}")).to_owned()
+    let line = |answer: &str, prefix: &str| -> String {
+        let found = answer.lines().find_map(|line| line.strip_prefix(prefix));
+        found.unwrap_or_else(|| panic!("no {prefix} in {answer}")).to_owned()
     };
+
     let first = ask("");
     let cookie = line(&first, "set-cookie: ");
     let cookie = format!("Cookie: a=b; {}\r\n", cookie.split(';').next().unwrap());
@@ -264,15 +280,17 @@ fn websocket_upgrade_is_tunnelled_to_the_endpoint() {
     let gateway = Gateway::new();
     gateway.service("ws", &[websocket()]);
     gateway.put(Kind::HttpRoute, "r", &route("backendRefs: [{name: ws, port: 80}]"));
+
     let mut stream = gateway.connect();
     stream.write_all(UPGRADE.as_bytes()).unwrap();
     let answer = world::read_head(&mut stream);
     assert!(answer.starts_with("HTTP/1.1 101"), "{answer}");
+
     for word in [b"ping", b"pong"] {
         stream.write_all(word).unwrap();
-        let mut back = [0; 4];
-        stream.read_exact(&mut back).unwrap();
-        assert_eq!(&back, word);
+        let mut echoed = [0; 4];
+        stream.read_exact(&mut echoed).unwrap();
+        assert_eq!(&echoed, word);
     }
 }
 
@@ -302,11 +320,12 @@ fn tcp_and_udp_routes_forward_to_endpoints() {
         })],
     );
     gateway.put(Kind::TcpRoute, "r", &route("backendRefs: [{name: tcp, port: 80}]"));
+
     let mut stream = gateway.connect_to("tcp");
     stream.write_all(b"twice\n").unwrap();
-    let mut all = String::new();
-    stream.read_to_string(&mut all).unwrap();
-    assert_eq!(all, "twice\ntwice\n");
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).unwrap();
+    assert_eq!(reply, "twice\ntwice\n");
 
     let server = UdpSocket::bind("127.0.0.1:0").unwrap();
     gateway.service("udp", &[server.local_addr().unwrap()]);
@@ -318,13 +337,14 @@ fn tcp_and_udp_routes_forward_to_endpoints() {
             server.send_to(&datagram[..length], from).unwrap();
         }
     });
+
     let client = UdpSocket::bind("127.0.0.1:0").unwrap();
     client.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     for word in ["abc", "def"] {
         client.send_to(word.as_bytes(), ("127.0.0.1", gateway.port("udp"))).unwrap();
-        let mut back = [0; 100];
-        let length = client.recv(&mut back).unwrap();
-        assert_eq!(back[..length], word.bytes().rev().collect::<Vec<_>>());
+        let mut echoed = [0; 100];
+        let length = client.recv(&mut echoed).unwrap();
+        assert_eq!(echoed[..length], word.bytes().rev().collect::<Vec<_>>());
     }
 }
 
@@ -335,26 +355,29 @@ fn route_change_takes_effect_immediately_among_1000_routes() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
     gateway.service("other", &[echo()]);
-    let named = |at: usize, service: &str| {
+
+    let named = |n: usize, service: &str| {
         format!(
-            "{{parentRefs: [{{name: g}}], hostnames: [h{at}.example], rules: [{{backendRefs: \
+            "{{parentRefs: [{{name: g}}], hostnames: [h{n}.example], rules: [{{backendRefs: \
              [{{name: {service}, port: 80}}]}}]}}"
         )
     };
-    for at in 0..ROUTES {
-        gateway.put(Kind::HttpRoute, &format!("r{at}"), &named(at, "empty"));
+    for n in 0..ROUTES {
+        gateway.put(Kind::HttpRoute, &format!("r{n}"), &named(n, "empty"));
     }
+
     let connection = gateway.connect();
     let mut reader = BufReader::new(connection.try_clone().unwrap());
-    let mut ask = |at: usize| -> String {
-        let head = format!("GET / HTTP/1.1\r\nHost: h{at}.example\r\n\r\n");
+    let mut ask = |n: usize| -> String {
+        let head = format!("GET / HTTP/1.1\r\nHost: h{n}.example\r\n\r\n");
         (&connection).write_all(head.as_bytes()).unwrap();
         world::read_answer(&mut reader)
     };
-    for at in (0..ROUTES).step_by(10) {
-        gateway.put(Kind::HttpRoute, &format!("r{at}"), &named(at, "echo"));
-        let answer = ask(at);
-        assert!(answer.starts_with("HTTP/1.1 200"), "{at}: {answer}");
+
+    for n in (0..ROUTES).step_by(10) {
+        gateway.put(Kind::HttpRoute, &format!("r{n}"), &named(n, "echo"));
+        let answer = ask(n);
+        assert!(answer.starts_with("HTTP/1.1 200"), "{n}: {answer}");
     }
     drop(TcpStream::connect(("127.0.0.1", gateway.port("http"))).unwrap());
 }
@@ -367,9 +390,10 @@ fn authority(dir: &Path, client: &str) -> String {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = params.self_signed(&key).unwrap().pem();
-    let own = CertificateParams::new([client.to_owned()]).unwrap();
-    let own = own.signed_by(&client_key, &Issuer::new(params, key)).unwrap();
-    std::fs::write(dir.join(client), own.pem() + &client_key.serialize_pem()).unwrap();
+
+    let leaf_params = CertificateParams::new([client.to_owned()]).unwrap();
+    let leaf = leaf_params.signed_by(&client_key, &Issuer::new(params, key)).unwrap();
+    std::fs::write(dir.join(client), leaf.pem() + &client_key.serialize_pem()).unwrap();
     authority
 }
 
@@ -380,12 +404,12 @@ const DAMAGED: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE--
 /// Serves the host `h` over TLS, and returns its certificate.
 fn serve_tls(gateway: &Gateway) -> CertificateDer<'static> {
     gateway.service("echo", &[echo()]);
-    let own = rcgen::generate_simple_self_signed(["h".to_owned()]).unwrap();
-    let [certificate, key] =
-        [own.cert.pem(), own.signing_key.serialize_pem()].map(|pem| STANDARD.encode(pem));
+    let generated = rcgen::generate_simple_self_signed(["h".to_owned()]).unwrap();
+    let [certificate, key] = [generated.cert.pem(), generated.signing_key.serialize_pem()]
+        .map(|pem| STANDARD.encode(pem));
     gateway.tell(Kind::Secret, "own", json!({"data": {"tls.crt": certificate, "tls.key": key}}));
     gateway.put(Kind::HttpRoute, "tls", &route(TO_ECHO).replace("name: g", "name: tls"));
-    own.cert.der().clone()
+    generated.cert.der().clone()
 }
 
 /// Sets the listener's port, and its validation mode for client certificates from `friends`.
@@ -409,6 +433,7 @@ fn frontend_tls_validation_requires_a_trusted_client_certificate() {
     authority(dir.path(), "stranger");
     gateway.tell(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": trusted}}));
     serve_tls(&gateway);
+
     let port = free_port();
     let status = |mode: &str, client: Option<&str>| {
         demand(&gateway, port, Some(mode));
@@ -420,6 +445,7 @@ fn frontend_tls_validation_requires_a_trusted_client_certificate() {
         }
         String::from_utf8(curl.output().unwrap().stdout).unwrap()
     };
+
     assert_eq!(status("AllowValidOnly", Some("friend")), "200");
     assert_eq!(status("AllowValidOnly", Some("stranger")), "000");
     assert_eq!(status("AllowValidOnly", None), "000");
@@ -453,15 +479,18 @@ fn enabling_client_validation_closes_upgraded_connections() {
     stream.get_mut().write_all(UPGRADE.as_bytes()).unwrap();
     let answer = world::read_answer(&mut stream);
     assert!(answer.starts_with("HTTP/1.1 101"), "{answer}");
+
     let echo = |stream: &mut Client| {
         let mut back = [0; 4];
         stream.get_mut().write_all(b"ping").unwrap();
         stream.read_exact(&mut back).unwrap();
     };
     echo(&mut stream);
+
     // An unrelated change does not affect the connection.
     gateway.service("other", &[]);
     echo(&mut stream);
+
     demand(&gateway, port, Some("AllowValidOnly"));
     stream.get_ref().sock.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let end = stream.fill_buf().map(<[u8]>::len);
@@ -477,10 +506,12 @@ fn enabling_client_validation_gives_421_on_open_connections() {
         stream.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n").unwrap();
         world::read_answer(&mut stream)
     };
+
     for _ in 0..2 {
         let answer = ask();
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
+
     demand(&gateway, port, Some("AllowValidOnly"));
     let answer = ask();
     assert!(answer.starts_with("HTTP/1.1 421"), "{answer}");
@@ -503,15 +534,17 @@ fn quotes_in_a_query_are_escaped_and_those_in_a_body_are_not() {
     let gateway = Gateway::new();
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
+
     let mut client = BufReader::new(gateway.connect());
     let mut ask = |request: &str| {
         client.get_mut().write_all(request.as_bytes()).unwrap();
         world::read_answer(&mut client)
     };
     for _ in 0..2 {
-        let asked = ask("GET /?a=\"<b>\" HTTP/1.1\r\nHost: h\r\n\r\n");
-        assert!(asked.contains("GET /?a=%22%3Cb%3E%22 HTTP/1.1"), "{asked}");
+        let response = ask("GET /?a=\"<b>\" HTTP/1.1\r\nHost: h\r\n\r\n");
+        assert!(response.contains("GET /?a=%22%3Cb%3E%22 HTTP/1.1"), "{response}");
     }
+
     // The body is sent once the head has passed the gateway.
     let (send, bodies) = std::sync::mpsc::channel();
     let reader = endpoint(move |stream| {
@@ -520,6 +553,7 @@ fn quotes_in_a_query_are_escaped_and_those_in_a_body_are_not() {
         send.send(world::read_head(stream)).unwrap();
     });
     gateway.service("echo", &[reader]);
+
     let body = "GET /?\" HTTP/1.1\r\n\r\n";
     let head = format!("POST / HTTP/1.1\r\nHost: h\r\nContent-Length: {}\r\n\r\n", body.len());
     client.get_mut().write_all(head.as_bytes()).unwrap();

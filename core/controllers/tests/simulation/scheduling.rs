@@ -96,8 +96,8 @@ impl Scheduling {
                 let answer = (trouble != 0).then(|| request(cluster, USER, &bind));
                 let outcome = match answer {
                     Some(Ok(_)) if trouble != 1 => BindingOutcome::Bound,
-                    Some(Err(ClientError::Refused(why))) if trouble != 1 => {
-                        BindingOutcome::Refused(why.message)
+                    Some(Err(ClientError::Refused(status))) if trouble != 1 => {
+                        BindingOutcome::Refused(status.message)
                     }
                     _ => BindingOutcome::Unknown,
                 };
@@ -106,31 +106,33 @@ impl Scheduling {
             Action::PreBind(pod, requests) => self.pre_bind(cluster, &pod, &requests, now),
             Action::Read(pod) => {
                 let get = ApiRequest::new(Method::Get, PODS.object_path(&pod.key, ""), None);
-                let found = request(cluster, USER, &get);
-                let found = match &found {
+                let stored = request(cluster, USER, &get);
+                let stored = match &stored {
                     Err(error) if error.is(Reason::NotFound) => None,
-                    found => Some(found.as_ref().expect("the scheduler may read Pods")),
+                    stored => Some(stored.as_ref().expect("the scheduler may read Pods")),
                 };
-                let found = found.map(|pod| {
+
+                let stored = stored.map(|pod| {
                     let revision = pod["metadata"]["resourceVersion"].as_str().expect("it has one");
                     (pod.to_string(), revision.parse().expect("a number"))
                 });
-                let found = found.as_ref().map(|(text, revision)| (text.as_bytes(), *revision));
-                scheduler.handle_read(&pod, found, now);
+                let stored = stored.as_ref().map(|(text, revision)| (text.as_bytes(), *revision));
+                scheduler.handle_read(&pod, stored, now);
             }
             Action::PatchStatus(pod, patch) => {
-                let form = PatchType::Strategic;
-                let patch = ApiRequest::patch(PODS, &pod.key, "status", form, patch);
+                let patch_type = PatchType::Strategic;
+                let patch = ApiRequest::patch(PODS, &pod.key, "status", patch_type, patch);
                 if request(cluster, USER, &patch).is_err() {
                     scheduler.handle_status_lost(&pod);
                 }
             }
             Action::Preempt(pod, patch) => {
-                let form = PatchType::Strategic;
-                let patch = ApiRequest::patch(PODS, &pod.key, "status", form, patch);
+                let patch_type = PatchType::Strategic;
+                let patch = ApiRequest::patch(PODS, &pod.key, "status", patch_type, patch);
                 let options = json!({"preconditions": {"uid": pod.uid}});
                 let target = PODS.object_path(&pod.key, "");
                 let delete = ApiRequest::new(Method::Delete, target, Some(options));
+
                 let condition = request(cluster, USER, &patch);
                 match condition.and_then(|_| request(cluster, USER, &delete)) {
                     Err(error) if !error.is(Reason::NotFound) => {

@@ -26,6 +26,7 @@ fn header<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
 fn rules_and_endpoints_see_the_same_normalised_path() {
     let matches = "matches: [{path: {value: /a}}, {path: {value: /%7Eme}}]";
     let gateway = gateway(&format!("{matches}, {TO_ECHO}"), &[echo()]);
+
     for (path, expected) in [
         // The example of RFC 3986, 5.2.4.
         ("/a/b/c/./../../g", "GET /a/g "),
@@ -55,6 +56,7 @@ fn http2_error_response_waits_for_the_request_body() {
         let stream = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
         tokio::spawn(connection);
+
         let request = http::Request::post("http://h/").header("content-length", 1).body(());
         let (mut response, mut upload) = sender.send_request(request.unwrap(), false).unwrap();
         // Short timeout: it must expire.
@@ -79,6 +81,7 @@ fn only_websocket_upgrades_are_allowed() {
         let answer = ask(protocol).replace("Upgrade", "upgrade");
         assert!(answer.starts_with("HTTP/1.1 200") && !answer.contains("upgrade"), "{answer}");
     }
+
     for (asked, given) in [("websocket", "h2c"), ("h2c", "websocket")] {
         let switches = endpoint(move |stream| {
             read_head(stream);
@@ -120,6 +123,7 @@ fn cors_preflights_are_answered_for_rules_and_backends() {
                  Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: x-a\r\n\r\n"
             ))
         };
+
         let answer = ask("https://a.example");
         assert!(answer.starts_with("HTTP/1.1 204"), "{rule}: {answer}");
         let names = ["allow-origin", "allow-methods", "allow-headers", "max-age"];

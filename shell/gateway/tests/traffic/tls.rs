@@ -31,9 +31,10 @@ impl Identity {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let authority = params.self_signed(&issuer).unwrap();
-        let mut own = CertificateParams::new(["h".to_owned()]).unwrap();
-        own.subject_alt_names.push(SanType::URI("spiffe://h".try_into().unwrap()));
-        let certificate = own.signed_by(&key, &Issuer::new(params, issuer)).unwrap();
+
+        let mut leaf_params = CertificateParams::new(["h".to_owned()]).unwrap();
+        leaf_params.subject_alt_names.push(SanType::URI("spiffe://h".try_into().unwrap()));
+        let certificate = leaf_params.signed_by(&key, &Issuer::new(params, issuer)).unwrap();
         Self { authority, certificate, key }
     }
 
@@ -99,10 +100,10 @@ fn listener(port: u16, hostname: &str, protocol: &str, mode: &str) -> Value {
 }
 
 /// A gateway that serves `h` by HTTPS, and its port.
-fn https(own: &Identity) -> (Gateway, u16) {
+fn https(identity: &Identity) -> (Gateway, u16) {
     let gateway = Gateway::new();
     let port = free_port();
-    gateway.tell(Kind::Secret, "own", own.secret());
+    gateway.tell(Kind::Secret, "own", identity.secret());
     gateway.tell(Kind::Gateway, "g", listener(port, "h", "HTTPS", "Terminate"));
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
@@ -114,12 +115,13 @@ fn backend_tls_policy_verifies_the_ca_and_name() {
     let gateway = Gateway::new();
     let right = Identity::new();
     let wrong = Identity::new();
-    let own = Identity::self_signed();
+    let self_signed = Identity::self_signed();
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
-    for (shown, trusted, names, code) in [
-        (&own, &own, "hostname: h", 200),
-        (&own, &own, "hostname: other", 502),
-        (&own, &right, "hostname: h", 502),
+
+    for (presented, trusted, names, code) in [
+        (&self_signed, &self_signed, "hostname: h", 200),
+        (&self_signed, &self_signed, "hostname: other", 502),
+        (&self_signed, &right, "hostname: h", 502),
         (&right, &right, "hostname: h", 200),
         (&right, &wrong, "hostname: h", 502),
         (&right, &right, "hostname: other", 502),
@@ -128,13 +130,14 @@ fn backend_tls_policy_verifies_the_ca_and_name() {
         (&right, &right, "hostname: other, subjectAltNames: [{uri: 'spiffe://h'}]", 200),
         (&right, &right, "hostname: h, subjectAltNames: [{uri: 'spiffe://other'}]", 502),
     ] {
-        gateway.service("echo", &[shown.endpoint()]);
+        gateway.service("echo", &[presented.endpoint()]);
         gateway.tell(Kind::ConfigMap, "ca", json!({"data": {"ca.crt": trusted.authority.pem()}}));
         let policy = format!(
             "{{targetRefs: [{{group: '', kind: Service, name: echo}}], validation: {{{names}, \
              caCertificateRefs: [{{group: '', kind: ConfigMap, name: ca}}]}}}}"
         );
         gateway.put(Kind::BackendTlsPolicy, "p", &policy);
+
         let answer = gateway.get("/", "");
         assert!(answer.starts_with(&format!("HTTP/1.1 {code}")), "{names}: {answer}");
     }
@@ -142,16 +145,19 @@ fn backend_tls_policy_verifies_the_ca_and_name() {
 
 #[test]
 fn tls_routes_support_terminate_and_passthrough() {
-    let own = Identity::new();
+    let identity = Identity::new();
     let of_endpoint = Identity::new();
-    let (gateway, port) = https(&own);
+    let (gateway, port) = https(&identity);
+
     gateway.put(Kind::TlsRoute, "r", &route(TO_ECHO));
     gateway.tell(Kind::Gateway, "g", listener(port, "h", "TLS", "Terminate"));
-    let answer = ask(&mut own.client(port)).unwrap();
+    let answer = ask(&mut identity.client(port)).unwrap();
     assert!(answer.ends_with("GET / HTTP/1.1\r\nHost: h\r\n\r\n"), "not as it was sent: {answer}");
+
     gateway.service("echo", &[of_endpoint.endpoint()]);
     gateway.tell(Kind::Gateway, "g", listener(port, "h", "TLS", "Passthrough"));
     ask(&mut of_endpoint.client(port)).unwrap();
+
     gateway.tell(Kind::Gateway, "g", listener(port, "other", "TLS", "Passthrough"));
     ask(&mut of_endpoint.client(port)).unwrap_err();
 }
@@ -171,10 +177,11 @@ fn open_connection_survives_a_certificate_change() {
 
 #[test]
 fn certificate_from_another_namespace_cannot_hijack_a_listener() {
-    let own = Identity::new();
+    let identity = Identity::new();
     let hostile = Identity::new();
-    let (gateway, port) = https(&own);
-    let stolen = secret(&own.certificate.pem(), &hostile.key);
+    let (gateway, port) = https(&identity);
+
+    let stolen = secret(&identity.certificate.pem(), &hostile.key);
     for secret in [hostile.secret(), stolen, secret(DAMAGED, &hostile.key)] {
         // This namespace sorts first.
         gateway.tell_in("0", Kind::Secret, "own", secret);
@@ -182,7 +189,7 @@ fn certificate_from_another_namespace_cannot_hijack_a_listener() {
             gateway.tell_in("0", Kind::Gateway, "g", listener(port, host, "HTTPS", "Terminate"));
             let rules = json!({"spec": {"parentRefs": [{"name": "g"}], "rules": [{}]}});
             gateway.tell_in("0", Kind::HttpRoute, "r", rules);
-            ask(&mut own.client(port)).unwrap();
+            ask(&mut identity.client(port)).unwrap();
         }
     }
 }
@@ -191,12 +198,14 @@ fn certificate_from_another_namespace_cannot_hijack_a_listener() {
 fn listeners_and_clients_may_have_x509_v1_certificates() {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../pki/tests/openssl");
     let read = |name: &str| std::fs::read_to_string(format!("{dir}/{name}")).unwrap();
+
     let gateway = Gateway::new();
     let port = free_port();
     serve_tls(&gateway);
     let [certificate, key] = ["v1.crt", "leaf.key"].map(|name| STANDARD.encode(read(name)));
     gateway.tell(Kind::Secret, "own", json!({"data": {"tls.crt": certificate, "tls.key": key}}));
     gateway.tell(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": read("ca.crt")}}));
+
     for (mode, client, status) in [
         ("AllowValidOnly", "v1.crt", "200"),
         ("AllowValidOnly", "self-signed.crt", "000"),

@@ -62,6 +62,7 @@ impl Gateway {
         let state = Mutex::new(State { model, listeners: Listeners::default(), sockets });
         let ports: BTreeMap<_, _> = ["http", "tcp", "udp"].map(|name| (name, free_port())).into();
         let gateway = Self { runtime, current, state, ports };
+
         gateway.tell(
             Kind::GatewayClass,
             "knarr",
@@ -180,14 +181,16 @@ impl Gateway {
             let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await;
             let (mut sender, connection) = handshake.unwrap();
             tokio::spawn(connection);
+
             let request = Request::builder().method(method).uri(format!("http://h{path}"));
             let request = request.header("te", "trailers");
             let request = request.body(Full::new(Bytes::from(body))).unwrap();
             let answer = sender.send_request(request).await.unwrap();
-            let all = answer.into_body().collect().await.unwrap();
-            let status = all.trailers().and_then(|trailers| trailers.get("grpc-status"));
+
+            let collected = answer.into_body().collect().await.unwrap();
+            let status = collected.trailers().and_then(|trailers| trailers.get("grpc-status"));
             let status = status.map(|status| status.to_str().unwrap().to_owned());
-            (String::from_utf8(all.to_bytes().to_vec()).unwrap(), status)
+            (String::from_utf8(collected.to_bytes().to_vec()).unwrap(), status)
         })
     }
 }
@@ -226,6 +229,7 @@ pub fn read_head(stream: &mut impl Read) -> String {
 pub fn echo() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
+
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
@@ -235,6 +239,7 @@ pub fn echo() -> SocketAddr {
                     if head.is_empty() {
                         return;
                     }
+
                     let length = head.len();
                     let head =
                         format!("served-by: {address}\r\ncontent-length: {length}\r\n\r\n{head}");
@@ -262,6 +267,7 @@ pub fn read_answer(reader: &mut impl BufRead) -> String {
             break;
         }
     }
+
     let mut body = vec![0; length];
     reader.read_exact(&mut body).unwrap();
     answer + &String::from_utf8_lossy(&body)
@@ -272,6 +278,7 @@ pub fn grpc() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     listener.set_nonblocking(true).unwrap();
+
     std::thread::spawn(move || {
         Runtime::new().unwrap().block_on(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
@@ -284,6 +291,7 @@ pub fn grpc() -> SocketAddr {
                     let trailers = async move { Some(Ok::<_, Infallible>(trailers)) };
                     Ok::<_, Infallible>(Response::new(Full::new(body).with_trailers(trailers)))
                 });
+
                 let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
                 tokio::spawn(server.serve_connection(TokioIo::new(stream), serve));
             }
