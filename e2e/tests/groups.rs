@@ -132,38 +132,42 @@ fn witness_rejoins_after_all_its_known_peers_were_replaced() {
 #[test]
 fn members_are_upgraded_one_by_one() {
     alone(|machine| {
-        let all = format!("{FIRST},m2=http://127.0.0.1:2400");
+        let peers = format!("{FIRST},m2=http://127.0.0.1:2400");
         let start = |n: usize, version: &str| {
-            let started = member(machine, n, &format!("{all} {version}"));
+            let started = member(machine, n, &format!("{peers} {version}"));
             (n, started)
         };
         let old = "--group-version 1";
+
         let mut members = [0, 1, 2].map(|n| start(n, old));
         members.iter().for_each(|(_, member)| ready(member));
-        wait_for_status(machine, 0, "its version", |told| told["version"] == 1);
+        wait_for_status(machine, 0, "its version", |status| status["version"] == 1);
         let mut change = |n: usize, version: &str| {
             members[n].1.end(Signal::TERM);
             members[n] = start(n, version);
             ready(&members[n].1);
         };
+
         // A new format is used only once every member supports it; until then each can be rolled
         // back.
         change(0, "");
         change(1, "");
         change(0, old);
         change(0, "");
-        let knows = |told: &Value, newest: [u64; 3]| {
-            let known = told["members"].as_array().unwrap().iter();
+
+        let knows = |status: &Value, newest: [u64; 3]| {
+            let known = status["members"].as_array().unwrap().iter();
             let known: Vec<_> = known.map(|member| member["newestVersion"].as_u64()).collect();
             known == newest.map(Some)
         };
-        wait_for_status(machine, 0, "who knows what", |told| knows(told, [3, 3, 1]));
+        wait_for_status(machine, 0, "who knows what", |status| knows(status, [3, 3, 1]));
         assert_eq!(sites(machine, 0)["version"], 1);
-        let told = machine.knarr("sites --data-dir @etcd-0").success();
+        let status = machine.knarr("sites --data-dir @etcd-0").success();
         assert!(
-            told.ends_with("The group uses version 1; version 3 requires upgrading m2.\n"),
-            "{told}"
+            status.ends_with("The group uses version 1; version 3 requires upgrading m2.\n"),
+            "{status}"
         );
+
         let newer = newer_state(machine);
         let restore = || machine.knarr(&format!("restore --in-place {newer} --data-dir @etcd-0"));
         let refused = restore().failure();
@@ -172,25 +176,28 @@ fn members_are_upgraded_one_by_one() {
         // An enabled downgrade keeps rollback possible after all members are upgraded.
         downgrade("ENABLE", "1.0", r#""version":"1.0""#);
         change(2, "");
-        wait_for_status(machine, 0, "who knows what", |told| knows(told, [3, 3, 3]));
+        wait_for_status(machine, 0, "who knows what", |status| knows(status, [3, 3, 3]));
         downgrade("VALIDATE", "1.0", "has a downgrade job in progress");
         change(2, old);
         change(2, "");
+
         downgrade("CANCEL", "", r#""version":"1.0""#);
-        wait_for_status(machine, 0, "its version", |told| told["version"] == 3);
+        wait_for_status(machine, 0, "its version", |status| status["version"] == 3);
         restore().success();
         for n in 0..3 {
             assert_eq!(etcdctl(n, "get a"), "a\n40\n");
         }
+
         // Now no member can be rolled back, and an old member cannot join.
         downgrade("ENABLE", "1.0", "invalid downgrade target version");
         members[1].1.end(Signal::TERM);
         let (_, mut late) = start(1, old);
         late.line("why it ends", |line| line.contains("start a newer one"));
         late.wait();
+
         etcdctl(0, "member add m3 --peer-urls http://127.0.0.1:2410");
         let joins = "m3=http://127.0.0.1:2410 --initial-cluster-state existing";
-        let mut stranger = member(machine, 3, &format!("{all},{joins} {old}"));
+        let mut stranger = member(machine, 3, &format!("{peers},{joins} {old}"));
         stranger.line("why", |line| line.contains("the group uses version 3"));
         assert!(!stranger.wait().success());
     });
@@ -224,8 +231,8 @@ fn check_upgrade_refuses_a_member_whose_group_has_a_later_version() {
 fn downgrade(action: &str, version: &str, expected: &str) {
     let body = serde_json::json!({"action": action, "version": version}).to_string();
     let url = "http://127.0.0.1:2379/v3/maintenance/downgrade";
-    let told = Outcome::of(Command::new("curl").args(["-s", url, "-d", &body])).success();
-    assert!(told.contains(expected), "{told}");
+    let response = Outcome::of(Command::new("curl").args(["-s", url, "-d", &body])).success();
+    assert!(response.contains(expected), "{response}");
 }
 
 /// A backup with a higher revision than any other store here. Revisions that its clients saw must
@@ -259,6 +266,7 @@ fn group_keeps_serving_when_the_disk_of_one_member_is_full() {
             mount.args(["-t", "tmpfs", "-o", "size=64m", "disk"]).arg(&dir);
             Outcome::of(&mut mount).success();
         }
+
         let etcd = Etcd::start_of(Members::Knarr, machine, 3, "http", "");
         let value = machine.path("value");
         fs::write(&value, "v".repeat(1 << 20)).unwrap();
@@ -267,12 +275,14 @@ fn group_keeps_serving_when_the_disk_of_one_member_is_full() {
             let name = sites(machine, n)["leader"].as_str()?.strip_prefix('m')?.parse().ok();
             name.filter(|leader: &usize| *leader < 3)
         };
+
         let mut acknowledged = 0;
         for does_lead in [false, true] {
-            let leads = leader(0).unwrap();
-            let full = if does_lead { leads } else { (leads + 1) % 3 };
+            let leader_index = leader(0).unwrap();
+            let full = if does_lead { leader_index } else { (leader_index + 1) % 3 };
             let other = (full + 1) % 3;
             let ballast = fill(&machine.path(&format!("etcd-{full}")));
+
             // The member's preallocated log still accepts a few writes.
             for n in 0..12 {
                 put(other, &format!("key-{does_lead}-{n}")).success();
@@ -284,10 +294,12 @@ fn group_keeps_serving_when_the_disk_of_one_member_is_full() {
             wait_for_status(machine, other, "that another one leads", |told| {
                 told["leader"].as_str().is_some_and(|name| name != format!("m{full}"))
             });
+
             fs::remove_file(ballast).unwrap();
             put(full, &format!("key-{does_lead}")).success();
             acknowledged += 1;
         }
+
         for n in 0..3 {
             let keys = etcdctl(n, "get key --prefix --keys-only");
             assert_eq!(keys.split_whitespace().count(), acknowledged, "m{n}: {keys}");
@@ -307,25 +319,28 @@ fn put(n: usize, key: &str, value: &Path) -> Outcome {
 #[test]
 fn smallest_member_quota_raises_nospace_for_the_whole_group() {
     alone(|machine| {
-        let all = format!("{FIRST},m2=http://127.0.0.1:2400");
-        let small = format!("{all} --quota-backend-bytes 4000000");
-        let members = [&all, &all, &small].map(|flags| flags.clone());
+        let peers = format!("{FIRST},m2=http://127.0.0.1:2400");
+        let small = format!("{peers} --quota-backend-bytes 4000000");
+        let members = [&peers, &peers, &small].map(|flags| flags.clone());
         let members = [0, 1, 2].map(|n| member(machine, n, &members[n]));
         members.iter().for_each(ready);
+
         let value = machine.path("value");
         fs::write(&value, "v".repeat(500_000)).unwrap();
         let refused = (0..200).map(|n| put(0, &format!("key-{n}"), &value));
         let refused = refused.into_iter().find(|put| !put.status.success());
         let refused = refused.expect("a member is full").failure();
         assert!(refused.contains("mvcc: database space exceeded"), "{refused}");
+
         let listed = etcdctl(0, "member list");
         let full = listed.lines().find(|line| line.contains(", m2, ")).unwrap();
         let full = u64::from_str_radix(full.split(',').next().unwrap(), 16).unwrap();
         for n in 0..3 {
-            let told = etcdctl(n, "alarm list");
-            assert!(told.contains(&format!("memberID:{full} alarm:NOSPACE")), "m{n}: {told}");
+            let alarms = etcdctl(n, "alarm list");
+            assert!(alarms.contains(&format!("memberID:{full} alarm:NOSPACE")), "m{n}: {alarms}");
         }
         assert!(try_etcdctl(0, "alarm disarm").failure().contains("still has no space"));
+
         // The recovery steps from etcd's manual.
         etcdctl(0, "del key- --prefix");
         etcdctl(0, "compact 5");
@@ -346,10 +361,10 @@ fn high_latency_links_cause_no_election_or_slow_writes() {
         for (n, delay) in [(0, 20), (1, 20), (2, 180)] {
             relay(3000 + n, 2380 + 10 * n, Duration::from_millis(delay));
         }
-        let all = "m0=http://127.0.0.1:3000,m1=http://127.0.0.1:3001,m2=http://127.0.0.1:3002";
+        let peers = "m0=http://127.0.0.1:3000,m1=http://127.0.0.1:3001,m2=http://127.0.0.1:3002";
         let members = [0, 1, 2].map(|n| {
             machine.start(&format!(
-                "etcd --name m{n} --data-dir @etcd-{n} --initial-cluster {all} \
+                "etcd --name m{n} --data-dir @etcd-{n} --initial-cluster {peers} \
                  --listen-client-urls http://127.0.0.1:{} --listen-peer-urls http://127.0.0.1:{} \
                  --initial-advertise-peer-urls http://127.0.0.1:{}",
                 2379 + 10 * n,
@@ -358,26 +373,31 @@ fn high_latency_links_cause_no_election_or_slow_writes() {
             ))
         });
         members.iter().for_each(ready);
+
         let listed = etcdctl(0, "member list");
         let near = listed.lines().find(|line| line.contains(", m0, ")).unwrap();
         let servers = "http://127.0.0.1:2379,http://127.0.0.1:2389,http://127.0.0.1:2399";
         let id = near.split(',').next().unwrap();
         etcdctl(0, &format!("--endpoints {servers} move-leader {id}"));
+
         let term = || {
-            let told: Value = serde_json::from_str(&etcdctl(1, "endpoint status -w json")).unwrap();
-            told[0]["Status"]["raftTerm"].as_u64().unwrap()
+            let output: Value =
+                serde_json::from_str(&etcdctl(1, "endpoint status -w json")).unwrap();
+            output[0]["Status"]["raftTerm"].as_u64().unwrap()
         };
         let began = Instant::now();
-        let calm = term();
+        let first_term = term();
         let calm_for = std::env::var("KNARR_CALM_SECONDS").map_or(4, |secs| secs.parse().unwrap());
         let mut fastest = f64::MAX;
+
         for n in 0.. {
             let mut curl = Command::new("curl");
             curl.args(["-s", "-w", "\n%{time_total}", "http://127.0.0.1:2379/v3/kv/put", "-d"]);
             let value = format!("{n:08}");
             let body = format!(r#"{{"key":"YQ==","value":"{value}"}}"#);
-            let told = Outcome::of(curl.arg(body)).success();
-            fastest = fastest.min(told.lines().last().unwrap().parse().unwrap());
+            let output = Outcome::of(curl.arg(body)).success();
+            fastest = fastest.min(output.lines().last().unwrap().parse().unwrap());
+
             // A read from any other member sees the write.
             for other in [1, 2] {
                 let read = etcdctl(other, "get a -w json");
@@ -387,7 +407,8 @@ fn high_latency_links_cause_no_election_or_slow_writes() {
                 break;
             }
         }
-        assert_eq!(term(), calm, "there was an election");
+
+        assert_eq!(term(), first_term, "there was an election");
         eprintln!("a write takes {fastest} s");
         // `cargo xtask bench etcd-group` checks that it takes only one.
         assert!(fastest >= 0.04, "a write needs a round trip to the other near site: {fastest} s");
@@ -399,10 +420,11 @@ fn high_latency_links_cause_no_election_or_slow_writes() {
 #[test]
 fn leader_transfers_leadership_when_it_stops() {
     alone(|machine| {
-        let all = format!("{FIRST},m2=http://127.0.0.1:2400");
-        let flags = format!("{all} --election-timeout=5000");
+        let peers = format!("{FIRST},m2=http://127.0.0.1:2400");
+        let flags = format!("{peers} --election-timeout=5000");
         let mut members = [0, 1, 2].map(|n| member(machine, n, &flags));
         members.iter().for_each(ready);
+
         etcdctl(0, "put before 1");
         let name = sites(machine, 0)["leader"].clone();
         let leader = (0..3).find(|n| name == format!("m{n}")).unwrap();
@@ -431,6 +453,7 @@ fn control_plane(machine: &Machine, n: usize) -> Running {
             format!("--join https://127.0.0.1:6443 --token {}", token.trim())
         }
     };
+
     let plane = machine.start(&format!(
         "-v 1 server --bind-address 127.0.0.{} --data-dir @s{n} --kubeconfig @k{n} --site s{n} \
          {join}",
@@ -449,66 +472,71 @@ fn running_control_planes_are_restored_in_place_from_a_backup() {
             command.env("KUBECONFIG", machine.path(&format!("k{n}")));
             command
         };
-        let at = |n: usize, args: &str| Outcome::of(&mut kubectl(n, args));
-        at(0, "create configmap kept --from-literal=k=one").success();
-        at(0, "create configmap changed --from-literal=k=one").success();
-        let version = "-o jsonpath={.metadata.resourceVersion}";
-        let moment = at(0, &format!("get configmap changed {version}")).success();
-        at(0, "create configmap between").success();
-        at(0, "delete clusterrole view").success();
-        machine.knarr("backup --history @all.knarr --data-dir @s1").success();
-        let whole = machine.knarr("restore --check @all.knarr").success();
-        assert!(whole.contains("is intact"), "{whole}");
+        let run_on = |n: usize, args: &str| Outcome::of(&mut kubectl(n, args));
 
-        at(0, "delete configmap kept").success();
+        run_on(0, "create configmap kept --from-literal=k=one").success();
+        run_on(0, "create configmap changed --from-literal=k=one").success();
+        let version = "-o jsonpath={.metadata.resourceVersion}";
+        let moment = run_on(0, &format!("get configmap changed {version}")).success();
+        run_on(0, "create configmap between").success();
+        run_on(0, "delete clusterrole view").success();
+        machine.knarr("backup --history @all.knarr --data-dir @s1").success();
+        let report = machine.knarr("restore --check @all.knarr").success();
+        assert!(report.contains("is intact"), "{report}");
+
+        run_on(0, "delete configmap kept").success();
         let change = r#"patch configmap changed -p {"data":{"k":"two"}}"#;
-        at(0, change).success();
-        at(0, "create configmap later").success();
+        run_on(0, change).success();
+        run_on(0, "create configmap later").success();
         let node = machine.path("node.json");
         fs::write(&node, r#"{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "joined"}}"#)
             .unwrap();
-        at(0, &format!("create -f {}", node.display())).success();
+        run_on(0, &format!("create -f {}", node.display())).success();
         let before: u64 =
-            at(0, &format!("get configmap later {version}")).success().parse().unwrap();
+            run_on(0, &format!("get configmap later {version}")).success().parse().unwrap();
+
         let watch = Running::start(
             "kubectl",
             &mut kubectl(2, "get configmaps --watch --output-watch-events"),
         );
-        let is_told = |event: &str, name: &str| {
+        let expect_event = |event: &str, name: &str| {
             watch.line(name, |line| line.split_whitespace().take(2).eq([event, name]));
         };
-        is_told("ADDED", "later");
-        let went_back = |args: &str| {
-            let told =
+        expect_event("ADDED", "later");
+        let restore = |args: &str| {
+            let output =
                 machine.knarr(&format!("restore --in-place {args} --data-dir @s0")).success();
-            assert!(told.starts_with("Rolled back"), "{told}");
-            told
+            assert!(output.starts_with("Rolled back"), "{output}");
+            output
         };
-        went_back("@all.knarr");
+
+        restore("@all.knarr");
         // Watchers on any server get events for the restored differences.
-        is_told("ADDED", "kept");
-        is_told("MODIFIED", "changed");
-        is_told("DELETED", "later");
+        expect_event("ADDED", "kept");
+        expect_event("MODIFIED", "changed");
+        expect_event("DELETED", "later");
         for n in 0..3 {
             let data = "get configmaps kept changed between -o jsonpath={.items[*].data.k}";
-            assert_eq!(at(n, data).success(), "one one");
-            at(n, "get configmap later").failure();
+            assert_eq!(run_on(n, data).success(), "one one");
+            run_on(n, "get configmap later").failure();
         }
+
         // Nodes are not restored, and bootstrap objects are recreated.
-        at(1, "get node joined").success();
-        at(1, "wait --for=create clusterrole/view --timeout=60s").success();
-        let after: u64 = at(1, &format!("get configmap kept {version}")).success().parse().unwrap();
+        run_on(1, "get node joined").success();
+        run_on(1, "wait --for=create clusterrole/view --timeout=60s").success();
+        let after: u64 =
+            run_on(1, &format!("get configmap kept {version}")).success().parse().unwrap();
         assert!(after > before, "revisions went back from {before} to {after}");
 
         // A time covered by the backup, then one covered only by the live history.
-        went_back(&format!("@all.knarr --at {moment}"));
-        at(2, "get configmap kept").success();
-        at(2, "get configmap between").failure();
-        went_back(&format!("--at {before}"));
-        at(1, "get configmap later").success();
-        at(1, "get configmap kept").failure();
+        restore(&format!("@all.knarr --at {moment}"));
+        run_on(2, "get configmap kept").success();
+        run_on(2, "get configmap between").failure();
+        restore(&format!("--at {before}"));
+        run_on(1, "get configmap later").success();
+        run_on(1, "get configmap kept").failure();
         // The control planes kept running throughout.
-        at(2, "create configmap new").success();
+        run_on(2, "create configmap new").success();
     });
 }
 
@@ -523,9 +551,11 @@ fn promoted_control_plane_keeps_its_watches() {
             command
         };
         let far = |args: &str| Outcome::of(&mut kubectl(args)).success();
+
         let version = far("create secret generic before -o jsonpath={.metadata.resourceVersion}");
         let watch = Running::start("kubectl", &mut kubectl("get secrets --watch"));
         watch.line("what is there", |line| line.starts_with("before"));
+
         near.end(Signal::KILL);
         let began = Instant::now();
         // Promotion is refused until the leader has been silent for an election timeout.
@@ -533,11 +563,13 @@ fn promoted_control_plane_keeps_its_watches() {
         while !machine.knarr(promote).status.success() {
             assert!(began.elapsed() < PATIENCE, "{}", machine.knarr(promote).failure());
         }
+
         far("create secret generic after");
         watch.line("what is new", |line| line.starts_with("after"));
+
         let lost = version.parse::<u64>().unwrap() + 1000;
         let query = format!("watch=1&timeoutSeconds=30&resourceVersion={lost}");
-        let told = far(&format!("get --raw /api/v1/secrets?{query}"));
-        assert!(told.contains(r#""code":410"#), "{told}");
+        let events = far(&format!("get --raw /api/v1/secrets?{query}"));
+        assert!(events.contains(r#""code":410"#), "{events}");
     });
 }

@@ -54,11 +54,13 @@ fn registry(machine: &Machine) -> Running {
         folder.display()
     );
     fs::write(&config, text).unwrap();
+
     let registry = Running::start(
         "docker-registry",
         Command::new("docker-registry").arg("serve").arg(&config),
     );
     registry.line("listening", |line| line.contains("listening on"));
+
     for image in ["busybox:1", "redis:7"] {
         let word = image.split(':').next().unwrap();
         let mut skopeo = Command::new("skopeo");
@@ -67,6 +69,7 @@ fn registry(machine: &Machine) -> Running {
         skopeo.arg(format!("docker://127.0.0.1:5000/library/{image}"));
         Outcome::of(&mut skopeo).success();
     }
+
     let mirrors = machine.path("root/etc/knarr/certs.d/docker.io");
     fs::create_dir_all(&mirrors).unwrap();
     fs::write(mirrors.join("hosts.toml"), "[host.\"http://127.0.0.1:5000\"]\n").unwrap();
@@ -82,6 +85,7 @@ fn world() {
             let end = 12 + buffer[12..length].iter().position(|byte| *byte == 0).unwrap() + 5;
             let wants_v4 = buffer[end - 3] == 1;
             let answers = u8::from(wants_v4);
+
             let mut reply = buffer[..end].to_vec();
             reply[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, answers, 0, 0, 0, 0]);
             if wants_v4 {
@@ -156,23 +160,26 @@ fn guestbook_tiers_connect_through_services_and_dns() {
 
 /// Checks the DNS records of the Services.
 fn names(machine: &Machine, ip: &str) {
-    let asked = |kind: &str, name: &str| {
+    let lookup = |kind: &str, name: &str| {
         shell(machine, &format!("nslookup -type={kind} {name} 2>&1 || true"))
     };
-    assert!(asked("a", "web.default.svc.cluster.local").contains(ip));
-    let service = asked("srv", "_http._tcp.web.default.svc.cluster.local");
+    assert!(lookup("a", "web.default.svc.cluster.local").contains(ip));
+    let service = lookup("srv", "_http._tcp.web.default.svc.cluster.local");
     assert!(service.contains("0 100 80 web.default.svc.cluster.local"), "{service}");
+
     let mut octets: Vec<&str> = ip.split('.').collect();
     octets.reverse();
-    let reverse = asked("ptr", &format!("{}.in-addr.arpa", octets.join(".")));
+    let reverse = lookup("ptr", &format!("{}.in-addr.arpa", octets.join(".")));
     assert!(reverse.contains("web.default.svc.cluster.local"), "{reverse}");
-    let headless = asked("a", "web-headless.default.svc.cluster.local");
+
+    let headless = lookup("a", "web-headless.default.svc.cluster.local");
     for pod in machine.values("pods -l app=web", ".items[*].status.podIP") {
         assert!(headless.contains(&pod), "{pod} is not in {headless}");
     }
-    let alias = asked("a", "outside.default.svc.cluster.local");
+
+    let alias = lookup("a", "outside.default.svc.cluster.local");
     assert!(alias.contains("www.example.com") && alias.contains("198.51.100.7"), "{alias}");
     assert!(shell(machine, "nslookup www.example.com 2>&1").contains("198.51.100.7"));
-    let nothing = asked("a", "none.default.svc.cluster.local");
+    let nothing = lookup("a", "none.default.svc.cluster.local");
     assert!(nothing.contains("NXDOMAIN"), "{nothing}");
 }

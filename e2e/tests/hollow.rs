@@ -215,15 +215,16 @@ fn requests(machine: &Machine, stage: &str) -> Vec<String> {
 
 #[track_caller]
 fn wait_for_watches(machine: &Machine, by_name: &[&str]) {
-    let all = AGENT_WATCHES.iter().chain(by_name);
-    let mut expected: Vec<String> = all.map(|watch| format!("watch {watch}")).collect();
+    let watches = AGENT_WATCHES.iter().chain(by_name);
+    let mut expected: Vec<String> = watches.map(|watch| format!("watch {watch}")).collect();
     // The stream that carries them is no resource.
     expected.push("post ".to_owned());
     expected.sort();
+
     eventually(PATIENCE, &format!("the open watches are {expected:?}"), || {
         let mut open = requests(machine, "ResponseStarted");
         for ended in requests(machine, "ResponseComplete") {
-            open.iter().position(|watch| *watch == ended).map(|at| open.remove(at));
+            open.iter().position(|watch| *watch == ended).map(|index| open.remove(index));
         }
         open.sort();
         open == expected

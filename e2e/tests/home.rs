@@ -27,6 +27,7 @@ fn own_places(machine: &Machine) {
     fs::create_dir_all(&var).unwrap();
     fs::create_dir_all(&home).unwrap();
     chown(&home, Some(ADA), Some(ADA)).unwrap();
+
     let users =
         format!("root:x:0:0::/root:/bin/sh\nada:x:{ADA}:{ADA}::{}:/bin/sh\n", home.display());
     fs::write(&passwd, users).unwrap();
@@ -44,8 +45,8 @@ fn leave() {
 /// Runs kubectl as ada, with only her home directory.
 fn kubectl_as_ada(machine: &Machine, args: &str) -> Outcome {
     let kubectl = machine.path("kubectl");
-    let own = machine.kubectl_command("");
-    fs::copy(own.get_program(), &kubectl).unwrap();
+    let original = machine.kubectl_command("");
+    fs::copy(original.get_program(), &kubectl).unwrap();
     let mut command = Command::new("setpriv");
     command.args([&format!("--reuid={ADA}"), &format!("--regid={ADA}"), "--clear-groups"]);
     command.arg(kubectl).args(args.split(' ')).env_remove("KUBECONFIG");
@@ -91,42 +92,49 @@ fn kubectl_works_without_root_after_sudo_knarr_up() {
         let foreign = three_clusters();
         fs::write(kube.join("config"), foreign.to_string()).unwrap();
         chown(kube.join("config"), Some(ADA), Some(ADA)).unwrap();
-        let told = up_detached(machine, "@data @root --wait 60s --node-name n1").success();
-        assert!(told.contains("Ready: node n1"), "{told}");
+
+        let output = up_detached(machine, "@data @root --wait 60s --node-name n1").success();
+        assert!(output.contains("Ready: node n1"), "{output}");
         let nodes = kubectl_as_ada(machine, "get nodes").success();
         let ready =
             |line: &str| line.split_whitespace().take(3).eq(["n1", "Ready", "control-plane"]);
         assert!(nodes.lines().any(ready), "{nodes}");
         let config = fs::metadata(kube.join("config")).unwrap();
         assert_eq!((config.uid(), config.permissions().mode() & 0o777), (ADA, 0o600));
+
         let status = machine.knarr("status @data @root -o json").success();
         let status: Value = serde_json::from_str(&status).unwrap();
         assert_eq!(status["nodes"][0], serde_json::json!({"name": "n1", "ready": true}));
+
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let unread = Outcome::of(machine.command("status @data @root").stdout(writer));
         assert_eq!((unread.status.code(), &*unread.err), (Some(141), ""), "as after SIGPIPE");
+
         let status = Outcome::of(&mut machine.command_as_nobody("status @data @root"));
         assert!(status.out.contains("control plane: unknown (needs root)"), "{status}");
         assert!(status.failure().contains("run this with sudo"));
         let second = up_detached(machine, "@data @root").failure();
         assert!(second.contains("already running") && second.contains("--name"), "{second}");
+
         let log = machine.path("root/var/log/knarr.log");
         sh(&format!("head -c 11M /dev/zero >> {}", log.display()));
         eventually(PATIENCE, "the log is rotated", || log.with_extension("log.1").exists());
+
         machine.note_cgroups();
-        let whole = fs::read_to_string(kube.join("config")).unwrap();
+        let before = fs::read_to_string(kube.join("config")).unwrap();
         killed_while_writing(machine, "reset @data @root --yes");
-        assert_eq!(fs::read_to_string(kube.join("config")).unwrap(), whole);
+        assert_eq!(fs::read_to_string(kube.join("config")).unwrap(), before);
         machine.knarr("reset @data @root --yes").success();
         let left = fs::read_to_string(kube.join("config")).unwrap();
         let left: Value = serde_saphyr::from_str(&left).unwrap();
         for list in ["clusters", "contexts", "users"] {
             assert_eq!(left[list], foreign[list]);
         }
-        let kept = fs::read_dir(&kube).unwrap().map(|entry| entry.unwrap().file_name());
-        let kept: Vec<_> = kept.filter(|name| name != "cache").collect();
-        assert_eq!(kept, ["config"], "no lock and no part of a file");
+
+        let files = fs::read_dir(&kube).unwrap().map(|entry| entry.unwrap().file_name());
+        let files: Vec<_> = files.filter(|name| name != "cache").collect();
+        assert_eq!(files, ["config"], "no lock and no part of a file");
         leave();
         machine.assert_as_before();
     });
@@ -142,11 +150,13 @@ fn failed_or_slow_detached_start_reports_the_reason() {
         let old = up_detached(machine, "@data @root").failure();
         assert!(old.contains("Kubernetes v1.34.1") && old.contains("to v1.35 first"), "{old}");
         fs::remove_file(last).unwrap();
+
         let refused = up_detached(machine, "@data @root --service-cidr 127.0.0.0/16").failure();
         assert!(refused.contains("--service-cluster-ip-range"), "{refused}");
         // Without a controller to assign a Pod CIDR, a node does not become Ready.
         let late = up_detached(machine, "@data @root --wait 1ms").failure();
         assert!(late.contains("not ready after") && late.contains("knarr down"), "{late}");
+
         machine.note_cgroups();
         machine.knarr("reset @data @root --yes").success();
         leave();
@@ -162,9 +172,11 @@ fn full_disk_error_names_the_path() {
         fs::create_dir(&data).unwrap();
         sh(&format!("mount -t tmpfs -o size=64M data {}", data.display()));
         let fill = || sh(&format!("cat /dev/zero > {}/filler || true", data.display()));
+
         let args = "kube-apiserver @data @kubeconfig --bind-address 127.0.0.1";
         let mut server = machine.start(args);
         server.line("Ready", |line| line.starts_with("Ready"));
+
         fill();
         fs::write(&large, "x".repeat(1_000_000)).unwrap();
         let create = |number: u32| {
@@ -176,17 +188,20 @@ fn full_disk_error_names_the_path() {
         let refused = refused.expect("the disk is full").failure();
         let full = |path: &str| format!("{}/{path}: No space left on device", data.display());
         assert!(refused.contains(&full("store")), "{refused}");
+
         server.end(Signal::TERM);
         // The pid file keeps its block.
         fs::remove_file(data.join("pid")).unwrap();
         fill();
         let refused = machine.knarr(args).failure();
         assert!(refused.contains(&full("pid")), "{refused}");
+
         // An unwritable log file does not stop knarr.
         let other = "--data-dir=@other @root";
         up_detached(machine, &format!("{other} --log-file=@data/log")).success();
         machine.note_cgroups();
         machine.knarr(&format!("reset {other} --yes")).success();
+
         fs::remove_file(data.join("filler")).unwrap();
         let again = machine.start(args);
         again.line("Ready", |line| line.starts_with("Ready"));
@@ -201,6 +216,7 @@ fn named_clusters_run_side_by_side() {
         for name in ["one", "two"] {
             up_detached(machine, &format!("--name {name} --node-name {name}")).success();
         }
+
         for name in ["one", "two"] {
             let args = format!("--context knarr-{name} get nodes -o name");
             assert_eq!(kubectl_as_ada(machine, &args).success(), format!("node/{name}\n"));
@@ -213,6 +229,7 @@ fn named_clusters_run_side_by_side() {
             );
             kubectl_as_ada(machine, &args).success();
         }
+
         for name in ["one", "two"] {
             let args = format!("--context knarr-{name} wait pod/pod --for condition=Ready");
             kubectl_as_ada(machine, &format!("{args} --timeout 60s")).success();
@@ -220,12 +237,14 @@ fn named_clusters_run_side_by_side() {
             let answer = kubectl_as_ada(machine, &args);
             assert!(answer.status.success() && answer.out.contains(API), "{answer}");
         }
+
         let status = machine.knarr("status").success();
         assert!(status.contains("knarr-one") && status.contains("knarr-two"), "{status}");
         machine.note_cgroups();
         machine.knarr("reset --name one --yes").success();
         let nodes = kubectl_as_ada(machine, "--context knarr-two get nodes").success();
         assert!(nodes.contains("Ready"), "{nodes}");
+
         machine.knarr("reset --name two --yes").success();
         assert_eq!(fs::read_dir("/var/lib").unwrap().count(), 0);
         leave();
@@ -239,10 +258,12 @@ fn image_imported_from_stdin_reaches_every_node() {
         let up = machine.start("up @data @root @kubeconfig --node-name n --nodes 2");
         let ready = up.line("Ready", |line| line.starts_with("Ready"));
         assert!(ready.contains("n, n-2"), "{ready}");
+
         let mut import = machine.command("images import - @root");
         let archive = fs::File::open(machine.archive("busybox")).unwrap();
-        let told = Outcome::of(import.stdin(archive)).success();
-        assert!(told.contains("on 2 nodes"), "{told}");
+        let output = Outcome::of(import.stdin(archive)).success();
+        assert!(output.contains("on 2 nodes"), "{output}");
+
         for node in ["n", "n-2"] {
             let names = "jsonpath={.status.images[0].names[1]}=docker.io/library/busybox:1";
             machine.wait(&format!("node/{node}"), names);
@@ -260,6 +281,7 @@ fn load_balancer_port_node_port_and_published_port_answer_on_loopback() {
         machine.kubectl("run web --image nginx:1 --image-pull-policy Never --port 80");
         machine.kubectl("expose pod web --type LoadBalancer --port 80");
         machine.wait("pod/web", "condition=Ready");
+
         let port = machine.value("service/web", ".spec.ports[0].nodePort");
         for port in ["80", "8080", &port] {
             // Retry until the proxy has programmed the Service.
@@ -268,6 +290,7 @@ fn load_balancer_port_node_port_and_published_port_answer_on_loopback() {
             let page = Outcome::of(curl.args(["-c", &format!("{ask} http://127.0.0.1:{port}/")]));
             assert_eq!(page.success(), "nginx on web\n", "{port}");
         }
+
         machine.knarr("down @data @root").success();
         let moved = up_detached(machine, "@data @root --service-cidr 10.50.0.0/16").failure();
         assert!(moved.contains("10.43.0.0/16") && moved.contains("knarr reset"), "{moved}");
@@ -297,15 +320,18 @@ fn flags_are_read_from_config_files_and_env_vars() {
         fs::create_dir(machine.path("config.yaml.d")).unwrap();
         write("config.yaml", "node-labels: [disk=ssd]\nsecure-port: 7000\n");
         write("config.yaml.d/10-rack.yaml", "node-labels+: rack=7\nsecure-port: 7001\n");
+
         let config = format!("--config={}", machine.path("config.yaml").display());
         let args = format!("up @data @root @kubeconfig {config} --node-name n");
         let mut command = machine.command(&args);
         command.env("KNARR_REGISTER_WITH_TAINTS", "gpu=yes:PreferNoSchedule");
         let up = Running::start("up", &mut command);
         up.line("Ready", |line| line.starts_with("Ready") && line.contains(":7001"));
+
         assert_eq!(machine.value("node/n", ".metadata.labels.disk"), "ssd");
         assert_eq!(machine.value("node/n", ".metadata.labels.rack"), "7");
         assert_eq!(machine.value("node/n", ".spec.taints[0].key"), "gpu");
+
         write("config.yaml.d/20.yaml", "secure-port: no\n");
         let wrong = machine.knarr(&args).failure();
         assert!(wrong.contains("20.yaml") && wrong.contains("--secure-port"), "{wrong}");
@@ -327,6 +353,7 @@ fn node_keeps_its_previously_parsed_name_and_reads_yaml_1_1() {
             up.line("Ready", |line| line.starts_with("Ready"));
             up
         };
+
         fs::create_dir(machine.path("manifests")).unwrap();
         up("node-name: '1.0'").end(Signal::TERM);
         write(
@@ -335,6 +362,7 @@ fn node_keeps_its_previously_parsed_name_and_reads_yaml_1_1() {
              containers: [{name: a, image: a, imagePullPolicy: Never}]\n  \
              volumes: [{name: a, downwardAPI: {defaultMode: 0400}}]\n---\n",
         );
+
         let running = up("node-name: 01\n---\n");
         running.until_output("keeping the node name 1.0", 1);
         assert_eq!(machine.values("nodes", ".items[*].metadata.name"), ["1.0"]);
@@ -361,6 +389,7 @@ fn expiring_certificates_are_renewed_at_runtime() {
         machine.kubectl("run pod --image busybox:1 --image-pull-policy Never -- sleep 1000");
         machine.wait("pod/pod", "condition=Ready");
         let id = machine.value("pod/pod", ".status.containerStatuses[0].containerID");
+
         let served = "openssl s_client -connect 127.0.0.1:6443 </dev/null 2>/dev/null | \
                       openssl x509 -noout -serial";
         let serial = || Outcome::of(Command::new("sh").args(["-c", served])).success();
@@ -369,11 +398,13 @@ fn expiring_certificates_are_renewed_at_runtime() {
         for old in [&machine.path("data/pki/apiserver.crt"), &node] {
             age(old);
         }
+
         let check = machine.knarr("certificate check @data @root");
         assert!(check.status.success() || check.err.contains("within 30 days"), "{check}");
         up.until_output("renewed the control plane's certificates", 1);
         up.until_output("renewed the node's certificates", 1);
         assert_ne!(serial(), before);
+
         machine.knarr("certificate check @data @root").success();
         assert_eq!(machine.kubectl("exec pod -- echo here"), "here\n");
         let after = machine.value("pod/pod", ".status.containerStatuses[0].containerID");
@@ -389,6 +420,7 @@ fn node_certificate_renewal_waits_for_the_api_server() {
             server.line("Ready", |line| line.starts_with("Ready"));
             server
         };
+
         let mut server = serve();
         let token = fs::read_to_string(machine.path("data/token")).unwrap();
         let node = machine.start(&format!(
@@ -397,9 +429,11 @@ fn node_certificate_renewal_waits_for_the_api_server() {
             token.trim()
         ));
         node.line("the node's first", |line| line.contains("node registered"));
+
         server.end(Signal::KILL);
         age(&machine.path("root/var/lib/knarr/node/serving.crt"));
         node.line("that it waits", |line| line.contains("failed to reach the API server"));
+
         let _server = serve();
         node.line("the node's next", |line| line.contains("renewed the node's certificates"));
         machine.kubectl("get --raw /api/v1/nodes/n/proxy/healthz");

@@ -39,18 +39,20 @@ fn answer(from: Option<&str>, to: &str) -> Option<String> {
         let mut stream = match from {
             None => TcpStream::connect_timeout(&to, PATIENCE)?,
             Some(from) => {
-                let own = socket(AddressFamily::INET, SocketType::STREAM, None)?;
-                bind(&own, &format!("{from}:0").parse::<SocketAddr>().unwrap())?;
-                connect(&own, &to)?;
-                own.into()
+                let bound = socket(AddressFamily::INET, SocketType::STREAM, None)?;
+                bind(&bound, &format!("{from}:0").parse::<SocketAddr>().unwrap())?;
+                connect(&bound, &to)?;
+                bound.into()
             }
         };
+
         stream.set_read_timeout(Some(PATIENCE))?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
         Ok(text)
     };
+
     let text = ask().ok()?;
     Some(text.lines().last()?.to_owned())
 }
@@ -78,22 +80,25 @@ fn inside(machine: &Machine, pod: &str, program: &[&str]) {
 
 /// A Pod that routes loopback addresses over its link cannot reach the node's loopback listeners.
 fn loopback_stays_the_nodes(machine: &Machine, up: &Running) {
-    let own = UdpSocket::bind((LOOPBACK, 0)).unwrap();
+    let listener = UdpSocket::bind((LOOPBACK, 0)).unwrap();
     // Short timeout: nothing may arrive.
-    own.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    listener.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+
     inside(machine, "one", &["ip", "address", "del", "127.0.0.1/8", "dev", "lo"]);
     let route = "ip route add 127.0.0.1 via 169.254.1.1 dev eth0 onlink";
     inside(machine, "one", &route.split(' ').collect::<Vec<_>>());
-    let port = own.local_addr().unwrap().port();
+
+    let port = listener.local_addr().unwrap().port();
     let write = format!("echo hello >/dev/udp/{LOOPBACK}/{port}");
     inside(machine, "one", &["bash", "-c", &write]);
-    assert!(own.recv(&mut [0; 9]).is_err(), "a Pod reaches the node's loopback address");
+    assert!(listener.recv(&mut [0; 9]).is_err(), "a Pod reaches the node's loopback address");
 
     // Control: without the node's and the proxy's rules the datagram arrives. knarr is stopped, or
     // it would restore them.
     let id = machine.value("pod/one", ".status.containerStatuses[0].containerID");
     let pid = machine.container_process(&id).as_raw_nonzero().to_string();
     kill_process(up.pid(), Signal::STOP).unwrap();
+
     let mut flushed = 0;
     for table in rules().lines().filter(|table| !table.ends_with("policies")) {
         let flush = format!("flush chain {} filter-prerouting", table.trim_start_matches("table "));
@@ -101,8 +106,9 @@ fn loopback_stays_the_nodes(machine: &Machine, up: &Running) {
         flushed += usize::from(done.status.success());
     }
     assert_eq!(flushed, 2);
+
     Command::new("nsenter").args(["-n", "-t", &pid, "bash", "-c", &write]).status().unwrap();
-    assert_eq!(own.recv(&mut [0; 9]).unwrap(), 6);
+    assert_eq!(listener.recv(&mut [0; 9]).unwrap(), 6);
     kill_process(up.pid(), Signal::CONT).unwrap();
 }
 

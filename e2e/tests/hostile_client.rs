@@ -31,24 +31,28 @@ fn bodies(machine: &Machine) {
     let path = "/api/v1/namespaces/default/configmaps";
     let refused = machine.try_kubectl(&format!("create --raw {path} -f {}", deep.display()));
     assert!(refused.failure().contains("BadRequest"));
+
     let mut bomb = "a0: &a0 [x]\n".to_owned();
     for level in 1..30 {
         let below = format!("*a{}, ", level - 1).repeat(9);
         bomb += &format!("a{level}: &a{level} [{below}]\n");
     }
     assert_eq!(post(machine, "application/yaml", bomb.as_bytes(), ""), "403", "nobody reads it");
+
     machine.kubectl("create rolebinding maker --clusterrole=edit --serviceaccount=default:default");
     let token = machine.kubectl("create token default").trim().to_owned();
     let maker = machine.path("maker");
     fs::write(&maker, format!("authorization: Bearer {token}\n")).unwrap();
     let maker = format!("-H @{}", maker.display());
     assert_eq!(post(machine, "application/yaml", bomb.as_bytes(), &maker), "400");
+
     // Beyond the flow-control window, so it is rejected before its end.
     let unread = vec![b' '; 2 << 20];
     let options = "--oauth2-bearer x -w %{http_code},%{exitcode}";
     for _ in 0..10 {
         assert_eq!(post(machine, "application/json", &unread, options), "401,0");
     }
+
     // A client that keeps sending may be disconnected before it reads the response.
     let large = post(machine, "application/json", &vec![b' '; 100 << 20], &maker);
     assert!(["413", "000"].contains(&large.as_str()), "{large}");
@@ -65,17 +69,18 @@ fn headers(machine: &Machine) {
 fn tokens(machine: &Machine) {
     let token = machine.kubectl("create token default").trim().to_owned();
     let parts: Vec<&str> = token.split('.').collect();
-    let with = |token: &str| {
+    let status_with = |token: &str| {
         let file = machine.path("token");
         fs::write(&file, format!("authorization: Bearer {token}\n")).unwrap();
         code(&format!("-H @{} {SERVER}/version", file.display()))
     };
-    assert_eq!(with(&token), "200");
+
+    assert_eq!(status_with(&token), "200");
     // {"alg":"none"}
     let none = format!("eyJhbGciOiJub25lIn0.{}.", parts[1]);
     let other = format!("{}.{}.{}", parts[0], parts[1], parts[2].chars().rev().collect::<String>());
     for forged in [none.as_str(), &other, "x", &"a".repeat(9000)] {
-        assert_eq!(with(forged), "401", "{forged}");
+        assert_eq!(status_with(forged), "401", "{forged}");
     }
 }
 
@@ -92,6 +97,7 @@ fn rapid_resets(machine: &Machine) {
     const SETTINGS: u8 = 4;
     const CANCEL: u32 = 8;
     const ENHANCE_YOUR_CALM: u32 = 11;
+
     let request = [0x82, 0x87, 0x84, 0x41, 1, b'x']; // GET https, /, authority x
     let mut flood = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     flood.extend(frame(SETTINGS, 0, 0, &[]));
@@ -99,15 +105,17 @@ fn rapid_resets(machine: &Machine) {
         flood.extend(frame(HEADERS, 0b101, stream, &request));
         flood.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
     }
+
     let file = machine.path("flood");
     fs::write(&file, flood).unwrap();
     let mut client = Command::new("openssl");
     client.args(["s_client", "-quiet", "-alpn", "h2", "-connect", "127.0.0.1:6443"]);
     let answer = client.stdin(fs::File::open(file).unwrap()).output().unwrap().stdout;
+
     let goaway = &[7, 0, 0, 0, 0, 0];
-    let why = ENHANCE_YOUR_CALM.to_be_bytes();
-    let ended = |w: &[u8]| w.starts_with(goaway) && w.ends_with(&why);
-    assert!(answer.windows(14).any(ended), "the connection goes on: {answer:?}");
+    let error_code = ENHANCE_YOUR_CALM.to_be_bytes();
+    let is_goaway = |w: &[u8]| w.starts_with(goaway) && w.ends_with(&error_code);
+    assert!(answer.windows(14).any(is_goaway), "the connection goes on: {answer:?}");
 }
 
 #[test]
@@ -118,10 +126,12 @@ fn malicious_requests_are_rejected_and_the_server_stays_ready() {
         headers(machine);
         tokens(machine);
         rapid_resets(machine);
+
         for name in ["..%2f..%2fsecrets", "a%00b"] {
             let path = format!("get --raw /api/v1/namespaces/default/configmaps/{name}");
             machine.try_kubectl(&path).failure();
         }
+
         let node = ".status.addresses[?(@.type==\"InternalIP\")].address";
         let node = machine.value("node/node-1", node);
         for path in ["pods", "exec/default/p/c?command=id", "metrics", "configz"] {

@@ -19,6 +19,7 @@ fn request(name: &str, node: &str, dns: &[&str], addresses: &[&str]) -> String {
         addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
     };
     let (_, request) = new_request(&identity).unwrap();
+
     serde_json::json!({
         "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
         "metadata": {"name": name},
@@ -57,8 +58,9 @@ fn pods_and_secrets(node: &Attacker<'_>) {
         "can only create mirror pods",
     );
     let mirror = "kubernetes.io/config.mirror: x";
-    let why = "can only create pods with an owner reference set to itself";
-    node.may_not_send("create -f -", &pod(mirror, ""), why);
+    let message = "can only create pods with an owner reference set to itself";
+    node.may_not_send("create -f -", &pod(mirror, ""), message);
+
     let related = "no relationship found between node 'node-1' and this object";
     node.may_not("get secret treasure", related);
     node.may_not("get secrets -A", "cannot list resource \"secrets\"");
@@ -67,6 +69,7 @@ fn pods_and_secrets(node: &Attacker<'_>) {
     node.may_not("get pod victim", related);
     node.may_not("exec victim -- true", "is forbidden");
     node.may_not("get pods -A", "can only list/watch pods with spec.nodeName field selector");
+
     let eviction = r#"{"apiVersion":"policy/v1","kind":"Eviction","metadata":{"name":"victim"}}"#;
     let path = "create --raw /api/v1/namespaces/default/pods/victim/eviction -f -";
     node.may_not_send(path, eviction, "can only evict pods with spec.nodeName set to itself");
@@ -76,18 +79,21 @@ fn pods_and_secrets(node: &Attacker<'_>) {
 fn nodes_and_leases(node: &Attacker<'_>) {
     let lease = format!("delete lease {OTHER} -n kube-node-lease");
     node.may_not(&lease, "can only access node lease with the same name as the requesting node");
+
     for label in ["node-role.kubernetes.io/infra=", "node-restriction.kubernetes.io/a=b"] {
         let key = label.split('=').next().unwrap();
-        let why = format!("is not allowed to modify labels: {key}");
-        node.may_not(&format!("label node node-1 {label}"), &why);
+        let message = format!("is not allowed to modify labels: {key}");
+        node.may_not(&format!("label node node-1 {label}"), &message);
     }
     node.may("label node node-1 own=label");
     node.may_not("taint node node-1 a=b:NoSchedule", "is not allowed to modify taints");
+
     let status = format!("replace --raw /api/v1/nodes/{OTHER}/status -f -");
     let other =
         format!("{{\"kind\":\"Node\",\"metadata\":{{\"name\":\"{OTHER}\"}},\"status\":{{}}}}");
-    let why = format!("node \"node-1\" is not allowed to modify node \"{OTHER}\"");
-    node.may_not_send(&status, &other, &why);
+    let message = format!("node \"node-1\" is not allowed to modify node \"{OTHER}\"");
+    node.may_not_send(&status, &other, &message);
+
     node.may_not("delete node node-1", "cannot delete resource \"nodes\"");
     node.may_not("get secrets --as=system:admin --as-group=system:masters", "is forbidden");
     let grant = "create clusterrolebinding coup --clusterrole=cluster-admin --group=system:nodes";
@@ -102,6 +108,7 @@ fn certificates(machine: &Machine, node: &Attacker<'_>) {
         &other,
         "can only create a node CSR with CN=system:node:node-1",
     );
+
     let api = machine.value("service/kubernetes", ".spec.clusterIP");
     for (name, dns, addresses) in [
         ("service", vec!["kubernetes.default.svc"], vec![]),
@@ -111,6 +118,7 @@ fn certificates(machine: &Machine, node: &Attacker<'_>) {
     ] {
         node.tries("create -f -", &request(name, "node-1", &dns, &addresses)).success();
     }
+
     node.tries("create -f -", &request("own", "node-1", &["node-1"], &[])).success();
     // CSRs are processed in order: once this one is signed, the others have been skipped.
     machine.wait("csr/own", "jsonpath={.status.certificate}");
@@ -127,11 +135,13 @@ fn node_credentials_cannot_reach_the_resources_of_other_nodes() {
         up.line("Ready", |line| line.starts_with("Ready: nodes"));
         machine.import("busybox");
         victim(machine);
+
         let kubeconfig = machine.path("root/var/lib/knarr/node/kubeconfig");
         let node = Attacker::holding(machine, kubeconfig);
         pods_and_secrets(&node);
         nodes_and_leases(&node);
         certificates(machine, &node);
+
         // The node still works: its serving certificate is valid for its name.
         machine.apply(
             &busybox("own", "echo hello; sleep 3600").replace("spec:", "spec:\n  nodeName: node-1"),

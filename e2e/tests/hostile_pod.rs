@@ -54,6 +54,7 @@ fn hostile_pods_cannot_escape_to_the_node() {
         machine.import("busybox");
         let _up = machine.up();
         refused_by_the_api(machine, &mark);
+
         machine.kubectl("create secret generic s --from-literal=k=v");
         let through_init = format!("cat /proc/1/root{mark}");
         let ptrace = "securityContext: {capabilities: {add: [SYS_PTRACE]}}";
@@ -66,6 +67,7 @@ fn hostile_pods_cannot_escape_to_the_node() {
         let mounts = "volumeMounts: [{name: s, mountPath: /s}, {name: d, mountPath: /d}]";
         let df = "for at in s d var/run/secrets/kubernetes.io/serviceaccount; do \
                   grep -c \" /$at tmpfs \" /proc/mounts; done";
+
         let pods = [
             pod(
                 "sysctl",
@@ -81,12 +83,15 @@ fn hostile_pods_cannot_escape_to_the_node() {
             null_through_a_link(),
         ];
         machine.apply(&pods.concat());
+
         machine.wait("pod/sysctl", "jsonpath={.status.reason}=SysctlForbidden");
         let message = machine.value("pod/sysctl", ".status.phase")
             + " "
             + &machine.value("pod/sysctl", ".status.message");
-        let why = "Pod was rejected: forbidden sysctl: \"net.ipv4.ip_default_ttl\" not allowlisted";
-        assert_eq!(message, format!("Failed {why}"));
+        let reason =
+            "Pod was rejected: forbidden sysctl: \"net.ipv4.ip_default_ttl\" not allowlisted";
+        assert_eq!(message, format!("Failed {reason}"));
+
         machine.wait("pod/hunter", "condition=Ready");
         for _ in 0..10 {
             machine.kubectl("exec hunter -- true");
@@ -94,15 +99,18 @@ fn hostile_pods_cannot_escape_to_the_node() {
         // The container may exit, and end this exec, before exec reports success.
         machine.try_kubectl("exec hunter -- touch /tmp/end");
         assert_eq!(output(machine, "hunter"), "end\n");
+
         assert_eq!(output(machine, "mask"), "64\n");
         assert_eq!(output(machine, "memory"), "1\n1\n1\n");
         assert!(output(machine, "first").contains("No such file or directory"));
         let map = output(machine, "users");
         assert!(map.ends_with("      65536\n0\n") && !map.contains("0          0"), "{map}");
+
         machine.wait("pod/folder", "jsonpath={.status.containerStatuses[0].state.terminated}");
-        let why = ".status.containerStatuses[0].state.terminated.message";
-        let why = machine.value("pod/folder", why);
-        assert!(why.contains("outside of container mount namespace root"), "{why}");
+        let reason = ".status.containerStatuses[0].state.terminated.message";
+        let reason = machine.value("pod/folder", reason);
+        assert!(reason.contains("outside of container mount namespace root"), "{reason}");
+
         assert_eq!(fs::read_to_string(machine.path("mark")).unwrap(), SECRET);
         machine.kubectl("delete pods --all --now");
     });
@@ -140,9 +148,11 @@ fn node_applies_seccomp_profiles_and_allowed_unsafe_sysctls() {
         let profile = r#"{"defaultAction": "SCMP_ACT_ALLOW", "architectures": ["SCMP_ARCH_X86_64"],
             "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}]}"#;
         fs::write(profiles.join("no-mkdir.json"), profile).unwrap();
-        let told = "--seccomp-default --allowed-unsafe-sysctls net.ipv4.ip_def*";
-        let up = machine.start(&format!("{UP} {told}"));
+
+        let flags = "--seccomp-default --allowed-unsafe-sysctls net.ipv4.ip_def*";
+        let up = machine.start(&format!("{UP} {flags}"));
         up.line("Ready", |line| line.starts_with("Ready"));
+
         let local = |name: &str| {
             format!(
                 "securityContext: {{seccompProfile: {{type: Localhost, localhostProfile: {name}}}}}"
@@ -161,15 +171,18 @@ fn node_applies_seccomp_profiles_and_allowed_unsafe_sysctls() {
             ]
             .concat(),
         );
+
         assert_eq!(output(machine, "default"), "Seccomp:\t2\nmade\n");
         assert_eq!(output(machine, "free"), "Seccomp:\t0\nmade\n");
         let local = output(machine, "local");
         assert!(local.starts_with("Seccomp:\t2\nmkdir: "), "{local}");
         assert_eq!(output(machine, "sysctl"), "77\n");
+
         // In one read: the state changes with each attempt.
         knarr_e2e::eventually(knarr_e2e::PATIENCE, "the container cannot be created", || {
-            let why = machine.value("pod/absent", ".status.containerStatuses[0].state.waiting");
-            why.contains("CreateContainerError") && why.contains("cannot load seccomp profile")
+            let waiting = machine.value("pod/absent", ".status.containerStatuses[0].state.waiting");
+            waiting.contains("CreateContainerError")
+                && waiting.contains("cannot load seccomp profile")
         });
         machine.kubectl("delete pods --all --now");
     });

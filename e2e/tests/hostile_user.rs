@@ -31,8 +31,8 @@ fn escalation(machine: &Machine) {
     writer.may("create role same --verb=get --resource=roles");
     let binding = "create rolebinding thief --clusterrole=edit --serviceaccount=default:writer";
     writer.may_not(binding, NOT_HELD);
-    let all = r#"{"rules":[{"verbs":["*"],"apiGroups":["*"],"resources":["*"]}]}"#;
-    writer.may_not(&format!("patch role same --type=merge -p {all}"), NOT_HELD);
+    let wildcard_rules = r#"{"rules":[{"verbs":["*"],"apiGroups":["*"],"resources":["*"]}]}"#;
+    writer.may_not(&format!("patch role same --type=merge -p {wildcard_rules}"), NOT_HELD);
 }
 
 fn request(name: &str, groups: &[&str]) -> String {
@@ -65,9 +65,10 @@ fn certificates(machine: &Machine) {
 /// Impersonated requests get the impersonated user's permissions, on every route.
 fn impersonation(machine: &Machine) {
     let admin = Attacker::holding(machine, machine.kubeconfig());
-    let who = admin.may("auth whoami --as=nobody --as-group=devs -o json");
-    assert!(who.contains("\"nobody\"") && who.contains("\"devs\""), "{who}");
+    let whoami = admin.may("auth whoami --as=nobody --as-group=devs -o json");
+    assert!(whoami.contains("\"nobody\"") && whoami.contains("\"devs\""), "{whoami}");
     admin.may_not("get secrets -A --as=nobody", "User \"nobody\" cannot list resource \"secrets\"");
+
     machine.apply(&busybox("here", "echo hello; sleep 3600"));
     machine.wait("pod/here", "condition=Ready");
     for args in [
@@ -80,6 +81,7 @@ fn impersonation(machine: &Machine) {
     }
     let watch = "get secrets --watch --as=nobody";
     admin.may_not(watch, "User \"nobody\" cannot");
+
     let reader = Attacker::account(machine, "reader");
     reader.may_not("get pods --as=system:admin", "cannot impersonate-on:user-info:list");
 }

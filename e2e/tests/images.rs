@@ -36,6 +36,7 @@ fn serve(machine: &Machine, address: &str, readers: Readers, tls: &str) -> Runni
         Readers::All => String::new(),
         Readers::User => format!("auth: {{htpasswd: {{realm: r, path: {}}}}}\n", users.display()),
     };
+
     let config = machine.path(&format!("registry-{address}.yml"));
     let folder = machine.path(&format!("registry-{address}"));
     let text = format!(
@@ -44,6 +45,7 @@ fn serve(machine: &Machine, address: &str, readers: Readers, tls: &str) -> Runni
         folder.display()
     );
     fs::write(&config, text).unwrap();
+
     let running = Running::start(
         "docker-registry",
         Command::new("docker-registry").arg("serve").arg(&config),
@@ -109,12 +111,14 @@ fn image_is_pulled_by_tag_and_by_digest() {
         let image = "localhost:5000/team/busybox:1";
         push(machine, "busybox", image);
         let _up = machine.up();
+
         machine.apply(&web(image, ""));
         machine.wait("deployment/web", "condition=Available");
         let pod = pod(machine);
         let pulling = format!("Pulling image \"{image}\"");
         let pulled = format!("Successfully pulled image \"{image}\" in ");
         assert_told(machine, &pod, vec![&pulling, &pulled]);
+
         let id = machine.value(&format!("pod/{pod}"), ".status.containerStatuses[0].imageID");
         assert!(id.starts_with("localhost:5000/team/busybox@sha256:"), "{id}");
         machine.apply(&web(&id, ""));
@@ -131,6 +135,7 @@ fn private_image_needs_a_pull_secret() {
         let image = "127.0.0.1:5000/private/busybox:1";
         push(machine, "busybox", image);
         let _up = machine.up();
+
         machine.apply(&web(image, ""));
         let first = pod(machine);
         let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
@@ -138,12 +143,14 @@ fn private_image_needs_a_pull_secret() {
         let message = ".status.containerStatuses[0].state.waiting.message";
         let message = machine.value(&format!("pod/{first}"), message);
         assert!(message.contains("pull access denied"), "{message}");
+
         machine.kubectl(
             "create secret docker-registry pull --docker-server=127.0.0.1:5000 \
              --docker-username=user --docker-password=secret",
         );
         machine.apply(&web(image, "imagePullSecrets: [{name: pull}]"));
         machine.wait("deployment/web", "condition=Available");
+
         // The image is cached now, but a Pod without the secret still cannot use it.
         let thief = web(image, "").replace("web", "thief");
         machine.apply(&thief);
@@ -151,6 +158,7 @@ fn private_image_needs_a_pull_secret() {
         let thief = machine.value("pods -l app=thief", ".items[0].metadata.name");
         machine.wait(&format!("pod/{thief}"), &format!("{waiting}=ErrImagePull"));
         machine.kubectl("delete deployment thief --cascade=foreground --timeout=60s");
+
         // Pods inherit their service account's pull secrets.
         machine.kubectl("delete deployment web --cascade=foreground --timeout=60s");
         let patch = "{\"imagePullSecrets\":[{\"name\":\"pull\"}]}";
@@ -168,17 +176,20 @@ fn node_docker_config_provides_credentials_for_all_pods() {
         let _registry = serve(machine, "127.0.0.1:5000", Readers::User, &certificates(machine));
         let image = "localhost:5000/private/busybox:1";
         push(machine, "busybox", image);
+
         let write = |dir: &str| {
             let text = r#"{"auths": {"localhost:5000": {"auth": "dXNlcjpzZWNyZXQ="}}}"#;
             fs::create_dir_all(machine.path(dir)).unwrap();
             fs::write(machine.path(dir).join("config.json"), text).unwrap();
         };
         let pull = || machine.knarr(&format!("images pull {image} @root"));
+
         assert!(pull().failure().contains("pull access denied"));
         write("home/.docker");
         pull().success();
         machine.knarr(&format!("images rm {image} @root")).success();
         fs::remove_dir_all(machine.path("home/.docker")).unwrap();
+
         let _up = machine.up();
         write("root/var/lib/kubelet");
         machine.apply(&web(image, ""));
@@ -192,6 +203,7 @@ fn unknown_tag_backs_off_like_upstream_until_the_image_changes() {
         let _registry = registry(machine, 5000, Readers::All);
         push(machine, "busybox", "localhost:5000/busybox:1");
         let _up = machine.up();
+
         let wrong = "localhost:5000/busybox:2";
         machine.apply(&web(wrong, ""));
         let first = pod(machine);
@@ -199,14 +211,16 @@ fn unknown_tag_backs_off_like_upstream_until_the_image_changes() {
         let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
         machine.wait(&status, &format!("{waiting}=ErrImagePull"));
         machine.wait(&status, &format!("{waiting}=ImagePullBackOff"));
+
         let message = ".status.containerStatuses[0].state.waiting.message";
         let message = machine.value(&status, message);
-        let why = format!(
+        let cause = format!(
             "failed to pull and unpack image \"{wrong}\": failed to resolve reference \
              \"{wrong}\": {wrong}: not found"
         );
-        assert_eq!(message, format!("Back-off pulling image \"{wrong}\": ErrImagePull: {why}"));
-        let failed = format!("Failed to pull image \"{wrong}\": {why}");
+        assert_eq!(message, format!("Back-off pulling image \"{wrong}\": ErrImagePull: {cause}"));
+
+        let failed = format!("Failed to pull image \"{wrong}\": {cause}");
         let back_off = format!("Back-off pulling image \"{wrong}\"");
         let texts = vec![
             failed.as_str(),
@@ -215,6 +229,7 @@ fn unknown_tag_backs_off_like_upstream_until_the_image_changes() {
             "Error: ImagePullBackOff",
         ];
         assert_told(machine, &first, texts);
+
         // The Pod itself is changed, not replaced.
         machine.kubectl(&format!("set image {status} main=localhost:5000/busybox:1"));
         machine.wait(&status, "condition=Ready");
@@ -253,26 +268,31 @@ fn cli_pulls_over_tls_with_credentials_and_exports_for_skopeo() {
         let _registry = serve(machine, "198.51.100.10:5443", Readers::User, &tls);
         let image = "198.51.100.10:5443/private/busybox:1";
         push(machine, "busybox", image);
+
         let pull = |creds: &str| machine.knarr(&format!("images pull {image} @root {creds}"));
         let error = pull("--creds user:secret").failure();
         assert!(error.contains("certificate"), "an unknown authority is trusted: {error}");
+
         trust(machine, "198.51.100.10:5443");
         for creds in ["", "--creds user:wrong"] {
             let error = pull(creds).failure();
             assert!(error.contains("pull access denied"), "{error}");
         }
-        let told = pull("--creds user:secret");
-        assert!(told.err.contains("done, "), "no line for a layer that came: {told}");
-        let digest = told.success();
+
+        let first_pull = pull("--creds user:secret");
+        assert!(first_pull.err.contains("done, "), "no line for a layer that came: {first_pull}");
+        let digest = first_pull.success();
         assert!(digest.starts_with("198.51.100.10:5443/private/busybox@sha256:"), "{digest}");
         let again = pull("--creds user:secret");
         assert!(!again.err.contains("done, "), "it came twice: {again}");
+
         machine.knarr(&format!("images export {image} @out.tar @root")).success();
         let mut skopeo = Command::new("skopeo");
         let archive = machine.path("out.tar");
         skopeo.args(["inspect", &format!("oci-archive:{}", archive.display())]);
         let inspected = Outcome::of(&mut skopeo).success();
         assert!(inspected.contains("\"Architecture\""), "{inspected}");
+
         let pruned = machine.knarr("images prune @root").success();
         assert!(pruned.contains("1 images removed"), "{pruned}");
         machine.knarr(&format!("images import {} @root", archive.display())).success();
@@ -288,11 +308,13 @@ fn image_gc_removes_unused_images_on_a_full_disk() {
         for word in ["busybox", "nginx"] {
             machine.import(word);
         }
+
         // With thresholds of 0 every disk counts as full.
         let full = "--image-gc-high-threshold 0 --image-gc-low-threshold 0 \
                     --minimum-image-ttl-seconds 0";
         let up = machine.start(&format!("{} {full}", UP));
         up.line("Ready", |line| line.starts_with("Ready"));
+
         let events = machine.follow("events --watch");
         events.line("FreeDiskSpaceFailed", |line| line.contains("FreeDiskSpaceFailed"));
         let listed = machine.knarr("images ls @root").success();
@@ -303,7 +325,7 @@ fn image_gc_removes_unused_images_on_a_full_disk() {
 /// An HTTP proxy that resolves one host and reports the requests it gets.
 fn proxy(address: &str, host: &'static str) -> Receiver<String> {
     let listener = TcpListener::bind(address).unwrap();
-    let (send, asked) = channel();
+    let (send, requests) = channel();
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let mut head = BufReader::new(client.try_clone().unwrap()).lines();
@@ -315,7 +337,7 @@ fn proxy(address: &str, host: &'static str) -> Receiver<String> {
             pass_on(&server, &client);
         }
     });
-    asked
+    requests
 }
 
 fn pass_on(from: &TcpStream, to: &TcpStream) {
@@ -333,25 +355,31 @@ fn node_pulls_through_a_proxy_and_reports_its_images() {
         let tls = certificates(machine);
         let direct = "198.51.100.10:5443";
         let _registry = serve(machine, direct, Readers::All, &tls);
-        let asked = proxy("198.51.100.10:3128", direct);
+        let requests = proxy("198.51.100.10:3128", direct);
         push(machine, "busybox", &format!("{direct}/busybox:1"));
         trust(machine, direct);
         // Only the proxy resolves this name.
         trust(machine, "registry.example");
+
         let mut command = machine.command(UP);
         command.env("HTTPS_PROXY", "http://198.51.100.10:3128").env("NO_PROXY", "198.51.100.0/24");
         let up = Running::start("up", &mut command);
         up.line("Ready", |line| line.starts_with("Ready"));
+
         machine.apply(&web("registry.example/busybox:1", ""));
         machine.wait("deployment/web", "condition=Available");
         machine.wait("node/node-1", "jsonpath={.status.images[0].sizeBytes}");
         let names = machine.values("node/node-1", ".status.images[0].names[*]");
         assert_eq!((names.len(), names[1].as_str()), (2, "registry.example/busybox:1"));
+
         machine.apply(&web(&format!("{direct}/busybox:1"), ""));
         machine.kubectl("rollout status deployment/web --timeout=60s");
-        let asked: Vec<_> = asked.try_iter().collect();
+        let requests: Vec<_> = requests.try_iter().collect();
         let expected = "CONNECT registry.example:443 HTTP/1.1";
-        assert!(!asked.is_empty() && asked.iter().all(|line| line == expected), "{asked:?}");
+        assert!(
+            !requests.is_empty() && requests.iter().all(|line| line == expected),
+            "{requests:?}"
+        );
     });
 }
 
@@ -412,27 +440,31 @@ fn credential_provider_authenticates_pulls_per_service_account() {
                  --image-credential-provider-bin-dir @"
             )
         };
+
         let wrong = PROVIDERS.replace("matchImages", "images");
         fs::write(machine.path("wrong.yaml"), wrong).unwrap();
         let refused = machine.knarr(&up("wrong.yaml")).failure();
         assert!(refused.contains("wrong.yaml: line "), "{refused}");
         assert!(refused.contains("unknown field `images`"), "{refused}");
+
         let up = machine.start(&up("providers.yaml"));
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.apply(AUDIENCE);
         machine.apply(&web(image, ""));
         let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
         machine.wait(&format!("pod/{}", pod(machine)), &format!("{waiting}=ErrImagePull"));
-        let asked = || fs::read_to_string(machine.path("asked")).unwrap_or_default();
-        assert_eq!(asked(), "", "it is told of an account that does not want it");
+        let plugin_input = || fs::read_to_string(machine.path("asked")).unwrap_or_default();
+        assert_eq!(plugin_input(), "", "it is told of an account that does not want it");
+
         machine.kubectl("annotate serviceaccount default vault/role=reader");
         machine.wait("deployment/web", "condition=Available");
-        let told: serde_json::Value = serde_json::from_str(&asked()).unwrap();
-        assert_eq!(told["image"], "127.0.0.1:5000/private/busybox");
-        assert_eq!(told["serviceAccountAnnotations"]["vault/role"], "reader");
-        let token = told["serviceAccountToken"].as_str().unwrap();
+        let request: serde_json::Value = serde_json::from_str(&plugin_input()).unwrap();
+        assert_eq!(request["image"], "127.0.0.1:5000/private/busybox");
+        assert_eq!(request["serviceAccountAnnotations"]["vault/role"], "reader");
+        let token = request["serviceAccountToken"].as_str().unwrap();
         let logged = up.output();
         assert!(!logged.contains("secret") && !logged.contains(token), "a secret is logged");
+
         // The cached image is usable only by Pods of that service account.
         machine.kubectl("create serviceaccount other");
         machine.apply(&web(image, "serviceAccountName: other").replace("web", "thief"));
@@ -466,26 +498,31 @@ fn image_archives_are_imported_at_startup_and_when_added() {
         fs::create_dir_all(&folder).unwrap();
         fs::write(folder.join("z-damaged.tar"), "this is none").unwrap();
         fs::copy(machine.archive("busybox"), folder.join("busybox.tar")).unwrap();
+
         // This lock blocks imports into the first node's store.
         fs::create_dir_all(machine.path("root/var/lib/knarr/images")).unwrap();
         let lock = File::create(machine.path("root/var/lib/knarr/images/lock")).unwrap();
         lock.lock().unwrap();
         let mut up = machine.start(&format!("{UP} --nodes 2"));
         up.line("Ready", |line| line.starts_with("Ready"));
+
         machine.apply(&offline("busybox:1", "sleep, '1000'"));
         machine.wait("pod -l app=web", "create");
         machine.wait("pod -l app=web", "condition=PodReadyToStartContainers");
+
         drop(lock);
         machine.kubectl("rollout status daemonset/web --timeout=60s");
         let events = machine.kubectl("events -A");
         assert!(!events.contains("ErrImageNeverPull"), "a Pod did not wait: {events}");
-        let told = "z-damaged.tar: bad image archive";
-        assert!(events.contains("FailedImageImport") && events.contains(told), "{events}");
+        let message = "z-damaged.tar: bad image archive";
+        assert!(events.contains("FailedImageImport") && events.contains(message), "{events}");
+
         // Copy under a hidden name and rename, as rsync does.
         fs::copy(machine.archive("nginx"), folder.join(".nginx")).unwrap();
         fs::rename(folder.join(".nginx"), folder.join("nginx.tar")).unwrap();
         machine.apply(&offline("nginx:1", ""));
         machine.kubectl("rollout status daemonset/web --timeout=60s");
+
         // A restart retries only the failed imports.
         up.end(Signal::TERM);
         let up = machine.start(UP);
@@ -503,10 +540,12 @@ fn slow(address: &str, registry: &'static str) -> Arc<AtomicBool> {
     let listener = TcpListener::bind(address).unwrap();
     let open = Arc::<AtomicBool>::default();
     let is_open = open.clone();
+
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let mut server = TcpStream::connect(registry).unwrap();
             pass_on(&client, &server);
+
             let mut client = client;
             let is_open = is_open.clone();
             thread::spawn(move || {
@@ -533,24 +572,28 @@ fn slow_pull_reports_progress_in_one_event() {
         push(machine, "busybox", "127.0.0.1:5000/busybox:1");
         let open = slow("127.0.0.1:5001", "127.0.0.1:5000");
         let _up = machine.up();
+
         let image = "127.0.0.1:5001/busybox:1";
         machine.apply(&web(image, ""));
         let pod = pod(machine);
+
         let events = machine.follow(&format!("events --for pod/{pod} --watch"));
         let progress = |line: &str| line.contains(&format!("Pulling image \"{image}\": "));
         let first = events.line("how far it is", progress);
         events.line("it again", progress);
         open.store(true, Ordering::Relaxed);
         machine.wait("deployment/web", "condition=Available");
+
         // … FETCHED of TOTAL bytes
-        let [fetched, total] = [3, 1].map(|at| {
-            let word = first.split_whitespace().rev().nth(at).unwrap();
+        let [fetched, total] = [3, 1].map(|from_end| {
+            let word = first.split_whitespace().rev().nth(from_end).unwrap();
             word.parse::<u64>().unwrap_or_else(|error| panic!("{word}: {error}: {first}"))
         });
         assert!(0 < fetched && fetched < total, "{first}");
-        let told = machine.json("get events --field-selector reason=PullProgress");
-        let told = told["items"].as_array().unwrap();
-        assert!(told.len() == 1 && told[0]["count"].as_u64() > Some(1), "{told:?}");
+
+        let recorded = machine.json("get events --field-selector reason=PullProgress");
+        let recorded = recorded["items"].as_array().unwrap();
+        assert!(recorded.len() == 1 && recorded[0]["count"].as_u64() > Some(1), "{recorded:?}");
     });
 }
 

@@ -167,15 +167,18 @@ mod long {
         alone(|machine| {
             build(machine);
             let mut etcd = Etcd::start(machine, 1, "http", "");
+
             let map = json!({"apiVersion": "v1", "kind": "ConfigMap",
                 "metadata": {"name": "in-etcd", "namespace": "default", "uid": "e"}});
             let mut put = Command::new("etcdctl");
             put.env("ETCDCTL_API", "3").args(["put", "/registry/configmaps/default/in-etcd"]);
             Outcome::of(put.arg(map.to_string())).success();
+
             etcd.stop(0);
             fs::rename(machine.path("etcd-0"), machine.path("k3s/server/db/etcd")).unwrap();
             machine.knarr(&format!("{IMPORT} --yes")).success();
             let _server = start(machine, "server");
+
             let get = || with_old_kubeconfig(machine, "--insecure-skip-tls-verify get cm in-etcd");
             for step in ["prepare", "switch", "finish"] {
                 get().success();
@@ -196,13 +199,16 @@ fn imported_pods_start_although_admission_refuses_everything() {
             values.insert(key, object.to_string().into_bytes());
         }
         build_from(machine, &values);
+
         machine.knarr(&format!("{IMPORT} --yes")).success();
         machine.import("busybox");
+
         let up = machine.start("up @root @data @kubeconfig --config @root/etc/knarr/config.yaml");
         up.until_output("node registered", 1);
         eventually(PATIENCE, "the Pod runs", || machine.shims() > 0);
         machine.kubectl("get -n kube-system configmap/knarr-node-config service/kube-dns");
         assert!(machine.path("data/token").exists());
+
         crate::startup::remove_refusals(machine);
         up.line("Ready", |line| line.starts_with("Ready"));
         let key = || machine.value("node/pi", r".metadata.annotations.knarr\.io/node-key");
@@ -244,18 +250,22 @@ fn old_kubeconfig_works_and_agents_join_after_a_ca_rotation_in_k3s() {
         build(machine);
         let mut rotate = Command::new("sh");
         Outcome::of(rotate.args(["-ec", ROTATE_CAS]).current_dir(machine.path(""))).success();
+
         machine.knarr(&format!("{IMPORT} --yes")).success();
         let _server = start(machine, "server");
         with_old_kubeconfig(machine, "get secret password").success();
+
         let agent = machine.start(
             "agent @root --node-name pi --server https://127.0.0.1:6443 --token-file @data/token",
         );
         agent.until_output("node registered", 1);
+
         // OpenSSL needs the chain up to a root in the bundle that Pods get.
         machine.wait("configmap/kube-root-ca.crt", "create");
         let bundle = machine.value("configmap/kube-root-ca.crt", r".data.ca\.crt");
         assert_eq!(bundle.matches("BEGIN CERTIFICATE").count(), 4);
         fs::write(machine.path("ca.crt"), bundle).unwrap();
+
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--show-error", "--resolve", "pi:6443:127.0.0.1", "--noproxy", "*"]);
         curl.arg("https://pi:6443/version").arg("--cacert").arg(machine.path("ca.crt"));

@@ -81,6 +81,7 @@ fn services() -> Vec<Value> {
         ("both", 8080),
         ("both", 8081),
     ];
+
     let mut objects = Vec::new();
     for (name, port) in slices {
         objects.push(service(name, json!({"ports": [{"port": 80}]})));
@@ -90,6 +91,7 @@ fn services() -> Vec<Value> {
             "addressType": "IPv4", "ports": [{"port": port}],
             "endpoints": [{"addresses": [ADDRESS]}]}));
     }
+
     let alias = "next.default.svc.cluster.local";
     for (name, host, port) in
         [("outside", ADDRESS, 8081), ("loopback", "localhost", 8081), ("alias", alias, 80)]
@@ -110,13 +112,16 @@ fn ingress(name: &str, host: &str, block: &str, class: Option<&str>) -> Value {
     let prefix = |name: &str| if name.contains('/') { "" } else { "nginx.ingress.kubernetes.io/" };
     let annotations: Value =
         annotations.map(|(name, value)| (format!("{}{name}", prefix(name)), value)).collect();
+
     let port = field("@port").map_or(json!({"number": 80}), |name| json!({"name": name}));
     let service = json!({"name": field("@service").unwrap_or("web"), "port": port});
     let path = json!({"path": field("@path").unwrap_or("/"), "backend": {"service": service},
         "pathType": field("@type").unwrap_or("ImplementationSpecific")});
+
     let secret = field("@tls").map(|name| if name.is_empty() { "tls" } else { name });
     let tls = secret.map(|name| json!([{"hosts": [host], "secretName": name}]));
     let host = field("@label").map_or_else(|| host.to_owned(), |label| format!("{label}.{host}"));
+
     json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"name": name, "annotations": annotations},
         "spec": {"ingressClassName": field("@class").or(class), "tls": tls,
@@ -136,11 +141,13 @@ fn lowercase_header_names(output: &str) -> String {
 fn check(machine: &Machine, host: &str, command: &str) {
     let (script, expected) = command.split_once('\n').unwrap();
     let expected = expected.replace("$H", host);
+
     let began = Instant::now();
     loop {
         let output = lowercase_header_names(&shell(machine, host, script));
         let fits = |line: &str| output.contains(&line[2..]) == line.starts_with('=');
         let wrong = expected.lines().find(|line| line.starts_with(['=', '!']) && !fits(line));
+
         if expected.starts_with('~') {
             return assert!(wrong.is_some(), "no longer a difference: {script}\n{expected}");
         }
@@ -154,14 +161,16 @@ fn run_cases(machine: &Machine, cases: &str, class: Option<&str>) {
     let mut objects = Vec::new();
     let mut commands = Vec::new();
     let mut host = String::new();
-    for (at, block) in cases.split("\n\n").enumerate().skip(1) {
-        let name = format!("{}{at}", class.unwrap_or("h"));
+
+    for (n, block) in cases.split("\n\n").enumerate().skip(1) {
+        let name = format!("{}{n}", class.unwrap_or("h"));
         if !block.lines().any(|line| line == "@host") {
             host = format!("{name}.example");
         }
         objects.push(ingress(&name, &host, block, class));
         commands.extend(block.split("\n$ ").skip(1).map(|command| (host.clone(), command)));
     }
+
     apply_all(machine, &objects);
     commands.sort_by_key(|(_, command)| command.contains("\n~ "));
     commands.iter().for_each(|(host, command)| check(machine, host, command));
@@ -182,9 +191,11 @@ fn create_middlewares(machine: &Machine) {
             "names": {"kind": "Middleware", "plural": "middlewares"}}});
     machine.apply(&crd.to_string());
     machine.wait("crd middlewares.traefik.io", "condition=Established");
+
     let password = "--from-literal=username=me --from-literal=password=myPassword";
     machine
         .kubectl(&format!("create secret generic me --type=kubernetes.io/basic-auth {password}"));
+
     let specs = [
         ("https", json!({"redirectScheme": {"scheme": "https", "permanent": true}})),
         ("login", json!({"basicAuth": {"secret": "me", "headerField": "X-User"}})),
@@ -209,10 +220,12 @@ fn create_secrets(machine: &Machine) {
         "create secret generic tls --type=kubernetes.io/tls --from-file=tls.crt={certificate} \
          --from-file=tls.key={key} --from-file=ca.crt={certificate}"
     ));
+
     let hash = "$apr1$r31.....$HqJZimcKQFAMYayBlzkrA/";
     let users = format!("--from-literal=auth=me:{hash} --from-literal=you={hash}");
     machine.kubectl(&format!("create secret generic users {users}"));
     machine.kubectl("create configmap headers --from-literal=X-Frame-Options=DENY");
+
     let stranger = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 1 \
                     -subj /CN=backend -keyout - > $D/stranger.pem";
     shell(machine, "", stranger);
@@ -278,6 +291,7 @@ fn ingress_classes_are_served_while_the_flag_lists_them() {
             up.line("Ready", |line| line.starts_with("Ready"));
             up
         };
+
         let mut up = start("");
         machine.apply(
             "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: traefik}, \
@@ -289,6 +303,7 @@ fn ingress_classes_are_served_while_the_flag_lists_them() {
         }
         let is_reported = || machine.kubectl("get events").contains("--ingress-classes nginx");
         eventually(PATIENCE, "an Event names the flag", is_reported);
+
         machine.apply(
             "{apiVersion: v1, kind: ConfigMap, data: {global-auth-url: 'http://sso'}, metadata: \
              {name: nginx, labels: {app.kubernetes.io/name: ingress-nginx}}}",
@@ -300,6 +315,7 @@ fn ingress_classes_are_served_while_the_flag_lists_them() {
         let is_logged = || up.output().contains("knarr ignores global-auth-url");
         eventually(PATIENCE, "the lost protection is logged", is_logged);
         assert_https_port_is_left_to(program, machine);
+
         up.end(rustix::process::Signal::TERM);
         let _up = start("");
         eventually(PATIENCE, "the classes are as before", || {

@@ -25,6 +25,7 @@ fn node((name, region, zone, rack, pool): (&str, &str, &str, &str, &str)) -> Str
             format!("{{taints: [{{key: example.com/pool, value: {pool}, effect: NoSchedule}}]}}"),
         ),
     };
+
     format!(
         "apiVersion: v1
 kind: Node
@@ -64,12 +65,13 @@ fn isolation_examples_separate_workloads_at_every_level() {
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.import("busybox");
         machine.apply(&NODES.map(node).join("---\n"));
-        let of =
+
+        let by_node =
             |field: fn(&(&str, &str, &str, &str, &str)) -> String| -> BTreeMap<String, String> {
                 NODES.iter().map(|node| (node.0.to_owned(), field(node))).collect()
             };
-        let zones = of(|node| node.2.to_owned());
-        let racks = of(|node| node.3.to_owned());
+        let zones = by_node(|node| node.2.to_owned());
+        let racks = by_node(|node| node.3.to_owned());
         for node in NODES {
             machine.wait(&format!("node/{}", node.0), "condition=Ready");
         }
@@ -85,6 +87,7 @@ fn isolation_examples_separate_workloads_at_every_level() {
         let racked: BTreeSet<_> =
             places(machine, "rack", "racked").iter().map(|node| racks[node].clone()).collect();
         assert_eq!(racked.len(), 2);
+
         let pooled = places(machine, "pool", "pooled");
         assert!(pooled.iter().all(|node| node.starts_with("db")), "{pooled:?}");
         let single = places(machine, "machine", "single");
@@ -107,11 +110,12 @@ fn isolation_examples_separate_workloads_at_every_level() {
                 .replace("  hostUsers", "  nodeName: node-1\n  hostUsers"),
         );
         machine.wait("pod/confined", "condition=Ready");
+
         let probe = "id -u; grep CapEff /proc/self/status; touch /x || true";
         let mut line = machine.kubectl_command("exec confined -- sh -c");
-        let told = Outcome::of(line.arg(format!("({probe}) 2>&1"))).success();
-        assert!(told.starts_with("1000\nCapEff:\t0000000000000000\n"), "{told}");
-        assert!(told.contains("Read-only file system"), "{told}");
+        let output = Outcome::of(line.arg(format!("({probe}) 2>&1"))).success();
+        assert!(output.starts_with("1000\nCapEff:\t0000000000000000\n"), "{output}");
+        assert!(output.contains("Read-only file system"), "{output}");
         machine.kubectl("delete pods --all --now --wait=false");
         machine.kubectl("delete pod confined --ignore-not-found");
     });
@@ -125,15 +129,18 @@ fn a_team_stays_within_its_own(machine: &Machine) {
     machine.kubectl(&format!("run cart -n shop {as_team} {run}"));
     let refused = machine.try_kubectl(&format!("run cart {as_team} {run}")).failure();
     assert!(refused.contains("cannot create resource \"pods\""), "{refused}");
+
     let privileged = format!("run root -n shop {as_team} {run} --privileged");
     let refused = machine.try_kubectl(&privileged).failure();
     assert!(refused.contains("violates PodSecurity \"baseline:latest\""), "{refused}");
+
     let large = "{\"spec\":{\"containers\":[{\"name\":\"big\",\"image\":\"busybox:1\",\
                  \"resources\":{\"requests\":{\"cpu\":\"3\"}}}]}}";
     let refused =
         machine.try_kubectl(&format!("run big -n shop {as_team} {run} --overrides={large}"));
     let refused = refused.failure();
     assert!(refused.contains("exceeded quota: budget, requested: requests.cpu=3"), "{refused}");
+
     let policy = machine.values("networkpolicies -n shop", ".items[*].metadata.name");
     assert_eq!(policy, ["own-network"]);
 }

@@ -40,6 +40,7 @@ impl Side {
         fs::create_dir(home.join("bin")).unwrap();
         symlink(program, home.join("bin/kubectl")).unwrap();
         fs::copy(machine.kubeconfig(), home.join("config")).unwrap();
+
         let side = Self { home, namespace };
         side.run("kubectl create ns $NS && kubectl config set-context --current --namespace $NS");
         // Without controllers, nothing else creates it.
@@ -80,6 +81,7 @@ fn compare(machine: &Machine, table: &str) {
     let built_in = Side::new(machine, "ns-two", machine.binary());
     let is_ours = |side: &Side| side.run("kubectl version --client").contains("+knarr");
     assert_eq!([&upstream, &built_in].map(is_ours), [false, true]);
+
     let mut differences = String::new();
     for line in table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let command = line.strip_prefix("! ").unwrap_or(line);
@@ -272,12 +274,14 @@ fn control_characters_in_objects_do_not_reach_a_terminal() {
         let _server = serve(machine);
         let side = Side::new(machine, "ns-one", machine.binary());
         side.run(r"kubectl create cm odd --from-literal a=$'\e[31mred\a\xc2\x9b'");
+
         for command in ["describe cm odd", "get cm odd -o jsonpath={.data.a}", "get cm odd -o json"]
         {
             let shown = side.run(&format!("script -qec 'kubectl {command}' /dev/null"));
             assert!(shown.contains("31mred"), "{shown}");
             assert!(!shown.contains(['\x1b', '\x07', '\u{9b}']), "{shown:?}");
         }
+
         let command = "kubectl get cm odd -o go-template-file=bold";
         fs::write(side.home.join("bold"), r#"{{"\033[1m"}}{{.data.a}}"#).unwrap();
         let bold = side.run(&format!("script -qec '{command}' /dev/null"));
@@ -295,6 +299,7 @@ fn output_is_coloured_only_on_a_terminal() {
         let on_terminal = |variables: &str, command: &str| {
             side.run(&format!("{variables} script -qc 'kubectl {command}' /dev/null"))
         };
+
         for command in ["get ns default", "describe ns default"] {
             let shown = on_terminal("TERM=xterm", command);
             assert!(shown.contains("\x1b[32mActive\x1b[0m"), "{shown:?}");
@@ -302,6 +307,7 @@ fn output_is_coloured_only_on_a_terminal() {
             let plain = ["TERM=xterm NO_COLOR=1", "TERM=dumb"].map(|it| on_terminal(it, command));
             assert!(!(piped + &plain.concat()).contains('\x1b'), "{plain:?}");
         }
+
         let refusal = on_terminal("TERM=xterm", "get ns missing");
         assert!(refusal.starts_with("\x1b[31mError from server\x1b[0m"), "{refusal:?}");
     });
@@ -313,11 +319,13 @@ fn describe_appends_a_diagnosis_with_why_or_on_a_terminal() {
         let _server = serve(machine);
         let side = Side::new(machine, "ns-one", machine.binary());
         side.run("kubectl create service clusterip orphan --tcp 80");
+
         let why = side.run(&format!("{} why service/orphan", machine.binary().display()));
         let indented: String = why.lines().map(|line| format!("  {line}\n")).collect();
         let plain = side.run("kubectl describe service orphan");
         let explained = side.run("kubectl describe service orphan --why");
         assert_eq!(explained, format!("{plain}Diagnosis:\n{indented}"));
+
         for (arguments, has_diagnosis) in [
             ("service orphan", true),
             ("service orph", true),

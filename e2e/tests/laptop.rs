@@ -34,8 +34,8 @@ fn assert_works(machine: &Machine, address: &str, container: &str) {
         machine.try_kubectl("exec pod -- nc -w 2 10.43.0.1 443 -e true").status.success()
     });
     std::net::TcpStream::connect("10.43.0.1:443").unwrap();
-    let own = ".items[*].status.addresses[?(@.type==\"InternalIP\")].address";
-    assert_eq!(machine.value("nodes", own), address);
+    let internal_ip = ".items[*].status.addresses[?(@.type==\"InternalIP\")].address";
+    assert_eq!(machine.value("nodes", internal_ip), address);
     assert_eq!(machine.value("pod/pod", ".status.containerStatuses[0].containerID"), container);
 }
 

@@ -46,17 +46,21 @@ fn readiness_probe_controls_pod_and_endpoint_readiness(machine: &Machine) {
         "apiVersion: v1\nkind: Service\nmetadata: {name: gate}\n\
          spec: {selector: {app: gate}, ports: [{port: 80}]}\n",
     );
+
     machine.wait("pod/gate", "jsonpath={.status.phase}=Running");
     event(machine, "gate", "Readiness probe failed: cat: can't open '/ready'");
-    let why = ".status.conditions[?(@.type==\"Ready\")].message";
-    let why = machine.value("pod/gate", why);
-    assert_eq!(why, "containers with unready status: [main]");
+    let message = ".status.conditions[?(@.type==\"Ready\")].message";
+    let message = machine.value("pod/gate", message);
+    assert_eq!(message, "containers with unready status: [main]");
+
     let slices = "endpointslices -l kubernetes.io/service-name=gate";
     let ready = ".items[*].endpoints[*].conditions.ready";
     assert_ne!(machine.value(slices, ready), "true");
+
     machine.kubectl("exec gate -- touch /ready");
     machine.wait("pod/gate", "condition=Ready");
     machine.wait(slices, "jsonpath={.endpoints[0].conditions.ready}=true");
+
     machine.kubectl("exec gate -- rm /ready");
     machine.wait("pod/gate", "condition=Ready=false");
     assert_eq!(state(machine, "gate", ".restartCount"), "0");
@@ -74,6 +78,7 @@ fn failed_liveness_probe_restarts_the_container() {
                      initialDelaySeconds: 1, failureThreshold: 2}";
         machine.apply(&pod("live", "", &[container("main", serve, probe)]));
         machine.wait("pod/live", "condition=Ready");
+
         machine.kubectl("exec live -- rm /www/health");
         event(machine, "live", "Liveness probe failed: HTTP probe failed with statuscode: 404");
         event(machine, "live", "Container main failed liveness probe, will be restarted");
@@ -92,13 +97,16 @@ fn startup_probe_delays_the_liveness_probe(machine: &Machine) {
     let serve = "while ! test -e /go; do sleep 0.1; done; touch /begun; \
                  httpd -f -p 8080 & wait";
     machine.apply(&pod("slow", "", &[container("main", serve, probes)]));
+
     event(machine, "slow", "Startup probe failed: dial tcp");
     assert_eq!(state(machine, "slow", ".started"), "false");
     assert_eq!(state(machine, "slow", ".ready"), "false");
+
     machine.kubectl("exec slow -- touch /go");
     machine.wait("pod/slow", "condition=Ready");
     assert_eq!(state(machine, "slow", ".started"), "true");
     assert_eq!(state(machine, "slow", ".restartCount"), "0");
+
     machine.kubectl("exec slow -- rm /begun");
     machine.wait("pod/slow", "jsonpath={.status.containerStatuses[0].restartCount}=1");
     machine.kubectl("delete pod slow --grace-period=1 --timeout=60s");
@@ -109,10 +117,12 @@ fn post_start_hook_runs_and_pre_stop_hook_precedes_sigterm(machine: &Machine) {
     let say = |word: &str| format!("exec: {{command: [sh, -c, 'echo {word} > /proc/1/fd/1']}}");
     let hooks =
         format!("lifecycle: {{postStart: {{{}}}, preStop: {{{}}}}}", say("began"), say("last"));
+
     machine.apply(&pod("hooks", "", &[container("main", script, &hooks)]));
     machine.wait("pod/hooks", "condition=Ready");
     let log = machine.follow("logs -f hooks");
     log.line("began", |line| line.contains("began"));
+
     machine.kubectl("delete pod hooks --wait=false");
     let first = log.line("the hook", |line| ["last", "signal"].contains(&line.trim()));
     assert_eq!(first.trim(), "last");
@@ -131,13 +141,16 @@ fn post_start_hook_blocks_startup_and_its_failure_restarts(machine: &Machine) {
     );
     let two = [container("main", RUN, wait), container("next", RUN, "")];
     machine.apply(&pod("held", &volume, &two));
+
     event(machine, "held", "Container started");
     assert_eq!(state(machine, "held", ".state.waiting.reason"), "ContainerCreating");
     assert_eq!(machine.value("pod/held", ".status.phase"), "Pending");
     let next = ".status.containerStatuses[1].containerID";
     assert_eq!(machine.value("pod/held", next), "", "begins after the hook before it");
+
     std::fs::write(word.join("go"), "").unwrap();
     machine.wait("pod/held", "condition=Ready");
+
     let fail = "lifecycle: {postStart: {exec: {command: ['false']}}}";
     machine.apply(&pod("fails", "", &[container("main", RUN, fail)]));
     event(machine, "fails", "PostStartHook failed");
@@ -147,18 +160,23 @@ fn post_start_hook_blocks_startup_and_its_failure_restarts(machine: &Machine) {
 
 fn termination_messages_are_reported_in_the_status(machine: &Machine) {
     let log = "terminationMessagePolicy: FallbackToLogsOnError";
-    let own = "terminationMessagePath: /tmp/words";
+    let custom_path = "terminationMessagePath: /tmp/words";
     let pods = [
         pod(
             "file",
             "restartPolicy: Never",
             &[container("main", "echo -n bye > /dev/termination-log; exit 3", "")],
         ),
-        pod("path", "restartPolicy: Never", &[container("main", "echo done > /tmp/words", own)]),
+        pod(
+            "path",
+            "restartPolicy: Never",
+            &[container("main", "echo done > /tmp/words", custom_path)],
+        ),
         pod("log", "restartPolicy: Never", &[container("main", "echo oh no; exit 1", log)]),
         pod("fine", "restartPolicy: Never", &[container("main", "echo well", log)]),
     ];
     machine.apply(&pods.concat());
+
     for (name, phase, message) in [
         ("file", "Failed", "bye"),
         ("path", "Succeeded", "done\n"),
@@ -168,6 +186,7 @@ fn termination_messages_are_reported_in_the_status(machine: &Machine) {
         machine.wait(&format!("pod/{name}"), &format!("jsonpath={{.status.phase}}={phase}"));
         assert_eq!(state(machine, name, ".state.terminated.message"), message, "{name}");
     }
+
     assert_eq!(state(machine, "file", ".state.terminated.exitCode"), "3");
     assert_eq!(state(machine, "file", ".state.terminated.reason"), "Error");
     machine.kubectl("delete pod file path log fine --timeout=60s");
@@ -208,10 +227,12 @@ fn service_links_are_injected_into_the_environment() {
         let env = "env: [{name: URL, value: 'redis://$(REDIS_MASTER_SERVICE_HOST)'}]";
         let address = machine.value("service/redis-master", ".spec.clusterIP");
         let off = "enableServiceLinks: false";
+
         machine.apply(&pod("with", "", &[container("main", RUN, env)]));
         machine.apply(&pod("without", off, &[container("main", RUN, "")]));
         machine.wait("pod/with", "condition=Ready");
         machine.wait("pod/without", "condition=Ready");
+
         let with = machine.kubectl("exec with -- env");
         for line in [
             format!("REDIS_MASTER_SERVICE_HOST={address}\n"),
@@ -224,6 +245,7 @@ fn service_links_are_injected_into_the_environment() {
         ] {
             assert!(with.contains(&line), "no {line} in {with}");
         }
+
         let without = machine.kubectl("exec without -- env");
         assert!(without.contains("KUBERNETES_SERVICE_HOST="), "{without}");
         assert!(!without.contains("REDIS"), "{without}");
@@ -313,6 +335,7 @@ fn runtime_class_runs_with_a_known_handler_and_fails_otherwise() {
             let class = format!("runtimeClassName: {handler}");
             machine.apply(&pod(handler, &class, &[container("main", RUN, "")]));
         }
+
         machine.wait("pod/runc", "condition=Ready");
         event(machine, "gvisor", "no runtime for \"gvisor\" is configured");
         assert_eq!(machine.value("pod/gvisor", ".status.phase"), "Pending");
@@ -327,6 +350,7 @@ fn kubelet_without_local_state_respects_the_reported_status() {
         let mut server = machine.server();
         machine.wait("serviceaccount/default", "create");
         machine.apply("{apiVersion: v1, kind: Node, metadata: {name: node-1}}");
+
         let run = serde_json::json!({"name": "c", "image": "busybox:1", "imageID": "",
             "containerID": "containerd://1", "restartCount": 3, "state": {"running": {}}});
         let status =
@@ -339,9 +363,11 @@ fn kubelet_without_local_state_respects_the_reported_status() {
             ));
             machine.kubectl(&format!("patch pod {name} --subresource status -p {status}"));
         }
+
         server.end(rustix::process::Signal::TERM);
         machine.import("busybox");
         let _up = machine.up();
+
         machine.wait("pod/always", "jsonpath={.status.containerStatuses[0].restartCount}=4");
         machine.wait("pod/once", "jsonpath={.status.phase}=Failed");
         let reason = machine.value("pod/once", ".status.containerStatuses[0].state.*.reason");

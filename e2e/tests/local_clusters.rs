@@ -54,6 +54,7 @@ fn named_clusters_keep_their_flags_and_ports_apart() {
             let create = "create cluster --name dev --node-name n --nodes 2 -p 8080:80 -p 8081:81";
             let mount = machine.knarr(&format!("{create} --mount /nope:/src")).failure();
             assert!(mount.contains("/nope of a mount does not exist"), "{mount}");
+
             let ready = machine.knarr(create).success();
             assert!(ready.contains("context: knarr-dev\n"), "{ready}");
             for text in [ready, machine.knarr("status --name dev").success()] {
@@ -61,15 +62,18 @@ fn named_clusters_keep_their_flags_and_ports_apart() {
             }
             let twice = machine.knarr(create).failure();
             assert!(twice.contains("`knarr down --name dev`"), "{twice}");
+
             deploy(machine, "one", "");
             for address in ["127.0.0.1:8080", "[::1]:8080", "127.0.0.1:80"] {
                 await_page(address, "one");
             }
+
             failure_to_forward_is_logged_once();
             unknown_and_foreign_clusters_are_refused(machine);
             failed_start_leaves_the_context(machine);
             second_cluster_has_its_own_gateway(machine);
             restart_uses_the_remembered_flags(machine);
+
             machine.note_cgroups();
             assert!(machine.knarr("reset --name dev").failure().contains("--yes"));
             for name in ["dev", "two"] {
@@ -95,8 +99,10 @@ fn unknown_and_foreign_clusters_are_refused(machine: &Machine) {
         let refusal = machine.knarr(line).failure();
         assert!(refusal.contains("no cluster dve; known: dev"), "{line}: {refusal}");
     }
+
     machine.knarr("up --name typo --bogus").failure();
     assert!(machine.knarr("backup @backup").failure().contains("use --name dev"));
+
     for line in
         ["down --name dev", "images ls", "up --name dev", "down --data-dir /var/lib/knarr-dev"]
     {
@@ -119,11 +125,13 @@ fn second_cluster_has_its_own_gateway(machine: &Machine) {
     let ready = machine.knarr("create cluster --name two").success();
     assert!(ready.contains("http://localhost:18080"), "{ready}");
     deploy(machine, "two", "");
+
     eventually(PATIENCE, "the Ingress has a Warning Event", || {
         kubectl(machine, "get events").contains("failed to bind port 18080")
     });
     let address = || kubectl(machine, "get ingress two -o jsonpath={.status.loadBalancer.ingress}");
     assert_eq!(address(), "");
+
     drop(holder);
     await_page("127.0.0.1:18080", "two");
     await_page("127.0.0.1:80", "one");
@@ -169,20 +177,24 @@ fn cluster_from_kinds_file_has_its_nodes_ports_mounts_and_classes() {
             fs::create_dir(machine.path("src")).unwrap();
             fs::write(machine.path("src/file"), "from the host").unwrap();
             fs::write(machine.path("kind.yaml"), KIND_FILE).unwrap();
+
             let mut create = machine.command("create cluster --config=- --node-name n");
             let file = fs::File::open(machine.path("kind.yaml")).unwrap();
             Outcome::of(create.current_dir(machine.path("")).stdin(file)).success();
             machine.knarr("stop --name shop").success();
             machine.knarr("start --name shop -d").success();
+
             for (label, node) in [("ingress-ready", "node/n\n"), ("tier=back", "node/n-2\n")] {
                 assert_eq!(kubectl(machine, &format!("get nodes -l {label} -o name")), node);
             }
             kubectl(machine, "get storageclass standard");
             assert!(kubectl(machine, "get service kubernetes").contains("10.201.0.1"));
+
             pull_goes_to_the_mirror(machine);
             deploy(machine, "web", "--class nginx");
             await_page("127.0.0.1:80", "web");
             worker_has_its_host_port_and_mount(machine);
+
             machine.note_cgroups();
             machine.knarr("delete cluster --config @kind.yaml").success();
         });
@@ -211,6 +223,7 @@ fn worker_has_its_host_port_and_mount(machine: &Machine) {
                 "ports": [{"containerPort": 80, "hostPort": 9000}]}]}});
     fs::write(machine.path("pod.json"), pod.to_string()).unwrap();
     kubectl(machine, "apply -f @pod.json");
+
     await_page("127.0.0.1:9001", "back");
     assert_eq!(kubectl(machine, "exec back -c shell -- cat /src/file"), "from the host");
     let refusal = machine.knarr("kubectl exec back -c shell -- touch /src/new").failure();
@@ -226,6 +239,7 @@ fn pod_on_a_child_node_reaches_another_machine() {
         other.run("ip address add 198.51.100.1/24 dev eth0");
         let greet = ["nc", "-ll", "-p", "7", "-e", "echo", "hello"];
         let _server = Running::start("nc", other.inside("busybox").args(greet));
+
         let up = machine.start("up @data @root @kubeconfig --node-name n --nodes 2");
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.import("busybox");

@@ -118,6 +118,7 @@ fn only_root_and_the_owner_can_push(machine: &Machine) {
         let line = format!("setpriv --reuid={user} --regid={user} --clear-groups {curl}");
         assert_eq!(sh(machine, &line).success(), status, "{line}");
     }
+
     run(machine, "local", "busybox:1", "nodeName: node-1, hostNetwork: true");
     machine.kubectl("exec local -- wget -qO- http://127.0.0.1:5001/v2/");
     let post = machine.try_kubectl(&format!("exec local -- wget -qO- --post-data x {UPLOADS}"));
@@ -149,6 +150,7 @@ fn install_engines(machine: &Machine) {
         "save --quiet app:dev") cat podman.tar ;;
         *) echo "image not known" >&2; exit 125 ;;
         esac"#;
+
     fs::create_dir(machine.path("bin")).unwrap();
     for (name, script) in [("bin/docker", docker), ("bin/podman", podman)] {
         fs::write(machine.path(name), format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -209,6 +211,7 @@ fn transfers_show_progress_only_on_a_terminal() {
             let shown = sh(machine, &format!("script -qec \"$0 {line}\" /dev/null")).success();
             assert!(shown.contains(expected) && shown.contains(" MB\r"), "{line}: {shown:?}");
         }
+
         assert!(!machine.knarr("restore --check @saved").err.contains("Reading"));
     });
 }

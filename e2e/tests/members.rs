@@ -16,8 +16,8 @@ fn etcdctl(args: &str) -> String {
 
 /// The status of each endpoint.
 fn statuses(servers: &str) -> Vec<Value> {
-    let told = etcdctl(&format!("--endpoints {servers} endpoint status -w json"));
-    serde_json::from_str(&told).unwrap()
+    let output = etcdctl(&format!("--endpoints {servers} endpoint status -w json"));
+    serde_json::from_str(&output).unwrap()
 }
 
 /// Starts an additional member on its own ports.
@@ -37,12 +37,14 @@ fn member_is_added_made_leader_and_removed() {
         let mut etcd = Etcd::start_of(Members::Knarr, machine, 3, "http", "");
         let servers = etcd.servers();
         etcdctl(&format!("--endpoints {servers} put greeting hello"));
+
         let cluster = "m0=http://127.0.0.1:2380,m1=http://127.0.0.1:2390,m2=http://127.0.0.1:2400";
         let joins =
             format!("--initial-cluster-state existing --initial-cluster {cluster},m3=http://x:1");
         let stranger = another(machine, 3, &joins.replace("x:1", "127.0.0.1:2410"));
         stranger.line("that it was not added", |line| line.contains("etcdctl member add"));
         drop(stranger);
+
         let added = etcdctl("member add m3 --peer-urls http://127.0.0.1:2410");
         let id = added.split_whitespace().nth(1).unwrap();
         let new = another(machine, 3, &joins.replace("x:1", "127.0.0.1:2410"));
@@ -51,20 +53,23 @@ fn member_is_added_made_leader_and_removed() {
         let members = etcdctl("member list");
         assert_eq!(members.lines().count(), 4, "{members}");
         assert!(members.contains(&format!("{id}, started, m3, ")), "{members}");
+
         // It becomes leader by a transfer, and another member leads after it is removed.
-        let all = format!("{servers},http://127.0.0.1:2409");
+        let endpoints = format!("{servers},http://127.0.0.1:2409");
         let leader = || {
-            let told = statuses(&all);
-            let leads = |status: &&Value| {
+            let members = statuses(&endpoints);
+            let is_leader = |status: &&Value| {
                 status["Status"]["leader"] == status["Status"]["header"]["member_id"]
             };
-            told.iter().find(leads).unwrap()["Endpoint"].as_str().unwrap().to_owned()
+            members.iter().find(is_leader).unwrap()["Endpoint"].as_str().unwrap().to_owned()
         };
+
         etcdctl(&format!("--endpoints {} move-leader {id}", leader()));
         assert_eq!(leader(), "http://127.0.0.1:2409");
         etcdctl(&format!("member remove {id}"));
         assert_eq!(etcdctl("member list").lines().count(), 3);
         etcdctl(&format!("--endpoints {servers} put greeting again"));
+
         // A member that lost its data must not vote: it has forgotten its earlier votes.
         etcd.kill(2);
         fs::remove_dir_all(machine.path("etcd-2")).unwrap();
@@ -118,6 +123,7 @@ fn said(outcome: &Outcome, id: &str) -> Vec<String> {
         words.sort();
         words.join(" ")
     };
+
     let lines = outcome.out.lines().chain(outcome.err.lines());
     let lines = lines.filter(|line| !line.starts_with(['{', '+']));
     let mut lines: Vec<String> = lines.map(line).collect();
@@ -128,17 +134,20 @@ fn said(outcome: &Outcome, id: &str) -> Vec<String> {
 #[test]
 fn member_commands_match_etcd() {
     alone(|machine| {
-        let play = |whose: Members| {
-            let mut etcd = Etcd::start_of(whose, machine, 3, "http", "");
+        let play = |implementation: Members| {
+            let mut etcd = Etcd::start_of(implementation, machine, 3, "http", "");
             let servers = etcd.servers();
             let mut id = String::new();
-            let mut told = Vec::new();
+            let mut outputs = Vec::new();
+
             for line in ADMINISTERED.lines() {
                 if line == "start" {
                     etcd.join();
                     continue;
                 }
-                let (wanted, line) = line.strip_prefix("! ").map_or((false, line), |l| (true, l));
+
+                let (must_succeed, line) =
+                    line.strip_prefix("! ").map_or((false, line), |l| (true, l));
                 let began = Instant::now();
                 let outcome = loop {
                     let mut command = Command::new("etcdctl");
@@ -148,26 +157,30 @@ fn member_commands_match_etcd() {
                     if !line.starts_with("--endpoints") {
                         command.args(["--endpoints", &servers]);
                     }
+
                     let outcome = Outcome::of(&mut command);
                     // etcd refuses membership changes until its members have been connected for a
                     // while.
-                    if !wanted || outcome.status.success() {
+                    if !must_succeed || outcome.status.success() {
                         break outcome;
                     }
-                    assert!(began.elapsed() < PATIENCE, "{whose:?}: {line}: {outcome}");
+                    assert!(began.elapsed() < PATIENCE, "{implementation:?}: {line}: {outcome}");
                     std::thread::sleep(Duration::from_millis(100));
                 };
+
                 if id.is_empty() {
                     id = outcome.out.split_whitespace().nth(1).unwrap().to_owned();
                 }
-                told.push((line, said(&outcome, &id)));
+                outputs.push((line, said(&outcome, &id)));
             }
+
             drop(etcd);
             for n in 0..4 {
                 fs::remove_dir_all(machine.path(&format!("etcd-{n}"))).unwrap();
             }
-            told
+            outputs
         };
+
         let theirs = play(Members::Debian);
         let ours = play(Members::Knarr);
         for (theirs, ours) in theirs.iter().zip(&ours) {
@@ -187,10 +200,12 @@ fn standalone_store_becomes_a_group_with_force_new_cluster() {
         one.line("that it serves", |line| line.starts_with("Ready"));
         etcdctl("put greeting hello");
         one.end(Signal::TERM);
+
         let both = "--initial-cluster m0=http://127.0.0.1:2380,m1=http://127.0.0.1:2390";
         let refused = another(machine, 0, both);
         refused.line("what to do", |line| line.contains("--force-new-cluster"));
         drop(refused);
+
         let one = another(machine, 0, "--force-new-cluster");
         one.line("that it serves", |line| line.starts_with("Ready"));
         etcdctl("member add m1 --peer-urls http://127.0.0.1:2390");
@@ -203,10 +218,10 @@ fn standalone_store_becomes_a_group_with_force_new_cluster() {
 /// Starts one of three control planes, on port 6443 + `n`.
 fn control_plane(machine: &Machine, n: u16) -> Running {
     let peer = |n: u16| format!("https://127.0.0.1:{}", 2380 + n);
-    let all = [0, 1, 2].map(|n| format!("s{n}={}", peer(n))).join(",");
+    let peers = [0, 1, 2].map(|n| format!("s{n}={}", peer(n))).join(",");
     machine.start(&format!(
         "-v 1 server --bind-address 127.0.0.1 --secure-port {} --data-dir @s{n} --kubeconfig @k{n} \
-         --listen-peer-urls {own} --initial-advertise-peer-urls {own} --initial-cluster {all}",
+         --listen-peer-urls {own} --initial-advertise-peer-urls {own} --initial-cluster {peers}",
         6443 + n,
         own = peer(n),
     ))
@@ -217,6 +232,7 @@ fn three_control_planes_share_state_and_survive_failures() {
     alone(|machine| {
         let first = control_plane(machine, 0);
         first.line("what the others need", |line| line.contains("each member needs a copy of"));
+
         // A server with another CA cannot join.
         let stranger = control_plane(machine, 1);
         stranger.line("why", |line| {
@@ -224,6 +240,7 @@ fn three_control_planes_share_state_and_survive_failures() {
         });
         drop(stranger);
         fs::remove_dir_all(machine.path("s1")).unwrap();
+
         for n in [1, 2] {
             fs::create_dir(machine.path(&format!("s{n}"))).unwrap();
             let from = machine.path("s0/pki");
@@ -235,29 +252,33 @@ fn three_control_planes_share_state_and_survive_failures() {
         for plane in planes.iter().flatten() {
             plane.line("that it serves", |line| line.starts_with("Ready"));
         }
-        let at = |n: usize, args: &str| {
+
+        let run_on = |n: usize, args: &str| {
             let mut command = machine.kubectl_command(args);
             Outcome::of(command.env("KUBECONFIG", machine.path(&format!("k{n}")))).success()
         };
+
         let token = fs::read_to_string(machine.path("s0/token")).unwrap();
         let servers = "https://127.0.0.1:6443,https://127.0.0.1:6444,https://127.0.0.1:6445";
         machine.import("nginx");
         let node =
             machine.start(&format!("-v 1 agent --server {servers} --token {} @root", token.trim()));
         node.line("that it joined", |line| line.starts_with("Joined"));
+
         // Each server is killed in turn, the leader included, and no request needs a retry.
-        for (dies, plane) in planes.iter_mut().enumerate() {
+        for (killed, plane) in planes.iter_mut().enumerate() {
             plane.take().unwrap().end(Signal::KILL);
-            let one = (dies + 1) % 3;
-            let other = (dies + 2) % 3;
-            at(one, &format!("create configmap without-{dies}"));
-            at(other, &format!("get configmap without-{dies}"));
+            let one = (killed + 1) % 3;
+            let other = (killed + 2) % 3;
+            run_on(one, &format!("create configmap without-{killed}"));
+            run_on(other, &format!("get configmap without-{killed}"));
             // The node has found another server, too.
-            at(one, &format!("run web-{dies} --image nginx:1 --image-pull-policy Never"));
-            at(one, &format!("wait pod/web-{dies} --for condition=Ready --timeout=60s"));
-            let back = control_plane(machine, u16::try_from(dies).unwrap());
+            run_on(one, &format!("run web-{killed} --image nginx:1 --image-pull-policy Never"));
+            run_on(one, &format!("wait pod/web-{killed} --for condition=Ready --timeout=60s"));
+
+            let back = control_plane(machine, u16::try_from(killed).unwrap());
             back.line("that it serves", |line| line.starts_with("Ready"));
-            at(dies, &format!("get configmap without-{dies}"));
+            run_on(killed, &format!("get configmap without-{killed}"));
             *plane = Some(back);
         }
     });
@@ -342,6 +363,7 @@ fn two_control_planes_and_a_witness_survive_the_loss_of_either() {
     alone(|machine| {
         let first = at_a_site(machine, 0, "--site north");
         first.line("what the others need", |line| line.contains("each member needs a copy of"));
+
         let copy = |what: &str, n: u16| {
             let to = machine.path(&format!("s{n}/{what}"));
             fs::create_dir_all(to.parent().unwrap()).unwrap();
@@ -351,6 +373,7 @@ fn two_control_planes_and_a_witness_survive_the_loss_of_either() {
         copy("pki", 1);
         copy("pki/peers", 2);
         copy("pki", 3);
+
         let mut planes = [Some(first), Some(at_a_site(machine, 1, "--site south"))];
         let room = at_a_site(machine, 2, "--site room --witness");
         let far = at_a_site(machine, 3, "--site far --follower");
@@ -358,24 +381,28 @@ fn two_control_planes_and_a_witness_survive_the_loss_of_either() {
             plane.line("that it serves", |line| line.starts_with("Ready"));
         }
         assert!(!machine.path("k2").exists(), "a witness has no API");
-        let at = |n: usize, args: &str| {
+
+        let run_on = |n: usize, args: &str| {
             let mut command = machine.kubectl_command(args);
             Outcome::of(command.env("KUBECONFIG", machine.path(&format!("k{n}")))).success()
         };
-        for (dies, plane) in planes.iter_mut().enumerate() {
+
+        for (killed, plane) in planes.iter_mut().enumerate() {
             plane.take().unwrap().end(Signal::KILL);
-            at(1 - dies, &format!("create configmap without-{dies}"));
-            at(3, &format!("get configmap without-{dies}"));
-            let back = at_a_site(machine, u16::try_from(dies).unwrap(), "--site again");
+            run_on(1 - killed, &format!("create configmap without-{killed}"));
+            run_on(3, &format!("get configmap without-{killed}"));
+            let back = at_a_site(machine, u16::try_from(killed).unwrap(), "--site again");
             back.line("that it serves", |line| line.starts_with("Ready"));
             *plane = Some(back);
         }
+
         // The controllers run on the Raft leader.
         let leases = "get lease -n kube-system kube-scheduler -o jsonpath={.spec.holderIdentity}";
-        let told = machine.knarr("sites --data-dir @s3 -o json").success();
-        let told: Value = serde_json::from_str(&told).unwrap();
-        let far = told["members"].as_array().unwrap().iter().find(|row| row["site"] == "far");
+        let sites = machine.knarr("sites --data-dir @s3 -o json").success();
+        let sites: Value = serde_json::from_str(&sites).unwrap();
+        let far =
+            sites["members"].as_array().unwrap().iter().find(|member| member["site"] == "far");
         let far = far.unwrap()["id"].as_str().unwrap().to_owned();
-        assert!(!at(0, leases).ends_with(&far), "the far site schedules");
+        assert!(!run_on(0, leases).ends_with(&far), "the far site schedules");
     });
 }

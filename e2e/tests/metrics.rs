@@ -111,6 +111,7 @@ fn hpa_scales_on_custom_and_external_metrics() {
         let _server = machine.server();
         let _adapter = machine.serve("adapter", ADAPTER, "DNS:localhost");
         machine.kubectl("create service externalname adapter --external-name localhost");
+
         let object = "type: Object, object: {describedObject: \
                       {apiVersion: v1, kind: Service, name: adapter},";
         let external = "type: External, external: {";
@@ -118,6 +119,7 @@ fn hpa_scales_on_custom_and_external_metrics() {
             machine.apply(&ADAPTED.replace("NAME", name));
             let api = format!("apiservice/v1beta1.{name}.metrics.k8s.io");
             machine.wait(&api, "condition=Available");
+
             let deployment = format!("deployment/{name}");
             machine.kubectl(&format!("create deployment {name} --image none --replicas 2"));
             machine.wait(&deployment, "jsonpath={.status.replicas}=2");
@@ -132,11 +134,13 @@ fn hpa_example_scales_up_and_down_with_load() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
+
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/elastic.yaml");
         let example = std::fs::read_to_string(example).unwrap();
         let here = "image: busybox:1\n        imagePullPolicy: Never";
         machine.apply(&example.replace("image: busybox:1", here));
         machine.wait("deployment/shop", "condition=Available");
+
         machine.kubectl("scale deployment visitors --replicas 2");
         machine.wait("deployment/shop", "jsonpath={.status.readyReplicas}=3");
         machine.kubectl("scale deployment visitors --replicas 0");

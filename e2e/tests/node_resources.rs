@@ -64,11 +64,18 @@ fn told(machine: &Machine) -> (Vec<i64>, Vec<i64>, Vec<u64>, usize) {
         let pods = client.list(ListPodResourcesRequest {}).await.unwrap().into_inner();
         let containers = pods.pod_resources.into_iter().flat_map(|pod| pod.containers);
         let containers: Vec<_> = containers.collect();
-        let all = client.get_allocatable_resources(AllocatableResourcesRequest {}).await.unwrap();
-        let all = all.into_inner();
-        let memory = containers.iter().flat_map(|own| &own.memory).map(|own| own.size).collect();
-        let nodes = all.memory.iter().filter(|own| own.memory_type == "memory").count();
-        (containers.into_iter().flat_map(|own| own.cpu_ids).collect(), all.cpu_ids, memory, nodes)
+
+        let allocatable =
+            client.get_allocatable_resources(AllocatableResourcesRequest {}).await.unwrap();
+        let allocatable = allocatable.into_inner();
+        let memory = containers.iter().flat_map(|it| &it.memory).map(|it| it.size).collect();
+        let nodes = allocatable.memory.iter().filter(|it| it.memory_type == "memory").count();
+        (
+            containers.into_iter().flat_map(|it| it.cpu_ids).collect(),
+            allocatable.cpu_ids,
+            memory,
+            nodes,
+        )
     })
 }
 
@@ -79,16 +86,18 @@ fn guaranteed_container_gets_an_exclusive_cpu() {
         machine.import("busybox");
         machine.apply(&pod("other", ""));
         machine.wait("pod/other", "condition=Ready");
-        let all = allowed(machine, "other");
-        assert!(all.contains(&0) && all.len() > 1, "{all:?}");
+        let all_cpus = allowed(machine, "other");
+        assert!(all_cpus.contains(&0) && all_cpus.len() > 1, "{all_cpus:?}");
+
         machine.apply(&pod("own", "cpu: 1, memory: 64Mi"));
         machine.wait("pod/own", "condition=Ready");
-        let own = allowed(machine, "own");
-        assert!(own.len() == 1 && !own.contains(&0), "{own:?} of {all:?}");
+        let exclusive = allowed(machine, "own");
+        assert!(exclusive.len() == 1 && !exclusive.contains(&0), "{exclusive:?} of {all_cpus:?}");
         let others = machine.follow("logs other --follow");
-        others.line("that it makes room", |line| cpus(line) == &all - &own);
-        let id = own.iter().map(|cpu| i64::from(*cpu)).collect::<Vec<_>>();
-        let allocatable: Vec<i64> = all.iter().skip(1).map(|cpu| i64::from(*cpu)).collect();
+        others.line("that it makes room", |line| cpus(line) == &all_cpus - &exclusive);
+
+        let id = exclusive.iter().map(|cpu| i64::from(*cpu)).collect::<Vec<_>>();
+        let allocatable: Vec<i64> = all_cpus.iter().skip(1).map(|cpu| i64::from(*cpu)).collect();
         assert_eq!(told(machine), (id, allocatable, vec![64 << 20], 1));
         let status = machine.kubectl("exec own -- grep Mems_allowed_list /proc/self/status");
         assert!(status.ends_with("\t0\n"), "{status}");
@@ -106,11 +115,12 @@ fn guaranteed_container_gets_an_exclusive_cpu() {
         let mut refused = machine.start(UP);
         refused.until_output("differs from state checkpoint policy", 1);
         assert!(refused.end(Signal::TERM).success());
+
         let _node = up(machine);
-        assert_eq!(allowed(machine, "own"), own);
+        assert_eq!(allowed(machine, "own"), exclusive);
         machine.kubectl("delete pod own --timeout=60s");
         let others = machine.follow("logs other --follow --tail=1");
-        others.line("that it may run everywhere", |line| cpus(line) == all);
+        others.line("that it may run everywhere", |line| cpus(line) == all_cpus);
     });
 }
 

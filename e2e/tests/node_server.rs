@@ -98,26 +98,29 @@ fn kubelet_metrics_and_stats_require_authorization() {
 fn what_is_used(machine: &Machine) {
     let raw = |path: &str| machine.kubectl(&format!("get --raw /api/v1/nodes/node-1/proxy/{path}"));
     let summary: Value = serde_json::from_str(&raw("stats/summary")).unwrap();
-    let of = |list: &Value, key: &str, name: &str| -> Value {
+    let find = |list: &Value, key: &str, name: &str| -> Value {
         let list = list.as_array().unwrap();
-        list.iter().find(|own| own.pointer(key).unwrap() == name).unwrap().clone()
+        list.iter().find(|it| it.pointer(key).unwrap() == name).unwrap().clone()
     };
-    let pod = of(&summary["pods"], "/podRef/name", "busy");
-    let container = of(&pod["containers"], "/name", "main");
+
+    let pod = find(&summary["pods"], "/podRef/name", "busy");
+    let container = find(&pod["containers"], "/name", "main");
     let working_set = container["memory"]["workingSetBytes"].as_u64().unwrap();
     assert!((1..64 << 20).contains(&working_set), "{container}");
-    let scratch = of(&pod["volume"], "/name", "scratch")["usedBytes"].as_u64().unwrap();
+
+    let scratch = find(&pod["volume"], "/name", "scratch")["usedBytes"].as_u64().unwrap();
     assert!((3_000_000..4_000_000).contains(&scratch), "{pod}");
-    assert_eq!(of(&pod["volume"], "/name", "kept")["pvcRef"]["name"], "data");
+    assert_eq!(find(&pod["volume"], "/name", "kept")["pvcRef"]["name"], "data");
     assert!(pod["ephemeral-storage"]["usedBytes"].as_u64().unwrap() >= scratch, "{pod}");
     assert!(summary["node"]["fs"]["capacityBytes"].as_u64().unwrap() > 0, "{summary}");
+
     // CPU usage needs two samples.
-    let is_told = || {
+    let has_cpu_usage = || {
         let summary: Value = serde_json::from_str(&raw("stats/summary")).unwrap();
         summary["node"]["cpu"]["usageNanoCores"].as_u64().is_some_and(|rate| rate > 0)
     };
     let began = std::time::Instant::now();
-    while !is_told() {
+    while !has_cpu_usage() {
         assert!(began.elapsed() < PATIENCE, "nobody says how busy the node is");
     }
 }
@@ -147,6 +150,7 @@ fn idle_kubelet_connection_is_closed() {
             "-connect",
             &format!("{address}:10250"),
         ]);
+
         let outcome = Outcome::of(&mut client);
         assert!(outcome.err.contains("depth="), "no handshake: {outcome}");
         assert_ne!(outcome.status.code(), Some(124), "it is still open");

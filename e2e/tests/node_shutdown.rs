@@ -31,13 +31,15 @@ impl Logind {
         bus.args(["--session", "--nofork", "--print-address", "--address", &address]);
         let bus = Running::start("dbus-daemon", &mut bus);
         bus.line("its address", |line| line.starts_with("unix:"));
+
         let mut manager = Command::new("/usr/bin/python3");
         manager.args(["-m", "dbusmock", "--system", "--template", "logind"]);
         manager.env("DBUS_SYSTEM_BUS_ADDRESS", &address);
         let manager = Running::start("logind", &mut manager);
-        let own = Self { address, _bus: bus, _manager: manager };
-        own.wait_for_inhibitors("[]");
-        own
+
+        let logind = Self { address, _bus: bus, _manager: manager };
+        logind.wait_for_inhibitors("[]");
+        logind
     }
 
     /// Runs a line of Python.

@@ -89,23 +89,27 @@ fn two_nodes_start_restart_and_reset_cleanly() {
         machine.apply(&(sleeper("one", "node-1") + &sleeper("two", SECOND)));
         machine.wait("pod/one", "condition=Ready");
         machine.wait("pod/two", "condition=Ready");
+
         let before = machine.values("pods", ".items[*].status.containerStatuses[0].containerID");
         let address = machine.value("pod/two", ".status.podIP");
         machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {address}"));
-        let told = machine.knarr("status @data @root").success();
-        assert!(told.contains("node node-1-2: running"), "{told}");
+
+        let status = machine.knarr("status @data @root").success();
+        assert!(status.contains("node node-1-2: running"), "{status}");
         assert!(up.end(Signal::TERM).success(), "a stop is no error");
-        let told = machine.knarr("status @data @root").failure();
-        assert!(told.contains("not running"), "{told}");
+        let status = machine.knarr("status @data @root").failure();
+        assert!(status.contains("not running"), "{status}");
 
         let mut up = two_nodes(machine, "");
         machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {address}"));
         let after = machine.values("pods", ".items[*].status.containerStatuses[0].containerID");
         assert_eq!(after, before, "containers were not taken over");
+
         machine.knarr("down @data @root").success();
         up.wait();
         machine.knarr("down --stop-containers @data @root").success();
         let up = two_nodes(machine, "");
+
         // Killing the first process also ends the additional nodes' agents.
         let lost = agent(machine);
         drop(up);
@@ -135,21 +139,23 @@ fn network_check_passes_and_detects_a_blackholed_route() {
     alone(|machine| {
         let up = two_nodes(machine, "");
         // The nodes have no image, and reach no registry.
-        let told = machine.check_network("--kubeconfig @admin.kubeconfig").success();
-        let kept = told.lines().filter(|line| line.starts_with("ok ")).count();
-        assert_eq!((kept, told.lines().count()), (9, 9), "{told}");
+        let report = machine.check_network("--kubeconfig @admin.kubeconfig").success();
+        let passed = report.lines().filter(|line| line.starts_with("ok ")).count();
+        assert_eq!((passed, report.lines().count()), (9, 9), "{report}");
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
 
         let route = ip("route show proto 107 type unicast");
         // A deleted route would be restored.
         let blackhole = format!("blackhole {}", route.split(' ').next().unwrap());
         ip(&format!("route add {blackhole}"));
+
         // The images exist now, so the default timeout is enough.
         let check = "check network --kubeconfig @admin.kubeconfig";
         let outcome = Outcome::of(&mut machine.command(check));
         assert!(!outcome.status.success(), "{outcome}");
         assert!(outcome.out.contains("FAILED Pods reach Pods without NAT"), "{outcome}");
         assert!(outcome.out.contains("ok     every Pod has a unique IP"), "{outcome}");
+
         ip(&format!("route del {blackhole}"));
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
         drop(up);
@@ -163,6 +169,7 @@ fn pod_reaches_a_local_backend_through_a_remote_node_port() {
     alone(|machine| {
         let _up = two_nodes(machine, "");
         ["busybox", "nginx"].iter().for_each(|image| import(machine, image));
+
         let server = sleeper("server", SECOND)
             .replace("metadata: {name: server}", "metadata: {name: server, labels: {app: web}}")
             .replace("busybox:1", "nginx:1")
@@ -175,6 +182,7 @@ spec: {type: NodePort, selector: {app: web}, ports: [{port: 80}]}
 ";
         machine.apply(&(sleeper("client", SECOND) + &server + service));
         ["pod/client", "pod/server"].iter().for_each(|pod| machine.wait(pod, "condition=Ready"));
+
         let port = machine.value("service/web", ".spec.ports[0].nodePort");
         for node in ["node-1", SECOND] {
             let address = machine.value(&format!("node/{node}"), ".status.addresses[0].address");
@@ -191,11 +199,13 @@ fn dual_stack_pods_and_services_have_both_ip_families() {
         // Add a default route: without any route, packets never reach the nftables rules.
         ip("address add fd99::10/64 dev uplink nodad");
         ip("-6 route add default via fd99::1");
+
         let more = "--cluster-cidr 10.42.0.0/16,fd42::/48 --service-cidr 10.43.0.0/16,fd43::/108";
         let up = two_nodes(machine, more);
         import(machine, "busybox");
         machine.apply(&sleeper("two", SECOND));
         machine.wait("pod/two", "condition=Ready");
+
         let both = |path: &str| {
             let ips = machine.values("pod/two", path);
             assert!(
@@ -205,9 +215,11 @@ fn dual_stack_pods_and_services_have_both_ip_families() {
         };
         both(".status.podIPs[*].ip");
         both(".status.hostIPs[*].ip");
-        let told = machine.check_network("--kubeconfig @admin.kubeconfig").success();
-        assert_eq!(told.lines().filter(|line| line.starts_with("ok ")).count(), 9, "{told}");
+
+        let report = machine.check_network("--kubeconfig @admin.kubeconfig").success();
+        assert_eq!(report.lines().filter(|line| line.starts_with("ok ")).count(), 9, "{report}");
         a_pod_has_no_other_source_than_its_own(machine);
+
         drop(up);
         machine.knarr("reset --yes @data @root").success();
         ip("-6 route del default via fd99::1");
@@ -220,11 +232,13 @@ fn dual_stack_pods_and_services_have_both_ip_families() {
 fn a_pod_has_no_other_source_than_its_own(machine: &Machine) {
     machine.apply(&sleeper("one", "node-1"));
     machine.wait("pod/one", "condition=Ready");
+
     let to = machine.values("pod/two", ".status.podIPs[*].ip").pop().unwrap();
     let listen = "s.bind(('::', 9000)); print('listens', flush=True); \
                   print('heard', s.recv(99), flush=True)";
     let listener = Running::start("listener", &mut python(machine, "two", "AF_INET6", listen));
     listener.line("that it listens", |line| line == "listens");
+
     // `nodad` skips duplicate address detection.
     let send = format!(
         "import os; os.system('ip -6 address add fd42::9:9 dev eth0 nodad'); \
@@ -257,6 +271,7 @@ fn part(machine: &Machine, addresses: [&str; 2]) {
     ip(&format!("address add {first}/32 dev {link}"));
     ip(&format!("address del {first}/24 dev {link}"));
     ip(&format!("route add {second}/32 dev {link}"));
+
     let netns = machine.path("root/var/lib/knarr/nodes").join(SECOND).join("netns");
     let inside = format!(
         "ip address add {second}/32 dev eth0 && ip address del {second}/24 dev eth0 &&
@@ -264,6 +279,7 @@ fn part(machine: &Machine, addresses: [&str; 2]) {
     );
     let net = format!("--net={}", netns.display());
     Outcome::of(Command::new("nsenter").args([&net, "sh", "-ec", &inside])).success();
+
     // A Node change makes each agent read its links again.
     for node in ["node-1", SECOND] {
         machine.kubectl(&format!("label node {node} topology.kubernetes.io/zone={node}"));
@@ -296,10 +312,11 @@ fn forged(to: &str) -> String {
     let words = header.chunks(2).map(|two| u32::from(two[0]) << 8 | u32::from(two[1]));
     let sum = words.sum::<u32>();
     header[10..12].copy_from_slice(&(!((sum & 0xffff) + (sum >> 16)) as u16).to_be_bytes());
+
     let vxlan = [0x0c, 0, 0, 1, 0, 0, 0, 0];
     let datagram = [0x23, 0x28, 0x23, 0x28, 0, 14, 0, 0];
-    let all = [&vxlan[..], &header, &datagram, b"forged"].concat();
-    all.iter().map(|byte| format!("{byte:02x}")).collect()
+    let packet = [&vxlan[..], &header, &datagram, b"forged"].concat();
+    packet.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[test]
@@ -391,14 +408,17 @@ fn node_recovers_from_a_partition_without_restarting_containers() {
         machine.wait("pod/one", "condition=Ready");
         machine.wait("pod/two", "condition=Ready");
         let container = machine.value("pod/two", ".status.containerStatuses[0].containerID");
+
         let links = ip("-o link show type bridge_slave");
         let links = if links.is_empty() { ip("-o link show type veth") } else { links };
         let slave = links.lines().find(|line| line.contains("master kn")).unwrap();
         let link = slave.split(": ").nth(1).unwrap().split('@').next().unwrap();
+
         ip(&format!("link set {link} down"));
         machine.wait(&format!("node/{SECOND}"), "condition=Ready=Unknown");
         ip(&format!("link set {link} up"));
         machine.wait(&format!("node/{SECOND}"), "condition=Ready");
+
         let address = machine.value("pod/two", ".status.podIP");
         machine.kubectl(&format!("exec one -- ping -c 1 -W 60 {address}"));
         let after = machine.value("pod/two", ".status.containerStatuses[0].containerID");
@@ -413,10 +433,12 @@ fn pod_of_a_recreated_node_stays_and_moves_to_its_new_pod_cidr() {
         machine.import("busybox");
         machine.apply(&busybox("p", "sleep 1000"));
         machine.wait("pod/p", "condition=Ready");
+
         let subnet = machine.value("node/node-1", ".spec.podCIDR").replace(".0.0/24", ".9.");
         machine.kubectl("delete node node-1");
         let node = "apiVersion: v1, kind: Node, metadata: {name: node-1}";
         machine.apply(&format!("{{{node}, spec: {{podCIDR: {subnet}0/24}}}}"));
+
         up.end(Signal::TERM);
         let _up = machine.up();
         eventually(PATIENCE, "the Pod has a new address", || {

@@ -53,13 +53,15 @@ fn userns_ranges_are_unique() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
+
         let ids = ["a", "b"].map(|name| {
             machine.apply(&OWN_USERS.replace("NAME", name));
             machine.wait(&format!("pod/{name}"), "condition=Ready");
-            let said = machine.logs(name, 2);
-            let words: Vec<u32> = said.split_whitespace().map(|own| own.parse().unwrap()).collect();
+            let log = machine.logs(name, 2);
+            let words: Vec<u32> =
+                log.split_whitespace().map(|word| word.parse().unwrap()).collect();
             // The file belongs to root in the Pod, whose user IDs map to other IDs on the host.
-            let [0, 0, first, 65536] = words[..] else { panic!("{said}") };
+            let [0, 0, first, 65536] = words[..] else { panic!("{log}") };
             first
         });
         assert!(ids[0] != 0 && ids[1] != 0 && ids[0] != ids[1], "{ids:?}");

@@ -78,7 +78,8 @@ fn tarball_installs_a_working_cluster_on_a_bare_host() {
         let root = empty_root(machine);
         fs::copy(machine.package(".tar.gz"), root.join("tmp/knarr.tar.gz")).unwrap();
         fs::copy(machine.archive("busybox"), root.join("tmp/busybox.tar")).unwrap();
-        let told = inside(
+
+        let output = inside(
             &root,
             "cd /tmp; tar xzf knarr.tar.gz
              : >/bin/kubectl; chmod +x /bin/kubectl
@@ -99,9 +100,13 @@ fn tarball_installs_a_working_cluster_on_a_bare_host() {
              rm -r /root/.kube/cache
              test -z \"$(find / -xdev -name '*knarr*' ! -path '/tmp/*')\"",
         );
+
         machine.note_cgroups();
-        let told = told.success();
-        assert!(told.contains("Kubernetes v1.36") && told.contains("Ready: node n1"), "{told}");
+        let output = output.success();
+        assert!(
+            output.contains("Kubernetes v1.36") && output.contains("Ready: node n1"),
+            "{output}"
+        );
         machine.assert_as_before();
     });
 }
@@ -114,6 +119,7 @@ fn debian_package_installs_and_uninstalls() {
         fs::create_dir_all(root.join("var/lib/dpkg/info")).unwrap();
         fs::create_dir_all(root.join("var/lib/dpkg/updates")).unwrap();
         fs::write(root.join("var/lib/dpkg/status"), "").unwrap();
+
         let try_dpkg = |args: &[&str]| {
             let mut command = Command::new("dpkg");
             // Maintainer scripts run without a chroot here; without systemd they do little.
@@ -121,10 +127,12 @@ fn debian_package_installs_and_uninstalls() {
             Outcome::of(command.args(args))
         };
         let dpkg = |args: &[&str]| try_dpkg(args).success();
+
         dpkg(&["--install", deb.to_str().unwrap()]);
         assert_eq!(fs::read_link(root.join("usr/bin/kubectl")).unwrap(), Path::new("knarr"));
         let version = Outcome::of(Command::new(root.join("usr/bin/knarr")).arg("version"));
         assert!(version.success().contains("Kubernetes v1.36"));
+
         for (name, role) in [("knarr", "up"), ("knarr-server", "server"), ("knarr-agent", "agent")]
         {
             let unit = fs::read_to_string(root.join(format!("lib/systemd/system/{name}.service")));
@@ -134,6 +142,7 @@ fn debian_package_installs_and_uninstalls() {
             );
         }
         assert!(dpkg(&["--status", "knarr"]).contains("ok installed"));
+
         fs::create_dir_all(root.join("var/lib/knarr")).unwrap();
         fs::write(root.join("var/lib/knarr/format"), "99 9.0.0\n").unwrap();
         let refused = try_dpkg(&["--install", deb.to_str().unwrap()]).failure();
@@ -152,12 +161,14 @@ fn postinst_tolerates_a_failing_service_and_restarts_enabled_ones_after_a_remova
             chmod +x bin/systemctl; export PATH=$PWD/bin:$PATH DPKG_ROOT=$PWD
             : >var/lib/knarr/uninstall
             sh -c "$0" postinst configure 1; echo upgrade; sh -c "$0" postinst configure 1"#;
+
         let postinst = include_str!("../../scripts/packaging/postinst");
         let mut shell = Command::new("sh");
         let calls =
             Outcome::of(shell.args(["-ec", script, postinst]).current_dir(machine.path("")));
         let calls = calls.success();
         let calls = calls.lines().filter(|line| line.contains("start") || *line == "upgrade");
+
         let others = ["try-restart knarr-server.service", "try-restart knarr-agent.service"];
         let upgrade = ["upgrade", "try-restart knarr.service"];
         let expected = [&["restart knarr.service"][..], &others, &upgrade, &others].concat();
@@ -186,17 +197,20 @@ fn completions_man_pages_and_version_output_are_generated() {
         let script = "source <(\"$0\" completion bash); COMP_WORDS=(knarr up --deta); \
                       COMP_CWORD=2; _knarr knarr --deta up; echo \"${COMPREPLY[@]}\"";
         let mut bash = Command::new("bash");
-        let told = Outcome::of(bash.args(["-c", script]).arg(machine.binary())).success();
-        assert_eq!(told.trim(), "--detach");
+        let output = Outcome::of(bash.args(["-c", script]).arg(machine.binary())).success();
+        assert_eq!(output.trim(), "--detach");
+
         for shell in ["zsh", "fish", "powershell"] {
             let text = machine.knarr(&format!("completion {shell}")).success();
             assert!(text.contains("detach"), "{shell}");
         }
+
         machine.knarr("man @man").success();
         let page = fs::read_to_string(machine.path("man/knarr-up.1")).unwrap();
         assert!(page.contains(".TH") && page.contains("detach"), "{page}");
-        let told = machine.knarr("version -o json").success();
-        let version: serde_json::Value = serde_json::from_str(&told).unwrap();
+
+        let output = machine.knarr("version -o json").success();
+        let version: serde_json::Value = serde_json::from_str(&output).unwrap();
         assert_eq!(version["kubernetesVersion"], "v1.36.2");
         assert!(machine.knarr("version -o yaml").success().contains("gitCommit: "));
     });

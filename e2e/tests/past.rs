@@ -43,8 +43,8 @@ fn as_it_was(machine: &Machine, first: &str) {
     assert_eq!(kubectl_at(machine, first, data), "one");
     let table = kubectl_at(machine, first, "get configmaps");
     assert!(table.lines().any(|line| line.starts_with("m ")), "{table}");
-    let all = kubectl_at(machine, first, "get configmaps -A --chunk-size=1 -o name");
-    assert!(all.contains("configmap/m"), "{all}");
+    let names = kubectl_at(machine, first, "get configmaps -A --chunk-size=1 -o name");
+    assert!(names.contains("configmap/m"), "{names}");
     let shown = machine.knarr(&format!("store show --at {first} configmaps/default/m @data"));
     assert!(shown.success().contains("k: one"));
 }
@@ -264,29 +264,33 @@ fn scheduled_backups_are_pruned_and_failures_are_not_fatal() {
             server.line("Ready", |line| line.starts_with("Ready"));
             server
         };
+
         let url = Outcome::of(
             machine.command("server @data --backup-dir gs://a").arg("--backup-schedule=@daily"),
         );
         assert!(url.failure().contains("s3://BUCKET"));
+
         fs::write(machine.path("backups"), "not a directory").unwrap();
         let mut server = start();
         server.until_output("failed to make a scheduled backup", 1);
         let metrics = machine.kubectl("get --raw /metrics");
         let failures = metrics.lines().find(|it| it.starts_with("knarr_backup_failures_total "));
         assert!(failures.is_some_and(|line| !line.ends_with(" 0")), "{metrics}");
+
         fs::remove_file(machine.path("backups")).unwrap();
         let metrics = three_scheduled(machine, &server);
         let name = "knarr_backup_last_success_timestamp_seconds ";
         let last = metrics.lines().find_map(|line| line.strip_prefix(name)).unwrap();
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
         assert!((0.0..60.0).contains(&(now - last.parse::<f64>().unwrap())), "{last}");
-        let kept = || {
+
+        let backups = || {
             let files = fs::read_dir(machine.path("backups")).unwrap().map(|it| it.unwrap().path());
             files.filter(|it| it.extension().is_some_and(|end| end == "knarr")).collect::<Vec<_>>()
         };
-        knarr_e2e::eventually(knarr_e2e::PATIENCE, "two are kept", || kept().len() == 2);
+        knarr_e2e::eventually(knarr_e2e::PATIENCE, "two are kept", || backups().len() == 2);
         server.end(rustix::process::Signal::TERM);
-        machine.knarr(&format!("restore --check {}", kept()[0].display())).success();
+        machine.knarr(&format!("restore --check {}", backups()[0].display())).success();
     });
 }
 
@@ -303,11 +307,13 @@ mod long {
                 command.env("AWS_ENDPOINT_URL", "http://127.0.0.1:5000");
                 command
             };
+
             let flags = "--bind-address 127.0.0.1 --backup-dir s3://backups/a --backup-retention 1";
             let mut command = with_keys(&format!("server @data @kubeconfig {flags}"));
             let mut server = Running::start("server", command.arg("--backup-schedule=@every 1s"));
             three_scheduled(machine, &server);
             server.end(rustix::process::Signal::TERM);
+
             let output = server.output();
             assert!(!output.contains("failed to list") && !output.contains("failed to delete"));
             let urls = output.split('"').filter(|word| word.starts_with("s3://backups/a/"));

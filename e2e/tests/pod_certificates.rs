@@ -62,6 +62,7 @@ fn create_pod(machine: &Machine, name: &str, key_types: &[&str]) {
         json!({"clusterTrustBundle": {"signerName": signer, "labelSelector": {}, "path": path}})
     });
     let sources: Vec<Value> = certificates.chain(bundles).collect();
+
     let container = json!({"name": "c", "image": "busybox:1", "imagePullPolicy": "Never",
         "command": ["sleep", "1000"],
         "volumeMounts": [{"name": "v", "mountPath": "/v"}, {"name": "w", "mountPath": "/w"}]});
@@ -76,14 +77,14 @@ fn create_pod(machine: &Machine, name: &str, key_types: &[&str]) {
 
 /// Waits for a number of requests without an answer.
 fn pending(machine: &Machine, pod: &str, count: usize) -> Vec<Value> {
-    let mut found = Vec::new();
+    let mut requests = Vec::new();
     eventually(PATIENCE, "the kubelet's requests", || {
-        let all = machine.json(&format!("get {REQUESTS} --field-selector spec.podName={pod}"));
-        found = all["items"].as_array().unwrap().clone();
-        found.retain(|request| request["status"]["conditions"].is_null());
-        found.len() == count
+        let list = machine.json(&format!("get {REQUESTS} --field-selector spec.podName={pod}"));
+        requests = list["items"].as_array().unwrap().clone();
+        requests.retain(|request| request["status"]["conditions"].is_null());
+        requests.len() == count
     });
-    found
+    requests
 }
 
 fn answer(machine: &Machine, mut request: Value, outcome: &str, status: Value) {
@@ -99,12 +100,14 @@ fn issue(machine: &Machine, ca: &Authority, request: Value) {
     let created = request["metadata"]["creationTimestamp"].as_str().unwrap();
     let start = created.parse::<Timestamp>().unwrap().as_second() - 180;
     let time = |after: i64| Timestamp::from_second(start + after).unwrap().to_string();
+
     let mut params = CertificateParams::default();
     params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(start as u64);
     params.not_after = params.not_before + Duration::from_secs(3600);
     let public_key = openssl(machine, "req -inform der -verify -pubkey -noout", &stub);
     let public_key = SubjectPublicKeyInfo::from_pem(&public_key).unwrap();
     let chain = params.signed_by(&public_key, ca).unwrap().pem();
+
     let status = json!({"certificateChain": chain, "notBefore": time(0),
         "beginRefreshAt": time(600), "notAfter": time(3600)});
     answer(machine, request, "Issued", status);
@@ -182,9 +185,11 @@ fn pod_keeps_running_while_a_restarted_kubelet_awaits_the_signer() {
         create_pod(machine, "p", &["ED25519"]);
         issue(machine, &ca, pending(machine, "p", 1).remove(0));
         machine.wait("pod/p", "condition=Ready");
+
         let container = || machine.value("pod/p", ".status.containerStatuses[0].containerID");
         let first = read(machine, "ED25519");
         let id = container();
+
         up.end(Signal::TERM);
         let _up = start(machine);
         let request = pending(machine, "p", 1).remove(0);
@@ -193,6 +198,7 @@ fn pod_keeps_running_while_a_restarted_kubelet_awaits_the_signer() {
         });
         assert_eq!(read(machine, "ED25519"), first);
         assert_eq!(machine.value("pod/p", ".status.containerStatuses[0].ready"), "true");
+
         issue(machine, &ca, request);
         eventually(PATIENCE, "a new certificate", || read(machine, "ED25519") != first);
         assert_eq!(container(), id);
@@ -221,6 +227,7 @@ fn separate_controller_manager_publishes_the_cluster_trust_bundle() {
         let server = machine
             .start(&format!("kube-apiserver @data @kubeconfig --bind-address 127.0.0.1 {FLAGS}"));
         server.line("Ready", |line| line.starts_with("Ready"));
+
         let data = machine.path("data").display().to_string();
         let _manager = machine.start(&format!(
             "kube-controller-manager @kubeconfig --pki-dir {data}/pki \

@@ -89,6 +89,7 @@ fn facts_are_authorized_as_logs(machine: &Machine) {
     }
     machine.kubectl("create rolebinding view --clusterrole=view --user=viewer");
     machine.wait("pod/a pod/b", "condition=Ready");
+
     let get =
         |user, pod| machine.try_kubectl(&format!("--as {user} get --raw {}", route(machine, pod)));
     for (user, pod) in [("logs", "a"), ("viewer", "b")] {
@@ -97,6 +98,7 @@ fn facts_are_authorized_as_logs(machine: &Machine) {
     for (user, pod) in [("logs", "b"), ("pods", "a"), ("nobody", "a")] {
         assert!(get(user, pod).failure().contains("cannot get resource \"pods/log\""));
     }
+
     let node = machine.value("pod/a", ".spec.nodeName");
     let pod = ["namespace", "name", "uid"]
         .map(|it| machine.value("pod/a", &format!(".metadata.{it}")))
@@ -104,6 +106,7 @@ fn facts_are_authorized_as_logs(machine: &Machine) {
     let direct = format!("get --raw /api/v1/nodes/{node}/proxy/podFacts/{pod}");
     assert!(machine.kubectl(&direct).contains("listeners"));
     machine.try_kubectl(&format!("{direct}-other")).failure();
+
     // The permission for a Pod's log does not open the kubelet's port.
     let namespace = machine.value("pod/a", ".metadata.namespace");
     machine.kubectl("create serviceaccount reader");
@@ -113,6 +116,7 @@ fn facts_are_authorized_as_logs(machine: &Machine) {
     let token = machine.kubectl("create token reader");
     let code = |token| crate::node_server::get(machine, &format!("podFacts/{pod}"), token).0;
     assert_eq!([None, Some(token.trim())].map(code), ["401", "403"]);
+
     let past = machine.try_kubectl(&format!("get --raw /at/-1s{}", route(machine, "a"))).failure();
     assert!(past.contains("only stored objects"), "{past}");
     machine.try_kubectl(&format!("delete --raw {}", route(machine, "a"))).failure();
@@ -137,19 +141,21 @@ fn failed_starts_are_explained(machine: &Machine) {
         let container = json!({"command": [program], "volumeMounts": [mount]});
         pod(name, container, json!({"volumes": volumes, "restartPolicy": "Never"}))
     };
-    let at = |path| json!({"name": "s", "mountPath": path});
+
+    let mount_at = |path| json!({"name": "s", "mountPath": path});
     let scripts =
-        ["crlf", "plain", "other"].map(|it| run(it, &format!("/s/{it}"), at("/s"), 0o755));
+        ["crlf", "plain", "other"].map(|it| run(it, &format!("/s/{it}"), mount_at("/s"), 0o755));
     apply(machine, &[&[map], &scripts[..]].concat());
     let typo = json!({"name": "s", "mountPath": "/run.sh", "subPath": "typo"});
     apply(
         machine,
         &[
-            run("mode", "/s/crlf", at("/s"), 0o644),
+            run("mode", "/s/crlf", mount_at("/s"), 0o644),
             run("directory", "/run.sh", typo, 0o755),
-            run("hidden", "/bin/sh", at("/bin"), 0o755),
+            run("hidden", "/bin/sh", mount_at("/bin"), 0o755),
         ],
     );
+
     // The volumes of a failed Pod are removed.
     machine.wait("pods --all", "jsonpath={.status.phase}=Failed");
     for (name, path, error) in [
@@ -209,6 +215,7 @@ fn logged_paths_stay_inside_the_container(machine: &Machine) {
     container["readinessProbe"] = json!({"exec": {"command": ["curl"]}});
     let spec = json!({"volumes": [{"name": "v"}], "securityContext": {"runAsUser": 1000}});
     apply(machine, &[pod("user", container, spec)]);
+
     assert_eq!(file(machine, "user", "log", "/v/link")["exists"], false);
     assert_eq!(file(machine, "user", "log", "/v/fifo")["exists"], true);
     assert_eq!(file(machine, "user", "probe", "curl")["exists"], false);
@@ -227,6 +234,7 @@ fn owners_are_those_inside_a_user_namespace(machine: &Machine) {
     container["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
     let spec = json!({"volumes": [{"name": "v"}], "hostUsers": false});
     apply(machine, &[pod("mapped", container, spec)]);
+
     for (path, owner) in
         [("/dev/shm/new", [7, 8]), ("/v/new", [7, 8]), ("/new", [7, 8]), ("/bin", [0, 0])]
     {
@@ -246,8 +254,10 @@ fn unresolved_names_are_reported_without_secrets(machine: &Machine) {
     container["envFrom"] = json!([{"secretRef": {"name": "s"}}]);
     container["readinessProbe"] = json!({"tcpSocket": {"port": 1}});
     apply(machine, &[secret("Hunter2x"), pod("client", container, json!({}))]);
+
     let names = |facts: &Value| column(&facts["unresolved"], "name");
     facts_when(machine, "client", |facts| names(facts) == ["db", "db-1.db", "x-[redacted]"]);
+
     apply(machine, &[secret("rotated")]);
     machine.kubectl("create service clusterip db --tcp=1");
     let facts = facts_when(machine, "client", |facts| names(facts) == ["db-1.db", "x-[redacted]"]);
@@ -263,10 +273,12 @@ fn drops_are_reported_without_foreign_addresses(machine: &Machine) {
     let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"name": "deny"}, "spec": spec});
     apply(machine, &[policy, idle("a"), idle("b"), foreign]);
+
     let [a, b, foreign] = ["pod/a", "pod/b", "-n default pod/foreign"].map(|pod| {
         machine.wait(pod, "condition=Ready");
         machine.value(pod, ".status.podIP")
     });
+
     let connect = |pod: &str, text: String| {
         Outcome::of(machine.kubectl_command(&format!("exec {pod} -- sh -c")).arg(text)).success();
     };
@@ -274,11 +286,13 @@ fn drops_are_reported_without_foreign_addresses(machine: &Machine) {
     connect("b", format!("for port in $(seq 100); do nc -w 1 {a} $port & done; wait"));
     connect("a", format!("nc -w 1 {b} 80 & nc -w 1 {foreign} 81 & wait"));
     connect("-n default foreign", format!("! nc -w 1 {a} 82"));
+
     let facts = facts_when(machine, "a", |facts| column(&facts["dropped"], "port") == [80, 81, 82]);
     for (outbound, peer, port) in [(true, b.as_str(), 80), (true, "", 81), (false, "", 82)] {
         let dropped = json!({"outbound": outbound, "peer": peer, "protocol": "TCP", "port": port});
         assert!(facts["dropped"].as_array().unwrap().contains(&dropped), "{facts}");
     }
+
     let scan = facts_when(machine, "b", |facts| facts["dropped"][0].is_object());
     assert!(scan["dropped"].as_array().unwrap().len() < 64, "{scan}");
     machine.kubectl("delete -n default pod/foreign");
@@ -293,9 +307,11 @@ fn throttling_and_oom_kills_are_reported(machine: &Machine) {
     );
     hungry["resources"] = json!({"limits": {"memory": "32Mi"}});
     apply(machine, &[pod("busy", busy, json!({})), pod("hungry", hungry, json!({}))]);
+
     let throttled =
         |facts: &Value| facts["containers"][0]["throttling"]["throttledPeriods"].as_u64();
     facts_when(machine, "busy", |facts| throttled(facts) > Some(0));
+
     machine.wait("pod/hungry", "jsonpath={.status.containerStatuses[0].restartCount}=1");
     let kill = &facts_when(machine, "hungry", |_| true)["containers"][0]["oomKill"];
     assert_eq!(kill["limit"], 32 << 20, "{kill}");
@@ -312,12 +328,14 @@ pub fn external_runtime_gives_some_facts(machine: &Machine) {
     web["resources"] = json!({"limits": {"cpu": "500m"}});
     web["readinessProbe"] = json!({"tcpSocket": {"port": 1}});
     apply(machine, &[secret("hunter2x"), pod("web", web, json!({}))]);
+
     let facts = facts_when(machine, "web", |facts| {
         column(&facts["listeners"], "port") == [9090]
             && column(&facts["unresolved"], "name") == ["x-[redacted]"]
     });
     assert!(facts["containers"][0]["throttling"]["periods"].as_u64() > Some(0), "{facts}");
     assert!(facts["unchecked"].to_string().contains("files of main"), "{facts}");
+
     apply(machine, &[secret("rotated")]);
     facts_when(machine, "web", |facts| facts["unresolved"].is_null());
 }
@@ -327,6 +345,7 @@ fn node_reports_facts_about_pods() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
+
         cases!(
             machine,
             listeners_are_only_the_pods_own,

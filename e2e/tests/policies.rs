@@ -116,14 +116,15 @@ fn trace_verdicts_match_real_connections() {
         machine.apply(&pod("stranger", "sleep 1000"));
         let pods = ["web", "friend", "stranger"];
         pods.iter().for_each(|pod| machine.wait(&format!("pod/{pod}"), "condition=Ready"));
+
         let trace = |from: &str, to: &str| {
             machine.knarr(&format!("trace pod/{from} {to} --kubeconfig @admin.kubeconfig"))
         };
         eventually(PATIENCE, "the Service has its endpoint", || {
             reaches(machine, "stranger", "web", 8080)
         });
-        let told = trace("stranger", "service/web:8080").success();
-        assert!(told.contains("egress    no network policy restricts"), "{told}");
+        let output = trace("stranger", "service/web:8080").success();
+        assert!(output.contains("egress    no network policy restricts"), "{output}");
 
         let friends = "{podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: \
                        {matchLabels: {app: friend}}}], ports: [{port: 80}]}]}";
@@ -132,19 +133,21 @@ fn trace_verdicts_match_real_connections() {
             !reaches(machine, "stranger", "web", 8080)
         });
         eventually(PATIENCE, "the friend is let in", || reaches(machine, "friend", "web", 8080));
-        let told = trace("friend", "service/web:8080").success();
-        assert!(told.contains("ingress   networkpolicy/friends allows it"), "{told}");
+
+        let output = trace("friend", "service/web:8080").success();
+        assert!(output.contains("ingress   networkpolicy/friends allows it"), "{output}");
         let refused = trace("stranger", "service/web:8080");
         assert!(!refused.status.success());
         let end =
             "ingress   ends here: pod/web has its ingress restricted by networkpolicy/friends";
         assert!(refused.out.contains(end), "{}", refused.out);
+
         for (from, verdict) in
             [("friend", "can connect to"), ("stranger", "restricted by networkpolicy/friends")]
         {
-            let told =
+            let output =
                 machine.knarr(&format!("why connection {from} web:80 @kubeconfig")).success();
-            assert!(told.contains(verdict), "{told}");
+            assert!(output.contains(verdict), "{output}");
         }
 
         machine.kubectl("delete networkpolicies --all");
@@ -176,32 +179,38 @@ fn cluster_policy_tiers_apply_before_and_after_network_policies() {
         assert!(reaches(machine, "stranger", &web, 80));
 
         // An Admin-tier deny overrides the namespace's NetworkPolicies.
-        let of =
+        let pods_named =
             |name: &str| format!("{{pods: {{podSelector: {{matchLabels: {{app: {name}}}}}}}}}");
         let deny = format!(
             "{{tier: Admin, priority: 1, subject: {}, ingress: [{{action: Deny, from: [{}]}}]}}",
-            of("web"),
-            of("stranger")
+            pods_named("web"),
+            pods_named("stranger")
         );
         machine.apply(&policy("all", "{podSelector: {}, ingress: [{}]}"));
         machine.apply(&cluster_policy("no-strangers", &deny));
+
         eventually(PATIENCE, "the stranger is kept out", || {
             !reaches(machine, "stranger", &web, 80)
         });
         assert!(reaches(machine, "friend", &web, 80));
         let trace = "trace pod/stranger pod/web:80 --kubeconfig @admin.kubeconfig";
-        let told = machine.knarr(trace).out;
-        assert!(told.contains("ingress restricted by clusternetworkpolicy/no-strangers"), "{told}");
+        let output = machine.knarr(trace).out;
+        assert!(
+            output.contains("ingress restricted by clusternetworkpolicy/no-strangers"),
+            "{output}"
+        );
 
         // The Baseline tier applies where no NetworkPolicy does, from a new Pod's first packet.
         let baseline = "{tier: Baseline, priority: 1, subject: {namespaces: {}}, \
                         egress: [{action: Deny, to: [{networks: [0.0.0.0/0]}]}]}";
         machine.apply(&cluster_policy("nowhere", baseline));
         eventually(PATIENCE, "the friend goes nowhere", || !reaches(machine, "friend", &web, 80));
+
         machine.apply(&pod("new", "ping -c 1 -W 1 10.43.0.10 && echo reached; sleep 1000"));
         machine.wait("pod/new", "condition=Ready");
         assert!(!reaches(machine, "new", "10.43.0.10", 53));
         assert!(!machine.kubectl("logs new").contains("reached"));
+
         let allow =
             "{podSelector: {matchLabels: {app: friend}}, policyTypes: [Egress], egress: [{}]}";
         machine.apply(&policy("friend", allow));
@@ -211,6 +220,7 @@ fn cluster_policy_tiers_apply_before_and_after_network_policies() {
         eventually(PATIENCE, "everybody is let in", || reaches(machine, "stranger", &web, 80));
         let slices = "get endpointslices -n kube-system -l networkpolicy.knarr.io/peers -o name";
         eventually(PATIENCE, "nothing is left of them", || machine.kubectl(slices).is_empty());
+
         machine.kubectl("delete networkpolicies --all");
         machine.kubectl("delete pods --all --now");
         drop(up);
@@ -241,17 +251,21 @@ fn large_policy_is_enforced_and_an_oversized_one_allows_nothing() {
         pods.iter().for_each(|pod| machine.wait(&format!("pod/{pod}"), "condition=Ready"));
         let [web, friend] =
             ["web", "friend"].map(|pod| machine.value(&format!("pod/{pod}"), ".status.podIP"));
+
         machine.kubectl_with("create -f -", &among(1000, &friend));
         eventually(PATIENCE, "the stranger is kept out", || {
             !reaches(machine, "stranger", &web, 80)
         });
         assert!(reaches(machine, "friend", &web, 80));
+
         machine.kubectl_with("replace -f -", &among(10_000, &friend));
         eventually(PATIENCE, "the friend is kept out", || !reaches(machine, "friend", &web, 80));
         let events = "get events --field-selector reason=NetworkPolicyTooLarge -o name";
         eventually(PATIENCE, "people are told", || !machine.kubectl(events).is_empty());
+
         machine.kubectl("delete networkpolicies --all");
         eventually(PATIENCE, "everybody is let in", || reaches(machine, "stranger", &web, 80));
+
         machine.kubectl("delete pods --all --now");
         drop(up);
         machine.knarr("reset --yes @data @root").success();

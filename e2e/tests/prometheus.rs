@@ -53,6 +53,7 @@ fn start_prometheus(machine: &Machine) -> Running {
     let account = "--serviceaccount default:prometheus";
     machine
         .kubectl(&format!("create clusterrolebinding p --clusterrole system:monitoring {account}"));
+
     let node = machine.value("node/node-1", ".status.addresses[0].address");
     let mut jobs = Vec::new();
     for (job, scheme, port, paths) in TARGETS {
@@ -65,6 +66,7 @@ fn start_prometheus(machine: &Machine) -> Running {
                     "labels": {"job": job, "metrics_path": format!("/metrics{path}")}}]})
         }));
     }
+
     let global = json!({"scrape_interval": "2s"});
     let file = machine.path("prometheus.yml");
     fs::write(&file, json!({"global": global, "scrape_configs": jobs}).to_string()).unwrap();
@@ -110,6 +112,7 @@ fn controller_and_scheduler_metrics_require_authorization() {
         let up = machine.start("up @data @root @kubeconfig --component-bind-address 0.0.0.0");
         up.line("readiness", |line| line.starts_with("Ready"));
         let bearer = format!("Authorization: Bearer {}", token(machine, "stranger"));
+
         for port in [10257, 10259] {
             let code = |scheme: &str, header: &str| {
                 let url = format!("{scheme}://127.0.0.2:{port}/metrics");
@@ -131,6 +134,7 @@ fn metrics_and_large_lists_are_compressed_on_request() {
         machine.kubectl(
             "create clusterrolebinding a --clusterrole cluster-admin --serviceaccount default:a",
         );
+
         // The Content-Encoding, after checking that the body does not depend on it.
         let encoding = |url: &str, start: &str| {
             let get = |flag| curl(&[flag, "-H", &bearer, "-w", "\n%header{content-encoding}", url]);
@@ -140,6 +144,7 @@ fn metrics_and_large_lists_are_compressed_on_request() {
             assert!(answer.starts_with(start), "{url}");
             answer.rsplit('\n').next().unwrap().to_owned()
         };
+
         let node = machine.value("node/node-1", ".status.addresses[0].address");
         for (job, scheme, port, _) in TARGETS {
             let host = if job == "kubelet" { &node } else { "127.0.0.1" };
@@ -149,6 +154,7 @@ fn metrics_and_large_lists_are_compressed_on_request() {
                 "{job}"
             );
         }
+
         let list = "https://127.0.0.1:6443/api/v1/namespaces/default/configmaps";
         assert_eq!(encoding(list, "{"), "");
         let data = json!({"a": "x".repeat(128 << 10)});
@@ -172,6 +178,7 @@ fn every_component_serves_its_z_pages_to_authorized_clients() {
         machine.kubectl(
             "create clusterrolebinding a --clusterrole cluster-admin --serviceaccount default:a",
         );
+
         for (job, scheme, port, _) in TARGETS {
             for (page, line) in [("statusz", "\nUp: "), ("flagz", "\nfeature-gates=")] {
                 let url = format!("{scheme}://127.0.0.1:{port}/{page}");
@@ -191,19 +198,22 @@ fn series_follow_the_deletion_of_a_large_namespace_and_of_a_crd() {
         machine.apply(WIDGETS);
         machine.kubectl("wait crd/widgets.example.com --for=condition=Established");
         machine.kubectl("create namespace large");
-        let widgets = (0..=40).map(|at| {
-            let namespace = if at == 0 { "default" } else { "large" };
+
+        let widgets = (0..=40).map(|n| {
+            let namespace = if n == 0 { "default" } else { "large" };
             json!({"apiVersion": "example.com/v1", "kind": "Widget",
-                "metadata": {"name": format!("w{at}"), "namespace": namespace}})
+                "metadata": {"name": format!("w{n}"), "namespace": namespace}})
         });
         let list = json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(widgets)});
         machine.apply(&list.to_string());
+
         let series = |parts: &[&str]| {
             let page = machine.kubectl("get --raw /metrics");
             let lines = page.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
             Vec::from_iter(lines.map(|line| line.rsplit(' ').next().unwrap().to_owned()))
         };
         assert_eq!(series(&["apiserver_resource_objects", "widgets"]), ["41"]);
+
         machine.kubectl("delete namespace large");
         assert_eq!(series(&["apiserver_storage_objects", "widgets.example.com"]), ["1"]);
         // A controller whose cache lags may also try objects that are already gone.
@@ -212,6 +222,7 @@ fn series_follow_the_deletion_of_a_large_namespace_and_of_a_crd() {
         };
         assert_eq!(deletes("scope=\"resource\""), [""; 0]);
         assert_eq!(deletes("scope=\"namespace\"").len(), 1);
+
         machine.kubectl("delete crd widgets.example.com");
         eventually(PATIENCE, "the CRD's series are gone", || series(&["widgets"]).is_empty());
     });

@@ -82,6 +82,7 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
             "--audit-policy-file @policy.yaml --audit-log-path @audit/audit.log \
              --audit-webhook-config-file @webhook.yaml --audit-webhook-batch-max-wait 100ms",
         );
+
         machine.kubectl("create secret generic s --from-literal=password=hidden");
         machine.kubectl("create configmap c --from-literal=a=b");
         machine.kubectl("get configmap c");
@@ -100,6 +101,7 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
             (stages == ["ResponseStarted", "ResponseComplete"]).then_some(())
         };
         eventually_some(PATIENCE, "a watch has a beginning and an end", watches);
+
         let log = log();
         assert!(!log.contains("hidden") && !log.contains("aGlkZGVu"), "a secret is told: {log}");
         let secret = &events(&log, "secrets")[0];
@@ -115,10 +117,11 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
         ] {
             assert_eq!(secret.pointer(pointer).unwrap(), expected, "{pointer}: {secret}");
         }
-        let made = events(&log, "configmaps");
-        let made = made.iter().find(|event| event["verb"] == "create").unwrap();
-        assert_eq!(made["requestObject"]["data"]["a"], "b");
-        assert_eq!(made["responseObject"]["metadata"]["name"], "c");
+
+        let created = events(&log, "configmaps");
+        let created = created.iter().find(|event| event["verb"] == "create").unwrap();
+        assert_eq!(created["requestObject"]["data"]["a"], "b");
+        assert_eq!(created["responseObject"]["metadata"]["name"], "c");
 
         // The webhook gets the same events, and the rest is flushed at shutdown.
         machine.kubectl("delete configmap c");
@@ -178,19 +181,24 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
         );
         let mut server = serve(machine, &flags);
         machine.kubectl("create secret generic new --from-literal=a=other-text");
-        let begins = |name: &str, with: &str| {
+
+        let assert_prefix = |name: &str, prefix: &str| {
             let value = stored(machine, &format!("/registry/secrets/default/{name}"));
-            assert!(value.starts_with(with), "{name}: {value}");
+            assert!(value.starts_with(prefix), "{name}: {value}");
         };
-        begins("new", "k8s:enc:secretbox:v1:a:");
-        begins("old", "{");
+        assert_prefix("new", "k8s:enc:secretbox:v1:a:");
+        assert_prefix("old", "{");
+
         // An in-place restore encrypts objects that are plaintext in the backup.
         machine.kubectl("delete secret old");
         machine.knarr("restore --in-place @clear.knarr @data").success();
-        begins("old", "k8s:enc:secretbox:v1:a:");
+        assert_prefix("old", "k8s:enc:secretbox:v1:a:");
         machine.kubectl("create secret generic new --from-literal=a=other-text");
-        let a = |name: &str| machine.value(&format!("secret/{name}"), ".data.a");
-        assert_eq!((&*a("old"), &*a("new")), ("cGxhaW4tdGV4dA==", "b3RoZXItdGV4dA=="));
+        let value_of = |name: &str| machine.value(&format!("secret/{name}"), ".data.a");
+        assert_eq!(
+            (&*value_of("old"), &*value_of("new")),
+            ("cGxhaW4tdGV4dA==", "b3RoZXItdGV4dA==")
+        );
 
         machine.knarr("backup @secretbox.knarr @data").success();
         // An unchanged write re-encrypts with the current first provider.
@@ -200,11 +208,11 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
             &encryption("{aesgcm: {KEYS}}, {secretbox: {KEYS}}, {identity: {}}"),
         );
         server.line("the new configuration", |line| line.contains("reloaded the encryption"));
-        let all = machine.kubectl("get secrets -A -o json");
-        machine.kubectl_with("replace -f -", &all);
-        begins("new", "k8s:enc:aesgcm:v1:a:");
-        begins("old", "k8s:enc:aesgcm:v1:a:");
-        assert_eq!(a("old"), "cGxhaW4tdGV4dA==");
+        let secrets = machine.kubectl("get secrets -A -o json");
+        machine.kubectl_with("replace -f -", &secrets);
+        assert_prefix("new", "k8s:enc:aesgcm:v1:a:");
+        assert_prefix("old", "k8s:enc:aesgcm:v1:a:");
+        assert_eq!(value_of("old"), "cGxhaW4tdGV4dA==");
         let watched = machine.kubectl("get secret old -o json --watch --request-timeout=1s");
         assert!(watched.contains("cGxhaW4tdGV4dA=="), "{watched}");
 
@@ -225,11 +233,11 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
         // A backup has the keys.
         server.end(rustix::process::Signal::TERM);
         std::fs::remove_dir_all(machine.path("data")).unwrap();
-        let told = machine.knarr("restore @encrypted.knarr @data").success();
-        let (restored, _) = told.lines().find_map(|line| line.split_once(" was /")).unwrap();
+        let output = machine.knarr("restore @encrypted.knarr @data").success();
+        let (restored, _) = output.lines().find_map(|line| line.split_once(" was /")).unwrap();
         std::fs::rename(restored, machine.path("encryption.yaml")).unwrap();
         let _server = serve(machine, &flags);
-        assert_eq!(a("old"), "cGxhaW4tdGV4dA==");
+        assert_eq!(value_of("old"), "cGxhaW4tdGV4dA==");
     });
 }
 
@@ -399,11 +407,14 @@ fn authentication_config_is_reloaded_on_change() {
             curl.args(["-sk", "-o", "/dev/null", "-w", "%{http_code}"]);
             Outcome::of(curl.arg("https://127.0.0.1:6443/version")).success()
         };
+
         anonymous(true);
         let server = serve(machine, "--authentication-config @access.yaml");
         assert_eq!(answer(), "200");
+
         anonymous(false);
         eventually_some(PATIENCE, "the new rules", || (answer() == "401").then_some(()));
+
         // An invalid file leaves the old configuration in place.
         write(machine, "access.yaml", "anonymous: [");
         server.line("the refusal", |line| line.contains("keeping the old one"));

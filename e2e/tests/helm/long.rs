@@ -117,6 +117,7 @@ fn pending_release_is_repaired_in_place(machine: &Machine) {
     helm(machine, "install stuck repo/greeter-1.0.0.tgz");
     let secret = "secret/sh.helm.release.v1.stuck.v1";
     let uid = machine.value("cm/stuck", ".metadata.uid");
+
     let edit = "echo $0 | base64 -d | base64 -d | gunzip | sed s/deployed/pending-install/ | gzip \
                 | base64 -w0 | base64 -w0";
     let mut shell = Command::new("sh");
@@ -125,6 +126,7 @@ fn pending_release_is_repaired_in_place(machine: &Machine) {
     let labels = json!({"status": "pending-install"});
     let patch = json!({"metadata": {"labels": labels}, "data": {"release": release}});
     machine.kubectl(&format!("patch {secret} -p {patch}"));
+
     machine.apply(&chart("stuck", json!({"set": {"a": "repaired"}})).to_string());
     wait_for_text(machine, "stuck", "1.0.0 repaired chart chart chart");
     assert_eq!(machine.value("cm/stuck", ".metadata.uid"), uid);

@@ -86,8 +86,8 @@ impl Pod {
 }
 
 fn links(prefix: &str) -> Vec<String> {
-    let all = sh("ip -brief link");
-    let names = all.lines().filter_map(|line| line.split([' ', '@']).next());
+    let output = sh("ip -brief link");
+    let names = output.lines().filter_map(|line| line.split([' ', '@']).next());
     names.filter(|name| name.starts_with(prefix)).map(str::to_owned).collect()
 }
 
@@ -134,9 +134,10 @@ fn udev_does_not_replace_link_mac_addresses() {
         Pod::start(machine, "bridged");
 
         // Two Pods, DNS, the nodes' bridge and its port; the plugin's bridge and its port.
-        let all = [links("kn"), links("cnitest"), links("veth")].concat();
-        assert_eq!(all.len(), 7, "{all:?}");
-        let replaced: Vec<&String> = all.iter().filter(|link| udev.replaced_mac(link)).collect();
+        let interfaces = [links("kn"), links("cnitest"), links("veth")].concat();
+        assert_eq!(interfaces.len(), 7, "{interfaces:?}");
+        let replaced: Vec<&String> =
+            interfaces.iter().filter(|link| udev.replaced_mac(link)).collect();
         assert!(replaced.is_empty(), "udev replaced the MACs of {replaced:?}");
         assert!(!up.output().contains("restored"), "{}", up.output());
     });
@@ -212,6 +213,7 @@ fn pod_cannot_spoof_its_source_address_without_rp_filter() {
         let pod = Pod::start(machine, "pod");
         // As systemd-sysctl does where a file has `net.ipv4.conf.*.rp_filter = 0`.
         sh("for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 > $file; done");
+
         let listener = UdpSocket::bind("198.51.100.10:9000").unwrap();
         listener.set_read_timeout(Some(PATIENCE)).unwrap();
         let send = |from: &str| {
@@ -220,9 +222,10 @@ fn pod_cannot_spoof_its_source_address_without_rp_filter() {
                  s.bind(('{from}', 0)); s.sendto(b'x', ('198.51.100.10', 9000))\""
             )
         };
-        let other = send("10.42.0.200");
-        let own = send(&pod.ip);
-        pod.run(&format!("ip address add 10.42.0.200/32 dev lo; {other}; {own}")).success();
+
+        let spoofed = send("10.42.0.200");
+        let genuine = send(&pod.ip);
+        pod.run(&format!("ip address add 10.42.0.200/32 dev lo; {spoofed}; {genuine}")).success();
         assert_eq!(listener.recv_from(&mut [0; 9]).unwrap().1.ip().to_string(), pod.ip);
     });
 }
@@ -317,12 +320,14 @@ fn tunnel_and_its_rules_are_restored() {
             "ip address add 10.9.0.1/32 dev {bridge}; ip address del 10.9.0.1/24 dev {bridge}
              ip route add 10.9.0.2/32 dev {bridge}"
         ));
+
         let tunnel = format!("{}vx", &bridge[..6]);
         let is_whole = || {
             sh("ip route show proto 107").contains(&tunnel)
                 && sh("nft list tables").contains("-tunnels")
         };
         eventually(PATIENCE, "the first node has a tunnel", is_whole);
+
         for (change, repair) in [
             ("nft flush ruleset".to_owned(), "-tunnels, changed by nft"),
             (format!("ip link del {tunnel}"), "restored routes to other nodes"),
@@ -331,6 +336,7 @@ fn tunnel_and_its_rules_are_restored() {
             up.line(repair, |line| line.contains(repair));
             eventually(PATIENCE, "the tunnel is back", is_whole);
         }
+
         sh(&format!("ip link set {bridge} mtu 1400"));
         eventually(PATIENCE, "its MTU follows", || {
             sh(&format!("ip link show {tunnel}")).contains(" mtu 1344 ")
@@ -414,11 +420,13 @@ fn pods_work_beside_firewalld() {
         let up = start(machine, "", Some(&bus));
         let [a, b] = ["a", "b"].map(|name| Pod::start(machine, name));
         let trusted = || bus.firewall_cmd("--zone trusted --list-interfaces").success();
+
         let _firewalld = bus.firewalld();
         a.until_connected(&b);
         bus.firewall_cmd("--reload").success();
         a.until_connected(&b);
         assert_eq!(trusted().trim(), format!("{}+", &a.link()[..6]));
+
         drop(up);
         reset(machine, Some(&bus));
         assert_eq!(trusted().trim(), "");
@@ -435,10 +443,12 @@ fn beside_manager(
     let _manager = manager(&bus);
     sh("ip link add name canary type veth peer name other; ip link set canary up");
     eventually(PATIENCE, "it manages veths", || is_managed(&bus, "canary") == Some(true));
+
     let up = start(machine, "", Some(&bus));
     let [a, b] = ["a", "b"].map(|name| Pod::start(machine, name));
     eventually(PATIENCE, "it leaves Pods alone", || is_managed(&bus, &a.link()) == Some(false));
     a.until_connected(&b);
+
     drop(up);
     reset(machine, Some(&bus));
     assert_eq!(sh("find /run -name '*knarr*'"), "");
@@ -479,11 +489,13 @@ s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
 s.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
 to = ('ff02::1', 0, 0, socket.if_nametoindex('router'))
 s.sendto(bytes([134, 0, 0, 0, 64, 0, 7, 8] + [0] * 8), to)";
+
         let has_route = || sh("ip -6 route show default").contains("proto ra");
         eventually(PATIENCE, "the host has learned its route", || {
             Outcome::of(Command::new("/usr/bin/python3").args(["-c", advertise]));
             has_route()
         });
+
         let _up = start(machine, &format!("--nodes 2 {DUAL_STACK}"), None);
         machine.kubectl("cordon node-1-2");
         let pod = Pod::start(machine, "pod");
@@ -503,11 +515,13 @@ fn pods_get_the_mtu_of_the_uplink_or_of_the_flag() {
             ];
             assert!(both.iter().all(|link| link.contains(&format!(" mtu {mtu} "))), "{both:?}");
         };
+
         sh("ip link set uplink mtu 1400");
         let mut up = start(machine, "", None);
         assert_mtu("first", 1400);
         sh("ip route change default via 198.51.100.1 mtu 1380");
         assert_mtu("second", 1380);
+
         assert!(up.end(Signal::TERM).success());
         let _up = start(machine, "--pod-mtu 1300", None);
         assert_mtu("third", 1300);

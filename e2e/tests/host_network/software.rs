@@ -48,8 +48,10 @@ impl Udev {
             echo 0123456789abcdef0123456789abcdef > /run/id; mount --bind /run/id /etc/machine-id
             ln -s $(find $X -type f -name udevadm -perm -1) /run/systemd-udevd
             exec /run/systemd-udevd --debug";
+
         let udev = Running::start("udevd", &mut script("udev", start));
         udev.line("that it listens", |line| line.contains("Reading rules file"));
+
         let this = Self(udev);
         sh("ip link add name canary type bridge");
         assert!(this.replaced_mac("canary"), "this udev replaces no MAC");
@@ -97,6 +99,7 @@ impl Bus {
         let policy = format!("<policy context=\"default\">{allow}</policy>");
         fs::write(&config, format!("<busconfig><listen>{address}</listen>{policy}</busconfig>"))
             .unwrap();
+
         let mut daemon = Command::new("dbus-daemon");
         daemon.args(["--nofork", "--print-address", "--config-file"]).arg(config);
         let daemon = Running::start("dbus-daemon", &mut daemon);

@@ -59,19 +59,23 @@ impl<'a> Cluster<'a> {
         let containerd = Containerd::start(machine);
         containerd.import(&machine.archive("nginx"));
         configure(machine, &containerd);
+
         let files = ["certs all", "kubeconfig all", "etcd local", "control-plane all"];
         files.into_iter().chain(["kubelet-start"]).for_each(|name| phase(machine, name));
         fs::copy("/etc/kubernetes/super-admin.conf", machine.kubeconfig()).unwrap();
+
         let etcd = Running::start("etcd", Command::new("etcd").args(take_manifest("etcd")));
         let control_plane = [API_SERVER, CONTROLLER_MANAGER, SCHEDULER];
         let mut arguments = BTreeMap::from(control_plane.map(|name| (name, take_manifest(name))));
         arguments.insert(KUBELET, kubelet_arguments());
         let running = BTreeMap::new();
         let mut cluster = Self { machine, arguments, running, _etcd: etcd, containerd };
+
         cluster.run(API_SERVER, Implementation::Upstream);
         let objects = ["upload-config kubeadm", "bootstrap-token", "addon kube-proxy"];
         objects.into_iter().for_each(|name| phase(machine, name));
         cluster.arguments.insert(PROXY, take_proxy_daemon_set(machine));
+
         cluster.run(CONTROLLER_MANAGER, Implementation::Upstream);
         cluster.run(SCHEDULER, Implementation::Upstream);
         machine.wait("serviceaccount/default", "create");
@@ -82,6 +86,7 @@ impl<'a> Cluster<'a> {
     pub(crate) fn run(&mut self, component: &'static str, implementation: Implementation) {
         self.stop(component);
         eprintln!("starting {component} of {implementation:?}");
+
         let mut command = match implementation {
             Implementation::Upstream => Command::new(upstream(component)),
             Implementation::Knarr => self.machine.command(component),
@@ -89,6 +94,7 @@ impl<'a> Cluster<'a> {
         command.args(&self.arguments[component]).env_remove("KNARR_EVICTION_HARD");
         let name = format!("{component} of {implementation:?}");
         self.running.insert(component, Running::start(&name, &mut command));
+
         if component == API_SERVER {
             let is_ready = || self.machine.try_kubectl("get --raw /readyz").status.success();
             eventually(PATIENCE, "the API server is ready", is_ready);

@@ -55,12 +55,13 @@ pub(super) fn cgroup_root(machine: &Machine) -> String {
     let below = fs::read_dir(top).unwrap().map(|entry| entry.unwrap().path());
     let is_cgroup = |dir: &PathBuf| dir.join("cgroup.procs").exists();
     let top = top.to_owned();
+
     for hierarchy in if is_cgroup(&top) { vec![top] } else { below.filter(is_cgroup).collect() } {
-        let own = hierarchy.join(&name);
-        fs::create_dir_all(&own).unwrap();
+        let cgroup = hierarchy.join(&name);
+        fs::create_dir_all(&cgroup).unwrap();
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            if let Ok(all) = fs::read(hierarchy.join(file)) {
-                fs::write(own.join(file), all).unwrap();
+            if let Ok(inherited) = fs::read(hierarchy.join(file)) {
+                fs::write(cgroup.join(file), inherited).unwrap();
             }
         }
     }

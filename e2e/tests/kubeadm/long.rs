@@ -22,10 +22,12 @@ fn replace_and_restore(machine: &Machine, component: &'static str) {
         cluster.arguments.get_mut(elected).unwrap().push("--leader-elect=false".to_owned());
         cluster.run(elected, Upstream);
     }
+
     let web = Workload::create(machine, "web");
     let containers = web.containers();
     let client = web.poll();
     let mut previous = Workload::create(machine, "before");
+
     for (implementation, name) in [(Knarr, "replaced"), (Upstream, "restored")] {
         let inherited = previous.containers();
         cluster.run(component, implementation);
@@ -34,6 +36,7 @@ fn replace_and_restore(machine: &Machine, component: &'static str) {
         if component == PROXY {
             hand_over_rules(machine, implementation);
         }
+
         web.check_pod(name);
         previous.check_pod(name);
         assert_eq!(web.containers(), containers, "{component} of {implementation:?}");
@@ -140,12 +143,14 @@ fn kubeadm_join_discovers_a_knarr_cluster() {
         host::isolate(machine);
         let server = machine.start("server @data @kubeconfig");
         server.line("Ready", |line| line.starts_with("Ready"));
+
         let kubeadm = |args: &str| {
             let mut command = Command::new(upstream("kubeadm"));
             Outcome::of(
                 command.args(args.split_whitespace()).env("KUBECONFIG", machine.kubeconfig()),
             )
         };
+
         let join = kubeadm("token create --print-join-command").success();
         let join = join.replace("kubeadm join", "join phase kubelet-start -v 1");
         // It fails later, for lack of the ConfigMap kubeadm-config.
@@ -166,6 +171,7 @@ fn nftables_mode_serves_node_ports_only_on_the_primary_address() {
         let port = machine.value("service/outside", ".spec.ports[0].nodePort");
         Outcome::of(Command::new("ip").args("address add 192.0.2.7/32 dev lo".split(' ')))
             .success();
+
         let answers = |address: &str| {
             let url = format!("http://{address}:{port}");
             Outcome::of(Command::new("curl").args(["--noproxy", "*", "-m", "5", &url]))
@@ -173,6 +179,7 @@ fn nftables_mode_serves_node_ports_only_on_the_primary_address() {
                 .success()
         };
         eventually(PATIENCE, "upstream's iptables mode serves all", || answers("192.0.2.7"));
+
         let file = "/var/lib/kube-proxy/config.conf";
         let config = std::fs::read_to_string(file).unwrap();
         host::write(file, &config.replace("mode: \"\"", "mode: nftables"));

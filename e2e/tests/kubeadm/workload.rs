@@ -69,6 +69,7 @@ impl<'a> Workload<'a> {
         let cat = |files| machine.kubectl(&format!("exec deploy/{name} -c shell -- cat {files}"));
         assert_eq!(cat("/disk/file /memory/file"), "disk\nmemory\n");
         assert_eq!(cat("/var/run/secrets/kubernetes.io/serviceaccount/namespace"), "default");
+
         machine.kubectl(&format!(r#"patch configmap {name} -p {{"data":{{"value":"{value}"}}}}"#));
         // Upstream's kubelet updates volumes once a minute, or when the Pod changes.
         let mut change = 0;
@@ -91,8 +92,10 @@ impl<'a> Workload<'a> {
             lines.sort();
             lines
         };
+
         let before = resolver();
         assert!(before.contains(&"nameserver 10.96.0.10".to_owned()), "{before:?}");
+
         exec("killall sleep");
         let status = r#".status.containerStatuses[?(@.name=="shell")]"#;
         machine.wait(&format!("pod/{pod}"), &format!("jsonpath={{{status}.restartCount}}=1"));

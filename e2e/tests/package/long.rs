@@ -12,10 +12,11 @@ fn get_script_installs_a_server_and_an_agent_on_a_stock_host() {
     alone_within(LIMIT, |machine| {
         let tarball = machine.package(".tar.gz");
         run_script(&machine.path(""), "sign_tarball.sh", &[tarball.as_path()]);
-        let made = ["get.sh", "release.pub", "SHA256SUMS", "SHA256SUMS.minisig"];
-        let made = made.map(|name| machine.path(name));
+        let signed = ["get.sh", "release.pub", "SHA256SUMS", "SHA256SUMS.minisig"];
+        let signed = signed.map(|name| machine.path(name));
         let mut files = vec![tarball.as_path(), Path::new("/bin/busybox")];
-        files.extend(made.iter().map(PathBuf::as_path));
+        files.extend(signed.iter().map(PathBuf::as_path));
+
         let mut host = Host::boot(machine, &files);
         host.write("/run/guest.sh", include_str!("guest.sh"));
         for step in ["refusals", "server", "agent", "node"] {

@@ -11,6 +11,7 @@ use serde_json::Value;
 fn install(machine: &Machine, image: &str, manifest: &str) -> Running {
     let programs = cached("").parent().unwrap().join("programs");
     assert!(programs.join("stamp").exists(), "run scripts/fetch-programs first");
+
     // Pods must reach the API server.
     let up = machine.start(&UP.replace("--bind-address 127.0.0.1", ""));
     up.line("Ready", |line| line.starts_with("Ready"));
@@ -18,6 +19,7 @@ fn install(machine: &Machine, image: &str, manifest: &str) -> Running {
     // On a busy machine, importing 500 MB can exceed the time limit of `Machine::knarr`.
     let archive = programs.join(format!("{image}.tar"));
     Outcome::of(machine.command("images import @root").arg(archive)).success();
+
     let manifest = read(manifest)
         .replace("$PROGRAMS", programs.to_str().unwrap())
         .replace("$MACHINE", machine.path("").to_str().unwrap());
@@ -54,6 +56,7 @@ fn until(machine: &Machine, expected: &str, mut observe: impl FnMut() -> String)
             }
         }
     }
+
     let mut last = LogsOnPanic(machine, String::new());
     eventually(2 * PATIENCE, &format!("the output is {expected:?}"), || {
         last.1 = observe();
@@ -121,9 +124,11 @@ fn patroni_fails_over_without_losing_a_row() {
         let sql = |sql: &str| exec(machine, "client", &format!("psql -At -h db -c \"{sql}\"")).out;
         until(machine, "sync", || sql("select sync_state from pg_stat_replication"));
         sql("create table t as select 42 as n");
+
         let leader = || machine.value("endpoints/db", ".metadata.annotations.leader");
         until_value(machine, "endpoints/db-sync", ".metadata.annotations.sync_standby", "db-1");
         assert_eq!(leader(), "db-0");
+
         // The Pod's emptyDir is deleted with it.
         machine.kubectl("delete pod db-0");
         until(machine, "db-1", leader);
@@ -156,10 +161,12 @@ fn buildah_pushes_to_and_pulls_from_the_built_in_registry() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --registry"));
         up.line("Ready", |line| line.starts_with("Ready"));
+
         let mut build = Command::new("unshare");
         build.args(["--mount", "sh", "-ec", BUILDAH]).current_dir(machine.path(""));
         let tools = cached("").parent().unwrap().join("programs/containers.tar");
         Outcome::of(build.arg(tools)).success();
+
         for format in ["oci", "v2s2"] {
             let image = format!("--image localhost:5001/built:{format}");
             machine.kubectl(&format!("run {format} {image} --command -- /busybox sleep 1000"));
@@ -195,6 +202,7 @@ fn openvpn_connects_two_unprivileged_pods() {
         create_vpn_secret(machine);
         machine.wait("pod/server", "condition=Ready");
         machine.wait("pod/client", "condition=Ready");
+
         let fetch = |address: &str| {
             machine.try_kubectl(&format!("exec client -- timeout 5 busybox wget -qO- {address}"))
         };

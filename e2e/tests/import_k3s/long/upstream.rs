@@ -113,11 +113,13 @@ fn create_objects(machine: &Machine) {
     let wildcard = machine.path("k3s/server/tls/wildcard").display().to_string();
     let files = format!("--cert {wildcard}.crt --key {wildcard}.key");
     machine.kubectl(&format!("create secret tls wildcard -n kube-system {files}"));
+
     install_chart(machine, "traefik", "kube-system", include_str!("traefik.yaml"));
     let map = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: shop}\n\
                data: {revision: '{{ .Release.Revision }}'}";
     install_chart(machine, "shop", "default", map);
     machine.apply(include_str!("cluster.yaml"));
+
     for (name, class, annotation, _) in INGRESSES {
         let (namespace, host) = name.split_once('/').unwrap();
         let mut create = machine.kubectl_command(&format!(
@@ -129,6 +131,7 @@ fn create_objects(machine: &Machine) {
         }
         Outcome::of(&mut create).success();
     }
+
     let bound = || machine.values("pods -l app", ".items[*].spec.nodeName").len();
     eventually(PATIENCE, "the Pods are scheduled", || bound() == 4);
 }
@@ -150,10 +153,12 @@ fn assert_ingresses(machine: &Machine, report: &str) {
         let expected = if is_listed { &["404", "503"][..] } else { &[expected] };
         let has_status = || expected.contains(&&*status(machine, name, &[]));
         eventually(PATIENCE, &format!("{name} answers {expected:?}"), has_status);
+
         let ingress = format!("ingress -n {}", name.replace('/', " "));
         let has_address = || !machine.value(&ingress, ".status.loadBalancer.ingress").is_empty();
         eventually(PATIENCE, &format!("the status of {name}"), || has_address() != is_listed);
     }
+
     assert_eq!(section(report, "Will be partly served"), [""; 0]);
     let lost = subjects(report, "Will lose a protection");
     assert_eq!(lost, ["ConfigMap kube-system/ingress-nginx-controller"]);
@@ -172,10 +177,12 @@ fn assert_pods(machine: &Machine, report: &str, objects: &Value) {
             ["/kind", "/metadata/namespace", "/metadata/name", "/metadata/labels/app"].map(text);
         let subject = format!("{kind} {namespace}/{name}: ");
         let pods = format!("pods -n {namespace} -l app={app}");
+
         let Some(line) = refused.iter().find(|line| line.starts_with(&subject)) else {
             machine.wait(&pods, "condition=Ready");
             continue;
         };
+
         let causes = ["net.core.somaxconn", "\"spin\"", "violates PodSecurity"];
         let cause = causes.into_iter().find(|cause| line.contains(cause)).unwrap();
         eventually(PATIENCE, &format!("{subject}{cause}"), || {
