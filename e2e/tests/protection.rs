@@ -455,6 +455,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
         machine.wait("flowschema/narrow", "condition=Dangling=false");
         machine.kubectl("create serviceaccount busy");
         machine.kubectl("create rolebinding b --clusterrole=edit --serviceaccount=default:busy");
+
         let token = machine.kubectl("create token busy");
         let curl = |more: &[&str]| {
             let mut curl = Command::new("curl");
@@ -462,6 +463,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
             curl.args(more).arg("https://127.0.0.1:6443/api/v1/namespaces/default/configmaps");
             curl
         };
+
         let listed = Outcome::of(&mut curl(&[])).success();
         let uid = machine.value("flowschema/narrow", ".metadata.uid");
         assert!(listed.contains(&format!("x-kubernetes-pf-flowschema-uid: {uid}")), "{listed}");
@@ -475,6 +477,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
                     .then_some(())
             });
         };
+
         until_seat(false);
         let mut slow = curl(&["-X", "POST", "-T", "-", "-H", "Content-Type: application/json"]);
         let mut slow = slow.stdin(std::process::Stdio::piped()).spawn().unwrap();
@@ -483,10 +486,12 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
         assert!(refused.contains(" 429"), "{refused}");
         assert!(refused.contains("retry-after: 1") && refused.contains("Too many requests"));
         machine.kubectl("get configmaps");
+
         let metrics = machine.kubectl("get --raw /metrics");
-        let told = "apiserver_flowcontrol_rejected_requests_total{priority_level=\"narrow\",\
+        let series = "apiserver_flowcontrol_rejected_requests_total{priority_level=\"narrow\",\
                     flow_schema=\"narrow\",reason=\"concurrency-limit\"}";
-        assert!(metrics.contains(told), "{metrics}");
+        assert!(metrics.contains(series), "{metrics}");
+
         drop(slow.stdin.take());
         slow.wait().unwrap();
         until_seat(false);
@@ -530,9 +535,10 @@ fn cbor_is_accepted_and_served_with_its_feature_gate() {
         assert!(head.contains("content-type: application/cbor\r"), "{head}");
         let mut object = fs::read(&body).unwrap();
         assert_eq!(object[..3], [0xd9, 0xd9, 0xf7]);
+
         // In CBOR a one-byte string starts with 0x41.
-        let at = object.windows(4).position(|four| four == b"AaAb").unwrap();
-        object[at + 3] = b'x';
+        let offset = object.windows(4).position(|four| four == b"AaAb").unwrap();
+        object[offset + 3] = b'x';
         fs::write(machine.path("changed"), object).unwrap();
         let changed = format!("@{}", machine.path("changed").display());
         let cbor = "Content-Type: application/cbor";
@@ -540,9 +546,11 @@ fn cbor_is_accepted_and_served_with_its_feature_gate() {
         let head = ask(machine, "cbor", &put, "/c");
         assert!(head.contains(" 200"), "{head}");
         assert_eq!(machine.value("configmap/c", ".data.a"), "x");
+
         let head = ask(machine, "cbor", &[], "?watch=true&timeoutSeconds=1");
         assert!(head.contains("content-type: application/cbor-seq"), "{head}");
         assert!(fs::read(&body).unwrap().starts_with(b"\xd9\xd9\xf7\xa2DtypeEADDED"));
+
         // A client that prefers YAML gets YAML.
         let head = ask(machine, "yaml", &[], "/c");
         assert!(head.contains("content-type: application/yaml"), "{head}");
@@ -556,7 +564,8 @@ fn protobuf_is_served_for_objects_lists_and_watches_but_not_tables() {
         let _server = with_an_editor(machine, "");
         let body = || fs::read(machine.path("body")).unwrap();
         let protobuf = "vnd.kubernetes.protobuf";
-        for (accept, what, begins) in [
+
+        for (accept, path, prefix) in [
             (protobuf, "/c", &b"k8s\0\x0a\x0f\x0a\x02v1\x12\x09ConfigMap\x12"[..]),
             (protobuf, "", b"k8s\0\x0a\x13\x0a\x02v1\x12\x0dConfigMapList\x12"),
             (protobuf, "/none", b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Status\x12"),
@@ -566,15 +575,17 @@ fn protobuf_is_served_for_objects_lists_and_watches_but_not_tables() {
                 b"k8s\0\x0a\x27\x0a\x0emeta.k8s.io/v1\x12\x15PartialObjectMetadata\x12",
             ),
         ] {
-            let head = ask(machine, accept, &[], what);
+            let head = ask(machine, accept, &[], path);
             assert!(head.contains("content-type: application/vnd.kubernetes.protobuf\r"), "{head}");
             let body = body();
-            assert!(body.starts_with(begins), "{}", body.escape_ascii());
+            assert!(body.starts_with(prefix), "{}", body.escape_ascii());
         }
+
         let head = ask(machine, protobuf, &[], "?watch=true&timeoutSeconds=1");
         let media = "content-type: application/vnd.kubernetes.protobuf;stream=watch";
         assert!(head.contains(media), "{head}");
         assert_eq!(body()[4..11], *b"\x0a\x05ADDED");
+
         // Custom resources and tables have no protobuf encoding.
         let table = "vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io";
         let head = ask(machine, table, &[], "");
@@ -597,6 +608,7 @@ fn http2_connection_of_an_unauthenticated_client_is_closed() {
             curl.args(["-w", "%{stderr}%{num_connects}", "https://127.0.0.1:6443/livez?[1-5]"]);
             Outcome::of(&mut curl).err.matches('1').count()
         };
+
         assert_eq!(connections(&format!("Authorization: Bearer {}", token.trim())), 1);
         assert!(connections("Authorization: Bearer wrong") > 1);
         assert!(connections("Authorization:") > 1);

@@ -208,6 +208,7 @@ fn unreachable_catch_all_webhook_does_not_block_member_startup() {
         fs::write(machine.path("webhook.yaml"), webhook.replace(r#"[""]"#, "['*']")).unwrap();
         kubectl(machine, 0, &format!("apply -f {}", machine.path("webhook.yaml").display()))
             .success();
+
         first.end(Signal::TERM);
         let _second = ready(server(machine, 0, &flags.replace(".0/", ".16/")));
         kubectl(machine, 0, "delete validatingwebhookconfiguration down").success();
@@ -225,10 +226,12 @@ fn server_that_missed_the_rotations_serves_with_neither_old_key_nor_old_ca() {
         let run = |args: &str| crate::rotation::step(machine, &format!("{args} --data-dir @s0"));
         let pki = |n: usize, name: &str| machine.path(&format!("s{n}/pki/{name}"));
         let copy = |name: &str| fs::copy(pki(0, name), pki(1, name)).unwrap();
+
         far.end(Signal::TERM);
         sites_say(machine, 0, "UNREACHABLE");
         assert!(run("encryption rotate").success().contains("member s1 is down"));
         assert!(run("encryption prune --yes").failure().contains("down or behind: s1"));
+
         run("certificate rotate-ca prepare").success();
         copy("next-ca.pem");
         let refusal = run("certificate rotate-ca switch --catch-up-timeout 1s").failure();
@@ -237,10 +240,12 @@ fn server_that_missed_the_rotations_serves_with_neither_old_key_nor_old_ca() {
             run(&format!("certificate rotate-ca {step} --force")).success();
         }
         first.until_output("Ready: ", 4);
+
         says(&server(machine, 1, "--follower"), "encrypted with keys that this server lacks");
         copy("encryption.json");
         let _far = ready(server(machine, 1, "--follower"));
         kubectl(machine, 1, "get secrets -A").success();
+
         let ca = fs::read_to_string(pki(0, "ca.crt")).unwrap();
         assert_eq!(fs::read_to_string(pki(1, "ca.crt")).unwrap(), ca);
         let bundle = "get -n kube-system cm knarr-node-config -o jsonpath={.data.caBundle}";
@@ -289,6 +294,7 @@ fn member_keeps_its_site_and_name_without_the_flag() {
             ready(machine.start(&format!("server --bind-address 127.0.0.1 --data-dir @s0 {flags}")))
         };
         start("--site north").end(Signal::TERM);
+
         // The second start is like the first one after an upgrade.
         for _ in 0..2 {
             let mut server = start("");
@@ -339,9 +345,11 @@ fn server_token_outlasts_the_same_rotation_step_on_other_servers() {
             let args = format!("certificate rotate-ca {step} --force --data-dir @s{n}");
             crate::rotation::step(machine, &args).success()
         };
+
         rotate("prepare", 0);
         fs::copy(machine.path("s0/pki/next-ca.pem"), machine.path("s1/pki/next-ca.pem")).unwrap();
         far.until_output("Ready: ", 2);
+
         for step in ["switch", "finish"] {
             let ids = || [0, 1].map(|n| token_ids(machine, n)[1].clone());
             let old = ids();
@@ -359,15 +367,18 @@ fn promoted_follower_is_demoted_after_the_old_site_returns() {
         let mut near = ready(server(machine, 0, ""));
         let far = ready(server(machine, 1, "--follower"));
         near.end(Signal::KILL);
+
         let promote = || machine.knarr("sites promote s1 --data-dir @s1 --yes --others-are-off");
         eventually(PATIENCE, "the promotion", || promote().status.success());
         assert!(promote().success().contains("already promoted"));
+
         let demote = || machine.knarr("sites demote s1 --data-dir @s1 --yes");
         assert!(demote().failure().contains("last voter"));
         server(machine, 0, "").wait();
         let _near = ready(server(machine, 0, ""));
         far.until_output("run `knarr sites demote", 1);
         sites_say(machine, 1, "stored on 2 disks");
+
         eventually(PATIENCE, "the demotion", || demote().status.success());
         sites_say(machine, 0, "s0       voter      leader");
         sites_say(machine, 0, "s1       follower");
@@ -380,6 +391,7 @@ fn files_that_a_power_cut_has_emptied_do_not_stop_a_start() {
     alone(|machine| {
         let mut first = ready(server(machine, 0, ""));
         kubectl(machine, 0, "create configmap kept").success();
+
         let files = "format token server-token site superseded.json last-start.json pid \
                      admin.kubeconfig store/origin pki/admin.crt pki/apiserver.key \
                      pki/front-proxy-ca.crt pki/peers/server.crt";
@@ -389,6 +401,7 @@ fn files_that_a_power_cut_has_emptied_do_not_stop_a_start() {
             for name in files.split(' ') {
                 fs::write(machine.path(&format!("s0/{name}")), content).unwrap();
             }
+
             first = ready(server(machine, 0, ""));
             kubectl(machine, 0, "get configmap kept").success();
             let list = machine.knarr("token list --data-dir @s0").success();

@@ -90,10 +90,12 @@ fn unreachable_webhook_does_not_block_server_startup() {
             server.line("Ready", |line| line.starts_with("Ready"));
             server
         };
+
         let mut first = start("");
         machine.kubectl("delete service kubernetes");
         machine.apply(NO_SERVICES);
         first.end(Signal::TERM);
+
         let _second = start("--etcd-listen-client-urls https://127.0.0.1:2390");
         machine.kubectl("delete validatingwebhookconfiguration down");
         let ports = || machine.value("service/reserved-ports -n kube-system", ".spec.ports");

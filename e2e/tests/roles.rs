@@ -15,11 +15,13 @@ fn smoke(machine: &Machine) {
     machine.apply(&nginx(3));
     machine.kubectl("rollout status deployment/web --timeout=60s");
     machine.wait("deployment/web", READY_3);
+
     for address in machine.values("pods", ".items[*].status.podIP") {
         machine.page(&address);
     }
     let pod = machine.value("pods", ".items[0].metadata.name");
     assert!(machine.kubectl(&format!("logs {pod}")).contains("GET / HTTP/1.0"));
+
     machine.kubectl("delete deployment web --cascade=foreground --timeout=60s");
     assert_eq!(machine.kubectl("get pods,rs -o name"), "");
     machine.kubectl("create namespace brief");
@@ -78,12 +80,14 @@ fn server_and_agent_share_the_default_data_directory() {
             until_ready(machine, &server);
             server
         };
+
         let mut server = start_server();
         std::os::unix::fs::symlink(machine.path("root/var/lib/knarr"), machine.path("data"))
             .unwrap();
         let mut agent = agent(machine);
         assert!(server.end(rustix::process::Signal::TERM).success());
         let mut server = start_server();
+
         let status = machine.knarr(&format!("status {data} @root")).success();
         for process in [&server, &agent] {
             assert!(status.contains(&format!("(process {})", process.pid())), "{status}");
@@ -99,10 +103,12 @@ fn rootless_server_works_with_a_separate_agent() {
         let data = machine.path("nobody");
         fs::create_dir(&data).unwrap();
         std::os::unix::fs::chown(&data, Some(65534), Some(65534)).unwrap();
+
         let line = "server --data-dir @nobody/data --kubeconfig @nobody/admin.kubeconfig \
                     --bind-address 127.0.0.1";
         let server = Running::start("server", &mut machine.command_as_nobody(line));
         server.line("ready", |line| line.starts_with("Ready"));
+
         fs::copy(machine.path("nobody/admin.kubeconfig"), machine.kubeconfig()).unwrap();
         std::os::unix::fs::symlink(machine.path("nobody/data"), machine.path("data")).unwrap();
         let _agent = agent(machine);
@@ -116,15 +122,18 @@ fn every_component_recovers_from_sigkill() {
         let server_line = format!("kube-apiserver {SERVER}");
         let mut server = machine.start(&server_line);
         until_ready(machine, &server);
+
         let manager_line = "kube-controller-manager --pki-dir @data/pki \
                             --kubeconfig @data/controller-manager.kubeconfig";
         let scheduler_line = "kube-scheduler --kubeconfig @data/scheduler.kubeconfig";
         let mut manager = machine.start(manager_line);
         let mut scheduler = machine.start(scheduler_line);
         let mut agent_process = agent(machine);
+
         machine.import("nginx");
         machine.apply(&nginx(1));
         machine.wait("deployment/web", "condition=Available");
+
         for process in [&mut server, &mut manager, &mut scheduler, &mut agent_process] {
             process.end(Signal::KILL);
         }
@@ -133,6 +142,7 @@ fn every_component_recovers_from_sigkill() {
         let _manager = machine.start(manager_line);
         let _scheduler = machine.start(scheduler_line);
         let _agent = agent(machine);
+
         machine.kubectl("scale deployment/web --replicas=3");
         machine.wait("deployment/web", READY_3);
     });
@@ -143,9 +153,11 @@ fn agent_with_a_wrong_token_is_refused() {
     alone(|machine| {
         let server = machine.start(&format!("server {SERVER}"));
         until_ready(machine, &server);
+
         let wrong = "agent --server https://127.0.0.1:6443 --token nonsense --node-name n @root";
         let text = machine.knarr(wrong).failure();
         assert!(text.contains("knarr: ") && text.contains("token"), "{text}");
+
         let token = fs::read_to_string(machine.path("data/token")).unwrap();
         let (front, secret) = token.trim().rsplit_once('.').unwrap();
         let other: String = secret.chars().map(|c| if c == 'a' { 'b' } else { 'a' }).collect();

@@ -20,13 +20,15 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
 ";
 
 fn ask(address: &str, path: &str) -> Result<(), String> {
-    let told = |what: &str, error: std::io::Error| format!("{what}: {error}");
+    let describe = |what: &str, error: std::io::Error| format!("{what}: {error}");
     let to = address.parse().unwrap();
-    let mut stream = TcpStream::connect_timeout(&to, PATIENCE).map_err(|e| told("connect", e))?;
+    let mut stream =
+        TcpStream::connect_timeout(&to, PATIENCE).map_err(|e| describe("connect", e))?;
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").map_err(|error| told("write", error))?;
+
+    write!(stream, "GET {path} HTTP/1.0\r\n\r\n").map_err(|error| describe("write", error))?;
     let mut page = String::new();
-    stream.read_to_string(&mut page).map_err(|error| told("read", error))?;
+    stream.read_to_string(&mut page).map_err(|error| describe("read", error))?;
     if page.contains(" on ") { Ok(()) } else { Err(format!("an answer of {page:?}")) }
 }
 
@@ -44,7 +46,8 @@ impl Load {
         let stop = Arc::<AtomicBool>::default();
         let asked = Arc::<AtomicUsize>::default();
         let lost = Arc::<Mutex<Vec<String>>>::default();
-        let every = Duration::from_micros((1_000_000 * CLIENTS / rate) as u64);
+        let interval = Duration::from_micros((1_000_000 * CLIENTS / rate) as u64);
+
         let client = |_| {
             let stop = stop.clone();
             let asked = asked.clone();
@@ -54,14 +57,15 @@ impl Load {
                 let mut next = Instant::now();
                 while !stop.load(Ordering::Relaxed) {
                     asked.fetch_add(1, Ordering::Relaxed);
-                    if let Err(why) = ask(&address, path) {
-                        lost.lock().unwrap().push(why);
+                    if let Err(error) = ask(&address, path) {
+                        lost.lock().unwrap().push(error);
                     }
-                    next += every;
+                    next += interval;
                     thread::sleep(next.saturating_duration_since(Instant::now()));
                 }
             })
         };
+
         let clients = (0..CLIENTS).map(client).collect();
         Self { stop, asked, lost, clients }
     }
@@ -85,6 +89,7 @@ fn roll_under_load(machine: &Machine, path: &'static str, rate: usize) {
     machine.wait("deployment/web", READY_3);
     let address = format!("{}:80", machine.value("service/web", ".spec.clusterIP"));
     eventually(PATIENCE, "the Service responds", || ask(&address, path).is_ok());
+
     let load = Load::new(&address, path, rate);
     roll(machine, "rollout restart deployment/web");
     roll(machine, "set env deployment/web COLOUR=red");
@@ -93,9 +98,10 @@ fn roll_under_load(machine: &Machine, path: &'static str, rate: usize) {
     eventually(PATIENCE, "the old Pods are deleted", || {
         machine.values("pods -l app=web", ".items[*].metadata.name").len() <= 3
     });
-    let (asked, lost) = load.end();
-    assert!(asked > rate, "{asked} requests are no load");
-    assert!(lost.is_empty(), "{} of {asked} lost: {lost:?}", lost.len());
+
+    let (requests, lost) = load.end();
+    assert!(requests > rate, "{requests} requests are no load");
+    assert!(lost.is_empty(), "{} of {requests} lost: {lost:?}", lost.len());
 }
 
 #[test]

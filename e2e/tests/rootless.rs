@@ -42,6 +42,7 @@ impl<'a> User<'a> {
             fs::copy(machine.archive(image), machine.path(image)).unwrap();
         }
         std::os::unix::fs::symlink(home.join(".kube/config"), machine.kubeconfig()).unwrap();
+
         let flags = "--no-daemon --conf-file=/dev/null --no-resolv --no-hosts --bind-interfaces \
                      --listen-address=127.0.0.53 --local=/#/ --host-record=lan.example,";
         let mut dnsmasq = Command::new("dnsmasq");
@@ -99,6 +100,7 @@ impl<'a> User<'a> {
             let greet = |mut stream: std::net::TcpStream| drop(stream.write_all(b"hello"));
             std::thread::spawn(move || listener.incoming().flatten().for_each(greet));
         }
+
         for (target, is_open) in [
             ("lan.example 7001", true),
             ("host.knarr.internal 7001", true),
@@ -112,6 +114,7 @@ impl<'a> User<'a> {
             let Outcome { out, err, .. } = self.exec("stranger", &format!("nc {target}"));
             assert_eq!((out == "hello", err.contains("refused")), (is_open, !is_open), "{target}");
         }
+
         let listening = sh("ss -Hltn | awk '{ print $4 }'", &[]);
         let is_public = |it: &&str| !it.starts_with("127.") && !it.starts_with("[::1]");
         assert_eq!(listening.lines().filter(is_public).collect::<Vec<_>>(), ["0.0.0.0:7001"]);
@@ -278,6 +281,7 @@ fn forbidden_user_namespace_is_reported_with_its_remedy() {
         sh("mkdir $0; mount --rbind / $0", &[&root]);
         let here = std::env::current_dir().unwrap();
         std::os::unix::fs::chroot(&root).and_then(|()| std::env::set_current_dir(here)).unwrap();
+
         let checked = user.run("knarr check host");
         assert!(checked.out.contains("user.max_user_namespaces") && !checked.status.success());
         assert!(user.run("knarr create cluster").failure().contains("user.max_user_namespaces"));
@@ -292,6 +296,7 @@ fn mistakes_are_refused_and_remove_nothing() {
         let user = User::new(machine, "", String::new());
         user.run("cd; mkdir -p project/root; touch project/root/notes").success();
         user.run("cd; knarr up -d --data-dir data --root-dir node").success();
+
         for (line, expected) in [
             ("up -d --data-dir project", "notes is not knarr's"),
             ("reset --yes --data-dir project", "nothing was removed"),
@@ -303,6 +308,7 @@ fn mistakes_are_refused_and_remove_nothing() {
             assert!(error.contains(expected), "{line}: {error}");
         }
         assert_eq!(user.run("cd ~/project; find -mindepth 1").success(), "./root\n./root/notes\n");
+
         user.run("cd; knarr reset --yes --data-dir data --root-dir node").success();
         let error = machine.knarr("up @data @root --allow-host-loopback 80").failure();
         assert!(error.contains("only for a rootless cluster"), "{error}");

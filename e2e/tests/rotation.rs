@@ -90,14 +90,16 @@ mod long {
             let flags = "--servers 3 --nodes 2 --secrets-encryption";
             let up = start(machine, &format!("{} {flags}", knarr_e2e::UP));
             machine.kubectl("create secret generic s --from-literal k=v");
+
             step(machine, "encryption rotate @data").success();
-            for (at, name) in ["prepare", "switch", "finish"].into_iter().enumerate() {
+            for (index, name) in ["prepare", "switch", "finish"].into_iter().enumerate() {
                 step(machine, &format!("certificate rotate-ca {name} @data")).success();
-                up.until_output("Ready: ", at + 2);
+                up.until_output("Ready: ", index + 2);
             }
+
             for file in ["ca.crt", "encryption.json"] {
-                let own = read(machine, &format!("data/pki/{file}"));
-                assert_eq!(read(machine, &format!("data/servers/server-3/pki/{file}")), own);
+                let expected = read(machine, &format!("data/pki/{file}"));
+                assert_eq!(read(machine, &format!("data/servers/server-3/pki/{file}")), expected);
             }
             assert_eq!(machine.value("secret/s", ".data.k"), "dg==");
             machine.kubectl("get --raw /api/v1/nodes/node-1-2/proxy/healthz");

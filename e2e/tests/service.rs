@@ -78,20 +78,22 @@ impl Systemd {
 
 /// Enables a unit, with what `systemctl edit` would add to it and more variables.
 pub(crate) fn enable(machine: &Machine, units: &Path, name: &str, variables: &str) {
-    let at = machine.path("").display().to_string();
-    let more = format!(
-        "[Service]\nStandardOutput=append:{at}log\nStandardError=inherit\nWatchdogSec=10\n\
-         Environment=KNARR_DATA_DIR={at}data KNARR_ROOT_DIR={at}root KNARR_NODE_NAME=node-1 \
-         KNARR_KUBECONFIG={at}admin.kubeconfig KNARR_BIND_ADDRESS=127.0.0.1 \
+    let dir = machine.path("").display().to_string();
+    let drop_in = format!(
+        "[Service]\nStandardOutput=append:{dir}log\nStandardError=inherit\nWatchdogSec=10\n\
+         Environment=KNARR_DATA_DIR={dir}data KNARR_ROOT_DIR={dir}root KNARR_NODE_NAME=node-1 \
+         KNARR_KUBECONFIG={dir}admin.kubeconfig KNARR_BIND_ADDRESS=127.0.0.1 \
          KNARR_EVICTION_HARD=memory.available<100Mi {variables}\n"
     );
+
     let drop_ins = units.join(format!("{name}.service.d"));
     let wants = units.join("multi-user.target.wants");
     for folder in [&drop_ins, &wants] {
         fs::create_dir_all(folder).unwrap();
     }
-    fs::write(drop_ins.join("override.conf"), more).unwrap();
+    fs::write(drop_ins.join("override.conf"), drop_in).unwrap();
     symlink(format!("../{name}.service"), wants.join(format!("{name}.service"))).unwrap();
+
     for target in
         ["basic", "multi-user", "shutdown", "sysinit"].map(|name| format!("{name}.target"))
     {
@@ -109,6 +111,7 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
             .replace("@ROLE@", "up");
         fs::write(units.join("knarr.service"), unit).unwrap();
         let systemd = Systemd::boot(machine, &units);
+
         // Units ordered after the service find a Ready node.
         let is_ready = ".status.conditions[?(@.type==\"Ready\")].status";
         assert_eq!(machine.value("node/node-1", is_ready), "True");
@@ -116,6 +119,7 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
         let log = Running::start("log", tail.args(["-n", "+1", "-F"]).arg(machine.path("log")));
         let ready = || log.line("Ready", |line| line.starts_with("Ready"));
         ready();
+
         machine.import("busybox");
         machine.kubectl("run pod --image busybox:1 --image-pull-policy Never -- sleep 1000");
         machine.wait("pod/pod", "condition=Ready");
@@ -130,11 +134,12 @@ fn systemd_service_starts_at_boot_and_restarts_keep_pods_running() {
         assert_eq!(machine.kubectl("exec pod -- echo here"), "here\n");
 
         // A responsive process keeps feeding the watchdog.
-        let heard = || systemd.property("WatchdogTimestampMonotonic");
-        let before = heard();
-        eventually(PATIENCE, "the watchdog is notified", || heard() != before);
+        let last_ping = || systemd.property("WatchdogTimestampMonotonic");
+        let before = last_ping();
+        eventually(PATIENCE, "the watchdog is notified", || last_ping() != before);
         let state = ["Result", "NRestarts", "MainPID"].map(|name| systemd.property(name));
         assert_eq!(state, ["success", "0", &second]);
+
         // systemd restarts one that hangs.
         systemd.ctl("kill --kill-whom=main --signal=STOP knarr");
         ready();
@@ -153,10 +158,12 @@ fn agent_extends_its_start_timeout_while_its_server_does_not_answer() {
         let _silent = std::net::TcpListener::bind("127.0.0.1:6443").unwrap();
         let systemd = UnixDatagram::bind(machine.path("notify")).unwrap();
         systemd.set_read_timeout(Some(PATIENCE)).unwrap();
+
         let token = format!("K10{}::abcdef.0123456789abcdef", "0".repeat(64));
         let mut agent = machine
             .command(&format!("agent @root --server https://127.0.0.1:6443 --token {token}"));
         let _agent = Running::start("agent", agent.env("NOTIFY_SOCKET", machine.path("notify")));
+
         let mut message = [0; 1024];
         let length = systemd.recv(&mut message).unwrap();
         let message = String::from_utf8_lossy(&message[..length]);

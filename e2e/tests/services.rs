@@ -73,16 +73,19 @@ fn kube_proxy_runs_standalone() {
         };
         address("add");
         let backend = TcpListener::bind("192.0.2.9:80").unwrap();
+
         let server = machine.server();
         let kubeconfig = machine.kubeconfig();
         let line = format!("kube-proxy --kubeconfig {} @root", kubeconfig.display());
         let proxy = machine.start(&line);
         machine.apply(SERVICE);
         machine.apply(&slice(&["192.0.2.9".to_owned()]));
+
         until_served(ADDRESS);
         assert!(get("127.0.0.1:10256", "/healthz").starts_with("HTTP/1.1 200"));
         let metrics = get("127.0.0.1:10249", "/metrics");
         assert!(metrics.contains("\nkubeproxy_sync_proxy_rules_service_changes_total "));
+
         drop((proxy, server, backend));
         machine.knarr("reset --yes @data @root").success();
         address("del");

@@ -47,9 +47,10 @@ impl<'a> Site<'a> {
         let scheme = if self.known.contains("https:") { "https" } else { "http" };
         let peer = format!("{scheme}://10.9.0.{n}:2380");
         let client = format!("http://10.9.0.{n}:2379");
-        let at = self.machine.path(name).display().to_string();
+        let dir = self.machine.path(name).display().to_string();
+
         let mut command = self.inside(self.machine.binary().to_str().unwrap());
-        command.args(["-v", "1", "etcd", "--name", name, "--site", name, "--data-dir", &at]);
+        command.args(["-v", "1", "etcd", "--name", name, "--site", name, "--data-dir", &dir]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(["--listen-client-urls", &client]);
         command.args(["--initial-cluster", self.known]);
@@ -104,8 +105,8 @@ impl<'a> Site<'a> {
 
     /// The output of `knarr sites` at this site.
     fn sites(&self) -> Value {
-        let told = self.machine.knarr(&format!("sites --data-dir @{} -o json", self.name));
-        serde_json::from_str(&told.success()).unwrap()
+        let outcome = self.machine.knarr(&format!("sites --data-dir @{} -o json", self.name));
+        serde_json::from_str(&outcome.success()).unwrap()
     }
 
     /// Waits until its member leads.
@@ -124,15 +125,16 @@ impl<'a> Site<'a> {
     fn wait_for_costs(&self, costs: &[(&str, &str)], copies: u64) -> Value {
         let began = Instant::now();
         loop {
-            let told = self.sites();
-            let is_so = |(site, cost): &(&str, &str)| {
-                let sites = told["sites"].as_array().unwrap();
-                sites.iter().any(|row| row["site"] == *site && row["loss"] == *cost)
+            let status = self.sites();
+            let has_cost = |(site, cost): &(&str, &str)| {
+                let sites = status["sites"].as_array().unwrap();
+                sites.iter().any(|entry| entry["site"] == *site && entry["loss"] == *cost)
             };
-            if costs.iter().all(is_so) && told["copies"] == copies {
-                return told;
+            if costs.iter().all(has_cost) && status["copies"] == copies {
+                return status;
             }
-            assert!(began.elapsed() < PATIENCE, "{} does not say {costs:?}: {told:#}", self.name);
+
+            assert!(began.elapsed() < PATIENCE, "{} does not say {costs:?}: {status:#}", self.name);
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -151,15 +153,15 @@ fn role(sites: &Value, name: &str) -> String {
 
 /// Starts two near sites, a witness and a far follower, and waits until all serve.
 fn build_all(machine: &Machine) -> [Site<'_>; 4] {
-    let all =
+    let sites =
         [(1, "north", ""), (2, "south", ""), (3, "room", "--witness"), (4, "far", "--follower")];
-    let all = all.map(|(n, name, flags)| {
+    let sites = sites.map(|(n, name, flags)| {
         let mut site = Site::build(machine, n, name, flags);
         site.start();
         site
     });
-    all.iter().for_each(Site::ready);
-    all
+    sites.iter().for_each(Site::ready);
+    sites
 }
 
 #[test]
@@ -168,8 +170,8 @@ fn group_survives_the_loss_of_any_one_site() {
         let [north, south, room, mut far] = build_all(machine);
         let fine = [("north", "None"), ("south", "None"), ("room", "None"), ("far", "None")];
         north.put("first");
-        let told = south.wait_for_costs(&fine, 3);
-        let roles = ["north", "south", "room", "far"].map(|name| role(&told, name));
+        let status = south.wait_for_costs(&fine, 3);
+        let roles = ["north", "south", "room", "far"].map(|name| role(&status, name));
         assert_eq!(roles, ["voter", "voter", "witness", "follower"]);
 
         // The far site serves reads, and writes do not wait for it.
@@ -186,23 +188,26 @@ fn group_survives_the_loss_of_any_one_site() {
         // Lose the leader's site, then the other near site.
         let mut near = [north, south];
         for round in 0..2 {
-            let leads = usize::from(leader(&near[0].sites()) == "south");
-            let kept: Vec<String> = (0..20).map(|n| format!("kept-{round}-{n}")).collect();
-            kept.iter().for_each(|key| near[leads].put(key));
-            near[leads].lose();
-            let left = &near[1 - leads];
-            left.put(&format!("after-{round}"));
-            for key in &kept {
-                let found = left.etcdctl(&format!("get {key} --print-value-only")).success();
+            let leader_index = usize::from(leader(&near[0].sites()) == "south");
+            let keys: Vec<String> = (0..20).map(|n| format!("kept-{round}-{n}")).collect();
+            keys.iter().for_each(|key| near[leader_index].put(key));
+
+            near[leader_index].lose();
+            let survivor = &near[1 - leader_index];
+            survivor.put(&format!("after-{round}"));
+            for key in &keys {
+                let found = survivor.etcdctl(&format!("get {key} --print-value-only")).success();
                 assert_eq!(found, format!("in-{key}\n"), "an acknowledged write is lost");
             }
+
             // The follower has a copy too, but does not vote: losing this site would stop writes.
-            left.wait_for_costs(&[(left.name, "Availability"), ("room", "Availability")], 2);
+            survivor
+                .wait_for_costs(&[(survivor.name, "Availability"), ("room", "Availability")], 2);
             far.lose();
-            left.put("alone");
-            left.wait_for_costs(&[(left.name, "Entries")], 1);
+            survivor.put("alone");
+            survivor.wait_for_costs(&[(survivor.name, "Entries")], 1);
             far.rebuild();
-            near[leads].rebuild();
+            near[leader_index].rebuild();
             near[0].wait_for_costs(&fine, 3);
         }
 
@@ -221,6 +226,7 @@ fn group_survives_the_loss_of_any_one_site() {
             let bytes = fs::read(file.path()).unwrap_or_default();
             assert!(!bytes.windows(4).any(|part| part == b"in-k"), "{file:?} has objects");
         }
+
         let process = room.member.as_ref().unwrap().pid().as_raw_nonzero();
         let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
         let resident = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
@@ -234,15 +240,16 @@ fn group_survives_the_loss_of_any_one_site() {
 #[test]
 fn leader_steps_down_in_a_one_way_partition() {
     alone(|machine| {
-        let all = build_all(machine);
-        all[0].wait_for_costs(&[("north", "None"), ("south", "None"), ("room", "None")], 3);
+        let sites = build_all(machine);
+        sites[0].wait_for_costs(&[("north", "None"), ("south", "None"), ("room", "None")], 3);
         let nft = |site: &Site<'_>, rules: &str| {
             Outcome::of(site.inside("nft").arg(rules)).success();
         };
+
         for hook in ["input", "output"] {
-            let leads = usize::from(leader(&all[0].sites()) == "south");
-            let old = &all[leads];
-            let other = &all[1 - leads];
+            let leader_index = usize::from(leader(&sites[0].sites()) == "south");
+            let old = &sites[leader_index];
+            let other = &sites[1 - leader_index];
             let way = if hook == "input" { "iifname" } else { "oifname" };
             nft(
                 old,
@@ -251,9 +258,11 @@ fn leader_steps_down_in_a_one_way_partition() {
                      drop; }}; }}"
                 ),
             );
+
             other.put(&format!("without-{hook}"));
             let refused = old.etcdctl(&format!("--command-timeout 2s put cut-{hook} x"));
             assert!(!refused.status.success(), "two members take writes");
+
             nft(old, "flush ruleset");
             other.wait_for_costs(&[("north", "None"), ("south", "None"), ("room", "None")], 3);
             let read = old.etcdctl(&format!("get without-{hook} --print-value-only"));
@@ -321,16 +330,19 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
         far.measures("knarr_group_follower_lag_limit_seconds", |limit| limit == 5.0);
         far.measures("knarr_group_entries_behind", |entries| entries == 0.0);
         far.measures("knarr_group_lag_seconds", |lag| lag < 1.0);
+
         far.place.cut_off();
         north.put("unseen");
         let refused = far.etcdctl("--command-timeout 2s put apart x");
         assert!(!refused.status.success(), "both cities take writes");
         far.measures("knarr_group_lag_seconds", |lag| lag >= 2.0);
+
         [&mut north, &mut south, &mut room].into_iter().for_each(Site::lose);
         far.place.reconnect();
-        let told = promote().success();
-        assert!(told.contains("The last revision received is 2;"), "{told}");
-        assert!(told.contains("The newest known revision is 2,"), "{told}");
+        let report = promote().success();
+        assert!(report.contains("The last revision received is 2;"), "{report}");
+        assert!(report.contains("The newest known revision is 2,"), "{report}");
+
         far.put("after");
         let get = |site: &Site<'_>, key: &str| {
             site.etcdctl(&format!("get {key} --print-value-only")).success()
@@ -344,6 +356,7 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
         for site in [&north, &south] {
             site.ready();
             assert_eq!([get(site, "after"), get(site, "unseen")], ["in-after\n", ""]);
+
             let folders = fs::read_dir(machine.path(site.name)).unwrap().flatten();
             let lists = folders.map(|folder| folder.path().join("lost-writes.txt"));
             let lists: Vec<String> = lists.flat_map(fs::read_to_string).collect();
@@ -358,12 +371,13 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
         far.wait_for_costs(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
 
         // The witness rejoins as a new member, without its earlier votes.
-        let id = |told: &Value| {
-            let members = told["members"].as_array().unwrap();
+        let id = |report: &Value| {
+            let members = report["members"].as_array().unwrap();
             let room = members.iter().find(|member| member["name"] == "room");
             room.map(|room| room["id"].as_str().unwrap().to_owned())
         };
         assert_eq!(id(&far.sites()), None);
+
         room.place.reconnect();
         room.start();
         let member = room.member.as_mut().unwrap();
@@ -371,8 +385,8 @@ fn promoted_follower_site_continues_alone_and_old_sites_rejoin() {
         member.wait();
         room.start();
         room.ready();
-        let told = far.wait_for_costs(&[("room", "None"), ("far", "None")], 3);
-        assert_ne!(id(&told), id(&before), "its promises are asked of somebody who forgot them");
+        let report = far.wait_for_costs(&[("room", "None"), ("far", "None")], 3);
+        assert_ne!(id(&report), id(&before), "its promises are asked of somebody who forgot them");
     });
 }
 
@@ -387,11 +401,13 @@ fn peer_certificate(machine: &Machine, n: u8, name: &str) -> String {
         Outcome::of(Command::new("openssl").current_dir(&dir).args(line.split_whitespace()))
             .success();
     };
+
     if fs::create_dir(&dir).is_ok() {
         openssl("ca", "");
     }
     let signed = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE";
     openssl(name, &format!("{signed} -addext subjectAltName=IP:10.9.0.{n}"));
+
     let dir = dir.display();
     format!(
         "--peer-cert-file {dir}/{name}.crt --peer-key-file {dir}/{name}.key \
@@ -402,7 +418,7 @@ fn peer_certificate(machine: &Machine, n: u8, name: &str) -> String {
 #[test]
 fn remote_voter_completes_the_quorum_without_a_witness() {
     alone(|machine| {
-        let all = [(1, "north", 2), (2, "south", 1), (4, "far", 0)].map(|(n, name, priority)| {
+        let sites = [(1, "north", 2), (2, "south", 1), (4, "far", 0)].map(|(n, name, priority)| {
             let tls = peer_certificate(machine, n, name);
             let flags = format!("{tls} --leader-priority {priority} --linearizable-reads lease");
             let mut site = Site::build(machine, n, name, &flags);
@@ -411,8 +427,9 @@ fn remote_voter_completes_the_quorum_without_a_witness() {
             site.start();
             site
         });
-        all.iter().for_each(Site::ready);
-        let [mut north, mut south, far] = all;
+        sites.iter().for_each(Site::ready);
+        let [mut north, mut south, far] = sites;
+
         north.put("first");
         north.wait_for_costs(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
 

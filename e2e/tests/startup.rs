@@ -20,6 +20,7 @@ pub fn refusals() -> Vec<(String, Value)> {
     let policy = json!({"matchConstraints": {"resourceRules": rules},
         "validations": [{"expression": "false"}]});
     let binding = json!({"policyName": "refuse", "validationActions": ["Deny"]});
+
     let admission = [
         (
             "ValidatingWebhookConfiguration",
@@ -36,6 +37,7 @@ pub fn refusals() -> Vec<(String, Value)> {
             "metadata": {"name": "refuse"}, field: value});
         (format!("/registry/{plural}/refuse"), object)
     });
+
     let quota = ("/registry/resourcequotas/kube-system/refuse".to_owned(), quota);
     [quota].into_iter().chain(admission).collect()
 }
@@ -57,16 +59,19 @@ fn server_and_node_restart_although_admission_refuses_everything() {
             machine.apply(&object.to_string());
         }
         assert!(up.end(Signal::TERM).success());
+
         // The node needs new certificates, and the server a new token.
         fs::remove_file(machine.path("root/var/lib/knarr/node/serving.crt")).unwrap();
         fs::write(machine.path("data/token"), "").unwrap();
         let up = machine.start(UP);
         up.until_output("node registered", 1);
         machine.kubectl("get service kubernetes");
+
         let refusal = machine
             .try_kubectl("create configmap a --as system:apiserver --as-group system:masters")
             .failure();
         assert!(refusal.contains("down.example.com"), "{refusal}");
+
         let token = machine.path("data/token").display().to_string();
         let agent = machine.start(&format!(
             "agent --root-dir @other --node-name other --kubelet-port 11250 \
@@ -74,6 +79,7 @@ fn server_and_node_restart_although_admission_refuses_everything() {
         ));
         agent.until_output("down.example.com", 2);
         drop(agent);
+
         remove_refusals(machine);
         up.line("Ready", |line| line.starts_with("Ready"));
     });
@@ -88,13 +94,16 @@ fn api_is_served_until_the_node_can_start() {
         for file in kubelet.iter().map(String::as_str).chain(["data/last-start.json"]) {
             fs::write(machine.path(file), "").unwrap();
         }
+
         let holder = TcpListener::bind("0.0.0.0:10250").unwrap();
         let refusal = machine.knarr(&format!("{UP} --detach")).failure();
         assert!(refusal.contains("--kubelet-port") && refusal.contains("knarr down"), "{refusal}");
         machine.kubectl("create configmap still-there");
+
         drop(holder);
         let log = || fs::read_to_string(machine.path("root/var/log/knarr.log")).unwrap();
         eventually(PATIENCE, "the node starts", || log().contains("Ready: node"));
+
         machine.import("busybox");
         machine.kubectl("run a --image=busybox:1 --image-pull-policy=Never -- sleep 1000");
         machine.wait("pod/a", "condition=Ready");
@@ -125,17 +134,19 @@ fn oversized_objects() -> [Value; 4] {
         json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": "large"},
             "spec": spec})
     };
-    let doubled =
-        |at| json!({"name": format!("V{}", at + 1), "value": format!("$(V{at})$(V{at})")});
+    let doubled = |n| json!({"name": format!("V{}", n + 1), "value": format!("$(V{n})$(V{n})")});
     let env: Value =
         [json!({"name": "V0", "value": "x"})].into_iter().chain((0..40).map(doubled)).collect();
     let pod = json!({"containers": [{"name": "c", "image": "busybox:1", "env": env}]});
+
     let labels = json!({"app": "large"});
     let set = json!({"replicas": i32::MAX, "podManagementPolicy": "Parallel",
         "selector": {"matchLabels": labels},
         "template": {"metadata": {"labels": labels}, "spec": pod}});
-    let ports: Value = (1..=600).map(|at| json!({"name": format!("p{at}"), "port": at})).collect();
-    let ips: Value = (0..500).map(|at| format!("198.18.{}.{}", at / 250, 1 + at % 250)).collect();
+
+    let ports: Value = (1..=600).map(|n| json!({"name": format!("p{n}"), "port": n})).collect();
+    let ips: Value = (0..500).map(|n| format!("198.18.{}.{}", n / 250, 1 + n % 250)).collect();
+
     [
         object("v1", "Pod", pod),
         object("v1", "ResourceQuota", json!({"hard": {"pods": "0"}})),
@@ -155,6 +166,7 @@ fn oversized_objects_are_reported_and_can_be_deleted_after_a_restart() {
         for words in ["FailedCreate", "ServiceTooLarge", "variable V"] {
             eventually(PATIENCE, words, || machine.kubectl("get events").contains(words));
         }
+
         assert!(up.end(Signal::TERM).success());
         let _up = machine.up();
         machine.kubectl("delete statefulset,pod,service large --timeout=60s");

@@ -64,6 +64,7 @@ fn forged_mirror_pod_annotation_is_harmless() {
         let precious = machine.path("precious");
         fs::create_dir(&precious).unwrap();
         fs::write(precious.join("data"), "").unwrap();
+
         // The annotation holds the static Pod's UID, which names its directory.
         let mirror = format!("kubernetes.io/config.mirror: {}", precious.display());
         let liar = format!(
@@ -72,6 +73,7 @@ fn forged_mirror_pod_annotation_is_harmless() {
         machine.apply(&POD.replace("metadata: {name: web}\nspec:", &liar));
         machine.kubectl("wait pod/liar --for=delete --timeout=60s");
         assert!(precious.join("data").exists());
+
         machine.apply(&POD.replace("name: web", "name: honest"));
         let later = "annotate pod honest kubernetes.io/config.mirror=x";
         let refused = machine.try_kubectl(later).failure();

@@ -45,6 +45,7 @@ impl<'a> Host<'a> {
             command.current_dir(machine.path(""));
             command
         };
+
         Outcome::of(command("sh").args(["-ec", NETWORK, Stock::TAP])).success();
         let router = format!(
             "--no-daemon --conf-file=/dev/null --no-resolv --no-hosts --leasefile-ro --local=/#/ \
@@ -53,16 +54,19 @@ impl<'a> Host<'a> {
             Stock::MAC
         );
         let router = Running::start("dnsmasq", command("dnsmasq").args(router.split_whitespace()));
+
         fs::write(machine.path("registry.yml"), REGISTRY).unwrap();
         let mut serve = command("docker-registry");
         let registry = Running::start("registry", serve.args(["serve", "registry.yml"]));
         registry.line("listening", |line| line.contains("listening on"));
+
         for word in ["nginx", "busybox"] {
             let mut skopeo = command("skopeo");
             skopeo.args(["--insecure-policy", "copy", "--dest-tls-verify=false"]);
             skopeo.arg(format!("oci-archive:{}", machine.archive(word).display()));
             Outcome::of(skopeo.arg(format!("docker://10.0.2.2:5000/{word}:1"))).success();
         }
+
         let manifests =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/manifests/stock-host.yaml");
         let deb = machine.package(".deb");
@@ -107,11 +111,13 @@ impl<'a> Host<'a> {
         eventually(PATIENCE, &format!("the Service answers {when}"), || {
             self.exec("client", fetch).out.contains("web-")
         });
+
         eventually(PATIENCE, &format!("the Ingress answers {when}"), || {
             let mut curl = Command::new("curl");
             curl.args(["--noproxy", "*", "--max-time", "20", "-H", "Host: web.example", GUEST]);
             Outcome::of(&mut curl).out.contains("web-")
         });
+
         eventually(PATIENCE, &format!("the stranger has a network {when}"), || {
             self.exec("stranger", "nslookup web.default.svc.cluster.local").status.success()
         });

@@ -152,15 +152,17 @@ fn kubelet_enforces_read_write_once_pod_without_the_scheduler() {
         machine.import("busybox");
         machine.apply(SINGLE);
         machine.wait("pod/first", "condition=Ready");
+
         // A restarted agent still enforces it.
         up.end(Signal::KILL);
         let _up = machine.up();
         let events = machine.follow("events --for pod/second --watch");
         let second = SINGLE.replace("name: first", "name: second");
         machine.apply(&second.replace("spec:\n  term", "spec:\n  nodeName: node-1\n  term"));
-        let why = "volume uses the ReadWriteOncePod access mode and is already in use by another \
+        let message = "volume uses the ReadWriteOncePod access mode and is already in use by another \
                    pod";
-        events.line("why it waits", |line| line.contains(why));
+        events.line("why it waits", |line| line.contains(message));
+
         machine.kubectl("delete pod first");
         machine.wait("pod/second", "condition=Ready");
     });
@@ -172,13 +174,16 @@ fn claim_binds_to_a_statically_provisioned_volume() {
         let folder = machine.path("by-hand");
         fs::create_dir(&folder).unwrap();
         fs::write(folder.join("greeting"), "hello").unwrap();
+
         let _up = machine.up();
         machine.import("busybox");
         machine.apply(&STATIC.replace('@', &folder.display().to_string()));
         machine.wait("pod/reader", "condition=Ready");
+
         assert_eq!(machine.kubectl("exec reader -- cat /data/greeting"), "hello");
         let refused = machine.try_kubectl("exec reader -- touch /data/mine").failure();
         assert!(refused.contains("Read-only file system"), "{refused}");
+
         machine.kubectl("delete pod reader");
         machine.kubectl("delete pvc by-hand");
         machine.wait("pv/by-hand", "jsonpath={.status.phase}=Released");
@@ -227,6 +232,7 @@ fn local_block_volume_is_exposed_as_a_device() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
+
         let disk = LoopDevice::new(&machine.path("disk"));
         let affinity = "nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: \
              [{key: kubernetes.io/hostname, operator: In, values: [node-1]}]}]}}";
@@ -234,6 +240,7 @@ fn local_block_volume_is_exposed_as_a_device() {
         let uses = "volumeDevices: [{name: v, devicePath: /dev/disk}]";
         machine.apply(&by_hand(&volume, "Block", uses));
         machine.wait("pod/p", "condition=Ready");
+
         machine.kubectl("exec p -- dd if=/etc/hostname of=/dev/disk");
         assert_eq!(disk.head(), *b"p\n\0\0\0");
         machine.kubectl("delete pod p --timeout=60s");
@@ -259,18 +266,21 @@ fn nfs_volume_is_mounted_with_the_host_mount_helper() {
         let both = format!("lowerdir={}:/usr/sbin", dir.join("sbin").display());
         let overlay = ["-t", "overlay", "-o", &both, "overlay", "/usr/sbin"];
         Outcome::of(Command::new("mount").args(overlay)).success();
+
         let _up = machine.up();
         machine.import("busybox");
         let uses = "volumeMounts: [{name: v, mountPath: /v}]";
         let volume = "mountOptions: [nfsvers=4.2, hard]\n  nfs: {server: files, path: /data}";
         machine.apply(&by_hand(volume, "Filesystem", uses));
         machine.wait("pod/p", "condition=Ready");
+
         machine.kubectl("exec p -- touch /v/note");
         assert!(dir.join("export/data/note").exists());
-        let asked = fs::read_to_string(dir.join("asked")).unwrap();
-        let asked: Vec<&str> = asked.split_whitespace().collect();
-        assert_eq!(asked[0], "files:/data");
-        assert!(asked.last().unwrap().ends_with("nfsvers=4.2,hard"), "{asked:?}");
+        let arguments = fs::read_to_string(dir.join("asked")).unwrap();
+        let arguments: Vec<&str> = arguments.split_whitespace().collect();
+        assert_eq!(arguments[0], "files:/data");
+        assert!(arguments.last().unwrap().ends_with("nfsvers=4.2,hard"), "{arguments:?}");
+
         machine.kubectl("delete pod p --timeout=60s");
         assert!(dir.join("export/data/note").exists(), "it is the server's");
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
@@ -301,15 +311,18 @@ fn volume_whose_directory_is_missing_fails_to_mount() {
         machine.apply(SET);
         let pod = machine.values("statefulsets", ".items[*].metadata.name").remove(0) + "-0";
         machine.wait(&format!("pod/{pod}"), "condition=Ready");
+
         let claim = format!("pvc/{}", machine.value(&format!("pod/{pod}"), CLAIM_NAME));
         let volume = format!("pv/{}", machine.value(&claim, ".spec.volumeName"));
         let marks = machine.follow(&format!("get {volume} -w -o custom-columns=:.metadata"));
         marks.line("a used volume", |line| line.contains("pvc-") && !line.contains("unused"));
+
         let path = machine.value(&volume, ".spec.local.path");
         fs::rename(&path, machine.path("unplugged")).unwrap();
         machine.kubectl(&format!("delete pod {pod} --now"));
         let events = machine.follow("get events -w --field-selector reason=FailedMount");
         events.line("the path", |line| line.contains(&path) && line.contains("does not exist"));
+
         fs::rename(machine.path("unplugged"), &path).unwrap();
         machine.wait(&format!("pod/{pod}"), "condition=Ready");
     });
@@ -359,6 +372,7 @@ fn bound_local_volume_survives_pod_deletion_and_reset() {
         machine.import("busybox");
         let disk = machine.path("disk");
         fs::create_dir(&disk).unwrap();
+
         let run_pod = |file: &str| {
             machine.apply(&LOCAL.replace('@', disk.to_str().unwrap()));
             machine.wait("pod/p", "condition=Ready");
@@ -367,14 +381,17 @@ fn bound_local_volume_survives_pod_deletion_and_reset() {
             let pod = machine.path("root/var/lib/kubelet/pods").join(uid);
             assert!(pod.join("volumes/kubernetes.io~local-volume/disk").join(file).exists());
         };
+
         run_pod("first");
         machine.kubectl("delete pod p");
         run_pod("second");
+
         let is_bound =
             || fs::read_to_string("/proc/self/mountinfo").unwrap().contains("~local-vol");
         up.end(Signal::TERM);
         machine.knarr("down --stop-containers @data @root").success();
         assert!(!is_bound());
+
         let mut up = machine.up();
         eventually(PATIENCE, "the volume is bound again", is_bound);
         up.end(Signal::TERM);

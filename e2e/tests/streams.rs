@@ -48,8 +48,10 @@ fn exec_forwards_streams_and_the_exit_code() {
         assert_eq!((both.out.as_str(), both.status.code()), ("out\n", Some(7)), "{both}");
         assert!(both.err.starts_with("err\n"), "{both}");
         assert!(both.err.contains("command terminated with exit code 7"), "{both}");
+
         let cat = exec(machine, "-i", "cat; echo end", b"one\ntwo");
         assert_eq!(cat.success(), "one\ntwoend\n");
+
         let missing = machine.try_kubectl("exec box -- no-such-program").failure();
         assert!(missing.contains("no-such-program"), "{missing}");
         let refused = machine.try_kubectl("exec box -c nobody -- true").failure();
@@ -67,6 +69,7 @@ fn exec_transfers_large_input_and_output_intact() {
         assert_eq!((output.stdout.len(), output.stderr.len()), (50_000_000, 50_000_000));
         assert!(output.stdout.iter().all(|byte| *byte == 0), "the streams are apart");
         assert!(output.stderr.iter().all(|byte| *byte == b'e'), "the streams are apart");
+
         let input = vec![7; 20_000_000];
         assert_eq!(exec(machine, "-i", "wc -c", &input).success().trim(), "20000000");
         // A command that ends without reading its input, or a client whose input never ends.
@@ -115,12 +118,14 @@ impl Terminal {
     fn read_until(&mut self, wanted: &str) {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
         use std::io::Read;
+
         let deadline = std::time::Instant::now() + knarr_e2e::PATIENCE;
         while !self.seen.contains(wanted) {
             let left = deadline.saturating_duration_since(std::time::Instant::now());
             let left = Timespec { tv_sec: i64::try_from(left.as_secs()).unwrap(), tv_nsec: 0 };
             let mut fds = [PollFd::new(&self.master, PollFlags::IN)];
             let ready = poll(&mut fds, Some(&left)).unwrap();
+
             let mut buffer = [0; 4096];
             let count = if ready == 0 { Ok(0) } else { self.master.read(&mut buffer) };
             match count {
@@ -128,8 +133,9 @@ impl Terminal {
                 other => panic!("no {wanted:?} ({other:?}) in {:?}", self.seen),
             }
         }
-        let at = self.seen.find(wanted).unwrap() + wanted.len();
-        self.seen.drain(..at);
+
+        let end = self.seen.find(wanted).unwrap() + wanted.len();
+        self.seen.drain(..end);
     }
 }
 
@@ -147,15 +153,18 @@ fn exec_tty_is_resized_and_hangs_up_on_disconnect() {
         let command = &mut machine.kubectl_command("exec -it box -- sh");
         let mut terminal = Terminal::start(command, 100, 30);
         terminal.read_until("# ");
+
         terminal.say("tty; stty size; echo a-$((40+2))\n");
         terminal.read_until("/dev/pts/");
         terminal.read_until("30 100");
         terminal.read_until("a-42");
+
         terminal.say("while sleep 0.1; do stty size; done\n");
         terminal.resize(77, 22);
         terminal.read_until("22 77");
         terminal.say("\x03");
         terminal.read_until("# ");
+
         terminal.say("sleep 31415 & sleep 27182\n");
         // Wait until both run: a forked shell that has not yet exec'd may swallow the signal.
         await_processes(machine, "sleep 31415", 1);
@@ -175,6 +184,7 @@ fn exec_and_port_forward_work_over_spdy(machine: &Machine) {
         command.env("KUBECTL_PORT_FORWARD_WEBSOCKETS", "false");
         command
     };
+
     let exec = |script: &str, input: &[u8]| {
         let mut command = kubectl("exec -i -v 7 box -- sh -c");
         command.arg(script);
@@ -185,6 +195,7 @@ fn exec_and_port_forward_work_over_spdy(machine: &Machine) {
         std::thread::spawn(move || to.write_all(&input));
         Outcome::from(child.wait_with_output().unwrap())
     };
+
     let both = exec("echo out; echo err >&2; exit 7", b"");
     assert_eq!((both.out.as_str(), both.status.code()), ("out\n", Some(7)), "{both}");
     assert!(
@@ -193,10 +204,12 @@ fn exec_and_port_forward_work_over_spdy(machine: &Machine) {
     );
     let input = vec![b'a'; 5_000_000];
     assert!(exec("cat", &input).success().as_bytes() == input);
+
     let mut terminal = Terminal::start(&mut kubectl("exec -it box -- sh"), 100, 30);
     terminal.read_until("# ");
     terminal.say("stty size\n");
     terminal.read_until("30 100");
+
     exec("echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
     let mut forward =
         Running::start("port-forward", &mut kubectl("port-forward pod/box 18000:8000"));
@@ -229,12 +242,14 @@ fn exec_process_is_killed_when_its_client_disconnects() {
         let _up = with_box(machine);
         let mut quiet = machine.follow("exec box -- sleep 11111");
         await_processes(machine, "sleep 11111", 1);
+
         // A command that never reads: the client's close is queued behind its input.
         let mut command = machine.kubectl_command("exec -i box -- sleep 22222");
         command.stdin(std::fs::File::open("/dev/zero").unwrap());
         let mut deaf = Running::start("exec -i", &mut command_with_input(command));
         await_processes(machine, "sleep 22222", 1);
         std::thread::sleep(std::time::Duration::from_secs(1));
+
         quiet.end(rustix::process::Signal::KILL);
         deaf.end(rustix::process::Signal::KILL);
         await_processes(machine, "sleep 11111", 0);
@@ -261,11 +276,13 @@ fn attach_forwards_stdin_and_stdout_of_the_main_process(machine: &Machine) {
         r#", "stdin": true, "stdinOnce": true"#,
     ));
     machine.wait("pod/echo", "condition=Ready");
+
     let mut command = machine.kubectl_command("attach -i echo");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"one\ntwo\n").unwrap();
     let outcome = Outcome::from(child.wait_with_output().unwrap());
+
     assert_eq!(outcome.out, "got one\ngot two\nover\n", "{outcome}");
     machine.wait("pod/echo", "jsonpath={.status.phase}=Failed");
     assert_eq!(machine.kubectl("logs echo"), "got one\ngot two\nover\n");
@@ -289,18 +306,21 @@ fn concurrent_attaches_get_the_output_and_detach_independently(machine: &Machine
     let script = "i=0; while :; do i=$((i+1)); echo tick $i; sleep 0.1; done";
     machine.apply(&pod("ticks", script, ""));
     machine.wait("pod/ticks", "condition=Ready");
+
     let stays = machine.follow("attach ticks");
     let mut goes = machine.follow("attach ticks");
     let tick = |line: &str| line.starts_with("tick ");
+
     // The clients attach at different ticks, and each gets all later ones.
-    let first = |who: &Follow| {
-        let line = who.line("a tick", tick);
+    let first = |client: &Follow| {
+        let line = client.line("a tick", tick);
         line.strip_prefix("tick ").unwrap().parse::<u32>().unwrap()
     };
     let shared = format!("tick {}", first(&stays).max(first(&goes)) + 1);
-    for who in [&stays, &goes] {
-        who.line("the same tick", |line| line == shared);
+    for client in [&stays, &goes] {
+        client.line("the same tick", |line| line == shared);
     }
+
     goes.end(rustix::process::Signal::KILL);
     for _ in 0..10 {
         stays.line("another tick", tick);
@@ -345,6 +365,7 @@ fn slow_attach_client_gets_all_output(machine: &Machine) {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"go\n").unwrap();
+
     // The output exceeds all pipe and socket buffers, so the container blocks until it is read.
     std::thread::sleep(std::time::Duration::from_secs(2));
     let output = child.wait_with_output().unwrap();
@@ -377,12 +398,14 @@ fn cp_copies_a_directory_tree_in_both_directions(machine: &Machine) {
     let here = machine.path("tree");
     std::fs::create_dir_all(here.join("deep/er")).unwrap();
     let random: Vec<u8> =
-        (0..20_000_000u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+        (0..20_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     std::fs::write(here.join("deep/big"), &random).unwrap();
     std::fs::write(here.join("deep/er/small"), "small\n").unwrap();
+
     machine.kubectl(&format!("cp {} box:/tmp/there", here.display()));
     let back = machine.path("back");
     machine.kubectl(&format!("cp box:/tmp/there {}", back.display()));
+
     assert!(std::fs::read(back.join("deep/big")).unwrap() == random, "not the same bytes");
     assert_eq!(std::fs::read_to_string(back.join("deep/er/small")).unwrap(), "small\n");
     let sum = exec(machine, "", "cat /tmp/there/deep/big | wc -c", b"").success();
@@ -402,10 +425,12 @@ fn logs_are_followed_to_the_last_line_and_honour_options() {
         ));
         machine.wait("pod/ticks", "condition=Ready");
         machine.kubectl("exec ticks -- touch /go");
+
         let followed = machine.kubectl("logs -f ticks");
         let ticks: Vec<&str> = followed.lines().filter(|line| line.starts_with("tick")).collect();
         assert_eq!(ticks, ["tick 1", "tick 2", "tick 3", "tick 4", "tick 5"]);
         assert!(followed.ends_with("end"), "{followed:?}");
+
         assert_eq!(machine.kubectl("logs ticks --tail=1"), "end");
         let stamped = machine.kubectl("logs ticks --timestamps --tail=2");
         assert!(stamped.lines().all(|line| line.split_once('Z').is_some()), "{stamped}");
@@ -413,11 +438,13 @@ fn logs_are_followed_to_the_last_line_and_honour_options() {
         let since = machine.kubectl("logs ticks --since-time=2100-01-01T00:00:00Z");
         assert_eq!(since, "");
         assert_eq!(machine.kubectl("logs ticks --limit-bytes=4"), "tick");
+
         let none = machine.try_kubectl("logs ticks --previous").failure();
         assert!(
             none.contains("previous terminated container \"main\" in pod \"ticks\" not found"),
             "{none}"
         );
+
         let waiting = pod("never", "true", "").replace("busybox:1", "missing:1");
         machine.apply(&waiting);
         machine.wait(
@@ -455,6 +482,7 @@ fn port_forward_serves_parallel_connections_and_reports_refusals(machine: &Machi
     exec(machine, "", httpd, b"").success();
     let mut forward = machine.follow("port-forward pod/box 18000:8000 18001:8001");
     forward.line("forwarding", |line| line.contains("Forwarding from 127.0.0.1:18001"));
+
     let get = |page: &'static str| {
         std::thread::spawn(move || {
             use std::io::Read;
@@ -465,16 +493,18 @@ fn port_forward_serves_parallel_connections_and_reports_refusals(machine: &Machi
             answer
         })
     };
+
     let pages: Vec<_> =
-        (0..20).map(|at| get(if at % 2 == 0 { "index.html" } else { "big" })).collect();
-    for (at, page) in pages.into_iter().enumerate() {
+        (0..20).map(|n| get(if n % 2 == 0 { "index.html" } else { "big" })).collect();
+    for (n, page) in pages.into_iter().enumerate() {
         let page = page.join().unwrap();
-        if at % 2 == 0 {
+        if n % 2 == 0 {
             assert!(page.ends_with(b"hello\n"), "{}", String::from_utf8_lossy(&page));
         } else {
             assert!(page.len() > 3_000_000, "{} bytes", page.len());
         }
     }
+
     std::net::TcpStream::connect("127.0.0.1:18001").unwrap();
     forward.line("the refusal", |line| {
         line.contains("error forwarding port 8001") && line.contains("connection refused")
@@ -507,6 +537,7 @@ fn exec_attach_and_port_forward_require_the_create_verb() {
         machine.kubectl(&format!("create role reader --verb=get,list --resource={sessions}"));
         machine.kubectl("create rolebinding reader --role=reader --serviceaccount=default:reader");
         let token = machine.kubectl("create token reader");
+
         let as_reader = |args: &str| {
             let server = machine.kubectl("config view -o jsonpath={.clusters[0].cluster.server}");
             let ca = machine.kubectl(
@@ -522,6 +553,7 @@ fn exec_attach_and_port_forward_require_the_create_verb() {
             let mut command = machine.kubectl_command(args);
             Outcome::of(command.env("KUBECONFIG", path))
         };
+
         as_reader("get pod box").success();
         for args in ["exec box -- true", "attach box", "port-forward box 18000:80"] {
             let refused = as_reader(args).failure();
@@ -535,11 +567,13 @@ fn proxy_subresource_reaches_pods_and_nodes() {
     alone(|machine| {
         let _up = with_box(machine);
         exec(machine, "", "echo hello > /tmp/index.html; httpd -p 8000 -h /tmp", b"").success();
+
         let page =
             machine.kubectl("get --raw /api/v1/namespaces/default/pods/box:8000/proxy/index.html");
         assert_eq!(page, "hello\n");
         let health = machine.kubectl("get --raw /api/v1/nodes/node-1/proxy/healthz");
         assert_eq!(health, "ok");
+
         let refused = machine
             .try_kubectl("get --raw /api/v1/namespaces/default/pods/box:8009/proxy/")
             .failure();
@@ -602,6 +636,7 @@ fn streaming_sessions_leak_no_file_descriptors() {
         let _up = with_box(machine);
         exec(machine, "-i", "cat", b"warm").success();
         machine.kubectl("logs box");
+
         let before = descriptors();
         for _ in 0..10 {
             exec(machine, "-i", "cat; exit 1", b"x");
@@ -614,6 +649,7 @@ fn streaming_sessions_leak_no_file_descriptors() {
                 gone.end(rustix::process::Signal::KILL);
             }
         }
+
         // Allow for a few keep-alive connections, fewer than there were sessions.
         let deadline = std::time::Instant::now() + knarr_e2e::PATIENCE;
         while descriptors() > before + 5 {

@@ -83,9 +83,9 @@ impl Host<'_> {
     /// Waits until this server reports that any site may be lost.
     fn until_redundant(&self) {
         eventually(PATIENCE, "any site may be lost", || {
-            let told = self.machine.knarr(&format!("sites --data-dir @{} -o json", self.name));
-            let told: Value = serde_json::from_str(&told.success()).unwrap();
-            let sites = told["sites"].as_array().unwrap();
+            let status = self.machine.knarr(&format!("sites --data-dir @{} -o json", self.name));
+            let status: Value = serde_json::from_str(&status.success()).unwrap();
+            let sites = status["sites"].as_array().unwrap();
             !sites.is_empty() && sites.iter().all(|site| site["loss"] == "None")
         });
     }
@@ -220,6 +220,7 @@ fn credentials_are_renewed_across_more_than_a_year() {
         let at_a = a.serve(server);
         let mut at_b = b.serve(&format!("{server} {}", a.join()));
         let _at_w = w.serve(&format!("server --witness {}", a.join()));
+
         let manager = "--kubeconfig @a/controller-manager.kubeconfig --pki-dir @a/pki";
         let components = [
             w.start(&format!("kube-controller-manager {manager}")),
@@ -229,6 +230,7 @@ fn credentials_are_renewed_across_more_than_a_year() {
         eventually(PATIENCE, "they know b", || {
             components.iter().all(|it| it.output().contains(&b.address))
         });
+
         let check = |name| machine.knarr(&format!("certificate check --data-dir @{name} @root"));
         assert!(check("w").failure().contains("pki/peers/client.crt"));
 
@@ -241,13 +243,15 @@ fn credentials_are_renewed_across_more_than_a_year() {
         // The initial certificates have expired, and b reconnects to the servers that kept running.
         set_clock(machine, 0);
         eventually(PATIENCE, "it is today", || {
-            let made = b.kubectl("create configmap now --dry-run=server -o json");
+            let created = b.kubectl("create configmap now --dry-run=server -o json");
             let today = Outcome::of(Command::new("date").args(["-u", "+\"%FT"])).success();
-            made.contains(today.trim())
+            created.contains(today.trim())
         });
+
         at_b.end(Signal::TERM);
         let _at_b = b.serve(server);
         b.until_redundant();
+
         a.lose(at_a);
         b.kubectl("create deployment web --image nginx:1");
         eventually(PATIENCE, "controllers and scheduler go on", || {

@@ -105,6 +105,7 @@ fn downgrade_is_refused_before_any_write() {
             let dir = machine.path(dir);
             fs::create_dir_all(&dir).unwrap();
             fs::write(dir.join("format"), "99 9.0.0\n").unwrap();
+
             for command in commands {
                 let refused = machine.knarr(command).failure();
                 assert!(refused.contains("knarr 9.0.0 or newer"), "{command}: {refused}");
@@ -199,11 +200,13 @@ fn check_upgrade_lists_the_objects_that_it_affects() {
         machine.kubectl("create ingress open --rule b.example/=web:80");
         machine.kubectl("create service loadbalancer etcd --tcp 2380:2380");
         machine.kubectl("create service loadbalancer api --tcp 6443:443");
+
         machine.kubectl("create serviceaccount default");
         let ports = r#"{"spec":{"containers":[{"name":"c","image":"i","ports":
             [{"containerPort":1,"hostPort":179}]}]}}"#;
         let ports: String = ports.split_whitespace().collect();
         machine.kubectl(&format!("run bgp --image i --overrides {ports}"));
+
         let warnings = machine.knarr("check upgrade @data @root").success();
         let objects: Vec<_> = warnings.lines().filter_map(|line| line.split(": ").nth(1)).collect();
         let services = ["service default/api", "service default/etcd"];

@@ -18,11 +18,13 @@ fn answers_grpc_go(socket: &Path) -> bool {
     let authority = &authority.as_bytes()[..authority.len().min(126)];
     let block = [&[0x83, 0x86, 0x84, 0x41, authority.len() as u8], authority].concat();
     let frames = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, block.len() as u8, HEADERS, 5, 0, 0, 0, 1];
+
     let mut stream = UnixStream::connect(socket).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream
         .write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frames, &block].concat())
         .unwrap();
+
     loop {
         let mut header = [0; 9];
         stream.read_exact(&mut header).unwrap();

@@ -50,10 +50,11 @@ fn inside(machine: &Machine, line: &str) -> String {
 fn gone(machine: &Machine) {
     machine.kubectl("delete pod p --timeout=60s");
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
-    let own = machine.path("root/var/lib/kubelet/pods");
-    let left: Vec<_> = table.lines().filter(|line| line.contains(own.to_str().unwrap())).collect();
+    let pods_dir = machine.path("root/var/lib/kubelet/pods");
+    let left: Vec<_> =
+        table.lines().filter(|line| line.contains(pods_dir.to_str().unwrap())).collect();
     assert!(left.is_empty(), "still mounted: {left:#?}");
-    let pods = fs::read_dir(own).unwrap().count();
+    let pods = fs::read_dir(pods_dir).unwrap().count();
     assert_eq!(pods, 0, "folders of Pods are left");
 }
 
@@ -64,6 +65,7 @@ fn config_map_updates_reach_a_running_container() {
         machine.import("busybox");
         machine.kubectl("create configmap map --from-literal=key=one --from-literal=old=x");
         machine.kubectl("create secret generic secret --from-literal=key=hidden");
+
         let script = print_on_change(
             "echo $(for file in /map/key /part /both/* /secret/key; do cat $file; echo; done; \
              ls /map)",
@@ -75,8 +77,10 @@ fn config_map_updates_reach_a_running_container() {
         let mounts = "{name: map, mountPath: /map}, {name: both, mountPath: /both}, \
             {name: map, mountPath: /part, subPath: key}, {name: secret, mountPath: /secret}";
         run(machine, &pod(&script, volumes, mounts, ""));
+
         let log = machine.follow("logs -f p");
         log.line("the first version", |line| line == "one one one hidden key old");
+
         let patch = "patch configmap map --type=json -p \
             [{\"op\":\"replace\",\"path\":\"/data/key\",\"value\":\"two\"},\
             {\"op\":\"remove\",\"path\":\"/data/old\"}]";
@@ -84,10 +88,12 @@ fn config_map_updates_reach_a_running_container() {
         log.line("the second version", |line| line == "two one two hidden key");
         machine.kubectl("patch secret secret -p {\"stringData\":{\"key\":\"other\"}}");
         log.line("the other secret", |line| line == "two one two other key");
+
         machine.kubectl("create secret generic none --from-literal=b=new");
         log.line("an optional one that came", |line| line == "two one two new other key");
         machine.kubectl("delete secret none");
         log.line("an optional one that went", |line| line == "two one two other key");
+
         let written = machine.try_kubectl("exec p -- touch /map/new").failure();
         assert!(written.contains("Read-only file system"), "{written}");
         assert_eq!(inside(machine, "stat -L -c %a /map/key /secret/key"), "644\n400");
@@ -127,10 +133,12 @@ fn mounts_propagate_between_containers_and_are_cleaned_up() {
         assert!(shared.unwrap().success());
         let _up = machine.up();
         machine.import("busybox");
-        let place = machine.path("host");
-        fs::create_dir_all(place.join("inner")).unwrap();
-        fs::write(place.join("inner/file"), "of the node").unwrap();
-        let shown = place.display();
+
+        let host_dir = machine.path("host");
+        fs::create_dir_all(host_dir.join("inner")).unwrap();
+        fs::write(host_dir.join("inner/file"), "of the node").unwrap();
+        let shown = host_dir.display();
+
         let volumes =
             format!("{{name: host, hostPath: {{path: {shown}}}}}, {{name: v, emptyDir: {{}}}}");
         let mounts = "{name: v, mountPath: /v, mountPropagation: Bidirectional}, \
@@ -147,11 +155,13 @@ fn mounts_propagate_between_containers_and_are_cleaned_up() {
 ",
             print_on_change("cat /v/a/file")
         );
+
         run(machine, &[first, other].concat());
         let log = machine.follow("logs -f p -c other");
         log.line("what the first one mounted", |line| line == "of the node");
+
         gone(machine);
-        let kept = fs::read_to_string(place.join("inner/file")).unwrap();
+        let kept = fs::read_to_string(host_dir.join("inner/file")).unwrap();
         assert_eq!(kept, "of the node", "what a Pod mounted is not its own");
     });
 }
@@ -164,10 +174,12 @@ fn downward_api_volume_reflects_label_changes(machine: &Machine) {
         resource: limits.memory, divisor: 1Mi}}]}}";
     let script = print_on_change("echo $(cat /self/labels /self/deep/name /self/memory)");
     run(machine, &pod(&script, volumes, "{name: self, mountPath: /self}", ""));
+
     let log = machine.follow("logs -f p");
     log.line("its first labels", |line| line == "app=\"first\"p64");
     machine.kubectl("label pod p app=second --overwrite");
     log.line("its second labels", |line| line == "app=\"second\"p64");
+
     assert_eq!(inside(machine, "stat -L -c %a /self/memory"), "440");
     // The tmpfs has the size of the Pod's memory limit, in blocks of 4 KiB.
     assert_eq!(inside(machine, "stat -f -c %b /self"), "16384");
@@ -183,6 +195,7 @@ fn projected_token_is_bound_to_its_audience_and_pod() {
             {path: token, audience: vault, expirationSeconds: 600}}]}}";
         let user = "securityContext: {runAsUser: 1000, fsGroup: 2000}";
         run(machine, &pod(SLEEP, volumes, "{name: own, mountPath: /own}", user));
+
         let folder = "/var/run/secrets/kubernetes.io/serviceaccount";
         let review = |token: &str, audience: &str| {
             let review = format!(
@@ -193,14 +206,16 @@ fn projected_token_is_bound_to_its_audience_and_pod() {
             let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
             answer["status"]["user"]["username"].as_str().unwrap_or_default().to_owned()
         };
+
         let token = inside(machine, &format!("cat {folder}/token"));
-        let own = inside(machine, "cat /own/token");
+        let vault_token = inside(machine, "cat /own/token");
         let account = "system:serviceaccount:default:default";
         assert_eq!(
-            (review(&token, ""), review(&own, "\"vault\"")),
+            (review(&token, ""), review(&vault_token, "\"vault\"")),
             (account.into(), account.into())
         );
-        assert_eq!(review(&own, ""), "", "a token for others is none for the API server");
+        assert_eq!(review(&vault_token, ""), "", "a token for others is none for the API server");
+
         let shown = inside(machine, &format!("stat -L -c %a:%u:%g {folder}/token /own/token"));
         assert_eq!(shown, "640:1000:2000\n640:1000:2000");
         assert_eq!(inside(machine, &format!("cat {folder}/namespace")), "default");
@@ -228,13 +243,16 @@ fn empty_dir_is_shared_and_its_memory_size_limit_is_enforced(machine: &Machine) 
         ),
         print_on_change("cat /shared/file")
     );
+
     run(machine, &second);
     let log = machine.follow("logs -f p -c other");
     log.line("the other's file", |line| line == "mine");
+
     let fits = "exec p -c main -- dd if=/dev/zero of=/memory/file bs=1k count=";
     machine.kubectl(&format!("{fits}900"));
     let full = machine.try_kubectl(&format!("{fits}2000")).failure();
     assert!(full.contains("No space left on device"), "{full}");
+
     let shown = inside(machine, "stat -c %a:%g /disk /memory /disk/file");
     assert_eq!(shown, "2777:3000\n3777:3000\n644:3000");
     assert_eq!(inside(machine, "cat /memory/inner/file"), "mine");
@@ -242,14 +260,15 @@ fn empty_dir_is_shared_and_its_memory_size_limit_is_enforced(machine: &Machine) 
 }
 
 fn host_path_type_is_checked(machine: &Machine) {
-    let place = machine.path("host");
-    fs::create_dir(&place).unwrap();
-    fs::write(place.join("file"), "of the node").unwrap();
-    let place = place.display();
+    let host_dir = machine.path("host");
+    fs::create_dir(&host_dir).unwrap();
+    fs::write(host_dir.join("file"), "of the node").unwrap();
+    let host_dir = host_dir.display();
     let volume = |path: &str, kind: &str| {
-        format!("{{name: host, hostPath: {{path: {place}/{path}, type: {kind}}}}}")
+        format!("{{name: host, hostPath: {{path: {host_dir}/{path}, type: {kind}}}}}")
     };
     let mount = "{name: host, mountPath: /host, readOnly: true}";
+
     for (path, kind, wrong) in [
         ("file", "Directory", "a directory"),
         ("", "File", "a file"),
@@ -258,17 +277,19 @@ fn host_path_type_is_checked(machine: &Machine) {
         ("file", "BlockDevice", "a block device"),
     ] {
         machine.apply(&pod(SLEEP, &volume(path, kind), mount, ""));
-        let text = format!("hostPath type check failed: {place}/{path} is not {wrong}");
+        let text = format!("hostPath type check failed: {host_dir}/{path} is not {wrong}");
         let text = text.replace("/ is", " is");
         let events = machine.follow("events --for pod/p --watch");
         events.line(&text, |line| line.replace("/ is", " is").contains(&text));
         gone(machine);
     }
+
     run(machine, &pod(SLEEP, &volume("new/deep", "DirectoryOrCreate"), mount, ""));
     let written = machine.try_kubectl("exec p -- touch /host/x").failure();
     assert!(written.contains("Read-only file system"), "{written}");
     gone(machine);
     assert!(machine.path("host/new/deep").is_dir(), "what is the node's stays");
+
     run(machine, &pod(SLEEP, &volume("file", "FileOrCreate"), mount, ""));
     assert_eq!(inside(machine, "cat /host"), "of the node");
     gone(machine);
@@ -284,12 +305,13 @@ fn sub_path_is_created_and_cannot_escape_through_a_symlink(machine: &Machine) {
     let manifest = pod(script, volumes, mounts, "")
         .replace("    command:", "    env: [{name: NAME, value: box}]\n    command:");
     machine.apply(&manifest);
+
     let waiting = "WAITING:.status.containerStatuses[*].state.waiting";
     let states = machine.follow(&format!("get pod p --watch -o custom-columns={waiting}"));
     // The error does not reveal whether `/b` exists on the node.
-    let why = "map[message:failed to prepare subPath for volumeMount \"v\" of container \
+    let expected = "map[message:failed to prepare subPath for volumeMount \"v\" of container \
                \"main\" reason:CreateContainerConfigError]";
-    states.line("why it waits", |line| line.trim() == why);
+    states.line("why it waits", |line| line.trim() == expected);
     assert_eq!(machine.kubectl("logs p"), "x\ny\n");
     assert!(!std::path::Path::new("/b").exists());
     gone(machine);
@@ -300,6 +322,7 @@ fn volume_types_are_mounted_and_cleaned_up() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
+
         cases!(
             machine,
             pod_waits_for_a_missing_config_map_volume,

@@ -41,11 +41,13 @@ fn open_watches(machine: &Machine) -> Vec<String> {
         let selectors = query.filter(|term| term.contains("Selector=") || term.contains("knarr."));
         let selectors = selectors.filter(|term| term.contains('='));
         let words: Vec<&str> = [text("/objectRef/resource")].into_iter().chain(selectors).collect();
+
         match text("/stage") {
             "ResponseStarted" => open.insert(text("/auditID").to_owned(), words.join(" ")),
             _ => open.remove(text("/auditID")),
         };
     }
+
     let mut watches: Vec<String> = open.into_values().collect();
     watches.sort();
     watches

@@ -88,8 +88,8 @@ fn admission_webhooks_mutate_and_deny_objects() {
         let service = "service: {name: webhook, namespace: default, path: /mutate}";
         let client = format!("{service}, caBundle: {ca}");
         machine.apply(&configuration("Mutating", "mutate", &client, ""));
-        let made = machine.try_kubectl("create configmap one");
-        assert!(made.err.contains("Warning: it was changed"), "{}", made.err);
+        let created = machine.try_kubectl("create configmap one");
+        assert!(created.err.contains("Warning: it was changed"), "{}", created.err);
         assert_eq!(machine.value("configmap/one", ".data.made"), "by a webhook");
         machine.kubectl("create configmap one -n kube-public");
         assert_eq!(machine.value("configmap/one -n kube-public", ".data"), "");

@@ -27,6 +27,7 @@ impl Socket {
              Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{headers}\r\n"
         )
         .unwrap();
+
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
             let mut byte = [0];
@@ -132,41 +133,43 @@ fn exec_logs_and_port_forward_work_over_plain_websockets() {
         machine.import("busybox");
         machine.apply(&busybox("box", "echo alive; nc -ll -p 80 -e cat"));
         machine.wait("pod/box", "condition=Ready");
-        let (_proxy, at) = proxy(machine, "");
-        let at = at.as_str();
+        let (_proxy, address) = proxy(machine, "");
+        let address = address.as_str();
 
         let exec = "exec?stdout=1&stderr=1&container=main&command=echo&command=a%20test";
         let bytes = |list: &[&[u8]]| -> Vec<(bool, Vec<u8>)> {
             list.iter().map(|data| (false, data.to_vec())).collect()
         };
         for protocol in [Some("channel.k8s.io"), None] {
-            assert_eq!(messages(at, exec, protocol), bytes(&[b"\x01", b"\x01a test\n"]));
+            assert_eq!(messages(address, exec, protocol), bytes(&[b"\x01", b"\x01a test\n"]));
         }
-        let told = messages(at, exec, Some("v4.channel.k8s.io"));
-        assert!(told.last().unwrap().1.ends_with(br#""status":"Success"}"#), "{told:?}");
-        let text = messages(at, exec, Some("base64.channel.k8s.io"));
+        let frames = messages(address, exec, Some("v4.channel.k8s.io"));
+        assert!(frames.last().unwrap().1.ends_with(br#""status":"Success"}"#), "{frames:?}");
+        let text = messages(address, exec, Some("base64.channel.k8s.io"));
         assert_eq!(text, [(true, b"1".to_vec()), (true, b"1YSB0ZXN0Cg==".to_vec())]);
+
         let failing = "exec?stderr=1&container=main&command=false";
-        let why = b"\x03command terminated with non-zero exit code: command terminated with exit \
+        let error =
+            b"\x03command terminated with non-zero exit code: command terminated with exit \
                     code 1";
-        assert_eq!(messages(at, failing, Some("channel.k8s.io")), bytes(&[b"\x03", why]));
+        assert_eq!(messages(address, failing, Some("channel.k8s.io")), bytes(&[b"\x03", error]));
 
         for protocol in [Some("binary.k8s.io"), None] {
-            assert_eq!(messages(at, "log", protocol), bytes(&[b"", b"alive\n"]));
+            assert_eq!(messages(address, "log", protocol), bytes(&[b"", b"alive\n"]));
         }
-        let text = messages(at, "log", Some("base64.binary.k8s.io"));
+        let text = messages(address, "log", Some("base64.binary.k8s.io"));
         assert_eq!(text, [(true, Vec::new()), (true, b"YWxpdmUK".to_vec())]);
 
         let listens = || machine.kubectl("exec box -- netstat -ltn").contains(":80 ");
         eventually(PATIENCE, "the Pod listens", listens);
         let path = "pods/box/portforward?ports=80";
         let protocol = Some("v4.base64.channel.k8s.io");
-        let mut socket = Socket::open(at, path, &offer(protocol)).upgraded(protocol);
+        let mut socket = Socket::open(address, path, &offer(protocol)).upgraded(protocol);
         let encoded = |channel, data: &[u8]| format!("{channel}{}", BASE64_STANDARD.encode(data));
         socket.send(&encoded(0, b"echo"));
         let expected = [encoded(0, &[80, 0]), encoded(1, &[80, 0]), encoded(0, b"echo")];
         assert_eq!(socket.take(3).collect::<Vec<_>>(), expected.map(|it| (true, it.into_bytes())));
-        let mut socket = Socket::open(at, path, "").upgraded(None);
+        let mut socket = Socket::open(address, path, "").upgraded(None);
         assert_eq!(socket.next(), Some((false, vec![0, 80, 0])));
     });
 }

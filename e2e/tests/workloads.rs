@@ -159,6 +159,7 @@ fn pod_gc_deletes_evicted_pods_first_beyond_the_threshold() {
         let server = machine.start("server @data @kubeconfig --terminated-pod-gc-threshold 2");
         server.line("Ready", |line| line.starts_with("Ready"));
         machine.wait("serviceaccount/default", "create");
+
         for (name, status) in [
             ("pending", r#"{"phase":"Pending"}"#),
             ("older", r#"{"phase":"Succeeded"}"#),
@@ -169,6 +170,7 @@ fn pod_gc_deletes_evicted_pods_first_beyond_the_threshold() {
             let patch = format!(r#"--subresource status -p {{"status":{status}}}"#);
             machine.kubectl(&format!("patch pod {name} {patch}"));
         }
+
         machine.wait("pod/evicted", "delete");
         assert_eq!(
             machine.values("pods", ".items[*].metadata.name"),

@@ -33,14 +33,17 @@ fn pods_survive_host_service_changes_and_purge_leaves_nothing() {
         host.run("sysctl net.ipv4.ip_forward=0");
         host.install();
         host.assert_serves("without Docker");
+
         for script in DISTURBANCES {
             host.run(script);
             host.assert_serves(&format!("after `{script}`"));
             assert_eq!(host.restart_counts(), "0 0 0", "{script}");
         }
+
         host.run("dpkg --remove knarr; ! pgrep nginx");
         host.run("dpkg -i /mnt/in/*.deb; systemctl is-enabled knarr; systemctl is-active knarr");
         host.assert_serves("after a removal and an installation");
+
         host.run("systemctl stop knarr; pgrep nginx");
         host.run("dpkg --purge knarr");
         let left = "pgrep -a 'nginx|knarr'; pgrep -af '[p]od-shim'; ip -o link | grep ': kn'
@@ -60,9 +63,11 @@ fn server_and_agent_run_as_systemd_services() {
             "printf 'server: https://127.0.0.1:6443\\ntoken: %s\\n' $(cat /var/lib/knarr/token) \
              >>/etc/knarr/config.yaml; systemctl enable --now knarr-agent",
         );
+
         fs::write(machine.kubeconfig(), host.run("knarr kubeconfig -")).unwrap();
         machine.apply(include_str!("../manifests/stock-host.yaml"));
         host.assert_serves("with two services");
+
         host.run("echo KNARR_NODE_LABELS=unit=agent >/etc/default/knarr-agent");
         let console = host.guest.reboot();
         assert!(!console.contains("Waiting for process"), "{console}");
@@ -85,10 +90,12 @@ fn container_image_runs_pods_in_docker() {
         );
         host.run(run);
         host.run("grep -m 1 ^Ready <(docker logs --follow knarr 2>&1)");
+
         fs::write(machine.kubeconfig(), host.run("docker exec knarr knarr kubeconfig -")).unwrap();
         machine.kubectl("config set-cluster knarr --server https://10.0.2.15:6443");
         machine.apply(include_str!("../manifests/stock-host.yaml"));
         host.assert_serves("in a container");
+
         // Another container has another host name.
         host.run(&format!("docker stop -t 90 knarr; docker rm knarr; {run}"));
         host.assert_serves("in a second container");

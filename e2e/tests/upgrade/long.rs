@@ -33,6 +33,7 @@ fn of(release: &str, machine: &Machine, args: &str) -> Command {
 fn list_flags(binary: &Path, path: &str, out: &mut String) {
     let args = path.split(' ').skip(1).chain(["--help"]);
     let help = Outcome::of(Command::new(binary).arg0("knarr").args(args)).success();
+
     write!(out, "{path}:").unwrap();
     for line in help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"))
     {
@@ -43,6 +44,7 @@ fn list_flags(binary: &Path, path: &str, out: &mut String) {
         write!(out, " {flag}{}", if has_value { "=" } else { "" }).unwrap();
     }
     out.push('\n');
+
     // The commands, under one heading or several, are between the usage and the flags.
     let commands = help.lines().skip_while(|line| !line.starts_with("Usage: knarr"));
     let commands =
@@ -148,6 +150,7 @@ fn group_of_format_2_is_upgraded_member_by_member() {
                 peer(n),
             )
         };
+
         let start = |n| Running::start("old", &mut of("59c5c15", machine, &line(n)));
         let first = start(0);
         first.line("that it needs the others", |line| line.contains("needs a copy"));
@@ -155,20 +158,24 @@ fn group_of_format_2_is_upgraded_member_by_member() {
         Outcome::of(Command::new("sh").args(["-c", copy]).current_dir(machine.path(""))).success();
         let mut members = [first, start(1), start(2)];
         members.iter().for_each(|member| member.until_output("Ready", 1));
+
         let kubectl = |n: usize, args: &str| {
             let mut command = machine.kubectl_command(args);
             Outcome::of(command.env("KUBECONFIG", machine.path(&format!("m{n}.yaml")))).success()
         };
+
         let mut written = 0;
         for (n, member) in members.iter_mut().enumerate() {
             member.end(Signal::TERM);
             kubectl((n + 1) % 3, &format!("create configmap without-{n}"));
             *member = ready(&mut machine.command(&line(n)));
-            (0..3).for_each(|at| drop(kubectl(at, &format!("create configmap with-{n}-at-{at}"))));
+            (0..3).for_each(|server| {
+                drop(kubectl(server, &format!("create configmap with-{n}-at-{server}")))
+            });
             written += 4;
-            for at in 0..3 {
-                let names = kubectl(at, "get configmaps -o name");
-                assert_eq!(names.matches("/with").count(), written, "at m{at}: {names}");
+            for server in 0..3 {
+                let names = kubectl(server, "get configmaps -o name");
+                assert_eq!(names.matches("/with").count(), written, "at m{server}: {names}");
             }
         }
     });

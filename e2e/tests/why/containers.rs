@@ -54,10 +54,12 @@ fn refused_connection_leads_to_a_loopback_listener(machine: &Machine) {
         "web",
         "while true; do wget -qO- http://api; wget -q http://apii; sleep 1; done",
     );
+
     let cause = "listens on port 8080 only at 127.0.0.1";
     output_with(machine, "why service/api", cause);
     output_with(machine, "why deploy/web", cause);
     output_with(machine, "why deploy/web", "cannot resolve apii");
+
     assert_has(&knarr(machine, "trace deploy/web http://api").out, &["ends here", cause]);
     knarr(machine, "trace deploy/api localhost:8080").success();
     knarr(machine, "trace deploy/web localhost:8080").failure();
@@ -174,6 +176,7 @@ fn why_and_trace_use_node_facts_and_history() {
         let up = machine.start("up @data @root @kubeconfig --node-name node-1");
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.import("busybox");
+
         cases!(
             machine,
             refused_connection_leads_to_a_loopback_listener,

@@ -51,11 +51,13 @@ fn why_names_the_causes_of_realistic_breakages() {
         let text = fs::read_to_string(BREAKAGES).unwrap();
         let cases: Vec<Case<'_>> = text.split("\n# case: ").skip(1).map(Case::parse).collect();
         assert_eq!(cases.len(), 40);
+
         let _up = up(machine);
         machine.import("busybox");
         machine.import("nginx");
         machine.wait("crd/httproutes.gateway.networking.k8s.io", "condition=Established");
         machine.apply(&text);
+
         let start = Instant::now();
         // Only the last round counts, so an answer that is right just for a moment does not.
         let (named, report) = loop {
@@ -66,6 +68,7 @@ fn why_names_the_causes_of_realistic_breakages() {
                 break (named, report);
             }
         };
+
         machine.note_cgroups();
         eprintln!("{report}named {named} of {}", cases.len());
         assert!(named >= REQUIRED, "named only {named} of {}", cases.len());
@@ -79,6 +82,7 @@ fn why_finds_no_problem_in_a_new_cluster() {
         let kinds = machine.kubectl("api-resources --verbs=list,get -o name");
         // Nothing samples metrics yet, and Events come and go.
         let kinds = kinds.lines().filter(|it| !it.contains("metrics") && !it.starts_with("events"));
+
         let mut problems = String::new();
         for kind in kinds {
             let list = machine.json(&format!("get {kind} -A"));

@@ -45,6 +45,7 @@ fn run_pod(machine: &Machine, name: &str) -> String {
     );
     let pod = crate::manifests::busybox(name, "trap exit TERM; sleep 100000 & wait");
     machine.apply(&pod.replace("spec:", &spec));
+
     let pod = format!("pod/{name}");
     eventually(PATIENCE, &pod, || machine.value(&pod, ".status.phase") != "Pending");
     assert_eq!(
@@ -53,6 +54,7 @@ fn run_pod(machine: &Machine, name: &str) -> String {
         "{}",
         machine.value(&pod, ".status")
     );
+
     format!(
         "kubepods-burstable-pod{}.slice",
         machine.value(&pod, ".metadata.uid").replace('-', "_")
@@ -76,9 +78,11 @@ fn assert_containers_have_metrics(machine: &Machine, slices: [&str; 2]) {
     let token = machine.kubectl("create token default");
     let binding = "--clusterrole=cluster-admin --serviceaccount=default:default";
     machine.kubectl(&format!("create clusterrolebinding monitor {binding}"));
+
     let mut curl = Command::new("curl");
     curl.args(["-sk", "--noproxy", "*", "--oauth2-bearer", token.trim()]);
     let metrics = Outcome::of(curl.arg("https://10.0.2.15:10250/metrics/cadvisor")).success();
+
     for slice in slices {
         let is_usage = |line: &&str| {
             line.starts_with("container_memory_usage_bytes")
