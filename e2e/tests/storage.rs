@@ -159,8 +159,8 @@ fn kubelet_enforces_read_write_once_pod_without_the_scheduler() {
         let events = machine.follow("events --for pod/second --watch");
         let second = SINGLE.replace("name: first", "name: second");
         machine.apply(&second.replace("spec:\n  term", "spec:\n  nodeName: node-1\n  term"));
-        let message = "volume uses the ReadWriteOncePod access mode and is already in use by another \
-                   pod";
+        let message = "volume uses the ReadWriteOncePod access mode and is already in use by \
+                       another pod";
         events.line("why it waits", |line| line.contains(message));
 
         machine.kubectl("delete pod first");

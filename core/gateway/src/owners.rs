@@ -269,7 +269,7 @@ impl Owners {
         Some(ApiRequest::patch(maps, &key, "", PatchType::Merge, map))
     }
 
-    /// Serializes the record in at most `max_bytes` bytes. If it does not fit, the namespaces with the
+    /// Serializes the record in at most `max_bytes`. If it does not fit, the namespaces with the
     /// most claims lose their last ones.
     fn text(&self, max_bytes: usize) -> String {
         let mut lines = Vec::new();

@@ -138,28 +138,6 @@ impl Rules {
             backends.push(self.weighted(context, reference)?);
         }
 
-        let parse_duration = |text: &Option<Box<str>>| text.as_deref().map_or(Ok(None), duration);
-        let retry = spec.retry.as_ref().map(|retry| -> Result<Retry, Unsupported> {
-            let backoff = parse_duration(&retry.backoff)?.unwrap_or_default();
-            let attempts = retry.attempts.unwrap_or(ATTEMPTS);
-            if attempts > MAX_ATTEMPTS {
-                return Err(unsupported(format!("retry.attempts is at most {MAX_ATTEMPTS}")));
-            }
-            Ok(Retry { codes: retry.codes.clone(), attempts, backoff })
-        });
-
-        let session = spec.session_persistence.as_ref().map(|spec| -> Result<_, Unsupported> {
-            let name = spec.session_name.clone().unwrap_or_else(|| SESSION.into());
-            let is_permanent = spec.cookie_config.lifetime_type.as_deref() == Some("Permanent");
-            let timeout = parse_duration(&spec.absolute_timeout)?;
-            let in_header = spec.kind.as_deref() == Some("Header");
-            if in_header {
-                check_header(&name)?;
-            }
-            let attributes = "Path=/; HttpOnly; SameSite=Lax".into();
-            Ok(Session { name, in_header, is_permanent, timeout, attributes })
-        });
-
         let metadata = &context.route.metadata;
         Ok(Rule {
             route: Some(Arc::new(metadata.route_name(context.kind.name()))),
@@ -167,8 +145,8 @@ impl Rules {
             backends,
             timeout: timeout(spec.timeouts.request.as_deref())?,
             backend_timeout: timeout(spec.timeouts.backend_request.as_deref())?,
-            retry: retry.transpose()?,
-            session: session.transpose()?,
+            retry: retry_policy(spec)?,
+            session: session_policy(spec)?,
             is_grpc: context.kind == Kind::GrpcRoute,
             ..Rule::default()
         })
@@ -294,6 +272,32 @@ fn matched(
         conditions.method = Some(method.clone());
     }
     Ok((path, conditions))
+}
+
+fn retry_policy(rule: &RouteRule) -> Result<Option<Retry>, Unsupported> {
+    let Some(spec) = &rule.retry else { return Ok(None) };
+    let backoff = spec.backoff.as_deref().map_or(Ok(None), duration)?.unwrap_or_default();
+
+    let attempts = spec.attempts.unwrap_or(ATTEMPTS);
+    if attempts > MAX_ATTEMPTS {
+        return Err(unsupported(format!("retry.attempts is at most {MAX_ATTEMPTS}")));
+    }
+    Ok(Some(Retry { codes: spec.codes.clone(), attempts, backoff }))
+}
+
+fn session_policy(rule: &RouteRule) -> Result<Option<Session>, Unsupported> {
+    let Some(spec) = &rule.session_persistence else { return Ok(None) };
+    let name = spec.session_name.clone().unwrap_or_else(|| SESSION.into());
+    let is_permanent = spec.cookie_config.lifetime_type.as_deref() == Some("Permanent");
+    let timeout = spec.absolute_timeout.as_deref().map_or(Ok(None), duration)?;
+
+    let in_header = spec.kind.as_deref() == Some("Header");
+    if in_header {
+        check_header(&name)?;
+    }
+
+    let attributes = "Path=/; HttpOnly; SameSite=Lax".into();
+    Ok(Some(Session { name, in_header, is_permanent, timeout, attributes }))
 }
 
 /// Compiles header or query matches. Only the first match for each normalized name counts.

@@ -195,7 +195,8 @@ mod tests {
         let parent = |controller: &str, status: &str| {
             let condition = json!({"type": "A", "status": status, "reason": "r",
                 "lastTransitionTime": "now"});
-            json!({"controllerName": controller, "parentRef": {"name": "g"}, "conditions": [condition]})
+            json!({"controllerName": controller, "parentRef": {"name": "g"},
+                "conditions": [condition]})
         };
 
         let live = [parent("x", "True"), parent(GATEWAY_CONTROLLER, "True")];

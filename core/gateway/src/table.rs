@@ -253,22 +253,36 @@ impl<C> HostTable<C> {
             return Some((entry, 0));
         }
 
-        let prefix = boundaries(head.path).filter(|end| *end <= self.longest).find_map(|end| {
-            Some((&**self.prefixes.get(&head.path[..end])?.iter().find(fits)?, end))
-        });
-        // In nginx, a prefix of whole segments is a location with a final slash.
-        let location = self.location(&decoded, steps).filter(|(location, length)| {
-            prefix.is_none_or(|(entry, end)| (end + 1, &location.rank) < (*length, &entry.rank))
-        });
-        let trimmed = |length: usize| decoded[..length].trim_end_matches('/').len();
-        let prefix = location.map(|(entry, length)| (entry, trimmed(length))).or(prefix);
-
+        let prefix = self.longest_prefix(head, &decoded, steps);
         let outranks_prefix = |regex: &&Arc<Entry>| {
             prefix.is_none_or(|(entry, end)| {
                 (Some(end), &regex.rank) < (regex.regex_length(), &entry.rank)
             })
         };
         regex.filter(outranks_prefix).map(|entry| (&**entry, 0)).or(prefix)
+    }
+
+    /// The best prefix or nginx location for a request, with the length of the matched path.
+    fn longest_prefix(
+        &self,
+        head: &RequestHead<'_>,
+        decoded: &str,
+        steps: &Steps,
+    ) -> Option<(&Entry, usize)> {
+        let prefix = boundaries(head.path).filter(|end| *end <= self.longest).find_map(|end| {
+            let bucket = self.prefixes.get(&head.path[..end])?;
+            let entry = bucket.iter().find(|entry| entry.conditions.fit(head, steps))?;
+            Some((&**entry, end))
+        });
+        let Some((location, length)) = self.location(decoded, steps) else { return prefix };
+
+        // In nginx, a prefix of whole segments is a location with a final slash.
+        let is_location_better =
+            prefix.is_none_or(|(entry, end)| (end + 1, &location.rank) < (length, &entry.rank));
+        if !is_location_better {
+            return prefix;
+        }
+        Some((location, decoded[..length].trim_end_matches('/').len()))
     }
 
     /// The longest location that matches a decoded path, with its length.

@@ -120,7 +120,9 @@ async fn forward_replies(flow: Arc<Flow>, listener: Arc<Listener>) -> SocketAddr
 
     loop {
         let is_active = tokio::select! {
-            sent = flow.socket.async_io(Interest::READABLE | Interest::ERROR, forward_reply) => sent.is_ok(),
+            sent = flow.socket.async_io(Interest::READABLE | Interest::ERROR, forward_reply) => {
+                sent.is_ok()
+            }
             () = flow.used.notified() => true,
             () = tokio::time::sleep(IDLE) => false,
         };

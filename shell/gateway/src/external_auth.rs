@@ -38,7 +38,8 @@ impl Proxy {
             if (code, reason) == OVERLOADED {
                 return reject(code, reason);
             }
-            debug!(route = ?verdict.decision.rule.route, why = reason, "external authentication failed");
+            let route = &verdict.decision.rule.route;
+            debug!(?route, why = reason, "external authentication failed");
             reject(StatusCode::INTERNAL_SERVER_ERROR, FAILED)
         };
 

@@ -56,13 +56,14 @@ pub(crate) fn admit(limit: &RateLimit, address: IpAddr) -> Result<Option<Permit>
         return Err(Exceeded);
     }
 
-    let filled = limit.rates.iter().map(|rate| {
+    // No bucket changes unless every rate admits the request.
+    let mut filled = Vec::new();
+    for rate in &limit.rates {
         let key = (client.clone(), *rate);
         let empty_at = state.buckets.get(&key).or_else(|| state.previous.get(&key));
         let next = rate.admit(empty_at.copied().unwrap_or_default(), now).ok_or(Exceeded)?;
-        Ok((key, next))
-    });
-    let filled: Vec<_> = filled.collect::<Result<_, _>>()?;
+        filled.push((key, next));
+    }
 
     if state.buckets.len() >= MAX_BUCKETS {
         state.previous = std::mem::take(&mut state.buckets);

@@ -272,15 +272,7 @@ impl Proxy {
         let (share, turn) = self.pool.next_sample();
         let rule = &decision.rule;
         let redirects = rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some());
-        let token =
-            rule.session.as_ref().and_then(|it| sessions::read_token(it, request.headers()));
-        let has_session = |weighted: &WeightedBackend, token| {
-            let Some(backend) = router.backend(&weighted.name) else { return false };
-            backend.endpoints.iter().any(|endpoint| sessions::is(*endpoint, token))
-        };
-        let sticky =
-            token.and_then(|token| rule.backends.iter().position(|it| has_session(it, token)));
-
+        let sticky = session_backend(router, rule, request.headers());
         let mut chosen =
             sticky.or(decision.backend).or_else(|| rule.backend(share)).filter(|_| !redirects);
         let mut backend = find_backend(router, chosen.map(|index| &rule.backends[index]));
@@ -579,6 +571,15 @@ impl Proxy {
             }
         }
     }
+}
+
+/// The index of the rule's backend that has the endpoint of the request's session.
+fn session_backend(router: &Router<KeyPair>, rule: &Rule, headers: &HeaderMap) -> Option<usize> {
+    let token = sessions::read_token(rule.session.as_ref()?, headers)?;
+    rule.backends.iter().position(|weighted| {
+        let Some(backend) = router.backend(&weighted.name) else { return false };
+        backend.endpoints.iter().any(|endpoint| sessions::is(*endpoint, token))
+    })
 }
 
 /// All values of a header, with commas between them.

@@ -57,14 +57,14 @@ fn push(site: &Site) -> Outcome<()> {
         sh(&site.dir, &script)?;
     }
 
-    let layer_list = layers.join(",");
+    let list = layers.join(",");
     let names = layers.join(" ").replace('"', "");
     let script = format!(
         r#"ids=$(for l in {names}; do
           printf ',"sha256:%s"' "$(sha256sum $l | cut -d' ' -f1)"; done)
         printf '{{"architecture":"amd64","os":"linux","rootfs":{{"type":"layers",' >config.json
         printf '"diff_ids":[%s]}}}}' "${{ids#,}}" >>config.json
-        printf '[{{"Config":"config.json","RepoTags":["big:1"],"Layers":[{layer_list}]}}]' >manifest.json
+        printf '[{{"Config":"config.json","RepoTags":["big:1"],"Layers":[{list}]}}]' >manifest.json
         tar -cf big.tar config.json manifest.json {names}
         skopeo --insecure-policy copy --dest-tls-verify=false docker-archive:big.tar \
           docker://{IMAGE}
