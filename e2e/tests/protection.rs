@@ -82,6 +82,7 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
             "--audit-policy-file @policy.yaml --audit-log-path @audit/audit.log \
              --audit-webhook-config-file @webhook.yaml --audit-webhook-batch-max-wait 100ms",
         );
+
         machine.kubectl("create secret generic s --from-literal=password=hidden");
         machine.kubectl("create configmap c --from-literal=a=b");
         machine.kubectl("get configmap c");
@@ -100,6 +101,7 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
             (stages == ["ResponseStarted", "ResponseComplete"]).then_some(())
         };
         eventually_some(PATIENCE, "a watch has a beginning and an end", watches);
+
         let log = log();
         assert!(!log.contains("hidden") && !log.contains("aGlkZGVu"), "a secret is told: {log}");
         let secret = &events(&log, "secrets")[0];
@@ -115,10 +117,11 @@ fn audit_log_and_webhook_follow_the_audit_policy() {
         ] {
             assert_eq!(secret.pointer(pointer).unwrap(), expected, "{pointer}: {secret}");
         }
-        let made = events(&log, "configmaps");
-        let made = made.iter().find(|event| event["verb"] == "create").unwrap();
-        assert_eq!(made["requestObject"]["data"]["a"], "b");
-        assert_eq!(made["responseObject"]["metadata"]["name"], "c");
+
+        let created = events(&log, "configmaps");
+        let created = created.iter().find(|event| event["verb"] == "create").unwrap();
+        assert_eq!(created["requestObject"]["data"]["a"], "b");
+        assert_eq!(created["responseObject"]["metadata"]["name"], "c");
 
         // The webhook gets the same events, and the rest is flushed at shutdown.
         machine.kubectl("delete configmap c");
@@ -178,19 +181,24 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
         );
         let mut server = serve(machine, &flags);
         machine.kubectl("create secret generic new --from-literal=a=other-text");
-        let begins = |name: &str, with: &str| {
+
+        let assert_prefix = |name: &str, prefix: &str| {
             let value = stored(machine, &format!("/registry/secrets/default/{name}"));
-            assert!(value.starts_with(with), "{name}: {value}");
+            assert!(value.starts_with(prefix), "{name}: {value}");
         };
-        begins("new", "k8s:enc:secretbox:v1:a:");
-        begins("old", "{");
+        assert_prefix("new", "k8s:enc:secretbox:v1:a:");
+        assert_prefix("old", "{");
+
         // An in-place restore encrypts objects that are plaintext in the backup.
         machine.kubectl("delete secret old");
         machine.knarr("restore --in-place @clear.knarr @data").success();
-        begins("old", "k8s:enc:secretbox:v1:a:");
+        assert_prefix("old", "k8s:enc:secretbox:v1:a:");
         machine.kubectl("create secret generic new --from-literal=a=other-text");
-        let a = |name: &str| machine.value(&format!("secret/{name}"), ".data.a");
-        assert_eq!((&*a("old"), &*a("new")), ("cGxhaW4tdGV4dA==", "b3RoZXItdGV4dA=="));
+        let value_of = |name: &str| machine.value(&format!("secret/{name}"), ".data.a");
+        assert_eq!(
+            (&*value_of("old"), &*value_of("new")),
+            ("cGxhaW4tdGV4dA==", "b3RoZXItdGV4dA==")
+        );
 
         machine.knarr("backup @secretbox.knarr @data").success();
         // An unchanged write re-encrypts with the current first provider.
@@ -200,11 +208,11 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
             &encryption("{aesgcm: {KEYS}}, {secretbox: {KEYS}}, {identity: {}}"),
         );
         server.line("the new configuration", |line| line.contains("reloaded the encryption"));
-        let all = machine.kubectl("get secrets -A -o json");
-        machine.kubectl_with("replace -f -", &all);
-        begins("new", "k8s:enc:aesgcm:v1:a:");
-        begins("old", "k8s:enc:aesgcm:v1:a:");
-        assert_eq!(a("old"), "cGxhaW4tdGV4dA==");
+        let secrets = machine.kubectl("get secrets -A -o json");
+        machine.kubectl_with("replace -f -", &secrets);
+        assert_prefix("new", "k8s:enc:aesgcm:v1:a:");
+        assert_prefix("old", "k8s:enc:aesgcm:v1:a:");
+        assert_eq!(value_of("old"), "cGxhaW4tdGV4dA==");
         let watched = machine.kubectl("get secret old -o json --watch --request-timeout=1s");
         assert!(watched.contains("cGxhaW4tdGV4dA=="), "{watched}");
 
@@ -225,11 +233,11 @@ fn secrets_are_encrypted_at_rest_and_reencrypted_on_write() {
         // A backup has the keys.
         server.end(rustix::process::Signal::TERM);
         std::fs::remove_dir_all(machine.path("data")).unwrap();
-        let told = machine.knarr("restore @encrypted.knarr @data").success();
-        let (restored, _) = told.lines().find_map(|line| line.split_once(" was /")).unwrap();
+        let output = machine.knarr("restore @encrypted.knarr @data").success();
+        let (restored, _) = output.lines().find_map(|line| line.split_once(" was /")).unwrap();
         std::fs::rename(restored, machine.path("encryption.yaml")).unwrap();
         let _server = serve(machine, &flags);
-        assert_eq!(a("old"), "cGxhaW4tdGV4dA==");
+        assert_eq!(value_of("old"), "cGxhaW4tdGV4dA==");
     });
 }
 
@@ -399,11 +407,14 @@ fn authentication_config_is_reloaded_on_change() {
             curl.args(["-sk", "-o", "/dev/null", "-w", "%{http_code}"]);
             Outcome::of(curl.arg("https://127.0.0.1:6443/version")).success()
         };
+
         anonymous(true);
         let server = serve(machine, "--authentication-config @access.yaml");
         assert_eq!(answer(), "200");
+
         anonymous(false);
         eventually_some(PATIENCE, "the new rules", || (answer() == "401").then_some(()));
+
         // An invalid file leaves the old configuration in place.
         write(machine, "access.yaml", "anonymous: [");
         server.line("the refusal", |line| line.contains("keeping the old one"));
@@ -444,6 +455,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
         machine.wait("flowschema/narrow", "condition=Dangling=false");
         machine.kubectl("create serviceaccount busy");
         machine.kubectl("create rolebinding b --clusterrole=edit --serviceaccount=default:busy");
+
         let token = machine.kubectl("create token busy");
         let curl = |more: &[&str]| {
             let mut curl = Command::new("curl");
@@ -451,6 +463,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
             curl.args(more).arg("https://127.0.0.1:6443/api/v1/namespaces/default/configmaps");
             curl
         };
+
         let listed = Outcome::of(&mut curl(&[])).success();
         let uid = machine.value("flowschema/narrow", ".metadata.uid");
         assert!(listed.contains(&format!("x-kubernetes-pf-flowschema-uid: {uid}")), "{listed}");
@@ -464,6 +477,7 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
                     .then_some(())
             });
         };
+
         until_seat(false);
         let mut slow = curl(&["-X", "POST", "-T", "-", "-H", "Content-Type: application/json"]);
         let mut slow = slow.stdin(std::process::Stdio::piped()).spawn().unwrap();
@@ -472,10 +486,12 @@ fn priority_and_fairness_rejects_excess_requests_with_429() {
         assert!(refused.contains(" 429"), "{refused}");
         assert!(refused.contains("retry-after: 1") && refused.contains("Too many requests"));
         machine.kubectl("get configmaps");
+
         let metrics = machine.kubectl("get --raw /metrics");
-        let told = "apiserver_flowcontrol_rejected_requests_total{priority_level=\"narrow\",\
+        let series = "apiserver_flowcontrol_rejected_requests_total{priority_level=\"narrow\",\
                     flow_schema=\"narrow\",reason=\"concurrency-limit\"}";
-        assert!(metrics.contains(told), "{metrics}");
+        assert!(metrics.contains(series), "{metrics}");
+
         drop(slow.stdin.take());
         slow.wait().unwrap();
         until_seat(false);
@@ -519,9 +535,10 @@ fn cbor_is_accepted_and_served_with_its_feature_gate() {
         assert!(head.contains("content-type: application/cbor\r"), "{head}");
         let mut object = fs::read(&body).unwrap();
         assert_eq!(object[..3], [0xd9, 0xd9, 0xf7]);
+
         // In CBOR a one-byte string starts with 0x41.
-        let at = object.windows(4).position(|four| four == b"AaAb").unwrap();
-        object[at + 3] = b'x';
+        let offset = object.windows(4).position(|four| four == b"AaAb").unwrap();
+        object[offset + 3] = b'x';
         fs::write(machine.path("changed"), object).unwrap();
         let changed = format!("@{}", machine.path("changed").display());
         let cbor = "Content-Type: application/cbor";
@@ -529,9 +546,11 @@ fn cbor_is_accepted_and_served_with_its_feature_gate() {
         let head = ask(machine, "cbor", &put, "/c");
         assert!(head.contains(" 200"), "{head}");
         assert_eq!(machine.value("configmap/c", ".data.a"), "x");
+
         let head = ask(machine, "cbor", &[], "?watch=true&timeoutSeconds=1");
         assert!(head.contains("content-type: application/cbor-seq"), "{head}");
         assert!(fs::read(&body).unwrap().starts_with(b"\xd9\xd9\xf7\xa2DtypeEADDED"));
+
         // A client that prefers YAML gets YAML.
         let head = ask(machine, "yaml", &[], "/c");
         assert!(head.contains("content-type: application/yaml"), "{head}");
@@ -545,7 +564,8 @@ fn protobuf_is_served_for_objects_lists_and_watches_but_not_tables() {
         let _server = with_an_editor(machine, "");
         let body = || fs::read(machine.path("body")).unwrap();
         let protobuf = "vnd.kubernetes.protobuf";
-        for (accept, what, begins) in [
+
+        for (accept, path, prefix) in [
             (protobuf, "/c", &b"k8s\0\x0a\x0f\x0a\x02v1\x12\x09ConfigMap\x12"[..]),
             (protobuf, "", b"k8s\0\x0a\x13\x0a\x02v1\x12\x0dConfigMapList\x12"),
             (protobuf, "/none", b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Status\x12"),
@@ -555,15 +575,17 @@ fn protobuf_is_served_for_objects_lists_and_watches_but_not_tables() {
                 b"k8s\0\x0a\x27\x0a\x0emeta.k8s.io/v1\x12\x15PartialObjectMetadata\x12",
             ),
         ] {
-            let head = ask(machine, accept, &[], what);
+            let head = ask(machine, accept, &[], path);
             assert!(head.contains("content-type: application/vnd.kubernetes.protobuf\r"), "{head}");
             let body = body();
-            assert!(body.starts_with(begins), "{}", body.escape_ascii());
+            assert!(body.starts_with(prefix), "{}", body.escape_ascii());
         }
+
         let head = ask(machine, protobuf, &[], "?watch=true&timeoutSeconds=1");
         let media = "content-type: application/vnd.kubernetes.protobuf;stream=watch";
         assert!(head.contains(media), "{head}");
         assert_eq!(body()[4..11], *b"\x0a\x05ADDED");
+
         // Custom resources and tables have no protobuf encoding.
         let table = "vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io";
         let head = ask(machine, table, &[], "");
@@ -586,6 +608,7 @@ fn http2_connection_of_an_unauthenticated_client_is_closed() {
             curl.args(["-w", "%{stderr}%{num_connects}", "https://127.0.0.1:6443/livez?[1-5]"]);
             Outcome::of(&mut curl).err.matches('1').count()
         };
+
         assert_eq!(connections(&format!("Authorization: Bearer {}", token.trim())), 1);
         assert!(connections("Authorization: Bearer wrong") > 1);
         assert!(connections("Authorization:") > 1);
