@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use knarr_api_core::Features;
+use knarr_api_core::IoError;
 use knarr_apiserver_core::{Access, PodSecurity, default_roles};
 use knarr_audit_core::Policy;
 use knarr_auth_core::{Anonymous, Authorizer};
@@ -29,9 +30,10 @@ fn audit_policy(rules: Value) -> Option<Arc<Policy>> {
     Some(Arc::new(Policy::read(&policy).unwrap()))
 }
 
-fn pod_security(defaults: Value, exemptions: Value) -> Result<PodSecurity, String> {
+fn pod_security(defaults: Value, exemptions: Value) -> Result<PodSecurity, IoError> {
     PodSecurity::read(&json!({"apiVersion": "pod-security.admission.config.k8s.io/v1",
         "kind": "PodSecurityConfiguration", "defaults": defaults, "exemptions": exemptions}))
+    .map_err(IoError)
 }
 
 fn hardened_server() -> Server {

@@ -125,7 +125,6 @@ impl FromArgMatches for GivenArguments {
 
 #[cfg(test)]
 mod tests {
-    use clap::{CommandFactory as _, Parser as _};
 
     use super::*;
 

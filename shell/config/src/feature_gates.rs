@@ -108,7 +108,6 @@ fn parse(entry: &str) -> Result<Entry, String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
 
     use super::*;
 

@@ -242,7 +242,6 @@ impl<'a> Translator<'a> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
 
     use super::*;
 

@@ -430,7 +430,6 @@ mod tests {
 
     #[test]
     fn flags_are_converted_to_kubelet_configuration_fields() {
-        use clap::Parser as _;
         let line = "knarr up --max-pods 50 --seccomp-default \
                     --eviction-hard memory.available<200Mi,nodefs.available<5% \
                     --reserved-memory 1:hugepages-2Mi=2Mi,memory=1Gi \
@@ -468,7 +467,6 @@ mod tests {
     /// Otherwise only a user with such a file would notice a row for a removed flag.
     #[test]
     fn every_kubelet_configuration_field_maps_to_an_existing_flag() {
-        use clap::CommandFactory as _;
         let root = knarr::command();
         let agent = root.find_subcommand("agent").expect("a role");
         for (field, flag, _) in FIELDS {

@@ -118,7 +118,6 @@ fn remove_flag(args: &mut Vec<String>, flag: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::{CommandFactory as _, Parser as _};
 
     use super::*;
 

@@ -428,8 +428,6 @@ fn with_current_names(mut settings: Settings) -> Settings {
 mod tests {
     use std::fs;
 
-    use clap::{CommandFactory as _, Parser as _};
-
     use super::*;
     use crate::named_clusters::{Home, Owner};
 
@@ -737,25 +735,26 @@ mod tests {
         ] {
             fs::write(&file, config).unwrap();
             let line = format!("knarr up --config={} {flag}", file.path().display());
-            let Subcommand::Up(flags) = parse(&line, variable, "3") else { panic!("{line}") };
+            let flags: crate::local::UpFlags =
+                crate::test_support::parse(with_variable(&line, variable, "3")).unwrap();
             assert_eq!(flags.node.kubelet_port, port, "{config} {variable} {flag}");
             assert_eq!(flags.node.configuration.0["port"], port);
         }
 
         for (flag, variable) in [("--drain", ""), ("--stop-containers", ""), ("", "KNARR_DRAIN")] {
             let line = format!("knarr down --config=/dev/null {flag}");
-            let Subcommand::Down(flags) = parse(&line, variable, "true") else { panic!("{line}") };
-            assert!(flags.stop_containers, "{flag} {variable}");
+            let matches = knarr::command()
+                .try_get_matches_from(with_variable(&line, variable, "true"))
+                .unwrap();
+            let flags = matches.subcommand_matches("down").unwrap();
+            assert!(flags.get_flag("stop_containers"), "{flag} {variable}");
         }
     }
 
-    fn parse(line: &str, variable: &str, value: &str) -> Subcommand {
+    fn with_variable(line: &str, variable: &str, value: &str) -> Vec<String> {
         let args = line.split_whitespace().map(Into::into).collect();
         let env = [(variable.to_owned(), value.to_owned())].into_iter();
-        knarr::command()
-            .try_get_matches_from(Completed::of(knarr::command(), args, env, &root()).unwrap().args)
-            .unwrap()
-            .command
+        Completed::of(knarr::command(), args, env, &root()).unwrap().args
     }
 
     #[test]

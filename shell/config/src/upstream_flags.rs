@@ -196,7 +196,6 @@ pub fn remove_switched_off(root: fn() -> Command, args: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
 
     use super::*;
 

@@ -212,8 +212,6 @@ fn flag_value(name: &str, flag: Option<&Arg>, value: &Node) -> Option<String> {
 mod tests {
     use std::fs;
 
-    use clap::CommandFactory as _;
-
     use super::*;
 
     fn read(args: &str, env: &[(&str, &str)]) -> Result<CommandLine, String> {

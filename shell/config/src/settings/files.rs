@@ -278,7 +278,6 @@ fn parse(bytes: &[u8]) -> Result<Node, String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
 
     use super::*;
 

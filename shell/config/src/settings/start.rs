@@ -239,8 +239,6 @@ fn describe(up: &Command, used: &Flags) -> Result<Option<String>, Fatal> {
 mod tests {
     use std::fs;
 
-    use clap::Parser as _;
-
     use super::super::tests::{caller, complete};
     use super::*;
     use crate::named_clusters::Owner;
