@@ -17,7 +17,7 @@ use crate::object::strings;
 use crate::references::{dangling, missing};
 use crate::{
     Answer, CLAIMS, Code, Finding, NODES, Object, PODS, Snapshot, conditions, events, items,
-    labels, quantities, text,
+    labels, quantities,
 };
 
 const CLASSES: Resource = Resource::new("storage.k8s.io/v1", "storageclasses");

@@ -151,7 +151,7 @@ impl Script {
             pod["spec"]["nodeName"] = body["Node"].clone();
             cluster.put(pod);
         }
-        cluster.scheduler.handle_extender(call, answer.map_err(Into::into), cluster.now);
+        cluster.scheduler.handle_extender(call, answer, cluster.now);
     }
 
     fn command(&mut self, line: &str, yaml: &str) {

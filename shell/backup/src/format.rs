@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn manifest_without_a_version_is_read() {
-        let sum = hex(Sha256::new_with_prefix("x"));
+        let sum = hex::encode(&Sha256::digest("x"));
         let manifest = json!({"revision": 7, "kubernetes": "v1.36.2", "marks": [[1, 2]],
             "sums": {"state.db": sum, "history/hist-1": sum}});
         let file = by_hand(&[("state.db", "x"), ("history/hist-1", "x")], &manifest);

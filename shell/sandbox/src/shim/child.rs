@@ -127,7 +127,7 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     // kernel without them.
     let _ = sys::prctl(libc::PR_SET_THP_DISABLE, 0, 0);
     // Isolate it from the keyrings of the node and of other Pods.
-    sys::join_new_keyring().doing(|| "make a keyring".into())?;
+    sys::join_new_keyring().context(|| "make a keyring".into())?;
 
     let selinux = process.selinux_label.as_ref().map(|label| (label, NextContext::open()));
     let apparmor = process.apparmor.as_ref().map(|profile| (profile, NextProgram::open()));
@@ -136,21 +136,21 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
         InitType::Setns { .. } => None,
     };
     let single_user = knarr_mount::has_one_user().then(OwnProcess::open);
-    let single_user = single_user.transpose().doing(|| "open /proc/self".into())?;
+    let single_user = single_user.transpose().context(|| "open /proc/self".into())?;
 
     enter(task)?;
     if let Some((profile, next)) = apparmor {
         let applied = next.and_then(|next| next.confine(profile));
-        applied.doing(|| format!("apply AppArmor profile {profile:?}"))?;
+        applied.context(|| format!("apply AppArmor profile {profile:?}"))?;
     }
     if let Some((label, next)) = selinux {
         let applied = next.and_then(|next| next.set(label));
-        applied.doing(|| format!("apply SELinux context {label:?}"))?;
+        applied.context(|| format!("apply SELinux context {label:?}"))?;
     }
 
     let identity = identity(process, open_own)?;
     if let Some(file) = user_file {
-        file.and_then(|file| record_user(file, &identity)).doing(|| "write user.json".into())?;
+        file.and_then(|file| record_user(file, &identity)).context(|| "write user.json".into())?;
     }
     take_streams(socket, task, streams, node_user(task, &identity)?)?;
 
@@ -162,7 +162,7 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
         };
         this_process
             .become_user(&identity, container)
-            .doing(|| format!("become user {}", identity.uid))?;
+            .context(|| format!("become user {}", identity.uid))?;
     }
     drop_privileges(process, &identity)?;
 
@@ -176,7 +176,7 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
         load_filter(process)?;
     }
     let program = program(process, &identity)?;
-    sys::close_on_exec_from(3).doing(|| "close files".into())?;
+    sys::close_on_exec_from(3).context(|| "close files".into())?;
     Ok(program)
 }
 
@@ -216,7 +216,7 @@ fn enter(task: &Task<'_>) -> Result<(), Failure> {
                 }
                 joined => joined,
             };
-            joined.doing(|| "join the container".into())
+            joined.context(|| "join the container".into())
         }
     }
 }
@@ -226,14 +226,17 @@ fn enter(task: &Task<'_>) -> Result<(), Failure> {
 fn join(task: &Task<'_>) -> Result<(), Failure> {
     if let Some(processes) = &task.processes {
         sys::setns(processes.member, libc::CLONE_NEWPID)
-            .doing(|| "join the PID namespace".into())?;
+            .context(|| "join the PID namespace".into())?;
     }
     let Some(users) = task.users else { return Ok(()) };
-    sys::setns(users.namespace, libc::CLONE_NEWUSER).doing(|| "join the user namespace".into())?;
+    sys::setns(users.namespace, libc::CLONE_NEWUSER)
+        .context(|| "join the user namespace".into())?;
     match task.init_type {
         // In a new mount namespace, the container's root user can add mounts but not remove
         // existing ones.
-        InitType::Standard { .. } => sys::unshare(libc::CLONE_NEWNS).doing(|| "own mounts".into()),
+        InitType::Standard { .. } => {
+            sys::unshare(libc::CLONE_NEWNS).context(|| "own mounts".into())
+        }
         InitType::Setns { .. } => Ok(()),
     }
 }
@@ -242,9 +245,9 @@ fn join(task: &Task<'_>) -> Result<(), Failure> {
 fn fork_successor(socket: &OwnedFd) -> Result<(), Failure> {
     sys::close_from(3, &[socket.as_fd()]);
     let (wait_end, release_end) =
-        rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).doing(|| "pipe".into())?;
+        rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).context(|| "pipe".into())?;
 
-    match sys::fork_sibling().doing(|| "fork into the container".into())? {
+    match sys::fork_sibling().context(|| "fork into the container".into())? {
         Some(Forked { pid, pidfd }) => {
             let sent = protocol::send(socket, &ChildMessage::Successor(pid), &[pidfd.as_fd()]);
             if sent.is_ok() {
@@ -269,7 +272,7 @@ fn fork_successor(socket: &OwnedFd) -> Result<(), Failure> {
 fn die_with_the_shim(socket: &OwnedFd) -> Result<(), Failure> {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0)
-        .doing(|| "set the parent-death signal".into())?;
+        .context(|| "set the parent-death signal".into())?;
     let mut fds = [PollFd::new(socket, PollFlags::empty())];
     let _ = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
     if fds[0].revents().contains(PollFlags::HUP) {
@@ -303,17 +306,17 @@ fn take_streams(
         None => return Err("no standard streams".into()),
     };
     if stdio == Stdio::Terminal && task.init_type.makes_dev() {
-        rootfs::mount_console(&streams[0]).doing(|| "mount /dev/console".into())?;
+        rootfs::mount_console(&streams[0]).context(|| "mount /dev/console".into())?;
     }
 
     for (stream, number) in streams.iter().zip(0..) {
-        let stat = rustix::fs::fstat(stream).doing(|| format!("standard stream {number}"))?;
+        let stat = rustix::fs::fstat(stream).context(|| format!("standard stream {number}"))?;
         let is_pipe = FileType::from_raw_mode(stat.st_mode) == FileType::Fifo;
         if is_pipe || stdio == Stdio::Terminal {
             rustix::fs::fchown(stream, Some(Uid::from_raw(owner)), None)
-                .doing(|| format!("owner of standard stream {number}"))?;
+                .context(|| format!("owner of standard stream {number}"))?;
         }
-        sys::dup_to(stream.as_fd(), number).doing(|| format!("standard stream {number}"))?;
+        sys::dup_to(stream.as_fd(), number).context(|| format!("standard stream {number}"))?;
     }
     Ok(())
 }
@@ -341,15 +344,15 @@ fn open_terminal(socket: &OwnedFd) -> Result<[OwnedFd; 3], Failure> {
         Ok([slave.try_clone()?, slave.try_clone()?, slave])
     };
 
-    open().doing(|| "open a terminal".into())
+    open().context(|| "open a terminal".into())
 }
 
 /// Starts a new session, with the terminal if there is one.
 fn lead_session(stdio: Stdio) -> Result<(), Failure> {
-    rustix::process::setsid().doing(|| "new session".into())?;
+    rustix::process::setsid().context(|| "new session".into())?;
     match stdio {
         Stdio::Terminal => sys::control_terminal(std::io::stdin().as_fd())
-            .doing(|| "set the controlling terminal".into()),
+            .context(|| "set the controlling terminal".into()),
         Stdio::Pipes | Stdio::PipesWithInput => Ok(()),
     }
 }
@@ -384,7 +387,7 @@ fn drop_privileges(process: &Process, identity: &Identity) -> Result<(), Failure
     let sets = process.capabilities;
     drop_bounds(sets.bounding);
     if process.no_new_privs {
-        sys::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).doing(|| "no_new_privs".into())?;
+        sys::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).context(|| "no_new_privs".into())?;
     } else {
         // Without no_new_privs, loading a filter needs CAP_SYS_ADMIN, so do it before changing the
         // user.
@@ -393,24 +396,24 @@ fn drop_privileges(process: &Process, identity: &Identity) -> Result<(), Failure
 
     // Try as root first, and again as the user for a directory that root cannot enter.
     let entered = enter_cwd(&process.cwd);
-    sys::prctl(libc::PR_SET_KEEPCAPS, 1, 0).doing(|| "keep capabilities".into())?;
+    sys::prctl(libc::PR_SET_KEEPCAPS, 1, 0).context(|| "keep capabilities".into())?;
     if !knarr_mount::has_one_user() {
         sys::set_identity(identity.uid, identity.gid, &identity.groups)
-            .doing(|| format!("become user {}", identity.uid))?;
+            .context(|| format!("become user {}", identity.uid))?;
     }
     entered.or_else(|_| enter_cwd(&process.cwd))?;
-    sys::prctl(libc::PR_SET_KEEPCAPS, 0, 0).doing(|| "keep capabilities".into())?;
+    sys::prctl(libc::PR_SET_KEEPCAPS, 0, 0).context(|| "keep capabilities".into())?;
 
     // Every user keeps the permitted set until execve, as with runc: under no_new_privs a file
     // capability applies only if it is already permitted. For a user other than root, execve then
     // clears all but the file's and the ambient capabilities.
     // Root itself may lack some capabilities on this machine.
-    let available = sys::permitted_capabilities().doing(|| "capabilities".into())?;
+    let available = sys::permitted_capabilities().context(|| "capabilities".into())?;
     sys::set_capabilities(available & sets.permitted, available & sets.ambient)
-        .doing(|| "set capabilities".into())?;
+        .context(|| "set capabilities".into())?;
     for bit in (0..=63).filter(|bit| sets.ambient >> bit & 1 == 1) {
         sys::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_RAISE as u64, bit)
-            .doing(|| format!("raise capability {bit}"))?;
+            .context(|| format!("raise capability {bit}"))?;
     }
     Ok(())
 }
@@ -430,13 +433,13 @@ pub(crate) const ARCH: Arch =
 fn load_filter(process: &Process) -> Result<(), Failure> {
     let Some(profile) = &process.seccomp else { return Ok(()) };
     let flags = profile.flags.iter().fold(0, |flags, flag| flags | flag.bit());
-    sys::load_seccomp(&profile.compile(ARCH), flags).doing(|| "load the seccomp filter".into())
+    sys::load_seccomp(&profile.compile(ARCH), flags).context(|| "load the seccomp filter".into())
 }
 
 /// Enters the working directory, and checks that it is inside the container: a path such as
 /// `/proc/1/root` or `/proc/self/fd/7` can lead out of its root.
 fn enter_cwd(cwd: &str) -> Result<(), Failure> {
-    chdir(cwd).doing(|| format!("chdir to cwd ({cwd:?})"))?;
+    chdir(cwd).context(|| format!("chdir to cwd ({cwd:?})"))?;
     match getcwd(Vec::new()) {
         Ok(path) if path.as_bytes().starts_with(b"/") => Ok(()),
         _ => {
@@ -461,9 +464,9 @@ fn program(process: &Process, identity: &Identity) -> Result<Program, Failure> {
 
     let c_strings = |c_strings: &[String]| -> Result<Vec<CString>, Failure> {
         let converted = c_strings.iter().map(|text| CString::new(text.as_str()));
-        converted.collect::<Result<_, _>>().doing(|| "an argument has a zero byte".into())
+        converted.collect::<Result<_, _>>().context(|| "an argument has a zero byte".into())
     };
-    let path = CString::new(path).doing(|| "the path has a zero byte".into())?;
+    let path = CString::new(path).context(|| "the path has a zero byte".into())?;
     Ok(Program { path, args: c_strings(&process.args)?, env: c_strings(&env)? })
 }
 

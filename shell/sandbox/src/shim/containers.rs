@@ -139,9 +139,9 @@ impl Shim {
     fn fork_container(&mut self, client: ClientId, id: &str) -> Result<(), Failure> {
         let dir = self.dir.container(id);
         let SpecOnly { spec } =
-            state::read(&dir.record()).doing(|| "read container.json".into())?;
+            state::read(&dir.record()).context(|| "read container.json".into())?;
         for name in ["rootfs", "upper", "work"] {
-            fs::create_dir_all(dir.0.join(name)).doing(|| format!("make {name}"))?;
+            fs::create_dir_all(dir.0.join(name)).context(|| format!("make {name}"))?;
         }
 
         let mut rules = spec.device_rules.clone();
@@ -150,15 +150,15 @@ impl Shim {
         }
         self.hierarchies
             .create(&spec.cgroup, &spec.resources, &rules)
-            .doing(|| "control group".into())?;
+            .context(|| "control group".into())?;
 
-        let log = Log::open(&spec.log_path).doing(|| format!("open {}", spec.log_path))?;
-        let pipes = pipes(spec.process.stdio).doing(|| "pipes".into())?;
-        let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
+        let log = Log::open(&spec.log_path).context(|| format!("open {}", spec.log_path))?;
+        let pipes = pipes(spec.process.stdio).context(|| "pipes".into())?;
+        let (ours, theirs) = protocol::pair().context(|| "socket".into())?;
         let processes = self.processes_of(&spec)?;
 
         let pid_flag = if spec.pid == NamespaceMode::Container { sys::NEWPID } else { 0 };
-        let Some(process) = sys::fork(pid_flag | sys::NEWNS).doing(|| "fork".into())? else {
+        let Some(process) = sys::fork(pid_flag | sys::NEWNS).context(|| "fork".into())? else {
             let init_type =
                 InitType::Standard { dir: &dir, spec: &spec, hierarchies: &self.hierarchies };
             let users = self.users_of(&spec);
@@ -168,7 +168,7 @@ impl Shim {
         drop((theirs, pipes.theirs));
 
         let added =
-            self.hierarchies.add(&spec.cgroup, process.pid).doing(|| "control group".into());
+            self.hierarchies.add(&spec.cgroup, process.pid).context(|| "control group".into());
         let setup = added.and_then(|()| self.release(ours, client, Starting::Container(id.into())));
         let setup = setup.inspect_err(|_| {
             let _ = sys::signal(process.pidfd.as_fd(), libc::SIGKILL);
@@ -194,7 +194,7 @@ impl Shim {
             let source = Source::Output { container: id.into(), stream };
             container.outputs[stream] = output;
             if let Some(output) = &mut container.outputs[stream] {
-                output.source = self.watch(output.fd(), source).doing(|| "watch".into())?;
+                output.source = self.watch(output.fd(), source).context(|| "watch".into())?;
             }
         }
         self.containers.insert(id.to_string(), container);
@@ -233,8 +233,8 @@ impl Shim {
         starting: Starting,
     ) -> Result<Setup, Failure> {
         let source =
-            self.watch(&socket, Source::Setup(starting)).doing(|| "watch the child".into())?;
-        protocol::send(&socket, &(), &[]).doing(|| "release the child".into())?;
+            self.watch(&socket, Source::Setup(starting)).context(|| "watch the child".into())?;
+        protocol::send(&socket, &(), &[]).context(|| "release the child".into())?;
         Ok(Setup { socket, source, client, in_sight: false })
     }
 
@@ -404,8 +404,8 @@ impl Shim {
         let init = container.process.pid;
         let streams: Streams = <[OwnedFd; 3]>::try_from(fds).ok();
 
-        let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
-        let Some(forked) = sys::fork(0).doing(|| "fork".into())? else {
+        let (ours, theirs) = protocol::pair().context(|| "socket".into())?;
+        let Some(forked) = sys::fork(0).context(|| "fork".into())? else {
             let member = container.process.pidfd.as_fd();
             let processes = Some(Processes { member, proc: None });
             let init_type = InitType::Setns { container: member };
@@ -418,7 +418,7 @@ impl Shim {
         self.next_exec += 1;
         let id = self.next_exec;
         let added =
-            self.hierarchies.add_exec(&cgroup, forked.pid, init).doing(|| "control group".into());
+            self.hierarchies.add_exec(&cgroup, forked.pid, init).context(|| "control group".into());
         let setup = added.and_then(|()| self.release(ours, client, Starting::Exec(id)));
         let setup = setup.inspect_err(|_| {
             let _ = sys::signal(forked.pidfd.as_fd(), libc::SIGKILL);

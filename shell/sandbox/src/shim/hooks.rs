@@ -32,7 +32,7 @@ pub(super) fn run(hooks: &[Hook], dir: &ContainerDir, root: &Path) -> Result<(),
 
     let config = knarr_json_core::json!({"ociVersion": VERSION, "root": {"path": root}});
     std::fs::write(dir.0.join("config.json"), config.to_string())
-        .doing(|| "write config.json".into())?;
+        .context(|| "write config.json".into())?;
 
     let id = dir.0.file_name().unwrap_or_default().to_string_lossy();
     let state = knarr_json_core::json!({"ociVersion": VERSION, "id": id, "status": "creating",
@@ -40,7 +40,7 @@ pub(super) fn run(hooks: &[Hook], dir: &ContainerDir, root: &Path) -> Result<(),
     let run = |hook: &Hook| run_one(hook, &state.to_string());
     hooks
         .iter()
-        .try_for_each(|hook| run(hook).doing(|| format!("createContainer hook {}", hook.path)))
+        .try_for_each(|hook| run(hook).context(|| format!("createContainer hook {}", hook.path)))
 }
 
 fn run_one(hook: &Hook, state: &str) -> Result<(), Failure> {
@@ -53,20 +53,20 @@ fn run_one(hook: &Hook, state: &str) -> Result<(), Failure> {
     command.envs(hook.env.iter().filter_map(|pair| pair.split_once('=')));
 
     // Use files, so that a hook that does not read, or writes a lot, cannot block.
-    let mut input = memory_file().doing(|| "make a file".into())?;
-    let mut errors = memory_file().doing(|| "make a file".into())?;
-    input.write_all(state.as_bytes()).and_then(|()| input.rewind()).doing(|| "write".into())?;
-    let stderr = errors.try_clone().doing(|| "make a file".into())?;
+    let mut input = memory_file().context(|| "make a file".into())?;
+    let mut errors = memory_file().context(|| "make a file".into())?;
+    input.write_all(state.as_bytes()).and_then(|()| input.rewind()).context(|| "write".into())?;
+    let stderr = errors.try_clone().context(|| "make a file".into())?;
     command.stdin(input).stdout(Stdio::null()).stderr(stderr);
 
-    let mut child = command.spawn().doing(|| "start".into())?;
+    let mut child = command.spawn().context(|| "start".into())?;
     if !ends_within(&child, hook.timeout.unwrap_or(TIMEOUT))? {
         let _ = child.kill();
         let _ = child.wait();
         return Err("timed out".into());
     }
 
-    let status = child.wait().doing(|| "wait".into())?;
+    let status = child.wait().context(|| "wait".into())?;
     if status.success() {
         return Ok(());
     }
@@ -81,9 +81,9 @@ fn memory_file() -> std::io::Result<File> {
 }
 
 fn ends_within(child: &Child, seconds: i64) -> Result<bool, Failure> {
-    let pid = i32::try_from(child.id()).doing(|| "process id".into())?;
-    let handle = sys::pidfd_open(pid).doing(|| "wait".into())?;
+    let pid = i32::try_from(child.id()).context(|| "process id".into())?;
+    let handle = sys::pidfd_open(pid).context(|| "wait".into())?;
     let timeout = Timespec { tv_sec: seconds, tv_nsec: 0 };
     let ended = poll(&mut [PollFd::new(&handle.as_fd(), PollFlags::IN)], Some(&timeout));
-    ended.map(|count| count > 0).doing(|| "wait".into())
+    ended.map(|count| count > 0).context(|| "wait".into())
 }

@@ -124,35 +124,36 @@ fn detach_from_agent() -> io::Result<()> {
 
 fn start(dir: SandboxDir, agent: &str) -> Result<Shim, Failure> {
     // Die with the agent until success is reported: before that, no agent knows of this shim.
-    sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0).doing(|| "prctl".into())?;
+    sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0).context(|| "prctl".into())?;
     let parent = rustix::process::getppid().map_or(0, |pid| pid.as_raw_nonzero().get());
     if parent.to_string() != agent {
         return Err("the kubelet disconnected".into());
     }
 
     // Not dumpable, so that containers cannot inspect a child before it executes its program.
-    sys::prctl(libc::PR_SET_DUMPABLE, 0, 0).doing(|| "prctl".into())?;
-    sys::prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).doing(|| "prctl".into())?;
-    sys::prctl(libc::PR_SET_NAME, c"knarr-shim".as_ptr() as u64, 0).doing(|| "prctl".into())?;
-    rustix::process::setsid().doing(|| "new session".into())?;
+    sys::prctl(libc::PR_SET_DUMPABLE, 0, 0).context(|| "prctl".into())?;
+    sys::prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).context(|| "prctl".into())?;
+    sys::prctl(libc::PR_SET_NAME, c"knarr-shim".as_ptr() as u64, 0).context(|| "prctl".into())?;
+    rustix::process::setsid().context(|| "new session".into())?;
     crate::apparmor::leave_own_profile();
 
-    let record: SandboxRecord = state::read(&dir.record()).doing(|| "read sandbox.json".into())?;
-    let hierarchies = Hierarchies::detect().doing(|| "find the cgroup hierarchy".into())?;
+    let record: SandboxRecord =
+        state::read(&dir.record()).context(|| "read sandbox.json".into())?;
+    let hierarchies = Hierarchies::detect().context(|| "find the cgroup hierarchy".into())?;
     let spec = &record.spec;
 
     let pid = i32::try_from(std::process::id()).expect("process ids are 31 bits");
     hierarchies
         .create(&spec.cgroup, &Default::default(), &spec.device_rules)
         .and_then(|()| hierarchies.add(&spec.cgroup, pid))
-        .doing(|| "control group".into())?;
+        .context(|| "control group".into())?;
     // Fails without CAP_SYS_RESOURCE on some machines.
     let _ = fs::write("/proc/self/oom_score_adj", "-998");
 
     let users = namespaces::enter(spec, &dir.shm())?;
     let shares_pids = spec.pid == NamespaceMode::Pod;
     let init = if shares_pids { Some(namespaces::start_init(&dir.proc())?) } else { None };
-    let shim = Shim::new(dir, record, hierarchies).doing(|| "start the shim".into())?;
+    let shim = Shim::new(dir, record, hierarchies).context(|| "start the shim".into())?;
     Ok(Shim { init, users, ..shim })
 }
 

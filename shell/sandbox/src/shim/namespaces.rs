@@ -39,27 +39,27 @@ pub(super) fn enter(spec: &SandboxSpec, shm: &Path) -> Result<Option<OwnedFd>, F
 
     let users = match spec.users {
         Some(range) => Some(create_user_namespace(range, new_namespaces)?),
-        None => sys::unshare(new_namespaces).doing(|| "new namespaces".into()).map(|()| None)?,
+        None => sys::unshare(new_namespaces).context(|| "new namespaces".into()).map(|()| None)?,
     };
     if let NetworkNs::Path(path) = &spec.network {
-        let namespace = fs::File::open(path).doing(|| format!("open {path}"))?;
+        let namespace = fs::File::open(path).context(|| format!("open {path}"))?;
         sys::setns(namespace.as_fd(), libc::CLONE_NEWNET)
-            .doing(|| format!("join the network namespace {path}"))?;
+            .context(|| format!("join the network namespace {path}"))?;
     }
 
     if spec.ipc != NamespaceMode::Node {
         mount_shm(shm, spec)?;
     }
     if let Some(name) = &spec.hostname {
-        rustix::system::sethostname(name.as_bytes()).doing(|| format!("host name {name}"))?;
+        rustix::system::sethostname(name.as_bytes()).context(|| format!("host name {name}"))?;
     }
 
     for (path, value) in &spec.sysctls {
         set_sysctl(path, &within_mapped_ids(path, value))
-            .doing(|| format!("sysctl {}", path.replace('/', ".")))?;
+            .context(|| format!("sysctl {}", path.replace('/', ".")))?;
     }
     if let Some(offsets) = spec.time_offsets {
-        create_time_namespace(offsets).doing(|| "new time namespace".into())?;
+        create_time_namespace(offsets).context(|| "new time namespace".into())?;
     }
     Ok(users)
 }
@@ -77,7 +77,7 @@ fn create_time_namespace(TimeOffsets { monotonic, boottime }: TimeOffsets) -> st
 fn create_user_namespace(range: IdRange, others: i32) -> Result<OwnedFd, Failure> {
     let context = || "new user namespace".to_string();
     let flags = u64::try_from(others | libc::CLONE_NEWUSER).expect("flags are not negative");
-    let Some(holder) = sys::fork(flags).doing(context)? else {
+    let Some(holder) = sys::fork(flags).context(context)? else {
         let _ = sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0);
         sys::wait_for_ever()
     };
@@ -91,7 +91,7 @@ fn create_user_namespace(range: IdRange, others: i32) -> Result<OwnedFd, Failure
         sys::setns(holder.pidfd.as_fd(), others)?;
         Ok(users.into())
     };
-    let users = map_and_join().doing(context);
+    let users = map_and_join().context(context);
 
     let _ = sys::signal(holder.pidfd.as_fd(), libc::SIGKILL);
     let _ = rustix::process::waitpid(
@@ -104,7 +104,7 @@ fn create_user_namespace(range: IdRange, others: i32) -> Result<OwnedFd, Failure
 /// Mounts the Pod's /dev/shm, owned by the root user of the Pod's user namespace.
 fn mount_shm(shm: &Path, spec: &SandboxSpec) -> Result<(), Failure> {
     let owner = spec.users.map_or(0, |range| range.first);
-    fs::create_dir_all(shm).doing(|| "make shm".into())?;
+    fs::create_dir_all(shm).context(|| "make shm".into())?;
     let flags = rustix::mount::MountFlags::NOSUID
         | rustix::mount::MountFlags::NODEV
         | rustix::mount::MountFlags::NOEXEC;
@@ -112,7 +112,7 @@ fn mount_shm(shm: &Path, spec: &SandboxSpec) -> Result<(), Failure> {
     let label = label.unwrap_or_default();
     let options = format!("{SHM_SIZE},uid={owner},gid={owner}{label}");
     let options = std::ffi::CString::new(options).expect("the text has no zero byte");
-    rustix::mount::mount("shm", shm, "tmpfs", flags, &*options).doing(|| "mount shm".into())
+    rustix::mount::mount("shm", shm, "tmpfs", flags, &*options).context(|| "mount shm".into())
 }
 
 /// The kernel refuses a `ping_group_range` whose ends are not mapped in the node's user namespace.
@@ -145,10 +145,10 @@ fn set_sysctl(path: &str, value: &str) -> std::io::Result<()> {
 /// Containers can see this process, so it keeps nothing of use to them: it has an empty root, no
 /// open files, no capabilities, and no system calls beyond theirs.
 pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
-    fs::create_dir_all(proc).doing(|| "make proc".into())?;
-    let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
+    fs::create_dir_all(proc).context(|| "make proc".into())?;
+    let (ours, theirs) = protocol::pair().context(|| "socket".into())?;
 
-    if let Some(forked) = sys::fork(sys::NEWPID).doing(|| "new PID namespace".into())? {
+    if let Some(forked) = sys::fork(sys::NEWPID).context(|| "new PID namespace".into())? {
         drop(theirs);
         // The child closes its end of the socket when it is ready.
         return match protocol::receive::<Failure>(&ours) {
@@ -173,7 +173,7 @@ pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
 /// Drops all privileges.
 fn drop_all_privileges() -> Result<(), Failure> {
     drop_bounds(0);
-    sys::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).doing(|| "no_new_privs".into())?;
-    sys::set_capabilities(0, 0).doing(|| "set capabilities".into())?;
-    sys::load_seccomp(&runtime_default(0).compile(ARCH), 0).doing(|| "seccomp filter".into())
+    sys::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).context(|| "no_new_privs".into())?;
+    sys::set_capabilities(0, 0).context(|| "set capabilities".into())?;
+    sys::load_seccomp(&runtime_default(0).compile(ARCH), 0).context(|| "seccomp filter".into())
 }

@@ -40,11 +40,11 @@ pub(super) type Failure = String;
 
 /// Adds the failed operation to an error.
 pub(super) trait Doing<T> {
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T, Failure>;
+    fn context(self, what: impl FnOnce() -> String) -> Result<T, Failure>;
 }
 
 impl<T, E: std::fmt::Display> Doing<T> for Result<T, E> {
-    fn doing(self, what: impl FnOnce() -> String) -> Result<T, Failure> {
+    fn context(self, what: impl FnOnce() -> String) -> Result<T, Failure> {
         self.map_err(|error| format!("{}: {error}", what()))
     }
 }
@@ -74,7 +74,7 @@ pub(super) fn enter(
 
     let groups = hierarchies.view(spec);
     if matches!(groups, CgroupView::Namespace) {
-        sys::unshare(libc::CLONE_NEWCGROUP).doing(|| "cgroup namespace".into())?;
+        sys::unshare(libc::CLONE_NEWCGROUP).context(|| "cgroup namespace".into())?;
     }
     let host_devices = if spec.all_host_devices { devices::host_devices() } else { Vec::new() };
     let null = null_device()?;
@@ -92,11 +92,12 @@ pub(super) fn enter(
 
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let container = dir;
-    let dir = rustix::fs::open(&point, flags, Mode::empty()).doing(|| "open the root".into())?;
+    let dir = rustix::fs::open(&point, flags, Mode::empty()).context(|| "open the root".into())?;
     let root = Root { dir, owner: users.map_or(0, |users| users.range.first), label };
     for (number, (mount, source)) in spec.mounts.iter().zip(sources).enumerate() {
         let volume = container.volumes().join(number.to_string());
-        root.mount(mount, source, &groups, &volume).doing(|| format!("mount {}", mount.target))?;
+        root.mount(mount, source, &groups, &volume)
+            .context(|| format!("mount {}", mount.target))?;
     }
 
     let requested = spec.devices.iter().map(HostDevice::of).collect::<Result<Vec<_>, _>>()?;
@@ -125,23 +126,25 @@ pub(super) fn enter(
 
 fn make_root_read_only() -> Result<(), Failure> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let top = rustix::fs::open("/", flags, Mode::empty()).doing(|| "open /".into())?;
+    let top = rustix::fs::open("/", flags, Mode::empty()).context(|| "open /".into())?;
     let readonly = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
-    sys::mount_setattr(top.as_fd(), readonly, 0, Recursion::Top).doing(|| "make / read-only".into())
+    sys::mount_setattr(top.as_fd(), readonly, 0, Recursion::Top)
+        .context(|| "make / read-only".into())
 }
 
 /// From here on, no mount propagates out of this namespace.
 fn make_private() -> Result<(), Failure> {
     use rustix::mount::{MountPropagationFlags, mount_change};
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
-        .doing(|| "make mounts private".into())
+        .context(|| "make mounts private".into())
 }
 
 /// The node's /dev/null.
 fn null_device() -> Result<OwnedFd, Failure> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let null = rustix::fs::open("/dev/null", flags, Mode::empty()).doing(|| "/dev/null".into())?;
-    let found = rustix::fs::fstat(&null).doing(|| "/dev/null".into())?;
+    let null =
+        rustix::fs::open("/dev/null", flags, Mode::empty()).context(|| "/dev/null".into())?;
+    let found = rustix::fs::fstat(&null).context(|| "/dev/null".into())?;
     let is_device = FileType::from_raw_mode(found.st_mode) == FileType::CharacterDevice;
     match is_device && found.st_rdev == rustix::fs::makedev(1, 3) {
         true => Ok(null),
@@ -158,38 +161,38 @@ pub(super) fn enter_empty_root(proc: &Path) -> Result<(), Failure> {
     };
 
     let processes =
-        new_fs("proc", "", None, MountAttrFlags::empty()).doing(|| "new proc".into())?;
-    mount(&processes).doing(|| "mount proc".into())?;
+        new_fs("proc", "", None, MountAttrFlags::empty()).context(|| "new proc".into())?;
+    mount(&processes).context(|| "mount proc".into())?;
 
-    sys::unshare(libc::CLONE_NEWNS).doing(|| "own mounts".into())?;
+    sys::unshare(libc::CLONE_NEWNS).context(|| "own mounts".into())?;
     make_private()?;
     let dir = new_fs("tmpfs", "nr_inodes=1", None, MountAttrFlags::MOUNT_ATTR_RDONLY)
-        .doing(|| "new tmpfs".into())?;
-    mount(&dir).doing(|| "mount an empty root".into())?;
+        .context(|| "new tmpfs".into())?;
+    mount(&dir).context(|| "mount an empty root".into())?;
     Root { dir, owner: 0, label: None }.pivot()
 }
 
 /// A detached procfs mount of an existing PID namespace: the Pod's, or else the target container's.
 pub(super) fn proc_of(processes: &Processes<'_>) -> Result<OwnedFd, Failure> {
     let tree = match &processes.proc {
-        Some(dir) => clone_tree(CWD, &dir.to_string_lossy()).doing(|| "open proc".into())?,
+        Some(dir) => clone_tree(CWD, &dir.to_string_lossy()).context(|| "open proc".into())?,
         None => {
-            let original = fs::File::open("/proc/self/ns/mnt").doing(|| "own mounts".into())?;
+            let original = fs::File::open("/proc/self/ns/mnt").context(|| "own mounts".into())?;
             let join = |fd: BorrowedFd<'_>| {
-                sys::setns(fd, libc::CLONE_NEWNS).doing(|| "join mounts".into())
+                sys::setns(fd, libc::CLONE_NEWNS).context(|| "join mounts".into())
             };
             join(processes.member)?;
             let tree = clone_tree(CWD, "/proc");
             join(original.as_fd())?;
-            tree.doing(|| "open proc".into())?
+            tree.context(|| "open proc".into())?
         }
     };
 
     // A clone joins its source's peer group: this container's masks would appear on the node, and
     // in every later clone.
     sys::mount_setattr(tree.as_fd(), 0, libc::MS_PRIVATE, Recursion::Tree)
-        .doing(|| "make proc private".into())?;
-    if is_on_proc(&tree).doing(|| "open proc".into())? { Ok(tree) } else { Err("no proc".into()) }
+        .context(|| "make proc private".into())?;
+    if is_on_proc(&tree).context(|| "open proc".into())? { Ok(tree) } else { Err("no proc".into()) }
 }
 
 /// Whether a file is on a procfs.
@@ -214,15 +217,15 @@ fn open_source(
         if fs::metadata(source).is_err() {
             // The umask is 0 here.
             let created = fs::DirBuilder::new().recursive(true).mode(0o755).create(source);
-            created.doing(|| format!("make {source}"))?;
+            created.context(|| format!("make {source}"))?;
         }
         clone_tree(CWD, source)
     } else {
         beneath::open(Path::new(source), sub_path).and_then(|place| clone_tree(place.as_fd(), ""))
     };
-    let tree = tree.doing(|| format!("open {source}"))?;
+    let tree = tree.context(|| format!("open {source}"))?;
     map_ids(&tree, users.filter(|_| Path::new(source) != shm))
-        .doing(|| format!("map the users of {source}"))?;
+        .context(|| format!("map the users of {source}"))?;
 
     let propagation = match propagation {
         MountPropagation::Private => libc::MS_PRIVATE,
@@ -230,7 +233,7 @@ fn open_source(
         MountPropagation::Bidirectional => libc::MS_SHARED,
     };
     sys::mount_setattr(tree.as_fd(), 0, propagation, Recursion::Tree)
-        .doing(|| format!("set the propagation of {source}"))?;
+        .context(|| format!("set the propagation of {source}"))?;
     Ok(Some(tree))
 }
 
@@ -259,12 +262,12 @@ fn mount_overlay(
     let upper = dir.0.join("upper");
     if let Some(Users { range, .. }) = users {
         let root = Some(range.first);
-        std::os::unix::fs::chown(&upper, root, root).doing(|| "chown the root".into())?;
+        std::os::unix::fs::chown(&upper, root, root).context(|| "chown the root".into())?;
     }
 
     let layers = own_layers(&dir.0.join("layer"), rootfs, users)?;
     let overlay = Overlay { lower: &layers, writable: Some(&dir.0), label };
-    overlay.mount(point).doing(|| "mount the overlay".into())
+    overlay.mount(point).context(|| "mount the overlay".into())
 }
 
 /// A detached mount of an image, or of a subPath of it. `point` is where the overlay is assembled.
@@ -279,7 +282,7 @@ fn open_image(
     if label.is_some() {
         // A single layer would be bind-mounted, and keep its SELinux context from the node.
         let empty = point.with_extension("empty");
-        fs::create_dir_all(&empty).doing(|| "make a layer".into())?;
+        fs::create_dir_all(&empty).context(|| "make a layer".into())?;
         layers.push(empty.to_string_lossy().into_owned());
     }
 
@@ -287,9 +290,9 @@ fn open_image(
         // overlayfs refuses a single lower layer without an upper one.
         [only] => Path::new(only),
         layers => {
-            fs::create_dir_all(point).doing(|| "make a volume".into())?;
+            fs::create_dir_all(point).context(|| "make a volume".into())?;
             let overlay = Overlay { lower: layers, writable: None, label };
-            overlay.mount(point).doing(|| "mount an image".into())?;
+            overlay.mount(point).context(|| "mount an image".into())?;
             point
         }
     };
@@ -298,7 +301,7 @@ fn open_image(
         "" => clone_tree(CWD, &image_root.to_string_lossy()),
         part => beneath::open(image_root, part).and_then(|place| clone_tree(place.as_fd(), "")),
     };
-    tree.doing(|| format!("open {sub_path:?} of an image"))
+    tree.context(|| format!("open {sub_path:?} of an image"))
 }
 
 /// The layers as ID-mapped mounts in this namespace, at paths that start with `points`. Without a
@@ -313,12 +316,12 @@ fn own_layers(
     let mut layers = Vec::new();
     for (number, layer) in rootfs.lower.iter().enumerate() {
         let point = points.with_extension(number.to_string());
-        fs::create_dir_all(&point).doing(|| "make a layer".into())?;
-        let tree = clone_tree(CWD, layer).doing(|| format!("open {layer}"))?;
-        map_ids(&tree, Some(users)).doing(|| format!("map the users of {layer}"))?;
+        fs::create_dir_all(&point).context(|| "make a layer".into())?;
+        let tree = clone_tree(CWD, layer).context(|| format!("open {layer}"))?;
+        map_ids(&tree, Some(users)).context(|| format!("map the users of {layer}"))?;
 
         let target = rustix::fs::open(&point, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-        target.and_then(|target| attach(&tree, &target)).doing(|| "mount a layer".into())?;
+        target.and_then(|target| attach(&tree, &target)).context(|| "mount a layer".into())?;
         layers.push(point.to_string_lossy().into_owned());
     }
     Ok(layers)
@@ -441,23 +444,23 @@ impl Root<'_> {
         match (&mount.kind, source) {
             (MountKind::Bind { recursive_read_only, .. }, Some(tree)) => {
                 let depth = if *recursive_read_only { Recursion::Tree } else { Recursion::Top };
-                self.bind(path, &tree, attributes, depth).doing(|| "bind".into())
+                self.bind(path, &tree, attributes, depth).context(|| "bind".into())
             }
             (MountKind::Image { .. }, Some(tree)) => {
-                self.bind(path, &tree, attributes, Recursion::Tree).doing(|| "bind".into())
+                self.bind(path, &tree, attributes, Recursion::Tree).context(|| "bind".into())
             }
             (MountKind::Fs { .. }, Some(tree)) => {
                 sys::mount_setattr(tree.as_fd(), attributes.bits().into(), 0, Recursion::Top)
-                    .doing(|| "attributes".into())?;
+                    .context(|| "attributes".into())?;
                 self.mount_standard_fs(path, &tree)
             }
             (MountKind::Fs { fs_type, data }, None) => {
                 let data = self.owned(fs_type, data);
                 let fs =
-                    self.new_fs(fs_type, &data, attributes).doing(|| format!("new {fs_type}"))?;
+                    self.new_fs(fs_type, &data, attributes).context(|| format!("new {fs_type}"))?;
                 if fs_type == "devpts" {
                     let owned = [".", "ptmx"].iter().try_for_each(|name| self.own(&fs, name));
-                    owned.doing(|| "chown devpts".into())?;
+                    owned.context(|| "chown devpts".into())?;
                 }
                 self.mount_standard_fs(path, &fs)
             }
@@ -485,9 +488,9 @@ impl Root<'_> {
     /// Mounts a standard file system. Its mount point may not involve a symlink, so that later
     /// masks apply to it.
     fn mount_standard_fs(&self, path: &str, fs: &OwnedFd) -> Result<(), Failure> {
-        self.make_dir(path).doing(|| "target".into())?;
+        self.make_dir(path).context(|| "target".into())?;
         let target = self.find(path, OFlags::PATH | OFlags::DIRECTORY, Links::Refused);
-        self.attach(fs, &target.doing(|| "target".into())?).doing(|| "attach".into())
+        self.attach(fs, &target.context(|| "target".into())?).context(|| "attach".into())
     }
 
     /// Mount options that give a file system's files to the container's root user and groups.
@@ -539,38 +542,41 @@ impl Root<'_> {
         attributes: MountAttrFlags,
         view: &CgroupView,
     ) -> Result<(), Failure> {
-        let target = self.make_dir(path).doing(|| "target".into())?;
+        let target = self.make_dir(path).context(|| "target".into())?;
         let groups = match view {
             CgroupView::Namespace => {
-                let fs = self.new_fs("cgroup2", "", attributes).doing(|| "new cgroup2".into())?;
-                return self.attach(&fs, &target).doing(|| "attach".into());
+                let fs = self.new_fs("cgroup2", "", attributes).context(|| "new cgroup2".into())?;
+                return self.attach(&fs, &target).context(|| "attach".into());
             }
             // A new mount in the node's namespace would reset the node's options (`nsdelegate`).
             CgroupView::Host(point) => {
-                let tree = clone_tree(CWD, &point.to_string_lossy()).doing(|| "open".into())?;
-                return self.bind(path, &tree, attributes, Recursion::Top).doing(|| "bind".into());
+                let tree = clone_tree(CWD, &point.to_string_lossy()).context(|| "open".into())?;
+                return self
+                    .bind(path, &tree, attributes, Recursion::Top)
+                    .context(|| "bind".into());
             }
             CgroupView::V1(groups) => groups,
         };
 
         let fs = self
             .new_fs("tmpfs", "mode=755", attributes - MountAttrFlags::MOUNT_ATTR_RDONLY)
-            .doing(|| "new tmpfs".into())?;
-        self.attach(&fs, &target).doing(|| "attach".into())?;
+            .context(|| "new tmpfs".into())?;
+        self.attach(&fs, &target).context(|| "attach".into())?;
 
         for (name, dir) in groups {
-            let tree = clone_tree(CWD, &dir.to_string_lossy()).doing(|| format!("open {name}"))?;
+            let tree =
+                clone_tree(CWD, &dir.to_string_lossy()).context(|| format!("open {name}"))?;
             self.bind(&format!("{path}/{name}"), &tree, attributes, Recursion::Top)
-                .doing(|| format!("bind {name}"))?;
+                .context(|| format!("bind {name}"))?;
             // Symlinks such as `cpu` and `cpuacct` point to `cpu,cpuacct`.
             for controller in name.split(',').filter(|controller| controller != name) {
                 rustix::fs::symlinkat(name, &fs, controller)
-                    .doing(|| format!("link {controller}"))?;
+                    .context(|| format!("link {controller}"))?;
             }
         }
 
         sys::mount_setattr(fs.as_fd(), u64::from(attributes.bits()), 0, Recursion::Top)
-            .doing(|| "attributes".into())
+            .context(|| "attributes".into())
     }
 
     /// Creates the usual links in /dev. Existing entries of a user's own /dev stay.
@@ -603,19 +609,19 @@ impl Root<'_> {
     /// Masks a path with an empty directory or the node's null device.
     fn mask(&self, path: &str, null: &OwnedFd) -> Result<(), Failure> {
         let Some(target) = self.open_mask_target(path)? else { return Ok(()) };
-        let stat = rustix::fs::fstat(&target).doing(|| format!("mask {path}"))?;
+        let stat = rustix::fs::fstat(&target).context(|| format!("mask {path}"))?;
         let cover = if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
             self.new_fs("tmpfs", "nr_inodes=2", MountAttrFlags::MOUNT_ATTR_RDONLY)
         } else {
             clone_tree(null.as_fd(), "")
         };
-        let cover = cover.doing(|| format!("mask {path}"))?;
+        let cover = cover.context(|| format!("mask {path}"))?;
 
         // Read-only, or a chmod would change the node's device.
         let readonly = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
         sys::mount_setattr(cover.as_fd(), readonly, 0, Recursion::Tree)
-            .doing(|| format!("mask {path}"))?;
-        self.attach(&cover, &target).doing(|| format!("mask {path}"))
+            .context(|| format!("mask {path}"))?;
+        self.attach(&cover, &target).context(|| format!("mask {path}"))
     }
 
     /// Makes a path read-only.
@@ -627,16 +633,16 @@ impl Root<'_> {
             sys::mount_setattr(tree.as_fd(), readonly, 0, Recursion::Tree)?;
             self.attach(&tree, &target)
         };
-        attach_frozen().doing(|| format!("make {path} read-only"))
+        attach_frozen().context(|| format!("make {path} read-only"))
     }
 
     /// Pivots into this root and unmounts the old one.
     fn pivot(&self) -> Result<(), Failure> {
-        rustix::process::fchdir(&self.dir).doing(|| "enter the root".into())?;
-        rustix::process::pivot_root(".", ".").doing(|| "change the root".into())?;
+        rustix::process::fchdir(&self.dir).context(|| "enter the root".into())?;
+        rustix::process::pivot_root(".", ".").context(|| "change the root".into())?;
         rustix::mount::unmount(".", rustix::mount::UnmountFlags::DETACH)
-            .doing(|| "unmount the old root".into())?;
-        rustix::process::chdir("/").doing(|| "enter the root".into())
+            .context(|| "unmount the old root".into())?;
+        rustix::process::chdir("/").context(|| "enter the root".into())
     }
 }
 

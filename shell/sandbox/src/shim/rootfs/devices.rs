@@ -37,7 +37,7 @@ impl HostDevice {
             return Ok(Self { kind: FileType::CharacterDevice, number, mode, uid: 0, gid: 0 });
         }
 
-        let stat = rustix::fs::stat(node.host_path.as_str()).doing(|| node.host_path.clone())?;
+        let stat = rustix::fs::stat(node.host_path.as_str()).context(|| node.host_path.clone())?;
         Ok(Self {
             kind: FileType::from_raw_mode(stat.st_mode),
             number: stat.st_rdev,
@@ -92,7 +92,7 @@ impl Root<'_> {
         ids: Option<IdRange>,
     ) -> Result<(), Failure> {
         if knarr_mount::UserNamespace::current().is_some() {
-            return self.bind_device(node).doing(|| format!("bind {}", node.path));
+            return self.bind_device(node).context(|| format!("bind {}", node.path));
         }
 
         let (uid, gid) = match node.cdi {
@@ -109,7 +109,7 @@ impl Root<'_> {
         let gid = Gid::from_raw(to_host_id(gid));
 
         let (parent, name) = split(&node.path);
-        let parent = self.make_dir(parent).doing(|| node.path.clone())?;
+        let parent = self.make_dir(parent).context(|| node.path.clone())?;
         let created = match rustix::fs::mknodat(&parent, name, host.kind, mode, host.number) {
             // The user may have mounted something over /dev.
             Err(Errno::EXIST) => return Ok(()),
@@ -118,7 +118,7 @@ impl Root<'_> {
         let flags = AtFlags::SYMLINK_NOFOLLOW;
         created
             .and_then(|()| rustix::fs::chownat(&parent, name, Some(uid), Some(gid), flags))
-            .doing(|| format!("make {}", node.path))
+            .context(|| format!("make {}", node.path))
     }
 
     /// Mounts the node's own device, because a user namespace cannot create one. The mount is

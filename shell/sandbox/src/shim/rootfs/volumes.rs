@@ -29,28 +29,28 @@ impl Root<'_> {
     /// Mounts a volume at `path`, stored in the new directory `host_dir`. A path in another mount
     /// (/proc, /dev/shm, another volume) stays as it is.
     pub(super) fn volume(&self, path: &str, host_dir: &Path) -> Result<(), Failure> {
-        let target = self.make_dir(path).doing(|| "target".into())?;
-        let stat = rustix::fs::fstat(&target).doing(|| "target".into())?;
-        if stat.st_dev != rustix::fs::fstat(&self.dir).doing(|| "root".into())?.st_dev {
+        let target = self.make_dir(path).context(|| "target".into())?;
+        let stat = rustix::fs::fstat(&target).context(|| "target".into())?;
+        if stat.st_dev != rustix::fs::fstat(&self.dir).context(|| "root".into())?.st_dev {
             return Ok(());
         }
 
-        self.check_target(&target).doing(|| "attach".into())?;
+        self.check_target(&target).context(|| "attach".into())?;
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_EMPTY_PATH;
-        let mut tree = rustix::mount::open_tree(&target, "", flags).doing(|| "bind".into())?;
+        let mut tree = rustix::mount::open_tree(&target, "", flags).context(|| "bind".into())?;
 
         let parent = host_dir.parent().expect("it is in the container's directory");
         let copies = fs::read_dir(parent).map_or(0, Iterator::count);
         if FileType::from_raw_mode(stat.st_mode) == FileType::Directory && copies < MAX_COPIES {
             let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(parent);
             let copied = created.and_then(|()| self.populate(&tree, host_dir));
-            copied.doing(|| "copy the image's content".into())?;
-            tree = clone_tree(CWD, &host_dir.to_string_lossy()).doing(|| "bind".into())?;
+            copied.context(|| "copy the image's content".into())?;
+            tree = clone_tree(CWD, &host_dir.to_string_lossy()).context(|| "bind".into())?;
         }
 
-        self.attach(&tree, &target).doing(|| "attach".into())
+        self.attach(&tree, &target).context(|| "attach".into())
     }
 
     fn populate(&self, source: &OwnedFd, host_dir: &Path) -> io::Result<()> {
