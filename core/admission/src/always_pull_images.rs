@@ -59,22 +59,32 @@ pub(crate) fn validate(
     }
 
     let entries = |list| pod["spec"][list].as_array().into_iter().flatten().enumerate();
-    let of_containers = LISTS.into_iter().flat_map(|list| {
-        entries(list).map(move |(index, container)| {
-            (format!("spec.{list}[{index}].imagePullPolicy"), &container["imagePullPolicy"])
-        })
-    });
-    let of_volumes = entries("volumes").filter(|(_, volume)| volume["image"].is_object());
-    let of_volumes = of_volumes.map(|(index, volume)| {
-        (format!("spec.volumes[{index}].image.pullPolicy"), &volume["image"]["pullPolicy"])
-    });
-
-    match of_containers.chain(of_volumes).find(|(_, policy)| **policy != ALWAYS) {
-        Some((path, policy)) => {
-            let cause = Cause::not_supported(&*path, policy, &[ALWAYS]);
-            let message = format!("{path}: {}", cause.message);
-            Err(attributes.forbidden(pod, &message))
+    for list in LISTS {
+        for (index, container) in entries(list) {
+            let path = format!("spec.{list}[{index}].imagePullPolicy");
+            require_always(attributes, pod, &path, &container["imagePullPolicy"])?;
         }
-        None => Ok(()),
     }
+
+    for (index, volume) in entries("volumes") {
+        if volume["image"].is_object() {
+            let path = format!("spec.volumes[{index}].image.pullPolicy");
+            require_always(attributes, pod, &path, &volume["image"]["pullPolicy"])?;
+        }
+    }
+    Ok(())
+}
+
+fn require_always(
+    attributes: &Attributes<'_>,
+    pod: &Value,
+    path: &str,
+    policy: &Value,
+) -> Result<(), Status> {
+    if *policy == ALWAYS {
+        return Ok(());
+    }
+
+    let cause = Cause::not_supported(path, policy, &[ALWAYS]);
+    Err(attributes.forbidden(pod, &format!("{path}: {}", cause.message)))
 }

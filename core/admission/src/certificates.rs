@@ -35,19 +35,18 @@ pub(crate) fn signing(
     attributes: &Attributes<'_>,
     object: &Value,
 ) -> Result<(), Status> {
-    let has_changed = |field: &str| {
-        let part = |tree: &Value| tree["status"].get(field).cloned().unwrap_or_default();
-        part(object) != attributes.old.map(part).unwrap_or_default()
-    };
-
-    match (attributes.operation, attributes.target()) {
-        (Operation::Update, (GROUP, REQUESTS, "status"))
-            if has_changed("certificate") || has_changed("conditions") =>
-        {
-            signer_allows(ctx, attributes, object, "sign")
-        }
-        _ => Ok(()),
+    let is_status_update = attributes.operation == Operation::Update
+        && attributes.target() == (GROUP, REQUESTS, "status");
+    if !is_status_update {
+        return Ok(());
     }
+
+    let old = attributes.old.unwrap_or(&Value::Null);
+    let has_changed = |field: &str| object["status"][field] != old["status"][field];
+    if has_changed("certificate") || has_changed("conditions") {
+        signer_allows(ctx, attributes, object, "sign")?;
+    }
+    Ok(())
 }
 
 pub(crate) fn attest(

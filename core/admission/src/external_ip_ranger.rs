@@ -42,29 +42,30 @@ pub(crate) fn validate(
 }
 
 fn refusal(ctx: &Context, new: &BTreeSet<IpAddr>) -> Option<(IpAddr, &'static str)> {
-    let first_refused = |reason, is_refused: &dyn Fn(IpAddr) -> bool| {
-        Some((*new.iter().find(|ip| is_refused(**ip))?, reason))
-    };
     let ExternalIps { allowed, cluster_cidrs, .. } = &ctx.config.external_ips;
 
     let mut cluster_ranges = ranges(ctx, "networking.k8s.io", "servicecidrs", "/spec/cidrs");
     cluster_ranges.extend(cluster_cidrs.iter().copied().map(AddressRange::from));
-    let is_in_cluster = |ip| cluster_ranges.iter().any(|range| range.contains(ip));
-    if let Some(refusal) = first_refused("is in a Pod CIDR or Service CIDR", &is_in_cluster) {
-        return Some(refusal);
+    for &ip in new {
+        if cluster_ranges.iter().any(|range| range.contains(ip)) {
+            return Some((ip, "is in a Pod CIDR or Service CIDR"));
+        }
     }
 
     if !allowed.is_empty() {
-        let is_outside = |ip| !allowed.iter().any(|range| range.contains(ip));
-        return first_refused("is not in --service-external-ip-range", &is_outside);
+        let outside = new.iter().find(|ip| !allowed.iter().any(|range| range.contains(**ip)))?;
+        return Some((*outside, "is not in --service-external-ip-range"));
     }
 
     let machines = machines(ctx);
     let pools = ranges(ctx, "network.knarr.io", "ippools", "/spec/addresses");
     let reason = "belongs to a node, an API server or an IPPool: see --service-external-ip-range";
-    first_refused(reason, &|ip| {
-        machines.contains(&ip) || pools.iter().any(|range| range.contains(ip))
-    })
+    for &ip in new {
+        if machines.contains(&ip) || pools.iter().any(|range| range.contains(ip)) {
+            return Some((ip, reason));
+        }
+    }
+    None
 }
 
 fn external_ips(service: &Value) -> BTreeSet<IpAddr> {

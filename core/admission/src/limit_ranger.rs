@@ -57,22 +57,18 @@ pub(crate) fn admit(
     let limits = limits(ctx, attributes);
     check_size(attributes, object, &limits)?;
 
-    let container_limits = || limits.iter().filter(|limit| limit["type"] == "Container");
-    let defaults = |field: &str| -> BTreeMap<&Str, &Value> {
-        container_limits().filter_map(|limit| limit[field].as_object()).flatten().collect()
-    };
     let to_apply = [
-        (Requirement::Requests, "request", defaults("defaultRequest")),
-        (Requirement::Limits, "limit", defaults("default")),
+        (Requirement::Requests, "request", container_defaults(&limits, "defaultRequest")),
+        (Requirement::Limits, "limit", container_defaults(&limits, "default")),
     ];
+    let lists = [("/spec/containers", "container"), ("/spec/initContainers", "init container")];
 
     let mut notes = Vec::new();
-    for (list, container_kind) in
-        [("/spec/containers", "container"), ("/spec/initContainers", "init container")]
-    {
-        for container in
-            object.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
-        {
+    for (list, container_kind) in lists {
+        let Some(containers) = object.pointer_mut(list).and_then(Value::as_array_mut) else {
+            continue;
+        };
+        for container in containers {
             for (requirement, noun, defaults) in &to_apply {
                 let names = fill(container, *requirement, defaults);
                 if !names.is_empty() {
@@ -88,6 +84,12 @@ pub(crate) fn admit(
         set(object, &["metadata", "annotations", ANNOTATION], note.into());
     }
     Ok(())
+}
+
+/// The amounts in `field` of all container limits, by resource name.
+fn container_defaults<'a>(limits: &'a [Value], field: &str) -> BTreeMap<&'a Str, &'a Value> {
+    let container_limits = limits.iter().filter(|limit| limit["type"] == "Container");
+    container_limits.filter_map(|limit| limit[field].as_object()).flatten().collect()
 }
 
 fn check_size(attributes: &Attributes<'_>, pod: &Value, limits: &[Value]) -> Result<(), Status> {

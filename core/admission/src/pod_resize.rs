@@ -45,14 +45,14 @@ pub(crate) fn validate(
         return refuse(&format!("{message}, node {name:?} is {os:?}"), "UnsupportedPlatform");
     }
 
-    match exceeded_resources(pod, &node) {
-        lacking if lacking.is_empty() => Ok(()),
-        lacking => {
-            let lacking = lacking.join("; ");
-            let message = format!("node didn't have enough allocatable resources: {lacking}");
-            refuse(&message, "NodeCapacity")
-        }
+    let lacking = exceeded_resources(pod, &node);
+    if lacking.is_empty() {
+        return Ok(());
     }
+
+    let lacking = lacking.join("; ");
+    let message = format!("node didn't have enough allocatable resources: {lacking}");
+    refuse(&message, "NodeCapacity")
 }
 
 /// The resources that a Pod requests beyond its node's allocatable.

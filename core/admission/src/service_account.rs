@@ -140,28 +140,36 @@ fn foreign_secret(pod: &Value, account: &Value, lists: &[&str]) -> Option<String
     let names = |list| items(account, list).map(|secret| text(secret, "/name")).collect::<Vec<_>>();
     let mountable = names("secrets");
     let pull_secrets = names("imagePullSecrets");
+    let account = text(account, "/metadata/name");
     let is_whole_pod = !lists.contains(&"ephemeralContainers");
 
-    let volumes = items(&pod["spec"], "volumes")
-        .filter(|_| is_whole_pod)
-        .map(|volume| ("volume with ".to_owned(), text(volume, "/secret/secretName")));
-    let variables = lists
-        .iter()
-        .flat_map(|list| items(&pod["spec"], list).flat_map(|container| used_by(list, container)));
-    let account = text(account, "/metadata/name");
-    let mut used = volumes.chain(variables);
-    if let Some((usage, name)) =
-        used.find(|(_, name)| !name.is_empty() && !mountable.contains(name))
-    {
-        return Some(format!(
-            "{usage}secret.secretName=\"{name}\" is not allowed because service account {account} \
-             does not reference that secret"
-        ));
+    let mut usages = Vec::new();
+    if is_whole_pod {
+        for volume in items(&pod["spec"], "volumes") {
+            usages.push(("volume with ".to_owned(), text(volume, "/secret/secretName")));
+        }
+    }
+    for list in lists {
+        for container in items(&pod["spec"], list) {
+            usages.extend(used_by(list, container));
+        }
     }
 
-    let mut pulled = items(&pod["spec"], "imagePullSecrets").filter(|_| is_whole_pod).enumerate();
-    let (index, secret) =
-        pulled.find(|(_, secret)| !pull_secrets.contains(&text(secret, "/name")))?;
+    for (usage, name) in usages {
+        if !name.is_empty() && !mountable.contains(&name) {
+            return Some(format!(
+                "{usage}secret.secretName=\"{name}\" is not allowed because service account \
+                     {account} does not reference that secret"
+            ));
+        }
+    }
+    if !is_whole_pod {
+        return None;
+    }
+
+    let (index, secret) = items(&pod["spec"], "imagePullSecrets")
+        .enumerate()
+        .find(|(_, secret)| !pull_secrets.contains(&text(secret, "/name")))?;
     Some(format!(
         "imagePullSecrets[{index}].name=\"{}\" is not allowed because service account {account} \
          does not reference that imagePullSecret",

@@ -134,8 +134,9 @@ pub(crate) async fn validate(
         let uses = match invocation.uses {
             Ok(uses) => versions.get(&uses.kind).await.map(|trees| (uses, trees)),
             Err(error) => {
-                first_denial =
-                    first_denial.or_else(|| Some((source, evaluation_error(policy, error)?)));
+                if first_denial.is_none() {
+                    first_denial = evaluation_error(policy, error).map(|denial| (source, denial));
+                }
                 continue;
             }
         };
@@ -152,12 +153,7 @@ pub(crate) async fn validate(
                 ..Evaluation::default()
             });
 
-        for (key, value) in added.into_iter().filter(|(_, value)| !value.is_empty()) {
-            let values = annotations.entry(format!("{}/{key}", invocation.name)).or_default();
-            if !values.contains(&value) {
-                values.push(value);
-            }
-        }
+        merge_audit_annotations(&mut annotations, &invocation.name, added);
 
         let has_action = |action: &str| actions.iter().any(|it| it == action);
         for Refusal { message, index, .. } in &refusals {
@@ -178,14 +174,28 @@ pub(crate) async fn validate(
         }
 
         let denial = refusals.into_iter().filter(|_| has_action("Deny")).chain(faults).next();
-        first_denial = first_denial.or_else(|| Some((source, denial?)));
+        first_denial = first_denial.or(denial.map(|denial| (source, denial)));
     }
 
     for (key, values) in annotations {
         ctx.audit.annotate(&key, || values.join(", "));
     }
-    first_denial
-        .map_or(Ok(()), |(source, refusal)| Err(refusal.status(&source, attributes, object)))
+    let Some((source, refusal)) = first_denial else { return Ok(()) };
+    Err(refusal.status(&source, attributes, object))
+}
+
+/// Adds a policy's annotations, leaving out empty and repeated values.
+fn merge_audit_annotations(
+    annotations: &mut BTreeMap<String, Vec<String>>,
+    policy_name: &str,
+    added: Vec<(String, String)>,
+) {
+    for (key, value) in added.into_iter().filter(|(_, value)| !value.is_empty()) {
+        let values = annotations.entry(format!("{policy_name}/{key}")).or_default();
+        if !values.contains(&value) {
+            values.push(value);
+        }
+    }
 }
 
 impl Refusal {

@@ -71,11 +71,14 @@ pub(crate) async fn convert(
         return Err(failed(format!("returned {actual} objects, expected {expected}")));
     }
 
-    let pairs = objects.iter().zip(converted).enumerate();
-    let checked = pairs.map(|(index, (original, converted))| {
-        check(original, converted, api_version, index, objects.len() == 1)
-    });
-    checked.collect::<Result<_, String>>().map_err(|error| failed(format!("returned {error}")))
+    let is_alone = objects.len() == 1;
+    let mut checked = Vec::new();
+    for (index, (original, converted)) in objects.iter().zip(converted).enumerate() {
+        let object = check(original, converted, api_version, index, is_alone)
+            .map_err(|error| failed(format!("returned {error}")))?;
+        checked.push(object);
+    }
+    Ok(checked)
 }
 
 /// Extracts the converted objects from a ConversionReview response.
@@ -124,13 +127,15 @@ fn check(
 ) -> Result<Value, String> {
     let object = if is_alone { "object" } else { "converted object" };
     let invalid = |problem: String| format!("invalid {object} at index {index}: {problem}");
-    let expect_equal = |what: &str, expected: &str, received: &str| match expected == received {
-        true => Ok(()),
-        false => Err(invalid(format!("invalid {what} (expected {expected}, received {received})"))),
-    };
-
-    expect_equal("groupVersion", api_version, text(&converted, "/apiVersion"))?;
-    expect_equal("kind", text(original, "/kind"), text(&converted, "/kind"))?;
+    let type_fields =
+        [("groupVersion", api_version, "/apiVersion"), ("kind", text(original, "/kind"), "/kind")];
+    for (what, expected, pointer) in type_fields {
+        let received = text(&converted, pointer);
+        if expected != received {
+            let problem = format!("invalid {what} (expected {expected}, received {received})");
+            return Err(invalid(problem));
+        }
+    }
 
     for (what, field) in [("name", "name"), ("namespace", "namespace"), ("UID", "uid")] {
         let pointer = format!("/metadata/{field}");

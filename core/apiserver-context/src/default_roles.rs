@@ -129,21 +129,26 @@ fn subject(word: &str) -> Value {
 /// Fills in the rules of aggregated ClusterRoles, innermost first, so that they work before the
 /// aggregation controller first runs.
 fn fill_aggregated(objects: &mut [Value]) {
-    let selected_label = |role: &Value| -> Option<String> {
-        let labels = role.pointer("/aggregationRule/clusterRoleSelectors/0/matchLabels")?;
-        labels.as_object()?.keys().next().map(ToString::to_string)
-    };
-
     for name in ["view", "edit", "admin"] {
         let is_role =
             |object: &Value| object["kind"] == "ClusterRole" && object["metadata"]["name"] == name;
         let Some(index) = objects.iter().position(is_role) else { continue };
-        let Some(label) = selected_label(&objects[index]) else { continue };
+        let Some(label) = aggregation_label(&objects[index]) else { continue };
 
-        let parts = objects.iter().filter(|o| o["metadata"]["labels"].get(&label).is_some());
-        let rules = parts.flat_map(|o| o["rules"].as_array().cloned().unwrap_or_default());
-        objects[index]["rules"] = rules.collect();
+        let mut rules = Vec::new();
+        for role in objects.iter() {
+            if role["metadata"]["labels"].get(&label).is_some() {
+                rules.extend(role["rules"].as_array().cloned().unwrap_or_default());
+            }
+        }
+        objects[index]["rules"] = rules.into();
     }
+}
+
+/// The label by which a default ClusterRole selects the roles that it aggregates.
+fn aggregation_label(role: &Value) -> Option<String> {
+    let labels = role.pointer("/aggregationRule/clusterRoleSelectors/0/matchLabels")?;
+    labels.as_object()?.keys().next().map(ToString::to_string)
 }
 
 #[cfg(test)]

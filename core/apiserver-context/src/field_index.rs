@@ -47,15 +47,21 @@ impl FieldIndex {
         let shard = key.iter().fold(0, |hash: u8, byte| hash.wrapping_mul(31).wrapping_add(*byte));
 
         for value in field.values {
-            let keys = this.0.get(&(field.resource, *value)).and_then(|keys| keys.get(&shard));
+            let shards = this.0.get(&(field.resource, *value));
+            let keys = shards.and_then(|shards| shards.get(&shard));
+            let is_indexed = keys.is_some_and(|keys| keys.contains(&key));
             let has_value = is_unreadable || text == Some(value.as_bytes());
-            if keys.is_some_and(|keys| keys.contains(&key)) != has_value {
-                let keys = Arc::make_mut(this).0.entry((field.resource, value)).or_default();
-                let keys = Arc::make_mut(Arc::make_mut(keys).entry(shard).or_default());
-                match has_value {
-                    true => keys.insert(key.clone()),
-                    false => keys.remove(&key),
-                };
+            if is_indexed == has_value {
+                // `make_mut` would copy a shared index for nothing.
+                continue;
+            }
+
+            let shards = Arc::make_mut(this).0.entry((field.resource, value)).or_default();
+            let keys = Arc::make_mut(Arc::make_mut(shards).entry(shard).or_default());
+            if has_value {
+                keys.insert(key.clone());
+            } else {
+                keys.remove(&key);
             }
         }
     }

@@ -40,7 +40,8 @@ pub fn generated_name(prefix: &str, seed: u128) -> String {
 /// Labels and annotations, of an object or of a template.
 pub fn validate_labels_and_annotations(metadata: &Value, path: &str, causes: &mut Vec<Cause>) {
     let mut report = |field: &str, shown: &str, verdict: names::Verdict| {
-        for problem in verdict.err().iter().flat_map(|problem| problem.split('\n')) {
+        let Err(problems) = verdict else { return };
+        for problem in problems.split('\n') {
             causes.push(Cause::invalid(format!("{path}.{field}"), &shown.into(), problem));
         }
     };

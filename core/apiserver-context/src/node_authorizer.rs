@@ -74,13 +74,14 @@ fn references(pod: &Value) -> References {
         return Vec::new();
     }
 
-    let with_target = |target: Target, names: Vec<&str>| -> References {
-        names.into_iter().map(|name| (target, name.into())).collect()
-    };
-    let account = Vec::from([text(pod, "/spec/serviceAccountName")]);
-    let mut targets = with_target(Target::Secret, references::secrets(pod));
-    targets.extend(with_target(Target::ConfigMap, references::config_maps(pod)));
-    targets.extend(with_target(Target::ServiceAccount, account));
+    let mut targets = References::new();
+    for name in references::secrets(pod) {
+        targets.push((Target::Secret, name.into()));
+    }
+    for name in references::config_maps(pod) {
+        targets.push((Target::ConfigMap, name.into()));
+    }
+    targets.push((Target::ServiceAccount, text(pod, "/spec/serviceAccountName").into()));
 
     let volumes = items(&pod["spec"], "volumes");
     let claims = volumes.filter_map(|volume| volume_claim(pod, volume));
@@ -89,9 +90,11 @@ fn references(pod: &Value) -> References {
     // ResourceClaims: named in the spec, generated from templates, or for extended resources.
     let resource_claims =
         items(&pod["spec"], "resourceClaims").chain(items(&pod["status"], "resourceClaimStatuses"));
-    let names = resource_claims.map(|claim| text(claim, "/resourceClaimName"));
+    for claim in resource_claims {
+        targets.push((Target::ResourceClaim, text(claim, "/resourceClaimName").into()));
+    }
     let extended = text(pod, "/status/extendedResourceClaimStatus/resourceClaimName");
-    targets.extend(with_target(Target::ResourceClaim, names.chain([extended]).collect()));
+    targets.push((Target::ResourceClaim, extended.into()));
 
     targets.retain(|(_, name)| !name.is_empty());
     targets
@@ -113,7 +116,10 @@ impl Placement {
                 Some(old) => node_name(old).map(Arc::from).into_iter().collect(),
                 None => this.0.values().flat_map(|shard| shard.keys().cloned()).collect(),
             };
-            return nodes.iter().for_each(|node| Self::remove(this, node, &key));
+            for node in &nodes {
+                Self::remove(this, node, &key);
+            }
+            return;
         };
 
         let parts = referring_parts(new);
@@ -125,6 +131,7 @@ impl Placement {
             return;
         }
 
+        // Parse only the parts of the Pod that can refer to other objects.
         let mut pod = knarr_json_core::json!({"metadata": {"name": key.name}});
         for (path, part) in REFERRING_PARTS.into_iter().zip(parts) {
             set(&mut pod, path, part.and_then(|part| json::parse(part).ok()).unwrap_or_default());

@@ -112,26 +112,34 @@ pub fn ready_endpoint(
     let name = &key.name;
     let unavailable = |message: String| Status::new(Reason::ServiceUnavailable, message);
 
-    let ports = service.pointer("/spec/ports").and_then(Value::as_array);
-    let ports: Vec<&Value> = ports.into_iter().flatten().collect();
-    let number = wanted.parse::<u64>().ok();
-    let is_wanted = |port: &&&Value| {
-        text(port, "/name") == wanted || number.is_some() && port["port"].as_u64() == number
-    };
-    let port = match (&ports[..], wanted) {
-        ([only], "") => only,
-        _ => ports.iter().find(is_wanted).ok_or_else(|| {
-            unavailable(format!("no service port {wanted:?} found for service {name:?}"))
-        })?,
+    let Some(port) = find_service_port(service, wanted) else {
+        return Err(unavailable(format!("no service port {wanted:?} found for service {name:?}")));
     };
 
-    let hosts: Vec<String> = slices_of(ctx, key)
+    let mut hosts: Vec<String> = slices_of(ctx, key)
         .iter()
         .flat_map(|slice| ready(slice, text(port, "/name"), &is_allowed))
         .collect();
-    let index = usize::try_from(ctx.seed % (hosts.len().max(1) as u128)).unwrap_or_default();
-    let no_endpoints = || unavailable(format!("no endpoints available for service {name:?}"));
-    hosts.into_iter().nth(index).ok_or_else(no_endpoints)
+    if hosts.is_empty() {
+        return Err(unavailable(format!("no endpoints available for service {name:?}")));
+    }
+
+    let index = usize::try_from(ctx.seed % (hosts.len() as u128)).unwrap_or_default();
+    Ok(hosts.swap_remove(index))
+}
+
+/// Finds a port by name or number. An empty name selects a Service's only port.
+fn find_service_port<'a>(service: &'a Value, wanted: &str) -> Option<&'a Value> {
+    let ports = service.pointer("/spec/ports")?.as_array()?;
+    if ports.len() == 1 && wanted.is_empty() {
+        return ports.first();
+    }
+
+    let number = wanted.parse::<u64>().ok();
+    ports.iter().find(|port| {
+        let has_number = number.is_some() && port["port"].as_u64() == number;
+        has_number || text(port, "/name") == wanted
+    })
 }
 
 /// The EndpointSlices of a Service.

@@ -396,6 +396,7 @@ impl Rbac {
             from.take_while(move |((binding_scope, _), _)| binding_scope == scope)
         };
 
+        // ClusterRoleBindings have the empty scope, and apply in every namespace.
         let scopes = [""].into_iter().chain((!namespace.is_empty()).then_some(namespace));
         scopes
             .flat_map(in_scope)

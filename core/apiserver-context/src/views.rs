@@ -313,10 +313,13 @@ impl Views {
         let revision = change.revision;
         let old = definitions.get(&object.name);
         let versions = &object_tree["spec"]["versions"];
-        let has_same_versions = |old: &&Arc<Definition>| {
-            tree(&old.stored).is_ok_and(|old| old["spec"]["versions"] == *versions)
-        };
-        let since = old.filter(has_same_versions).map_or(revision, |old| old.since);
+        let mut since = revision;
+        if let Some(old) = old
+            && let Ok(old_tree) = tree(&old.stored)
+            && old_tree["spec"]["versions"] == *versions
+        {
+            since = old.since;
+        }
         let declared = declared_by(&object_tree, since.0, old.map_or(&[], |old| &old.declared));
 
         object_tree["spec"]["versions"].take();

@@ -135,8 +135,11 @@ pub fn discovery_check(ctx: &Context, name: &str) -> Result<ProxyTarget, Availab
         return Err(Availability::missing("EndpointsNotFound", message));
     }
 
-    let user = User { name: "system:kube-aggregator".to_owned(), ..User::default() };
-    let user = User { groups: ["system:masters".to_owned()].into(), ..user };
+    let user = User {
+        name: "system:kube-aggregator".to_owned(),
+        groups: ["system:masters".to_owned()].into(),
+        ..User::default()
+    };
     let path = format!("/apis/{}/{}", api_service.group, api_service.version);
     api_service.target(ctx, path, identity(&user)).map_err(|_| {
         let port = service_port.map_or("", |port| text(port, "/name"));

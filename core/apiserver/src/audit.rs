@@ -83,8 +83,11 @@ pub(crate) fn answered(ctx: &Context, response: &Response) {
 
     ctx.audit.note(Level::Metadata, |record| {
         // Only a single-chunk body can be a Status: stored objects come in several chunks.
-        let status = matches!(&chunks[..], [chunk] if mentions_status(chunk)).then(body).flatten();
-        if let Some(status) = status.filter(|status| status["kind"] == "Status") {
+        if let [chunk] = &chunks[..]
+            && mentions_status(chunk)
+            && let Some(status) = body()
+            && status["kind"] == "Status"
+        {
             let status = knarr_json_core::from_value(status);
             record.response_status(status.unwrap_or_default());
         }

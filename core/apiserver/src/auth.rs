@@ -88,6 +88,10 @@ fn service_account(ctx: &Context, claims: &Claims) -> Result<User, Status> {
         return Err(unauthorized());
     }
 
+    Ok(service_account_user_of(claims))
+}
+
+fn service_account_user_of(claims: &Claims) -> User {
     let namespace = &claims.namespace;
     let groups = ["system:serviceaccounts", &format!("system:serviceaccounts:{namespace}")];
     let mut user = User::new(format!("system:serviceaccount:{namespace}:{}", claims.name), &groups);
@@ -100,13 +104,15 @@ fn service_account(ctx: &Context, claims: &Claims) -> Result<User, Status> {
     if !claims.id.is_empty() {
         add_extra("credential-id", &format!("JTI={}", claims.id));
     }
-    for (object_kind, bound) in [("pod", &claims.pod), ("node", &claims.node)] {
-        if let Some((name, uid)) = bound {
-            add_extra(&format!("{object_kind}-name"), name);
-            add_extra(&format!("{object_kind}-uid"), uid);
-        }
+    if let Some((name, uid)) = &claims.pod {
+        add_extra("pod-name", name);
+        add_extra("pod-uid", uid);
     }
-    Ok(user)
+    if let Some((name, uid)) = &claims.node {
+        add_extra("node-name", name);
+        add_extra("node-uid", uid);
+    }
+    user
 }
 
 /// An object counts as existing until `LEEWAY` after its deletion timestamp.

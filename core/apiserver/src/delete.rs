@@ -78,41 +78,32 @@ impl DeleteOptions {
 
         // As upstream, query parameters are ignored if the request has a body.
         let in_query = |key: &str| body.is_empty() && info.query.has(key);
-        let orphan = match in_query("orphanDependents") {
-            true => Some(info.query.flag("orphanDependents")),
-            false => tree["orphanDependents"].as_bool(),
+        let orphan = if in_query("orphanDependents") {
+            Some(info.query.flag("orphanDependents"))
+        } else {
+            tree["orphanDependents"].as_bool()
         };
-        if let Some((policy, _)) = policy.zip(orphan) {
-            let detail = "orphanDependents and deletionPropagation cannot be both set";
-            return Err(refused(Cause::invalid("propagationPolicy", &policy.into(), detail)));
-        }
+        let propagation = parse_propagation(policy, orphan)?;
 
-        let propagation = match (policy, orphan) {
-            (Some("Orphan"), _) | (None, Some(true)) => Some(Propagation::Orphan),
-            (Some("Background"), _) | (None, Some(false)) => Some(Propagation::Background),
-            (Some("Foreground"), _) => Some(Propagation::Foreground),
-            (None, None) => None,
-            (Some(other), _) => {
-                let allowed = ["Foreground", "Background", "Orphan", "nil"];
-                let cause = Cause::not_supported("propagationPolicy", &other.into(), &allowed);
-                return Err(refused(cause));
-            }
+        let ignores_read_error = if in_query(IGNORE_READ_ERROR) {
+            info.query.flag(IGNORE_READ_ERROR)
+        } else {
+            tree[IGNORE_READ_ERROR] == true
+        };
+        let precondition = |key: &str| {
+            let is_from_query = in_query(key) && info.verb == "delete";
+            let value =
+                if is_from_query { queried(key) } else { tree["preconditions"][key].as_str() };
+            value.map(str::to_owned)
         };
 
-        let precondition = |key: &str| match in_query(key) && info.verb == "delete" {
-            true => queried(key).map(str::to_owned),
-            false => tree["preconditions"][key].as_str().map(str::to_owned),
-        };
         let options = Self {
             grace,
             propagation,
             uid: precondition("uid"),
             revision: precondition("resourceVersion"),
             dry_run: strings(&tree, "/dryRun").iter().any(|word| word == "All"),
-            ignores_read_error: match in_query(IGNORE_READ_ERROR) {
-                true => info.query.flag(IGNORE_READ_ERROR),
-                false => tree[IGNORE_READ_ERROR] == true,
-            },
+            ignores_read_error,
         };
         options.check_ignore_read_error(info, orphan.is_some())?;
         Ok(options)
@@ -141,6 +132,27 @@ impl DeleteOptions {
             (None, _) => "is not allowed with an eviction".into(),
         };
         Err(refused(ignore_read_error_cause(&detail)))
+    }
+}
+
+/// Reads `propagationPolicy`, or the deprecated `orphanDependents`.
+fn parse_propagation(
+    policy: Option<&str>,
+    orphan: Option<bool>,
+) -> Result<Option<Propagation>, Status> {
+    match (policy, orphan) {
+        (None, None) => Ok(None),
+        (Some("Orphan"), None) | (None, Some(true)) => Ok(Some(Propagation::Orphan)),
+        (Some("Background"), None) | (None, Some(false)) => Ok(Some(Propagation::Background)),
+        (Some("Foreground"), None) => Ok(Some(Propagation::Foreground)),
+        (Some(other), None) => {
+            let allowed = ["Foreground", "Background", "Orphan", "nil"];
+            Err(refused(Cause::not_supported("propagationPolicy", &other.into(), &allowed)))
+        }
+        (Some(policy), Some(_)) => {
+            let detail = "orphanDependents and deletionPropagation cannot be both set";
+            Err(refused(Cause::invalid("propagationPolicy", &policy.into(), detail)))
+        }
     }
 }
 

@@ -358,9 +358,6 @@ pub fn openapi_document(views: &Views, path: &str) -> Option<Value> {
         let kinds: Vec<ApiKind> = kinds.into_iter().map(api_kind).collect();
         (!kinds.is_empty()).then_some(kinds)
     };
-    let document = |group: &str, version: &str| {
-        Some(views.schema.openapi_v3(group, version, &kinds_of(group, version)?))
-    };
 
     let path = path.trim_matches('/');
     if path.starts_with("openapi/v2") {
@@ -376,10 +373,10 @@ pub fn openapi_document(views: &Views, path: &str) -> Option<Value> {
     }
 
     let (root, group_version) = path.strip_prefix("openapi/v3/")?.split_once('/')?;
-    match root {
-        "api" => document("", group_version),
-        _ => group_version.split_once('/').and_then(|(group, version)| document(group, version)),
-    }
+    let (group, version) =
+        if root == "api" { ("", group_version) } else { group_version.split_once('/')? };
+    let kinds = kinds_of(group, version)?;
+    Some(views.schema.openapi_v3(group, version, &kinds))
 }
 
 fn api_kind(kind: &Kind) -> ApiKind {

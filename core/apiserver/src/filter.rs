@@ -38,12 +38,7 @@ impl Filter {
         let labels = LabelSelector::parse(info.query.get("labelSelector")).map_err(bad_request)?;
         let fields = FieldSelector::parse(info.query.get("fieldSelector")).map_err(bad_request)?;
 
-        let is_selectable = |path: &str| {
-            path == "metadata.name"
-                || path == "metadata.namespace" && kind.namespaced()
-                || kind.selectable.iter().any(|it| it == path)
-        };
-        if let Some(path) = fields.paths().find(|path| !is_selectable(path)) {
+        if let Some(path) = fields.paths().find(|path| !is_selectable_field(kind, path)) {
             return Err(Status::bad_request(format!(
                 "Unable to find {:?} that match label selector {:?}, field selector {:?}: field \
                          label not supported: {path}",
@@ -134,6 +129,14 @@ impl Filter {
         let matches =
             if self.is_custom { FieldSelector::matches_custom } else { FieldSelector::matches };
         named && self.labels.matches(&object["metadata"]["labels"]) && matches(&self.fields, object)
+    }
+}
+
+fn is_selectable_field(kind: &Kind, path: &str) -> bool {
+    match path {
+        "metadata.name" => true,
+        "metadata.namespace" if kind.namespaced() => true,
+        _ => kind.selectable.iter().any(|it| it == path),
     }
 }
 

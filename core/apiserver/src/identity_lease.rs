@@ -52,21 +52,21 @@ pub fn name(host: &str) -> String {
 /// The path and the DeleteOptions of each expired Lease in a list. A Lease that is renewed in the
 /// meantime fails the precondition.
 pub fn expired(list: &Value, now: Timestamp) -> Vec<(String, Value)> {
-    let is_valid = |lease: &Value| {
-        let renewed = text(lease, "/spec/renewTime").parse::<Timestamp>().ok();
-        let seconds = lease["spec"]["leaseDurationSeconds"].as_i64();
-        renewed.zip(seconds).is_some_and(|(renewed, seconds)| {
-            now.duration_since(renewed) <= SignedDuration::from_secs(seconds)
-        })
-    };
-    let deletion = |lease: &Value| {
-        let version = text(lease, "/metadata/resourceVersion");
-        let path = format!("{PATH}/{}", text(lease, "/metadata/name"));
-        (path, json!({"preconditions": {"resourceVersion": version}}))
-    };
+    let mut deletions = Vec::new();
+    for lease in list["items"].as_array().into_iter().flatten() {
+        if is_lease_expired(lease, now) {
+            let path = format!("{PATH}/{}", text(lease, "/metadata/name"));
+            let version = text(lease, "/metadata/resourceVersion");
+            deletions.push((path, json!({"preconditions": {"resourceVersion": version}})));
+        }
+    }
+    deletions
+}
 
-    let leases = list["items"].as_array().into_iter().flatten();
-    leases.filter(|lease| !is_valid(lease)).map(deletion).collect()
+fn is_lease_expired(lease: &Value, now: Timestamp) -> bool {
+    let Ok(renewed) = text(lease, "/spec/renewTime").parse::<Timestamp>() else { return true };
+    let Some(seconds) = lease["spec"]["leaseDurationSeconds"].as_i64() else { return true };
+    now.duration_since(renewed) > SignedDuration::from_secs(seconds)
 }
 
 #[cfg(test)]

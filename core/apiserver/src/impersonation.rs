@@ -70,21 +70,29 @@ fn wanted(headers: &[(String, String)]) -> Result<Option<User>, Status> {
 
 /// Formats a user as Go prints the struct, for upstream's error message.
 fn in_go(user: &User) -> String {
-    let list = |words: &[String]| {
-        let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
-        format!("[]string{{{}}}", words.join(", "))
+    let groups = if user.groups.is_empty() {
+        "[]string(nil)".to_owned()
+    } else {
+        go_string_slice(&user.groups)
     };
-
-    let groups = if user.groups.is_empty() { "[]string(nil)".into() } else { list(&user.groups) };
-    let pairs = |extra: &BTreeMap<String, Vec<String>>| {
-        let pairs: Vec<String> =
-            extra.iter().map(|(key, values)| format!("{key:?}:{}", list(values))).collect();
-        format!("map[string][]string{{{}}}", pairs.join(", "))
-    };
-    let nil = "map[string][]string(nil)".to_owned();
-    let extra = if user.extra.is_empty() { nil } else { pairs(&user.extra) };
+    let extra = go_extra_map(&user.extra);
 
     format!("&user.DefaultInfo{{Name:\"\", UID:{:?}, Groups:{groups}, Extra:{extra}}}", user.uid)
+}
+
+fn go_string_slice(strings: &[String]) -> String {
+    let quoted: Vec<String> = strings.iter().map(|string| format!("{string:?}")).collect();
+    format!("[]string{{{}}}", quoted.join(", "))
+}
+
+fn go_extra_map(extra: &BTreeMap<String, Vec<String>>) -> String {
+    if extra.is_empty() {
+        return "map[string][]string(nil)".to_owned();
+    }
+
+    let entries: Vec<String> =
+        extra.iter().map(|(key, values)| format!("{key:?}:{}", go_string_slice(values))).collect();
+    format!("map[string][]string{{{}}}", entries.join(", "))
 }
 
 /// Checks impersonation, and returns the impersonated user.
@@ -271,9 +279,12 @@ impl Check<'_> {
             }
         }
 
-        let mut pairs =
-            extra.iter().flat_map(|(key, values)| values.iter().map(move |value| (key, value)));
-        pairs.try_for_each(|(key, value)| check_value(key, value))
+        for (key, values) in extra {
+            for value in values {
+                check_value(key, value)?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -271,26 +271,27 @@ fn check_options(query: &Query, is_watch: bool) -> Result<(), Status> {
     let version_match = query.get(MATCH);
     let has_initial_events = query.has("sendInitialEvents");
 
-    let mut causes = Vec::new();
-    let mut forbid = |is_violated: bool, detail: &str| {
-        if is_violated {
-            causes.push(Cause::forbidden(MATCH, detail));
-        }
-    };
     let has_match = !version_match.is_empty();
-    let is_continued = has_match && !query.get("continue").is_empty();
-
-    let text = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
-    forbid(is_watch && has_initial_events && version_match != "NotOlderThan", text);
-    let text = "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided";
-    forbid(is_watch && has_match && !has_initial_events, text);
-    let text = "resourceVersionMatch is forbidden unless resourceVersion is provided";
-    forbid(!is_watch && has_match && query.get("resourceVersion").is_empty(), text);
-    forbid(is_continued, "resourceVersionMatch is forbidden when continue is provided");
-
     let is_exact = !is_watch && version_match == "Exact";
-    let text = "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"";
-    forbid(is_exact && query.get("resourceVersion") == "0", text);
+
+    let mut causes = Vec::new();
+    let mut forbid = |detail: &str| causes.push(Cause::forbidden(MATCH, detail));
+    if is_watch && has_initial_events && version_match != "NotOlderThan" {
+        forbid("sendInitialEvents requires setting resourceVersionMatch to NotOlderThan");
+    }
+    if is_watch && has_match && !has_initial_events {
+        forbid("resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided");
+    }
+
+    if !is_watch && has_match && query.get("resourceVersion").is_empty() {
+        forbid("resourceVersionMatch is forbidden unless resourceVersion is provided");
+    }
+    if has_match && !query.get("continue").is_empty() {
+        forbid("resourceVersionMatch is forbidden when continue is provided");
+    }
+    if is_exact && query.get("resourceVersion") == "0" {
+        forbid("resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"");
+    }
 
     if has_match && version_match != "NotOlderThan" && !is_exact {
         let allowed: &[&str] =
@@ -450,8 +451,13 @@ pub(crate) async fn list(
         let after = String::from_utf8_lossy(&last.key).into_owned();
         let mut remaining = None;
         if filter.is_empty() {
-            let count = || ctx.snapshot.count(&page.range, page.at, 0);
-            let total = page.count.map_or_else(count, Ok).map_err(|error| gone(&error, info))?;
+            let total = match page.count {
+                Some(count) => count,
+                None => ctx
+                    .snapshot
+                    .count(&page.range, page.at, 0)
+                    .map_err(|error| gone(&error, info))?,
+            };
             // The count may come from the client's continue token, so it cannot be trusted.
             remaining = Some(total.saturating_sub(objects.len()).max(1));
             metadata["remainingItemCount"] = remaining.into();

@@ -127,10 +127,10 @@ impl Event {
 
     /// Upstream's line of text (`--audit-log-format=legacy`).
     pub fn to_legacy_line(&self) -> String {
-        let or = |text: &str, placeholder: &str| {
+        let or_placeholder = |text: &str, placeholder: &str| {
             if text.is_empty() { placeholder } else { text }.to_string()
         };
-        let list = |words: &[String]| {
+        let quoted_list = |words: &[String]| {
             words.iter().map(|word| format!("{word:?}")).collect::<Vec<_>>().join(",")
         };
 
@@ -146,12 +146,12 @@ impl Event {
             self.stage,
             self.source_ips.first().map_or("<unknown>", |ip| ip),
             self.verb,
-            or(&self.user.name, "<none>"),
-            or(&list(&self.user.groups), "<none>"),
+            or_placeholder(&self.user.name, "<none>"),
+            or_placeholder(&quoted_list(&self.user.groups), "<none>"),
             impersonated.map_or("<self>", |user| &user.name),
-            impersonated.map_or("<lookup>".to_string(), |user| list(&user.groups)),
+            impersonated.map_or("<lookup>".to_string(), |user| quoted_list(&user.groups)),
             self.user_agent,
-            or(namespace, "<none>"),
+            or_placeholder(namespace, "<none>"),
             self.uri,
             code.as_deref().unwrap_or("<deferred>"),
         )

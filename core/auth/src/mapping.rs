@@ -220,27 +220,42 @@ impl Authenticator {
             .ok_or("claimMappings.username: Required value: claim or expression is required")?;
         let groups = groups.source(true).map_err(in_mapping("groups"))?;
         let uid = uid.source(false).map_err(in_mapping("uid"))?;
-        let extra = extra.iter().map(|extra| {
-            extra.check()?;
-            Ok((extra.key.clone(), compile(&claims(), &extra.value_expression, None)?))
-        });
-        let extra = extra.collect::<Result<_, String>>().map_err(in_mapping("extra"))?;
+        let mut extra_programs = Vec::new();
+        for mapping in &extra {
+            mapping.check().map_err(in_mapping("extra"))?;
+            let program =
+                compile(&claims(), &mapping.value_expression, None).map_err(in_mapping("extra"))?;
+            extra_programs.push((mapping.key.clone(), program));
+        }
 
-        let (by_claim, by_expression): (Vec<_>, Vec<_>) =
-            claim_rules.into_iter().partition(|rule| !rule.claim.is_empty());
-        let required = by_claim.into_iter().map(|rule| (rule.claim, rule.required_value)).collect();
-        let claim_rules = by_expression
-            .into_iter()
-            .map(|rule| compile_rule(&claims(), &rule.expression, rule.message))
-            .collect::<Result<_, String>>()
-            .map_err(|error| format!("claimValidationRules.{error}"))?;
+        let mut required = Vec::new();
+        let mut compiled_claim_rules = Vec::new();
+        for rule in claim_rules {
+            if rule.claim.is_empty() {
+                let compiled = compile_rule(&claims(), &rule.expression, rule.message)
+                    .map_err(|error| format!("claimValidationRules.{error}"))?;
+                compiled_claim_rules.push(compiled);
+            } else {
+                required.push((rule.claim, rule.required_value));
+            }
+        }
+
         let user_rules = user_rules
             .into_iter()
             .map(|rule| compile_rule(&user(), &rule.expression, rule.message))
             .collect::<Result<_, String>>()
             .map_err(|error| format!("userValidationRules.{error}"))?;
 
-        Ok(Self { issuer, username, groups, uid, extra, required, claim_rules, user_rules })
+        Ok(Self {
+            issuer,
+            username,
+            groups,
+            uid,
+            extra: extra_programs,
+            required,
+            claim_rules: compiled_claim_rules,
+            user_rules,
+        })
     }
 
     /// The endpoint for the user's groups, if they are a distributed claim.

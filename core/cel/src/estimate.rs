@@ -235,8 +235,10 @@ impl<'a> Estimator<'a> {
     fn call(&mut self, expr: &Expr, call: &'a Call) -> Estimate {
         let costs: Vec<Estimate> = call.args.iter().map(|arg| self.cost(arg)).collect();
         let args_cost = costs.iter().copied().fold(Estimate::default(), Estimate::plus);
-        let function = call.function.map(|function| (function.name, function.run, function.cost));
-        let Some((name, run, cost)) = function else { return args_cost };
+        let Some(function) = call.function else { return args_cost };
+        let name = function.name;
+        let run = function.run;
+        let cost = function.cost;
 
         match (name, run) {
             ("dyn", _) => {
@@ -254,6 +256,7 @@ impl<'a> Estimator<'a> {
             _ => {}
         }
 
+        // Any of the overloads may be the one that runs.
         let mut call_cost = Estimate { min: u64::MAX, max: 0 };
         let mut result_size: Option<Estimate> = None;
         for overload in &call.overloads {
@@ -434,25 +437,26 @@ fn by_size(
     size: &dyn Fn(usize) -> Estimate,
 ) -> (Estimate, Option<Estimate>) {
     let is_text = |index: usize| overload.args.get(index) == Some(&Type::String);
-    let read = |index: usize| size(index).scaled(1, 10);
-    let text = |index: usize| if is_text(index) { read(index) } else { Estimate::default() };
-    let matched = || size(0).plus(ONE).scaled(1, 10).times(size(1).scaled(1, 4));
-    let address = Estimate { min: 4, max: 16 };
+    let read_cost = |index: usize| size(index).scaled(1, 10);
+    let parse_cost =
+        |index: usize| if is_text(index) { read_cost(index) } else { Estimate::default() };
+    let match_cost = || size(0).plus(ONE).scaled(1, 10).times(size(1).scaled(1, 4));
+    let address_size = Estimate { min: 4, max: 16 };
 
     match cost {
-        Cost::Text => (read(0), Some(size(0))),
-        Cost::Read | Cost::Traverse if is_text(0) => (read(0), None),
+        Cost::Text => (read_cost(0), Some(size(0))),
+        Cost::Read | Cost::Traverse if is_text(0) => (read_cost(0), None),
         Cost::ReadTwice => (size(0).scaled(2, 10), None),
         Cost::Quote => {
             let quoted = |size: u64, times| size.saturating_mul(times).saturating_add(2);
             let Estimate { min, max } = size(0);
-            (read(0), Some(Estimate { min: quoted(min, 1), max: quoted(max, 2) }))
+            (read_cost(0), Some(Estimate { min: quoted(min, 1), max: quoted(max, 2) }))
         }
         Cost::Replace => (size(0).scaled(2, 10), Some(replaced(size(0), size(1), size(2)))),
-        Cost::Match => (matched(), None),
-        Cost::Find => (matched(), Some(Estimate { min: 0, max: size(0).max })),
-        Cost::Contains => (read(0).times(read(1)), None),
-        Cost::Affix => (read(1), None),
+        Cost::Match => (match_cost(), None),
+        Cost::Find => (match_cost(), Some(Estimate { min: 0, max: size(0).max })),
+        Cost::Contains => (read_cost(0).times(read_cost(1)), None),
+        Cost::Affix => (read_cost(1), None),
         Cost::Add => match overload.args[0] {
             Type::String | Type::Bytes => {
                 let sum = size(0).plus(size(1));
@@ -467,20 +471,25 @@ fn by_size(
         Cost::In if matches!(overload.args[1], Type::Generic(Generic::List, _)) => (size(1), None),
         Cost::Convert => match (&overload.args[0], &overload.result) {
             (Type::String, Type::Bytes) => {
-                (read(0), Some(Estimate { max: size(0).max.saturating_mul(4), ..size(0) }))
+                (read_cost(0), Some(Estimate { max: size(0).max.saturating_mul(4), ..size(0) }))
             }
             (Type::Bytes, Type::String) => {
-                (read(0), Some(Estimate { min: size(0).min / 4, ..size(0) }))
+                (read_cost(0), Some(Estimate { min: size(0).min / 4, ..size(0) }))
             }
             _ => (ONE, None),
         },
         Cost::Sets(times) => (size(0).times(size(1)).scaled(times, 1).plus(ONE), None),
         Cost::Selector => (size(1).map(selector), None),
-        Cost::ContainsIp => (address.scaled(2, 10).plus(text(1)), None),
-        Cost::ContainsCidr => {
-            (address.scaled(2, 10).plus(address.scaled(1, 10)).plus(ONE).plus(text(1)), None)
-        }
-        Cost::Validate => (read(1).scaled(MAX_FORMAT_PATTERN, 4), None),
+        Cost::ContainsIp => (address_size.scaled(2, 10).plus(parse_cost(1)), None),
+        Cost::ContainsCidr => (
+            address_size
+                .scaled(2, 10)
+                .plus(address_size.scaled(1, 10))
+                .plus(ONE)
+                .plus(parse_cost(1)),
+            None,
+        ),
+        Cost::Validate => (read_cost(1).scaled(MAX_FORMAT_PATTERN, 4), None),
         _ => (ONE, None),
     }
 }

@@ -120,15 +120,11 @@ fn quoted(text: &str) -> Option<(usize, bool, bool)> {
 
 fn number(text: &str) -> (Kind, usize) {
     let digits = |from: usize| text[from..].bytes().take_while(u8::is_ascii_digit).count();
-    let integer = |end: usize| match text[end..].starts_with(['u', 'U']) {
-        true => (Kind::Uint, end + 1),
-        false => (Kind::Int, end),
-    };
 
     if let Some(hex) = text.strip_prefix("0x") {
         let length = hex.bytes().take_while(u8::is_ascii_hexdigit).count();
         if length > 0 {
-            return integer(2 + length);
+            return integer_token(text, "0x".len() + length);
         }
     }
 
@@ -140,10 +136,17 @@ fn number(text: &str) -> (Kind, usize) {
     if text[end..].starts_with(['e', 'E']) {
         let sign = usize::from(text[end + 1..].starts_with(['+', '-']));
         let exponent = digits(end + 1 + sign);
-        end += if exponent > 0 { 1 + sign + exponent } else { 0 };
+        if exponent > 0 {
+            end += 1 + sign + exponent;
+        }
     }
 
-    if end > whole_digits { (Kind::Float, end) } else { integer(end) }
+    if end > whole_digits { (Kind::Float, end) } else { integer_token(text, end) }
+}
+
+/// The kind and length of an integer whose digits stop at `end`, including a `u` suffix.
+fn integer_token(text: &str, end: usize) -> (Kind, usize) {
+    if text[end..].starts_with(['u', 'U']) { (Kind::Uint, end + 1) } else { (Kind::Int, end) }
 }
 
 /// The length of a literal in quotes.

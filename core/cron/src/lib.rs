@@ -194,12 +194,6 @@ impl Schedule {
         };
 
         let has = |bits: u64, value: i8| bits & 1 << value != 0;
-        let start_of_day = |date: Date| {
-            date.to_datetime(time(0, 0, 0, 0))
-                .to_zoned(zone.clone())
-                .ok()
-                .map(|midnight| midnight.timestamp())
-        };
 
         let last_year = second.to_zoned(zone.clone()).year() + YEARS;
         let mut candidate =
@@ -207,12 +201,16 @@ impl Schedule {
         loop {
             let local = candidate.to_zoned(zone.clone());
             let date = local.date();
-            candidate = if date.year() > last_year {
+            if date.year() > last_year {
                 return None;
-            } else if !has(*months, date.month()) {
-                start_of_day(date.first_of_month().checked_add(1.month()).ok()?)?
+            }
+
+            // Skip ahead by the largest unit that does not match.
+            candidate = if !has(*months, date.month()) {
+                let next_month = date.first_of_month().checked_add(1.month()).ok()?;
+                start_of_day(next_month, zone)?
             } else if !days.has(date) {
-                start_of_day(date.tomorrow().ok()?)?
+                start_of_day(date.tomorrow().ok()?, zone)?
             } else if !has(*hours, local.hour()) {
                 let minutes_left = 60 - i64::from(local.minute());
                 candidate.checked_add(SignedDuration::from_mins(minutes_left)).ok()?
@@ -223,6 +221,11 @@ impl Schedule {
             };
         }
     }
+}
+
+fn start_of_day(date: Date, zone: &TimeZone) -> Option<Timestamp> {
+    let midnight = date.to_datetime(time(0, 0, 0, 0)).to_zoned(zone.clone()).ok()?;
+    Some(midnight.timestamp())
 }
 
 impl Days {

@@ -123,16 +123,18 @@ impl<'a> Allocator<'a> {
                 let claim = claim.key();
                 return Err(format!("claim {claim}, request {name}: unknown request type").into());
             }
-            let alternatives = request.alternatives.iter();
-            let data = alternatives
-                .map(|alternative| self.request((claim, alternative), pools, node, steps));
-            requests.push(data.collect::<Result<Vec<_>, _>>()?);
+            let mut alternatives = Vec::new();
+            for alternative in &request.alternatives {
+                alternatives.push(self.request((claim, alternative), pools, node, steps)?);
+            }
+            requests.push(alternatives);
         }
 
-        let min_devices = |alternatives: &Vec<RequestData<'_>>| {
-            alternatives.iter().map(|request| request.num_devices).min().unwrap_or_default()
-        };
-        let count = requests.iter().map(min_devices).fold(0, usize::saturating_add);
+        let mut count: usize = 0;
+        for alternatives in &requests {
+            let min_devices = alternatives.iter().map(|request| request.num_devices).min();
+            count = count.saturating_add(min_devices.unwrap_or_default());
+        }
         if count > MAX_RESULTS {
             return Err(format!(
                 "claim {}: number of requested devices {count} exceeds the claim limit of \
@@ -142,12 +144,16 @@ impl<'a> Allocator<'a> {
             .into());
         }
 
-        let constraints = claim.devices.constraints.iter().enumerate().map(|(index, fields)| {
-            let unknown = "empty constraint (unsupported constraint type?)";
-            let error = || format!("claim {}, constraint #{index}: {unknown}", claim.key());
-            Constraint::new(fields).ok_or_else(error)
-        });
-        Ok(ClaimData { claim, requests, constraints: constraints.collect::<Result<_, _>>()? })
+        let mut constraints = Vec::new();
+        for (index, fields) in claim.devices.constraints.iter().enumerate() {
+            let Some(constraint) = Constraint::new(fields) else {
+                let problem = "empty constraint (unsupported constraint type?)";
+                return Err(format!("claim {}, constraint #{index}: {problem}", claim.key()).into());
+            };
+            constraints.push(constraint);
+        }
+
+        Ok(ClaimData { claim, requests, constraints })
     }
 
     fn request(

@@ -71,54 +71,89 @@ impl ExtendedClaim {
     }
 
     fn add(&mut self, containers: &[ExtendedRequests], resource: &str, class: &str) {
-        let requests = containers.iter().filter_map(|container| {
-            let (position, count) =
-                container.resources.get(resource).filter(|(_, count)| *count > 0)?;
-            Some((container, format!("container-{}-request-{position}", container.index), *count))
-        });
-        let (short_lived, long_lived): (Vec<_>, Vec<_>) =
-            requests.partition(|(other, ..)| other.is_short_lived);
+        let mut short_lived = Vec::new();
+        let mut long_lived = Vec::new();
+        for container in containers {
+            let Some(request) = ContainerRequest::new(container, resource) else { continue };
+            if container.is_short_lived {
+                short_lived.push(request);
+            } else {
+                long_lived.push(request);
+            }
+        }
 
-        // The extra request that init containers share when the other containers' devices are too
-        // few.
-        let mut extra: Option<(&str, i64)> = None;
+        // Pairs of container and request name. `None` stands for the extra request.
         let mut uses: Vec<(&str, Option<&str>)> = Vec::new();
-        uses.extend(
-            long_lived.iter().map(|(container, name, _)| (&*container.container, Some(&**name))),
-        );
+        for request in &long_lived {
+            uses.push((request.container_name, Some(request.name.as_str())));
+        }
 
         // An init container first reuses the devices of long-running containers that start after
-        // it.
-        for (container, name, count) in &short_lived {
-            let mut missing = *count;
-            for (_, later_request, later_count) in
-                long_lived.iter().filter(|(other, ..)| other.index >= container.index)
-            {
-                if missing > 0 {
-                    uses.push((&container.container, Some(later_request)));
-                    missing -= later_count;
+        // it. If those are too few, the init containers share one extra request.
+        let mut extra_name = None;
+        let mut extra_count = 0;
+        for request in &short_lived {
+            let mut missing = request.count;
+            for other in &long_lived {
+                if missing > 0 && other.container_index >= request.container_index {
+                    uses.push((request.container_name, Some(other.name.as_str())));
+                    missing -= other.count;
                 }
             }
 
             if missing > 0 {
-                uses.push((&container.container, None));
-                if extra.is_none_or(|(_, extra_count)| extra_count < missing) {
-                    extra = Some((name.as_str(), missing));
-                }
+                uses.push((request.container_name, None));
+            }
+            if missing > extra_count {
+                extra_name = Some(request.name.as_str());
+                extra_count = missing;
             }
         }
 
-        let extra_name = extra.map(|(name, _)| name);
-        let long_lived = long_lived.iter().map(|(_, name, count)| (&**name, *count));
-        self.requests.extend(extra.into_iter().chain(long_lived).map(|(name, count)| {
-            json!({"name": name, "exactly": {"deviceClassName": class,
-                "allocationMode": "ExactCount", "count": count}})
-        }));
-        self.mappings.extend(uses.into_iter().map(|(container, request)| {
-            json!({"containerName": container, "resourceName": resource,
-                "requestName": request.or(extra_name)})
-        }));
+        if let Some(name) = extra_name {
+            self.requests.push(exact_count_request(name, class, extra_count));
+        }
+        for request in &long_lived {
+            self.requests.push(exact_count_request(&request.name, class, request.count));
+        }
+
+        for (container_name, request_name) in uses {
+            self.mappings.push(json!({
+                "containerName": container_name,
+                "resourceName": resource,
+                "requestName": request_name.or(extra_name),
+            }));
+        }
     }
+}
+
+/// One container's request for one extended resource.
+struct ContainerRequest<'a> {
+    container_name: &'a str,
+    container_index: usize,
+    name: String,
+    count: i64,
+}
+
+impl<'a> ContainerRequest<'a> {
+    /// `None` if the container requests none of `resource`.
+    fn new(container: &'a ExtendedRequests, resource: &str) -> Option<Self> {
+        let (position, count) =
+            container.resources.get(resource).filter(|(_, count)| *count > 0)?;
+        Some(Self {
+            container_name: &container.container,
+            container_index: container.index,
+            name: format!("container-{}-request-{position}", container.index),
+            count: *count,
+        })
+    }
+}
+
+fn exact_count_request(name: &str, class: &str, count: i64) -> Value {
+    json!({
+        "name": name,
+        "exactly": {"deviceClassName": class, "allocationMode": "ExactCount", "count": count},
+    })
 }
 
 #[cfg(test)]

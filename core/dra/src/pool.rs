@@ -58,6 +58,7 @@ pub(crate) fn gather<'a>(
     node: &Node<'_>,
     allocated: &AllocatedState,
 ) -> Vec<Pool<'a>> {
+    // Only the slices of a pool's newest generation count.
     let mut pools: BTreeMap<&PoolId, Vec<&ResourceSlice>> = BTreeMap::new();
     for slice in slices.near(node.name).filter(|slice| is_relevant(slice, node)) {
         let newest = pools.entry(&slice.pool).or_default();
@@ -70,18 +71,25 @@ pub(crate) fn gather<'a>(
         }
     }
 
-    let pools = pools.into_iter().filter_map(|(id, mut node_slices)| {
+    let mut immediate = Vec::new();
+    let mut delayed = Vec::new();
+    for (id, mut node_slices) in pools {
         node_slices.sort_unstable_by_key(|slice| &slice.name);
-        Pool::new(id, node_slices, slices, allocated)
-    });
+        let Some(pool) = Pool::new(id, node_slices, slices, allocated) else { continue };
+        if has_binding_conditions(&pool) {
+            delayed.push(pool);
+        } else {
+            immediate.push(pool);
+        }
+    }
 
-    let has_binding_conditions = |pool: &Pool<'_>| {
-        let mut devices = pool.slices.iter().flat_map(|slice| &slice.devices);
-        devices.any(|device| !device.fields.binding_conditions.is_empty())
-    };
-    let (last, mut first): (Vec<_>, Vec<_>) = pools.partition(has_binding_conditions);
-    first.extend(last);
-    first
+    immediate.extend(delayed);
+    immediate
+}
+
+fn has_binding_conditions(pool: &Pool<'_>) -> bool {
+    let mut devices = pool.slices.iter().flat_map(|slice| &slice.devices);
+    devices.any(|device| !device.fields.binding_conditions.is_empty())
 }
 
 impl<'a> Pool<'a> {

@@ -99,20 +99,30 @@ fn config(claim: &ClaimData<'_>, chosen: &[Chosen<'_>]) -> Vec<Value> {
         request_names.push((&*claim.claim.devices.requests[index].name, name));
     }
 
-    let of_classes = classes.iter().flat_map(|(configs, requests)| {
-        configs.iter().map(|config| configuration("FromClass", requests, config))
-    });
-    let of_claim = claim.claim.devices.config.iter().flat_map(|config| {
-        let is_named = |name: &str| config.requests.iter().any(|it| **it == *name);
-        let named_count = request_names
-            .iter()
-            .filter(|(request, full)| is_named(request) || is_named(full))
-            .count();
-        // As upstream, repeat the configuration once for each request that it names.
-        let times = if config.requests.is_empty() { 1 } else { named_count };
-        (0..times).map(|_| configuration("FromClaim", &config.requests, config))
-    });
-    of_classes.chain(of_claim).collect()
+    let mut configurations = Vec::new();
+    for (configs, requests) in &classes {
+        for config in *configs {
+            configurations.push(configuration("FromClass", requests, config));
+        }
+    }
+
+    for config in &claim.claim.devices.config {
+        for _ in 0..config_repetitions(config, &request_names) {
+            configurations.push(configuration("FromClaim", &config.requests, config));
+        }
+    }
+    configurations
+}
+
+/// As upstream, a claim's configuration is repeated once for each request that it names.
+/// `request_names` pairs each request's name with that of its chosen alternative.
+fn config_repetitions(config: &DeviceConfig, request_names: &[(&str, &str)]) -> usize {
+    if config.requests.is_empty() {
+        return 1;
+    }
+
+    let is_named = |name: &str| config.requests.iter().any(|it| **it == *name);
+    request_names.iter().filter(|(request, chosen)| is_named(request) || is_named(chosen)).count()
 }
 
 /// The selector of the nodes that can access all the devices; `None` means all nodes.

@@ -214,12 +214,14 @@ impl FieldManager<'_> {
         }
 
         if mode == Mode::Fail {
-            let conflict = |entry: &Entry| {
-                let lost =
-                    set::intersection(&entry.fields, &by_version[&entry.api_version].changed);
-                (!lost.is_empty()).then(|| (entry.clone(), lost))
-            };
-            let conflicts: Vec<(Entry, Node)> = entries.iter().filter_map(conflict).collect();
+            let mut conflicts = Vec::new();
+            for entry in entries.iter() {
+                let changed = &by_version[&entry.api_version].changed;
+                let lost = set::intersection(&entry.fields, changed);
+                if !lost.is_empty() {
+                    conflicts.push((entry.clone(), lost));
+                }
+            }
             if !conflicts.is_empty() {
                 return Err(conflicts);
             }

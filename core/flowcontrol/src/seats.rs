@@ -52,17 +52,12 @@ impl Seats {
 
     /// Divides the seats among the priority levels. A deleted level keeps its current requests.
     pub fn configure(&mut self, classes: &Classes) {
-        let limits = |name: &String| {
-            let level = classes.levels.get(name)?;
-            level.limited.clone().or_else(|| level.exempt.clone())
-        };
-        let shares = |limits: &Limited| limits.nominal_concurrency_shares;
         let total_shares: u32 =
-            classes.levels.keys().filter_map(limits).map(|it| shares(&it)).sum();
+            classes.levels.keys().map(|name| nominal_shares(classes, name)).sum();
 
         self.levels.retain(|name, level| classes.levels.contains_key(name) || !level.is_empty());
         for (name, level) in &classes.levels {
-            let level_shares = limits(name).map_or(0, |limits| shares(&limits));
+            let level_shares = nominal_shares(classes, name);
             let nominal = (u64::from(self.total) * u64::from(level_shares))
                 .div_ceil(u64::from(total_shares.max(1)));
             let state = self.levels.entry(name.clone()).or_default();
@@ -161,6 +156,12 @@ impl Seats {
     pub fn nominal(&self) -> impl Iterator<Item = (&str, u32)> {
         self.levels.iter().map(|(name, level)| (name.as_str(), level.nominal))
     }
+}
+
+fn nominal_shares(classes: &Classes, level_name: &str) -> u32 {
+    let Some(level) = classes.levels.get(level_name) else { return 0 };
+    let limits: Option<&Limited> = level.limited.as_ref().or(level.exempt.as_ref());
+    limits.map_or(0, |limits| limits.nominal_concurrency_shares)
 }
 
 #[cfg(test)]

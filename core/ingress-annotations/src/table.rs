@@ -115,22 +115,25 @@ const NAMES: &[(Rule, &str)] = &[
 /// `None` for an annotation that is not a known controller's.
 pub(super) fn meaning(key: &str, value: &str) -> Option<Meaning> {
     let (domain, name) = key.split_once('/').unwrap_or(("", key));
-    let is_under = |parent| {
-        domain.strip_suffix(parent).is_some_and(|rest: &str| rest.is_empty() || rest.ends_with('.'))
-    };
-    if !DOMAINS.split(' ').any(is_under) && !is_listed(OTHER_KEYS, key) {
+    let is_controller_domain = DOMAINS.split(' ').any(|parent| is_within_domain(domain, parent));
+    if !is_controller_domain && !is_listed(OTHER_KEYS, key) {
         return None;
     }
 
-    let is_any = |words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
+    let value_is_one_of =
+        |words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
     let rule = NAMES.iter().find(|(_, names)| is_listed(names, name)).map(|(rule, _)| *rule);
     Some(match rule {
-        Some(Switch(_)) if is_any(&["false", "f", "0", "off"]) => Meaning::Off,
+        Some(Switch(_)) if value_is_one_of(&["false", "f", "0", "off"]) => Meaning::Off,
         Some(Always(meaning) | Switch(meaning)) => meaning,
-        Some(Permission) if is_any(&["true"]) => Meaning::Off,
+        Some(Permission) if value_is_one_of(&["true"]) => Meaning::Off,
         Some(Snippet) if value.lines().all(is_blank) => Meaning::Off,
         _ => Meaning::Restricts,
     })
+}
+
+fn is_within_domain(domain: &str, parent: &str) -> bool {
+    domain.strip_suffix(parent).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
 }
 
 fn is_blank(line: &str) -> bool {

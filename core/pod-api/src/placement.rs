@@ -84,20 +84,28 @@ impl RequiredNodeAffinity {
 /// values.
 pub fn apply_match_label_keys(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
-    let mut update_terms = |path: &str, term_path: &str| {
-        let terms = pod.pointer_mut(path).and_then(Value::as_array_mut);
-        for term in terms.into_iter().flatten().filter_map(|entry| entry.pointer_mut(term_path)) {
+    for constraint in array_items_mut(pod, "/spec/topologySpreadConstraints") {
+        add_label_keys(constraint, &labels);
+    }
+
+    for affinity in ["/spec/affinity/podAffinity", "/spec/affinity/podAntiAffinity"] {
+        let required = alloc::format!("{affinity}/requiredDuringSchedulingIgnoredDuringExecution");
+        for term in array_items_mut(pod, &required) {
             add_label_keys(term, &labels);
         }
-    };
 
-    update_terms("/spec/topologySpreadConstraints", "");
-    for affinity in ["/spec/affinity/podAffinity", "/spec/affinity/podAntiAffinity"] {
-        let path =
-            |when: &str| alloc::format!("{affinity}/{when}DuringSchedulingIgnoredDuringExecution");
-        update_terms(&path("required"), "");
-        update_terms(&path("preferred"), "/podAffinityTerm");
+        let preferred =
+            alloc::format!("{affinity}/preferredDuringSchedulingIgnoredDuringExecution");
+        for weighted_term in array_items_mut(pod, &preferred) {
+            if let Some(term) = weighted_term.pointer_mut("/podAffinityTerm") {
+                add_label_keys(term, &labels);
+            }
+        }
     }
+}
+
+fn array_items_mut<'a>(pod: &'a mut Value, pointer: &str) -> impl Iterator<Item = &'a mut Value> {
+    pod.pointer_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 fn add_label_keys(term: &mut Value, labels: &Value) {

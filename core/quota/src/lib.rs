@@ -182,17 +182,24 @@ impl<'a> Evaluator<'a> {
             return Ok(Some(new_used));
         }
 
-        let describe = |list: &ResourceList| {
-            let amounts = exceeded.iter().filter_map(|name| Some((name, list.get(*name)?)));
-            amounts.map(|(name, amount)| format!("{name}={amount}")).collect::<Vec<_>>().join(",")
-        };
         Err(format!(
             "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-            describe(&requested),
-            describe(&used),
-            describe(&hard)
+            format_amounts(&requested, &exceeded),
+            format_amounts(&used, &exceeded),
+            format_amounts(&hard, &exceeded)
         ))
     }
+}
+
+/// Formats the named resources of a list as `cpu=1,memory=1Gi`.
+fn format_amounts(list: &ResourceList, names: &[&String]) -> String {
+    let mut amounts = Vec::new();
+    for name in names {
+        if let Some(amount) = list.get(*name) {
+            amounts.push(format!("{name}={amount}"));
+        }
+    }
+    amounts.join(",")
 }
 
 /// The increase in usage, at least zero.

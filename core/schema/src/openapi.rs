@@ -140,9 +140,11 @@ pub fn describe<'d>(document: &mut Value, lookup: impl Fn(&str, Option<&str>) ->
 
         if let Some(Value::Object(properties)) = component.get_mut("properties") {
             for (field, property) in properties {
-                let specific = lookup(name, Some(field));
-                let standard = || lookup(MODEL, Some(field)).filter(|_| is_shared(field));
-                add_description(property, specific.or_else(standard));
+                let mut description = lookup(name, Some(field));
+                if description.is_none() && is_shared(field) {
+                    description = lookup(MODEL, Some(field));
+                }
+                add_description(property, description);
             }
         }
         add_description(component, lookup(name, None));

@@ -239,10 +239,8 @@ impl Validator {
 
     fn validate_string(&self, schema: &Value, text: &str, path: &str, out: &mut Outcome) {
         let length = text.chars().count();
-        let bound =
-            |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
-        let max = bound("maxLength");
-        let min = bound("minLength");
+        let max = size_bound(schema, "maxLength");
+        let min = size_bound(schema, "minLength");
         let pattern = schema["pattern"].as_str().filter(|pattern| !pattern.is_empty());
         let invalid = |detail: String| {
             Cause::invalid(path, &text.into(), &format!("{path} in body {detail}"))
@@ -305,13 +303,15 @@ impl Validator {
         let entries = place.value.as_object().into_iter().flatten();
         let path = place.path;
         let count = entries.clone().count();
-        let bound =
-            |name: &str| schema[name].as_u64().and_then(|bound| usize::try_from(bound).ok());
-        if let Some(min) = bound("minProperties").filter(|min| count < *min) {
+        if let Some(min) = size_bound(schema, "minProperties")
+            && count < min
+        {
             let detail = format!("{path} in body should have at least {min} properties");
             out.causes.push(Cause::invalid(path, &count.into(), &detail));
         }
-        if let Some(max) = bound("maxProperties").filter(|max| count > *max) {
+        if let Some(max) = size_bound(schema, "maxProperties")
+            && count > max
+        {
             out.causes.push(Cause::too_many(path, count, max));
         }
 
@@ -334,6 +334,10 @@ impl Validator {
         }
         out.matches += 1;
     }
+}
+
+fn size_bound(schema: &Value, keyword: &str) -> Option<usize> {
+    usize::try_from(schema[keyword].as_u64()?).ok()
 }
 
 fn merge_any_of(mut alternatives: Vec<Outcome>, path: &str, out: &mut Outcome) {

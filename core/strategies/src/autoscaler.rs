@@ -28,7 +28,8 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     let min = spec.get("minReplicas");
     let max = spec.get("maxReplicas");
     let had_zero = live.is_some_and(|live| live["spec"]["minReplicas"] == 0);
-    let lowest_min = i64::from(!had_zero && !attributes.features.has(Feature::HpaScaleToZero));
+    let allows_zero = had_zero || attributes.features.has(Feature::HpaScaleToZero);
+    let lowest_min = if allows_zero { 0 } else { 1 };
     if min.int().is_some_and(|min| min < lowest_min) {
         min.invalid(&format!("must be greater than or equal to {lowest_min}"), out);
     }
@@ -44,13 +45,8 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     }
 
     let target = spec.get("scaleTargetRef");
-    let is_unchanged = |field: &str| {
-        live.is_some_and(|live| {
-            live["spec"]["scaleTargetRef"][field] == tree["spec"]["scaleTargetRef"][field]
-        })
-    };
     reference(&target, out);
-    if !(is_unchanged("apiVersion") && is_unchanged("kind")) {
+    if !live.is_some_and(|live| has_same_target_type(live, tree)) {
         let in_core = target.get("kind").text() == "ReplicationController";
         version(&target.get("apiVersion"), in_core, out);
     }
@@ -68,6 +64,12 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     for direction in ["scaleUp", "scaleDown"] {
         rules(&spec.get("behavior").get(direction), out);
     }
+}
+
+fn has_same_target_type(old: &Value, new: &Value) -> bool {
+    let old = &old["spec"]["scaleTargetRef"];
+    let new = &new["spec"]["scaleTargetRef"];
+    old["apiVersion"] == new["apiVersion"] && old["kind"] == new["kind"]
 }
 
 /// Validates a CrossVersionObjectReference, except for its version.

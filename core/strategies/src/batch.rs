@@ -165,33 +165,42 @@ fn template_updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     // Copy the mutable fields into the old template, so that only forbidden changes differ.
     let new = template.get("spec");
     let mut old = job["spec"]["template"]["spec"].clone();
-    for path in [
-        &["nodeSelector"][..],
-        &["tolerations"],
-        &["schedulingGates"],
-        &["affinity", "nodeAffinity"],
-    ] {
-        match path.iter().try_fold(new.value, |parent, step| parent.get(step)) {
-            Some(new) => set(&mut old, path, new.clone()),
-            None => drop(knarr_apiserver_context_core::object::remove(&mut old, path)),
+    copy_scheduling_directives(&new, &mut old);
+    copy_container_resources(&new, &mut old);
+
+    new.immutable(&old, out);
+}
+
+fn copy_scheduling_directives(from: &Part<'_>, to: &mut Value) {
+    use knarr_apiserver_context_core::object::remove;
+
+    const PATHS: [&[&str]; 4] =
+        [&["nodeSelector"], &["tolerations"], &["schedulingGates"], &["affinity", "nodeAffinity"]];
+
+    for path in PATHS {
+        if let Some(value) = path.iter().try_fold(from.value, |parent, step| parent.get(step)) {
+            set(to, path, value.clone());
+        } else {
+            remove(to, path);
         }
     }
-    let is_empty = |affinity: &Value| affinity.as_object().is_some_and(Map::is_empty);
-    if !new.get("affinity").is_set() && is_empty(&old["affinity"]) {
-        knarr_apiserver_context_core::object::remove(&mut old, &["affinity"]);
-    }
 
+    let has_empty_affinity = to["affinity"].as_object().is_some_and(Map::is_empty);
+    if has_empty_affinity && !from.get("affinity").is_set() {
+        remove(to, &["affinity"]);
+    }
+}
+
+fn copy_container_resources(from: &Part<'_>, to: &mut Value) {
     for list in ["containers", "initContainers"] {
-        let new = new.get(list);
-        let old = old.get_mut(list).and_then(Value::as_array_mut);
-        for (old, new) in old.into_iter().flatten().zip(new.items()) {
-            if &old["name"] == new.get("name").value {
-                old["resources"] = new.get("resources").value.clone();
+        let sources = from.get(list);
+        let Some(targets) = to.get_mut(list).and_then(Value::as_array_mut) else { continue };
+        for (target, source) in targets.iter_mut().zip(sources.items()) {
+            if &target["name"] == source.get("name").value {
+                target["resources"] = source.get("resources").value.clone();
             }
         }
     }
-
-    new.immutable(&old, out);
 }
 
 fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
@@ -263,13 +272,9 @@ fn completion_mode(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn indexed(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    let [completions, parallelism, failed] =
-        ["completions", "parallelism", "maxFailedIndexes"].map(|field| spec.get(field));
-    let at_most = |limited: &Part<'_>, limit: i64, when: &str, out: &mut Vec<Cause>| {
-        if limited.int().is_some_and(|number| number > limit) {
-            limited.invalid(&format!("must be less than or equal to {limit}{when}"), out);
-        }
-    };
+    let completions = spec.get("completions");
+    let parallelism = spec.get("parallelism");
+    let failed = spec.get("maxFailedIndexes");
 
     if !completions.is_set() {
         completions.required("when completion mode is Indexed", out);
@@ -291,6 +296,12 @@ fn indexed(spec: &Part<'_>, out: &mut Vec<Cause>) {
         );
         at_most(&parallelism, MAX_OF_MANY, &when, out);
         at_most(&failed, MAX_OF_MANY, &when, out);
+    }
+}
+
+fn at_most(field: &Part<'_>, limit: i64, when: &str, out: &mut Vec<Cause>) {
+    if field.int().is_some_and(|number| number > limit) {
+        field.invalid(&format!("must be less than or equal to {limit}{when}"), out);
     }
 }
 

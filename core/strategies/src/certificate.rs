@@ -149,11 +149,8 @@ pub(crate) fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
 /// removed.
 fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
     let conditions = status.get("conditions");
-    let of_type = |status: &Value, kind: &str| -> Vec<Value> {
-        items(status, "conditions").filter(|c| text(c, "/type") == kind).cloned().collect()
-    };
-
-    let is_approved_and_denied = ANSWERS.iter().all(|kind| !of_type(status.value, kind).is_empty());
+    let is_approved_and_denied =
+        ANSWERS.iter().all(|kind| !conditions_of_type(status.value, kind).is_empty());
     if is_approved_and_denied {
         let detail = "Approved and Denied conditions are mutually exclusive";
         conditions.invalid_as(&"Denied".into(), detail, out);
@@ -172,8 +169,8 @@ fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause
     }
 
     for kind in ["Approved", "Denied", "Failed"] {
-        let before = of_type(old, kind);
-        let after = of_type(status.value, kind);
+        let before = conditions_of_type(old, kind);
+        let after = conditions_of_type(status.value, kind);
         let may_change = subresource == "approval" || kind == "Failed";
         let change = match after.len().cmp(&before.len()) {
             core::cmp::Ordering::Less => "remove",
@@ -196,6 +193,10 @@ fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause
             certificate.invalid_as(&"<certificate data>".into(), detail, out);
         }
     }
+}
+
+fn conditions_of_type(status: &Value, kind: &str) -> Vec<Value> {
+    items(status, "conditions").filter(|it| text(it, "/type") == kind).cloned().collect()
 }
 
 fn is_certificate(encoded: &str) -> bool {

@@ -305,8 +305,8 @@ fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
 
     let mut seen_paths = BTreeSet::new();
     for mount in list.items() {
-        let [name, path, sub, expr] =
-            ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
+        let name = mount.get("name");
+        let path = mount.get("mountPath");
         name.must_be(out);
         if !volumes.contains_key(name.text()) {
             name.not_found(out);
@@ -325,23 +325,24 @@ fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
         }
 
         // Upstream names the list, not the mount, here.
-        let check_sub_path = |field: &Part<'_>, out: &mut Vec<Cause>| {
-            let before = out.len();
-            formats::local_path(field, out);
-            let name = if field.path().ends_with("Expr") { "subPathExpr" } else { "subPath" };
-            for cause in &mut out[before..] {
-                cause.field = list.get(name).path();
-            }
-        };
-
-        check_sub_path(&sub, out);
-        if !expr.is_empty() && !sub.is_empty() {
-            expr.invalid("subPathExpr and subPath are mutually exclusive", out);
+        let sub_path = mount.get("subPath");
+        let expression = mount.get("subPathExpr");
+        validate_sub_path(&sub_path, &list, "subPath", out);
+        if !expression.is_empty() && !sub_path.is_empty() {
+            expression.invalid("subPathExpr and subPath are mutually exclusive", out);
         }
-        check_sub_path(&expr, out);
+        validate_sub_path(&expression, &list, "subPathExpr", out);
 
         propagation(container, &mount, out);
         recursive_read_only(container, &mount, out);
+    }
+}
+
+fn validate_sub_path(field: &Part<'_>, list: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    let first_new = out.len();
+    formats::local_path(field, out);
+    for cause in &mut out[first_new..] {
+        cause.field = list.get(name).path();
     }
 }
 
@@ -363,9 +364,6 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
             name.invalid("must be unique", out);
         }
 
-        let is_claim = |volume: &&Value| {
-            ["persistentVolumeClaim", "ephemeral"].iter().any(|kind| volume[kind].is_object())
-        };
         match volumes.get(name.text()) {
             None => name.not_found(out),
             Some(volume) if is_claim(volume) => {}
@@ -380,9 +378,10 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
         if paths.contains(path.text()) {
             path.invalid("must be unique", out);
         }
-        match path.text().split('/').any(|step| step == "..") {
-            true => path.invalid("can not contain backsteps ('..')", out),
-            false => drop(paths.insert(path.text())),
+        if path.text().split('/').any(|step| step == "..") {
+            path.invalid("can not contain backsteps ('..')", out);
+        } else {
+            paths.insert(path.text());
         }
 
         if mount_names.contains(name.text()) {
@@ -395,6 +394,10 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
             names.insert(name.text());
         }
     }
+}
+
+fn is_claim(volume: &Value) -> bool {
+    volume["persistentVolumeClaim"].is_object() || volume["ephemeral"].is_object()
 }
 
 fn propagation(container: &Part<'_>, mount: &Part<'_>, out: &mut Vec<Cause>) {

@@ -136,17 +136,10 @@ fn name_formats(crd_names: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates the per-version fields. Unchanged ones are not validated again.
 fn validate_per_version(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
-    let old_versions = live.and_then(|live| live["spec"]["versions"].as_array());
-    let changed = |name: &'static str| {
-        let is_same = move |one: &Value, other: &Value| {
-            ["name", "schema", "subresources", name].iter().all(|part| one[part] == other[part])
-        };
-        let is_unchanged = move |version: &Value| {
-            old_versions.into_iter().flatten().any(|old| is_same(old, version))
-        };
-        per_version(versions, name)
-            .into_iter()
-            .filter(move |(version, part)| part.is_set() && !is_unchanged(version.value))
+    let changed = |field: &'static str| {
+        per_version(versions, field).into_iter().filter(move |(version, part)| {
+            part.is_set() && !is_version_field_unchanged(version.value, field, live)
+        })
     };
 
     for (version, schema) in changed("schema") {
@@ -166,6 +159,16 @@ fn validate_per_version(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec
     for (version, fields) in changed("selectableFields") {
         selectable(&fields, &version.value["schema"]["openAPIV3Schema"], out);
     }
+}
+
+/// Whether the stored definition has this version with the same `field`, schema and subresources.
+fn is_version_field_unchanged(version: &Value, field: &str, live: Option<&Value>) -> bool {
+    let Some(old_versions) = live.and_then(|live| live["spec"]["versions"].as_array()) else {
+        return false;
+    };
+
+    let compared = ["name", "schema", "subresources", field];
+    old_versions.iter().any(|old| compared.iter().all(|key| old[key] == version[key]))
 }
 
 /// A per-version field of each version. If all are equal, upstream reports it once, under `spec`.

@@ -141,40 +141,51 @@ fn accept(
     accepted: Value,
     taken: &Taken,
 ) -> (Value, Option<(&'static str, String)>) {
-    let mut names = if accepted.is_object() { accepted.clone() } else { json!({}) };
-    let mut conflict = None;
-
-    let in_use = |name: &Value| format!("{name} is already in use");
-    let mut accept_unless =
-        |field: &str, reason: &'static str, problem: Option<String>| match problem {
-            Some(message) => conflict = Some((reason, message)),
-            None => match wanted.get(field) {
-                Some(value) => names[field] = value.clone(),
-                None => drop(names.as_object_mut().and_then(|names| names.remove(field))),
-            },
-        };
-    let problem = |field: &str, taken: &BTreeSet<String>| {
-        let name = &wanted[field];
-        let is_taken =
-            *name != accepted[field] && taken.contains(text(wanted, &format!("/{field}")));
-        is_taken.then(|| in_use(name))
+    let check = |field: &str, taken: &BTreeSet<String>| {
+        name_conflict(&wanted[field], &accepted[field], taken)
     };
+    let checks = [
+        ("plural", "PluralConflict", check("plural", &taken.resources)),
+        ("singular", "SingularConflict", check("singular", &taken.resources)),
+        ("shortNames", "ShortNamesConflict", short_names_conflict(wanted, &accepted, taken)),
+        ("kind", "KindConflict", check("kind", &taken.kinds)),
+        ("listKind", "ListKindConflict", check("listKind", &taken.kinds)),
+        ("categories", "", None),
+    ];
 
-    accept_unless("plural", "PluralConflict", problem("plural", &taken.resources));
-    accept_unless("singular", "SingularConflict", problem("singular", &taken.resources));
+    let mut names = if accepted.is_object() { accepted } else { json!({}) };
+    let mut last_conflict = None;
+    for (field, reason, conflict) in checks {
+        if let Some(message) = conflict {
+            last_conflict = Some((reason, message));
+        } else if let Some(value) = wanted.get(field) {
+            names[field] = value.clone();
+        } else if let Some(names) = names.as_object_mut() {
+            names.remove(field);
+        }
+    }
+    (names, last_conflict)
+}
 
-    let accepted_short = strings(&accepted, "/shortNames");
-    let short = strings(wanted, "/shortNames").into_iter();
-    let short =
-        short.filter(|name| !accepted_short.contains(name) && taken.resources.contains(name));
-    let short_conflicts: Vec<String> = short.map(|name| in_use(&name.into())).collect();
-    let short_problem = (!short_conflicts.is_empty()).then(|| aggregated(short_conflicts));
-    accept_unless("shortNames", "ShortNamesConflict", short_problem);
+fn name_conflict(wanted: &Value, accepted: &Value, taken: &BTreeSet<String>) -> Option<String> {
+    let is_taken = wanted != accepted && taken.contains(wanted.as_str().unwrap_or_default());
+    is_taken.then(|| in_use_message(wanted))
+}
 
-    accept_unless("kind", "KindConflict", problem("kind", &taken.kinds));
-    accept_unless("listKind", "ListKindConflict", problem("listKind", &taken.kinds));
-    accept_unless("categories", "", None);
-    (names, conflict)
+fn short_names_conflict(wanted: &Value, accepted: &Value, taken: &Taken) -> Option<String> {
+    let accepted_names = strings(accepted, "/shortNames");
+    let mut conflicts = Vec::new();
+    for name in strings(wanted, "/shortNames") {
+        if !accepted_names.contains(&name) && taken.resources.contains(&name) {
+            conflicts.push(in_use_message(&name.into()));
+        }
+    }
+
+    if conflicts.is_empty() { None } else { Some(aggregated(conflicts)) }
+}
+
+fn in_use_message(name: &Value) -> String {
+    format!("{name} is already in use")
 }
 
 /// Several errors as one, in the form of apimachinery's `Aggregate`.

@@ -67,22 +67,29 @@ pub fn drop_disabled(features: Features, attributes: &Attributes<'_>, tree: &mut
     let other_fields = OTHERS.map(|(owner, path)| (owner, path, None));
 
     for (owner, path, gate) in pod_fields.into_iter().chain(disabled).chain(other_fields) {
-        let prefix =
-            if owner == POD_TEMPLATE { template } else { (owner == resource).then_some("") };
-        let Some(prefix) = prefix else { continue };
+        let prefix = match template {
+            Some(template) if owner == POD_TEMPLATE => template,
+            _ if owner != POD_TEMPLATE && owner == resource => "",
+            _ => continue,
+        };
         let steps = prefix.split_terminator('.').chain(path.split('.'));
 
+        // A field that the stored object already uses is kept.
         let present = pointers(tree, steps.clone());
         let is_used = |live| !pointers(live, steps.clone()).is_empty();
         if present.is_empty() || attributes.old.is_some_and(is_used) {
             continue;
         }
 
-        if let Some(gate) = gate.filter(|_| owner == POD_TEMPLATE).map(Feature::gate) {
+        if owner == POD_TEMPLATE
+            && let Some(gate) = gate.map(Feature::gate)
+        {
             let field = steps.collect::<Vec<_>>().join(".");
             attributes.warn(format!("{field}: dropped, as the feature gate {gate} is disabled"));
         }
-        present.iter().for_each(|pointer| remove(tree, pointer, attributes.old));
+        for pointer in &present {
+            remove(tree, pointer, attributes.old);
+        }
     }
 }
 

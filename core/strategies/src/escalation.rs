@@ -128,17 +128,21 @@ fn missing(ctx: &Context, user: &User, namespace: &str, rules: &[Rule]) -> Optio
         lacking.entry(part).or_default().extend(verbs);
     }
 
-    let descriptions = lacking.into_iter().map(|(mut part, verbs)| {
+    if lacking.is_empty() {
+        return None;
+    }
+
+    let mut descriptions = BTreeSet::new();
+    for (mut part, verbs) in lacking {
         part.verbs.extend(verbs);
-        part.to_string()
-    });
-    let lines: Vec<String> = descriptions.collect::<BTreeSet<_>>().into_iter().collect();
-    (!lines.is_empty()).then(|| {
-        format!(
-            "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
-            user.name,
-            quoted(&user.groups),
-            lines.join("\n")
-        )
-    })
+        descriptions.insert(part.to_string());
+    }
+
+    let lines: Vec<String> = descriptions.into_iter().collect();
+    Some(format!(
+        "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
+        user.name,
+        quoted(&user.groups),
+        lines.join("\n")
+    ))
 }

@@ -242,19 +242,22 @@ fn limits(limited: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn queues(queuing: &Part<'_>, out: &mut Vec<Cause>) {
-    let [length, queues, hand] =
-        ["queueLengthLimit", "queues", "handSize"].map(|name| queuing.get(name));
-    let [limit, count, size] = [&length, &queues, &hand].map(|p| p.int().unwrap_or_default());
-
-    if limit <= 0 {
+    let length = queuing.get("queueLengthLimit");
+    if length.int().unwrap_or_default() <= 0 {
         length.invalid("must be positive", out);
     }
+
+    let queues = queuing.get("queues");
+    let count = queues.int().unwrap_or_default();
     match count {
         ..1 => queues.invalid("must be positive", out),
         1..=MAX_QUEUES => {}
         _ => queues.invalid(&format!("must not be greater than {MAX_QUEUES}"), out),
     }
 
+    let hand = queuing.get("handSize");
+    let size = hand.int().unwrap_or_default();
+    // Shuffle sharding picks one of at most `count ^ size` hands from a hash.
     let hands = || u64::try_from(count).ok()?.checked_pow(u32::try_from(size).ok()?);
     if size <= 0 {
         hand.invalid("must be positive", out);

@@ -155,8 +155,8 @@ impl Update<'_> {
             start.required("startTime is required for finished job", out);
         }
 
-        let lists = ["succeeded", "failed"].map(|list| pods.get(list));
-        if is_affected("uncountedTerminatedPods") && lists.iter().any(|list| !list.is_empty()) {
+        let has_uncounted = !pods.get("succeeded").is_empty() || !pods.get("failed").is_empty();
+        if is_affected("uncountedTerminatedPods") && has_uncounted {
             let shown = pods.go_struct(&[("Succeeded", "succeeded"), ("Failed", "failed")]);
             pods.invalid_struct(&shown, "must be empty for finished job", out);
         }
@@ -201,14 +201,18 @@ impl Update<'_> {
             failed.invalid(&detail, out);
         }
 
-        let [ready, active, terminating] =
-            ["ready", "active", "terminating"].map(|field| status.get(field));
-        if (self.turns_finished() || self.changes("terminating"))
-            && is_finished(self.new)
-            && count(&terminating) > 0
-        {
+        self.validate_terminating_and_ready(status, out);
+    }
+
+    fn validate_terminating_and_ready(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
+        let terminating = status.get("terminating");
+        let is_affected = self.turns_finished() || self.changes("terminating");
+        if is_affected && is_finished(self.new) && count(&terminating) > 0 {
             terminating.invalid("terminating>0 is invalid for finished job", out);
         }
+
+        let ready = status.get("ready");
+        let active = status.get("active");
         if (self.changes("ready") || self.changes("active")) && count(&ready) > count(&active) {
             ready.invalid("cannot set more ready pods than active", out);
         }

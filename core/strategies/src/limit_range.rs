@@ -96,7 +96,7 @@ fn amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
 
     for name in names {
         let [max, min, default, request, ratio] = lists.each_ref().map(|list| list.get(&name));
-        let mut ordered =
+        let mut require_order =
             |field: &str, shown: Option<&Quantity>, low: Named<'_>, high: Named<'_>| {
                 if let Some(detail) = order_violation(low, high) {
                     let shown = shown.map(|shown| format!("{shown}")).unwrap_or_default();
@@ -104,17 +104,17 @@ fn amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
                 }
             };
 
-        ordered("min", min, (min, "min"), (max, "max"));
-        ordered("defaultRequest", request, (min, "min"), (request, "default request"));
-        ordered("defaultRequest", request, (request, "default request"), (max, "max"));
-        ordered(
+        require_order("min", min, (min, "min"), (max, "max"));
+        require_order("defaultRequest", request, (min, "min"), (request, "default request"));
+        require_order("defaultRequest", request, (request, "default request"), (max, "max"));
+        require_order(
             "defaultRequest",
             request,
             (request, "default request"),
             (default, "default limit"),
         );
-        ordered("default", min, (min, "min"), (default, "default"));
-        ordered("default", max, (default, "default"), (max, "max"));
+        require_order("default", min, (min, "min"), (default, "default"));
+        require_order("default", max, (default, "default"), (max, "max"));
 
         if let Some(ratio) = ratio {
             check_ratio(&limit.get("maxLimitRequestRatio").key(&name), ratio, min.zip(max), out);

@@ -203,15 +203,9 @@ pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         mutable_fields.extend(["resources", "volumeAttributesClassName"]);
     }
 
-    let immutable_fields = |tree: &Value| {
-        let fields = tree["spec"].as_object().cloned().unwrap_or_default();
-        let immutable_fields =
-            fields.into_iter().filter(|(name, _)| !mutable_fields.contains(&name.as_str()));
-        immutable_fields.collect::<knarr_json_core::Map>()
-    };
-    if immutable_fields(live) != immutable_fields(tree) {
+    if spec_without(live, &mutable_fields) != spec_without(tree, &mutable_fields) {
         let detail = "spec is immutable after creation except resources.requests and \
-                      volumeAttributesClassName for bound claims";
+                          volumeAttributesClassName for bound claims";
         root.get("spec").forbidden(detail, out);
     }
 
@@ -224,6 +218,11 @@ pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         let requests = root.get("spec").get("resources").get("requests").get("storage");
         requests.forbidden("field can not be less than status.capacity", out);
     }
+}
+
+fn spec_without(claim: &Value, omitted: &[&str]) -> knarr_json_core::Map {
+    let fields = claim["spec"].as_object().cloned().unwrap_or_default();
+    fields.into_iter().filter(|(name, _)| !omitted.contains(&name.as_str())).collect()
 }
 
 pub(crate) fn claim_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
@@ -309,10 +308,7 @@ fn data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
 /// Syncs `dataSource` and `dataSourceRef` (KEP-1495), dropping kinds that `dataSource` never
 /// supported. Cross-namespace references are behind a disabled gate.
 pub(crate) fn prepare_claim(tree: &mut Value, live: Option<&Value>) {
-    let has_source = |claim: &Value| {
-        claim["spec"]["dataSource"].is_object() || claim["spec"]["dataSourceRef"].is_object()
-    };
-    let had_source = live.is_some_and(has_source);
+    let had_source = live.is_some_and(has_data_source);
     let Some(spec) = tree["spec"].as_object_mut() else { return };
 
     let is_cross_namespace = |reference: &Value| !text(reference, "/namespace").is_empty();
@@ -320,21 +316,28 @@ pub(crate) fn prepare_claim(tree: &mut Value, live: Option<&Value>) {
         spec.remove("dataSourceRef");
     }
 
-    let is_known = |source: &Value| {
-        let group_kind = (text(source, "/apiGroup"), text(source, "/kind"));
-        [("", CLAIM), ("snapshot.storage.k8s.io", "VolumeSnapshot")].contains(&group_kind)
-    };
     let source = spec.get("dataSource").cloned();
     let reference = spec.get("dataSourceRef").cloned();
     match (source, reference) {
-        (Some(source), None) if had_source || is_known(&source) => {
+        (Some(source), None) if had_source || is_claim_or_snapshot(&source) => {
             spec.insert("dataSourceRef".to_owned(), source);
         }
-        (Some(_), None) => drop(spec.remove("dataSource")),
+        (Some(_), None) => {
+            spec.remove("dataSource");
+        }
         (None, Some(mut reference)) if !is_cross_namespace(&reference) => {
             remove(&mut reference, &["namespace"]);
             spec.insert("dataSource".to_owned(), reference);
         }
         _ => {}
     }
+}
+
+fn has_data_source(claim: &Value) -> bool {
+    claim["spec"]["dataSource"].is_object() || claim["spec"]["dataSourceRef"].is_object()
+}
+
+fn is_claim_or_snapshot(source: &Value) -> bool {
+    let group_kind = (text(source, "/apiGroup"), text(source, "/kind"));
+    [("", CLAIM), ("snapshot.storage.k8s.io", "VolumeSnapshot")].contains(&group_kind)
 }

@@ -180,8 +180,9 @@ fn validity(
     (leaf, now): (&Certificate<'_>, Timestamp),
     out: &mut Vec<Cause>,
 ) {
-    let fields = ["notBefore", "notAfter", "beginRefreshAt"].map(|name| status.get(name));
-    let [not_before, not_after, refresh] = &fields;
+    let not_before = &status.get("notBefore");
+    let not_after = &status.get("notAfter");
+    let refresh = &status.get("beginRefreshAt");
     for field in [not_before, not_after].into_iter().filter(|field| field.is_empty()) {
         field.required("must be present and consistent with the issued certificate", out);
     }
@@ -193,7 +194,10 @@ fn validity(
     }
 
     let second = |field: &Part<'_>| field.text().parse().map_or(0, Timestamp::as_second);
-    let [start, end, refresh_at] = fields.each_ref().map(second);
+    let start = second(not_before);
+    let end = second(not_after);
+    let refresh_at = second(refresh);
+
     let chain = status.get("certificateChain");
     let max = spec.get("maxExpirationSeconds").value;
     let report_lifetime = |rule: &str, out: &mut Vec<Cause>| {

@@ -40,22 +40,8 @@ fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
 
 /// Requires the containers' resources to fit within the Pod-level ones.
 fn holds_containers(part: &Part<'_>, spec: &Value, out: &mut Vec<Cause>) {
-    let mut check_sums = |requirement: Requirement, counts: fn(&str) -> bool| {
-        let list = part.get(requirement.field());
-        let totals = containers_total(spec, requirement);
-        for (name, sum) in totals.iter().filter(|(name, _)| counts(name)) {
-            if pod_level(spec, requirement).get(name).is_some_and(|pod_amount| sum > pod_amount) {
-                let field = requirement.field();
-                let detail = format!(
-                    "must be greater than or equal to aggregate container {field} of {sum}"
-                );
-                list.key(name).invalid(&detail, out);
-            }
-        }
-    };
-
-    check_sums(Requirement::Requests, |_| true);
-    check_sums(Requirement::Limits, |name| name.starts_with("hugepages-"));
+    validate_container_totals(part, spec, Requirement::Requests, out);
+    validate_container_totals(part, spec, Requirement::Limits, out);
 
     let limits: ResourceList = pod_level(spec, Requirement::Limits);
     for (i, container) in spec["containers"].as_array().into_iter().flatten().enumerate() {
@@ -67,6 +53,28 @@ fn holds_containers(part: &Part<'_>, spec: &Value, out: &mut Vec<Cause>) {
                 let detail = format!("must be less than or equal to pod limits of {pod_amount}");
                 limit.shown_at(path).invalid(&detail, out);
             }
+        }
+    }
+}
+
+/// Compares the containers' sums with the Pod-level amounts. Of the limits, only huge pages count.
+fn validate_container_totals(
+    part: &Part<'_>,
+    spec: &Value,
+    requirement: Requirement,
+    out: &mut Vec<Cause>,
+) {
+    let field = requirement.field();
+    let list = part.get(field);
+
+    for (name, sum) in &containers_total(spec, requirement) {
+        if matches!(requirement, Requirement::Limits) && !name.starts_with("hugepages-") {
+            continue;
+        }
+        if pod_level(spec, requirement).get(name).is_some_and(|pod_amount| sum > pod_amount) {
+            let detail =
+                format!("must be greater than or equal to aggregate container {field} of {sum}");
+            list.key(name).invalid(&detail, out);
         }
     }
 }

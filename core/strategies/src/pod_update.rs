@@ -111,13 +111,21 @@ fn node_affinity(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 
     for (new, old) in terms.items().zip(old) {
-        let parts = ["matchExpressions", "matchFields"];
-        let selects = |term: &Value| parts.iter().any(|part| !list(term, part).is_empty());
-        let is_only_extended = |part: &&str| list(new.value, part).starts_with(list(old, part));
-        if selects(new.value) && !selects(old) || !parts.iter().all(is_only_extended) {
+        if !only_narrows_term(new.value, old) {
             new.invalid(ONLY_ADDITIONS, out);
         }
     }
+}
+
+fn only_narrows_term(new: &Value, old: &Value) -> bool {
+    const FIELDS: [&str; 2] = ["matchExpressions", "matchFields"];
+
+    // An empty term matches no node, so adding to it would widen it.
+    let is_empty = |term: &Value| FIELDS.iter().all(|field| list(term, field).is_empty());
+    if is_empty(old) {
+        return is_empty(new);
+    }
+    FIELDS.iter().all(|field| list(new, field).starts_with(list(old, field)))
 }
 
 /// The spec without the mutable fields, which are validated separately.

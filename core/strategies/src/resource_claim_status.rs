@@ -176,13 +176,8 @@ fn device_status(
     (tree, live): (&Value, &Value),
     out: &mut Vec<Cause>,
 ) {
-    let devices = |claim| items(claim, "/status/devices");
-    let changed = |these, those| {
-        let new =
-            devices(these).filter(move |device| !devices(those).any(|other| other == *device));
-        new.map(|device| text(device, "/driver").to_owned())
-    };
-    let mut drivers: Vec<String> = changed(tree, live).chain(changed(live, tree)).collect();
+    let mut drivers = drivers_of_added_statuses(tree, live);
+    drivers.extend(drivers_of_added_statuses(live, tree));
     drivers.sort_unstable();
     drivers.dedup();
 
@@ -207,6 +202,17 @@ fn device_status(
             out.push(Cause::forbidden("status.devices", &detail));
         }
     }
+}
+
+/// The drivers of the device statuses that `claim` has and `base` lacks.
+fn drivers_of_added_statuses(claim: &Value, base: &Value) -> Vec<String> {
+    let mut drivers = Vec::new();
+    for device in items(claim, "/status/devices") {
+        if !items(base, "/status/devices").any(|other| other == device) {
+            drivers.push(text(device, "/driver").to_owned());
+        }
+    }
+    drivers
 }
 
 /// Whether the user is a service account on the only node that the devices are on.
@@ -284,23 +290,27 @@ fn device_names(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn share_id(part: &Part<'_>, out: &mut Vec<Cause>) {
-    let uid = part.text();
-    let is_plain = |text: &str| {
-        let lengths = text.split('-').map(str::len);
-        lengths.eq([8, 4, 4, 4, 12]) && text.bytes().all(|c| c == b'-' || c.is_ascii_hexdigit())
-    };
+    if !part.is_set() {
+        return;
+    }
 
+    let uid = part.text();
     let detail = match uid.len() {
-        _ if !part.is_set() => return,
-        36 if !is_plain(uid) => "error validating uid: invalid UUID format".to_string(),
-        36 if !uid.contains(|c: char| c.is_ascii_uppercase()) => return,
-        32 | 36 | 38 | 45 => "uid must be in RFC 4122 normalized form, \
-                              `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal \
-                              characters"
-            .to_string(),
-        length => format!("error validating uid: invalid UUID length: {length}"),
-    };
+            36 if !is_hyphenated_uuid(uid) => "error validating uid: invalid UUID format".to_string(),
+            36 if !uid.contains(|c: char| c.is_ascii_uppercase()) => return,
+            // The lengths of a UUID without hyphens, in upper case, in braces, and as a URN.
+            32 | 36 | 38 | 45 => "uid must be in RFC 4122 normalized form, \
+                                  `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal \
+                                  characters"
+                .to_string(),
+            length => format!("error validating uid: invalid UUID length: {length}"),
+        };
     part.invalid(&detail, out);
+}
+
+fn is_hyphenated_uuid(text: &str) -> bool {
+    let lengths = text.split('-').map(str::len);
+    lengths.eq([8, 4, 4, 4, 12]) && text.bytes().all(|c| c == b'-' || c.is_ascii_hexdigit())
 }
 
 fn devices(part: &Part<'_>, claim: &Value, out: &mut Vec<Cause>) {
@@ -395,22 +405,32 @@ fn validate_interface_address(address: &Part<'_>, out: &mut Vec<Cause>) {
 /// The canonical form of an address with a prefix. Leading zeros are accepted.
 fn canonical(text: &str) -> Option<String> {
     let (address, prefix) = text.split_once('/')?;
-    let trim_zeros = |part: &str| match part.trim_start_matches('0') {
-        "" if !part.is_empty() => "0".to_owned(),
-        rest => rest.to_owned(),
-    };
-    let address = match address.contains(':') {
-        true => address.parse::<IpAddr>().ok()?,
-        false => address.split('.').map(trim_zeros).collect::<Vec<_>>().join(".").parse().ok()?,
+    let address: IpAddr = if address.contains(':') {
+        address.parse().ok()?
+    } else {
+        let octets: Vec<&str> = address.split('.').map(trim_leading_zeros).collect();
+        octets.join(".").parse().ok()?
     };
 
-    let prefix = prefix.parse::<u8>().ok()?;
-    let max = if address.is_ipv4() { 32 } else { 128 };
+    let mut prefix = prefix.parse::<u8>().ok()?;
+    let max_prefix = if address.is_ipv4() { 32 } else { 128 };
+    if prefix > max_prefix {
+        return None;
+    }
 
     // An IPv4-mapped address becomes IPv4, and its prefix loses the 96 bits of the mapping.
-    let address = address.to_canonical();
-    let shift = if address.is_ipv4() && max == 128 { 96 } else { 0 };
-    (prefix <= max).then(|| format!("{address}/{}", prefix.saturating_sub(shift)))
+    let unmapped = address.to_canonical();
+    if unmapped != address {
+        prefix = prefix.saturating_sub(96);
+    }
+    Some(format!("{unmapped}/{prefix}"))
+}
+
+fn trim_leading_zeros(number: &str) -> &str {
+    match number.trim_start_matches('0') {
+        "" if !number.is_empty() => "0",
+        digits => digits,
+    }
 }
 
 /// Validates a claim or its status.

@@ -82,14 +82,21 @@ pub(crate) fn prepare(tree: &mut Value, live: Option<&Value>, now: Timestamp) {
         let taints = device.get_mut("taints").and_then(Value::as_array_mut).into_iter().flatten();
         for taint in taints.filter(|taint| taint["timeAdded"].is_null()) {
             // An unchanged taint keeps its time, so that applying it again writes nothing.
-            let old_device = old_devices.items().filter(|old| old.value["name"] == name);
-            let old_taint = old_device.flat_map(|old| old.get("taints").items()).find(|old| {
-                ["key", "value", "effect"].iter().all(|field| old.value[field] == taint[field])
-            });
-            let time = old_taint.and_then(|old| old.value.get("timeAdded")).cloned();
+            let time = stored_taint_time(&old_devices, &name, taint);
             put(taint, &["timeAdded"], time.unwrap_or_else(|| seconds(now).into()));
         }
     }
+}
+
+fn stored_taint_time(old_devices: &Part<'_>, device_name: &Value, taint: &Value) -> Option<Value> {
+    for device in old_devices.items().filter(|device| device.value["name"] == *device_name) {
+        for old in device.get("taints").items() {
+            if ["key", "value", "effect"].iter().all(|field| old.value[field] == taint[field]) {
+                return old.value.get("timeAdded").cloned();
+            }
+        }
+    }
+    None
 }
 
 pub(crate) fn warn(attributes: &Attributes<'_>, tree: &Value) {
@@ -351,33 +358,47 @@ fn valid_values(values: &Part<'_>, default: &Quantity, capacity: &Quantity, out:
 }
 
 fn valid_range(range: &Part<'_>, default: &Quantity, capacity: &Quantity, out: &mut Vec<Cause>) {
-    let [low, high, step] = ["min", "max", "step"].map(|field| range.get(field));
-    let [min, max, size] = [&low, &high, &step].map(|part| quantity(part.value));
-    let Some(min) = min else { return low.required("required when validRange is defined", out) };
+    let min_field = range.get("min");
+    let Some(min) = quantity(min_field.value) else {
+        return min_field.required("required when validRange is defined", out);
+    };
+    let mut report = |field: &Part<'_>, shown: &Quantity, detail: String| {
+        field.invalid_as(&shown.to_string().into(), &detail, out);
+    };
 
-    let mut check =
-        |part: &Part<'_>, is_wrong: bool, shown: &Quantity, detail: &str, bound: &Quantity| {
-            if is_wrong {
-                part.invalid_as(&shown.to_string().into(), &format!("{detail}: {bound}"), out);
-            }
-        };
-    check(&low, min > *capacity, &min, "min is larger than capacity value", capacity);
-    check(&low, *default < min, default, "default is less than min", &min);
-    if let Some(max) = &max {
-        check(&high, min > *max, &min, "min is larger than max", max);
-        check(&high, max > capacity, max, "max is larger than capacity value", capacity);
-        check(&high, default > max, default, "default is more than max", max);
+    if min > *capacity {
+        report(&min_field, &min, format!("min is larger than capacity value: {capacity}"));
+    }
+    if *default < min {
+        report(&min_field, default, format!("default is less than min: {min}"));
     }
 
-    let Some(size) = size else { return };
-    let first = &min + &size;
-    let detail = format!("one step {first} is larger than capacity value");
-    check(&step, first > *capacity, &size, &detail, capacity);
+    let max_field = range.get("max");
+    let max = quantity(max_field.value);
+    if let Some(max) = &max {
+        if min > *max {
+            report(&max_field, &min, format!("min is larger than max: {max}"));
+        }
+        if max > capacity {
+            report(&max_field, max, format!("max is larger than capacity value: {capacity}"));
+        }
+        if default > max {
+            report(&max_field, default, format!("default is more than max: {max}"));
+        }
+    }
+
+    let step_field = range.get("step");
+    let Some(step) = quantity(step_field.value) else { return };
+    let first = &min + &step;
+    if first > *capacity {
+        let detail = format!("one step {first} is larger than capacity value: {capacity}");
+        report(&step_field, &step, detail);
+    }
 
     for value in [Some(default), max.as_ref()].into_iter().flatten() {
-        if (value.value() - min.value()) % size.value().max(1) != 0 {
-            let detail = format!("value is not a multiple of a given step ({size}) from ({min})");
-            step.invalid_as(&value.to_string().into(), &detail, out);
+        if (value.value() - min.value()) % step.value().max(1) != 0 {
+            let detail = format!("value is not a multiple of a given step ({step}) from ({min})");
+            report(&step_field, value, detail);
         }
     }
 }

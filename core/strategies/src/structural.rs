@@ -145,23 +145,23 @@ fn metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
         }
     }
 
-    let is_name = |name: &str| name == "name" || name == "generateName";
-    let is_allowed = |(name, value): (&str, &Value)| match name {
-        "type" | "default" => true,
-        "properties" => {
-            value.as_object().is_some_and(|names| names.keys().all(|name| is_name(name)))
-        }
-        _ => !is_given(value),
-    };
-
     let metadata = properties.key("metadata");
-    let keywords = metadata.value.as_object().into_iter().flatten();
-    if level == Level::Root && !keywords.map(|(name, value)| (name.as_str(), value)).all(is_allowed)
-    {
+    if level == Level::Root && !restricts_only_names(metadata.value) {
         let detail = "must not specify anything other than name and generateName, but metadata is \
-                      implicitly specified";
+                          implicitly specified";
         metadata.forbidden(detail, out);
     }
+}
+
+fn restricts_only_names(metadata_schema: &Value) -> bool {
+    let Some(keywords) = metadata_schema.as_object() else { return true };
+    let is_name = |field: &str| field == "name" || field == "generateName";
+
+    keywords.iter().all(|(keyword, value)| match keyword.as_str() {
+        "type" | "default" => true,
+        "properties" => value.as_object().is_some_and(|fields| fields.keys().all(|it| is_name(it))),
+        _ => !is_given(value),
+    })
 }
 
 /// Validates the junctors and the pattern. `any` and `first` allow types in `anyOf` and in the

@@ -302,13 +302,9 @@ fn hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
 fn ports(containers: &[Part<'_>], out: &mut Vec<String>) {
     let container_ports: Vec<Part<'_>> =
         containers.iter().flat_map(|container| container.get("ports").items()).collect();
-    let host = |port: &Part<'_>| {
-        (port.get("hostPort").int().unwrap_or_default(), port.get("hostIP").text().to_owned())
-    };
 
     let mut by_port: BTreeMap<(Option<i64>, &str), Vec<&Part<'_>>> = BTreeMap::new();
     for port in &container_ports {
-        let (number, ip) = host(port);
         let key = (port.get("containerPort").int(), port.get("protocol").text());
         let others = by_port.entry(key).or_default();
 
@@ -316,13 +312,7 @@ fn ports(containers: &[Part<'_>], out: &mut Vec<String>) {
             if out.len() > ENOUGH {
                 return;
             }
-            let (other_number, other_ip) = host(other);
-            let problem = match (number == other_number, ip == other_ip) {
-                (true, true) => "duplicate",
-                _ if number == 0 || other_number == 0 => "overlapping",
-                (true, false) if ip.is_empty() || other_ip.is_empty() => "dangerously ambiguous",
-                _ => continue,
-            };
+            let Some(problem) = host_port_conflict(port, other) else { continue };
             out.push(format!("{}: {problem} port definition with {}", port.path(), other.path()));
         }
         others.push(port);
@@ -342,6 +332,24 @@ fn ports(containers: &[Part<'_>], out: &mut Vec<String>) {
     }
 }
 
+/// How two definitions of the same container port and protocol conflict.
+fn host_port_conflict(port: &Part<'_>, other: &Part<'_>) -> Option<&'static str> {
+    let number = port.get("hostPort").int().unwrap_or_default();
+    let other_number = other.get("hostPort").int().unwrap_or_default();
+    let ip = port.get("hostIP").text();
+    let other_ip = other.get("hostIP").text();
+
+    if number == other_number && ip == other_ip {
+        Some("duplicate")
+    } else if number == 0 || other_number == 0 {
+        Some("overlapping")
+    } else if number == other_number && (ip.is_empty() || other_ip.is_empty()) {
+        Some("dangerously ambiguous")
+    } else {
+        None
+    }
+}
+
 /// A path in a volume, and its source.
 type VolumePath = (String, String);
 
@@ -354,13 +362,9 @@ fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
 
         let map = volume.get("configMap");
         let secret = volume.get("secret");
-        for (source, kind) in [
-            (&map, describe(&map, "name", "ConfigMap")),
-            (&secret, describe(&secret, "secretName", "Secret")),
-            (&volume.get("downwardAPI"), "DownwardAPI".to_owned()),
-        ] {
-            report(name, &kind, paths(source, ""), out);
-        }
+        report(name, &describe(&map, "name", "ConfigMap"), paths(&map, ""), out);
+        report(name, &describe(&secret, "secretName", "Secret"), paths(&secret, ""), out);
+        report(name, "DownwardAPI", paths(&volume.get("downwardAPI"), ""), out);
 
         let mut projected = Vec::new();
         for source in volume.get("projected").get("sources").items() {
@@ -369,10 +373,11 @@ fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
             projected.extend(paths(&map, &describe(&map, "name", "ConfigMap")));
             projected.extend(paths(&secret, &describe(&secret, "name", "Secret")));
             projected.extend(paths(&source.get("downwardAPI"), "DownwardAPI"));
+
             let token = source.get("serviceAccountToken").get("path");
-            projected.extend(
-                token.is_set().then(|| (token.text().into(), "ServiceAccountToken".into())),
-            );
+            if token.is_set() {
+                projected.push((token.text().into(), "ServiceAccountToken".into()));
+            }
             projected.extend(certificate_paths(&source));
         }
         report(name, "Projected", projected, out);
@@ -407,14 +412,7 @@ fn report(volume: &str, kind: &str, paths: Vec<VolumePath>, out: &mut Vec<String
     let mut earlier: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, path) in paths.iter().enumerate().filter(|(_, path)| !path.0.is_empty()) {
         let directory = format!("{}/", path.0);
-        let ancestors = directory.match_indices('/').map(|(end, _)| &directory[..=end]);
-        let ancestors = ancestors.filter_map(|outer| earlier.get(outer)).flatten();
-        let descendants = earlier
-            .range(directory.clone()..)
-            .take_while(|(inner, _)| inner.starts_with(&directory));
-        let descendants =
-            descendants.filter(|(inner, _)| **inner != directory).flat_map(|(_, indexes)| indexes);
-        let others: BTreeSet<usize> = ancestors.chain(descendants).take(ENOUGH).copied().collect();
+        let others = overlapping_indexes(&earlier, &directory);
 
         for other in others {
             if out.len() > ENOUGH {
@@ -425,6 +423,19 @@ fn report(volume: &str, kind: &str, paths: Vec<VolumePath>, out: &mut Vec<String
         }
         earlier.entry(directory).or_default().push(index);
     }
+}
+
+/// The indexes of the earlier paths that equal, contain or lie within `directory`.
+fn overlapping_indexes(earlier: &BTreeMap<String, Vec<usize>>, directory: &str) -> BTreeSet<usize> {
+    let ancestors =
+        directory.match_indices('/').filter_map(|(end, _)| earlier.get(&directory[..=end]));
+    let descendants = earlier
+        .range(directory.to_owned()..)
+        .take_while(|(path, _)| path.starts_with(directory))
+        .filter(|(path, _)| path.as_str() != directory)
+        .map(|(_, indexes)| indexes);
+
+    ancestors.chain(descendants).flatten().take(ENOUGH).copied().collect()
 }
 
 fn service(service: &Part<'_>, out: &mut Vec<String>) {

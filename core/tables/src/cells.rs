@@ -623,15 +623,7 @@ fn node(column: &str, node: &Value) -> String {
             let is_cordoned = node["spec"]["unschedulable"] == true;
             format!("{ready}{}", if is_cordoned { ",SchedulingDisabled" } else { "" })
         }
-        "roles" => {
-            let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
-            let roles = labels.filter_map(|(key, value)| match key.as_str() {
-                "kubernetes.io/role" => value.as_str(),
-                key => key.strip_prefix("node-role.kubernetes.io/"),
-            });
-            let roles: BTreeSet<_> = roles.filter(|role| !role.is_empty()).collect();
-            joined(roles.into_iter().map(str::to_owned))
-        }
+        "roles" => node_role_list(node),
         "kernel" => {
             let info = &node["status"]["nodeInfo"];
             let kernel = Some(text(info, "/kernelVersion")).filter(|kernel| !kernel.is_empty());
@@ -645,16 +637,27 @@ fn node(column: &str, node: &Value) -> String {
     }
 }
 
+fn node_role_list(node: &Value) -> String {
+    let mut roles = BTreeSet::new();
+    for (key, value) in node["metadata"]["labels"].as_object().into_iter().flatten() {
+        let role = match key.as_str() {
+            "kubernetes.io/role" => value.as_str(),
+            key => key.strip_prefix("node-role.kubernetes.io/"),
+        };
+        if let Some(role) = role
+            && !role.is_empty()
+        {
+            roles.insert(role);
+        }
+    }
+    joined(roles.into_iter().map(str::to_owned))
+}
+
 fn event(column: &str, event: &Value, now: Timestamp) -> String {
-    let first = match text(event, "/firstTimestamp") {
-        "" => text(event, "/eventTime"),
+    let first = first_non_empty(event, &["/firstTimestamp", "/eventTime"]);
+    let last = match first_non_empty(event, &["/series/lastObservedTime", "/lastTimestamp"]) {
+        "" => first,
         time => time,
-    };
-    let series = text(event, "/series/lastObservedTime");
-    let last = match (series, text(event, "/lastTimestamp")) {
-        ("", "") => first,
-        ("", last) => last,
-        (series, _) => series,
     };
 
     match column {
@@ -668,18 +671,18 @@ fn event(column: &str, event: &Value, now: Timestamp) -> String {
             }
         }
         "source" => {
-            let either = |old: &str, new: &str| match text(event, old) {
-                "" => text(event, new),
-                old => old,
-            };
-            let component = either("/source/component", "/reportingComponent");
-            match either("/source/host", "/reportingInstance") {
+            let component = first_non_empty(event, &["/source/component", "/reportingComponent"]);
+            match first_non_empty(event, &["/source/host", "/reportingInstance"]) {
                 "" => component.to_owned(),
                 instance => format!("{component}, {instance}"),
             }
         }
         _ => text(event, "/message").trim().to_owned(),
     }
+}
+
+fn first_non_empty<'a>(object: &'a Value, pointers: &[&str]) -> &'a str {
+    pointers.iter().map(|pointer| text(object, pointer)).find(|it| !it.is_empty()).unwrap_or("")
 }
 
 fn event_count(event: &Value) -> i64 {

@@ -182,12 +182,14 @@ pub fn table(
         "columnDefinitions": has_columns.then_some(definitions)});
 
     // `json!` would copy the objects.
-    let rows = objects.into_iter().zip(cells).map(|(object, cells)| {
-        let conditions = is_resource("pods").then(|| completed(&object)).flatten();
+    let mut rows = Vec::with_capacity(objects.len());
+    for (object, cells) in objects.into_iter().zip(cells) {
+        let conditions = if is_resource("pods") { completed(&object) } else { None };
         let fields = [("cells", cells.into()), ("object", row.of(object, api_version))];
-        Value::from_iter(fields.into_iter().chain(conditions.map(|list| ("conditions", list))))
-    });
-    table["rows"] = rows.collect();
+        let optional_field = conditions.map(|list| ("conditions", list));
+        rows.push(Value::from_iter(fields.into_iter().chain(optional_field)));
+    }
+    table["rows"] = rows.into();
     table
 }
 

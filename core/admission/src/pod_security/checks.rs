@@ -188,7 +188,6 @@ fn not_on_windows(pod: PodLike<'_>, check: CheckPod) -> Option<Violation> {
 }
 
 fn app_armor_profile(pod: PodLike<'_>) -> Option<Violation> {
-    const KEY: &str = "container.apparmor.security.beta.kubernetes.io/";
     let mut values = Words::new();
     let mut is_forbidden = |holder: &Value| {
         let Some(profile) = holder.pointer("/securityContext/appArmorProfile") else {
@@ -205,16 +204,12 @@ fn app_armor_profile(pod: PodLike<'_>) -> Option<Violation> {
     let on_pod = is_forbidden(pod.spec);
     let containers = pod.which(is_forbidden);
 
-    let is_allowed =
-        |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
-    let annotations: Words = pod
-        .annotations()
-        .filter(|(key, value)| key.starts_with(KEY) && !is_allowed(value))
-        .map(|(key, value)| format!("{key}={value:?}"))
-        .collect();
+    let annotations = forbidden_app_armor_annotations(&pod);
 
-    let annotated = (!annotations.is_empty()).then(|| plural("annotation", annotations.len()));
-    let setters: Vec<String> = setters(on_pod, &containers).into_iter().chain(annotated).collect();
+    let mut setters: Vec<String> = setters(on_pod, &containers).into_iter().collect();
+    if !annotations.is_empty() {
+        setters.push(plural("annotation", annotations.len()));
+    }
     if setters.is_empty() {
         return None;
     }
@@ -228,6 +223,17 @@ fn app_armor_profile(pod: PodLike<'_>) -> Option<Violation> {
             quoted(values)
         ),
     )
+}
+
+fn forbidden_app_armor_annotations(pod: &PodLike<'_>) -> Words {
+    const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
+
+    let is_allowed =
+        |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
+    pod.annotations()
+        .filter(|(key, value)| key.starts_with(PREFIX) && !is_allowed(value))
+        .map(|(key, value)| format!("{key}={value:?}"))
+        .collect()
 }
 
 const DEFAULT_CAPABILITIES: [&str; 13] = [
@@ -407,10 +413,17 @@ fn selinux(pod: PodLike<'_>, extra_types: &[&str]) -> Option<Violation> {
     let containers = pod.which(is_forbidden);
     let who = setters(on_pod, &containers)?;
 
-    let types = (!types.is_empty()).then(|| named("type", types));
-    let user = has_user.then(|| "user may not be set".into());
-    let role = has_role.then(|| "role may not be set".into());
-    let problems: Vec<String> = types.into_iter().chain(user).chain(role).collect();
+    let mut problems: Vec<String> = Vec::new();
+    if !types.is_empty() {
+        problems.push(named("type", types));
+    }
+    if has_user {
+        problems.push("user may not be set".into());
+    }
+    if has_role {
+        problems.push("role may not be set".into());
+    }
+
     let problems = problems.join("; ");
     violation(
         "seLinuxOptions",

@@ -39,12 +39,19 @@ pub(crate) fn validate(
         return namespace(ctx, attributes, object);
     }
 
+    if !matches!(attributes.operation, Operation::Create | Operation::Update) {
+        return Ok(());
+    }
+
     let is_pod =
         matches!(attributes.target(), ("", "pods", sub) if !IGNORED_SUBRESOURCES.contains(&sub));
-    let template = || pod_template(attributes, object).map(|(_, template)| template);
-    let pod = if is_pod { Some(object) } else { template() };
-    let is_write = matches!(attributes.operation, Operation::Create | Operation::Update);
-    let Some(pod) = pod.filter(|_| is_write) else { return Ok(()) };
+    let pod = if is_pod {
+        object
+    } else if let Some((_, template)) = pod_template(attributes, object) {
+        template
+    } else {
+        return Ok(());
+    };
 
     let annotate = |key: &str, text: &dyn Fn() -> String| {
         ctx.audit.annotate(&format!("pod-security.kubernetes.io/{key}"), text);

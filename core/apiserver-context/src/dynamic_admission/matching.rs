@@ -97,27 +97,36 @@ impl MatchResources {
 
     /// The kind that the rules match: the request's own, or an equivalent version.
     fn kind_by_rules(&self, attributes: &Attributes<'_>, catalog: &Catalog) -> Option<Arc<Kind>> {
-        let requested = attributes.kind;
-        let prefix = requested.prefix();
-        let others =
-            || catalog.kinds().filter(|kind| kind.prefix() == prefix && *kind != requested);
-        let matching_kind = |rules: &[RuleWithOperations]| {
-            if rules.iter().any(|rule| rule.matches(attributes, requested)) {
-                return Some(requested.clone());
-            }
-            if self.match_policy == MatchPolicy::Exact {
-                return None;
-            }
-            rules
-                .iter()
-                .find_map(|rule| others().find(|kind| rule.matches(attributes, kind)))
-                .cloned()
-        };
-
-        if matching_kind(&self.exclude_resource_rules).is_some() {
+        if self.first_kind_matching(&self.exclude_resource_rules, attributes, catalog).is_some() {
             return None;
         }
-        matching_kind(&self.rules)
+        self.first_kind_matching(&self.rules, attributes, catalog)
+    }
+
+    fn first_kind_matching(
+        &self,
+        rules: &[RuleWithOperations],
+        attributes: &Attributes<'_>,
+        catalog: &Catalog,
+    ) -> Option<Arc<Kind>> {
+        let requested = attributes.kind;
+        if rules.iter().any(|rule| rule.matches(attributes, requested)) {
+            return Some(requested.clone());
+        }
+        if self.match_policy == MatchPolicy::Exact || rules.is_empty() {
+            return None;
+        }
+
+        let prefix = requested.prefix();
+        for rule in rules {
+            for kind in catalog.kinds() {
+                let is_equivalent = kind.prefix() == prefix && kind != requested;
+                if is_equivalent && rule.matches(attributes, kind) {
+                    return Some(kind.clone());
+                }
+            }
+        }
+        None
     }
 
     /// Whether the selectors match the old or new object, and its namespace.

@@ -72,16 +72,17 @@ impl Rules for Mutations {
         let compile_patch = |patch: PatchSpec, ty: &str| {
             Expression::new(&environment, patch.expression, patch_type(ty).as_slice())
         };
-        let mutation = |mutation| match mutation {
-            MutationSpec::ApplyConfiguration { patch } => {
-                Mutation::ApplyConfiguration(compile_patch(patch, "ApplyConfiguration"))
-            }
-            MutationSpec::JsonPatch { patch } => {
-                Mutation::JsonPatch(compile_patch(patch, "JSONPatch"))
-            }
-        };
-
-        let mutations = spec.mutations.into_iter().map(mutation).collect();
+        let mut mutations = Vec::new();
+        for mutation in spec.mutations {
+            mutations.push(match mutation {
+                MutationSpec::ApplyConfiguration { patch } => {
+                    Mutation::ApplyConfiguration(compile_patch(patch, "ApplyConfiguration"))
+                }
+                MutationSpec::JsonPatch { patch } => {
+                    Mutation::JsonPatch(compile_patch(patch, "JSONPatch"))
+                }
+            });
+        }
         Some(Self { mutations, reinvocation: spec.reinvocation_policy })
     }
 }

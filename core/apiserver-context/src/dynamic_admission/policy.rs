@@ -107,17 +107,18 @@ impl<R: Rules> Policies<R> {
                     Err(status) => Err(status.message),
                 };
 
-                let invocation =
+                let bound_invocation =
                     |uses| invocation(Some((binding_name.clone(), binding.clone())), uses);
                 match params {
                     Ok(objects) => {
                         for params in objects {
-                            invocations.push(invocation(Ok(Uses { kind: kind.clone(), params })));
+                            invocations
+                                .push(bound_invocation(Ok(Uses { kind: kind.clone(), params })));
                         }
                     }
                     Err(error) => {
                         let error = format!("failed to configure binding: {error}");
-                        invocations.push(invocation(Err(error)));
+                        invocations.push(bound_invocation(Err(error)));
                     }
                 }
             }

@@ -51,23 +51,25 @@ pub struct Validation {
 
 impl Rules for Validations {
     fn read(spec: &Value, environment: PolicyEnvironment) -> Option<Self> {
-        let validations = Option::<Vec<ValidationSpec>>::deserialize(&spec["validations"]).ok()?;
-        let validation = |validation| Validation::new(validation, &environment);
+        let validation_specs =
+            Option::<Vec<ValidationSpec>>::deserialize(&spec["validations"]).ok()?;
+        let annotation_specs =
+            Option::<Vec<AuditAnnotation>>::deserialize(&spec["auditAnnotations"]).ok()?;
 
-        let annotations = Option::<Vec<_>>::deserialize(&spec["auditAnnotations"]).ok()?;
-        let annotation = |AuditAnnotation { key, value_expression }| {
-            let types = [Type::String, Type::Null];
-            (key, Expression::new(&environment.messages, value_expression, &types))
-        };
+        let mut validations = Vec::new();
+        for validation in validation_specs.unwrap_or_default() {
+            validations.push(Validation::new(validation, &environment));
+        }
 
-        Some(Self {
-            validations: validations.unwrap_or_default().into_iter().map(validation).collect(),
-            audit_annotations: annotations
-                .unwrap_or_default()
-                .into_iter()
-                .map(annotation)
-                .collect(),
-        })
+        let result_types = [Type::String, Type::Null];
+        let mut audit_annotations = Vec::new();
+        for AuditAnnotation { key, value_expression } in annotation_specs.unwrap_or_default() {
+            let expression =
+                Expression::new(&environment.messages, value_expression, &result_types);
+            audit_annotations.push((key, expression));
+        }
+
+        Some(Self { validations, audit_annotations })
     }
 }
 

@@ -237,26 +237,40 @@ pub(super) fn field_key(name: &str) -> Arc<str> {
 /// The properties of a schema. A resource has `apiVersion`, `kind`, `metadata.name` and
 /// `metadata.generateName` whatever its schema says.
 fn properties(schema: &Json, is_resource: bool) -> BTreeMap<&str, &Json> {
-    static OF_RESOURCE: Once<Json> = Once::new();
-    const TEXTS: [&str; 4] =
+    const STRING_FIELDS: [&str; 4] =
         ["apiVersion", "kind", "metadata/properties/name", "metadata/properties/generateName"];
 
     let declared = schema["properties"].as_object().into_iter().flatten();
     let mut properties: BTreeMap<&str, &Json> =
         declared.map(|(name, property)| (name.as_str(), property)).collect();
 
-    let is_text = |path: &&str| {
-        schema.pointer(&format!("/properties/{path}/type")).is_some_and(|ty| ty == "string")
-    };
-    if is_resource && !TEXTS.iter().all(is_text) {
-        let text = || json!({"type": "string"});
-        let metadata =
-            || json!({"type": "object", "properties": {"name": text(), "generateName": text()}});
-        let of_resource = OF_RESOURCE
-            .call_once(|| json!({"apiVersion": text(), "kind": text(), "metadata": metadata()}));
-        let implicit = of_resource.as_object().into_iter().flatten();
-        properties.extend(implicit.map(|(name, property)| (name.as_str(), property)));
+    let declares_implicit_fields =
+        || STRING_FIELDS.iter().all(|path| declares_string(schema, path));
+    if is_resource && !declares_implicit_fields() {
+        for (name, property) in implicit_properties().as_object().into_iter().flatten() {
+            properties.insert(name.as_str(), property);
+        }
     }
 
     properties
+}
+
+fn declares_string(schema: &Json, path: &str) -> bool {
+    schema.pointer(&format!("/properties/{path}/type")).is_some_and(|ty| ty == "string")
+}
+
+/// The schemas of the properties that every resource has.
+fn implicit_properties() -> &'static Json {
+    static PROPERTIES: Once<Json> = Once::new();
+
+    PROPERTIES.call_once(|| {
+        json!({
+            "apiVersion": {"type": "string"},
+            "kind": {"type": "string"},
+            "metadata": {
+                "type": "object",
+                "properties": {"name": {"type": "string"}, "generateName": {"type": "string"}},
+            },
+        })
+    })
 }

@@ -83,19 +83,25 @@ impl Declaration {
         let sources = schema[RULES].as_array().into_iter().flatten();
         self.rules = sources.map(|source| self.rule(source, schema, environment)).collect();
 
-        let mut compile_inner = |declaration: &mut Self, schema: &Json| {
-            declaration.compile(schema, environment);
-            declaration.has_rules
-        };
-        let has_rules = match &mut self.inner {
-            Inner::Scalar => false,
-            Inner::List(element, _) => compile_inner(element, &schema["items"]),
-            Inner::Map(element) => compile_inner(element, &schema["additionalProperties"]),
-            Inner::Object(fields) => fields.values_mut().fold(false, |has_rules, (name, field)| {
-                compile_inner(field, &schema["properties"][name.as_str()]) || has_rules
-            }),
-        };
-        self.has_rules = has_rules || !self.rules.is_empty();
+        let mut has_rules = !self.rules.is_empty();
+        match &mut self.inner {
+            Inner::Scalar => {}
+            Inner::List(element, _) => {
+                element.compile(&schema["items"], environment);
+                has_rules |= element.has_rules;
+            }
+            Inner::Map(element) => {
+                element.compile(&schema["additionalProperties"], environment);
+                has_rules |= element.has_rules;
+            }
+            Inner::Object(fields) => {
+                for (name, field) in fields.values_mut() {
+                    field.compile(&schema["properties"][name.as_str()], environment);
+                    has_rules |= field.has_rules;
+                }
+            }
+        }
+        self.has_rules = has_rules;
     }
 
     fn rule(&self, source: &Json, schema: &Json, environment: &mut Environment) -> Rule {

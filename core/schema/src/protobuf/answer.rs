@@ -86,13 +86,14 @@ impl<'de> Visitor<'de> for Answer<'_> {
         while let Some(key) = fields.next_key::<String>()? {
             // A list's `kind` usually comes before its items.
             let text = |key: &str| tree.get(key).and_then(Value::as_str).unwrap_or_default();
-            match text("kind").strip_suffix("List").filter(|_| key == "items") {
-                Some(kind) => {
-                    let id = self.0.message_type(text("apiVersion"), kind);
-                    let seed = Items(self.0, id.map_err(A::Error::custom)?);
-                    items = Some(fields.next_value_seed(seed)?);
-                }
-                None => drop(tree.insert(key, fields.next_value()?)),
+            if key == "items"
+                && let Some(item_kind) = text("kind").strip_suffix("List")
+            {
+                let item_type = self.0.message_type(text("apiVersion"), item_kind);
+                let seed = Items(self.0, item_type.map_err(A::Error::custom)?);
+                items = Some(fields.next_value_seed(seed)?);
+            } else {
+                tree.insert(key, fields.next_value()?);
             }
         }
 

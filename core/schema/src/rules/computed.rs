@@ -56,20 +56,20 @@ fn is_latest(image: &str) -> bool {
         _ => path,
     };
 
-    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_component = |part: &str| {
-        part.starts_with(is_plain)
-            && part.ends_with(is_plain)
-            && part.chars().all(|c| is_plain(c) || "._-".contains(c))
-    };
-
     let is_image_id = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
     // The limit applies to the full name, with Docker Hub's prefix where there is no registry.
     let prefix = if name.contains('/') { "" } else { "docker.io/library/" };
     let fits = prefix.len() + path.len() <= MAX_IMAGE_NAME;
 
-    let is_valid = path.split('/').all(is_component) && fits && !is_image_id;
+    let is_valid = path.split('/').all(is_image_path_component) && fits && !is_image_id;
     is_valid && (tag == "latest" || tag.is_empty() && digest.is_empty())
+}
+
+fn is_image_path_component(part: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    part.starts_with(is_alphanumeric)
+        && part.ends_with(is_alphanumeric)
+        && part.chars().all(|c| is_alphanumeric(c) || "._-".contains(c))
 }
 
 fn negative_grace_period(pod: &mut Object) {

@@ -118,16 +118,16 @@ struct Pool<'a> {
 
 impl<'a> Pool<'a> {
     fn of(ctx: &'a Context, service: &Value) -> Result<Self, Status> {
-        let find = |resource| {
+        let served_kind = |resource| {
             let kind = ctx.catalog().preferred(GroupResource { group: NETWORKING, resource });
             kind.ok_or_else(|| Status::internal(format!("{resource} are not served")))
         };
-        let addresses = find("ipaddresses")?;
-        let ranges = find("servicecidrs")?;
+        let addresses = served_kind("ipaddresses")?;
+        let cidr_kind = served_kind("servicecidrs")?;
 
         let mut service_cidrs: Vec<Value> = ctx
             .snapshot
-            .prefix(&ranges.prefix())
+            .prefix(&cidr_kind.prefix())
             .iter()
             .filter_map(|kv| tree(&kv.value).ok())
             .filter(is_usable)

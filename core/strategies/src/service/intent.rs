@@ -136,7 +136,9 @@ fn align_addresses(service: &mut Value, live: &Value) {
 fn drop_type_dependent_fields(service: &mut Value, live: &Value) {
     let drop_if_unchanged = |service: &mut Value, fields: &[&str]| {
         if fields.iter().all(|field| same(service, live, field)) {
-            fields.iter().for_each(|field| drop(remove(service, &["spec", field])));
+            for field in fields {
+                remove(service, &["spec", field]);
+            }
         }
     };
 
@@ -162,8 +164,9 @@ fn drop_type_dependent_fields(service: &mut Value, live: &Value) {
         && !needs_node_ports(service)
         && node_ports(live).is_superset(&node_ports(service))
     {
-        let ports = service["spec"]["ports"].as_array_mut().into_iter().flatten();
-        ports.for_each(|port| drop(remove(port, &["nodePort"])));
+        for port in service["spec"]["ports"].as_array_mut().into_iter().flatten() {
+            remove(port, &["nodePort"]);
+        }
     }
 
     let loses_addresses = !is_load_balancer(service) || must_clear_balancer_status(service, live);
