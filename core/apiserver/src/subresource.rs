@@ -140,15 +140,7 @@ impl Subresource {
 
     /// Merges what was `sent` to this subresource into the object.
     pub(crate) fn write(self, kind: &Kind, live: &Value, mut sent: Value) -> Value {
-        let with_sent_field = |path: &[&str]| {
-            let mut object = live.clone();
-            let pointer = path.iter().fold(String::new(), |p, step| p + "/" + step);
-            match sent.pointer(&pointer) {
-                Some(value) => set(&mut object, path, value.clone()),
-                None => drop(remove(&mut object, path)),
-            }
-            object
-        };
+        let with_sent_field = |path: &[&str]| with_field_from(live, &sent, path);
 
         match self {
             Self::Object => {
@@ -162,21 +154,17 @@ impl Subresource {
                 sent
             }
             Self::Whole => sent,
-            Self::Status => {
-                let is_sent = |name: &str| name == "status" || name == "metadata";
-                let from_live =
-                    live.as_object().into_iter().flatten().filter(|(name, _)| !is_sent(name));
-                let sent = sent.as_object_mut().map(core::mem::take).unwrap_or_default();
-                let sent = sent.into_iter().filter(|(name, _)| is_sent(name));
-                from_live.map(|(name, value)| (name.clone(), value.clone())).chain(sent).collect()
-            }
+            Self::Status => with_status_and_metadata(live, sent),
             Self::Scale => {
-                let paths = kind.definition.scale.as_ref().map(|paths| &paths.spec_replicas);
-                let path = paths.map(|path| path.iter().map(|name| &**name).collect::<Vec<_>>());
+                let path: Vec<&str> = match &kind.definition.scale {
+                    Some(paths) => paths.spec_replicas.iter().map(|name| &**name).collect(),
+                    None => Vec::from(["spec", "replicas"]),
+                };
+
                 // A Scale omits zero replicas when it is encoded.
                 let replicas = sent["spec"]["replicas"].as_i64().unwrap_or(0);
                 let mut object = live.clone();
-                set(&mut object, &path.unwrap_or(["spec", "replicas"].into()), replicas.into());
+                set(&mut object, &path, replicas.into());
                 object
             }
             Self::Finalize => with_sent_field(&["spec", "finalizers"]),
@@ -191,19 +179,36 @@ impl Subresource {
     }
 }
 
+/// A copy of `live` in which the field at `path` is set or absent as in `sent`.
+fn with_field_from(live: &Value, sent: &Value, path: &[&str]) -> Value {
+    let mut object = live.clone();
+    let pointer = path.iter().fold(String::new(), |pointer, step| pointer + "/" + step);
+    if let Some(value) = sent.pointer(&pointer) {
+        set(&mut object, path, value.clone());
+    } else {
+        remove(&mut object, path);
+    }
+    object
+}
+
+/// A copy of `live` with the status and metadata of `sent`.
+fn with_status_and_metadata(live: &Value, mut sent: Value) -> Value {
+    let is_writable = |name: &str| name == "status" || name == "metadata";
+    let live_fields = live.as_object().into_iter().flatten();
+    let sent_fields = sent.as_object_mut().map(core::mem::take).unwrap_or_default();
+
+    let unchanged = live_fields
+        .filter(|(name, _)| !is_writable(name))
+        .map(|(name, value)| (name.clone(), value.clone()));
+    let written = sent_fields.into_iter().filter(|(name, _)| is_writable(name));
+    unchanged.chain(written).collect()
+}
+
 /// Applies a resize. Changed container lists are copied as sent, for validation to reject.
 fn resized(live: &Value, sent: &Value) -> Value {
     const LISTS: [&str; 2] = ["containers", "initContainers"];
-    let containers_of =
-        |object: &Value, list: &str| object["spec"][list].as_array().cloned().unwrap_or_default();
-    let names = |object: &Value| {
-        LISTS.map(|list| {
-            containers_of(object, list).iter().map(|c| c["name"].clone()).collect::<Value>()
-        })
-    };
-
     let mut object = live.clone();
-    if names(live) != names(sent) {
+    if LISTS.iter().any(|list| container_names(live, list) != container_names(sent, list)) {
         object["spec"] = sent["spec"].clone();
         return object;
     }
@@ -211,11 +216,18 @@ fn resized(live: &Value, sent: &Value) -> Value {
     copy(&sent["spec"], &mut object["spec"], "resources");
     for list in LISTS {
         let containers = object["spec"].get_mut(list).and_then(Value::as_array_mut);
-        for (container, sent) in containers.into_iter().flatten().zip(containers_of(sent, list)) {
-            ["resources", "resizePolicy"].iter().for_each(|field| copy(&sent, container, field));
+        let sent_containers = sent["spec"][list].as_array().into_iter().flatten();
+        for (container, sent) in containers.into_iter().flatten().zip(sent_containers) {
+            copy(sent, container, "resources");
+            copy(sent, container, "resizePolicy");
         }
     }
     object
+}
+
+fn container_names<'a>(pod: &'a Value, list: &str) -> Vec<&'a Value> {
+    let containers = pod["spec"][list].as_array().into_iter().flatten();
+    containers.map(|container| &container["name"]).collect()
 }
 
 /// `spec.selector` in the form of a query, for autoscalers.

@@ -691,9 +691,12 @@ impl Write {
             admission::review(exchange, &mut attributes, &mut no_object).await?;
             self.admission_warnings = attributes.into_warnings();
 
-            let orphan_warning = self.strategy().orphans.filter(|text| !text.is_empty());
-            let orphan_warning = orphan_warning.filter(|_| !options.propagates());
-            self.admission_warnings.extend(orphan_warning.map(String::from));
+            if let Some(warning) = self.strategy().orphans
+                && !warning.is_empty()
+                && !options.propagates()
+            {
+                self.admission_warnings.push(String::from(warning));
+            }
         }
 
         let ctx = &exchange.context();

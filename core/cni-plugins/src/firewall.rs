@@ -47,40 +47,41 @@ pub fn firewall(call: &Call, previous: &Success) -> Result<[Vec<Chain>; 2], Fail
         "" => "CNI-ADMIN",
         name => name,
     };
-    let ips = |family| {
-        let addresses = previous.ips.iter().map(|ip| ip.address.address);
-        addresses.filter(move |ip| Family::of(*ip) == family).map(IpNet::host)
-    };
 
     let mut container_chains = Vec::new();
     let mut shared = Vec::new();
     for family in Family::ALL {
-        let chain = |name: &str, place, rules: Vec<Rule>| Chain {
-            family,
-            table: Table::Filter,
-            name: name.into(),
-            place,
-            rules,
-        };
-        if ips(family).next().is_none() {
+        let accept_rules = container_accept_rules(previous, family);
+        if accept_rules.is_empty() {
             continue;
         }
+        container_chains.push(filter_chain(family, FORWARD, Place::Last, accept_rules));
 
         let entry = Rule::new([comment("CNI firewall plugin rules")], jump(FORWARD));
         let overrides = Rule::new([comment("CNI firewall plugin admin overrides")], jump(admin));
-        shared.push(chain(admin, Place::Last, Vec::new()));
-        shared.push(chain("FORWARD", Place::First, Vec::from([entry])));
-        shared.push(chain(FORWARD, Place::First, Vec::from([overrides])));
-
-        let rules = ips(family).flat_map(|ip| {
-            let to = Match::Destination(Sense::Is, ip);
-            let from = Match::Source(Sense::Is, ip);
-            [Rule::new([to, Match::Established], Target::Accept), Rule::new([from], Target::Accept)]
-        });
-        container_chains.push(chain(FORWARD, Place::Last, rules.collect()));
+        shared.push(filter_chain(family, admin, Place::Last, Vec::new()));
+        shared.push(filter_chain(family, "FORWARD", Place::First, Vec::from([entry])));
+        shared.push(filter_chain(family, FORWARD, Place::First, Vec::from([overrides])));
         shared.extend(isolation(family, &config.ingress_policy, previous)?);
     }
     Ok([container_chains, shared])
+}
+
+/// Accepts traffic from the container's addresses, and established traffic to them.
+fn container_accept_rules(previous: &Success, family: Family) -> Vec<Rule> {
+    let addresses = previous.ips.iter().map(|ip| ip.address.address);
+    let mut rules = Vec::new();
+    for address in addresses.filter(|address| Family::of(*address) == family) {
+        let to = Match::Destination(Sense::Is, IpNet::host(address));
+        let from = Match::Source(Sense::Is, IpNet::host(address));
+        rules.push(Rule::new([to, Match::Established], Target::Accept));
+        rules.push(Rule::new([from], Target::Accept));
+    }
+    rules
+}
+
+fn filter_chain(family: Family, name: &str, place: Place, rules: Vec<Rule>) -> Chain {
+    Chain { family, table: Table::Filter, name: name.into(), place, rules }
 }
 
 /// The chains for `ingressPolicy`, which isolates bridges from each other, or also the containers
@@ -93,7 +94,7 @@ fn isolation(family: Family, policy: &str, previous: &Success) -> Result<Vec<Cha
         other => return Err(format!("unknown ingress policy: {other:?}").into()),
     };
     let bridge =
-        previous.interfaces.first().map(|out_link| out_link.name.clone()).ok_or_else(|| {
+        previous.interfaces.first().map(|interface| interface.name.clone()).ok_or_else(|| {
             format!(
                 "interface needs to be set for ingress policy {policy:?}, make sure to chain \
              \"firewall\" plugin with \"bridge\""
@@ -101,34 +102,25 @@ fn isolation(family: Family, policy: &str, previous: &Success) -> Result<Vec<Cha
         })?;
 
     let rule_comment = || comment("CNI firewall plugin rules (ingressPolicy: same-bridge)");
-    let out_link = |sense, name: &String| Match::Out(sense, String::clone(name));
     let from_bridge = || Match::In(Sense::Is, bridge.clone());
-    let chain = |name: &str, place, rules: Vec<Rule>| Chain {
-        family,
-        table: Table::Filter,
-        name: name.into(),
-        place,
-        rules,
-    };
-    let return_rule = || Vec::from([Rule::new([rule_comment()], Target::Return)]);
+    let to_bridge = || Match::Out(Sense::Is, bridge.clone());
+    let to_other_link = Match::Out(Sense::IsNot, bridge.clone());
 
-    let to_other_link =
-        Rule::new([from_bridge(), out_link(Sense::IsNot, &bridge), rule_comment()], jump(STAGE_2));
-    let mut stage_1 = Vec::from([to_other_link]);
+    // Stage 1 matches traffic that leaves a bridge, and stage 2 drops it if it enters another.
+    let leaves_bridge = Rule::new([from_bridge(), to_other_link, rule_comment()], jump(STAGE_2));
+    let mut stage_1 = Vec::from([leaves_bridge]);
     if isolated {
         let isolated_comment = comment("CNI firewall plugin rules (ingressPolicy: isolated)");
-        stage_1.push(Rule::new(
-            [from_bridge(), out_link(Sense::Is, &bridge), isolated_comment],
-            Target::Drop,
-        ));
+        stage_1.push(Rule::new([from_bridge(), to_bridge(), isolated_comment], Target::Drop));
     }
-    let drop = Rule::new([out_link(Sense::Is, &bridge), rule_comment()], Target::Drop);
+    let stage_2 = Vec::from([Rule::new([to_bridge(), rule_comment()], Target::Drop)]);
 
+    let unconditional = |target| Vec::from([Rule::new([rule_comment()], target)]);
     Ok(Vec::from([
-        chain("FORWARD", Place::First, Vec::from([Rule::new([rule_comment()], jump(STAGE_1))])),
-        chain(STAGE_1, Place::First, stage_1),
-        chain(STAGE_1, Place::Last, return_rule()),
-        chain(STAGE_2, Place::First, Vec::from([drop])),
-        chain(STAGE_2, Place::Last, return_rule()),
+        filter_chain(family, "FORWARD", Place::First, unconditional(jump(STAGE_1))),
+        filter_chain(family, STAGE_1, Place::First, stage_1),
+        filter_chain(family, STAGE_1, Place::Last, unconditional(Target::Return)),
+        filter_chain(family, STAGE_2, Place::First, stage_2),
+        filter_chain(family, STAGE_2, Place::Last, unconditional(Target::Return)),
     ]))
 }

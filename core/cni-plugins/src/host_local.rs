@@ -107,16 +107,18 @@ impl RangeConfig {
             ));
         }
 
-        let check_inside = |what: &str, ip: IpAddr| match cidr.contains(ip) {
-            true => Ok(ip),
-            false => Err(format!("{what} {ip} not in network {subnet}")),
-        };
+        for (field, bound) in [("RangeStart", self.range_start), ("RangeEnd", self.range_end)] {
+            if let Some(ip) = bound
+                && !cidr.contains(ip)
+            {
+                return Err(format!("{field} {ip} not in network {subnet}"));
+            }
+        }
+
         // Exclude the IPv4 broadcast address.
         let end = number(cidr.last()) - u128::from(cidr.last().is_ipv4());
-        let first =
-            self.range_start.map_or(Ok(subnet.first()), |ip| check_inside("RangeStart", ip))?;
-        let end = address(cidr.family(), end);
-        let last = self.range_end.map_or(Ok(end), |ip| check_inside("RangeEnd", ip))?;
+        let first = self.range_start.unwrap_or(subnet.first());
+        let last = self.range_end.unwrap_or(address(cidr.family(), end));
         if number(last) < number(first) {
             return Err(format!("RangeEnd {last} not in network {subnet}"));
         }

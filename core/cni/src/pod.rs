@@ -62,12 +62,15 @@ fn bandwidth(config: &PodSandboxConfig) -> Result<Option<Bandwidth>, Refused> {
     let ingress = rate("ingress")?;
     let egress = rate("egress")?;
 
-    let burst = |rate: Option<u64>| rate.map_or(0, |_| BURST);
-    Ok((ingress.is_some() || egress.is_some()).then(|| Bandwidth {
+    if ingress.is_none() && egress.is_none() {
+        return Ok(None);
+    }
+
+    Ok(Some(Bandwidth {
         ingress_rate: ingress.unwrap_or(0),
-        ingress_burst: burst(ingress),
+        ingress_burst: if ingress.is_some() { BURST } else { 0 },
         egress_rate: egress.unwrap_or(0),
-        egress_burst: burst(egress),
+        egress_burst: if egress.is_some() { BURST } else { 0 },
     }))
 }
 

@@ -104,23 +104,34 @@ pub(crate) fn kind(name: &str) -> Result<u16, String> {
 }
 
 fn data(kind: u16, fields: &str, values: &[&str], origin: &str) -> Option<Vec<u8>> {
-    let field = |(field, value): (char, &&str)| match field {
+    let mut data = Vec::new();
+    match (kind, values) {
+        (_, []) => return None,
+        (A, [address]) => data.extend(address.parse::<Ipv4Addr>().ok()?.octets()),
+        (AAAA, [address]) => data.extend(address.parse::<Ipv6Addr>().ok()?.octets()),
+        (TXT, _) => {
+            for value in values {
+                data.push(u8::try_from(value.len()).ok()?);
+                data.extend_from_slice(value.as_bytes());
+            }
+        }
+        _ if values.len() == fields.len() => {
+            for (field, value) in fields.chars().zip(values) {
+                data.extend(encode_field(field, value, origin)?);
+            }
+        }
+        _ => return None,
+    }
+    Some(data)
+}
+
+/// Encodes a domain name (`n`), a two-byte number (`2`), or else a number of seconds.
+fn encode_field(field: char, value: &str, origin: &str) -> Option<Vec<u8>> {
+    match field {
         'n' => qualified(value, origin).ok().map(|name| wire_name(&name)),
         '2' => value.parse::<u16>().ok().map(|number| number.to_be_bytes().into()),
         _ => seconds(value).map(|number| number.to_be_bytes().into()),
-    };
-    let encode_text =
-        |value: &&str| Some([&[u8::try_from(value.len()).ok()?], value.as_bytes()].concat());
-
-    let parts: Option<Vec<Vec<u8>>> = match (kind, values) {
-        (_, []) => None,
-        (A, [address]) => return address.parse().ok().map(|it: Ipv4Addr| it.octets().into()),
-        (AAAA, [address]) => return address.parse().ok().map(|it: Ipv6Addr| it.octets().into()),
-        (TXT, _) => values.iter().map(encode_text).collect(),
-        _ if values.len() == fields.len() => fields.chars().zip(values).map(field).collect(),
-        _ => None,
-    };
-    Some(parts?.concat())
+    }
 }
 
 /// Parses seconds, or a number with one of the units `s`, `m`, `h`, `d` and `w`.

@@ -85,7 +85,11 @@ impl Query {
     /// # Errors
     /// [`Malformed`] says whether and how to answer.
     pub fn parse(message: &[u8]) -> Result<Self, Malformed> {
-        let header = |offset| u16_at(message, offset).filter(|_| message.len() >= HEADER);
+        if message.len() < HEADER {
+            return Err(Malformed::Silent);
+        }
+
+        let header = |offset| u16_at(message, offset);
         let id = header(0).ok_or(Malformed::Silent)?;
         let flags = header(2).unwrap_or(0);
         if flags & FLAG_QR != 0 {
@@ -110,7 +114,7 @@ impl Query {
 
         let question = message.get(HEADER..name_end + 4).ok_or(format_error)?.to_vec();
         let has_additional = header(10).unwrap_or(0) > 0;
-        let size = edns_size(message, name_end + 4).filter(|_| has_additional);
+        let size = if has_additional { edns_size(message, name_end + 4) } else { None };
         let limit = size.unwrap_or(PLAIN_UDP).clamp(PLAIN_UDP, MAX_UDP);
         let udp_limit = usize::from(limit);
         let edns = size.is_some();

@@ -290,16 +290,20 @@ impl Zone {
 
         let mut targets = BTreeSet::new();
         let mut hosts = BTreeSet::new();
-        let pairs = self.services.slices(key).flat_map(|(_, slice)| {
-            let ports = slice.ports.iter().filter(|p| is_selected(&p.name, p.protocol.name()));
+        let mut remaining = MAX_SRV_RECORDS;
+        for (_, slice) in self.services.slices(key) {
             let ready = Vec::from_iter(slice.endpoints.iter().filter(|endpoint| endpoint.ready));
-            ports.flat_map(move |port| ready.clone().into_iter().map(move |it| (it, port.port)))
-        });
-
-        for (endpoint, port) in pairs.take(MAX_SRV_RECORDS) {
-            let target = self.host_name(key, &host_of(endpoint));
-            hosts.insert((target.clone(), endpoint.address));
-            targets.insert((target, port));
+            for port in slice.ports.iter().filter(|p| is_selected(&p.name, p.protocol.name())) {
+                for endpoint in ready.iter().take(remaining) {
+                    let target = self.host_name(key, &host_of(endpoint));
+                    hosts.insert((target.clone(), endpoint.address));
+                    targets.insert((target, port.port));
+                }
+                remaining = remaining.saturating_sub(ready.len());
+            }
+            if remaining == 0 {
+                break;
+            }
         }
 
         let weight = u16::try_from(100 / targets.len().max(1)).unwrap_or(1).max(1);

@@ -241,16 +241,18 @@ fn service_port(raw: RawPort) -> ServicePort {
 
 pub(crate) fn service(bytes: &[u8]) -> Result<(Key, Service), serde_json::Error> {
     let RawService { metadata, spec, status } = serde_json::from_slice(bytes)?;
-    let vip = |ingress: &&RawIngress| ingress.ip_mode.as_deref().is_none_or(|mode| mode == "VIP");
-    let ingress = status.load_balancer.ingress.iter().filter(vip);
+    let is_vip =
+        |ingress: &&RawIngress| ingress.ip_mode.as_deref().is_none_or(|mode| mode == "VIP");
+    let ingress = status.load_balancer.ingress.iter().filter(is_vip);
+
     let kind = spec.kind();
     // As upstream's accessors, ignore the external policy of a Service that is not externally
     // accessible.
-    let external = match kind {
+    let is_external = match kind {
         ServiceType::NodePort | ServiceType::LoadBalancer => true,
         _ => !spec.external_ips.is_empty(),
     };
-    let external_policy = policy(spec.external_traffic_policy.as_deref().filter(|_| external));
+    let external_policy = policy(spec.external_traffic_policy.as_deref().filter(|_| is_external));
 
     let gateways = match (&*metadata.namespace, &*metadata.name) {
         (gateway_service::NAMESPACE, gateway_service::NAME) => {

@@ -69,25 +69,23 @@ pub(crate) fn choose(
     endpoints: &EndpointsByBackend<'_>,
     topology: &NodeTopology,
 ) -> Choice {
-    let or_last_resort = |preferred: Vec<Backend>, is_in_scope: &dyn Fn(&Endpoint) -> bool| {
-        if preferred.is_empty() {
-            filter(endpoints, |e| is_last_resort(e) && is_in_scope(e))
-        } else {
-            preferred
-        }
-    };
-
     let internal_local = service.internal_policy == Policy::Local;
     let external = is_external(service, port);
 
     let mut choice = Choice::default();
     if !internal_local || external {
-        choice.cluster = or_last_resort(hinted(endpoints, topology), &|_| true);
+        choice.cluster = hinted(endpoints, topology);
+        if choice.cluster.is_empty() {
+            choice.cluster = filter(endpoints, is_last_resort);
+        }
     }
+
     if internal_local || (service.external_policy == Policy::Local && external) {
-        let is_in_scope = |e: &Endpoint| !topology.node.is_empty() && e.node_name == topology.node;
-        choice.local =
-            or_last_resort(filter(endpoints, |e| e.ready && is_in_scope(e)), &is_in_scope);
+        let is_local = |e: &Endpoint| !topology.node.is_empty() && e.node_name == topology.node;
+        choice.local = filter(endpoints, |e| e.ready && is_local(e));
+        if choice.local.is_empty() {
+            choice.local = filter(endpoints, |e| is_last_resort(e) && is_local(e));
+        }
         choice.anybody = endpoints.values().any(|e| e.ready || is_last_resort(e));
     }
 

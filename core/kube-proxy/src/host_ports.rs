@@ -182,17 +182,8 @@ fn name(what: &str, family: Family) -> String {
 fn frame(links: &str) -> Vec<Chain> {
     let mut chains = Vec::new();
     for family in Family::ALL {
-        let with_family = |mut rule: Rule| {
-            rule.insert(0, Statement::Family(family));
-            rule
-        };
-        let family_chains =
-            [("host-ports", lead_to_pods(family)), ("masquerade", masquerade(family))];
-        chains.extend(family_chains.map(|(prefix, rules)| Chain {
-            name: name(prefix, family),
-            base: None,
-            rules: rules.into_iter().map(with_family).collect(),
-        }));
+        chains.push(family_chain("host-ports", family, lead_to_pods(family)));
+        chains.push(family_chain("masquerade", family, masquerade(family)));
     }
 
     let hooks = [
@@ -200,16 +191,26 @@ fn frame(links: &str) -> Vec<Chain> {
         ("nat-output", Hook::Output, -100, "host-ports"),
         ("nat-postrouting", Hook::Postrouting, 100, "masquerade"),
     ];
-    chains.extend(hooks.map(|(chain_name, hook, priority, target)| {
-        let jump = |family| {
-            vec![Statement::Family(family), Statement::Go(Verdict::Jump(name(target, family)))]
-        };
-        let rules = Family::ALL.into_iter().map(jump).collect();
-        Chain { name: chain_name.to_string(), base: Some((Purpose::Nat, hook, priority)), rules }
-    }));
+    for (chain_name, hook, priority, target) in hooks {
+        let mut rules = Vec::new();
+        for family in Family::ALL {
+            let jump = Statement::Go(Verdict::Jump(name(target, family)));
+            rules.push(vec![Statement::Family(family), jump]);
+        }
+        let base = Some((Purpose::Nat, hook, priority));
+        chains.push(Chain { name: chain_name.to_string(), base, rules });
+    }
 
     chains.push(no_loopback_addresses(links));
     chains
+}
+
+/// A regular chain whose rules match only packets of `family`.
+fn family_chain(prefix: &str, family: Family, mut rules: Vec<Rule>) -> Chain {
+    for rule in &mut rules {
+        rule.insert(0, Statement::Family(family));
+    }
+    Chain { name: name(prefix, family), base: None, rules }
 }
 
 /// DNAT for host ports: first those bound to the destination address, then the wildcard ones.
@@ -250,19 +251,18 @@ fn masquerade(family: Family) -> Vec<Rule> {
 
 /// Drops packets from Pods that have a loopback address before NAT, which is never legitimate.
 fn no_loopback_addresses(links: &str) -> Chain {
-    let rule = |family, matches: Vec<Statement>| {
-        let from_pod = [Statement::Family(family), Statement::FromLinks(links.to_string())];
-        let drop = Statement::Go(Verdict::Drop);
-        from_pod.into_iter().chain(matches).chain([drop]).collect::<Rule>()
+    let drop_loopback = |side| {
+        vec![
+            Statement::Family(Family::V4),
+            Statement::FromLinks(links.to_string()),
+            Statement::Range(side, Sense::Is, loopback(Family::V4)),
+            Statement::Go(Verdict::Drop),
+        ]
     };
-    let of_loopback = |side| Statement::Range(side, Sense::Is, loopback(Family::V4));
 
     Chain {
         name: "filter-prerouting".to_string(),
         base: Some((Purpose::Filter, Hook::Prerouting, -110)),
-        rules: vec![
-            rule(Family::V4, vec![of_loopback(Side::Source)]),
-            rule(Family::V4, vec![of_loopback(Side::Destination)]),
-        ],
+        rules: vec![drop_loopback(Side::Source), drop_loopback(Side::Destination)],
     }
 }

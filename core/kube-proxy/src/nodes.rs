@@ -108,35 +108,27 @@ struct RawAddress {
 
 fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
     let RawNode { metadata, spec, status } = serde_json::from_slice(bytes)?;
-    let addresses = status.addresses.unwrap_or_default();
-    let internal = addresses.iter().filter(|raw| raw.kind == "InternalIP");
-    let internal = internal.filter_map(|raw| raw.address.parse().ok()).collect();
-    let pod_cidrs = spec.pod_cidrs.unwrap_or_default();
-    let pod_cidrs = pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
-    let is_server = metadata.labels.iter().any(|labels| labels.contains_key(CONTROL_PLANE));
-    let zone = metadata.labels.and_then(|mut labels| labels.remove(ZONE)).unwrap_or_default();
-    // Skip the host names.
-    let addresses = addresses.iter().filter_map(|raw| raw.address.parse().ok()).collect();
     let RawAnnotations { key, external, routers, routing } =
         metadata.annotations.unwrap_or_default();
-    let key = key.and_then(|key| key.parse().ok());
-    let parse = |list: String| list.split(',').filter_map(|ip| ip.parse().ok()).collect();
-    let external = parse(external);
-    let routers = parse(routers);
+    let mut labels = metadata.labels.unwrap_or_default();
+    let pod_cidrs = spec.pod_cidrs.unwrap_or_default();
+
+    let addresses = status.addresses.unwrap_or_default();
+    let internal = addresses.iter().filter(|raw| raw.kind == "InternalIP");
     let kubelet_port = status.daemon_endpoints["kubeletEndpoint"]["Port"].as_u64();
-    let kubelet_port = kubelet_port.and_then(|port| port.try_into().ok()).unwrap_or_default();
 
     let node = Node {
-        zone,
-        kubelet_port,
-        addresses,
-        internal,
-        pod_cidrs,
-        key,
-        external,
-        routers,
+        zone: labels.remove(ZONE).unwrap_or_default(),
+        kubelet_port: kubelet_port.and_then(|port| port.try_into().ok()).unwrap_or_default(),
+        // Skip the host names.
+        addresses: addresses.iter().filter_map(|raw| raw.address.parse().ok()).collect(),
+        internal: internal.filter_map(|raw| raw.address.parse().ok()).collect(),
+        pod_cidrs: pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect(),
+        key: key.and_then(|key| key.parse().ok()),
+        external: external.split(',').filter_map(|ip| ip.parse().ok()).collect(),
+        routers: routers.split(',').filter_map(|ip| ip.parse().ok()).collect(),
         routing: PodRouting::of_node(&routing, &status.node_info.kubelet_version),
-        is_server,
+        is_server: labels.contains_key(CONTROL_PLANE),
     };
     Ok((metadata.name, node))
 }

@@ -22,22 +22,22 @@ const NODE_LINKS: [&str; 4] = ["br", "n", "vx", "wg"];
 
 /// The whole table of a node whose links' names begin with `links`.
 pub fn source_rules(links: &str) -> Delta {
-    let skip = |suffix| {
-        vec![Statement::FromLinks(format!("{links}{suffix}")), Statement::Go(Verdict::Return)]
-    };
+    let mut rules = Vec::new();
+    for suffix in NODE_LINKS {
+        let from_node_link = Statement::FromLinks(format!("{links}{suffix}"));
+        rules.push(vec![from_node_link, Statement::Go(Verdict::Return)]);
+    }
 
     // Duplicate address detection is sent from the unspecified address.
     let unspecified = Cidr::new(any_address(Family::V6), 128).expect("128 bits are an address");
-    let forged = |family| {
-        let mut rule = vec![Statement::Family(family)];
+    for family in Family::ALL {
+        let mut drop_forged = vec![Statement::Family(family)];
         if family == Family::V6 {
-            rule.push(Statement::Range(Side::Source, Sense::IsNot, unspecified));
+            drop_forged.push(Statement::Range(Side::Source, Sense::IsNot, unspecified));
         }
-        rule.extend([Statement::NoWayBack, Statement::Go(Verdict::Drop)]);
-        rule
-    };
-
-    let rules = NODE_LINKS.map(skip).into_iter().chain(Family::ALL.map(forged)).collect();
+        drop_forged.extend([Statement::NoWayBack, Statement::Go(Verdict::Drop)]);
+        rules.push(drop_forged);
+    }
     let check = Chain { name: "check-source".to_string(), base: None, rules };
 
     let enter = Statement::Go(Verdict::Goto(check.name.clone()));

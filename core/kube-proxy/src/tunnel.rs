@@ -56,11 +56,13 @@ fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
     let drop = || Statement::Go(Verdict::Drop);
     let peer = |family, side, sense| member(Role::TunnelPeers, family, side, sense);
 
+    // Only peers may send to the tunnel's port.
     let input_rules = |family| {
         let by_source = vec![to_tunnel(family), peer(family, Side::Source, Sense::IsNot), drop()];
         [by_source].into_iter().chain(unlisted_destinations(plan, family)).collect()
     };
 
+    // Pods must not send to a peer's tunnel port.
     let forward_rules = |family| {
         let pod = Statement::FromLinks(links.to_string());
         vec![vec![pod, to_tunnel(family), peer(family, Side::Destination, Sense::Is), drop()]]

@@ -258,14 +258,13 @@ impl Cluster {
         };
 
         if pool.announcement == Announcement::Bgp {
-            let local_node =
-                self.nodes.get(&self.own).map(|local_node| (self.own.as_str(), local_node));
-            return local_node.filter(may_announce).map(|_| Announced::Bgp(pool.path.clone()));
+            let local_node = (self.own.as_str(), self.nodes.get(&self.own)?);
+            return may_announce(&local_node).then(|| Announced::Bgp(pool.path.clone()));
         }
 
-        let entries = best(address, self.nodes.iter().filter(may_announce).map(|(name, _)| name));
+        let eligible = best(address, self.nodes.iter().filter(may_announce).map(|(name, _)| name));
         let given_up = best(address, self.given_up(address));
-        let mut ranked: Vec<_> = entries.chain(given_up).collect();
+        let mut ranked: Vec<_> = eligible.chain(given_up).collect();
         ranked.sort_unstable_by(|a, b| b.cmp(a));
         let names = ranked.into_iter().map(|(_, name)| name.to_owned());
         Some(Announced::Layer2(names.collect()))

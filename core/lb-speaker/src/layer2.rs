@@ -42,32 +42,26 @@ impl Duties {
             return duties;
         }
 
-        let is_answering = |name: &String| {
-            let peer = cluster.peer(name);
-            peer.is_some_and(|peer| match cluster.is_ready(name) {
-                true => peers.is_alive(peer.address, now),
-                false => peers.is_heard(peer.address, now),
-            })
-        };
-
         for (address, candidates) in cluster.layer2() {
             let rank = candidates.iter().position(|name| name == cluster.own());
             let Some(rank) = rank else { continue };
 
-            let peers_of = |names: &[String]| -> Vec<Peer> {
-                names.iter().filter_map(|name| cluster.peer(name)).collect()
-            };
             let before = &candidates[..rank];
             let after = &candidates[rank + 1..];
 
-            if !before.iter().any(is_answering) {
+            if !before.iter().any(|name| is_candidate_answering(cluster, peers, name, now)) {
                 duties.addresses.insert(address);
             }
-            duties.predecessors.extend(peers_of(before));
-            duties.successors.extend(peers_of(after));
+            duties.predecessors.extend(before.iter().filter_map(|name| cluster.peer(name)));
+            duties.successors.extend(after.iter().filter_map(|name| cluster.peer(name)));
         }
         duties
     }
+}
+
+fn is_candidate_answering(cluster: &Cluster, peers: &Peers, name: &str, now: Time) -> bool {
+    let Some(Peer { address, .. }) = cluster.peer(name) else { return false };
+    if cluster.is_ready(name) { peers.is_alive(address, now) } else { peers.is_heard(address, now) }
 }
 
 /// The reaction to a received frame.

@@ -231,43 +231,44 @@ fn chosen(choice: &Choice) -> Option<(&str, &Value)> {
 /// Parses one peer entry.
 fn peers(raw: &Choice) -> Option<Vec<Peer>> {
     let everything = json!({});
-    let pods = |namespaces: &Value, pods: &Value| {
-        Some(Peer::Pods(PodPeers {
-            gateway_id: String::new(),
-            namespaces: Some(LabelSelector::from_object(namespaces)?),
-            pods: LabelSelector::from_object(pods)?,
-            id: format!("{ID_PREFIX}{}", id(&json!([namespaces, pods]))),
-        }))
-    };
-
     let peer = match chosen(raw)? {
-        ("namespaces", namespaces) => pods(namespaces, &everything),
-        ("pods", selectors) => pods(
-            selectors.get("namespaceSelector").unwrap_or(&everything),
-            selectors.get("podSelector")?,
-        ),
-        ("nodes", nodes) => Some(Peer::Nodes(NodePeers {
+        ("namespaces", namespaces) => parse_pod_peer(namespaces, &everything)?,
+        ("pods", selectors) => {
+            let namespaces = selectors.get("namespaceSelector").unwrap_or(&everything);
+            parse_pod_peer(namespaces, selectors.get("podSelector")?)?
+        }
+        ("nodes", nodes) => Peer::Nodes(NodePeers {
             nodes: LabelSelector::from_object(nodes)?,
             id: format!("{ID_PREFIX}{}", id(nodes)),
-        })),
+        }),
         ("networks", networks) => {
-            let range = |text: &Value| text.as_str()?.parse().ok().map(Peer::Network);
-            return networks.as_array()?.iter().map(range).collect();
+            let parse_network = |text: &Value| text.as_str()?.parse().ok().map(Peer::Network);
+            return networks.as_array()?.iter().map(parse_network).collect();
         }
-        _ => None,
+        _ => return None,
     };
-    Some([peer?].into())
+    Some([peer].into())
+}
+
+fn parse_pod_peer(namespaces: &Value, pods: &Value) -> Option<Peer> {
+    Some(Peer::Pods(PodPeers {
+        gateway_id: String::new(),
+        namespaces: Some(LabelSelector::from_object(namespaces)?),
+        pods: LabelSelector::from_object(pods)?,
+        id: format!("{ID_PREFIX}{}", id(&json!([namespaces, pods]))),
+    }))
 }
 
 /// Parses one port entry. A named port expands to every protocol.
 fn ports(raw: &Choice) -> Option<Vec<Port>> {
     let (protocol, value) = match chosen(raw)? {
         ("destinationNamedPort", name) => {
-            let port = |protocol: &str| {
-                let numbers = Numbers::Named(name.as_str()?.into());
-                Some(Port { protocol: protocol.into(), numbers })
+            let name = name.as_str()?;
+            let port = |protocol: &str| Port {
+                protocol: protocol.into(),
+                numbers: Numbers::Named(name.into()),
             };
-            return ["TCP", "UDP", "SCTP"].into_iter().map(port).collect();
+            return Some([port("TCP"), port("UDP"), port("SCTP")].into());
         }
         ("tcp", value) => ("TCP", value),
         ("udp", value) => ("UDP", value),
@@ -275,16 +276,20 @@ fn ports(raw: &Choice) -> Option<Vec<Port>> {
         _ => return None,
     };
 
-    let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
-    let numbers = match value.get("destinationPort").and_then(Value::as_object).map(chosen) {
+    let numbers = match value.get("destinationPort").and_then(Value::as_object) {
+        Some(port) => parse_destination_port(port)?,
         None => Numbers::Range(0, u16::MAX),
-        Some(Some(("number", only))) => Numbers::Range(number(only)?, number(only)?),
-        Some(Some(("range", range))) => {
-            Numbers::Range(number(&range["start"])?, number(&range["end"])?)
-        }
-        Some(_) => return None,
     };
     Some([Port { protocol: protocol.into(), numbers }].into())
+}
+
+fn parse_destination_port(raw: &Choice) -> Option<Numbers> {
+    let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
+    match chosen(raw)? {
+        ("number", only) => Some(Numbers::Range(number(only)?, number(only)?)),
+        ("range", range) => Some(Numbers::Range(number(&range["start"])?, number(&range["end"])?)),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

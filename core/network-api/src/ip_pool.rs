@@ -256,13 +256,21 @@ impl From<Object> for IpPool {
         let ready = ready_conditions.next().map(|condition| &*condition.status == "True");
 
         let mut error = None;
-        let parse_range = |text: &str| text.parse().map_err(|reason| error = Some(reason)).ok();
-        let ranges = spec.addresses.iter().map(|text| &**text).filter_map(parse_range).collect();
+        let mut ranges = Vec::new();
+        for text in &spec.addresses {
+            match text.parse() {
+                Ok(range) => ranges.push(range),
+                Err(reason) => error = Some(reason),
+            }
+        }
 
-        let parse_community =
-            |text: &str| community(text).map_err(|reason| error = Some(reason)).ok();
-        let communities = spec.bgp.communities.iter().map(|text| &**text);
-        let communities = communities.filter_map(parse_community).collect();
+        let mut communities = Vec::new();
+        for text in &spec.bgp.communities {
+            match community(text) {
+                Ok(community) => communities.push(community),
+                Err(reason) => error = Some(reason),
+            }
+        }
         let local_preference =
             spec.bgp.local_preference.unwrap_or(BgpPath::default().local_preference);
 

@@ -170,15 +170,7 @@ fn to_pods(rule: Rule) -> Vec<Rule> {
 impl Peer {
     fn read(peer: &Value) -> Self {
         if peer["ipBlock"].is_object() {
-            let range = |text: &Value| text.as_str()?.parse::<Cidr>().ok();
-            let except = peer["ipBlock"]["except"].as_array().into_iter().flatten();
-            let except: Option<Vec<Cidr>> = except.map(range).collect();
-            // An invalid block allows nothing.
-            let nobody = || Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 32).expect("32 bits");
-            return match range(&peer["ipBlock"]["cidr"]).zip(except) {
-                Some((cidr, except)) => Self::Block(cidr, except),
-                None => Self::Block(nobody(), [nobody()].into()),
-            };
+            return Self::parse_ip_block(&peer["ipBlock"]);
         }
 
         let namespaces = &peer["namespaceSelector"];
@@ -193,6 +185,19 @@ impl Peer {
             gateway_id: format!("{id}-gateway"),
             id,
         })
+    }
+
+    fn parse_ip_block(block: &Value) -> Self {
+        let parse_cidr = |text: &Value| text.as_str()?.parse::<Cidr>().ok();
+        let except = block["except"].as_array().into_iter().flatten();
+        let except: Option<Vec<Cidr>> = except.map(parse_cidr).collect();
+        if let (Some(cidr), Some(except)) = (parse_cidr(&block["cidr"]), except) {
+            return Self::Block(cidr, except);
+        }
+
+        // An invalid block allows nothing.
+        let unspecified = Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 32).expect("32 bits");
+        Self::Block(unspecified, [unspecified].into())
     }
 }
 

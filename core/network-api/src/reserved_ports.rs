@@ -131,18 +131,23 @@ impl ReservedPorts {
         let has_external = !service["spec"]["externalIPs"][0].is_null();
         let has_node = external.any(is_node);
 
-        elements(&service["spec"]["ports"]).flat_map(move |port| {
+        let mut problems = alloc::vec::Vec::new();
+        for port in elements(&service["spec"]["ports"]) {
             let protocol = protocol(port);
-            let is_refused = |number: &u16| {
-                has_node || has_external && self.contains_everywhere(protocol, *number)
-            };
-            let external = number(&port["port"]).filter(is_refused);
+            if let Some(service_port) = number(&port["port"])
+                && (has_node || has_external && self.contains_everywhere(protocol, service_port))
+                && let Some(refusal) = self.refusal(protocol, service_port)
+            {
+                problems.push(format!("externalIPs: not forwarded: {refusal}"));
+            }
 
-            let requested = [("externalIPs", external), ("nodePort", number(&port["nodePort"]))];
-            requested.into_iter().filter_map(move |(field, number)| {
-                Some(format!("{field}: not forwarded: {}", self.refusal(protocol, number?)?))
-            })
-        })
+            if let Some(node_port) = number(&port["nodePort"])
+                && let Some(refusal) = self.refusal(protocol, node_port)
+            {
+                problems.push(format!("nodePort: not forwarded: {refusal}"));
+            }
+        }
+        problems.into_iter()
     }
 
     /// The Service [`key`] with these ports, for server-side apply.

@@ -64,10 +64,13 @@ impl Https {
 
         let response = self.pool.request(request).await.map_err(failed)?;
         let mut copy = Response::new(());
-        (*copy.status_mut(), *copy.headers_mut()) = (response.status(), response.headers().clone());
+        *copy.status_mut() = response.status();
+        *copy.headers_mut() = response.headers().clone();
 
         let retry_after = copy.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-        if let Some(time) = retry_after.filter(|_| !copy.status().is_success()).and_then(end_of) {
+        if !copy.status().is_success()
+            && let Some(time) = retry_after.and_then(end_of)
+        {
             self.retry_at.store(time, Ordering::Relaxed);
         }
 

@@ -85,23 +85,25 @@ impl Authentication {
     /// Builds the authenticators. An issuer reuses the fetched keys of one in `old` with the same
     /// key source.
     pub(crate) fn new(config: AuthenticationConfig, old: Option<&Self>) -> Result<Self, PkiError> {
-        let AuthenticationConfig { issuers, algorithms, webhook, hashes: _ } = config;
-        let issuer = |authenticator: Authenticator| {
-            let old_signers = old.into_iter().flat_map(|old| &old.issuers).map(|old| &old.signer);
-            let same_source =
-                old_signers.into_iter().find(|old| old.has_keys_of(&authenticator.issuer));
-            let keys = same_source.map(|old| old.keys.load_full()).unwrap_or_default();
+        let AuthenticationConfig { issuers: authenticators, algorithms, webhook, hashes: _ } =
+            config;
+
+        let mut issuers = Vec::new();
+        for authenticator in authenticators {
+            let mut old_issuers = old.into_iter().flat_map(|old| &old.issuers);
+            let same_source = old_issuers.find(|old| old.signer.has_keys_of(&authenticator.issuer));
+            let keys = same_source.map(|old| old.signer.keys.load_full()).unwrap_or_default();
+
             let signer = Signer::new(authenticator.issuer.clone(), algorithms.clone(), keys);
             tokio::spawn(Signer::prepare(Arc::downgrade(&signer)));
-            Arc::new(Issuer { authenticator, signer, others: Mutex::default() })
-        };
+            issuers.push(Arc::new(Issuer { authenticator, signer, others: Mutex::default() }));
+        }
 
-        let connect = |(config, ttl)| Ok::<_, PkiError>((ConfiguredWebhook::new(&config)?, ttl));
-        Ok(Self {
-            issuers: issuers.into_iter().map(issuer).collect(),
-            webhook: webhook.map(connect).transpose()?,
-            users: Remembered::default(),
-        })
+        let webhook = match webhook {
+            Some((config, ttl)) => Some((ConfiguredWebhook::new(&config)?, ttl)),
+            None => None,
+        };
+        Ok(Self { issuers, webhook, users: Remembered::default() })
     }
 
     /// Ensures that every issuer's keys have been fetched.
@@ -173,19 +175,22 @@ async fn review(webhook: &ConfiguredWebhook, token: &str) -> Result<Option<User>
         return Ok(None);
     }
 
-    let user = &status["user"];
-    let text_of = |key: &str| user[key].as_str().unwrap_or_default().to_owned();
-    let strings = |list: &Value| -> Vec<String> {
-        let list = list.as_array().into_iter().flatten();
-        list.filter_map(|it| it.as_str().map(str::to_owned)).collect()
-    };
+    Ok(Some(authenticated(parse_user_info(&status["user"]))))
+}
+
+fn parse_user_info(user: &Value) -> User {
     let extra = user["extra"].as_object().into_iter().flatten();
-    Ok(Some(authenticated(User {
-        name: text_of("username"),
-        uid: text_of("uid"),
-        groups: strings(&user["groups"]),
-        extra: extra.map(|(key, list)| (key.to_string(), strings(list))).collect(),
-    })))
+    User {
+        name: user["username"].as_str().unwrap_or_default().to_owned(),
+        uid: user["uid"].as_str().unwrap_or_default().to_owned(),
+        groups: string_items(&user["groups"]),
+        extra: extra.map(|(key, list)| (key.to_string(), string_items(list))).collect(),
+    }
+}
+
+fn string_items(list: &Value) -> Vec<String> {
+    let items = list.as_array().into_iter().flatten();
+    items.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 impl Issuer {

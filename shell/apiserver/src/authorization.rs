@@ -31,13 +31,14 @@ impl Authorization {
 
     /// Asks a webhook, and caches the answer for its configured TTL.
     pub(crate) async fn ask(&self, question: &Question) -> Verdict {
+        let Self(webhooks, cache) = self;
         let Question { webhook: name, spec } = question;
-        let Some((webhook, client)) = self.0.get(name) else {
+        let Some((webhook, client)) = webhooks.get(name) else {
             return Verdict::Deny(format!("no webhook {name:?}"));
         };
 
         let key = format!("{name} {spec}");
-        if let Some(verdict) = self.1.get(&key) {
+        if let Some(verdict) = cache.get(&key) {
             return verdict;
         }
 
@@ -60,7 +61,7 @@ impl Authorization {
             (_, Value::Bool(true)) => (Verdict::Allow, webhook.authorized),
             _ => (Verdict::NoOpinion(reason), webhook.unauthorized),
         };
-        self.1.put(&key, verdict.clone(), ttl);
+        cache.put(&key, verdict.clone(), ttl);
         verdict
     }
 }

@@ -117,22 +117,33 @@ impl PeerTls {
         let names = &self.front_proxy_names;
         let is_named = subject.as_ref().is_some_and(|(name, _)| names.contains(name));
 
-        let uid = match features.has(Feature::AllowParsingUserUidFromCertAuth) {
-            true => knarr_pki::user_uid(leaf),
-            false => Some(String::new()),
+        let is_front_proxy = (is_named || names.is_empty()) && is_signed_by(&self.front_proxies);
+        let user = match subject {
+            Some((name, groups)) if is_signed_by(&self.clients) => {
+                Some(certificate_credential(leaf, name, groups, features))
+            }
+            _ => None,
         };
-        let public_key = knarr_pki::subject_public_key(leaf).unwrap_or_default();
-        let public_key = knarr_api_core::node_key::encode(&public_key);
-        let user = |(name, groups)| match uid {
-            Some(uid) => Credential::Certificate { name, groups, uid, public_key },
-            None => Credential::Invalid,
-        };
-
-        ClientIdentity {
-            is_front_proxy: (is_named || names.is_empty()) && is_signed_by(&self.front_proxies),
-            user: subject.filter(|_| is_signed_by(&self.clients)).map(user),
-        }
+        ClientIdentity { is_front_proxy, user }
     }
+}
+
+fn certificate_credential(
+    leaf: &CertificateDer<'_>,
+    name: String,
+    groups: Vec<String>,
+    features: Features,
+) -> Credential {
+    let uid = if features.has(Feature::AllowParsingUserUidFromCertAuth) {
+        knarr_pki::user_uid(leaf)
+    } else {
+        Some(String::new())
+    };
+    let Some(uid) = uid else { return Credential::Invalid };
+
+    let public_key = knarr_pki::subject_public_key(leaf).unwrap_or_default();
+    let public_key = knarr_api_core::node_key::encode(&public_key);
+    Credential::Certificate { name, groups, uid, public_key }
 }
 
 /// The identity of a verified client certificate.
@@ -156,27 +167,29 @@ impl ClientIdentity {
 }
 
 fn proxied_user(headers: &HeaderMap) -> Option<User> {
-    let values_of = |name: &str| {
-        let values = headers.get_all(name).into_iter();
-        let values = values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        values.filter(|value| !value.is_empty()).collect::<Vec<_>>()
-    };
-    let first = |name| values_of(name).into_iter().next();
-
-    let extra = headers.keys().filter_map(|name| {
-        let key = name.as_str().strip_prefix("x-remote-extra-")?;
-        Some((percent::decode(key).into_owned(), values_of(name.as_str())))
-    });
+    let first_value = |name: &str| non_empty_values(headers, name).into_iter().next();
     let mut user = User {
-        name: first("x-remote-user")?,
-        uid: first("x-remote-uid").unwrap_or_default(),
-        groups: values_of("x-remote-group"),
-        extra: extra.collect(),
+        name: first_value("x-remote-user")?,
+        uid: first_value("x-remote-uid").unwrap_or_default(),
+        groups: non_empty_values(headers, "x-remote-group"),
+        ..User::default()
     };
+
+    for name in headers.keys() {
+        if let Some(key) = name.as_str().strip_prefix("x-remote-extra-") {
+            let values = non_empty_values(headers, name.as_str());
+            user.extra.insert(percent::decode(key).into_owned(), values);
+        }
+    }
 
     let is_marked = |it: &String| it == "system:authenticated" || it == "system:unauthenticated";
     if user.name != "system:anonymous" && !user.groups.iter().any(is_marked) {
         user.groups.push("system:authenticated".to_owned());
     }
     Some(user)
+}
+
+fn non_empty_values(headers: &HeaderMap, name: &str) -> Vec<String> {
+    let values = headers.get_all(name).into_iter().filter(|value| !value.is_empty());
+    values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()
 }

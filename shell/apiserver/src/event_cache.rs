@@ -74,14 +74,12 @@ impl<K, V> Default for Recent<K, V> {
 
 impl<K: PartialEq, V: Clone> Recent<K, V> {
     fn get(&self, revision: Revision, key: K, object: &Bytes, compute: impl FnOnce() -> V) -> V {
-        let is_hit = |(cached_key, bytes, _): &&(K, Bytes, V)| {
-            *cached_key == key && (std::ptr::eq(&bytes[..], &object[..]) || bytes == object)
-        };
         let entries = self.entries();
-        if let Some((_, _, value)) =
-            entries.by_revision.get(&revision).into_iter().flatten().find(is_hit)
-        {
-            return value.clone();
+        for (cached_key, bytes, value) in entries.by_revision.get(&revision).into_iter().flatten() {
+            // Equal pointers save comparing the bytes.
+            if *cached_key == key && (std::ptr::eq(&bytes[..], &object[..]) || bytes == object) {
+                return value.clone();
+            }
         }
         drop(entries);
 

@@ -442,32 +442,45 @@ async fn send(
         Body::Tunnel(offer) => return Box::pin(tunnel::answer(server, offer, arrived)).await,
         Body::Own(_) => whole(Vec::new()),
     };
+
     let mut out = http::Response::new(body);
     *out.status_mut() = http::StatusCode::from_u16(code).expect("codes are valid");
-    out.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    if let Some(location) = location.and_then(|location| HeaderValue::from_str(&location).ok()) {
-        out.headers_mut().insert(LOCATION, location);
-    }
     let headers = out.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    if let Some(location) = location {
+        insert_if_valid(headers, LOCATION, &location);
+    }
     if compress {
         gzip::add_headers(headers);
     }
-    headers.extend(retry_after.map(|seconds| (RETRY_AFTER, HeaderValue::from(seconds))));
-    let time = time.and_then(|time| HeaderValue::try_from(time.to_string()).ok());
-    headers.extend(time.map(|time| (TIME, time)));
-    for (name, uid) in flow
-        .into_iter()
-        .flat_map(|flow| [(FLOW_SCHEMA, flow.schema_uid), (PRIORITY_LEVEL, flow.level_uid)])
-    {
-        headers.extend(HeaderValue::from_str(&uid).ok().map(|uid| (name, uid)));
+
+    if let Some(seconds) = retry_after {
+        headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
+    }
+    if let Some(time) = time {
+        insert_if_valid(headers, TIME, &time.to_string());
+    }
+    if let Some(flow) = flow {
+        insert_if_valid(headers, FLOW_SCHEMA, &flow.schema_uid);
+        insert_if_valid(headers, PRIORITY_LEVEL, &flow.level_uid);
     }
     for text in warnings {
-        let text = text.replace('\\', "\\\\").replace('"', "\\\"");
-        if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{text}\"")) {
-            out.headers_mut().append(WARNING, value);
-        }
+        append_warning(headers, &text);
     }
     out
+}
+
+fn insert_if_valid(headers: &mut http::HeaderMap, name: http::HeaderName, value: &str) {
+    if let Ok(value) = HeaderValue::from_str(value) {
+        headers.insert(name, value);
+    }
+}
+
+fn append_warning(headers: &mut http::HeaderMap, text: &str) {
+    let text = text.replace('\\', "\\\\").replace('"', "\\\"");
+    if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{text}\"")) {
+        headers.append(WARNING, value);
+    }
 }
 
 /// Joins chunks into frames of a reasonable size.

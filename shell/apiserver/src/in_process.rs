@@ -69,18 +69,19 @@ impl InProcess for Component {
         let body = raw.body.clone();
 
         let response = self.call(raw).await;
-        match &response.body {
-            Body::Proxy(backend) => {
-                let content = content_type.parse().ok().filter(|_| !body.is_empty());
-                let request =
-                    OwnRequest { method: http_method(method), content: content.zip(Some(body)) };
-                self.server.delegate(backend, request).await.map_err(ClientError::Refused)
-            }
-            _ => {
-                let streamed = || {
-                    ClientError::Unknown(format!("{target} returned a stream instead of a body"))
-                };
-                Ok((response.code, response.bytes().ok_or_else(streamed)?))
+        if let Body::Proxy(backend) = &response.body {
+            let content = match content_type.parse() {
+                Ok(content_type) if !body.is_empty() => Some((content_type, body)),
+                _ => None,
+            };
+            let request = OwnRequest { method: http_method(method), content };
+            return self.server.delegate(backend, request).await.map_err(ClientError::Refused);
+        }
+
+        match response.bytes() {
+            Some(bytes) => Ok((response.code, bytes)),
+            None => {
+                Err(ClientError::Unknown(format!("{target} returned a stream instead of a body")))
             }
         }
     }

@@ -285,12 +285,7 @@ fn request(
 
     strip(&mut headers, if upgrading { Upgrading::Yes } else { Upgrading::No });
     // The backend must not get the client's credentials or identity headers.
-    headers.remove(http::header::AUTHORIZATION);
-    let is_identity = |name: &&HeaderName| {
-        [IMPERSONATE, REMOTE].iter().any(|prefix| name.as_str().starts_with(prefix))
-    };
-    let identity_headers: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
-    identity_headers.into_iter().for_each(|name| drop(headers.remove(name)));
+    remove_client_identity(&mut headers);
 
     headers.insert(HOST, HeaderValue::from_str(&target.host)?);
     if let ProxyMode::Http { prefix } = &target.mode {
@@ -309,6 +304,17 @@ fn request(
     let mut request = http::Request::builder().method(method).uri(&target.target).body(body)?;
     *request.headers_mut() = headers;
     Ok(request)
+}
+
+fn remove_client_identity(headers: &mut HeaderMap) {
+    headers.remove(http::header::AUTHORIZATION);
+
+    let is_identity = |name: &str| name.starts_with(IMPERSONATE) || name.starts_with(REMOTE);
+    let names: Vec<HeaderName> =
+        headers.keys().filter(|name| is_identity(name.as_str())).cloned().collect();
+    for name in names {
+        headers.remove(name);
+    }
 }
 
 /// Whether to keep the upgrade headers.

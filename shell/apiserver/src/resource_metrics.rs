@@ -116,17 +116,11 @@ fn counters(page: &str) -> Counters {
         let mut words = rest.split_whitespace();
         let Some(value) = words.next().and_then(|value| value.parse().ok()) else { continue };
 
-        let label = |wanted: &str| {
-            let mut labels = labels.split(',').filter_map(|label| label.split_once('='));
-            let pair = labels.find(|(name, _)| *name == wanted);
-            pair.map_or("", |(_, value)| value.trim_matches('"')).to_owned()
-        };
-        let counter = match name.starts_with("container_") {
-            true => {
-                let pod = ObjectKey::new(label("namespace"), label("pod"));
-                counters.containers.entry((pod, label("container"))).or_default()
-            }
-            false => &mut counters.node,
+        let counter = if name.starts_with("container_") {
+            let pod = ObjectKey::new(label_value(labels, "namespace"), label_value(labels, "pod"));
+            counters.containers.entry((pod, label_value(labels, "container"))).or_default()
+        } else {
+            &mut counters.node
         };
 
         match name {
@@ -141,6 +135,16 @@ fn counters(page: &str) -> Counters {
         }
     }
     counters
+}
+
+/// Looks a label up in `a="1",b="2"`. An absent one is empty.
+fn label_value(labels: &str, wanted: &str) -> String {
+    for (name, value) in labels.split(',').filter_map(|label| label.split_once('=')) {
+        if name == wanted {
+            return value.trim_matches('"').to_owned();
+        }
+    }
+    String::new()
 }
 
 /// Usage between two readings. A counter that is new or has decreased is skipped.

@@ -107,11 +107,8 @@ impl Tokens {
         let (claims, audiences) = if body["iss"] == LEGACY_ISSUER {
             (legacy_claims(token, body)?, self.own_audiences(wanted))
         } else if self.policy.issuers.iter().any(|issuer| body["iss"] == **issuer) {
-            let is_for = |audience: &&String| match &body["aud"] {
-                Value::Array(list) => list.iter().any(|it| it == *audience),
-                it => it == *audience,
-            };
-            (bound_claims(body)?, wanted.iter().filter(is_for).cloned().collect())
+            let audiences = wanted.iter().filter(|audience| has_audience(body, audience));
+            (bound_claims(body)?, audiences.cloned().collect())
         } else {
             return None;
         };
@@ -141,8 +138,20 @@ impl Tokens {
     }
 }
 
+/// The `aud` claim is one string or a list of them.
+fn has_audience(body: &Value, audience: &str) -> bool {
+    match &body["aud"] {
+        Value::Array(list) => list.iter().any(|it| it.as_str() == Some(audience)),
+        single => single.as_str() == Some(audience),
+    }
+}
+
 fn bound_claims(body: &Value) -> Option<Claims> {
-    let private = body.get("kubernetes.io").filter(|_| body["exp"].is_u64())?;
+    if !body["exp"].is_u64() {
+        return None;
+    }
+
+    let private = body.get("kubernetes.io")?;
     let text_at = |pointer: &str| Some(private.pointer(pointer)?.as_str()?.to_owned());
     let bound =
         |object: &str| text_at(&format!("/{object}/name")).zip(text_at(&format!("/{object}/uid")));

@@ -85,6 +85,7 @@ impl Policies {
         }
         find(isolated, address)?;
 
+        // As the chains do, go from the Pod to its port list, and from the port to its peer list.
         let denied = Some(Access::Denied);
         let Some(Value::Data(list)) = find(ports, address) else { return denied };
         let port_key = list.protocol(*protocol).port(*port);
@@ -100,7 +101,7 @@ impl Policies {
         let peer = find(Role::AllowedPods, peers.address(peer_ip))
             .or_else(|| find(Role::AllowedBlocks, peers.address(peer_ip)))
             .or_else(|| find(Role::AllowedEverybody, peers));
-        peer.map(|_| Access::Allowed).or(denied)
+        if peer.is_some() { Some(Access::Allowed) } else { denied }
     }
 
     /// Looks up a key in a set or map.

@@ -211,21 +211,27 @@ impl Policies {
         let mut before = BTreeMap::new();
         for namespace in core::mem::take(&mut self.changed) {
             let size = self.plan_namespace(&namespace, MAX_SIZE, &mut before);
-            self.wanted.remove(&namespace);
-            self.wanted.extend((size != Size::default()).then_some((namespace, size)));
+            if size == Size::default() {
+                self.wanted.remove(&namespace);
+            } else {
+                self.wanted.insert(namespace, size);
+            }
         }
 
+        // Limit each namespace to its fair share, and plan it again if its limit has changed.
         let ranges = fair_share(&self.wanted, node_limit, |size| size.ranges);
         let single = fair_share(&self.wanted, node_limit, |size| size.single);
-        let limit = |size: &Size| match size.ranges > ranges || size.single > single {
-            true => Size { ranges: size.ranges.min(ranges), single: size.single.min(single) },
-            false => MAX_SIZE,
-        };
-
-        let wanted = self.wanted.iter().map(|(namespace, size)| (namespace, limit(size)));
-        let outdated = wanted
-            .filter(|(name, limit)| self.told.get(*name).is_some_and(|plan| plan.limit != *limit));
-        let outdated: Vec<_> = outdated.map(|(name, limit)| (name.clone(), limit)).collect();
+        let mut outdated = Vec::new();
+        for (namespace, size) in &self.wanted {
+            let limit = if size.ranges > ranges || size.single > single {
+                Size { ranges: size.ranges.min(ranges), single: size.single.min(single) }
+            } else {
+                MAX_SIZE
+            };
+            if self.told.get(namespace).is_some_and(|plan| plan.limit != limit) {
+                outdated.push((namespace.clone(), limit));
+            }
+        }
         for (namespace, limit) in outdated {
             self.plan_namespace(&namespace, limit, &mut before);
         }

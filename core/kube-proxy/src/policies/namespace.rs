@@ -319,16 +319,19 @@ impl<'a> Planner<'a> {
         let any_port_sources = any_port_sources.map(|(source, _)| *source).collect();
         let any_port_peers = self.peer_list(family, any_port_sources)?;
 
-        let boxes = |ports, peers| {
-            boxes(ports).map(move |(protocols, numbers)| (protocols, numbers, peers))
-        };
         let mut allowed: Vec<AllowedPorts> = Vec::new();
-        allowed.extend(any_port_peers.into_iter().flat_map(|peers| boxes(ALL_PORTS, peers)));
-        for (ports, inside) in pieces(&lists, &mut self.left.steps)? {
-            let inside = inside.into_iter().map(|index| sources[index]).collect();
-            let peers =
-                self.peer_list(family, inside)?.filter(|peers| Some(*peers) != any_port_peers);
-            allowed.extend(peers.into_iter().flat_map(|peers| boxes(ports, peers)));
+        if let Some(peers) = any_port_peers {
+            allowed.extend(ports_allowed_to(ALL_PORTS, peers));
+        }
+
+        // A port range needs its own entries only if its peers differ from those of all ports.
+        for (ports, source_indexes) in pieces(&lists, &mut self.left.steps)? {
+            let port_sources = source_indexes.into_iter().map(|index| sources[index]).collect();
+            if let Some(peers) = self.peer_list(family, port_sources)?
+                && Some(peers) != any_port_peers
+            {
+                allowed.extend(ports_allowed_to(ports, peers));
+            }
         }
 
         if allowed.is_empty() {
@@ -414,7 +417,10 @@ impl<'a> Planner<'a> {
             let Some(protocol) = Protocol::parse(protocol) else { continue };
             let mut add = |named_port, first, last| {
                 let ports = (line(protocol.number(), first), line(protocol.number(), last));
-                groups.entry(named_port).or_default().extend((first <= last).then_some(ports));
+                let ranges = groups.entry(named_port).or_default();
+                if first <= last {
+                    ranges.push(ports);
+                }
             };
 
             let name = match numbers {
@@ -472,20 +478,24 @@ impl<'a> Planner<'a> {
                 Peer::Block(..) => {}
                 Peer::Pods(peers) => {
                     ids.insert(&*peers.id);
-                    ids.extend((direction == Direction::Ingress).then_some(&*peers.gateway_id));
+                    if direction == Direction::Ingress {
+                        ids.insert(&*peers.gateway_id);
+                    }
                 }
             }
         }
 
-        let pods = || ids.iter().filter_map(|id| self.pods.get(id));
-        let count = pods().map(BTreeMap::len).sum::<usize>();
-        self.left.steps = self.left.steps.checked_sub(rule.peers.len() + count)?;
+        let selections = || ids.iter().filter_map(|id| self.pods.get(id));
+        let pod_count = selections().map(BTreeMap::len).sum::<usize>();
+        self.left.steps = self.left.steps.checked_sub(rule.peers.len() + pod_count)?;
 
-        let has_port =
-            |ports: &BTreeSet<&NamedPort>| named_port.is_none_or(|port| ports.contains(port));
-        let pods =
-            pods().flatten().filter(|(ip, ports)| Family::of(**ip) == family && has_port(ports));
-        let pods: BTreeSet<IpAddr> = pods.map(|(address, _)| *address).collect();
+        let mut pods = BTreeSet::new();
+        for (address, ports) in selections().flatten() {
+            let has_port = named_port.is_none_or(|port| ports.contains(port));
+            if has_port && Family::of(*address) == family {
+                pods.insert(*address);
+            }
+        }
         Some(Peers { pods, blocks: union(blocks) })
     }
 
@@ -521,7 +531,9 @@ impl<'a> Planner<'a> {
         let list = number(list_key, numbered, self.numbers);
 
         let key = |address: &IpAddr| Bytes::default().index(list).address(address);
-        pods.iter().for_each(|ip| self.put(family, Role::AllowedPods, key(ip), Value::Member));
+        for ip in &pods {
+            self.put(family, Role::AllowedPods, key(ip), Value::Member);
+        }
         for (first, last) in blocks {
             let first = key(&ip::address(family, first));
             let last = key(&ip::address(family, last));
@@ -529,6 +541,10 @@ impl<'a> Planner<'a> {
         }
         Some(Some(list))
     }
+}
+
+fn ports_allowed_to(ports: Range, peer_list: u32) -> impl Iterator<Item = AllowedPorts> {
+    boxes(ports).map(move |(protocols, numbers)| (protocols, numbers, peer_list))
 }
 
 /// The set that holds this kind of port range.
@@ -575,14 +591,18 @@ pub(super) fn boxes((first, last): Range) -> impl Iterator<Item = ((u8, u8), (u1
         [Some(((first_protocol, first_protocol), (first_port, last_port))), None, None]
     } else {
         // The first and the last protocol may be only partly covered.
-        let whole = (
-            first_protocol + u8::from(first_port > 0),
-            last_protocol - u8::from(last_port < u16::MAX),
-        );
+        let has_head = first_port > 0;
+        let has_tail = last_port < u16::MAX;
+        let first_whole = first_protocol + u8::from(has_head);
+        let last_whole = last_protocol - u8::from(has_tail);
+
+        let head = ((first_protocol, first_protocol), (first_port, u16::MAX));
+        let middle = ((first_whole, last_whole), (0, u16::MAX));
+        let tail = ((last_protocol, last_protocol), (0, last_port));
         [
-            (first_port > 0).then_some(((first_protocol, first_protocol), (first_port, u16::MAX))),
-            (whole.0 <= whole.1).then_some((whole, (0, u16::MAX))),
-            (last_port < u16::MAX).then_some(((last_protocol, last_protocol), (0, last_port))),
+            has_head.then_some(head),
+            (first_whole <= last_whole).then_some(middle),
+            has_tail.then_some(tail),
         ]
     };
     boxes.into_iter().flatten()

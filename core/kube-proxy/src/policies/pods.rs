@@ -42,25 +42,29 @@ impl LocalPod {
         let addresses = status.and_then(|status| status.pod_ips.as_ref()).into_iter().flatten();
         let addresses = addresses.filter_map(|address| address.ip.parse().ok());
 
-        let containers = spec
-            .into_iter()
-            .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-        let ports = containers.flat_map(|container| container.ports.iter().flatten());
-        let ports = ports.filter_map(|port| {
-            Some(NamedPort {
-                name: port.name.clone()?,
-                protocol: Protocol::parse(port.protocol.as_deref().unwrap_or("TCP"))?,
-                number: u16::try_from(port.container_port).ok()?,
-            })
-        });
-
         Self {
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
             labels: pod.metadata.labels.clone().unwrap_or_default(),
-            ports: ports.collect(),
+            ports: named_container_ports(pod).collect(),
             addresses: if host_network { BTreeSet::new() } else { addresses.collect() },
         }
     }
+}
+
+fn named_container_ports(pod: &Pod) -> impl Iterator<Item = NamedPort> {
+    let containers = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+
+    ports.filter_map(|port| {
+        Some(NamedPort {
+            name: port.name.clone()?,
+            protocol: Protocol::parse(port.protocol.as_deref().unwrap_or("TCP"))?,
+            number: u16::try_from(port.container_port).ok()?,
+        })
+    })
 }
 
 /// The Pods on this node.

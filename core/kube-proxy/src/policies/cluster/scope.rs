@@ -84,22 +84,28 @@ impl Scope {
 
         let mut scope = Self { names: port_names(policies.values()), ..Self::default() };
         for (pod, addresses) in pods.iter().filter(|(_, addresses)| !addresses.is_empty()) {
-            let selects_pod = |policy: &ClusterNetworkPolicy| {
-                policy.subject.as_ref().is_some_and(|subject| selects(subject, pod))
-            };
-            let selecting: Vec<usize> =
-                (0..order.len()).filter(|index| selects_pod(order[*index].1)).collect();
-            if !selecting.is_empty() {
-                let ports = pod.ports.iter().filter(|port| scope.names.contains(&*port.name));
-                let subject = (selecting, ports.cloned().collect());
-                scope.subjects.entry(subject).or_default().extend(addresses);
+            let mut selecting = Vec::new();
+            for (index, (_, policy)) in order.iter().enumerate() {
+                if policy.subject.as_ref().is_some_and(|subject| selects(subject, pod)) {
+                    selecting.push(index);
+                }
             }
+            if selecting.is_empty() {
+                continue;
+            }
+
+            // Pods with the same policies and named ports share one subject.
+            let ports = pod.ports.iter().filter(|port| scope.names.contains(&*port.name));
+            let subject = (selecting, ports.cloned().collect());
+            scope.subjects.entry(subject).or_default().extend(addresses);
         }
 
+        // Only the policies that select a local Pod get rules and use up the budget.
         let used: BTreeSet<usize> =
             scope.subjects.keys().flat_map(|(selecting, _)| selecting.iter().copied()).collect();
         let mut budget = MAX_RANGES;
         let mut too_large = BTreeSet::new();
+
         for (index, (name, policy)) in order.into_iter().enumerate() {
             let mut rules = Vec::new();
             for (direction, rule) in in_order(policy).filter(|_| used.contains(&index)) {
@@ -143,19 +149,15 @@ impl Scope {
     }
 
     fn cut_networks(&mut self) {
+        let numbers: Vec<u32> = self.lists.values().copied().collect();
         for family in Family::ALL {
-            let range = |cidr: &Cidr| (ip::number(cidr.network()), ip::number(cidr.last()));
-            let ranges_of = |(_, networks): &PeerList| {
-                union(networks.iter().filter(|it| it.family() == family).map(range).collect())
-            };
-            let lists: Vec<Vec<Range>> = self.lists.keys().map(ranges_of).collect();
-            let numbers: Vec<u32> = self.lists.values().copied().collect();
+            let lists: Vec<Vec<Range>> =
+                self.lists.keys().map(|list| network_ranges(list, family)).collect();
+            let mut unlimited_steps = usize::MAX;
+            let Some(pieces) = pieces(&lists, &mut unlimited_steps) else { continue };
 
-            for ((first, last), covering_lists) in
-                pieces(&lists, &mut { usize::MAX }).into_iter().flatten()
-            {
-                let covering_lists =
-                    covering_lists.into_iter().map(|index| numbers[index]).collect();
+            for ((first, last), list_indexes) in pieces {
+                let covering_lists = list_indexes.into_iter().map(|index| numbers[index]).collect();
                 self.networks.insert((family, first), (last, covering_lists));
             }
         }
@@ -180,6 +182,11 @@ impl Scope {
         let rules = policies.iter().flat_map(|at| &self.policies[*at].1);
         rules.filter(move |rule| rule.tier == tier && rule.direction == direction)
     }
+}
+
+fn network_ranges((_, networks): &PeerList, family: Family) -> Vec<Range> {
+    let range = |cidr: &Cidr| (ip::number(cidr.network()), ip::number(cidr.last()));
+    union(networks.iter().filter(|cidr| cidr.family() == family).map(range).collect())
 }
 
 fn port_names<'a>(policies: impl Iterator<Item = &'a ClusterNetworkPolicy>) -> BTreeSet<Box<str>> {
