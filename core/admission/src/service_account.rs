@@ -159,7 +159,7 @@ fn foreign_secret(pod: &Value, account: &Value, lists: &[&str]) -> Option<String
         if !name.is_empty() && !mountable.contains(&name) {
             return Some(format!(
                 "{usage}secret.secretName=\"{name}\" is not allowed because service account \
-                     {account} does not reference that secret"
+                 {account} does not reference that secret"
             ));
         }
     }

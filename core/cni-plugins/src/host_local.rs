@@ -173,28 +173,24 @@ impl Addresses {
         let ipam = config.ipam.ok_or("IPAM config missing 'ipam' key")?;
 
         let argument = call.arguments(&["IP"])?.remove("IP").filter(|ip| !ip.is_empty());
-        let wanted = argument.into_iter().chain(config.args.cni.ips).chain(config.runtime.ips);
-        let wanted = wanted.map(|text| {
-            let ip = text.split('/').next().unwrap_or_default();
-            knarr_api_core::ip::parse(ip).map_err(|_| format!("invalid IP address {text}"))
-        });
-        let requested = wanted.collect::<Result<Vec<_>, _>>()?;
+        let mut requested = Vec::new();
+        for text in argument.into_iter().chain(config.args.cni.ips).chain(config.runtime.ips) {
+            let ip = knarr_api_core::ip::parse(text.split('/').next().unwrap_or_default());
+            requested.push(ip.map_err(|_| format!("invalid IP address {text}"))?);
+        }
 
         let top_level_range = ipam.range.subnet.is_some().then(|| Vec::from([ipam.range]));
-        let sets = config.runtime.ranges.into_iter().chain(top_level_range).chain(ipam.ranges);
-        let sets = sets.enumerate().map(|(index, ranges)| set(index, &ranges));
-        let sets = sets.collect::<Result<Vec<_>, _>>()?;
+        let configured =
+            config.runtime.ranges.into_iter().chain(top_level_range).chain(ipam.ranges);
+        let mut sets = Vec::new();
+        for (index, ranges) in configured.enumerate() {
+            sets.push(set(index, &ranges)?);
+        }
         if sets.is_empty() {
             return Err("no IP ranges specified".into());
         }
 
-        for (index, set) in sets.iter().enumerate() {
-            let overlaps =
-                |other: &Vec<Range>| set.iter().any(|a| other.iter().any(|b| a.overlaps(b)));
-            if let Some(other) = sets[index + 1..].iter().position(overlaps) {
-                return Err(format!("range set {index} overlaps with {}", index + 1 + other).into());
-            }
-        }
+        check_sets_disjoint(&sets)?;
 
         let Ipam { data_dir, resolv_conf, routes, .. } = ipam;
         Ok(Self { data_dir, resolv_conf, routes, sets, requested })
@@ -222,28 +218,22 @@ impl Addresses {
     /// All addresses of a set, starting after the last allocated one.
     pub fn offers(&self, set: usize, last: Option<IpAddr>) -> impl Iterator<Item = Offer> {
         let ranges = &self.sets[set];
-        let start = last.and_then(|last| {
-            let index = ranges.iter().position(|range| range.contains(last))?;
-            Some((index, number(last)))
-        });
-        let (index, last_allocated) = start.map_or((0, None), |(index, last)| (index, Some(last)));
+        let whole = |range: &Range| offers_between(*range, number(range.first), number(range.last));
 
-        let offers_between = |range: &Range, first: u128, last: u128| {
-            let range = *range;
-            let ips = (first..=last).map(move |n| address(range.subnet.family(), n));
-            ips.filter(move |ip| *ip != range.gateway).map(move |ip| range.offer(ip))
-        };
-        let whole =
-            move |range: &Range| offers_between(range, number(range.first), number(range.last));
-
-        let after_last = last_allocated
-            .map(|last| offers_between(&ranges[index], last + 1, number(ranges[index].last)));
-        let up_to_last = last_allocated
-            .map(|last| offers_between(&ranges[index], number(ranges[index].first), last));
-        let skip = usize::from(last_allocated.is_some());
-        let others = ranges[index + skip..].iter().chain(&ranges[..index]).flat_map(whole);
-
-        after_last.into_iter().flatten().chain(others).chain(up_to_last.into_iter().flatten())
+        let mut spans = Vec::new();
+        if let Some(last) = last
+            && let Some(index) = ranges.iter().position(|range| range.contains(last))
+        {
+            // Go once around the set, ending with the last allocated address.
+            let current = ranges[index];
+            spans.push(offers_between(current, number(last) + 1, number(current.last)));
+            spans.extend(ranges[index + 1..].iter().map(whole));
+            spans.extend(ranges[..index].iter().map(whole));
+            spans.push(offers_between(current, number(current.first), number(last)));
+        } else {
+            spans.extend(ranges.iter().map(whole));
+        }
+        spans.into_iter().flatten()
     }
 
     /// Formats a range set for error messages.
@@ -251,4 +241,21 @@ impl Addresses {
         let texts = self.sets[set].iter().map(|range| format!("{}-{}", range.first, range.last));
         texts.collect::<Vec<_>>().join(",").to_string()
     }
+}
+
+fn check_sets_disjoint(sets: &[Vec<Range>]) -> Result<(), Failure> {
+    for (index, set) in sets.iter().enumerate() {
+        for (other_index, other) in sets.iter().enumerate().skip(index + 1) {
+            if set.iter().any(|a| other.iter().any(|b| a.overlaps(b))) {
+                return Err(format!("range set {index} overlaps with {other_index}").into());
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The addresses from `first` through `last`, except for the gateway.
+fn offers_between(range: Range, first: u128, last: u128) -> impl Iterator<Item = Offer> {
+    let ips = (first..=last).map(move |n| address(range.subnet.family(), n));
+    ips.filter(move |ip| *ip != range.gateway).map(move |ip| range.offer(ip))
 }

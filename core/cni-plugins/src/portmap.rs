@@ -159,8 +159,11 @@ fn conditions(arguments: &[String]) -> Result<Vec<Match>, Failure> {
             "-d" | "--destination" => net().ok().map(|net| Match::Destination(sense, net)),
             _ => None,
         };
-        let message = || format!("unsupported condition: {option} {value}");
-        matches.push(condition.ok_or_else(|| Failure::new(Failure::UNSUPPORTED, message()))?);
+        let Some(condition) = condition else {
+            let message = format!("unsupported condition: {option} {value}");
+            return Err(Failure::new(Failure::UNSUPPORTED, message));
+        };
+        matches.push(condition);
     }
     Ok(matches)
 }
@@ -257,9 +260,14 @@ fn translations(config: &Config, mapping: &Mapping, ip: IpNet) -> Result<Vec<Rul
     let port = |port: i32| u16::try_from(port).unwrap_or_default();
     let rule = |from: Option<IpNet>, target: Target| {
         let mut matches = Vec::from([Match::Protocol(protocol)]);
-        matches.extend(from.map(|from| Match::Source(Sense::Is, from)));
-        let to = host.filter(|host| !host.is_unspecified()).map(IpNet::host);
-        matches.extend(to.map(|to| Match::Destination(Sense::Is, to)));
+        if let Some(from) = from {
+            matches.push(Match::Source(Sense::Is, from));
+        }
+        if let Some(host) = host
+            && !host.is_unspecified()
+        {
+            matches.push(Match::Destination(Sense::Is, IpNet::host(host)));
+        }
         matches.push(Match::Port(port(mapping.host_port)));
         Rule { matches, target }
     };

@@ -66,18 +66,22 @@ pub fn static_addresses(call: &Call) -> Result<Success, Failure> {
         text.split(',').map(str::trim).filter(|item| !item.is_empty())
     };
 
-    let configured = ipam
-        .addresses
-        .iter()
-        .map(|entry| ip("the 'address' field is expected to be", &entry.address, entry.gateway));
-    let from_arguments = items("IP").map(|text| ip("the 'ip' field is expected to be", text, None));
-    let mut ips = configured.chain(from_arguments).collect::<Result<Vec<_>, _>>()?;
+    let mut ips = Vec::new();
+    for entry in &ipam.addresses {
+        ips.push(ip("the 'address' field is expected to be", &entry.address, entry.gateway)?);
+    }
+    for text in items("IP") {
+        ips.push(ip("the 'ip' field is expected to be", text, None)?);
+    }
 
     for text in items("GATEWAY") {
         let gateway = knarr_api_core::ip::parse(text);
         let gateway = gateway.map_err(|_| format!("invalid gateway address: {text}"))?;
-        let in_subnet = ips.iter_mut().filter(|ip| ip.address.network().contains(gateway));
-        in_subnet.for_each(|ip| ip.gateway = Some(gateway));
+        for ip in &mut ips {
+            if ip.address.network().contains(gateway) {
+                ip.gateway = Some(gateway);
+            }
+        }
     }
 
     for overrides in [config.args.cni.ips, config.runtime.ips] {

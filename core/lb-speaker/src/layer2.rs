@@ -1,7 +1,6 @@
 //! Layer 2 mode: the addresses for which this node answers ARP and NDP.
 
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 use core::time::Duration;

@@ -327,11 +327,12 @@ impl History {
             let is_renewal = |prefix| is_alone && change.updates(prefix);
             match select {
                 Selection::WithoutRenewals(prefix) if is_renewal(prefix) => {
-                    let new = || {
-                        let prefix = Bytes::copy_from_slice(prefix);
-                        Omitted { prefix, first: revision, last: revision }
-                    };
-                    piece.omitted.get_or_insert_with(new).last = revision;
+                    let omitted = piece.omitted.get_or_insert_with(|| Omitted {
+                        prefix: Bytes::copy_from_slice(prefix),
+                        first: revision,
+                        last: revision,
+                    });
+                    omitted.last = revision;
                 }
                 Selection::Renewals(prefix) if !is_renewal(prefix) => {}
                 _ => {

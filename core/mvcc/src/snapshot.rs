@@ -257,12 +257,13 @@ impl Restore {
             Item::Change { revision, key, new } => {
                 let newest = state.history.newest().max(Revision(meta.floor.0 + 1));
                 require(revision >= newest && revision <= meta.revision)?;
-                let is_consistent =
-                    |kv: &KeyValue| kv.key == key && kv.mod_revision == revision && kv.version > 0;
-                require(new.as_ref().is_none_or(is_consistent))?;
-
-                let tombstone = || Version::gone(revision, &key);
-                let new = new.as_ref().map_or_else(tombstone, Version::of);
+                let new = match &new {
+                    Some(kv) => {
+                        require(kv.key == key && kv.mod_revision == revision && kv.version > 0)?;
+                        Version::of(kv)
+                    }
+                    None => Version::gone(revision, &key),
+                };
                 state.write(&key, |_| new);
             }
         }

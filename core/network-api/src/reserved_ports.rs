@@ -9,6 +9,7 @@
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 
 use knarr_api_core::json::elements;
 use knarr_json_core::{Value, json};
@@ -131,7 +132,7 @@ impl ReservedPorts {
         let has_external = !service["spec"]["externalIPs"][0].is_null();
         let has_node = external.any(is_node);
 
-        let mut problems = alloc::vec::Vec::new();
+        let mut problems = Vec::new();
         for port in elements(&service["spec"]["ports"]) {
             let protocol = protocol(port);
             if let Some(service_port) = number(&port["port"])

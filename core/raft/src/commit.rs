@@ -162,59 +162,72 @@ impl Raft {
     /// The effect of losing these members now, in addition to the unresponsive ones. `None` unless
     /// this member is the leader.
     pub fn loss_of(&self, lost: &[MemberId]) -> Option<Loss> {
-        let membership = self.membership();
-        let remaining = || membership.ids().filter(|id| !lost.contains(id));
-        let holds_data = |id: &MemberId| membership.role(*id) != Some(Role::Witness);
-        let after = remaining().filter(holds_data).map(|id| self.matched(id)).max().unwrap_or(0);
+        if self.state != State::Leader {
+            return None;
+        }
 
-        let responsive = || remaining().filter(|id| self.answers(*id));
+        let membership = self.membership();
+        let remaining = membership.ids().filter(|id| !lost.contains(id));
+        let data_members = remaining.filter(|id| membership.role(*id) != Some(Role::Witness));
+        let after = data_members.map(|id| self.matched(id)).max().unwrap_or(0);
+
+        if after < self.commit {
+            Some(Loss::Entries { after })
+        } else if self.can_elect_without(lost) {
+            Some(Loss::None)
+        } else {
+            Some(Loss::Availability)
+        }
+    }
+
+    /// Whether the responsive members other than `lost` could elect a leader.
+    fn can_elect_without(&self, lost: &[MemberId]) -> bool {
+        let membership = self.membership();
+        let responsive = || membership.ids().filter(|id| !lost.contains(id) && self.answers(*id));
         let candidates = responsive().filter(|id| membership.may_lead(*id));
         let best_index = candidates.map(|id| self.matched(id)).max().unwrap_or(0);
-        // Only an entry of the current term beats every stale entry in an election.
-        let is_electable =
-            best_index >= self.commit && self.log.term(best_index) == Some(self.term());
 
-        let would_vote = |id: MemberId| match self.lead.progress.get(&id).map(|peer| &peer.state) {
+        // Only an entry of the current term beats every stale entry in an election.
+        if best_index < self.commit || self.log.term(best_index) != Some(self.term()) {
+            return false;
+        }
+
+        let agrees =
+            |id| responsive().any(|other| other == id) && self.would_vote_for(id, best_index);
+        let mut open = self.log.open_memberships(self.commit);
+        open.all(|membership| membership.has_quorum(agrees))
+    }
+
+    fn would_vote_for(&self, voter: MemberId, candidate_index: u64) -> bool {
+        match self.lead.progress.get(&voter).map(|peer| &peer.state) {
             Some(ProgressState::Witness { sent_index, .. }) => {
-                self.matched(id) > 0 && *sent_index <= best_index
+                self.matched(voter) > 0 && *sent_index <= candidate_index
             }
             _ => true,
-        };
-        let agrees = |id| responsive().any(|other| other == id) && would_vote(id);
-        let mut open = self.log.open_memberships(self.commit);
-        let stays_available = is_electable && open.all(|membership| membership.has_quorum(agrees));
-
-        let loss = if after < self.commit {
-            Loss::Entries { after }
-        } else if stays_available {
-            Loss::None
-        } else {
-            Loss::Availability
-        };
-        (self.state == State::Leader).then_some(loss)
+        }
     }
 
     /// The replication status of all members; empty unless this member is the leader.
     pub fn members(&self) -> Vec<MemberStatus> {
-        let status = |id| {
-            let role = self.membership().role(id)?;
-            let progress = self.lead.progress.get(&id)?;
+        self.lead.progress.keys().filter_map(|id| self.replication_status_of(*id)).collect()
+    }
 
-            let is_caught_up =
-                role == Role::Witness || progress.match_index == self.log.last().index;
-            let lag = match is_caught_up && self.is_heard(id) {
-                true => Some(0),
-                false => progress.synced_at.map(|at| self.now.saturating_sub(at)),
-            };
+    fn replication_status_of(&self, id: MemberId) -> Option<MemberStatus> {
+        let role = self.membership().role(id)?;
+        let progress = self.lead.progress.get(&id)?;
 
-            let limit = match role {
-                Role::Learner => self.config.learner_lag,
-                Role::Voter | Role::Witness => self.config.election_timeout,
-            };
-            let is_late = lag.is_none_or(|lag| lag > limit);
-            Some(MemberStatus { id, role, match_index: self.matched(id), lag, is_late })
+        let is_caught_up = role == Role::Witness || progress.match_index == self.log.last().index;
+        let lag = if is_caught_up && self.is_heard(id) {
+            Some(0)
+        } else {
+            progress.synced_at.map(|at| self.now.saturating_sub(at))
         };
 
-        self.lead.progress.keys().filter_map(|id| status(*id)).collect()
+        let limit = match role {
+            Role::Learner => self.config.learner_lag,
+            Role::Voter | Role::Witness => self.config.election_timeout,
+        };
+        let is_late = lag.is_none_or(|lag| lag > limit);
+        Some(MemberStatus { id, role, match_index: self.matched(id), lag, is_late })
     }
 }

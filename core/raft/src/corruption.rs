@@ -114,15 +114,19 @@ fn evaluate_round(
     let majority = votes().find(|hash| votes().filter(|other| other == hash).count() >= quorum);
 
     for (id, report) in reports() {
-        let is_trusted = |id: &MemberId| alarms.get(id) != Some(&Alarm::Corrupt);
-        let is_contradicted =
-            || reports().any(|(other, theirs)| is_trusted(other) && theirs.hash != report.hash);
-        match majority {
-            Some(hash) if hash == report.hash => alarms.remove(id),
-            Some(_) => alarms.insert(*id, Alarm::Corrupt),
-            None if is_trusted(id) && is_contradicted() => alarms.insert(*id, Alarm::Mismatch),
-            None => None,
-        };
+        if majority == Some(report.hash) {
+            alarms.remove(id);
+        } else if majority.is_some() {
+            alarms.insert(*id, Alarm::Corrupt);
+        } else {
+            // Without a majority, it is unknown which side of a disagreement is corrupt.
+            let is_trusted = |id: &MemberId| alarms.get(id) != Some(&Alarm::Corrupt);
+            let is_contradicted =
+                reports().any(|(other, theirs)| is_trusted(other) && theirs.hash != report.hash);
+            if is_trusted(id) && is_contradicted {
+                alarms.insert(*id, Alarm::Mismatch);
+            }
+        }
     }
 }
 

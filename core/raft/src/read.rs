@@ -52,15 +52,8 @@ impl Raft {
     pub(crate) fn finish_reads(&mut self) {
         let local_id = self.config.id;
         let has_lease = self.has_lease();
-        let is_confirmed = |read: &Read| {
-            let Some((round, _)) = read.round else { return false };
-            let progress = &self.lead.progress;
-            let answered = |id| progress.get(&id).is_some_and(|peer| peer.beat.round >= round);
-            has_lease || self.membership().has_quorum(|id| id == local_id || answered(id))
-        };
-
-        let (done, waiting) = self.lead.reads.iter().partition(|read| is_confirmed(read));
-        let done: alloc::vec::Vec<Read> = done;
+        let (done, waiting): (alloc::vec::Vec<Read>, _) =
+            self.lead.reads.iter().partition(|read| self.is_read_confirmed(read, has_lease));
         self.lead.reads = waiting;
 
         for Read { from, context, round } in &done {
@@ -77,6 +70,14 @@ impl Raft {
         if !done.is_empty() && !self.lead.reads.is_empty() {
             self.beat();
         }
+    }
+
+    /// A read that has a heartbeat round is confirmed by the lease, or by a quorum's answers.
+    fn is_read_confirmed(&self, read: &Read, has_lease: bool) -> bool {
+        let Some((round, _)) = read.round else { return false };
+        let progress = &self.lead.progress;
+        let has_answered = |id| progress.get(&id).is_some_and(|peer| peer.beat.round >= round);
+        has_lease || self.membership().has_quorum(|id| id == self.config.id || has_answered(id))
     }
 
     /// Whether the leader holds a lease from a quorum. It holds none during a leadership transfer,

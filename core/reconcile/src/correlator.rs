@@ -165,10 +165,10 @@ impl EventCorrelator {
         let log = self.count(&key, event, now);
         // Events that are not written count, too.
         let allowance = || Allowance { left: BURST, since: now };
-        self.allowances
-            .get(&spam_key, allowance)
-            .try_spend(now)
-            .then(|| record(source, event, message, log, now))
+        if !self.allowances.get(&spam_key, allowance).try_spend(now) {
+            return None;
+        }
+        Some(record(source, event, message, log, now))
     }
 
     /// Correlates a progress report, which replaces the message of the previous one with the same

@@ -49,16 +49,16 @@ impl Definitions {
     /// A CRD's kind at its storage version, or else its first served one; `None` until the CRD is
     /// established.
     fn kind(&mut self, definition: &Value) -> Option<KindRow> {
-        let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-        let is_established =
-            |condition: &Value| condition["type"] == "Established" && condition["status"] == "True";
-        let established = list(&definition["status"]["conditions"]).iter().any(is_established);
+        let conditions = definition["status"]["conditions"].as_array()?;
+        if !conditions.iter().any(|it| it["type"] == "Established" && it["status"] == "True") {
+            return None;
+        }
 
         let spec = &definition["spec"];
-        let versions = list(&spec["versions"]);
+        let versions = spec["versions"].as_array()?;
         let mut served = versions.iter().filter(|version| version["served"] == true);
-        let version = served.clone().find(|version| version["storage"] == true);
-        let version = version.or_else(|| served.next()).filter(|_| established)?;
+        let storage_version = served.clone().find(|version| version["storage"] == true);
+        let version = storage_version.or_else(|| served.next())?;
 
         let group = spec["group"].as_str()?;
         let version = version["name"].as_str()?;

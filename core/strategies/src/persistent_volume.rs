@@ -205,7 +205,7 @@ pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 
     if spec_without(live, &mutable_fields) != spec_without(tree, &mutable_fields) {
         let detail = "spec is immutable after creation except resources.requests and \
-                          volumeAttributesClassName for bound claims";
+                      volumeAttributesClassName for bound claims";
         root.get("spec").forbidden(detail, out);
     }
 

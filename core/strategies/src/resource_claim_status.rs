@@ -296,15 +296,15 @@ fn share_id(part: &Part<'_>, out: &mut Vec<Cause>) {
 
     let uid = part.text();
     let detail = match uid.len() {
-            36 if !is_hyphenated_uuid(uid) => "error validating uid: invalid UUID format".to_string(),
-            36 if !uid.contains(|c: char| c.is_ascii_uppercase()) => return,
-            // The lengths of a UUID without hyphens, in upper case, in braces, and as a URN.
-            32 | 36 | 38 | 45 => "uid must be in RFC 4122 normalized form, \
-                                  `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal \
-                                  characters"
-                .to_string(),
-            length => format!("error validating uid: invalid UUID length: {length}"),
-        };
+        36 if !is_hyphenated_uuid(uid) => "error validating uid: invalid UUID format".to_string(),
+        36 if !uid.contains(|c: char| c.is_ascii_uppercase()) => return,
+        // The lengths of a UUID without hyphens, in upper case, in braces, and as a URN.
+        32 | 36 | 38 | 45 => "uid must be in RFC 4122 normalized form, \
+                              `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal \
+                              characters"
+            .to_string(),
+        length => format!("error validating uid: invalid UUID length: {length}"),
+    };
     part.invalid(&detail, out);
 }
 

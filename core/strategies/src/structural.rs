@@ -148,7 +148,7 @@ fn metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     let metadata = properties.key("metadata");
     if level == Level::Root && !restricts_only_names(metadata.value) {
         let detail = "must not specify anything other than name and generateName, but metadata is \
-                          implicitly specified";
+                      implicitly specified";
         metadata.forbidden(detail, out);
     }
 }

@@ -111,6 +111,7 @@ impl<'a> PublicKey<'a> {
             ECDSA => {
                 let curve = algorithm.take(OID)?;
                 let (_, size) = CURVES.into_iter().find(|(oid, _)| *oid == curve)?;
+                // An uncompressed point: the byte 4, then both coordinates.
                 let is_point = bits.len() == 1 + 2 * size.div_ceil(8) && bits[0] == 4;
                 is_point.then_some(Self::Ecdsa(size, bits))
             }

@@ -47,8 +47,11 @@ pub fn encryptor(
         recipients.push(Box::new(recipient));
     }
 
-    let encryptor = || Encryptor::with_recipients(recipients.iter().map(|it| &**it));
-    Ok((!recipients.is_empty()).then(encryptor).transpose()?)
+    if recipients.is_empty() {
+        return Ok(None);
+    }
+    let encryptor = Encryptor::with_recipients(recipients.iter().map(|it| &**it))?;
+    Ok(Some(encryptor))
 }
 
 /// Calls `write` with a stream to `out` that is encrypted if there is an encryptor.
@@ -96,24 +99,27 @@ impl Keys {
         let is_encrypted = start == MAGIC;
         let file = Cursor::new(start).chain(file);
 
-        let reason = match (is_encrypted, self.0.is_empty()) {
-            (false, true) => return Ok(Box::new(file)),
-            (false, false) => {
-                "it is not encrypted: leave out --passphrase-file and --identity-file"
+        let has_keys = !self.0.is_empty();
+        if is_encrypted && !has_keys {
+            let reason = "it is encrypted: pass --passphrase-file or --identity-file";
+            return Err(io::Error::other(reason));
+        }
+        if !is_encrypted && has_keys {
+            let reason = "it is not encrypted: leave out --passphrase-file and --identity-file";
+            return Err(io::Error::other(reason));
+        }
+        if !is_encrypted {
+            return Ok(Box::new(file));
+        }
+
+        let keys = self.0.iter().map(|key| &**key);
+        match Decryptor::new(file).and_then(|decryptor| decryptor.decrypt(keys)) {
+            Ok(plaintext) => Ok(Box::new(plaintext)),
+            Err(DecryptError::NoMatchingKeys | DecryptError::DecryptionFailed) => {
+                Err(io::Error::other("wrong passphrase or private key for this backup"))
             }
-            (true, true) => "it is encrypted: pass --passphrase-file or --identity-file",
-            (true, false) => {
-                let keys = self.0.iter().map(|key| &**key);
-                match Decryptor::new(file).and_then(|decryptor| decryptor.decrypt(keys)) {
-                    Ok(plaintext) => return Ok(Box::new(plaintext)),
-                    Err(DecryptError::NoMatchingKeys | DecryptError::DecryptionFailed) => {
-                        "wrong passphrase or private key for this backup"
-                    }
-                    Err(error) => return Err(io::Error::other(error.to_string())),
-                }
-            }
-        };
-        Err(io::Error::other(reason))
+            Err(error) => Err(io::Error::other(error.to_string())),
+        }
     }
 }
 

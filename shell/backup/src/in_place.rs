@@ -140,8 +140,8 @@ async fn revert(
     refuse_too_new(server, store, then.revision())?;
 
     let mut rollback = Rollback { store, then, encryption, has_written: false };
-    let (before, txns);
-    (before, txns, *effect) = rollback.plan().await?;
+    let (before, txns, planned_effect) = rollback.plan().await?;
+    *effect = planned_effect;
     if target.is_some() {
         refuse_undecrypted(&txns)?;
     }

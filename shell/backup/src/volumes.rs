@@ -135,7 +135,10 @@ impl Saver<'_, '_> {
             header.set_entry_type(EntryType::Link);
             self.writer.add_link(header, &name, first)
         } else {
-            self.links.extend((metadata.nlink() > 1).then(|| (inode, name.clone())));
+            if metadata.nlink() > 1 {
+                self.links.insert(inode, name.clone());
+            }
+
             let file = File::open(reopened)?;
             // The size is already in the header, even if the file shrinks.
             header.set_size(metadata.len());

@@ -174,26 +174,28 @@ fn check(call: &Call) -> Result<(), Failure> {
 fn check_limit(host: &mut Netns, dev: &Link, limit: &Limit) -> Result<(), Failure> {
     let wanted = bucket(limit);
     let mut is_configured = false;
-    let each = |bytes: &[u8]| {
-        let Some((header, rest)) = bytes.split_first_chunk::<20>() else { return };
-        if header[4..8] != dev.index.to_ne_bytes() {
-            return;
-        }
-
-        let bucket = attribute(rest, TCA_OPTIONS)
-            .and_then(|options| attribute(options, TCA_TBF_PARMS))
-            .unwrap_or_default();
-        // The rate, then the limit and the buffer.
-        is_configured |= bucket.len() == 36
-            && bucket[8..12] == wanted[8..12]
-            && bucket[24..32] == wanted[24..32];
-    };
+    let each = |message: &[u8]| is_configured |= qdisc_has_bucket(message, dev, &wanted);
 
     let dump = knarr_net::nfnetlink::F_DUMP;
     let listed = host.netlink.exchange((GET_QDISC, dump), &header(dev, 0, 0, 0), |_| {}, each);
     listed.map_err(during("list qdiscs"))?;
-    match is_configured {
-        true => Ok(()),
-        false => Err(format!("the qdisc of {} is not as configured", dev.name).into()),
+    if !is_configured {
+        return Err(format!("the qdisc of {} is not as configured", dev.name).into());
     }
+    Ok(())
+}
+
+/// Whether a dumped qdisc belongs to `dev` and has the `wanted` token bucket.
+fn qdisc_has_bucket(message: &[u8], dev: &Link, wanted: &[u8]) -> bool {
+    // The header is a `struct tcmsg`.
+    let Some((header, rest)) = message.split_first_chunk::<20>() else { return false };
+    if header[4..8] != dev.index.to_ne_bytes() {
+        return false;
+    }
+
+    let bucket = attribute(rest, TCA_OPTIONS)
+        .and_then(|options| attribute(options, TCA_TBF_PARMS))
+        .unwrap_or_default();
+    // The rate, then the limit and the buffer.
+    bucket.len() == 36 && bucket[8..12] == wanted[8..12] && bucket[24..32] == wanted[24..32]
 }

@@ -41,6 +41,7 @@ pub(crate) fn make_veth(
 ) -> Result<(Link, Link), Failure> {
     let mac = if mac.is_empty() { new_mac()? } else { read_mac(mac)? };
     let host_mac = new_mac()?;
+    // Retry if the random name of the host's end is taken.
     loop {
         let peer = random_name()?;
         let put_mtu = |out: &mut Messages| {
@@ -121,13 +122,11 @@ pub(crate) fn configure(
         settle(netns, &dev)?;
     }
 
-    let gateway = |family| {
-        let mut gateways = result.ips.iter().filter_map(|ip| ip.gateway);
-        gateways.find(|gateway| Family::of(*gateway) == family)
-    };
     for route in &result.routes {
-        let gw = route.gw.or_else(|| gateway(Family::of(route.dst.address)));
-        netns.add_route(&dev, &Route { gw, ..route.clone() })?;
+        let family = Family::of(route.dst.address);
+        let mut gateways = result.ips.iter().filter_map(|ip| ip.gateway);
+        let default_gateway = gateways.find(|gateway| Family::of(*gateway) == family);
+        netns.add_route(&dev, &Route { gw: route.gw.or(default_gateway), ..route.clone() })?;
     }
     Ok(())
 }
@@ -233,18 +232,23 @@ pub(crate) fn check(call: &Call, kind: &str) -> Result<(), Failure> {
         }
     }
 
+    check_routes_exist(&mut netns, &result.routes)
+}
+
+fn check_routes_exist(netns: &mut Netns, expected: &[Route]) -> Result<(), Failure> {
     for family in Family::ALL {
         let routes = netns.routes(family)?;
-        for route in result.routes.iter().filter(|r| Family::of(r.dst.address) == family) {
-            let is_same = |present: &KernelRoute| {
-                let Route { dst, gw, .. } = present.route;
-                dst == route.dst && route.gw.is_none_or(|wanted| gw == Some(wanted))
-            };
-            if !routes.iter().any(is_same) {
+        for route in expected.iter().filter(|route| Family::of(route.dst.address) == family) {
+            if !routes.iter().any(|present| satisfies_route(present, route)) {
                 let dst = route.dst;
                 return Err(format!("Expected Route {dst} not found in routing table").into());
             }
         }
     }
     Ok(())
+}
+
+fn satisfies_route(present: &KernelRoute, expected: &Route) -> bool {
+    let Route { dst, gw, .. } = present.route;
+    dst == expected.dst && (expected.gw.is_none() || gw == expected.gw)
 }

@@ -76,14 +76,7 @@ impl<'a> Ipam<'a> {
 
     /// Runs an external plugin, without a shell and with this process's environment.
     fn run(&self, command: Command) -> Result<Success, Failure> {
-        let is_file_name = !self.kind.contains('/') && self.kind != "." && self.kind != "..";
-        let mut paths = self.call.path.split(':').map(|dir| Path::new(dir).join(self.kind));
-        let path = paths.find(|path| is_file_name && path.is_file()).ok_or_else(|| {
-            let dirs = self.call.path.replace(':', " ");
-            format!("failed to find plugin {:?} in path [{dirs}]", self.kind)
-        })?;
-
-        let mut program = Program::new(path);
+        let mut program = Program::new(self.find_executable()?);
         program.env("CNI_COMMAND", command.word());
         program.stdin(Stdio::piped()).stdout(Stdio::piped());
         let failed = |error: std::io::Error| format!("plugin {:?}: {error}", self.kind);
@@ -107,5 +100,18 @@ impl<'a> Ipam<'a> {
         let code = response["code"].as_u64().and_then(|code| u32::try_from(code).ok());
         let failure = Failure::new(code.unwrap_or(999), field("msg"));
         Err(Failure { details: field("details"), ..failure })
+    }
+
+    fn find_executable(&self) -> Result<std::path::PathBuf, Failure> {
+        let is_file_name = !self.kind.contains('/') && self.kind != "." && self.kind != "..";
+        for dir in self.call.path.split(':') {
+            let path = Path::new(dir).join(self.kind);
+            if is_file_name && path.is_file() {
+                return Ok(path);
+            }
+        }
+
+        let dirs = self.call.path.replace(':', " ");
+        Err(format!("failed to find plugin {:?} in path [{dirs}]", self.kind).into())
     }
 }

@@ -43,7 +43,9 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let _lock = lock(call)?;
     let mut netns = Netns::open(&call.netns)?;
     if let Some(table) = config.table {
-        ips.iter().try_for_each(|ip| netns.add_rule(ip.address.address, table))?;
+        for ip in &ips {
+            netns.add_rule(ip.address.address, table)?;
+        }
         return Ok(result);
     }
 
@@ -52,10 +54,12 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let mut routes = Vec::new();
     for family in Family::ALL {
         used_tables.extend(netns.rules(family)?.into_iter().map(|(_, table)| table));
-        let family_routes = netns.routes(family)?;
-        used_tables.extend(family_routes.iter().filter_map(|it| it.route.table));
-        let main = family_routes.into_iter().filter(|it| it.route.table == Some(MAIN_TABLE));
-        routes.extend(main.filter(|it| it.dev == dev.index));
+        for existing in netns.routes(family)? {
+            used_tables.extend(existing.route.table);
+            if existing.route.table == Some(MAIN_TABLE) && existing.dev == dev.index {
+                routes.push(existing);
+            }
+        }
     }
 
     let mut free = (FIRST_TABLE..).filter(|table| !used_tables.contains(table));
@@ -84,16 +88,16 @@ fn own_table(
     }
 
     let net = ip.address.network();
-    let of_address = |existing: &&KernelRoute| {
+    for existing in routes {
         let KernelRoute { route, source, .. } = existing;
-        let in_subnet = |ip: &std::net::IpAddr| net.contains(*ip);
         let is_direct = source.is_none() && route.gw.is_none();
-        is_direct || source.iter().chain(&route.gw).any(in_subnet)
-    };
+        let uses_subnet = source.is_some_and(|ip| net.contains(ip))
+            || route.gw.is_some_and(|ip| net.contains(ip));
 
-    for existing in routes.iter().filter(of_address) {
-        let route = Route { table: Some(table), ..existing.route.clone() };
-        netns.replace_route(dev, &KernelRoute { route, ..existing.clone() })?;
+        if is_direct || uses_subnet {
+            let route = Route { table: Some(table), ..route.clone() };
+            netns.replace_route(dev, &KernelRoute { route, ..existing.clone() })?;
+        }
     }
     Ok(())
 }

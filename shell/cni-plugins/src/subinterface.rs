@@ -119,17 +119,7 @@ fn make(
     let parent_path = if config.link_in_container { call.netns.as_str() } else { "" };
     let mut parent_netns =
         if parent_path.is_empty() { Netns::host()? } else { Netns::open(parent_path)? };
-    let parent = match (&*config.master, previous) {
-        ("", Some(previous)) => match &previous.interfaces[..] {
-            [only] if !only.name.is_empty() => parent_netns.link(&only.name)?,
-            _ => {
-                let message = "chained master failure. PrevResult lacks a single named interface";
-                return Err(message.into());
-            }
-        },
-        ("", None) => default_link(&mut parent_netns)?,
-        (name, _) => parent_netns.link(name)?,
-    };
+    let parent = find_parent_link(&mut parent_netns, &config.master, previous)?;
 
     let mtu = config.link.mtu;
     if mtu > parent.mtu {
@@ -146,7 +136,9 @@ fn make(
         if mtu != 0 {
             out.put(link::MTU, &mtu.to_ne_bytes());
         }
-        mac.iter().for_each(|mac| out.put(link::MAC, mac));
+        if let Some(mac) = &mac {
+            out.put(link::MAC, mac);
+        }
     };
 
     let created =
@@ -158,6 +150,23 @@ fn make(
     let renamed = netns.change(&dev, (0, 0), |out| out.text(link::NAME, &call.interface));
     renamed.inspect_err(|_| drop(netns.delete(&name)))?;
     netns.link(&call.interface)
+}
+
+/// The link called `master`, else the previous plugin's only interface, else the default link.
+fn find_parent_link(
+    netns: &mut Netns,
+    master: &str,
+    previous: Option<&Success>,
+) -> Result<Link, Failure> {
+    if !master.is_empty() {
+        return netns.link(master);
+    }
+
+    let Some(previous) = previous else { return default_link(netns) };
+    match &previous.interfaces[..] {
+        [only] if !only.name.is_empty() => netns.link(&only.name),
+        _ => Err("chained master failure. PrevResult lacks a single named interface".into()),
+    }
 }
 
 /// The link of the default route.

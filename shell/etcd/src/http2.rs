@@ -326,20 +326,20 @@ impl http_body::Body for Received {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self(stream, metering) = &mut *self;
         let broken = |error: h2::Error| Status::from_error(Box::new(error));
-        if let Some(data) = ready!(self.0.poll_data(cx)) {
-            let data = data.and_then(|data| {
-                self.0.flow_control().release_capacity(data.len())?;
-                if let Some((calls, meter)) = &mut self.1 {
-                    meter.take(&data, |length| calls.received(length));
-                }
-                Ok(Frame::data(data))
-            });
-            return Poll::Ready(Some(data.map_err(broken)));
+
+        if let Some(data) = ready!(stream.poll_data(cx)) {
+            let data = data.map_err(broken)?;
+            stream.flow_control().release_capacity(data.len()).map_err(broken)?;
+            if let Some((calls, meter)) = metering {
+                meter.take(&data, |length| calls.received(length));
+            }
+            return Poll::Ready(Some(Ok(Frame::data(data))));
         }
 
-        let trailers = ready!(self.0.poll_trailers(cx)).map_err(broken);
-        Poll::Ready(trailers.transpose().map(|trailers| trailers.map(Frame::trailers)))
+        let trailers = ready!(stream.poll_trailers(cx)).map_err(broken)?;
+        Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {

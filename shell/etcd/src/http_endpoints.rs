@@ -77,18 +77,7 @@ impl EtcdServer {
     /// Serves `/health`. Alarms can be excluded, but a disk failure cannot. `CORRUPT` counts only
     /// on the member that has stopped serving, so that probes do not take the healthy ones down.
     fn health(&self, query: &str) -> Page {
-        let is_relevant =
-            |alarm: &AlarmType| *alarm != AlarmType::Corrupt || self.store.is_corrupt();
-        let alarms = self.alarms().into_iter().map(|alarm| alarm.alarm()).filter(is_relevant);
-        let alarms = alarms.map(|alarm| alarm.as_str_name());
-        let mut alarms =
-            alarms.filter(|name| !values(query, "exclude").any(|value| value == *name));
-
-        let reason = self.failed().or_else(|| alarms.next().map(|name| format!("ALARM {name}")));
-        // A serializable check needs no leader.
-        let needs_leader = values(query, "serializable").all(|value| value != "true");
-        let reason = reason.or_else(|| self.without_leader().filter(|_| needs_leader));
-
+        let reason = self.unhealthy_reason(query);
         let is_healthy = reason.is_none();
         self.metrics.healthy[usize::from(!is_healthy)].fetch_add(1, Ordering::Relaxed);
 
@@ -96,6 +85,25 @@ impl EtcdServer {
         let body =
             knarr_json_core::json!({ "health": health, "reason": reason.unwrap_or_default() });
         (code, "application/json", body.to_string())
+    }
+
+    fn unhealthy_reason(&self, query: &str) -> Option<String> {
+        if let Some(failure) = self.failed() {
+            return Some(failure);
+        }
+
+        for raised in self.alarms() {
+            let name = raised.alarm().as_str_name();
+            let is_relevant = raised.alarm() != AlarmType::Corrupt || self.store.is_corrupt();
+            let is_excluded = values(query, "exclude").any(|value| value == name);
+            if is_relevant && !is_excluded {
+                return Some(format!("ALARM {name}"));
+            }
+        }
+
+        // A serializable check needs no leader.
+        let is_serializable = values(query, "serializable").any(|value| value == "true");
+        if is_serializable { None } else { self.without_leader() }
     }
 
     /// Runs all checks but the excluded ones, or only the named one. Failures are always listed.

@@ -96,17 +96,20 @@ impl Lease for Leases {
         self.0.authorize(&self.0.auth(), &caller, &needs)?;
 
         let header = self.0.header_now();
-        let not_found = pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
         let remaining = self.0.store.lease_left(LeaseId(id)).await.map_err(failed)?;
-        Ok(Response::new(remaining.map_or(not_found, |(millis, granted_ttl)| {
-            pb::LeaseTimeToLiveResponse {
-                header,
-                id,
-                ttl: signed(millis / 1000),
-                granted_ttl,
-                keys: needs.into_iter().map(|need| need.range.start).collect(),
-            }
-        })))
+        let Some((millis, granted_ttl)) = remaining else {
+            let not_found =
+                pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
+            return Ok(Response::new(not_found));
+        };
+
+        Ok(Response::new(pb::LeaseTimeToLiveResponse {
+            header,
+            id,
+            ttl: signed(millis / 1000),
+            granted_ttl,
+            keys: needs.into_iter().map(|need| need.range.start).collect(),
+        }))
     }
 
     async fn lease_leases(

@@ -78,11 +78,10 @@ impl Authorizer {
             spec[if key == "username" { "user" } else { key }] = value.clone();
         }
 
-        let ttl = |answer: &Value| match answer["allowed"] == true {
-            true => ALLOWED_HOLDS,
-            false => REFUSED_HOLDS,
-        };
-        Ok(self.review(client, ACCESS_REVIEWS, &spec, ttl).await?["allowed"] == true)
+        let is_allowed = |answer: &Value| answer["allowed"] == true;
+        let ttl = |answer: &Value| if is_allowed(answer) { ALLOWED_HOLDS } else { REFUSED_HOLDS };
+        let answer = self.review(client, ACCESS_REVIEWS, &spec, ttl).await?;
+        Ok(is_allowed(&answer))
     }
 
     /// The UserInfo of a token.

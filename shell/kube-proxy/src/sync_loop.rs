@@ -205,8 +205,8 @@ impl Proxy {
     /// reserved port.
     fn forget_flows(&mut self, changed: &BTreeSet<Key>) {
         let has_udp_port = |key: &&Key| {
-            let ports = self.services.get(key).into_iter().flat_map(|service| &service.ports);
-            ports.into_iter().any(|port| port.protocol == Protocol::Udp)
+            let Some(service) = self.services.get(key) else { return false };
+            service.ports.iter().any(|port| port.protocol == Protocol::Udp)
         };
         let changed: Vec<&Key> = changed.iter().filter(has_udp_port).collect();
 

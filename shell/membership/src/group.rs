@@ -361,9 +361,13 @@ impl MemberConfig {
             // diverged.
             superseded.salvage(&dir, &config, &admitted)?;
         }
+
         let store =
             Store::join(disk, Arc::new(SystemClock::default()), config, group).map_err(unusable)?;
-        superseded.map_or(Ok(()), |superseded| superseded.finish())?;
+        if let Some(superseded) = superseded {
+            superseded.finish()?;
+        }
+
         let peer_addresses =
             others.iter().map(|(id, member)| Ok((*id, addresses(&member.peer_urls)?)));
         peers.set(peer_addresses.collect::<Result<_, Error>>()?, []);
@@ -430,28 +434,20 @@ impl MemberConfig {
     fn tls(&self, ca_dir: Option<&Path>) -> Result<PeerTls, Error> {
         let Some(dir) = ca_dir else { return PeerTls::of(self) };
 
-        let is_plaintext = |url: &&ListenUrl| match url {
-            ListenUrl::Tcp { secure, .. } => !secure,
-            ListenUrl::Unix(_) => false,
-        };
+        let is_plaintext = |url: &&ListenUrl| matches!(url, ListenUrl::Tcp { secure: false, .. });
         if let Some(url) = self.listen_peer_urls.iter().find(is_plaintext) {
             return Err(Error::Config(format!(
                 "--listen-peer-urls {url} would give unauthenticated clients full access to the \
                  cluster; use https://"
             )));
         }
-
-        match self.peer_cert_file {
-            Some(_) => PeerTls::of(self),
-            None => {
-                let advertised =
-                    self.initial_advertise_peer_urls.iter().flat_map(|url| url.parse());
-                PeerTls::made(
-                    dir,
-                    &advertised.chain(self.listen_peer_urls.clone()).collect::<Vec<_>>(),
-                )
-            }
+        if self.peer_cert_file.is_some() {
+            return PeerTls::of(self);
         }
+
+        let advertised = self.initial_advertise_peer_urls.iter().filter_map(|url| url.parse().ok());
+        let urls: Vec<ListenUrl> = advertised.chain(self.listen_peer_urls.clone()).collect();
+        PeerTls::made(dir, &urls)
     }
 
     /// Determines the identity and peers of a member with an empty data directory.

@@ -41,7 +41,9 @@ pub fn process_page() -> String {
 
     let mut page = Page::default();
     for (metric, value) in samples {
-        value.into_iter().for_each(|value| page.sample(metric, &[], value));
+        if let Some(value) = value {
+            page.sample(metric, &[], value);
+        }
     }
     page.into_text()
 }

@@ -70,7 +70,9 @@ fn put_tuple(out: &mut Messages, direction: u16, protocol: u8, [from, to]: Tuple
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     };
-    let (source, destination) = if from.0.is_ipv4() {
+    let (source_ip, source_port) = from;
+    let (destination_ip, destination_port) = to;
+    let (source, destination) = if source_ip.is_ipv4() {
         (CTA_IP_V4_SRC, CTA_IP_V4_DST)
     } else {
         (CTA_IP_V6_SRC, CTA_IP_V6_DST)
@@ -78,13 +80,13 @@ fn put_tuple(out: &mut Messages, direction: u16, protocol: u8, [from, to]: Tuple
 
     out.nest(direction, |out| {
         out.nest(CTA_TUPLE_IP, |out| {
-            out.put(source, &octets(&from.0));
-            out.put(destination, &octets(&to.0));
+            out.put(source, &octets(&source_ip));
+            out.put(destination, &octets(&destination_ip));
         });
         out.nest(CTA_TUPLE_PROTO, |out| {
             out.put(CTA_PROTO_NUM, &[protocol]);
-            out.put(CTA_PROTO_SRC_PORT, &from.1.to_be_bytes());
-            out.put(CTA_PROTO_DST_PORT, &to.1.to_be_bytes());
+            out.put(CTA_PROTO_SRC_PORT, &source_port.to_be_bytes());
+            out.put(CTA_PROTO_DST_PORT, &destination_port.to_be_bytes());
         });
     });
 }

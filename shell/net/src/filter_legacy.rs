@@ -71,8 +71,14 @@ pub(crate) fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     entries[NAME_LENGTH..NAME_LENGTH + 4].copy_from_slice(&info[SIZE_AT..]);
     get(&socket, family, GET_ENTRIES, &mut entries)?;
 
-    let policies = [1, 2].map(|hook| ENTRIES_AT + u32_at(UNDERFLOW_AT + 4 * hook) + verdict_at);
-    info.extend(policies.iter().filter_map(|offset| entries.get(*offset..offset + 4)).flatten());
+    let hooks = [libc::NF_INET_LOCAL_IN as usize, libc::NF_INET_FORWARD as usize];
+    let verdict_offsets =
+        hooks.map(|hook| ENTRIES_AT + u32_at(UNDERFLOW_AT + 4 * hook) + verdict_at);
+    for offset in verdict_offsets {
+        if let Some(verdict) = entries.get(offset..offset + 4) {
+            info.extend_from_slice(verdict);
+        }
+    }
     Ok(info)
 }
 

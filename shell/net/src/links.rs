@@ -109,8 +109,10 @@ fn host_route(route: &Route) -> Option<(IpAddr, u32)> {
 impl Network {
     /// Reads all links, with the sysctls that `kept` has.
     async fn observe(&self, kept: &BTreeMap<String, KeptLink>) -> Result<Observed, NetError> {
-        let entry = |link: &Link| (link.index, (link.name.clone(), link.master, link_state(link)));
-        let mut links: BTreeMap<u32, _> = self.all_links().await?.iter().map(entry).collect();
+        let mut links = BTreeMap::new();
+        for link in &self.all_links().await? {
+            links.insert(link.index, (link.name.clone(), link.master, link_state(link)));
+        }
         for assigned in self.all_addresses().await? {
             let Some((_, _, state)) = links.get_mut(&assigned.link) else { continue };
             state.addresses.extend([assigned.address]);
@@ -127,12 +129,14 @@ impl Network {
         let routes = routes.iter().filter_map(host_route);
         let routes = routes.filter_map(|(ip, link)| Some((ip, name_of(link)?))).collect();
 
-        let complete = |(name, bridge, state): &(String, u32, LinkState)| {
+        let mut states = BTreeMap::new();
+        for (name, bridge, state) in links.values() {
             let wanted = kept.get(name).into_iter().flat_map(|link| &link.spec.sysctls);
             let sysctls = wanted.copied().filter(|sysctl| sysctl_holds(name, *sysctl)).collect();
-            (name.clone(), LinkState { bridge: name_of(*bridge), sysctls, ..state.clone() })
-        };
-        Ok(Observed { links: links.values().map(complete).collect(), routes })
+            let state = LinkState { bridge: name_of(*bridge), sysctls, ..state.clone() };
+            states.insert(name.clone(), state);
+        }
+        Ok(Observed { links: states, routes })
     }
 
     pub(crate) async fn apply(
@@ -311,11 +315,10 @@ impl Network {
         let mut reported = Vec::new();
 
         loop {
-            let failed = |error: NetError| Outcome {
-                failures: vec![error.to_string()],
-                ..Outcome::default()
+            let outcome = match self.repair_all().await {
+                Ok(outcome) => outcome,
+                Err(error) => Outcome { failures: vec![error.to_string()], ..Outcome::default() },
             };
-            let outcome = self.repair_all().await.unwrap_or_else(failed);
 
             if !outcome.restored.is_empty() {
                 monitor.count_repair();
@@ -330,18 +333,22 @@ impl Network {
             }
             reported = outcome.failures;
 
-            let is_relevant = |change| match change {
-                KernelChange::Link | KernelChange::AddressRemoved | KernelChange::Sysctl => true,
-                KernelChange::Route { protocol, prefix } => {
-                    protocol != KERNEL_PROTOCOL && matches!(prefix, 32 | 128)
-                }
-                KernelChange::Neighbour { link } => self.has_peers(link),
-                KernelChange::AddressAdded { .. } | KernelChange::Firewall => false,
-            };
+            let is_relevant = |change| self.may_affect_links(change);
             tokio::select! {
                 () = monitor.next(is_relevant) => {}
                 () = self.sysctl_drift() => {}
             }
+        }
+    }
+
+    fn may_affect_links(&self, change: KernelChange) -> bool {
+        match change {
+            KernelChange::Link | KernelChange::AddressRemoved | KernelChange::Sysctl => true,
+            KernelChange::Route { protocol, prefix } => {
+                protocol != KERNEL_PROTOCOL && matches!(prefix, 32 | 128)
+            }
+            KernelChange::Neighbour { link } => self.has_peers(link),
+            KernelChange::AddressAdded { .. } | KernelChange::Firewall => false,
         }
     }
 }

@@ -74,14 +74,13 @@ impl Uplink {
                 .map_err(during("create a network namespace"))?;
             let links = connect(&node, seat)?;
 
-            let on_gateway = |port| SocketAddrV4::new(gateway, port);
-            let marked = [(Handshake::Accept, RELAY_PORT), (Handshake::Refuse, CLOSED_PORT)];
-            nft::load_uplink_table(
-                on_gateway(RELAY_PORT),
-                &marked.map(|(it, to)| (it as u32, on_gateway(to))),
-            )
-            .map_err(during("load nftables rules"))?;
-            Self::open(on_gateway(RELAY_PORT), links).map_err(during("open the uplink's sockets"))
+            let relay = SocketAddrV4::new(gateway, RELAY_PORT);
+            let closed = SocketAddrV4::new(gateway, CLOSED_PORT);
+            let targets_by_mark =
+                [(Handshake::Accept as u32, relay), (Handshake::Refuse as u32, closed)];
+            nft::load_uplink_table(relay, &targets_by_mark)
+                .map_err(during("load nftables rules"))?;
+            Self::open(relay, links).map_err(during("open the uplink's sockets"))
         };
 
         inside(&node, create).map_err(during("enter a network namespace"))?

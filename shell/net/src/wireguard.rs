@@ -104,21 +104,11 @@ impl Device {
 
         let mut public_key = None;
         let mut peers = Handshakes::new();
-        let key = |value: &[u8]| value.try_into().ok().map(PublicKey);
         self.socket.exchange(&request, |answer| {
             for (kind, value) in attributes(answer) {
                 match kind {
-                    device::PUBLIC_KEY => public_key = key(value),
-                    device::PEERS => attributes(value).for_each(|(_, entry)| {
-                        let field = |wanted| Some(attributes(entry).find(|it| it.0 == wanted)?.1);
-                        let Some(key) = field(peer::KEY).and_then(key) else { return };
-                        // A peer that continues in the next message has only its key there.
-                        let handshake_time =
-                            field(peer::LAST_HANDSHAKE).and_then(<[u8]>::first_chunk);
-                        peers
-                            .entry(key)
-                            .or_insert(handshake_time.copied().map_or(0, u64::from_ne_bytes));
-                    }),
+                    device::PUBLIC_KEY => public_key = parse_key_attribute(value),
+                    device::PEERS => read_handshakes(value, &mut peers),
                     _ => {}
                 }
             }
@@ -149,12 +139,11 @@ impl Device {
         let (_, handshakes) = self.keys()?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let endpoint = |peer: &Peer| {
-            let is_learned = peer.is_across_nat
-                && handshakes
-                    .get(&peer.key)
-                    .is_some_and(|seconds| *seconds > 0 && now.abs_diff(*seconds) < SESSION)
-                && previous.get(&peer.key).is_none_or(|old| *old == peer.endpoint);
-            (!is_learned).then_some(peer.endpoint)
+            let last_handshake = handshakes.get(&peer.key).copied().unwrap_or(0);
+            let has_session = last_handshake > 0 && now.abs_diff(last_handshake) < SESSION;
+            let is_unchanged = previous.get(&peer.key).is_none_or(|old| *old == peer.endpoint);
+            let keeps_learned = peer.is_across_nat && has_session && is_unchanged;
+            if keeps_learned { None } else { Some(peer.endpoint) }
         };
 
         let removed = handshakes.keys().filter(|key| peers.iter().all(|peer| peer.key != **key));
@@ -175,6 +164,23 @@ impl Device {
             })?;
         }
         Ok(())
+    }
+}
+
+fn parse_key_attribute(value: &[u8]) -> Option<PublicKey> {
+    value.try_into().ok().map(PublicKey)
+}
+
+fn read_handshakes(peer_list: &[u8], handshakes: &mut Handshakes) {
+    for (_, entry) in attributes(peer_list) {
+        let field =
+            |wanted| attributes(entry).find(|(kind, _)| *kind == wanted).map(|(_, value)| value);
+        let Some(key) = field(peer::KEY).and_then(parse_key_attribute) else { continue };
+        let time = field(peer::LAST_HANDSHAKE).and_then(<[u8]>::first_chunk);
+        let seconds = time.copied().map_or(0, u64::from_ne_bytes);
+
+        // A peer that continues in the next message has only its key there.
+        handshakes.entry(key).or_insert(seconds);
     }
 }
 

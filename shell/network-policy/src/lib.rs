@@ -303,19 +303,25 @@ impl Enforcer {
             (_, false) => self.load().map(|()| self.loaded = Loaded::Table),
         };
 
-        self.retry = result.err().map(|error| {
+        if let Err(error) = result {
             warn!(%error, "failed to update network policy rules; will reload them in full");
             self.loaded = Loaded::Unknown;
-            tokio::time::Instant::now() + RETRY
-        });
+            self.retry = Some(tokio::time::Instant::now() + RETRY);
+            return;
+        }
 
-        if self.retry.is_none() {
-            let is_done = |(addresses, ready): &mut (Vec<IpAddr>, oneshot::Sender<()>)| {
-                ready.is_closed() || addresses.iter().all(|it| self.bridges.is_filtered(*it))
-            };
+        self.retry = None;
+        self.release_filtered_pods();
+    }
+
+    /// Notifies the waiting Pods whose addresses are all filtered now.
+    fn release_filtered_pods(&mut self) {
+        let is_done = |(addresses, ready): &mut (Vec<IpAddr>, oneshot::Sender<()>)| {
+            ready.is_closed() || addresses.iter().all(|it| self.bridges.is_filtered(*it))
+        };
+        for (_, ready) in self.waiting.extract_if(.., is_done) {
             // Sending fails harmlessly if the Pod's worker has given up.
-            let released = self.waiting.extract_if(.., is_done);
-            released.for_each(|(_, ready)| ready.send(()).unwrap_or_default());
+            ready.send(()).ok();
         }
     }
 }

@@ -205,6 +205,7 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
             continue;
         }
 
+        // An empty record ends the file.
         let term = record.term;
         let keyspace = restore.finish().map_err(|error| damaged(offset, &error.to_string()))?;
         if keyspace.index() != index {

@@ -94,7 +94,9 @@ impl Past {
         files: impl IntoIterator<Item = (String, Vec<u8>)>,
     ) -> Result<Self, RestoreError> {
         let mut state = Restore::new();
-        items.into_iter().try_for_each(|item| state.push(item)).map_err(RestoreError::Items)?;
+        for item in items {
+            state.push(item).map_err(RestoreError::Items)?;
+        }
         let keyspace = state.finish().map_err(RestoreError::Items)?;
 
         let disk = SimDisk::default();
@@ -105,13 +107,13 @@ impl Past {
             file.map_err(RestoreError::Io)?;
         }
 
-        let open = |identity| {
+        let mut archive = None;
+        if let Some(identity) = identity {
             let config = ArchiveConfig { bytes: u64::MAX, ..ArchiveConfig::default() };
-            let floor = keyspace.floor();
             let disk: Arc<dyn Disk> = Arc::new(disk);
-            Archive::open(&disk, identity, config, floor, Access::Reader).map(Arc::new)
-        };
-        let archive = identity.map(open).transpose().map_err(RestoreError::Io)?;
+            let opened = Archive::open(&disk, identity, config, keyspace.floor(), Access::Reader);
+            archive = Some(Arc::new(opened.map_err(RestoreError::Io)?));
+        }
         Ok(Self { keyspace: Arc::new(RwLock::new(keyspace)), archive })
     }
 

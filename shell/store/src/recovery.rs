@@ -89,6 +89,7 @@ pub(crate) fn read(
     }
 
     let mut replay = Replay::begin(&**disk, &files, config)?;
+    // Start with the segment that holds the next record.
     let needed = files.segments.partition_point(|&first| first <= replay.records.next());
     let segments = &files.segments[needed.saturating_sub(1)..];
 

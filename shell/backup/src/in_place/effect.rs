@@ -63,8 +63,11 @@ impl Effect {
     /// Records what the replacement of a stored PersistentVolume means for its data.
     fn add_volume(&mut self, current: Option<&[u8]>, restored: Option<&[u8]>) {
         let restored_directory = restored.and_then(directory);
-        let orphan = current.and_then(directory);
-        self.orphans.extend(orphan.filter(|path| Some(path) != restored_directory.as_ref()));
+        if let Some(path) = current.and_then(directory)
+            && Some(&path) != restored_directory.as_ref()
+        {
+            self.orphans.push(path);
+        }
 
         let parse = |stored: &[u8]| serde_json::from_slice::<Value>(stored).ok();
         let Some(restored) = restored.and_then(parse) else { return };

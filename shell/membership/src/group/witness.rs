@@ -72,7 +72,9 @@ impl MemberConfig {
         let peers = Peers::new(local_member, self.caller(), tls.clone());
         peers.set(reachable(&others), []);
         let (inbox, failed) = store.map_err(unusable)?.run(clock, peers.clone())?;
-        superseded.map_or(Ok(()), |superseded| superseded.forget())?;
+        if let Some(superseded) = superseded {
+            superseded.forget()?;
+        }
 
         let mut served = JoinSet::new();
         for (listener, is_secure) in listeners {

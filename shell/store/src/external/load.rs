@@ -53,7 +53,8 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
         let answer = match link.range(page.clone()).await {
             // Large values may follow small ones: the page timed out or was refused.
             Err(StoreError::Unreachable(_) | StoreError::Etcd(_)) if size > MIN_PAGE => {
-                (size, max_size) = (MIN_PAGE, MIN_PAGE.max(size / 4));
+                max_size = MIN_PAGE.max(size / 4);
+                size = MIN_PAGE;
                 continue;
             }
             answer => answer?,
@@ -78,9 +79,9 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
         for kv in answer.kvs.into_iter().filter_map(|kv| scope.key_value(kv)) {
             push(&mut restore, Item::Base(Version::of(&kv)))?;
         }
-        match last_key.filter(|_| answer.more) {
-            Some(last_key) => page.key = [&last_key[..], b"\0"].concat().into(),
-            None => break,
+        match last_key {
+            Some(last_key) if answer.more => page.key = [&last_key[..], b"\0"].concat().into(),
+            _ => break,
         }
     }
 

@@ -99,9 +99,9 @@ pub(super) fn first_commands(
     let epoch = Bytes::from(format!("{EPOCHS}{:016x}", start.term.0));
     let advance = Bytes::from(format!("{ADVANCES}{:016x}", start.term.0));
     let setting = |key: &Bytes| state.settings().get(key).and_then(number::<u64>);
-    let noted = setting(&epoch);
+    let recorded_shared = setting(&epoch);
 
-    let target = setting(&advance).or(noted.map(|shared| shared + BUMP));
+    let target = setting(&advance).or(recorded_shared.map(|shared| shared + BUMP));
     if target.is_some_and(|target| state.revision().0 >= target) {
         return Vec::new();
     }
@@ -109,17 +109,18 @@ pub(super) fn first_commands(
     let revision = state.revision().after_recovery(wall_ms);
     let version = agreed(state).unwrap_or(0).max(KNOWS_ADVANCE);
     let mut entries = vec![
-        (epoch, Some(noted.unwrap_or(shared.0).to_string().into())),
+        (epoch, Some(recorded_shared.unwrap_or(shared.0).to_string().into())),
         (advance, Some(revision.0.to_string().into())),
         (VERSION, Some(version.to_string().into())),
     ];
 
     // A member whose removal has not taken effect must be fenced like the others.
-    let leaving_keys =
-        previous.into_iter().flat_map(Membership::ids).map(|id| setting_key(LEAVING, id));
-    entries.extend(
-        leaving_keys.filter(|key| state.settings().get(key).is_some()).map(|key| (key, None)),
-    );
+    for id in previous.into_iter().flat_map(Membership::ids) {
+        let key = setting_key(LEAVING, id);
+        if state.settings().get(&key).is_some() {
+            entries.push((key, None));
+        }
+    }
 
     let settings = Command::Settings(Change { expect: state.settings().version(), entries });
     vec![settings, Command::Advance { revision }]

@@ -250,10 +250,6 @@ impl Member {
             self.forwarded.clear();
         }
 
-        let tickets_of = |commands: &[Bytes]| -> Vec<u64> {
-            let parts = commands.iter().filter_map(|command| waiting::parts(command));
-            parts.map(|(_, ticket, _)| ticket).collect()
-        };
         if self.raft.term() != term {
             let tickets = tickets_of(&proposal.commands);
             self.network.send(from, Frame::Declined(term, tickets).encode());
@@ -261,8 +257,12 @@ impl Member {
         }
 
         let new = self.forwarded.deduplicate(from, proposal);
+        if new.is_empty() {
+            return;
+        }
+
         let tickets = tickets_of(&new);
-        if new.is_empty() || self.takes_commands(engine) && self.raft.propose(now, new).is_ok() {
+        if self.takes_commands(engine) && self.raft.propose(now, new).is_ok() {
             return;
         }
 
@@ -757,6 +757,11 @@ impl Member {
     pub(super) fn is_leader(&self) -> bool {
         self.raft.state() == State::Leader
     }
+}
+
+fn tickets_of(commands: &[Bytes]) -> Vec<u64> {
+    let parts = commands.iter().filter_map(|command| waiting::parts(command));
+    parts.map(|(_, ticket, _)| ticket).collect()
 }
 
 impl Writes {

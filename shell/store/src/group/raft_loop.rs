@@ -172,20 +172,21 @@ impl Writer {
         let member = self.group.as_ref()?;
         let now = self.clock.now();
 
+        let mut wake_at = member.wake_at();
+        if self.usage.disk_full() {
+            wake_at = wake_at.min(self.probe_at);
+        }
+        if !member.leads() {
+            return Some(wake_at);
+        }
+
         let expiry = read_lock(&self.engine.keyspace()).next_expiry();
         // The revocation of leases that have already expired is in progress.
-        let is_due = |deadline: &u64| member.leads() && (*deadline > now || !member.is_revoking());
-        let expiry = expiry.filter(is_due);
-        let compaction = self.compactor.deadline().filter(|_| member.leads());
-        // A leader appends nothing during a transfer.
-        let due = expiry
-            .into_iter()
-            .chain(compaction)
-            .min()
-            .map(|deadline| deadline.max(member.rests_until));
-
-        let probe = self.usage.disk_full().then_some(self.probe_at);
-        let raft_timer = Some(member.wake_at());
-        [due, probe, raft_timer].into_iter().flatten().min()
+        let expiry = expiry.filter(|deadline| *deadline > now || !member.is_revoking());
+        for deadline in [expiry, self.compactor.deadline()].into_iter().flatten() {
+            // A leader appends nothing during a transfer.
+            wake_at = wake_at.min(deadline.max(member.rests_until));
+        }
+        Some(wake_at)
     }
 }
