@@ -86,12 +86,19 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
 
     let mut groups = groups(endpoints);
-    let excess = endpoints.subsets().nth(MAX_SUBSETS);
-    let excess =
-        excess.map(|_| truncated(cached_endpoints, "Endpoints", "there are over 1000 subsets"));
-    let events = limit_size(&slice_set, &mut groups).or(excess);
-    let events = events.into_iter().chain(too_many_addresses(cached_endpoints, endpoints));
-    events.fold(reconcile_slices(&slice_set, &[], &existing, groups), Plan::with_event)
+    let mut truncation = limit_size(&slice_set, &mut groups);
+    if truncation.is_none() && endpoints.subsets().nth(MAX_SUBSETS).is_some() {
+        truncation = Some(truncated(cached_endpoints, "Endpoints", "there are over 1000 subsets"));
+    }
+
+    let mut plan = reconcile_slices(&slice_set, &[], &existing, groups);
+    if let Some(event) = truncation {
+        plan = plan.with_event(event);
+    }
+    if let Some(event) = too_many_addresses(cached_endpoints, endpoints) {
+        plan = plan.with_event(event);
+    }
+    plan
 }
 
 /// The Event for subsets with more than [`MAX_MIRRORED`] addresses.
@@ -99,20 +106,21 @@ fn too_many_addresses(
     cached_endpoints: &CachedObject,
     endpoints: api::Endpoints<'_>,
 ) -> Option<Event> {
-    let excess = |subset: api::EndpointSubset<'_>| {
+    let mut skipped = 0;
+    for subset in endpoints.subsets() {
         let addresses = subset.addresses().chain(subset.not_ready_addresses());
-        addresses.count().saturating_sub(MAX_MIRRORED)
-    };
-    let skipped: usize = endpoints.subsets().map(excess).sum();
+        skipped += addresses.count().saturating_sub(MAX_MIRRORED);
+    }
+    if skipped == 0 {
+        return None;
+    }
 
     let message = format!(
         "A max of {MAX_MIRRORED} addresses can be mirrored to EndpointSlices per Endpoints \
          subset. {skipped} addresses were skipped"
     );
     let reason = "TooManyAddressesToMirror";
-    (skipped > 0).then(|| {
-        Event::about(cached_endpoints, "v1", "Endpoints", EventKind::Warning, reason, message)
-    })
+    Some(Event::about(cached_endpoints, "v1", "Endpoints", EventKind::Warning, reason, message))
 }
 
 fn groups(endpoints: api::Endpoints<'_>) -> Vec<Group> {

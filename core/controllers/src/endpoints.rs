@@ -190,13 +190,15 @@ fn repack(groups: &[Group]) -> Vec<Subset<'_>> {
         }
     }
 
-    let subsets = ports_by_groups.into_iter().map(|(members, ports)| {
-        let members = || members.iter().map(|index| &groups[*index]);
-        let ready: BTreeMap<_, _> = members().flat_map(|group| &group.ready).collect();
-        let not_ready: BTreeMap<_, _> = members().flat_map(|group| &group.not_ready).collect();
-        Subset { ports, addresses: [ready, not_ready].map(|by_ip| by_ip.into_values().collect()) }
-    });
-    subsets.collect()
+    let mut subsets = Vec::with_capacity(ports_by_groups.len());
+    for (indexes, ports) in ports_by_groups {
+        let members = indexes.iter().map(|index| &groups[*index]);
+        let ready: BTreeMap<_, _> = members.clone().flat_map(|group| &group.ready).collect();
+        let not_ready: BTreeMap<_, _> = members.flat_map(|group| &group.not_ready).collect();
+        let addresses = [ready.into_values().collect(), not_ready.into_values().collect()];
+        subsets.push(Subset { ports, addresses });
+    }
+    subsets
 }
 
 impl Subset<'_> {

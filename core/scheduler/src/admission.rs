@@ -175,16 +175,21 @@ impl NodeAdmission {
 
         let state = CycleState::new(key, pod, &self.cache);
         let is_checked = |name| matches!(name, "NodeAffinity" | "NodePorts");
-        run_filters(&state, node, |plugin| plugin.filter.filter(|_| is_checked(plugin.name)))
-            .map_err(|rejection| {
-                failed(PLUGINS[rejection.plugin].name, &rejection.status.reasons.join(", "))
-            })?;
-
-        let evicts = |taint: &&_| pod.is_evicted_by(taint);
-        match node.node.taints.iter().find(evicts) {
-            Some(_) => Err(failed("TaintToleration", "node(s) had untolerated taint(s)")),
-            None => Ok(()),
+        let filtered =
+            run_filters(
+                &state,
+                node,
+                |plugin| if is_checked(plugin.name) { plugin.filter } else { None },
+            );
+        if let Err(rejection) = filtered {
+            let reasons = rejection.status.reasons.join(", ");
+            return Err(failed(PLUGINS[rejection.plugin].name, &reasons));
         }
+
+        if node.node.taints.iter().any(|taint| pod.is_evicted_by(taint)) {
+            return Err(failed("TaintToleration", "node(s) had untolerated taint(s)"));
+        }
+        Ok(())
     }
 
     /// The resources that the node lacks. Extended resources that it does not advertise are

@@ -292,16 +292,18 @@ impl SchedulingAlgorithm {
         let mut totals = alloc::vec![0; feasible.len()];
         run_scores(state, shared, feasible, |plugin, scores| {
             let weight = state.profile().weights[plugin];
-            totals.iter_mut().zip(scores).for_each(|(total, score)| *total += weight * score);
+            for (total, score) in totals.iter_mut().zip(scores) {
+                *total += weight * score;
+            }
         });
         if let Some(responses) = state.conversation {
-            let extender_score = responses.prioritize(state, feasible);
-            totals
-                .iter_mut()
-                .zip(extender_score)
-                .for_each(|(total, extender_score)| *total += extender_score);
+            let extender_scores = responses.prioritize(state, feasible);
+            for (total, score) in totals.iter_mut().zip(extender_scores) {
+                *total += score;
+            }
         }
 
+        // Ties are broken at random.
         let best = totals.iter().copied().max().unwrap_or(0);
         let ties = totals.iter().filter(|total| **total == best).count() as u64;
         let chosen = (self.random.draw() % ties.max(1)) as usize;

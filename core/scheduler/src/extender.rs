@@ -333,13 +333,7 @@ impl ExtenderResponses {
             let (remaining, failed): (Vec<_>, Vec<_>) =
                 offered.into_iter().partition(|name| passed.contains(&**name));
             for name in failed {
-                let reason_in = |list| field(field(answer, list), &name).as_str().map(String::from);
-                let status =
-                    match (reason_in("FailedAndUnresolvableNodes"), reason_in("FailedNodes")) {
-                        (Some(reason), _) => Status::unresolvable(reason),
-                        (None, Some(reason)) => Status::unschedulable(reason),
-                        (None, None) => Status { reasons: Vec::new(), ..Status::unresolvable("") },
-                    };
+                let status = extender_rejection(answer, &name);
                 refused.insert(name, status);
             }
             Ok(Subject::Nodes(remaining))
@@ -401,6 +395,17 @@ impl ExtenderResponses {
         });
         remaining
     }
+}
+
+/// The status of a node that did not pass an extender's filter.
+fn extender_rejection(answer: &Value, node: &str) -> Status {
+    if let Some(reason) = field(field(answer, "FailedAndUnresolvableNodes"), node).as_str() {
+        return Status::unresolvable(String::from(reason));
+    }
+    if let Some(reason) = field(field(answer, "FailedNodes"), node).as_str() {
+        return Status::unschedulable(String::from(reason));
+    }
+    Status { reasons: Vec::new(), ..Status::unresolvable("") }
 }
 
 /// The names of the nodes that passed an extender's filter.

@@ -30,10 +30,12 @@ const MAX_ERRORS: usize = 100;
 pub(crate) fn check(tree: &Value) -> Result<(), String> {
     let mut errors = Vec::new();
     let mut check_fields = |tree: &Value, path: &str, known: &str| {
-        let names = tree.as_object().into_iter().flatten().map(|(name, _)| name);
-        let unknown = names.filter(|name| !known.split(' ').any(|known| known == *name));
-        let unknown = unknown.take(MAX_ERRORS - errors.len());
-        errors.extend(unknown.map(|name| message(path, name, known)));
+        for (name, _) in tree.as_object().into_iter().flatten() {
+            let is_known = known.split(' ').any(|field| field == name);
+            if !is_known && errors.len() < MAX_ERRORS {
+                errors.push(message(path, name, known));
+            }
+        }
     };
 
     check_fields(tree, "", TOP);

@@ -361,8 +361,9 @@ impl PodSpec {
         let pod_level = self.resources.as_mut().and_then(|it| it.requests.as_mut());
         if let Some((requests, actual)) = pod_level.zip(status.resources.as_ref()) {
             let mut effective = if is_infeasible { RequestList::new() } else { requests.clone() };
-            let counted = [&actual.requests, &status.allocated_resources];
-            counted.into_iter().flatten().for_each(|list| raise(&mut effective, list));
+            for list in [&actual.requests, &status.allocated_resources].into_iter().flatten() {
+                raise(&mut effective, list);
+            }
             for (name, amount) in requests {
                 *amount = effective.remove(name).unwrap_or_else(|| "0".to_owned());
             }
@@ -379,8 +380,9 @@ impl PodSpec {
             if is_infeasible {
                 requests.clear();
             }
-            let counted = [&actual.requests, &reported.allocated_resources];
-            counted.into_iter().flatten().for_each(|list| raise(requests, list));
+            for list in [&actual.requests, &reported.allocated_resources].into_iter().flatten() {
+                raise(requests, list);
+            }
             if requests.is_empty() {
                 container.resources.requests = None;
             }
@@ -426,18 +428,23 @@ impl PodSpec {
         let sidecars = self.init_containers.iter().filter(|container| container.is_sidecar());
         let ports = self.containers.iter().chain(sidecars).flat_map(|container| &container.ports);
 
-        let taken = ports.filter_map(|port| {
+        let mut host_ports = Vec::new();
+        for port in ports {
             let number = match port.host_port {
                 0 if self.host_network => port.container_port,
                 number => number,
             };
-            let non_empty_or =
-                |word: &str, other: &str| if word.is_empty() { other } else { word }.into();
-            let ip = non_empty_or(&port.host_ip, "0.0.0.0");
-            let protocol = non_empty_or(&port.protocol, "TCP");
-            (number > 0).then_some(HostPort { ip, protocol, port: number })
-        });
-        taken.collect()
+            if number > 0 {
+                let ip: &str = if port.host_ip.is_empty() { "0.0.0.0" } else { &port.host_ip };
+                let protocol: &str = if port.protocol.is_empty() { "TCP" } else { &port.protocol };
+                host_ports.push(HostPort {
+                    ip: ip.into(),
+                    protocol: protocol.into(),
+                    port: number,
+                });
+            }
+        }
+        host_ports
     }
 
     /// Sets the claim names of generic ephemeral volumes, which derive from the Pod's name.

@@ -281,7 +281,8 @@ impl Scheduler {
         let pod = &binding.pod;
 
         // Pods that wait for the same failed device must not keep it allocated for each other.
-        let is_device_failure = failure.0 == DYNAMIC_RESOURCES && !is_preempted;
+        let (failed_plugin, _) = &failure;
+        let is_device_failure = *failed_plugin == DYNAMIC_RESOURCES && !is_preempted;
         let can_release = |consumer: &ConsumerReference| {
             let key = ObjectKey::new(&*pod.key.namespace, &*consumer.name);
             *consumer.uid == *pod.uid || is_device_failure && self.is_unbound(&key, &consumer.uid)

@@ -252,13 +252,16 @@ impl Profile {
             None | Some("LeastAllocated") => ScoringStrategy::LeastAllocated,
             Some("MostAllocated") => ScoringStrategy::MostAllocated,
             Some("RequestedToCapacityRatio") => {
-                let shape = strategy["requestedToCapacityRatio"]["shape"].as_array();
-                let point = |point: &Value| {
+                let points = strategy["requestedToCapacityRatio"]["shape"].as_array();
+                let mut shape = Vec::new();
+                for point in points.into_iter().flatten() {
+                    let utilization = point["utilization"].as_i64().unwrap_or(0);
                     let score = point["score"].as_i64().unwrap_or(0) * MAX_NODE_SCORE / 10;
-                    (point["utilization"].as_i64().unwrap_or(0), score)
-                };
-                let shape: Vec<(i64, i64)> = shape.into_iter().flatten().map(point).collect();
-                if shape.is_empty() || !shape.is_sorted_by(|one, other| one.0 < other.0) {
+                    shape.push((utilization, score));
+                }
+
+                let is_increasing = shape.is_sorted_by(|(previous, _), (next, _)| previous < next);
+                if shape.is_empty() || !is_increasing {
                     return Err(format!(
                         "{path}: the shape needs points with increasing utilization"
                     ));

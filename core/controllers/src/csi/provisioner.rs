@@ -172,8 +172,12 @@ fn provision(cache: &InformerCache, cached_claim: &CachedObject, ctx: &Ctx<'_>) 
     let is_wanted = claim.volume.is_empty()
         && cache.get(VOLUMES, &volume_key).is_none()
         && (is_in_progress || !cached_claim.meta.deleting());
-    let driver = Driver::of(cache, &claim.provisioner).filter(|_| is_wanted);
-    let Some(driver) = driver else { return remove_finalizer(cached_claim, Plan::none()) };
+    if !is_wanted {
+        return remove_finalizer(cached_claim, Plan::none());
+    }
+    let Some(driver) = Driver::of(cache, &claim.provisioner) else {
+        return remove_finalizer(cached_claim, Plan::none());
+    };
 
     let class = claim.class.as_deref().unwrap_or_default();
     let Some(class) = cache.get(STORAGE_CLASSES, &ObjectKey::new("", class)) else {
@@ -184,21 +188,22 @@ fn provision(cache: &InformerCache, cached_claim: &CachedObject, ctx: &Ctx<'_>) 
         return remove_finalizer(cached_claim, Plan::none());
     }
 
+    let driver = match driver {
+        Ok(driver) => driver,
+        Err(error) => return refuse(cached_claim, &error),
+    };
+
     let tree = cached_claim.tree();
     let class_tree = class.tree();
-    let plan = driver.and_then(|driver| {
-        let immediate = !facts.waits();
-        let context = ClaimContext {
-            object: cached_claim,
-            claim,
-            tree: &tree,
-            class: &class_tree,
-            driver,
-            immediate,
-        };
-        context.plan(ctx)
-    });
-    plan.unwrap_or_else(|why| refuse(cached_claim, &why))
+    let context = ClaimContext {
+        object: cached_claim,
+        claim,
+        tree: &tree,
+        class: &class_tree,
+        driver,
+        immediate: !facts.waits(),
+    };
+    context.plan(ctx).unwrap_or_else(|error| refuse(cached_claim, &error))
 }
 
 fn event(
@@ -502,9 +507,10 @@ fn reclaim(cache: &InformerCache, cached_volume: &CachedObject, ctx: &Ctx<'_>) -
     let Some(csi) = &volume.csi else { return Plan::none() };
     let provisioner = &volume.provisioned_by;
     let is_from_driver = provisioner.is_empty() || *provisioner == csi.driver;
-    let Some(driver) = Driver::of(cache, &csi.driver).filter(|_| is_from_driver) else {
+    if !is_from_driver {
         return Plan::none();
-    };
+    }
+    let Some(driver) = Driver::of(cache, &csi.driver) else { return Plan::none() };
 
     let is_deleted_with_claim = &*volume.reclaim_policy == "Delete";
     let has_finalizer = cached_volume.meta.has_finalizer(PROVISIONER_FINALIZER);

@@ -303,10 +303,12 @@ impl From<Object> for Service {
 
         let gateway =
             is_gateway.then(|| Box::new(GatewayFacts::of(&metadata.annotations, &spec, &status)));
-        let balanced_ports = match is_ours {
-            true => spec.numbered(|port| port.port),
-            false if is_gateway => spec.host_ports(),
-            false => Box::default(),
+        let balanced_ports = if is_ours {
+            spec.numbered(|port| port.port)
+        } else if is_gateway {
+            spec.host_ports()
+        } else {
+            Box::default()
         };
 
         let Annotations { topology_aware_hints, topology_mode, .. } = &metadata.annotations;

@@ -355,11 +355,10 @@ fn check_non_root(
 ) -> Result<(), SpecError> {
     let context = container.security_context.as_ref();
     let pod_context = spec.security_context.as_ref();
-    let non_root = context.and_then(|context| context.run_as_non_root);
-    if !non_root
-        .or(pod_context.and_then(|pod_context| pod_context.run_as_non_root))
-        .unwrap_or(false)
-    {
+    let run_as_non_root = context
+        .and_then(|context| context.run_as_non_root)
+        .or(pod_context.and_then(|pod_context| pod_context.run_as_non_root));
+    if run_as_non_root != Some(true) {
         return Ok(());
     }
 
@@ -401,11 +400,16 @@ pub(crate) fn linux_resources(
     let requests = container_level.and_then(|it| it.requests.as_ref());
     let pod_level = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
 
+    let container_limits = container_level.and_then(|it| it.limits.as_ref());
+    let pod_limits = pod_level.and_then(|it| it.limits.as_ref());
     let limit = |name: &str, read: fn(&Quantity) -> i64| {
-        let limits =
-            [container_level, pod_level].into_iter().flatten().filter_map(|it| it.limits.as_ref());
-        let mut limits = limits.filter_map(|list| amount(Some(list), name, read));
-        limits.find(|limit| *limit > 0).unwrap_or(0)
+        for limits in [container_limits, pod_limits] {
+            let limit = amount(limits, name, read).unwrap_or(0);
+            if limit > 0 {
+                return limit;
+            }
+        }
+        0
     };
 
     let cpu = limit("cpu", Quantity::milli_value);

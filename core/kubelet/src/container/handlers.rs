@@ -129,49 +129,51 @@ impl Target<'_> {
     /// Adds upstream's default headers, unless the Pod sets them. An empty `Accept` removes that
     /// header.
     fn default_headers(&self, headers: &mut Vec<(String, String)>) {
-        let has = |headers: &[(String, String)], wanted: &str| {
-            headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted))
-        };
-
-        if !has(headers, "User-Agent") {
+        if !has_header(headers, "User-Agent") {
             let user_agent = match self.purpose {
                 Purpose::Probe => PROBE_USER_AGENT,
                 Purpose::Lifecycle => concat!("kube-lifecycle/", kubernetes_version!(short)),
             };
             headers.push(("User-Agent".to_owned(), user_agent.to_owned()));
         }
-        if !has(headers, "Accept") {
+        if !has_header(headers, "Accept") {
             headers.push(("Accept".to_owned(), "*/*".to_owned()));
         }
 
-        let has_token = |token: &str| {
-            let values = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case("Connection"));
-            let mut tokens = values.flat_map(|(_, value)| value.split(','));
-            tokens.any(|listed| listed.trim().eq_ignore_ascii_case(token))
-        };
         // Mimic Go's transport. Probes disable keep-alive and compression; hooks do not.
         match self.purpose {
             Purpose::Probe => {
-                let is_upgrade = has_token("upgrade") && has(headers, "Upgrade");
-                if !has_token("close") && !is_upgrade {
+                let is_upgrade =
+                    has_connection_token(headers, "upgrade") && has_header(headers, "Upgrade");
+                if !has_connection_token(headers, "close") && !is_upgrade {
                     headers.push(("Connection".to_owned(), "close".to_owned()));
                 }
             }
             Purpose::Lifecycle => {
-                if !has(headers, "Accept-Encoding") && !has(headers, "Range") {
+                if !has_header(headers, "Accept-Encoding") && !has_header(headers, "Range") {
                     headers.push(("Accept-Encoding".to_owned(), "gzip".to_owned()));
                 }
             }
         }
 
-        let is_empty_accept =
-            |name: &str, value: &str| name.eq_ignore_ascii_case("Accept") && value.is_empty();
-        headers.retain(|(name, value)| !is_empty_accept(name, value));
+        headers.retain(|(name, value)| !(name.eq_ignore_ascii_case("Accept") && value.is_empty()));
     }
 
     fn tcp(&self, socket: &TCPSocketAction) -> Result<Check, String> {
         Ok(Check::Tcp { host: self.host(&socket.host), port: self.port(&socket.port)? })
     }
+}
+
+fn has_header(headers: &[(String, String)], wanted: &str) -> bool {
+    headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted))
+}
+
+fn has_connection_token(headers: &[(String, String)], token: &str) -> bool {
+    headers
+        .iter()
+        .filter(|(name, _)| name.eq_ignore_ascii_case("Connection"))
+        .flat_map(|(_, value)| value.split(','))
+        .any(|listed| listed.trim().eq_ignore_ascii_case(token))
 }
 
 fn text(port: &IntOrString) -> String {

@@ -52,14 +52,7 @@ pub fn resources<'a>(names: impl Iterator<Item = &'a String>) -> Vec<String> {
 /// # Errors
 /// The Pod asks for no such pages, or for several sizes.
 pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
-    let spec = pod.spec.as_ref();
-    let containers = spec
-        .into_iter()
-        .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    let pod_level = spec.and_then(|spec| spec.resources.as_ref());
-    let requirements = containers.filter_map(|it| it.resources.as_ref()).chain(pod_level);
-    let names = requirements.filter_map(|it| it.requests.as_ref()).flat_map(|list| list.keys());
-    let mut sizes: Vec<i64> = names.filter_map(|name| bytes(name)).collect();
+    let mut sizes = requested_page_sizes(pod);
 
     if let Some(size) = medium.strip_prefix(MEDIUM).and_then(|rest| rest.strip_prefix('-')) {
         let size = size.parse::<Quantity>().map_err(|error| format!("medium {medium}: {error}"))?;
@@ -78,6 +71,21 @@ pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
             "medium: {medium} can't be used if container requests multiple huge page sizes"
         )),
     }
+}
+
+/// The page size of each huge page request, at container and Pod level.
+fn requested_page_sizes(pod: &Pod) -> Vec<i64> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let container_level = containers.filter_map(|container| container.resources.as_ref());
+
+    let mut sizes = Vec::new();
+    for resources in container_level.chain(spec.resources.as_ref()) {
+        if let Some(requests) = &resources.requests {
+            sizes.extend(requests.keys().filter_map(|name| bytes(name)));
+        }
+    }
+    sizes
 }
 
 #[cfg(test)]

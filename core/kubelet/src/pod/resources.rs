@@ -134,7 +134,9 @@ impl Totals {
         }
 
         let mut sum = sidecars;
-        per_container.iter().take(spec.containers.len()).for_each(|amounts| add(&mut sum, amounts));
+        for amounts in &per_container[..spec.containers.len()] {
+            add(&mut sum, amounts);
+        }
         at_least(&mut sum, &peak);
 
         let is_set_everywhere =

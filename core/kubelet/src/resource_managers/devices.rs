@@ -160,12 +160,18 @@ impl DeviceManager {
         let before = before.unwrap_or_default();
 
         let has_changed = |id: &String| {
-            before.devices.get(id).is_none_or(|it| it.is_healthy) != self.is_healthy(resource, id)
+            let was_healthy = before.devices.get(id).is_none_or(|device| device.is_healthy);
+            was_healthy != self.is_healthy(resource, id)
         };
-        let is_affected =
-            |it: &ByResource| it.get(resource).is_some_and(|it| it.devices.iter().any(has_changed));
-        let affected = self.pods.iter().filter(|(_, pod)| pod.values().any(is_affected));
-        affected.map(|(uid, _)| uid.clone()).collect()
+
+        let mut affected = Vec::new();
+        for (uid, containers) in &self.pods {
+            let mut allocations = containers.values().filter_map(|it| it.get(resource));
+            if allocations.any(|allocation| allocation.devices.iter().any(has_changed)) {
+                affected.push(uid.clone());
+            }
+        }
+        affected
     }
 
     /// Whether a device is healthy; an unknown one counts as healthy.
@@ -176,20 +182,23 @@ impl DeviceManager {
 
     /// Device health by container name, in the form of the Pod's status.
     pub fn health(&self, uid: &str) -> BTreeMap<String, Vec<Value>> {
-        let device = |resource: &str, id: &String| {
-            let health = if self.is_healthy(resource, id) { "Healthy" } else { "Unhealthy" };
-            json!({"resourceID": id, "health": health})
-        };
-        let of_resource = |(name, allocation): (&String, &Allocation)| {
-            let resources: Vec<Value> =
-                allocation.devices.iter().map(|id| device(name, id)).collect();
-            json!({"name": name, "resources": resources})
-        };
+        let mut by_container = BTreeMap::new();
+        for (container, allocations) in self.pods.get(uid).into_iter().flatten() {
+            let statuses = allocations
+                .iter()
+                .map(|(resource, allocation)| self.allocation_health(resource, allocation));
+            by_container.insert(container.clone(), statuses.collect());
+        }
+        by_container
+    }
 
-        let containers = self.pods.get(uid).into_iter().flatten();
-        containers
-            .map(|(name, resources)| (name.clone(), resources.iter().map(of_resource).collect()))
-            .collect()
+    fn allocation_health(&self, resource: &str, allocation: &Allocation) -> Value {
+        let mut devices = Vec::new();
+        for id in &allocation.devices {
+            let health = if self.is_healthy(resource, id) { "Healthy" } else { "Unhealthy" };
+            devices.push(json!({"resourceID": id, "health": health}));
+        }
+        json!({"name": resource, "resources": devices})
     }
 
     /// Records that a plugin is gone. Its devices are no longer allocated.
@@ -201,13 +210,11 @@ impl DeviceManager {
 
     /// The device counts. Resources that have long been without a plugin are dropped.
     pub fn counts(&mut self, now: Timestamp) -> DeviceCounts {
-        let is_expired = |resource: &&mut Resource| {
-            resource.stopped.is_some_and(|at| now.duration_since(at) >= GRACE)
-        };
-        self.resources
-            .values_mut()
-            .filter(is_expired)
-            .for_each(|resource| resource.devices.clear());
+        for resource in self.resources.values_mut() {
+            if resource.stopped.is_some_and(|stopped_at| now.duration_since(stopped_at) >= GRACE) {
+                resource.devices.clear();
+            }
+        }
 
         let count = |wanted: fn(&Resource) -> usize| {
             self.resources.iter().map(|(name, resource)| (name.clone(), wanted(resource))).collect()
@@ -259,14 +266,19 @@ impl DeviceManager {
     ) -> Result<Vec<DeviceRequest>, DeviceError> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let allocations = self.pods.get(uid).and_then(|pod| pod.get(&container.name));
-        let pending = allocations
-            .into_iter()
-            .flatten()
-            .filter(|(_, allocation)| allocation.options.is_none());
-        let request = |(resource, allocation): (&String, &Allocation)| {
-            self.request(pod, container, resource, (allocation.devices.len(), allocation.affinity))
-        };
-        pending.map(request).collect()
+        let mut requests = Vec::new();
+        for (resource, allocation) in allocations.into_iter().flatten() {
+            if allocation.options.is_none() {
+                let count = allocation.devices.len();
+                requests.push(self.request(
+                    pod,
+                    container,
+                    resource,
+                    (count, allocation.affinity),
+                )?);
+            }
+        }
+        Ok(requests)
     }
 
     /// Assigns the plugin's preferred devices to a container, if they are still free.
@@ -504,20 +516,26 @@ impl HintProvider for DeviceManager {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let resources = containers(pod).flat_map(|it| self.wanted(pod, it).map(|(name, _)| name));
 
-        let hints = resources.collect::<BTreeSet<&str>>().into_iter().map(|resource| {
+        let mut hints = Hints::new();
+        for resource in resources.collect::<BTreeSet<&str>>() {
             let requested_by = |container: &Container| {
                 let mut requests = self.wanted(pod, container);
                 requests.find(|(name, _)| *name == resource).map_or(0, |(_, count)| count as u64)
             };
             let count = usize::try_from(pod_request(pod, requested_by)).unwrap_or(usize::MAX);
 
-            let devices = self.pods.get(uid).into_iter().flat_map(BTreeMap::values);
-            let devices = devices.filter_map(|it| it.get(resource)).flat_map(|it| &it.devices);
-            let allocated: BTreeSet<String> = devices.cloned().collect();
-            let allocated = Some(&allocated).filter(|allocated| !allocated.is_empty());
-            (resource.to_owned(), self.hints(resource, count, allocated, &BTreeSet::new()))
-        });
-        hints.collect()
+            let devices = self.allocated_to_pod(uid, resource);
+            let allocated = if devices.is_empty() { None } else { Some(&devices) };
+            let resource_hints = self.hints(resource, count, allocated, &BTreeSet::new());
+            hints.insert(resource.to_owned(), resource_hints);
+        }
+        hints
+    }
+
+    fn allocated_to_pod(&self, uid: &str, resource: &str) -> BTreeSet<String> {
+        let Some(containers) = self.pods.get(uid) else { return BTreeSet::new() };
+        let allocations = containers.values().filter_map(|it| it.get(resource));
+        allocations.flat_map(|allocation| &allocation.devices).cloned().collect()
     }
 
     fn allocate(

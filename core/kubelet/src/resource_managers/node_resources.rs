@@ -221,10 +221,13 @@ pub fn groups<'a>(
         ..LinuxContainerResources::default()
     };
 
-    let class = |pod: &Pod| pod.status.as_ref().and_then(|status| status.qos_class.clone());
-    let burstable = pods.filter(|pod| class(pod).as_deref() == Some("Burstable"));
-    let requests = burstable.map(|pod| resources::request(pod, "cpu"));
-    let requests = requests.fold(Quantity::default(), |sum, request| &sum + &request);
+    let mut requests = Quantity::default();
+    for pod in pods {
+        let class = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
+        if class == Some("Burstable") {
+            requests = &requests + &resources::request(pod, "cpu");
+        }
+    }
 
     let tier = |cpu_shares| LinuxContainerResources { cpu_shares, ..Default::default() };
     let (parent, _) = root.rsplit_once('/').unwrap_or_default();

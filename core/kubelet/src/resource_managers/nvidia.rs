@@ -89,20 +89,22 @@ impl GpuRequest<'_> {
     /// Whether the container is privileged, has `CAP_SYS_ADMIN`, or can register a device plugin.
     fn controls_node(&self) -> bool {
         let Some(spec) = &self.pod.spec else { return false };
-        let is_privileged = self.container.security_context.as_ref().is_some_and(|context| {
+        if spec.host_users == Some(false) {
+            return false;
+        }
+
+        if let Some(context) = &self.container.security_context {
             let mut added = context.capabilities.iter().flat_map(|it| it.add.iter().flatten());
-            context.privileged == Some(true) || added.any(|name| name == "SYS_ADMIN")
-        });
+            if context.privileged == Some(true) || added.any(|name| name == "SYS_ADMIN") {
+                return true;
+            }
+        }
 
-        let is_plugins_dir = |name: &str| {
-            let volume = spec.volumes.iter().flatten().find(|volume| volume.name == name);
-            let path = volume.and_then(|volume| volume.host_path.as_ref());
-            path.is_some_and(|it| it.path.trim_end_matches('/') == self.plugins_dir)
-        };
-
-        let mut mounts = self.container.volume_mounts.iter().flatten();
-        spec.host_users != Some(false)
-            && (is_privileged || mounts.any(|it| is_plugins_dir(&it.name)))
+        self.container.volume_mounts.iter().flatten().any(|mount| {
+            let volume = spec.volumes.iter().flatten().find(|volume| volume.name == mount.name);
+            let host_path = volume.and_then(|volume| volume.host_path.as_ref());
+            host_path.is_some_and(|it| it.path.trim_end_matches('/') == self.plugins_dir)
+        })
     }
 
     fn warning(&self, reason: &'static str, why: &str) -> PodEvent {

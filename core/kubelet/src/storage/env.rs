@@ -194,10 +194,6 @@ pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<St
         let pairs = map.iter().flatten().map(|(key, value)| format!("{key}={value:?}"));
         pairs.collect::<Vec<_>>().join("\n")
     };
-    let subscript = |map: &Option<BTreeMap<String, String>>, rest: &str| {
-        let key = rest.strip_suffix("']")?;
-        Some(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default())
-    };
 
     let value = match path {
         "metadata.name" => metadata.name.clone(),
@@ -212,12 +208,12 @@ pub fn pod_field(pod: &Pod, path: &str, downward: &DownwardContext) -> Result<St
         "status.hostIP" => downward.node_addresses.first().cloned(),
         "status.hostIPs" => Some(downward.node_addresses.join(",")),
         path => {
-            let label = path.strip_prefix("metadata.labels['");
-            let annotation = path.strip_prefix("metadata.annotations['");
-            let value = label
-                .and_then(|rest| subscript(&metadata.labels, rest))
-                .or(annotation.and_then(|rest| subscript(&metadata.annotations, rest)));
-            return value.ok_or_else(|| format!("unsupported fieldPath: {path}").into());
+            let (map, key) = match path.strip_suffix("']").and_then(|it| it.split_once("['")) {
+                Some(("metadata.labels", key)) => (&metadata.labels, key),
+                Some(("metadata.annotations", key)) => (&metadata.annotations, key),
+                _ => return Err(format!("unsupported fieldPath: {path}").into()),
+            };
+            map.as_ref().and_then(|map| map.get(key)).cloned()
         }
     };
     Ok(value.unwrap_or_default())
@@ -258,9 +254,10 @@ pub(crate) fn resource_field(
         // Huge pages are never overcommitted.
         _ => 0,
     };
-    let value = list.and_then(amount).filter(|value| *value != 0).unwrap_or_else(|| {
-        if resource.starts_with("limits") { pod_limit().unwrap_or(node_allocatable) } else { 0 }
-    });
+    let mut value = list.and_then(amount).unwrap_or(0);
+    if value == 0 && resource.starts_with("limits") {
+        value = pod_limit().unwrap_or(node_allocatable);
+    }
 
     let divisor =
         field.divisor.as_ref().and_then(|divisor| read(&divisor.0)).filter(|divisor| *divisor > 0);

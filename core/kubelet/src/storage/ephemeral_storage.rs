@@ -68,15 +68,17 @@ pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
         return Some(format!("{what} {total}. "));
     }
 
-    apps(pod).find_map(|container| {
+    for container in apps(pod) {
         let name = &container.name;
-        let limit = limit(container)?;
-        let used = usage.containers.get(name)?;
-        let text = limit.to_string();
-        (*used > limit.value()).then(|| {
-            format!("Container {name} exceeded its local ephemeral storage limit {text:?}. ")
-        })
-    })
+        let Some(limit) = limit(container) else { continue };
+        if usage.containers.get(name).is_some_and(|used| *used > limit.value()) {
+            let text = limit.to_string();
+            return Some(format!(
+                "Container {name} exceeded its local ephemeral storage limit {text:?}. "
+            ));
+        }
+    }
+    None
 }
 
 #[cfg(test)]

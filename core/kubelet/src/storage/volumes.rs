@@ -245,8 +245,8 @@ fn is_claimed_read_only(volume: &Volume) -> bool {
 pub fn check_modes(pod: &Pod, sources: &Sources) -> Result<(), SpecError> {
     for volume in volumes(pod) {
         let claimed = claim_name(pod, volume).and_then(|claim| sources.volumes.get(&claim));
-        let Some(mode) = claimed.map(|it| it["spec"]["volumeMode"].as_str()) else { continue };
-        let mode = mode.unwrap_or("Filesystem");
+        let Some(claimed) = claimed else { continue };
+        let mode = claimed["spec"]["volumeMode"].as_str().unwrap_or("Filesystem");
 
         let is_misused = |container: &Container| match mode {
             "Block" => container.volume_mounts.iter().flatten().any(|it| it.name == volume.name),
@@ -644,12 +644,15 @@ fn mount_points(pod: &Pod, name: &str, used: &mut usize) -> Result<Vec<String>, 
         }
     }
 
-    let normalize = |path: String| {
-        let path = path.trim_matches('/').to_owned();
-        let is_invalid = path.is_empty() || path.split('/').any(|part| part == ".." || part == ".");
-        (!is_invalid).then_some(path)
-    };
-    Ok(paths.into_iter().filter_map(normalize).collect())
+    let mut valid = Vec::new();
+    for path in &paths {
+        let path = path.trim_matches('/');
+        let has_dot_part = path.split('/').any(|part| part == ".." || part == ".");
+        if !path.is_empty() && !has_dot_part {
+            valid.push(path.to_owned());
+        }
+    }
+    Ok(valid)
 }
 
 /// Adds a file or a mount point to the size of the Pod's volumes.

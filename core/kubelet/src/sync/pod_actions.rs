@@ -67,7 +67,7 @@ pub fn decide(
     decision.status = status::status(&view, &waiting);
     if let Some(until) = view.replacing_until() {
         decision.holds_status = true;
-        decision.wake = decision.wake.into_iter().chain([until]).min();
+        decision.wake = Some(decision.wake.map_or(until, |wake| wake.min(until)));
     }
 
     replaced.extend(newly_replaced);

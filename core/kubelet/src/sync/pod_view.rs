@@ -144,32 +144,26 @@ impl<'a> PodView<'a> {
 
     /// A Pod-level failure, independent of its containers' exits.
     pub(crate) fn failure(&self) -> Option<PodFailure<'a>> {
-        let rejected = self.observed.rejection.as_ref();
-        let rejected = rejected.map(|Rejection { reason, message }| PodFailure {
-            reason,
-            is_warning: true,
-            message,
-        });
-        let evicted = self.eviction().map(|Eviction { message, cause, .. }| PodFailure {
-            reason: cause.reason(),
-            is_warning: true,
-            message,
-        });
-        let preempted = self.observed.preempted.then_some(PodFailure {
-            reason: "Preempting",
-            is_warning: true,
-            message: "Preempted in order to admit critical pod",
-        });
-        let expired = self.expired().then_some(PodFailure {
-            reason: "DeadlineExceeded",
-            is_warning: false,
-            message: status::EXPIRED,
-        });
+        let failure = if let Some(Rejection { reason, message }) = self.observed.rejection.as_ref()
+        {
+            PodFailure { reason, is_warning: true, message }
+        } else if let Some(Eviction { message, cause, .. }) = self.eviction() {
+            PodFailure { reason: cause.reason(), is_warning: true, message }
+        } else if self.observed.preempted {
+            let message = "Preempted in order to admit critical pod";
+            PodFailure { reason: "Preempting", is_warning: true, message }
+        } else if self.expired() {
+            PodFailure { reason: "DeadlineExceeded", is_warning: false, message: status::EXPIRED }
+        } else {
+            return None;
+        };
 
+        // A finished Pod does not get a new reason.
         let reported = self.pod.status.as_ref().and_then(|status| status.reason.as_deref());
-        let applies =
-            |f: &PodFailure<'_>| self.final_phase().is_none() || reported == Some(f.reason);
-        rejected.or(evicted).or(preempted).or(expired).filter(applies)
+        if self.final_phase().is_some() && reported != Some(failure.reason) {
+            return None;
+        }
+        Some(failure)
     }
 
     /// Whether a container's exit triggers `RestartAllContainers`.

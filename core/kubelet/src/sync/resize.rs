@@ -246,12 +246,14 @@ pub(crate) fn events(view: &PodView<'_>, progress: &mut ResizeProgress) -> Vec<P
     }
 
     let pending_generation = pending.and_then(|pending| pending.wanted.generation);
-    if let Some(pending) = pending.filter(|_| progress.pending != pending_generation) {
+    if let Some(pending) = pending
+        && progress.pending != pending_generation
+    {
         let wanted = pending.wanted.applied(view.pod);
         let words = pending_words(pending);
         events.push(event(&wanted, words, pending_generation, Some(&pending.message)));
     }
-    if let Some(generation) = progress.under_way.filter(|_| !is_under_way) {
+    if !is_under_way && let Some(generation) = progress.under_way {
         events.push(event(view.pod, ("ResizeCompleted", "completed"), Some(generation), None));
     }
 

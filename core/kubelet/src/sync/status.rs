@@ -143,13 +143,17 @@ fn terminate_remaining(apps: &mut [Value], inits: &mut [Value]) {
 
     let is_initialized = inits.last().is_none_or(has_succeeded) || apps.iter().any(has_run);
     let attempted = inits.iter().rposition(has_run).unwrap_or(0) + 1;
-    let apps = apps.iter_mut().filter(|_| is_initialized);
+    inits.iter_mut().take(attempted).for_each(mark_terminated);
+    if is_initialized {
+        apps.iter_mut().for_each(mark_terminated);
+    }
+}
 
-    for status in inits.iter_mut().take(attempted).chain(apps) {
-        if status["state"]["terminated"].is_null() {
-            status["state"] = unknown_state(NOT_LOCATED);
-            (status["ready"], status["started"]) = (false.into(), false.into());
-        }
+fn mark_terminated(status: &mut Value) {
+    if status["state"]["terminated"].is_null() {
+        status["state"] = unknown_state(NOT_LOCATED);
+        status["ready"] = false.into();
+        status["started"] = false.into();
     }
 }
 
@@ -343,16 +347,12 @@ fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Va
         return reported;
     }
 
-    let wait = wait_reason.map(|(reason, message)| {
-        let mut state = json!({"waiting": {"reason": reason}});
-        if !message.is_empty() {
-            state["waiting"]["message"] = message.as_str().into();
-        }
-        state
-    });
     let newest = runs.first();
-    let current = match (wait, newest) {
-        (Some(wait), _) => wait,
+    let current = match (wait_reason, newest) {
+        (Some((reason, message)), _) if message.is_empty() => {
+            json!({"waiting": {"reason": reason}})
+        }
+        (Some((reason, message)), _) => json!({"waiting": {"reason": reason, "message": message}}),
         (None, Some(run)) => state(view, container, run),
         (None, None) => view
             .inferred_state(container)
@@ -509,24 +509,22 @@ fn disruption<'a>(view: &PodView<'a>) -> Option<&'a str> {
 /// Checks the Pod's readiness gates.
 fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
     let reported = view.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
-    let unmet = |kind: &str| match reported.into_iter().flatten().find(|c| c.type_ == kind) {
-        None => {
-            let what = "corresponding condition of pod readiness gate";
-            Some(format!("{what} {kind:?} does not exist."))
+    let mut unmet = Vec::new();
+    for gate in view.spec.readiness_gates.iter().flatten() {
+        let kind = gate.condition_type.as_str();
+        match reported.into_iter().flatten().find(|condition| condition.type_ == kind) {
+            None => unmet.push(format!(
+                "corresponding condition of pod readiness gate {kind:?} does not exist."
+            )),
+            Some(condition) if condition.status != "True" => unmet.push(format!(
+                "the status of pod readiness gate {kind:?} is not \"True\", but {}",
+                condition.status
+            )),
+            Some(_) => {}
         }
-        Some(condition) if condition.status != "True" => {
-            let what = format!("the status of pod readiness gate {kind:?} is not \"True\"");
-            Some(format!("{what}, but {}", condition.status))
-        }
-        Some(_) => None,
-    };
-
-    let gates = view.spec.readiness_gates.iter().flatten();
-    let unmet: Vec<String> = gates.filter_map(|gate| unmet(&gate.condition_type)).collect();
-    match unmet.is_empty() {
-        true => Ok(()),
-        false => Err(("ReadinessGatesNotReady", unmet.join(", "))),
     }
+
+    if unmet.is_empty() { Ok(()) } else { Err(("ReadinessGatesNotReady", unmet.join(", "))) }
 }
 
 /// Whether the kubelet has set a Pod condition.

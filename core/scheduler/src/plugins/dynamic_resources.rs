@@ -177,19 +177,18 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
         return None;
     }
 
-    let score_node = |index: &NodeIndex| {
-        let mut steps = state.device_steps.get();
+    let mut scores: Vec<i64> = Vec::with_capacity(nodes.len());
+    for index in nodes {
         let node = &state.cache.node(*index).node;
+        let mut steps = state.device_steps.get();
         let allocations = allocate(devices, &claims, node, &mut steps, &mut String::new);
         state.device_steps.set(steps);
-        allocations
-            .unwrap_or_default()
-            .iter()
-            .map(|(key, allocation)| preference(devices, key, allocation))
-            .sum()
-    };
 
-    let mut scores: Vec<i64> = nodes.iter().map(score_node).collect();
+        let allocations = allocations.unwrap_or_default();
+        let preferences =
+            allocations.iter().map(|(key, allocation)| preference(devices, key, allocation));
+        scores.push(preferences.sum());
+    }
     normalize(&mut scores);
     Some(scores)
 }

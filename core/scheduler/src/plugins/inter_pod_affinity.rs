@@ -93,17 +93,17 @@ impl PodAffinity {
             terms.into_iter().flatten().map(|term| AffinityTerm::read(term, namespace)).collect()
         };
 
-        let preferred = |part: &Value, sign: i64| -> Vec<WeightedAffinityTerm> {
+        let mut weighted = Vec::new();
+        for (part, sign) in [(pod_affinity, 1), (anti_affinity, -1)] {
             let terms = part["preferredDuringSchedulingIgnoredDuringExecution"].as_array();
-            let terms = terms.into_iter().flatten().map(|term| WeightedAffinityTerm {
-                weight: sign * term["weight"].as_i64().unwrap_or(0),
-                term: AffinityTerm::read(&term["podAffinityTerm"], namespace),
-            });
-            terms.collect()
-        };
+            for term in terms.into_iter().flatten() {
+                weighted.push(WeightedAffinityTerm {
+                    weight: sign * term["weight"].as_i64().unwrap_or(0),
+                    term: AffinityTerm::read(&term["podAffinityTerm"], namespace),
+                });
+            }
+        }
 
-        let mut weighted = preferred(pod_affinity, 1);
-        weighted.extend(preferred(anti_affinity, -1));
         Self {
             required: required(pod_affinity),
             required_anti: required(anti_affinity),

@@ -42,21 +42,23 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
 
     // A volume stays attached for a while after its last Pod is gone.
     let mut attached = in_use;
-    attached.extend(listers.attachments.on_node(&node.node.name).filter_map(|(driver, name)| {
-        let csi = listers.volumes.get(name)?.csi.as_ref()?;
-        Some((driver.to_string(), csi.volume_handle.to_string()))
-    }));
-
-    let exceeds = |(driver, limit): (&String, &usize)| {
-        let count = |volumes: &BTreeSet<(String, String)>| {
-            volumes.iter().filter(|(of_volume, _)| of_volume == driver).count()
-        };
-        count(&new) > 0 && count(&attached) + count(&new) > *limit
-    };
-    match limits.iter().any(exceeds) {
-        true => Err(Status::unschedulable("node(s) exceed max volume count")),
-        false => Ok(()),
+    for (driver, name) in listers.attachments.on_node(&node.node.name) {
+        if let Some(csi) = listers.volumes.get(name).and_then(|volume| volume.csi.as_ref()) {
+            attached.insert((driver.to_string(), csi.volume_handle.to_string()));
+        }
     }
+
+    for (driver, limit) in limits {
+        let added = count_of_driver(&new, driver);
+        if added > 0 && count_of_driver(&attached, driver) + added > *limit {
+            return Err(Status::unschedulable("node(s) exceed max volume count"));
+        }
+    }
+    Ok(())
+}
+
+fn count_of_driver(volumes: &BTreeSet<(String, String)>, wanted: &str) -> usize {
+    volumes.iter().filter(|(driver, _handle)| driver == wanted).count()
 }
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {

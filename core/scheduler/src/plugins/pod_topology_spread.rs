@@ -341,29 +341,30 @@ impl SoftConstraint<'_> {
         is_counted: &impl Fn(NodeIndex) -> bool,
     ) -> (Vec<Option<i64>>, usize) {
         let node = |index: NodeIndex| &*state.cache.node(index).node;
-        let value = |index| node(index).label(&self.constraint.topology_key);
+        let domain_of = |index| node(index).label(&self.constraint.topology_key);
 
         if self.constraint.topology_key == HOSTNAME {
             let pods_on = |index: &NodeIndex| {
                 let counts = self.pods.iter().filter_map(|alike| alike.nodes.get(index));
-                value(*index).map(|_| counts.map(|count| count.staying).sum())
+                domain_of(*index).map(|_| counts.map(|count| count.staying).sum())
             };
             return (nodes.iter().map(pods_on).collect(), nodes.len());
         }
 
-        let values: Vec<Option<&str>> = nodes.iter().map(|index| value(*index)).collect();
+        let values: Vec<Option<&str>> = nodes.iter().map(|index| domain_of(*index)).collect();
         let mut domains: BTreeMap<&str, i64> = BTreeMap::new();
         domains.extend(values.iter().map(|value| (value.unwrap_or_default(), 0)));
 
         for (index, count) in self.pods.iter().flat_map(|alike| &alike.nodes) {
             if is_counted(*index)
                 && self.constraint.includes(state.pod, node(*index))
-                && let Some(sum) = domains.get_mut(value(*index).unwrap_or_default())
+                && let Some(sum) = domains.get_mut(domain_of(*index).unwrap_or_default())
             {
                 *sum += count.staying;
             }
         }
-        (values.iter().map(|value| value.map(|value| domains[value])).collect(), domains.len())
+        let counts = values.iter().map(|value| value.map(|domain| domains[domain])).collect();
+        (counts, domains.len())
     }
 }
 
@@ -392,7 +393,9 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
         }
     }
 
-    let mut scores = normalize(sums.iter().map(|sum| (sum + 0.5) as i64).collect()).into_iter();
+    let rounded = sums.iter().map(|sum| (sum + 0.5) as i64).collect();
+    // There is one score per candidate, in the order of `nodes`.
+    let mut scores = normalize(rounded).into_iter();
     let score = |index: &NodeIndex| if is_scored(*index) { scores.next().unwrap_or(0) } else { 0 };
     Some(nodes.iter().map(score).collect())
 }

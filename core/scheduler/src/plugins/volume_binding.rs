@@ -202,19 +202,22 @@ fn local_source<'a>(listers: &'a Listers, choice: &Choice<'_>) -> Option<&'a Per
 
 /// Whether a class can provision volumes for a node.
 fn can_provision(class: &StorageClass, node: &Node) -> bool {
+    if &*class.provisioner == NO_PROVISIONER {
+        return false;
+    }
+    let terms = &class.allowed_topologies;
+    terms.is_empty() || terms.iter().any(|term| matches_topology_term(term, node))
+}
+
+/// A term without expressions matches no node.
+fn matches_topology_term(term: &Value, node: &Node) -> bool {
+    let Some(expressions) = term["matchLabelExpressions"].as_array() else { return false };
     let holds = |expression: &Value| {
         let label = expression["key"].as_str().and_then(|key| node.label(key));
         let mut values = expression["values"].as_array().into_iter().flatten();
         values.any(|value| value.as_str() == label)
     };
-    let mut topologies = class.allowed_topologies.iter().map(|term| {
-        let expressions = term["matchLabelExpressions"].as_array();
-        expressions
-            .is_some_and(|expressions| !expressions.is_empty() && expressions.iter().all(holds))
-    });
-
-    &*class.provisioner != NO_PROVISIONER
-        && (class.allowed_topologies.is_empty() || topologies.any(|holds| holds))
+    !expressions.is_empty() && expressions.iter().all(holds)
 }
 
 /// Whether a new volume fits, if capacity is published: by the node for local-path volumes, or else
@@ -226,9 +229,8 @@ fn has_capacity(
 ) -> bool {
     if &*class.provisioner == LOCAL_PATH_PROVISIONER {
         // The node publishes the capacity of its default directory, and checks others itself.
-        let is_default = !class.parameters.contains_key(NODE_PATH);
-        let available = node.local_volumes_available.filter(|_| is_default);
-        return available.is_none_or(|bytes| claim.terms.size <= bytes);
+        return class.parameters.contains_key(NODE_PATH)
+            || node.local_volumes_available.is_none_or(|bytes| claim.terms.size <= bytes);
     }
 
     let driver = listers.csi_drivers.get(&*class.provisioner);

@@ -201,8 +201,8 @@ fn exceeding<'a>(
         });
 
         let requests = container.resources.as_ref().and_then(|it| it.requests.as_ref());
-        let request = requests.and_then(|list| list.get(resource)?.0.parse().ok());
-        let request: Quantity = request.unwrap_or_default();
+        let request = requests.and_then(|list| list.get(resource));
+        let request: Quantity = request.and_then(|it| it.0.parse().ok()).unwrap_or_default();
         (used > request).then(|| (container, used.to_string(), request.to_string()))
     })
 }

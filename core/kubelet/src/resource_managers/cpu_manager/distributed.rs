@@ -134,26 +134,24 @@ impl CpuTopology {
         options: &PolicyOptions,
     ) -> Option<CpuSet> {
         let mut taken = CpuSet::new();
-        let mut take = |node: u32, count: usize| {
+        let take = |taken: &mut CpuSet, node: u32, count: usize| {
             let node_cpus = self.cpus_where(|info| info.numa_node == node);
-            let free = &(available & &node_cpus) - &taken;
+            let free = &(available & &node_cpus) - &*taken;
             if free.len() >= count {
                 taken.extend(self.take_packed(&free, count, options));
             }
-            taken.len()
         };
 
         let (share, missing) = request.shares(split.nodes.len());
-        let mut taken_count = 0;
         for node in &split.nodes {
-            taken_count = take(*node, share);
+            take(&mut taken, *node, share);
         }
 
         // Each round takes at least one group, so `missing` rounds suffice.
         for _ in 0..missing {
             for node in &split.rest {
-                if taken_count < request.count {
-                    taken_count = take(*node, request.group);
+                if taken.len() < request.count {
+                    take(&mut taken, *node, request.group);
                 }
             }
         }

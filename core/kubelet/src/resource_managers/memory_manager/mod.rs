@@ -296,16 +296,17 @@ impl HintProvider for MemoryManager {
     }
 
     fn pod_topology_hints(&self, pod: &Pod) -> Hints {
-        let request =
-            |container: &Container, kind: &str| self.wanted(pod, container).get(kind).copied();
         let apps = pod.spec.iter().flat_map(|spec| &spec.containers);
         let kinds: BTreeSet<String> =
             apps.flat_map(|container| self.wanted(pod, container).into_keys()).collect();
-        let size = |kind: String| {
-            let size = pod_request(pod, |container| request(container, &kind).unwrap_or(0));
-            (kind, size)
-        };
-        let wanted: Sizes = kinds.into_iter().map(size).collect();
+
+        let mut wanted = Sizes::new();
+        for kind in kinds {
+            let size = pod_request(pod, |container| {
+                self.wanted(pod, container).get(&kind).copied().unwrap_or(0)
+            });
+            wanted.insert(kind, size);
+        }
 
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let mut assigned = containers(pod).map(|it| self.of_container(uid, &it.name));
@@ -372,13 +373,17 @@ impl MemoryManager {
         }
 
         let requests = container.resources.iter().flat_map(|it| it.requests.iter().flatten());
-        let memory_requests =
-            requests.filter(|(kind, _)| *kind == MEMORY || kind.starts_with(HUGE_PAGES));
-        let size = |(kind, amount): (&String, &ApiQuantity)| {
-            let size = amount.0.parse::<Quantity>().map_or(0, |amount| amount.value());
-            (kind.clone(), u64::try_from(size).unwrap_or(0))
-        };
-        memory_requests.map(size).filter(|(_, size)| *size > 0).collect()
+        let mut sizes = Sizes::new();
+        for (kind, ApiQuantity(amount)) in requests {
+            if kind != MEMORY && !kind.starts_with(HUGE_PAGES) {
+                continue;
+            }
+            let size = amount.parse::<Quantity>().map_or(0, |amount| amount.value());
+            if size > 0 {
+                sizes.insert(kind.clone(), size.unsigned_abs());
+            }
+        }
+        sizes
     }
 
     fn hints_for(&self, pod: &Pod, wanted: &Sizes) -> Hints {
@@ -436,17 +441,13 @@ impl MemoryManager {
     /// The NUMA nodes for a container's memory: the hint's, extended if they have too little.
     fn choose(&self, pod: &Pod, wanted: &Sizes, hint: TopologyHint) -> Result<NumaNodes, String> {
         let hints = self.hints(pod, wanted);
-        let best = |hints: &mut dyn Iterator<Item = &TopologyHint>| {
-            let width = |it: &TopologyHint| it.affinity.map(NumaNodes::width);
-            hints.min_by_key(|it| (!it.preferred, width(it))).copied()
-        };
 
         let mut best_hint = hint;
         let mut kind = "";
         if hint.affinity.is_none() {
-            best_hint = best(&mut hints.iter()).ok_or(
+            best_hint = best_memory_hint(hints.iter()).ok_or(
                 "failed to get the default NUMA affinity, no NUMA nodes with enough memory is \
-                 available",
+                             available",
             )?;
             kind = "default";
         }
@@ -455,7 +456,7 @@ impl MemoryManager {
         if !self.has_free(nodes, wanted) {
             let is_superset =
                 |it: &&TopologyHint| it.affinity.is_some_and(|it| it.and(nodes) == nodes);
-            best_hint = best(&mut hints.iter().filter(is_superset))
+            best_hint = best_memory_hint(hints.iter().filter(is_superset))
                 .ok_or("failed to find NUMA nodes to extend the current topology hint")?;
             kind = "extended";
         }
@@ -464,10 +465,10 @@ impl MemoryManager {
             return Err(format!("failed to find the {kind} preferred hint"));
         }
         let nodes = best_hint.affinity.unwrap_or_default();
-        match nodes.len() > 1 && self.is_in_other_group(nodes) {
-            true => Err("preferred hint violates NUMA node allocation".to_owned()),
-            false => Ok(nodes),
+        if nodes.len() > 1 && self.is_in_other_group(nodes) {
+            return Err("preferred hint violates NUMA node allocation".to_owned());
         }
+        Ok(nodes)
     }
 
     fn has_free(&self, nodes: NumaNodes, wanted: &Sizes) -> bool {
@@ -513,4 +514,9 @@ impl MemoryManager {
         }
         size - missing
     }
+}
+
+/// Preferred hints win, then narrower ones.
+fn best_memory_hint<'a>(hints: impl Iterator<Item = &'a TopologyHint>) -> Option<TopologyHint> {
+    hints.min_by_key(|hint| (!hint.preferred, hint.affinity.map(NumaNodes::width))).copied()
 }
