@@ -180,9 +180,10 @@ impl Chart<'_> {
     fn install(&self) -> Plan {
         let problems = review(&self.tree);
         if !problems.is_empty() {
-            let job =
-                self.job(Action::Install).filter(|job| Progress::of(job) == Progress::Running);
-            let plan = job.map_or_else(|| Plan::writes(self.revoke_access()), |job| self.stop(job));
+            let plan = match self.job(Action::Install) {
+                Some(job) if Progress::of(job) == Progress::Running => self.stop(job),
+                _ => Plan::writes(self.revoke_access()),
+            };
             return plan.then(self.refused_status(&problems.join("; ")));
         }
 

@@ -67,16 +67,18 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         && is_listed(cache, cached_secret, secret)
         && !is_mentioned(cache, cached_secret);
 
+    if !is_unused {
+        return Plan::none().again_after(DAY);
+    }
+
+    // An unused token is first invalidated, and deleted a year later.
     let write = match label(INVALID_SINCE).and_then(date) {
-        _ if !is_unused => None,
         None => {
-            let labels = json!({INVALID_SINCE: today.to_string()});
-            Some(
-                Write::patch(SECRETS, cached_secret, "", json!({"metadata": {"labels": labels}}))
-                    .if_unchanged(cached_secret),
-            )
+            let patch = json!({"metadata": {"labels": {INVALID_SINCE: today.to_string()}}});
+            Some(Write::patch(SECRETS, cached_secret, "", patch).if_unchanged(cached_secret))
         }
-        Some(since) => (since < year_ago).then(|| delete(cached_secret)),
+        Some(since) if since < year_ago => Some(delete(cached_secret)),
+        Some(_) => None,
     };
     Plan::writes(write.into_iter().collect()).again_after(DAY)
 }

@@ -126,11 +126,13 @@ fn next_step(cache: &InformerCache, namespace: &CachedObject, ctx: &Ctx<'_>) -> 
 
     // Pods are deleted first, so that NetworkPolicies and the like protect them to the end.
     let pods_left = remaining.iter().any(|(resource, _)| *resource == PODS);
-    let is_due = |resource: Resource| !pods_left || resource == PODS;
-    let to_delete =
-        remaining.iter().filter(|(resource, object)| is_due(*resource) && !object.meta.deleting());
-    let writes: Vec<Write> =
-        to_delete.map(|(resource, object)| Write::delete(*resource, object)).collect();
+    let mut writes = Vec::new();
+    for (resource, object) in &remaining {
+        let is_due = !pods_left || *resource == PODS;
+        if is_due && !object.meta.deleting() {
+            writes.push(Write::delete(*resource, object));
+        }
+    }
     if let Some(plan) = delete_collections(&writes, name, ctx) {
         return plan;
     }
@@ -155,10 +157,12 @@ fn next_step(cache: &InformerCache, namespace: &CachedObject, ctx: &Ctx<'_>) -> 
     }
 
     let plan = report(namespace, &remaining, &uncached, ctx);
-    match (uncached.is_empty(), uncached.has_deleted) {
-        (true, _) => plan,
-        (false, true) => plan.again_after(POLL),
-        (false, false) => plan.back_off(POLL),
+    if uncached.is_empty() {
+        plan
+    } else if uncached.has_deleted {
+        plan.again_after(POLL)
+    } else {
+        plan.back_off(POLL)
     }
 }
 

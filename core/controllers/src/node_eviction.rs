@@ -82,11 +82,10 @@ pub(crate) fn eviction(cache: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>
     let total = count(&zone);
     let silent = count(&format!("{zone} {SILENT}"));
     let mostly_silent = silent > FEW && silent < total && silent * 100 >= total * UNHEALTHY_PERCENT;
-    let interval = match mostly_silent {
-        false => INTERVAL,
-        true if total > LARGE_ZONE => SLOW_INTERVAL,
-        true => return Eviction::Wait(INTERVAL.unsigned_abs()),
-    };
+    if mostly_silent && total <= LARGE_ZONE {
+        return Eviction::Wait(INTERVAL.unsigned_abs());
+    }
+    let interval = if mostly_silent { SLOW_INTERVAL } else { INTERVAL };
 
     // Only the first waiting node by name proceeds, so that concurrent reconciles keep the rate.
     let first = cache.by_index(NODES, &BY_HEALTH, &format!("{zone} {WAITING}")).next();
@@ -95,7 +94,8 @@ pub(crate) fn eviction(cache: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>
     }
 
     // The index orders evicted nodes by time, and `~` sorts after every timestamp.
-    let [from, to] = ["", "~"].map(|end| format!("{zone} {EVICTED} {end}"));
+    let from = format!("{zone} {EVICTED} ");
+    let to = format!("{from}~");
     let last = cache.by_index_range(NODES, &BY_HEALTH, &from..=&to).next_back();
     let last = last.and_then(|last| Node::of(last).eviction()?.time_added);
     let allowed_at = last.map_or(ctx.now, |last| later(last, interval));

@@ -113,7 +113,9 @@ fn keys_of_service(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         let addresses: BTreeSet<String> = delta.rows().flat_map(BY_ADDRESS.values).collect();
         let sharing = addresses.iter().flat_map(|ip| cache.by_index(SERVICES, &BY_ADDRESS, ip));
         keys.extend(sharing.map(key));
-        keys.extend((cache.count(SERVICES, &LACKING, "") > 0).then(assignment));
+        if cache.count(SERVICES, &LACKING, "") > 0 {
+            keys.insert(assignment());
+        }
     }
     keys.into_iter().collect()
 }
@@ -282,26 +284,26 @@ fn refusal(cache: &InformerCache, service: &CachedObject) -> Option<String> {
     let reserved = reserved::ports(cache, service);
     let rank = precedence(cache, service);
 
-    Service::of(service).balanced_ports.iter().find_map(|port| {
-        if let Some(why) = reserved::refusal(&reserved, port) {
-            return Some(why);
+    for port in &Service::of(service).balanced_ports {
+        if let Some(reason) = reserved::refusal(&reserved, port) {
+            return Some(reason);
         }
 
-        let others = cache.by_index(SERVICES, &BY_HOST_PORT, port);
-        let mut others = others.filter(|other| other.key != service.key);
-        let uses_node_addresses = |other| {
-            Service::of(other).gateway.is_some()
-                || matches!(Source::of(cache, other), Source::Nodes)
-        };
-        let holds_port = |other| {
-            Service::of(other).node_ports.contains(port)
-                || precedence(cache, other) < rank && uses_node_addresses(other)
-        };
-        // Does not name the other Service, which may be another tenant's.
-        others
-            .any(holds_port)
-            .then(|| format!("port {port} on the nodes is used by another Service"))
-    })
+        let users = cache.by_index(SERVICES, &BY_HOST_PORT, port);
+        for other in users.filter(|other| other.key != service.key) {
+            let holds_port = Service::of(other).node_ports.contains(port)
+                || precedence(cache, other) < rank && uses_node_addresses(cache, other);
+            if holds_port {
+                // Does not name the other Service, which may be another tenant's.
+                return Some(format!("port {port} on the nodes is used by another Service"));
+            }
+        }
+    }
+    None
+}
+
+fn uses_node_addresses(cache: &InformerCache, service: &CachedObject) -> bool {
+    Service::of(service).gateway.is_some() || matches!(Source::of(cache, service), Source::Nodes)
 }
 
 /// How many of its requested ports a Service already holds on the nodes.

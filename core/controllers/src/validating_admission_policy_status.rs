@@ -55,16 +55,20 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let documents: Documents<'_> = roots.into_iter().zip(documents).collect();
 
     let kinds = kinds(&resources, &documents).into_iter().take(MAX_KINDS);
-    let environments = kinds.filter_map(|(name, (document, kind))| {
+    let mut environments = Vec::new();
+    for (name, (document, kind)) in kinds {
         let mut environment = PolicyEnvironment::new(params.is_some());
-        let object = declare_kind(document, kind, &mut environment.rules)?;
-        let params = params.and_then(|(root, kind)| {
+        let Some(object_type) = declare_kind(document, kind, &mut environment.rules) else {
+            continue;
+        };
+        let params_type = params.and_then(|(root, kind)| {
             declare_kind(documents[&**root], kind, &mut environment.rules)
         });
-        Some((name, with_variables(spec, environment.with_types(&object, params))))
-    });
+        let environment = environment.with_types(&object_type, params_type);
+        environments.push((name, with_variables(spec, environment)));
+    }
 
-    let warnings = warnings(spec, &environments.collect::<Vec<_>>());
+    let warnings = warnings(spec, &environments);
     let checked = json!({"expressionWarnings": warnings});
     let status = json!({"observedGeneration": generation, "typeChecking": checked});
     Plan::writes(Write::status(POLICIES, cached_policy, &status).into_iter().collect())
@@ -110,20 +114,25 @@ fn kinds<'a>(
     resources: &BTreeSet<(String, String)>,
     documents: &Documents<'a>,
 ) -> BTreeMap<String, (&'a Value, &'a Value)> {
-    let kind = |(root, resource): &(String, String)| {
+    let mut kinds = BTreeMap::new();
+    for (root, resource) in resources {
         let document = documents[&**root];
-        let cluster_path = &document["paths"][format!("{root}/{resource}")];
-        let namespaced_path =
-            &document["paths"][format!("{root}/namespaces/{{namespace}}/{resource}")];
-        let mut operations =
-            [cluster_path, namespaced_path].into_iter().filter_map(Value::as_object).flatten();
-        let kind = operations.find_map(|(_, operation)| operation.get(KIND))?;
+        let Some(kind) = kind_in_document(document, root, resource) else { continue };
 
         let field = |name: &str| kind[name].as_str().unwrap_or_default();
         let name = format!("{}/{}, Kind={}", field("group"), field("version"), field("kind"));
-        Some((name, (document, kind)))
-    };
-    resources.iter().filter_map(kind).collect()
+        kinds.insert(name, (document, kind));
+    }
+    kinds
+}
+
+/// The group, version and kind that an OpenAPI document gives a resource's operations.
+fn kind_in_document<'a>(document: &'a Value, root: &str, resource: &str) -> Option<&'a Value> {
+    let cluster_path = &document["paths"][format!("{root}/{resource}")];
+    let namespaced_path = &document["paths"][format!("{root}/namespaces/{{namespace}}/{resource}")];
+    let mut operations =
+        [cluster_path, namespaced_path].into_iter().filter_map(Value::as_object).flatten();
+    operations.find_map(|(_, operation)| operation.get(KIND))
 }
 
 /// Adds the policy's variables to the CEL environment.

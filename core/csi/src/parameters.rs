@@ -91,13 +91,12 @@ impl Parameters<'_> {
         let Purpose(what, _) = purpose;
         let [name, namespace] = purpose.keys().map(|key| self.all.get(&key));
 
-        let has_deprecated_keys = WITH_OLD_NAMES.contains(&what);
-        let deprecated = |field: &str| {
-            let key = has_deprecated_keys.then(|| format!("csi{what}Secret{field}"))?;
-            self.all.get(&key)
-        };
-        let old_name = deprecated("Name");
-        let old_namespace = deprecated("Namespace");
+        let mut old_name = None;
+        let mut old_namespace = None;
+        if WITH_OLD_NAMES.contains(&what) {
+            old_name = self.all.get(&format!("csi{what}SecretName"));
+            old_namespace = self.all.get(&format!("csi{what}SecretNamespace"));
+        }
         if old_name.and(name).is_some() || old_namespace.and(namespace).is_some() {
             return Err(format!(
                 "{what} secrets specified in parameters with both \"csi\" and \"{PREFIX}\" keys"

@@ -185,7 +185,9 @@ fn traefik(traefik: &Replaced<'_>, report: &mut Report) {
         traefik_option(traefik, &key.split('.').collect::<Vec<_>>(), value, report);
     }
 
-    if let Some(service) = objects.get(TRAEFIK_SERVICE).filter(|_| report.had_traefik) {
+    if report.had_traefik
+        && let Some(service) = objects.get(TRAEFIK_SERVICE)
+    {
         traefik_service(objects, service, report);
     }
 }

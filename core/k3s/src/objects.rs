@@ -103,8 +103,10 @@ pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
     };
     let mut report = Report { had_traefik: add_ons.traefik, ..Report::default() };
 
-    let traefik = add_ons.traefik.then(|| "traefik".to_owned());
-    let classes: BTreeSet<_> = options.ingress_classes.iter().cloned().chain(traefik).collect();
+    let mut classes: BTreeSet<_> = options.ingress_classes.iter().cloned().collect();
+    if add_ons.traefik {
+        classes.insert("traefik".to_owned());
+    }
     let classes = Vec::from_iter(classes);
     ingress_controllers::translate(objects, &classes, &mut report);
     report.settings.insert("ingress-classes", classes);

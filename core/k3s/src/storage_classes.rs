@@ -20,12 +20,9 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
     let config = objects.get(CONFIG).map_or("", |map| text(map, "/data/config.json"));
     let config: Value = serde_json::from_str(config).unwrap_or_default();
 
-    let node_paths = items(&config, "/nodePathMap").flat_map(|entry| {
-        items(entry, "/paths").filter_map(move |path| Some((text(entry, "/node"), path.as_str()?)))
-    });
-    let shared = config["sharedFileSystemPath"].as_str().map(|path| ("", path));
+    let mut paths = configured_paths(&config);
     let is_in_k3s = |path: &str| format!("{path}/").starts_with(&format!("{data_dir}/"));
-    let mut paths: Vec<_> = node_paths.chain(shared).filter(|(_, path)| !is_in_k3s(path)).collect();
+    paths.retain(|(_, path)| !is_in_k3s(path));
     let default_index = paths.iter().position(|(node, _)| *node == ALL_NODES);
     let default_path = default_index.map(|index| paths.remove(index)).map(|(_, path)| path);
 
@@ -52,7 +49,9 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
             }
         }
 
-        if let Some(path) = default_path.filter(|_| class["parameters"]["nodePath"].is_null()) {
+        if let Some(path) = default_path
+            && class["parameters"]["nodePath"].is_null()
+        {
             class["parameters"]["nodePath"] = path.to_owned().into();
         }
     }
@@ -64,4 +63,18 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
         )
     };
     paths.into_iter().map(line).chain(lines).collect()
+}
+
+/// The provisioner's directories as (node, path). A shared file system has an empty node name.
+fn configured_paths(config: &Value) -> Vec<(&str, &str)> {
+    let mut paths = Vec::new();
+    for entry in items(config, "/nodePathMap") {
+        for path in items(entry, "/paths").filter_map(Value::as_str) {
+            paths.push((text(entry, "/node"), path));
+        }
+    }
+    if let Some(path) = config["sharedFileSystemPath"].as_str() {
+        paths.push(("", path));
+    }
+    paths
 }

@@ -177,11 +177,9 @@ impl ContainerEdits {
             return Err(format!("CDI device {device}: {path:?} is not an absolute path"));
         }
 
-        other
-            .mounts
-            .iter()
-            .try_for_each(|edit| mount(edit).map(drop))
-            .map_err(|error| format!("CDI device {device}: {error}"))?;
+        for edit in &other.mounts {
+            mount(edit).map_err(|error| format!("CDI device {device}: {error}"))?;
+        }
 
         self.env.extend_from_slice(&other.env);
         self.device_nodes.extend_from_slice(&other.device_nodes);

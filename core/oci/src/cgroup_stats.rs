@@ -252,21 +252,25 @@ pub struct Traffic {
 /// Reads `/proc/PID/net/dev`, without the loopback link.
 #[must_use]
 pub fn interfaces(text: &str) -> Vec<InterfaceStats> {
-    let line = |line: &str| {
-        let (name, counts) = line.split_once(':')?;
-        let counts: Vec<u64> =
-            counts.split_whitespace().filter_map(|count| count.parse().ok()).collect();
+    text.lines().filter_map(parse_interface).filter(|link| link.name != "lo").collect()
+}
 
-        let traffic = |column: usize| {
-            let [bytes, packets, errors, dropped] = *counts.get(column..column + 4)? else {
-                return None;
-            };
-            Some(Traffic { bytes, packets, errors, dropped })
-        };
-        Some(InterfaceStats { name: name.trim().into(), received: traffic(0)?, sent: traffic(8)? })
-    };
+/// Parses a name, eight receive counters, and the transmit counters.
+fn parse_interface(line: &str) -> Option<InterfaceStats> {
+    let (name, counts) = line.split_once(':')?;
+    let counts: Vec<u64> =
+        counts.split_whitespace().filter_map(|count| count.parse().ok()).collect();
+    let (received, sent) = counts.split_at_checked(8)?;
+    Some(InterfaceStats {
+        name: name.trim().into(),
+        received: traffic_of(received)?,
+        sent: traffic_of(sent)?,
+    })
+}
 
-    text.lines().filter_map(line).filter(|link| link.name != "lo").collect()
+fn traffic_of(counts: &[u64]) -> Option<Traffic> {
+    let [bytes, packets, errors, dropped, ..] = *counts else { return None };
+    Some(Traffic { bytes, packets, errors, dropped })
 }
 
 #[cfg(test)]

@@ -73,11 +73,13 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, S
 
     let mut gids: BTreeSet<u32> = spec.additional_gids.iter().copied().chain([gid]).collect();
     if let (SupplementalGroupsPolicy::Merge, Some(account)) = (spec.groups, &account) {
-        let is_member =
-            |members: &str| members.split(',').any(|is_member| is_member == account.name);
-        // containerd assumes that the group named like the user is the primary one, and skips it.
-        let others = groups(group).filter(|(name, ..)| *name != account.name);
-        gids.extend(others.filter(|(_, _, members)| is_member(members)).map(|(_, gid, _)| gid));
+        for (name, gid, members) in groups(group) {
+            let is_member = members.split(',').any(|member| member == account.name);
+            // containerd skips the group named like the user, assuming that it is the primary one.
+            if is_member && name != account.name {
+                gids.insert(gid);
+            }
+        }
     }
 
     // To setresuid and setresgid this is -1, which keeps the caller's ID: root.

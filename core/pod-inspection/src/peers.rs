@@ -22,21 +22,30 @@ impl Owners {
         let spec = &object["spec"];
         let status = &object["status"];
 
-        let balancers = items(&status["loadBalancer"]["ingress"]).map(|it| &it["ip"]);
-        // A tenant can claim any address this way, so a claim only hides it from others.
-        let claimed = items(&spec["externalIPs"]).chain(balancers).filter(|_| !is_local);
-        let service = items(&spec["clusterIPs"]).chain(claimed);
-
-        let has_address = spec["hostNetwork"] != true
-            && !matches!(text(&status["phase"]), "Succeeded" | "Failed");
-        let pod = items(&status["podIPs"]).filter(|_| has_address).map(|it| &it["ip"]);
-
-        let is_local_pod = |it: &&Value| is_local && it["targetRef"]["namespace"] == namespace;
-        let endpoints = items(&object["endpoints"]).filter(is_local_pod);
-
-        let addresses = service.chain(pod).chain(endpoints.flat_map(|it| items(&it["addresses"])));
         let set = if is_local { &mut self.own } else { &mut self.foreign };
-        set.extend(addresses.filter_map(|address| text(address).parse::<IpAddr>().ok()));
+        let mut add = |address: &Value| set.extend(text(address).parse::<IpAddr>().ok());
+
+        items(&spec["clusterIPs"]).for_each(&mut add);
+        // A tenant can claim any address this way, so a claim only hides it from others.
+        if !is_local {
+            items(&spec["externalIPs"]).for_each(&mut add);
+            for ingress in items(&status["loadBalancer"]["ingress"]) {
+                add(&ingress["ip"]);
+            }
+        }
+
+        let is_terminal = matches!(text(&status["phase"]), "Succeeded" | "Failed");
+        if spec["hostNetwork"] != true && !is_terminal {
+            for pod_ip in items(&status["podIPs"]) {
+                add(&pod_ip["ip"]);
+            }
+        }
+
+        for endpoint in items(&object["endpoints"]) {
+            if is_local && endpoint["targetRef"]["namespace"] == namespace {
+                items(&endpoint["addresses"]).for_each(&mut add);
+            }
+        }
     }
 
     /// A peer's address, or an empty string if it may be another namespace's. `is_external` says

@@ -107,12 +107,7 @@ impl Redactor {
 /// The passwords in a URL or a connection string, also percent-decoded. A program prints them
 /// without the rest.
 fn passwords(word: &str) -> impl Iterator<Item = String> {
-    let without_scheme = word.split_once("://").map_or(word, |(_, rest)| rest);
-    // A user without a password is often a token.
-    let of_user = without_scheme
-        .rsplit_once('@')
-        .filter(|(user, _)| user.contains(':') || word.contains("://"))
-        .map(|(user, _)| user.split_once(':').map_or(user, |(_, password)| password));
+    let of_user = userinfo_secret(word);
 
     let is_secret =
         |key: &str| ["pass", "pwd", "secret", "token", "key"].iter().any(|it| key.contains(it));
@@ -121,6 +116,18 @@ fn passwords(word: &str) -> impl Iterator<Item = String> {
 
     let found = of_user.into_iter().chain(of_pairs).filter(|password| password.len() >= MIN_WORD);
     found.flat_map(|password| [password.to_owned(), percent::decode(password).to_ascii_lowercase()])
+}
+
+/// The secret before the `@` of a URL or a connection string.
+fn userinfo_secret(word: &str) -> Option<&str> {
+    let without_scheme = word.split_once("://").map_or(word, |(_, rest)| rest);
+    let (userinfo, _host) = without_scheme.rsplit_once('@')?;
+    match userinfo.split_once(':') {
+        Some((_user, password)) => Some(password),
+        // A user without a password is often a token.
+        None if word.contains("://") => Some(userinfo),
+        None => None,
+    }
 }
 
 /// Marks the bytes of `text` that show `value` or a part of it.

@@ -112,8 +112,8 @@ impl Check {
             pods.values().next().map(|pod| pod["status"]["phase"].clone()).unwrap_or_default()
         };
         let has_ended = |pods: &_| Ok(phase(pods) == "Succeeded" || phase(pods) == "Failed");
-        let has_succeeded =
-            phase(&self.wait_for(PODS, "--image to run", has_ended).await?) == "Succeeded";
+        let pods = self.wait_for(PODS, "--image to run", has_ended).await?;
+        let has_succeeded = phase(&pods) == "Succeeded";
 
         let path = format!("/api/v1/namespaces/{}/pods/{}", self.namespace, objects::TRIAL);
         // The Pod has no grace period, so it is gone at once.

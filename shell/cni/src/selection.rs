@@ -78,8 +78,11 @@ pub(crate) fn select(config: &Config) -> Result<(Option<List>, Selection), CniEr
             continue;
         }
 
-        let multus = || delegates_to_built_in(&content).then_some("Multus");
-        let Some(engine) = container_engine(&content).or_else(multus) else {
+        let mut engine = container_engine(&content);
+        if engine.is_none() && delegates_to_built_in(&content) {
+            engine = Some("Multus");
+        }
+        let Some(engine) = engine else {
             let list = List::decode(&name, &content);
             let list = list.map_err(|error| CniError::Config(path.clone(), error.into()))?;
             return Ok((Some(list), Selection { chosen: Some(path), ..selection }));

@@ -69,16 +69,17 @@ pub(super) fn pod_security_with(
     let decode = |document: Document| document.decode_with(|tree| PodSecurity::read(tree));
     let inline =
         document.root.get("plugins").and_then(|list| list.items()?[0].get("configuration"));
-    match inline.filter(|_| plugin.configuration.is_some()) {
-        Some(root) => {
-            decode(Document { root: root.clone(), duplicates: Vec::new() }).map_err(invalid)
-        }
-        None if plugin.path.is_empty() => Ok(PodSecurity::default()),
-        None => {
-            let decoded = yaml_file(&plugin_file).and_then(decode);
-            decoded.map_err(|error| invalid(format!("{}: {error}", plugin_file.display())))
-        }
+    if plugin.configuration.is_some()
+        && let Some(root) = inline
+    {
+        return decode(Document { root: root.clone(), duplicates: Vec::new() }).map_err(invalid);
     }
+    if plugin.path.is_empty() {
+        return Ok(PodSecurity::default());
+    }
+
+    let decoded = yaml_file(&plugin_file).and_then(decode);
+    decoded.map_err(|error| invalid(format!("{}: {error}", plugin_file.display())))
 }
 
 #[cfg(test)]

@@ -117,16 +117,20 @@ impl Allocator {
         let ports_from = |first: u16| first..first + GATEWAY_ALTERNATIVES;
 
         if self.cluster.home.owner == Owner::User {
-            candidates.extend(
-                GATEWAY_PORTS.map(|(flag, .., user)| (flag, Some(ports_from(user).collect()))),
-            );
+            for (flag, .., first_user_port) in GATEWAY_PORTS {
+                candidates.push((flag, Some(ports_from(first_user_port).collect())));
+            }
             return candidates;
         }
 
         candidates.push(("node-port", Some(NODE_PORTS.collect())));
         candidates.extend([("cluster-cidr", None), ("service-cluster-ip-range", None)]);
-        for (flag, default, root, _) in GATEWAY_PORTS.into_iter().filter(|_| is_new) {
-            candidates.push((flag, Some([default].into_iter().chain(ports_from(root)).collect())));
+        if is_new {
+            for (flag, default, first_root_port, _) in GATEWAY_PORTS {
+                let mut ports = vec![default];
+                ports.extend(ports_from(first_root_port));
+                candidates.push((flag, Some(ports)));
+            }
         }
         candidates
     }

@@ -206,11 +206,16 @@ impl<'a> Translator<'a> {
         let text = |key: &str| last(key).map(|value| value.text.clone());
         let is_on = |key: &str| last(key).is_some_and(|value| normalized(value) == "true");
 
-        let setting = rows()
-            .filter(|(.., rule)| *rule == "snapshots")
-            .find_map(|(key, ..)| keys.get(key))
-            .or(keys.get("cluster-init").filter(|_| is_on("cluster-init")));
-        let Some(setting) = setting.filter(|_| !is_on("etcd-disable-snapshots")) else { return };
+        if is_on("etcd-disable-snapshots") {
+            return;
+        }
+
+        let mut snapshot_rows = rows().filter(|(.., rule)| *rule == "snapshots");
+        let mut setting = snapshot_rows.find_map(|(key, ..)| keys.get(key));
+        if setting.is_none() && is_on("cluster-init") {
+            setting = keys.get("cluster-init");
+        }
+        let Some(setting) = setting else { return };
         self.origin.clone_from(&setting.origin);
 
         let schedule = text("etcd-snapshot-schedule-cron");

@@ -223,12 +223,12 @@ fn typed(form: Form, value: &Value) -> Option<Value> {
             _ => Some(value.clone()),
         },
         Form::Pairs(separator) => {
-            let pair = |(name, value): (&Str, &Value)| {
+            let mut pairs = Vec::new();
+            for (name, value) in value.as_object()?.iter() {
                 let value = value.as_str().filter(|value| !value.contains(','))?;
-                Some(format!("{name}{separator}{value}"))
-            };
-            let pairs = value.as_object()?.iter().map(pair);
-            Some(pairs.collect::<Option<Vec<_>>>()?.join(",").into())
+                pairs.push(format!("{name}{separator}{value}"));
+            }
+            Some(pairs.join(",").into())
         }
         Form::Gates => {
             let gate = |(name, on): (&Str, &Value)| Some(format!("{name}={}", on.as_bool()?));

@@ -71,10 +71,11 @@ fn expand_proxy(line: &mut CommandLine) -> Result<(), Fatal> {
     let Some(file) = remove_flag(&mut args, "--config") else { return Ok(()) };
 
     // Other files, and their errors, are those of knarr's own configuration.
-    let document = read_file(&file).ok().and_then(|bytes| Document::strict(&bytes).ok());
-    let kind = Some(kube_proxy_config::KIND);
-    let is_proxy_config = |it: &Document| it.root.get("kind").and_then(Node::text) == kind;
-    let Some(Document { root, .. }) = document.filter(is_proxy_config) else { return Ok(()) };
+    let Ok(bytes) = read_file(&file) else { return Ok(()) };
+    let Ok(Document { root, .. }) = Document::strict(&bytes) else { return Ok(()) };
+    if root.get("kind").and_then(Node::text) != Some(kube_proxy_config::KIND) {
+        return Ok(());
+    }
 
     let (mut flags, errors) = kube_proxy_config::convert(&root);
     refuse(&file, &errors)?;

@@ -318,17 +318,19 @@ impl NodeResourceFlags {
             return refused("-critical-pods must not exceed --shutdown-grace-period");
         }
 
-        let period = |(priority, seconds): (&String, &String)| {
-            Some(GracePeriod { priority: priority.parse().ok()?, seconds: seconds.parse().ok()? })
-        };
-        match by_priority.iter().map(period).collect::<Option<Vec<_>>>() {
-            Some(periods) if periods.is_empty() => Ok(grace_periods(total, critical)),
-            Some(mut periods) => {
-                periods.sort();
-                Ok(periods)
-            }
-            None => refused("-by-pod-priority: priorities and seconds must be integers"),
+        if by_priority.is_empty() {
+            return Ok(grace_periods(total, critical));
         }
+
+        let mut periods = Vec::new();
+        for (priority, seconds) in by_priority {
+            let (Ok(priority), Ok(seconds)) = (priority.parse(), seconds.parse()) else {
+                return refused("-by-pod-priority: priorities and seconds must be integers");
+            };
+            periods.push(GracePeriod { priority, seconds });
+        }
+        periods.sort();
+        Ok(periods)
     }
 
     pub(crate) fn swap_behavior(&self) -> SwapBehavior {

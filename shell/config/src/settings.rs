@@ -172,9 +172,10 @@ impl Completed {
     ) -> Result<Self, Fatal> {
         root.build();
         let top = args.iter().skip(1).find_map(|arg| root.find_subcommand(arg));
-        let top = top.filter(|top| ![SELF_CONFIGURED, "help"].contains(&top.get_name()));
-        let Some(top) = top.filter(|_| !asks_for_help(&args)) else {
-            return Ok(Self { args, ..Self::default() });
+        let is_configurable = |top: &Command| ![SELF_CONFIGURED, "help"].contains(&top.get_name());
+        let top = match top {
+            Some(top) if is_configurable(top) && !asks_for_help(&args) => top,
+            _ => return Ok(Self { args, ..Self::default() }),
         };
 
         let mut completed = Self { args: args.clone(), ..Self::default() };

@@ -141,7 +141,10 @@ pub fn remove(root: fn() -> Command, line: &mut CommandLine) -> Result<(), Fatal
     let mut errors = Vec::new();
     while let Some(word) = words.next() {
         let flag = word.strip_prefix("--").unwrap_or_default();
-        let (name, value) = flag.split_once('=').map_or((flag, None), |(a, b)| (a, Some(b)));
+        let (name, value) = match flag.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (flag, None),
+        };
         let name = name.replace('_', "-");
         if let Some(arg) = command.get_arguments().find(|arg| is_named(arg, &name)) {
             line.args.push(own_flag(arg, &name, value));

@@ -212,15 +212,15 @@ async fn acquire(
         let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
         let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
         let revision = field("/metadata/resourceVersion").parse().unwrap_or(u64::MAX);
-        match observed {
-            _ if lease.is_abandoned(holder, duration, revision) => {}
-            Some((seen, since)) if *seen == renewed => {
-                if since.elapsed() < duration {
-                    return Ok(false);
+        if !lease.is_abandoned(holder, duration, revision) {
+            let is_expired = match observed {
+                Some((seen, since)) if *seen == renewed => since.elapsed() >= duration,
+                _ => {
+                    *observed = Some((renewed, Instant::now()));
+                    false
                 }
-            }
-            _ => {
-                *observed = Some((renewed, Instant::now()));
+            };
+            if !is_expired {
                 return Ok(false);
             }
         }

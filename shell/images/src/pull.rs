@@ -223,6 +223,7 @@ impl Puller {
             let _alone = self.0.locks.lock(crate::OWN_IMAGE).await;
             return blocking(move || store.build_own_image(reference.to_string())).await;
         }
+
         let inner = self.0.clone();
         blocking(move || inner.ensure_dir()).await?;
 
@@ -241,6 +242,7 @@ impl Puller {
                     .digest
             }
         };
+
         let names = names(&reference, &digest);
         let pull = Arc::new(Pull {
             inner: self.0.clone(),
@@ -250,6 +252,7 @@ impl Puller {
             peers: options.peers.clone(),
             parallel: Semaphore::new(PARALLEL_LAYERS),
         });
+
         for _ in 0..MAX_ROUNDS {
             if let Some(image) = self.tag_if_stored(&names).await? {
                 return Ok(image);
@@ -290,9 +293,11 @@ impl Puller {
         let registry = &reference.registry;
         let certs_d = self.0.certs_d.as_deref();
         let has_certs_dir = certs_d.is_some_and(|dir| has_folder(dir, registry));
-        let file = self.0.registries.as_deref().filter(|_| !has_certs_dir);
-        let listed = file.map(|file| hosts_of_registries(file, reference, options.scheme));
-        let hosts = match listed.transpose()?.flatten() {
+        let listed = match self.0.registries.as_deref() {
+            Some(file) if !has_certs_dir => hosts_of_registries(file, reference, options.scheme)?,
+            _ => None,
+        };
+        let hosts = match listed {
             Some(hosts) => hosts,
             None => hosts(certs_d, registry, options.scheme)?,
         };

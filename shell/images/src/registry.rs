@@ -400,8 +400,12 @@ impl Repository {
         answer: &Answer,
         challenger: Challenger,
     ) -> Result<Option<HeaderValue>, Failure> {
-        let credentials = self.credentials.as_ref().filter(|_| challenger == Challenger::Host);
-        let basic = credentials.map(|it| header(format!("Basic {}", it.basic()))).transpose()?;
+        let basic = match &self.credentials {
+            Some(credentials) if challenger == Challenger::Host => {
+                Some(header(format!("Basic {}", credentials.basic()))?)
+            }
+            _ => None,
+        };
 
         let headers = answer.response.headers().get_all(WWW_AUTHENTICATE);
         let texts = headers.iter().filter_map(|value| value.to_str().ok());

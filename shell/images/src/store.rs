@@ -579,15 +579,25 @@ impl Store {
         let record = self.record(id)?;
         let config = self.config(id)?;
 
-        let owned = names.iter().filter(|(_, owner)| *owner == id);
-        let repo_tags: Vec<String> = owned.map(|(name, _)| name.clone()).collect();
-        let with_digest = |name: &String| {
-            Some(format!("{}@{}", parse(name).ok()?.name(), record.manifest_digest.as_ref()?))
-        };
-        let (by_digest, repo_tags): (Vec<String>, Vec<String>) =
-            repo_tags.into_iter().partition(|name| name.contains('@'));
-        let derived = repo_tags.iter().filter(|_| by_digest.is_empty()).filter_map(with_digest);
-        let digests: BTreeSet<String> = derived.chain(by_digest.iter().cloned()).collect();
+        let mut repo_tags = Vec::new();
+        let mut digests = BTreeSet::new();
+        for (name, _) in names.iter().filter(|(_, owner)| *owner == id) {
+            if name.contains('@') {
+                digests.insert(name.clone());
+            } else {
+                repo_tags.push(name.clone());
+            }
+        }
+
+        if digests.is_empty()
+            && let Some(digest) = &record.manifest_digest
+        {
+            for tag in &repo_tags {
+                if let Ok(reference) = parse(tag) {
+                    digests.insert(format!("{}@{digest}", reference.name()));
+                }
+            }
+        }
 
         let (uid, username) = config.user();
         Ok(Image {

@@ -185,8 +185,10 @@ impl Extensions {
             None => header.entry_size()?,
         };
         let id = |from_pax: Option<i64>, from_header: u64| {
-            let id = from_pax
-                .map_or(u32::try_from(from_header).ok(), |from_pax| u32::try_from(from_pax).ok());
+            let id = match from_pax {
+                Some(id) => u32::try_from(id).ok(),
+                None => u32::try_from(from_header).ok(),
+            };
             id.ok_or_else(|| bad("a user or group id is out of range"))
         };
 

@@ -636,19 +636,19 @@ async fn pull_records(
     config: &NodeConfig,
     images: &dyn ImageService,
 ) -> Result<PullRecords, AgentError> {
-    let named = |image: knarr_oci_core::cri::Image| {
-        let names = image.repo_tags.into_iter().chain(image.repo_digests);
-        names.map(move |name| (image.id.clone(), name))
-    };
-    let present = images.list_images().await.map_err(AgentError::Runtime)?;
-    let present: Vec<_> = present.into_iter().flat_map(named).collect();
+    let mut present = Vec::new();
+    for image in images.list_images().await.map_err(AgentError::Runtime)? {
+        for name in image.repo_tags.into_iter().chain(image.repo_digests) {
+            present.push((image.id.clone(), name));
+        }
+    }
 
-    let records = PullRecords::open(config.state_dir.join("node/pulled.json"), &present);
-    let records = match config.standalone {
-        Some(_) => records.and_then(|records| {
-            records.inherit(&config.state_dir.with_file_name("image_manager/pulled"))
-        }),
-        None => records,
-    };
-    records.map_err(AgentError::State)
+    let path = config.state_dir.join("node/pulled.json");
+    let records = PullRecords::open(path, &present).map_err(AgentError::State)?;
+    if config.standalone.is_none() {
+        return Ok(records);
+    }
+
+    let upstream_records = config.state_dir.with_file_name("image_manager/pulled");
+    records.inherit(&upstream_records).map_err(AgentError::State)
 }

@@ -46,7 +46,9 @@ impl NodeAttributes {
             Method::DELETE => "delete",
             _ => "",
         };
-        Self { verb, subresources: subresource_in(&WITH_PROXY).into_iter().chain([last]).collect() }
+        let mut subresources = Vec::from_iter(subresource_in(&WITH_PROXY));
+        subresources.push(last);
+        Self { verb, subresources }
     }
 
     /// Authorizes a user's request to this node.

@@ -260,9 +260,11 @@ async fn unresolved(subject: &Subject<'_>) -> Result<Vec<UnresolvedName>, String
 
 /// Tells the data plane a Pod's current addresses.
 pub(crate) fn track_addresses(node: &Node, pod: &Pod, sandboxes: &[PodSandboxStatus]) {
-    let Some(pods) = node.config.facts.pods.as_ref().filter(|_| !config::host_network(pod)) else {
+    let Some(pods) = &node.config.facts.pods else { return };
+    if config::host_network(pod) {
         return;
-    };
+    }
+
     let ready = sandboxes.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready);
     let addresses = ready.flat_map(pod_status::addresses).filter_map(|it| it.parse().ok());
 

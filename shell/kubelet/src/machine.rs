@@ -93,24 +93,26 @@ pub(crate) fn numa_nodes(folder: &Path) -> io::Result<Vec<NumaNode>> {
         Err(error) => return Err(error),
     };
 
-    let node = |id: &u32| -> io::Result<NumaNode> {
+    let mut nodes = Vec::new();
+    for id in &online {
         let node_dir = folder.join(format!("node{id}"));
         let meminfo = fs::read_to_string(node_dir.join("meminfo"))?;
-        let total =
-            meminfo.lines().find_map(|line| line.split_once("MemTotal:")).map_or("0", |it| it.1);
-        let kib = total.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap_or(0);
-
         let distances = fs::read_to_string(node_dir.join("distance")).unwrap_or_default();
         let distances = distances.split_whitespace().filter_map(|it| it.parse().ok());
-        Ok(NumaNode {
+
+        nodes.push(NumaNode {
             id: *id,
-            memory: kib * 1024,
+            memory: mem_total_kib(&meminfo).unwrap_or(0) * 1024,
             huge_pages: huge_pages(&node_dir.join("hugepages")),
             distances: online.iter().copied().zip(distances).collect(),
-        })
-    };
+        });
+    }
+    Ok(nodes)
+}
 
-    online.iter().map(node).collect()
+fn mem_total_kib(meminfo: &str) -> Option<u64> {
+    let (_, total) = meminfo.lines().find_map(|line| line.split_once("MemTotal:"))?;
+    total.trim().trim_end_matches("kB").trim().parse().ok()
 }
 
 /// Bytes of huge pages by resource name, from sysfs directories such as `hugepages-2048kB`.

@@ -162,9 +162,12 @@ impl PodTimer {
 
         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         if is_first && phase.is_none_or(|phase| phase == "Pending") {
-            (self.pending_since, self.is_starting) = (Some(began), true);
+            self.pending_since = Some(began);
+            self.is_starting = true;
         }
-        self.pulling += self.pulling_since.map_or(Duration::ZERO, |since| began - since);
+        if let Some(since) = self.pulling_since {
+            self.pulling += began - since;
+        }
         self.pulling_since = is_pulling.then_some(began);
 
         if self.is_starting {
@@ -175,7 +178,9 @@ impl PodTimer {
                 let record =
                     |metric, time: SignedDuration| observe(metric, &[], time.as_secs_f64());
                 record(kubelet::kubelet_pod_start_total_duration_seconds, total);
-                sli.inspect(|sli| record(kubelet::kubelet_pod_start_sli_duration_seconds, *sli));
+                if let Some(sli) = sli {
+                    record(kubelet::kubelet_pod_start_sli_duration_seconds, sli);
+                }
             }
         }
 

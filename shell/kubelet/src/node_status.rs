@@ -96,19 +96,25 @@ fn not_ready_reason(node: &Node, runtime: &Result<StatusResponse, CriError>) -> 
         Err(error) => return Some(format!("container runtime is down: {error}")),
     };
 
-    let unmet =
+    let required =
         [(RUNTIME_READY, "container runtime"), (NETWORK_READY, "container runtime network")];
-    let unmet = unmet.iter().filter_map(|(kind, what)| {
-        let condition = conditions.iter().find(|condition| condition.r#type == *kind)?;
-        let reason = &condition.reason;
-        let message = &condition.message;
-        let text = format!("{what} not ready: {kind}=false reason:{reason} message:{message}");
-        (!condition.status).then_some(text)
-    });
+    let mut unmet = Vec::new();
+    for (kind, subject) in required {
+        let condition = conditions.iter().find(|condition| condition.r#type == kind);
+        if let Some(condition) = condition
+            && !condition.status
+        {
+            unmet.push(format!(
+                "{subject} not ready: {kind}=false reason:{} message:{}",
+                condition.reason, condition.message
+            ));
+        }
+    }
 
-    let shuts_down = node.shuts_down.borrow().then(|| "node is shutting down".to_owned());
-    let disk_failure = node.disk_failure.borrow().clone();
-    let unmet: Vec<String> = unmet.chain(shuts_down).chain(disk_failure).collect();
+    if *node.shuts_down.borrow() {
+        unmet.push("node is shutting down".to_owned());
+    }
+    unmet.extend(node.disk_failure.borrow().clone());
     (!unmet.is_empty()).then(|| unmet.join(", "))
 }
 

@@ -236,9 +236,13 @@ impl PodVolumes {
 
         let mut errors = Vec::new();
         let downward = downward_context(node, Vec::new());
-        let results = each_content(pod, &self.sources, &downward).into_iter();
-        let mut contents: Vec<_> =
-            results.filter_map(|it| it.map_err(|error| errors.push(error.message)).ok()).collect();
+        let mut contents = Vec::new();
+        for result in each_content(pod, &self.sources, &downward) {
+            match result {
+                Ok(content) => contents.push(content),
+                Err(error) => errors.push(error.message),
+            }
+        }
 
         self.read_only.clear();
         for (name, content) in &mut contents {

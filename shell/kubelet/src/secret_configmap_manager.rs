@@ -199,15 +199,15 @@ pub(crate) async fn request_token(
     pod: &Pod,
     need: &Need,
 ) -> Result<Token, ClientError> {
-    let (Need::Token(audience, seconds), spec) = (need, pod.spec.as_ref()) else {
+    let Need::Token(audience, seconds) = need else {
         return Err(ClientError::Unknown("no token is needed".to_owned()));
     };
 
-    let account = spec.and_then(|spec| spec.service_account_name.clone());
+    let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.clone());
     let key = crate::key(pod);
     let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": key.name,
         "uid": pod.metadata.uid});
-    let audiences: Vec<&str> = [audience.as_str()].into_iter().filter(|a| !a.is_empty()).collect();
+    let audiences = if audience.is_empty() { Vec::new() } else { vec![audience.as_str()] };
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
         "spec": {"audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": bound}});
 

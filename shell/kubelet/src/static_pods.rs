@@ -127,20 +127,20 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
 
     let loaded = blocking(move || {
         let owner = Owner { name: &name, uid: &uid };
-        let pod = |(path, mut pod): (String, Value)| {
-            let (computed_uid, _) = mirror(&path, &pod, owner).ok()?;
-            if let Some(uid) = adopted.get(&computed_uid) {
-                pod["metadata"]["uid"] = uid.as_str().into();
+        let mut pods = StaticPods::default();
+        for (path, mut manifest) in read(&folder, &cache, owner) {
+            let Ok((computed_uid, _)) = mirror(&path, &manifest, owner) else { continue };
+            if let Some(adopted_uid) = adopted.get(&computed_uid) {
+                manifest["metadata"]["uid"] = adopted_uid.as_str().into();
             }
-            mirror(&path, &pod, owner).ok()
-        };
-        read(&folder, &cache, owner).into_iter().filter_map(pod).collect::<StaticPods>()
+            pods.extend(mirror(&path, &manifest, owner).ok());
+        }
+        pods
     });
     let loaded = loaded.await;
 
-    let is_same = |old: &StaticPods| old.keys().eq(loaded.keys());
     node.static_pods.send_if_modified(|old| {
-        let has_changed = !is_same(old);
+        let has_changed = old.keys().ne(loaded.keys());
         old.clone_from(&loaded);
         has_changed
     });
@@ -203,14 +203,20 @@ fn read(folder: &Path, cache: &ManifestCache, owner: Owner<'_>) -> BTreeMap<Stri
         warn!(%error, "failed to list static Pod manifests; keeping the running Pods");
         cached.keys().cloned().collect()
     });
-    let load = |path: String| {
-        let pod = read_manifest(&path);
-        let pod = pod.and_then(|pod| mirror(&path, &pod, owner).map(|_| pod)).inspect_err(|why| {
-            warn!(file = path, why, "invalid static Pod manifest; keeping its last valid Pod");
-        });
-        pod.ok().or_else(|| cached.get(&path).cloned()).map(|pod| (path, pod))
-    };
-    let manifests: BTreeMap<_, _> = paths.into_iter().filter_map(load).collect();
+    let mut manifests = BTreeMap::new();
+    for path in paths {
+        let validated =
+            read_manifest(&path).and_then(|pod| mirror(&path, &pod, owner).map(|_| pod));
+        let pod = match validated {
+            Ok(pod) => pod,
+            Err(why) => {
+                warn!(file = path, why, "invalid static Pod manifest; keeping its last valid Pod");
+                let Some(last_valid) = cached.get(&path) else { continue };
+                last_valid.clone()
+            }
+        };
+        manifests.insert(path, pod);
+    }
 
     if manifests != *cached {
         cached.clone_from(&manifests);

@@ -128,11 +128,13 @@ pub(crate) async fn sample(
     detail: Detail,
 ) -> Result<NodeStats, CriError> {
     let mut targets = targets(node, pods).await?;
-    for target in targets.iter_mut().filter(|_| detail == Detail::Processes) {
-        for container in &target.containers {
-            // The container may have been removed since it was listed.
-            if let Ok(status) = node.runtime.container_status(&container.id).await {
-                target.resources.insert(status.id, status.resources);
+    if detail == Detail::Processes {
+        for target in &mut targets {
+            for container in &target.containers {
+                // The container may have been removed since it was listed.
+                if let Ok(status) = node.runtime.container_status(&container.id).await {
+                    target.resources.insert(status.id, status.resources);
+                }
             }
         }
     }
@@ -141,11 +143,9 @@ pub(crate) async fn sample(
     if detail == Detail::Disks {
         for stats in node.runtime.list_container_stats(&ContainerFilter::default()).await? {
             let layer = stats.writable_layer;
-            let id = stats.attributes.id;
-            let used = |value: Option<u64>| value.unwrap_or(0);
-            let bytes = used(layer.used_bytes);
-            let inodes = used(layer.inodes_used);
-            writable_layers.insert(id, FsUsage { bytes, inodes });
+            let bytes = layer.used_bytes.unwrap_or(0);
+            let inodes = layer.inodes_used.unwrap_or(0);
+            writable_layers.insert(stats.attributes.id, FsUsage { bytes, inodes });
         }
     }
 
@@ -161,13 +161,15 @@ pub(crate) async fn sample(
         let mut stats = machine_stats(&shared_node)
             .map_err(|error| CriError { code: Code::Unknown, message: error.to_string() })?;
         if detail == Detail::Processes {
-            (stats.qos_groups, stats.devices) = (qos_groups(&shared_node), devices(&shared_node));
+            stats.qos_groups = qos_groups(&shared_node);
+            stats.devices = devices(&shared_node);
         }
-        let pod = |(target, volumes)| PodStats {
-            volumes,
-            ..pod_stats(&shared_node, target, detail, &writable_layers)
-        };
-        stats.pods = targets.iter().zip(volumes).map(pod).collect();
+
+        stats.pods.reserve(targets.len());
+        for (target, volumes) in targets.iter().zip(volumes) {
+            let pod = pod_stats(&shared_node, target, detail, &writable_layers);
+            stats.pods.push(PodStats { volumes, ..pod });
+        }
         rate(&shared_node, &mut stats);
         Ok(stats)
     })
@@ -217,8 +219,9 @@ fn machine_stats(node: &Node) -> io::Result<NodeStats> {
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     let processes = machine::pids();
     let fs = file_system(&node.config.pods_dir);
-    let [memory_rss, swap, swap_free] =
-        ["AnonPages:", "SwapTotal:", "SwapFree:"].map(|name| bytes_of(&meminfo, name).unwrap_or(0));
+    let memory_rss = bytes_of(&meminfo, "AnonPages:").unwrap_or(0);
+    let swap = bytes_of(&meminfo, "SwapTotal:").unwrap_or(0);
+    let swap_free = bytes_of(&meminfo, "SwapFree:").unwrap_or(0);
 
     Ok(NodeStats {
         name: node.config.name.clone(),

@@ -149,8 +149,11 @@ impl Applier {
     ) -> Manifests {
         let mut files = BTreeMap::new();
         for (file, stamp) in listing {
-            let read = |_| read_file(self.dir.join(file)).map_err(|error| error.to_string());
-            let objects = stamp.clone().and_then(read).and_then(|bytes| parse(&bytes));
+            let content = match stamp {
+                Ok(_) => read_file(self.dir.join(file)).map_err(|error| error.to_string()),
+                Err(error) => Err(error.clone()),
+            };
+            let objects = content.and_then(|bytes| parse(&bytes));
             files.insert(file.clone(), objects);
         }
 

@@ -167,7 +167,9 @@ async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kube
         (Ok(config), Some(rotated)) => return Ok(config.with_client(rotated)),
         (Ok(config), None) if config.client.as_ref().is_none_or(is_valid) => {
             // kubeadm points kubelet.conf to the stored certificate once it exists.
-            if let Some(certificate) = config.client.as_ref().filter(|_| settings.rotates_client) {
+            if settings.rotates_client
+                && let Some(certificate) = &config.client
+            {
                 store(cert_dir, CLIENT, certificate)?;
             }
             return Ok(config);

@@ -346,10 +346,11 @@ fn merged(mut old: Value, admin_config: &Value) -> Option<Value> {
         }
     }
 
-    let keys =
-        ["apiVersion", "kind"].into_iter().chain(switches_context.then_some("current-context"));
-    for key in keys {
+    for key in ["apiVersion", "kind"] {
         tree.insert(key.to_owned(), admin_config[key].clone());
+    }
+    if switches_context {
+        tree.insert("current-context".to_owned(), current.clone());
     }
     Some(old)
 }

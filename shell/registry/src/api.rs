@@ -118,7 +118,11 @@ impl Api {
             Action::DeleteManifest(it) => storage.delete(name, it).map(|()| Reply::new(202)),
             Action::ListTags(page) => {
                 let (body, next) = page.of(name, storage.tags(name)?);
-                Ok(next.into_iter().fold(Reply::json(200, body), |it, next| it.with(LINK, next)))
+                let reply = Reply::json(200, body);
+                match next {
+                    Some(next) => Ok(reply.with(LINK, next)),
+                    None => Ok(reply),
+                }
             }
         }
     }

@@ -269,30 +269,44 @@ impl Staged {
         length: Option<u64>,
         limit: u64,
     ) -> Result<(), Error> {
+        match self.write_at_end(&mut body, length, limit) {
+            Ok(end) => {
+                self.size = end;
+                Ok(())
+            }
+            Err(error) => {
+                self.file.set_len(self.size).map_err(storage_error)?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns the file's new size. A failure may leave a part of the body in the file.
+    fn write_at_end(
+        &self,
+        body: &mut impl Read,
+        length: Option<u64>,
+        limit: u64,
+    ) -> Result<u64, Error> {
         let mut end = self.size;
         let mut buffer = vec![0; BUFFER];
-        let mut copy = || loop {
+        loop {
             let count = body.read(&mut buffer).map_err(|error| Code::UploadInvalid.with(error))?;
             if end + count as u64 > limit {
                 return Err(Code::TooLarge.with(format!("a blob is limited to {limit} bytes")));
             }
+            if count == 0 {
+                break;
+            }
 
             self.file.write_all_at(&buffer[..count], end).map_err(storage_error)?;
             end += count as u64;
-            match count {
-                0 if length.is_none_or(|length| length == end - self.size) => return Ok(end),
-                0 => return Err(Code::UploadInvalid.with("Content-Range does not fit the body")),
-                _ => {}
-            }
-        };
-
-        match copy() {
-            Ok(end) => self.size = end,
-            Err(error) => {
-                return self.file.set_len(self.size).map_err(storage_error).and(Err(error));
-            }
         }
-        Ok(())
+
+        if length.is_some_and(|length| length != end - self.size) {
+            return Err(Code::UploadInvalid.with("Content-Range does not fit the body"));
+        }
+        Ok(end)
     }
 
     fn commit(self, target: &Path) -> io::Result<()> {

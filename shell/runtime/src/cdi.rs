@@ -39,15 +39,16 @@ fn specs(folder: &Path) -> Vec<Spec> {
         !is_hidden && path.extension().is_some_and(|kind| kind == "json" || kind == "yaml")
     };
 
-    let read = |path: PathBuf| match read(&path) {
-        Ok(spec) => Some(spec),
-        Err(error) => {
-            warn!(file = %path.display(), %error, "ignoring an invalid CDI specification");
-            None
+    let mut specs = Vec::new();
+    for path in entries.filter(is_spec).take(MAX_FILES) {
+        match read(&path) {
+            Ok(spec) => specs.push(spec),
+            Err(error) => {
+                warn!(file = %path.display(), %error, "ignoring an invalid CDI specification");
+            }
         }
-    };
-
-    entries.filter(is_spec).take(MAX_FILES).filter_map(read).collect()
+    }
+    specs
 }
 
 fn read(path: &Path) -> io::Result<Spec> {

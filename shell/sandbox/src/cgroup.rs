@@ -325,35 +325,22 @@ impl Hierarchies {
             return Ok((cpu, MemoryUsage { usage_bytes, working_set_bytes }));
         }
 
-        let read_number = |file: PathBuf, prefix: &str| {
-            let text = fs::read_to_string(&file).map_err(|error| named(&file, error))?;
-            let found = text.lines().find_map(|it| it.strip_prefix(prefix));
-            Ok::<u64, io::Error>(found.and_then(|it| it.trim().parse().ok()).unwrap_or(0))
+        let unified_dir = || match &self.unified {
+            Some(point) => Ok(under(point, path)),
+            None => Err(io::Error::from(ErrorKind::NotFound)),
         };
-        let unified = || self.unified.as_ref().map(|point| under(point, path));
-        let not_found = || io::Error::from(ErrorKind::NotFound);
 
         let usage_core_nano_seconds = match self.v1_dir("cpuacct", path) {
-            Some(dir) => read_number(dir.join("cpuacct.usage"), "")?,
-            None => {
-                1000 * read_number(
-                    unified().ok_or_else(not_found)?.join("cpu.stat"),
-                    "usage_usec ",
-                )?
-            }
+            Some(dir) => read_counter(&dir.join("cpuacct.usage"), "")?,
+            None => 1000 * read_counter(&unified_dir()?.join("cpu.stat"), "usage_usec ")?,
         };
 
-        let (used, inactive) = match self.v1_dir("memory", path) {
-            Some(dir) => {
-                let inactive = read_number(dir.join("memory.stat"), "total_inactive_file ")?;
-                (read_number(dir.join("memory.usage_in_bytes"), "")?, inactive)
-            }
-            None => {
-                let dir = unified().ok_or_else(not_found)?;
-                let inactive = read_number(dir.join("memory.stat"), "inactive_file ")?;
-                (read_number(dir.join("memory.current"), "")?, inactive)
-            }
+        let (dir, usage_file, inactive_key) = match self.v1_dir("memory", path) {
+            Some(dir) => (dir, "memory.usage_in_bytes", "total_inactive_file "),
+            None => (unified_dir()?, "memory.current", "inactive_file "),
         };
+        let inactive = read_counter(&dir.join("memory.stat"), inactive_key)?;
+        let used = read_counter(&dir.join(usage_file), "")?;
 
         let memory =
             MemoryUsage { usage_bytes: used, working_set_bytes: used.saturating_sub(inactive) };
@@ -457,6 +444,13 @@ impl Hierarchies {
             let _ = fs::remove_dir(dir);
         }
     }
+}
+
+/// The number on the first line that starts with `prefix`, or 0 if there is none.
+fn read_counter(file: &Path, prefix: &str) -> io::Result<u64> {
+    let text = fs::read_to_string(file).map_err(|error| named(file, error))?;
+    let value = text.lines().find_map(|line| line.strip_prefix(prefix));
+    Ok(value.and_then(|value| value.trim().parse().ok()).unwrap_or(0))
 }
 
 fn under(point: &Path, path: &str) -> PathBuf {

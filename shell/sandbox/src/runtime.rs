@@ -195,12 +195,14 @@ impl Runtime {
     pub fn open(config: Config) -> Result<(Runtime, Events), Error> {
         // Opened read-only: a container that sees a shim process can reach its executable
         // (`/proc/PID/exe`).
-        let sealed = |(program, args): (&String, &[String])| {
-            let program = sys::read_only(program);
-            program.map(|program| (program, args.to_vec()))
+        let shim = match config.shim.split_first() {
+            Some((program, args)) => {
+                let program =
+                    sys::read_only(program).map_err(io_error("seal the pod shim's executable"))?;
+                Some((program, args.to_vec()))
+            }
+            None => None,
         };
-        let shim = config.shim.split_first().map(sealed).transpose();
-        let shim = shim.map_err(io_error("seal the pod shim's executable"))?;
 
         fs::create_dir_all(config.state_dir.join("sandboxes"))
             .map_err(io_error("create the state directory"))?;

@@ -295,8 +295,8 @@ impl<'a> Metric<'a> {
 
         // An Object metric's target may have both values.
         let value = milli(target.value());
-        let average = milli(target.average_value())
-            .filter(|_| value.is_none() || target.type_() == "AverageValue");
+        let uses_average = value.is_none() || target.type_() == "AverageValue";
+        let average = if uses_average { milli(target.average_value()) } else { None };
 
         let object = self.as_object().described_object();
         let kind = object.kind();

@@ -70,15 +70,20 @@ pub(super) fn groups(cache: &InformerCache) -> Vec<Group> {
         api::EndpointSlice(&slice).endpoints().filter_map(|endpoint| endpoint.addresses().next());
     let mut addresses: BTreeSet<IpAddr> = servers.filter_map(|ip| ip.parse().ok()).collect();
 
-    let service = cache.get(SERVICES, &service()).map(Service::of);
-    let gateway = service.and_then(|service| service.gateway.as_ref());
-    let registered = gateway.into_iter().flat_map(|gateway| &gateway.hosts);
-    let published = service.into_iter().flat_map(|service| &service.ingress);
+    let mut hosts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    if let Some(service) = cache.get(SERVICES, &service()).map(Service::of) {
+        if let Some(gateway) = &service.gateway {
+            hosts.extend(gateway.hosts.iter().map(ToString::to_string));
+        }
+        hosts.extend(service.ingress.iter().map(ToString::to_string));
+    }
+    hosts.push(CONTROL_PLANE.into());
 
-    let known = addresses.iter().chain(registered).chain(published);
-    let hosts: Vec<String> = known.map(ToString::to_string).chain([CONTROL_PLANE.into()]).collect();
-    let nodes = hosts.iter().flat_map(|host| cache.by_index(NODES, &HOSTS, host));
-    addresses.extend(nodes.flat_map(|node| &Node::of(node).addresses));
+    for host in &hosts {
+        for node in cache.by_index(NODES, &HOSTS, host) {
+            addresses.extend(&Node::of(node).addresses);
+        }
+    }
 
     let mut groups = Vec::new();
     for address in addresses {

@@ -48,24 +48,33 @@ pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted)
         return out.add(field, key, value);
     }
 
-    let message = match (rows().find(|field| field.0 == path), value.entries()) {
-        (None, Some(entries)) => {
-            return entries.for_each(|(key, value)| check(&format!("{path}."), key, value, out));
+    let accepted = rows().find(|(field, _)| *field == path).map(|(_, values)| values);
+    if accepted.is_none()
+        && let Some(entries) = value.entries()
+    {
+        for (key, value) in entries {
+            check(&format!("{path}."), key, value, out);
         }
-        _ if value.to_json().is_ok_and(|it| [Value::Null, json!({}), json!([])].contains(&it)) => {
-            return;
-        }
-        (None, None) => format!("{path}: expected a mapping"),
-        (Some((_, values)), _) => {
-            let (silent, unused) = values.split_once('|').unwrap_or((values, ""));
-            if is_among(value, silent) {
-                return;
-            } else if is_among(value, unused) {
-                return out.unused.push(path);
-            }
-            format!("{path}: knarr does not support this value; remove the field")
-        }
+        return;
+    }
+
+    let is_empty =
+        value.to_json().is_ok_and(|it| [Value::Null, json!({}), json!([])].contains(&it));
+    if is_empty {
+        return;
+    }
+    let Some(accepted) = accepted else {
+        return out.refuse(|| Error::new(key.position(), format!("{path}: expected a mapping")));
     };
+
+    let (silent, unused) = accepted.split_once('|').unwrap_or((accepted, ""));
+    if is_among(value, silent) {
+        return;
+    }
+    if is_among(value, unused) {
+        return out.unused.push(path);
+    }
+    let message = format!("{path}: knarr does not support this value; remove the field");
     out.refuse(|| Error::new(key.position(), message));
 }
 

@@ -226,7 +226,9 @@ impl Files {
 
             // `key+` appends to the earlier values.
             let earlier = self.settings.get(name).or(self.k3s.get(name));
-            if let Some(earlier) = earlier.filter(|_| text.ends_with('+')) {
+            if text.ends_with('+')
+                && let Some(earlier) = earlier
+            {
                 values.splice(0..0, earlier.values.clone());
             }
             self.set(name, values, file, position);

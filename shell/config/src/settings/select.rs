@@ -104,16 +104,20 @@ fn given_name(
     file: Option<&ClusterFile>,
     home: &Home,
 ) -> Result<Option<String>, Fatal> {
-    let exists = |name: &str| home.cluster(Some(name)).exists();
-    let configured = files.get("name").and_then(|setting| setting.values.last()).map(|name| {
-        let former = name.former.clone().filter(|former| exists(former) && !exists(&name.text));
-        former.unwrap_or_else(|| name.text.clone())
-    });
-
     let top = line.root.find_subcommand(line.top);
     let takes_name = line.takes("name") || top.is_some_and(|top| flag(top, "name").is_some());
+    if !takes_name {
+        return Ok(None);
+    }
+
+    let exists = |name: &str| home.cluster(Some(name)).exists();
+    let configured = files.get("name").and_then(|setting| setting.values.last());
+    let configured = configured.map(|name| match &name.former {
+        Some(former) if exists(former) && !exists(&name.text) => former.clone(),
+        _ => name.text.clone(),
+    });
     let name = line.value("name").or_else(|| file?.translation.name.clone()).or(configured);
-    let Some(name) = name.filter(|_| takes_name) else { return Ok(None) };
+    let Some(name) = name else { return Ok(None) };
 
     knarr_api_core::names::dns1123_label(&name)
         .map_err(|reason| Fatal(format!("invalid cluster name in --name {name:?}: {reason}")))?;
@@ -134,13 +138,18 @@ pub(super) fn select(
     caller: &Caller,
 ) -> Result<Selected, Fatal> {
     let need = need(line);
-    let machine = caller.other.as_ref().filter(|_| !caller.is_root()).unwrap_or(&caller.own);
-    let home = if need.is_some() { &caller.own } else { machine };
+    let home = match &caller.other {
+        Some(machine) if need.is_none() && !caller.is_root() => machine,
+        _ => &caller.own,
+    };
     let name = given_name(line, files, file, home)?;
 
-    let value =
-        |flag: &str| line.value(flag).or_else(|| last(files, flag).filter(|_| name.is_none()));
-    let given = |flag: &str| value(flag).filter(|_| line.takes(flag));
+    // A named cluster ignores the locations in the configuration files.
+    let value = |flag: &str| match line.value(flag) {
+        None if name.is_none() => last(files, flag),
+        value => value,
+    };
+    let given = |flag: &str| if line.takes(flag) { value(flag) } else { None };
     let data_dir = given("data-dir");
     let root_dir = given("root-dir");
     let shared = need.and_then(|_| shared_dir(caller, name.as_deref()));
@@ -155,7 +164,7 @@ pub(super) fn select(
 
     let mut selected = Selected::default();
     let mut cluster = home.cluster(name.as_deref());
-    if let Some(need) = need.filter(|_| !is_location_known) {
+    if !is_location_known && let Some(need) = need {
         let search = Search { need, caller, top: line.top, is_rootless };
         cluster = search.find(cluster, &mut selected.hints)?;
     }
@@ -181,12 +190,8 @@ pub(super) fn select(
 
     // A variable or the machine's configuration may name another cluster than the file does.
     let matches_file = file.is_none_or(|file| file.translation.name == name);
-    add_for_command(
-        &mut selected,
-        &cluster,
-        line,
-        matches_file || line.own.values.contains_key("name"),
-    )?;
+    let is_meant = matches_file || line.own.values.contains_key("name");
+    add_for_command(&mut selected, &cluster, line, is_meant)?;
     Ok(selected)
 }
 
@@ -244,9 +249,13 @@ fn add_for_command(
         selected.set("kubeconfig", knarr_os::paths::kubeconfig(&selected.data_dir));
     }
 
-    if let Some((cluster, dir)) = selected.allocations.clone().filter(|_| command == "host") {
+    if command == "host"
+        && let Some((cluster, dir)) = selected.allocations.clone()
+    {
         let allocated = Allocator { cluster, dir, fixed: Default::default() }.existing();
-        allocated.unwrap_or_default().iter().for_each(|(flag, value)| selected.set(flag, value));
+        for (flag, value) in &allocated.unwrap_or_default() {
+            selected.set(flag, value);
+        }
         selected.settings = super::with_current_names(std::mem::take(&mut selected.settings));
     }
 
@@ -415,11 +424,15 @@ pub(super) fn resolve_import_name(
     files: &Files,
     caller: &Caller,
 ) -> Result<Option<String>, Fatal> {
+    let is_import = line.top == "images" && line.command.get_name() == "import";
+    if !is_import || line.own.values.contains_key("image-name") {
+        return Ok(None);
+    }
+    let Some(name) = line.own.values.get("name") else { return Ok(None) };
+
     let words = &mut args[super::command(line.root, line.args).1..];
     let index = words.iter().position(|word| word.split('=').next() == Some("--name"));
-    let is_import = (line.top, line.command.get_name()) == ("images", "import");
-    let index = index.filter(|_| is_import && !line.own.values.contains_key("image-name"));
-    let Some((index, name)) = index.zip(line.own.values.get("name")) else { return Ok(None) };
+    let Some(index) = index else { return Ok(None) };
 
     if is_valid_name(name) {
         let mut homes = [&caller.own].into_iter().chain(&caller.other);

@@ -72,10 +72,11 @@ impl Start {
         }
 
         state.flags.extend(given);
-        let secrets = state.all().into_iter().filter(|(name, values)| is_secret(name, values));
-        hints.extend(
-            secrets.map(|(name, _)| format!("--{name} is not remembered: it may be secret")),
-        );
+        for (name, values) in state.all() {
+            if is_secret(&name, &values) {
+                hints.push(format!("--{name} is not remembered: it may be secret"));
+            }
+        }
         state.retain(|name, values| !ONE_OFF.contains(&name) && !is_secret(name, values));
         Ok(Self { remembered: Some(state), flags: used, ..start })
     }

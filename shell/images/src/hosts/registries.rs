@@ -89,19 +89,21 @@ fn parse(bytes: &[u8]) -> Result<Registries, String> {
     }
     let registries: Registries = document.decode()?;
 
-    let mirrors = each(&registries.mirrors).flat_map(|(name, mirror)| {
-        mirror.problems().map(move |problem| format!("mirrors.{name}.{problem}"))
-    });
-    let configs = each(&registries.configs).flat_map(|(name, config)| {
-        config.problems(name).map(move |problem| format!("configs.{name}.{problem}"))
-    });
+    let mut problems = Vec::new();
+    let mirror_names = each(&registries.mirrors).map(|(name, _)| name);
+    let config_names = each(&registries.configs).map(|(name, _)| name);
+    for name in mirror_names.chain(config_names) {
+        if name.contains('/') {
+            problems.push(format!("{name}: expected HOST[:PORT], without scheme or path"));
+        }
+    }
 
-    let names = each(&registries.mirrors).map(|it| it.0);
-    let names = names.chain(each(&registries.configs).map(|it| it.0));
-    let names = names.filter(|name| name.contains('/'));
-    let names = names.map(|name| format!("{name}: expected HOST[:PORT], without scheme or path"));
-
-    let problems: Vec<String> = names.chain(mirrors).chain(configs).collect();
+    for (name, mirror) in each(&registries.mirrors) {
+        problems.extend(mirror.problems().map(|problem| format!("mirrors.{name}.{problem}")));
+    }
+    for (name, config) in each(&registries.configs) {
+        problems.extend(config.problems(name).map(|problem| format!("configs.{name}.{problem}")));
+    }
     if problems.is_empty() { Ok(registries) } else { Err(problems.join("; ")) }
 }
 

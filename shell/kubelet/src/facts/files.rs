@@ -89,11 +89,16 @@ impl Examination {
             String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
         };
 
-        let (uid, groups) = self.identity.clone().or_else(|| {
-            let [passwd, group] = ["/etc/passwd", "/etc/group"].map(accounts);
-            let found = knarr_oci_core::user::resolve(&process.user, &passwd, &group).ok()?;
-            Some((found.uid, found.groups))
-        })?;
+        let (uid, groups) = match self.identity.clone() {
+            Some(identity) => identity,
+            None => {
+                let passwd = accounts("/etc/passwd");
+                let group = accounts("/etc/group");
+                let identity =
+                    knarr_oci_core::user::resolve(&process.user, &passwd, &group).ok()?;
+                (identity.uid, identity.groups)
+            }
+        };
 
         let sets = process.capabilities;
         let capabilities = if uid == 0 { sets.permitted } else { sets.ambient };

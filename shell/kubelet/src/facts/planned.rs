@@ -34,14 +34,14 @@ fn process(pod: &Value, spec: &Value, image: &ExecutionConfig) -> Process {
         ..Process::default()
     };
 
-    let contexts = [&spec["securityContext"], &pod["spec"]["securityContext"]];
-    let id = |key: &str| contexts.iter().find_map(|context| context[key].as_u64());
+    let pod_context = &pod["spec"]["securityContext"];
+    let id = |key: &str| spec["securityContext"][key].as_u64().or(pod_context[key].as_u64());
     let user = id("runAsUser").map_or(image.user.clone(), |uid| uid.to_string());
     process.user.user = match id("runAsGroup") {
         Some(gid) => format!("{}:{gid}", user.split(':').next().unwrap_or_default()),
         None => user,
     };
-    let groups = items(&contexts[1]["supplementalGroups"]).filter_map(Value::as_u64);
+    let groups = items(&pod_context["supplementalGroups"]).filter_map(Value::as_u64);
     process.user.additional_gids = groups.chain(id("fsGroup")).map(|gid| gid as u32).collect();
 
     // Root has it by default. If it is dropped, an error is missed rather than invented.

@@ -159,10 +159,11 @@ impl VolumeDirs {
         }
 
         let disk = statvfs(&real).map_err(|error| unusable(error.into()))?;
-        match disk.f_bavail.saturating_mul(disk.f_frsize) {
-            free if free < size => Err(format!("{parent:?} has only {free} of {size} bytes free")),
-            _ => Ok(()),
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if free < size {
+            return Err(format!("{parent:?} has only {free} of {size} bytes free"));
         }
+        Ok(())
     }
 
     /// Removes a volume. It may be partial or absent.

@@ -43,11 +43,9 @@ impl Hierarchies {
     /// `cgroups` is the text of `/proc/PID/cgroup`.
     fn below_own(self, cgroups: &str) -> Self {
         let dir = |controller: &str, point: &Path| {
-            let mut rows =
-                cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-            let row = rows.find(|(names, _)| names.split(',').any(|name| name == controller));
+            let path = cgroup_of_controller(cgroups, controller)?;
             // An earlier start has moved the caller there, to enable controllers.
-            row.map(|(_, path)| under(point, path.strip_suffix("/init").unwrap_or(path)))
+            Some(under(point, path.strip_suffix("/init").unwrap_or(path)))
         };
 
         let v1 = self
@@ -71,6 +69,15 @@ impl Hierarchies {
         let name = if self.is_unified() { "" } else { "unified" };
         v1.chain(self.unified.clone().map(|point| (name.to_owned(), point))).collect()
     }
+}
+
+/// Looks a controller up in `/proc/PID/cgroup`. The unified hierarchy has the empty name.
+fn cgroup_of_controller<'a>(cgroups: &'a str, controller: &str) -> Option<&'a str> {
+    cgroups.lines().find_map(|line| {
+        let (_id, rest) = line.split_once(':')?;
+        let (names, path) = rest.split_once(':')?;
+        names.split(',').any(|name| name == controller).then_some(path)
+    })
 }
 
 #[cfg(test)]

@@ -78,7 +78,8 @@ pub(super) fn stats(pids: &[i32]) -> CgroupStats {
     }
 
     stats.cpu = stats.cpu_user + stats.cpu_system;
-    (stats.memory_usage, stats.memory_working_set) = (stats.memory_rss, stats.memory_rss);
+    stats.memory_usage = stats.memory_rss;
+    stats.memory_working_set = stats.memory_rss;
     stats
 }
 

@@ -459,12 +459,13 @@ fn program(process: &Process, identity: &Identity) -> Result<Program, Failure> {
         env.push(format!("HOME={}", identity.home));
     }
 
-    let c_strings = |c_strings: &[String]| -> Result<Vec<CString>, Failure> {
-        let converted = c_strings.iter().map(|text| CString::new(text.as_str()));
-        converted.collect::<Result<_, _>>().doing(|| "an argument has a zero byte".into())
-    };
     let path = CString::new(path).doing(|| "the path has a zero byte".into())?;
-    Ok(Program { path, args: c_strings(&process.args)?, env: c_strings(&env)? })
+    Ok(Program { path, args: to_c_strings(&process.args)?, env: to_c_strings(&env)? })
+}
+
+fn to_c_strings(texts: &[String]) -> Result<Vec<CString>, Failure> {
+    let converted = texts.iter().map(|text| CString::new(text.as_str()));
+    converted.collect::<Result<_, _>>().doing(|| "an argument has a zero byte".into())
 }
 
 /// Searches `PATH` as a shell does, with runc's error messages.

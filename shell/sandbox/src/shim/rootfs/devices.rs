@@ -103,8 +103,11 @@ impl Root<'_> {
         let mode = mode.map_or(host.mode, |mode| Mode::from_raw_mode(mode & 0o777));
 
         // An id that the namespace does not map becomes the container's root.
-        let to_host_id =
-            |id| ids.map_or(id, |ids| ids.first + if id < ids.length { id } else { 0 });
+        let to_host_id = |id: u32| match ids {
+            None => id,
+            Some(ids) if id < ids.length => ids.first + id,
+            Some(ids) => ids.first,
+        };
         let uid = Uid::from_raw(to_host_id(uid));
         let gid = Gid::from_raw(to_host_id(gid));
 
