@@ -57,9 +57,12 @@ pub(super) fn translate(mut args: Vec<String>) -> Vec<String> {
         && noun == "cluster"
         && ["create", "delete"].contains(&&**verb)
     {
-        let detaches = verb == "create" && !rest.iter().any(|it| it == "--detach" || it == "-d");
-        let flags = [KIND_SYNTAX].into_iter().chain(detaches.then_some("--detach"));
-        args.splice(2..3, flags.map(str::to_owned));
+        let has_detach = rest.iter().any(|arg| arg == "--detach" || arg == "-d");
+        let mut flags = vec![KIND_SYNTAX.to_owned()];
+        if verb == "create" && !has_detach {
+            flags.push("--detach".to_owned());
+        }
+        args.splice(2..3, flags);
     }
 
     if let [_, verb, noun, ..] = &args[..]
@@ -67,8 +70,10 @@ pub(super) fn translate(mut args: Vec<String>) -> Vec<String> {
         && ["docker-image", "image-archive"].contains(&&**noun)
     {
         // Before the subcommand, `--name` never means the image.
-        let name = take_name_flag(&mut args);
-        args.splice(1..3, ["images".to_owned()].into_iter().chain(name).chain(["load".to_owned()]));
+        let mut words = vec!["images".to_owned()];
+        words.extend(take_name_flag(&mut args));
+        words.push("load".to_owned());
+        args.splice(1..3, words);
     }
     args
 }

@@ -80,7 +80,7 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     let name = flags.file.display();
     let encryptor = flags.encryption.encryptor()?;
     let is_encrypted = encryptor.is_some();
-    let past = (!flags.volumes_only).then(|| history::past(&flags.data_dir)).transpose()?;
+    let past = if flags.volumes_only { None } else { Some(history::past(&flags.data_dir)?) };
     let volumes = find_volumes(flags)?;
 
     let write = |out: &mut dyn Write| {
@@ -100,9 +100,9 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     }
 
     let mut summary = Vec::new();
-    summary.extend(
-        past.map(|it| format!("revision {}, keys, token and configuration", it.newest().0)),
-    );
+    if let Some(past) = past {
+        summary.push(format!("revision {}, keys, token and configuration", past.newest().0));
+    }
     summary.push(match volumes.len() {
         0 => "no volumes".to_owned(),
         count => format!("local volumes: {count}"),
@@ -165,13 +165,19 @@ fn warn_of_volumes(
 
     let Some(past) = past else { return Ok(()) };
     let objects = past.state(&KeyRange::prefix("/registry/persistentvolumes/"), past.newest())?;
-    let missing = objects.kvs.iter().filter_map(|kv| {
-        let name = String::from_utf8_lossy(kv.key.rsplit(|byte| *byte == b'/').next()?);
-        let location = effect::directory(&kv.value).map(|it| format!(" at {it}"));
-        let is_saved = saved.iter().any(|volume| volume.name == name);
-        (!is_saved).then(|| format!("{name}{}", location.unwrap_or_default()))
-    });
-    warn("the data of PersistentVolumes is missing from the backup", missing.collect());
+    let mut missing = Vec::new();
+    for kv in &objects.kvs {
+        let last_segment = kv.key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        let name = String::from_utf8_lossy(last_segment);
+        if saved.iter().any(|volume| volume.name == name) {
+            continue;
+        }
+        missing.push(match effect::directory(&kv.value) {
+            Some(directory) => format!("{name} at {directory}"),
+            None => name.into_owned(),
+        });
+    }
+    warn("the data of PersistentVolumes is missing from the backup", missing);
     Ok(())
 }
 

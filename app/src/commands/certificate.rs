@@ -103,10 +103,11 @@ pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
         return Ok(());
     }
 
-    let describe = |((problem, remedy), names): ((String, &str), Vec<String>)| {
-        format!("{problem} {}: {remedy}", names.join(", "))
-    };
-    Err(Fatal(problems.into_iter().map(describe).collect::<Vec<_>>().join("; ")))
+    let mut messages = Vec::new();
+    for ((problem, remedy), names) in problems {
+        messages.push(format!("{problem} {}: {remedy}", names.join(", ")));
+    }
+    Err(Fatal(messages.join("; ")))
 }
 
 /// The certificates of the server, the node and its child nodes, sorted by path.

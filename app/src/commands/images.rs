@@ -198,7 +198,9 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
         let digest = image.repo_digests.first().unwrap_or(&image.id);
         println!("{digest} {}", megabytes(image.size));
         // Scripts read the digest from standard output.
-        stores.reach(stores.0.len()).inspect(|line| eprintln!("{line}"));
+        if let Some(line) = stores.reach(stores.0.len()) {
+            eprintln!("{line}");
+        }
         Ok(())
     })
 }

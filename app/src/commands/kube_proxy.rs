@@ -89,8 +89,11 @@ async fn node_port_addresses(
     let key = ObjectKey::new("", node);
     let primary = || async {
         let live = client.get(NodeTable::NODES, &key).await.map_err(|error| error.to_string())?;
-        let addresses = Some(primary_addresses(&live)).filter(|it| !it.is_empty());
-        addresses.ok_or_else(|| format!("the Node {node} has no IP address"))
+        let addresses = primary_addresses(&live);
+        if addresses.is_empty() {
+            return Err(format!("the Node {node} has no IP address"));
+        }
+        Ok(addresses)
     };
     knarr_client::retry(Duration::MAX, primary, |_| true).await.map_err(Fatal)
 }

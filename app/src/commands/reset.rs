@@ -1,7 +1,7 @@
 //! `knarr reset`: stops a cluster and removes everything that it created, and nothing else.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use knarr_config::container_runtime::cni_config;
 use knarr_config::instance::InstanceFlags;
@@ -199,13 +199,10 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
 }
 
 fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
-    let entries = |dir: &str| -> Vec<fs::DirEntry> {
-        let dirs = nodes(place).into_iter().map(|(_, node)| node.state.join(dir));
-        dirs.flat_map(fs::read_dir).flatten().flatten().collect()
-    };
-    let count = |dir: &str| entries(dir).iter().filter(|it| !it.path().is_symlink()).count();
+    let count =
+        |dir: &str| state_entries(place, dir).iter().filter(|path| !path.is_symlink()).count();
 
-    let linked = entries("volumes").into_iter().flat_map(|it| fs::read_link(it.path()));
+    let linked = state_entries(place, "volumes").into_iter().flat_map(fs::read_link);
     let kept_volumes: String = linked
         .map(|path| format!("\nKeeps the volume on another disk: {}", path.display()))
         .collect();
@@ -221,6 +218,17 @@ fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
         counted("volumes", "local volume", "local volumes"),
         node.state.display()
     )
+}
+
+/// The readable entries of `dir` in the state directories of all nodes.
+fn state_entries(place: &InstanceFlags, dir: &str) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for (_, node) in nodes(place) {
+        if let Ok(entries) = fs::read_dir(node.state.join(dir)) {
+            paths.extend(entries.flatten().map(|entry| entry.path()));
+        }
+    }
+    paths
 }
 
 /// Fails if a process still uses the instance, and keeps a service manager from starting one.

@@ -140,18 +140,16 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
 
     let is_running = parts.iter().any(|(state, ..)| matches!(state, State::Running(_)));
     let node_states = if is_running { known_nodes(place) } else { Vec::new() };
-    let readiness = |is_ready: &bool| if *is_ready { "Ready" } else { "NotReady" };
-    lines.extend(
-        node_states.iter().map(|(name, is_ready)| format!("{name}: {}", readiness(is_ready))),
-    );
+    for (name, is_ready) in &node_states {
+        let readiness = if *is_ready { "Ready" } else { "NotReady" };
+        lines.push(format!("{name}: {readiness}"));
+    }
 
-    let kubeconfig_file = knarr_os::paths::kubeconfig(&place.data_dir).exists();
-    let kubeconfig_file = kubeconfig_file.then(|| kubeconfig::last_installed(&place.data_dir));
-    lines.extend(
-        kubeconfig_file
-            .iter()
-            .map(|kubeconfig_file| format!("kubeconfig: {}", kubeconfig_file.display())),
-    );
+    let has_kubeconfig = knarr_os::paths::kubeconfig(&place.data_dir).exists();
+    let kubeconfig_file = has_kubeconfig.then(|| kubeconfig::last_installed(&place.data_dir));
+    if let Some(file) = &kubeconfig_file {
+        lines.push(format!("kubeconfig: {}", file.display()));
+    }
     let gateway = GatewayPorts::recorded(&place.data_dir);
     let published = ports::recorded_published(&place.data_dir);
     lines.extend(ports::describe(gateway, &published));
@@ -182,10 +180,11 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     flags.output.print(&tree, &lines.join("\n"))?;
 
     let has_default = clusters.iter().any(|listed| listed.cluster.name.is_none());
-    let others =
-        clusters.iter().map(|listed| listed.state).filter(|_| !is_explicit && !has_default);
-    let states = parts.iter().map(|(state, ..)| *state).chain(others);
-    verdict(&states.collect::<Vec<_>>())
+    let mut states: Vec<_> = parts.iter().map(|(state, ..)| *state).collect();
+    if !is_explicit && !has_default {
+        states.extend(clusters.iter().map(|listed| listed.state));
+    }
+    verdict(&states)
 }
 
 /// The control plane, the child servers and the nodes, each with its name and directory.
@@ -209,9 +208,13 @@ fn data_plane(place: &InstanceFlags) -> Vec<(State, String, PathBuf)> {
     let mut processes = Vec::new();
 
     for (node, paths) in nodes(place) {
-        let missing = State::of(&paths.pid_dir()).pid().map(|_| State::Stopped);
-        let state = pid(&paths.state, Role::Node).map(State::Running).or(missing);
-        processes.extend(state.map(|state| (state, format!("data plane of {node}"), paths.state)));
+        let is_node_running = State::of(&paths.pid_dir()).pid().is_some();
+        let state = match pid(&paths.state, Role::Node) {
+            Some(pid) => State::Running(pid),
+            None if is_node_running => State::Stopped,
+            None => continue,
+        };
+        processes.push((state, format!("data plane of {node}"), paths.state));
     }
 
     if let Some(controller) = pid(&place.data_dir, Role::Gateway) {

@@ -178,7 +178,9 @@ async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<()
         }
         Ok(is_installed)
     };
-    if flags.to.as_ref().map_or(Ok(false), is_installed)? {
+    if let Some(to) = &flags.to
+        && is_installed(to)?
+    {
         return Ok(());
     }
 

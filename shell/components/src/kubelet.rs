@@ -285,7 +285,9 @@ impl PreparedNode {
         let data_plane = async {
             self.data_plane.started().await?;
             // An adopted process does not repair its link.
-            if let Some(link) = self.dns.link.as_ref().filter(|_| serves_dns && !*shutdown.borrow())
+            if serves_dns
+                && !*shutdown.borrow()
+                && let Some(link) = &self.dns.link
             {
                 Network::open()?.anchor(link, &self.dns.addresses).await?;
             }

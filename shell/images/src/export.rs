@@ -214,7 +214,10 @@ fn archive(
     name: Option<String>,
 ) -> io::Result<()> {
     let mut builder = Builder::new(out);
-    let describe = |media_type: &str, digest: &str, size: u64| json!({"mediaType": media_type, "digest": digest, "size": size});
+    let describe = |kind: &str, digest: &str, size: u64| {
+        let digest = digest.to_owned();
+        json!({"mediaType": kind, "digest": digest, "size": size})
+    };
 
     let layer_descriptors: Vec<Value> =
         layers.iter().map(|layer| describe(LAYER, &layer.digest, layer.size)).collect();

@@ -66,6 +66,7 @@ pub(super) struct Sources {
 impl Sources {
     pub(super) fn read(root: &Command, file: &Path) -> Result<Self, Fatal> {
         let absolute = std::path::absolute(file)?;
+        // A file at ROOT/etc/rancher/k3s/config.yaml belongs to the host whose files are in ROOT.
         let host =
             absolute.ancestors().nth(4).filter(|top| absolute.starts_with(top.join("etc/rancher")));
         let host = host.unwrap_or("/".as_ref()).to_owned();
@@ -83,8 +84,11 @@ impl Sources {
             service.add_environment_file(&read_optional(&on_host(file))?);
         }
 
-        let unit_config = service.config_file().filter(|_| file.ends_with(DEFAULT_CONFIG));
-        let mut config = K3sConfig::read(root, &unit_config.map_or(file.into(), |it| on_host(&it)));
+        let config_file = match service.config_file() {
+            Some(unit_config) if file.ends_with(DEFAULT_CONFIG) => on_host(&unit_config),
+            _ => file.to_owned(),
+        };
+        let mut config = K3sConfig::read(root, &config_file);
         config.add(&service.flags, &unit.display().to_string());
         config.add_defaults(&service.variable_flags(), "k3s's environment");
         Ok(Self { config, service, host, node: Value::Null })

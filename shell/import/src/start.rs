@@ -50,24 +50,26 @@ impl Stage {
         let remover = spawn_remover(&dir).inspect_err(|error| {
             eprintln!("knarr: if this import is killed, remove {}: sh: {error}", dir.display());
         });
-        let this = Self(dir.clone(), remover.ok());
+        let stage = Self(dir.clone(), remover.ok());
         clean_up_on_signal(move || drop(fs::remove_dir_all(dir)))?;
 
         let config = plan.root.join(CONFIG);
         let drop_ins =
             fs::read_dir(config.with_extension("yaml.d")).into_iter().flatten().flatten();
         for file in drop_ins.map(|entry| entry.path()).chain([config]).filter(|it| it.is_file()) {
-            this.write(&file, &read_file(&file)?)?;
+            stage.write(&file, &read_file(&file)?)?;
         }
+
         // The plan has checked the registries, whose errors would hide the kubelet's.
         let registries = default_registries_file(&plan.root);
         for (file, bytes) in plan.files.iter().filter(|(file, _)| **file != registries) {
-            this.write(file, bytes)?;
+            stage.write(file, bytes)?;
         }
+
         let mut settings = plan.config.clone();
-        settings.values_mut().for_each(|value| this.redirect(value, plan));
-        this.write(&plan.root.join(DROP_IN), &drop_in(settings))?;
-        Ok(this)
+        settings.values_mut().for_each(|value| stage.redirect(value, plan));
+        stage.write(&plan.root.join(DROP_IN), &drop_in(settings))?;
+        Ok(stage)
     }
 
     /// The staged place of an absolute path.

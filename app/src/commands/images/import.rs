@@ -30,7 +30,9 @@ fn import(stores: &Stores, source: Source, name: Option<&str>) -> Result<(), Fat
             .map_err(|error| Fatal(format!("failed to import {label}: {error}")))
     };
     let images = load(&first.store)?;
-    stores.0[1..].iter().try_for_each(|node| load(&node.store).map(drop))?;
+    for node in &stores.0[1..] {
+        load(&node.store)?;
+    }
 
     for imported in &images {
         imported_images::mark(&first.paths, &imported.image)?;
