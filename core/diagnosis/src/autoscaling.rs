@@ -35,12 +35,12 @@ pub(crate) fn explain(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Fin
     let target_of = |it: &Object<'_>| {
         ["kind", "name"].map(|field| it.at("/spec/scaleTargetRef")[field].clone())
     };
-    let others = cluster.objects(AUTOSCALERS, autoscaler.namespace());
-    let duplicates = others
-        .filter(|it| it.name() != autoscaler.name() && target_of(it) == target_of(autoscaler));
-    causes.extend(duplicates.map(|it| {
-        it.finding(Code::DuplicateAutoscaler, "has the same target").remedy("delete one of them")
-    }));
+    for other in cluster.objects(AUTOSCALERS, autoscaler.namespace()) {
+        if other.name() != autoscaler.name() && target_of(&other) == target_of(autoscaler) {
+            let duplicate = other.finding(Code::DuplicateAutoscaler, "has the same target");
+            causes.push(duplicate.remedy("delete one of them"));
+        }
+    }
 
     autoscaler
         .finding(Code::NotScaling, "cannot scale its target as needed")
@@ -54,15 +54,7 @@ fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let name = autoscaler.text("/spec/scaleTargetRef/name");
     let namespace = autoscaler.namespace();
     let Some((_, resource)) = SCALABLE.into_iter().find(|(known, _)| *known == kind) else {
-        let near = near_miss(kind, SCALABLE.map(|(known, _)| known));
-        let is_unknown = autoscaler.condition_is("AbleToScale", "False").is_some();
-        let hint = |near| {
-            Finding::new(
-                Code::ObjectNotFound,
-                format!("scaleTargetRef has kind {kind}; did you mean {near}?"),
-            )
-        };
-        return Vec::from_iter(near.filter(|_| is_unknown).map(hint));
+        return Vec::from_iter(misspelled_kind(autoscaler, kind));
     };
 
     let Some(workload) = cluster.find(resource, namespace, name) else {
@@ -82,6 +74,7 @@ fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         return [Finding::new(Code::ObjectNotFound, message).remedy("set apiVersion: apps/v1")]
             .into();
     }
+
     if workload.at("/spec/replicas") == 0 {
         let message = "has 0 replicas, which turns its autoscaler off";
         let remedy = format!("{} --replicas=1", workload.kubectl("scale"));
@@ -98,6 +91,14 @@ fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let mut findings = missing_requests(autoscaler, &workload);
     findings.extend(foreign);
     findings
+}
+
+fn misspelled_kind(autoscaler: &Object<'_>, kind: &str) -> Option<Finding> {
+    let similar = near_miss(kind, SCALABLE.map(|(scalable, _)| scalable))?;
+    let cannot_scale = autoscaler.condition_is("AbleToScale", "False").is_some();
+
+    let message = format!("scaleTargetRef has kind {kind}; did you mean {similar}?");
+    cannot_scale.then(|| Finding::new(Code::ObjectNotFound, message))
 }
 
 /// The containers that have no request for a resource whose utilization is measured.

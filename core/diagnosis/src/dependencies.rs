@@ -45,20 +45,22 @@ impl<'a> Source<'a> {
 
         let entries = pairs(object.at("/data")).chain(pairs(object.at("/binaryData")));
         let keys: Vec<&str> = entries.map(|(key, _)| key).collect();
-        let wanted = items(self.reference, "/items").chain([self.reference]);
-        let missing_keys =
-            wanted.filter_map(|it| it["key"].as_str()).filter(|key| !keys.contains(key));
+        let mut findings = Vec::new();
+        for selector in items(self.reference, "/items").chain([self.reference]) {
+            let Some(key) = selector["key"].as_str() else { continue };
+            if keys.contains(&key) {
+                continue;
+            }
 
-        let explain = |key: &str| {
-            Finding::new(
-                Code::KeyNotFound,
-                format!("{} needs the key {key:?}, which {} lacks", self.user, object.id()),
-            )
-            .about(object.reference())
-            .because(alternatives(key, &keys, "its keys are"))
-            .remedy(format!("correct the key, or add it to {}", object.id()))
-        };
-        missing_keys.map(explain).collect()
+            let message =
+                format!("{} needs the key {key:?}, which {} lacks", self.user, object.id());
+            let finding = Finding::new(Code::KeyNotFound, message)
+                .about(object.reference())
+                .because(alternatives(key, &keys, "its keys are"))
+                .remedy(format!("correct the key, or add it to {}", object.id()));
+            findings.push(finding);
+        }
+        findings
     }
 }
 
@@ -67,12 +69,9 @@ fn sources(spec: &Value) -> Vec<Source<'_>> {
     let mut sources = Vec::new();
     let mut add = |user: String, tree, [config_map, secret]: [&str; 2]| {
         for (resource, pointer) in [(CONFIG_MAPS, config_map), (SECRETS, secret)] {
-            let reference = Value::pointer(tree, pointer);
-            sources.extend(reference.map(|reference| Source {
-                user: user.clone(),
-                resource,
-                reference,
-            }));
+            if let Some(reference) = Value::pointer(tree, pointer) {
+                sources.push(Source { user: user.clone(), resource, reference });
+            }
         }
     };
 

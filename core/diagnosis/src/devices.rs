@@ -43,20 +43,23 @@ pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         return Some(finding);
     }
 
-    let uses_claim = |pod: &Object<'_>| {
-        let claims =
-            pod.list("/spec/resourceClaims").chain(pod.list("/status/resourceClaimStatuses"));
-        claims.into_iter().any(|it| it["resourceClaimName"] == claim.name())
-    };
-    let waiting = cluster.objects(PODS, claim.namespace()).filter(uses_claim).find_map(|pod| {
-        let message = pod.condition_is("PodScheduled", "False")?;
-        Some(
-            pod.finding(Code::PodNotScheduled, "is not scheduled")
-                .because([Finding::detail(message)]),
-        )
-    });
-    let cause = waiting.unwrap_or(Finding::detail("it is allocated once a Pod uses it"));
-    Some(finding.because([cause]))
+    for pod in cluster.objects(PODS, claim.namespace()) {
+        if uses_claim(&pod, claim.name())
+            && let Some(message) = pod.condition_is("PodScheduled", "False")
+        {
+            let unscheduled = pod
+                .finding(Code::PodNotScheduled, "is not scheduled")
+                .because([Finding::detail(message)]);
+            return Some(finding.because([unscheduled]));
+        }
+    }
+    Some(finding.because([Finding::detail("it is allocated once a Pod uses it")]))
+}
+
+fn uses_claim(pod: &Object<'_>, name: &str) -> bool {
+    let mut claims =
+        pod.list("/spec/resourceClaims").chain(pod.list("/status/resourceClaimStatuses"));
+    claims.any(|claim| claim["resourceClaimName"] == name)
 }
 
 pub(crate) fn template(template: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {

@@ -168,6 +168,7 @@ impl<'a> Request<'a> {
             return Some(binding.finding(Code::InvalidRule, &message).remedy(remedy));
         }
 
+        // Look for a rule that differs from the request in exactly one field.
         let base = self.resource.split('/').next()?;
         let is_related = |rule: &Value| {
             strings(rule, "/resources").any(|it| base.starts_with(it.trim_end_matches('s')))
@@ -186,8 +187,11 @@ impl<'a> Request<'a> {
             "resources" => Some(self.resource),
             _ => self.name,
         };
-        let wanted =
-            wanted.map_or("and the request has no name".into(), |it| format!("not {it:?}"));
+        let wanted = match wanted {
+            Some(value) => format!("not {value:?}"),
+            None => "and the request has no name".into(),
+        };
+
         let listed = some(strings(rule, &format!("/{field}")).map(|it| format!("{it:?}")));
         let message = format!("has a rule for it, but its {field} are {listed}, {wanted}");
         Some(
@@ -198,7 +202,11 @@ impl<'a> Request<'a> {
 
     /// A binding that would allow the request, but names a similar ServiceAccount.
     fn other_account(&self, binding: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-        let (namespace, name) = self.service_account().filter(|_| !rbac::is_default(binding))?;
+        let (namespace, name) = self.service_account()?;
+        if rbac::is_default(binding) {
+            return None;
+        }
+
         let is_similar = |&(bound_namespace, bound_name): &(&str, &str)| {
             if bound_namespace == namespace {
                 [name, bound_name].contains(&"default")

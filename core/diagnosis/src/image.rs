@@ -81,6 +81,7 @@ pub(crate) fn explain(
         cluster.find(NODES, "", node).into_iter().flat_map(|it| it.list("/status/images"));
     let present = on_node.flat_map(|it| strings(it, "/names")).filter(|it| !it.contains('@'));
     let present: Vec<&str> = present.map(short).collect();
+
     let (repository, tag) = split(short(image));
     if present.iter().any(|it| split(it) == (repository, tag)) && reason != "ErrImageNeverPull" {
         let explanation = format!("node/{node} has the image, but imagePullPolicy is Always");
@@ -91,19 +92,21 @@ pub(crate) fn explain(
     let finding = finding.because(similar_images(repository, &present, node));
 
     let secrets = credentials::pull_secrets(pod, "/spec", cluster);
-    let cause =
-        |(_, code, explanation, remedy): &Row| Finding::new(*code, *explanation).remedy(*remedy);
-    match (reason, FAILURES.iter().find(|(phrases, ..)| logs::mentions(message, phrases))) {
+    let failure = FAILURES.iter().find(|(phrases, ..)| logs::mentions(message, phrases));
+    match (reason, failure) {
         ("ErrImageNeverPull", _) => finding.remedy(format!(
             "import it on node/{node} (knarr images import FILE), or change imagePullPolicy: Never"
         )),
         ("InvalidImageName", _) => finding.remedy(
             "write [REGISTRY/]REPOSITORY[:TAG]: in lower case, without a scheme, spaces or \
-             variables",
+                variables",
         ),
         (_, Some((_, Code::RegistryDenied, ..))) if !secrets.is_empty() => finding.because(secrets),
         (_, Some((_, Code::RegistryDenied, ..))) => finding.because([denied(pod, image, cluster)]),
-        (_, Some(failure)) => finding.because([cause(failure)]).because(secrets),
+        (_, Some((_, code, explanation, remedy))) => {
+            let cause = Finding::new(*code, *explanation).remedy(*remedy);
+            finding.because([cause]).because(secrets)
+        }
         _ => finding
             .because(secrets)
             .remedy("check the image name and tag, and that the node can reach the registry"),
@@ -148,10 +151,7 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
     let registry = registry(image);
     let namespace = pod.namespace();
     let has_credentials = |secret: &Object<'_>| {
-        let matches_registry = |host: &String| {
-            host.strip_prefix('*').map_or(host == registry, |end| registry.ends_with(end))
-        };
-        registries(secret).iter().any(matches_registry)
+        registries(secret).iter().any(|host| matches_registry(host, registry))
     };
 
     let names: Vec<&str> = pod.list("/spec/imagePullSecrets").map(|it| text(it, "/name")).collect();
@@ -167,10 +167,12 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
     }
 
     if let Some(secret) = secrets.first() {
-        let contents = Some(some(registries(secret).iter())).filter(|hosts| !hosts.is_empty());
-        let contents = contents.map_or("no registry under \"auths\"".into(), |hosts| {
+        let hosts = some(registries(secret).iter());
+        let contents = if hosts.is_empty() {
+            "no registry under \"auths\"".into()
+        } else {
             format!("credentials for {hosts}")
-        });
+        };
         let message = format!("has {contents}, but the image is from {registry}");
         return secret
             .finding(Code::RegistryDenied, &message)
@@ -202,6 +204,14 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
         "check the name of the image, or add a Secret with the registry's credentials to \
          imagePullSecrets",
     )
+}
+
+/// Whether a host in a pull Secret, which may start with a wildcard, matches the registry.
+fn matches_registry(host: &str, registry: &str) -> bool {
+    match host.strip_prefix('*') {
+        Some(suffix) => registry.ends_with(suffix),
+        None => host == registry,
+    }
 }
 
 fn base_name(repository: &str) -> &str {

@@ -135,20 +135,23 @@ fn self_signed(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 
     let has_host =
         |it: &Object<'_>| it.list("/spec/rules").any(|it| covers(text(it, "/host"), host));
-    let names_secret = |it: &Object<'_>| {
-        it.list("/spec/tls").any(|tls| {
-            let mut hosts = strings(tls, "/hosts").peekable();
-            !text(tls, "/secretName").is_empty()
-                && (hosts.peek().is_none() || hosts.any(|name| covers(name, host)))
-        })
-    };
 
     let mut with_host = cluster.objects(INGRESSES, ingress.namespace()).filter(has_host);
     let gateway = cluster.object(SERVICES, &ObjectKey::new("kube-system", "gateway"));
     let has_default =
         gateway.is_some_and(|it| it["metadata"]["annotations"][DEFAULT_CERTIFICATE] == "true");
-    (has_host(ingress) && !has_default && !with_host.any(|it| names_secret(&it)))
-        .then(|| Finding::new(Code::SelfSignedCertificate, message))
+    if !has_host(ingress) || has_default || with_host.any(|it| names_tls_secret(&it, host)) {
+        return None;
+    }
+    Some(Finding::new(Code::SelfSignedCertificate, message))
+}
+
+fn names_tls_secret(ingress: &Object<'_>, host: &str) -> bool {
+    ingress.list("/spec/tls").any(|tls| {
+        let mut hosts = strings(tls, "/hosts").peekable();
+        let covers_host = hosts.peek().is_none() || hosts.any(|name| covers(name, host));
+        covers_host && !text(tls, "/secretName").is_empty()
+    })
 }
 
 /// The settings in ingress-nginx's ConfigMap that would protect an Ingress of its class.
@@ -229,12 +232,12 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     for tls in ingress.list("/spec/tls") {
         let name = text(tls, "/secretName");
         let hosts = strings(tls, "/hosts").collect::<Vec<_>>();
-        causes.extend(match cluster.find(SECRETS, namespace, name) {
-            Some(secret) => key_pair(&secret, &hosts, cluster),
-            None => dangling("spec.tls", SECRETS, namespace, name, cluster).map(|missing| {
-                crate::acme::unissued(ingress.at("/metadata/annotations"), name).unwrap_or(missing)
-            }),
-        });
+        if let Some(secret) = cluster.find(SECRETS, namespace, name) {
+            causes.extend(key_pair(&secret, &hosts, cluster));
+        } else if let Some(missing) = dangling("spec.tls", SECRETS, namespace, name, cluster) {
+            let unissued = crate::acme::unissued(ingress.at("/metadata/annotations"), name);
+            causes.push(unissued.unwrap_or(missing));
+        }
 
         let is_used = |name: &&str| served.iter().any(|it| covers(name, it) || covers(it, name));
         let serves_any_host = served.is_empty() || served.contains("");
@@ -305,15 +308,22 @@ fn paths(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         .objects(INGRESSES, ingress.namespace())
         .filter(|other| other.name() != ingress.name() && class(other.tree) == class(ingress.tree));
     let others: Vec<Object<'_>> = others.collect();
-    let has_patterns = others.iter().chain([ingress]).any(|it| {
-        let mut keys = pairs(it.at("/metadata/annotations")).map(|(key, _)| key);
-        keys.any(|key| key.ends_with("/use-regex") || key.ends_with("/rewrite-target"))
-    });
-    let check = |(host, path): (&str, &Value)| {
-        let duplicate = duplicate_path(ingress, host, path, &others);
-        if has_patterns { duplicate } else { duplicate.or_else(|| literal_pattern(path)) }
-    };
-    routes(ingress).take(MAX_ROUTES).filter_map(check).collect()
+    let has_patterns = others.iter().chain([ingress]).any(enables_regex_paths);
+
+    let mut findings = Vec::new();
+    for (host, path) in routes(ingress).take(MAX_ROUTES) {
+        if let Some(duplicate) = duplicate_path(ingress, host, path, &others) {
+            findings.push(duplicate);
+        } else if !has_patterns {
+            findings.extend(literal_pattern(path));
+        }
+    }
+    findings
+}
+
+fn enables_regex_paths(ingress: &Object<'_>) -> bool {
+    let mut annotations = pairs(ingress.at("/metadata/annotations"));
+    annotations.any(|(key, _)| key.ends_with("/use-regex") || key.ends_with("/rewrite-target"))
 }
 
 /// An older Ingress that sends the same host and path to another backend.

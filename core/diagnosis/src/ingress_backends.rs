@@ -142,19 +142,21 @@ fn apparent_protocol(port: &Value, pod: &Object<'_>, cluster: &Snapshot) -> Opti
         _ => None,
     });
 
-    let serves_tls = || {
-        let names = pod.list("/spec/volumes").map(|it| text(it, "/secret/secretName"));
-        let mut secrets = names.filter_map(|name| cluster.find(SECRETS, pod.namespace(), name));
-        let has_one_port = Listeners::of(pod, cluster).is_some_and(|it| it.open_ports().len() == 1);
-        has_one_port && secrets.any(|it| it.text("/type") == "kubernetes.io/tls")
-    };
-
     match (named, number) {
         (Some("GRPC"), _) => named,
         (_, 443 | 8443) => Some("HTTPS"),
         (_, 80) => Some("HTTP"),
-        _ => named.or_else(|| serves_tls().then_some("HTTPS")),
+        (None, _) if appears_to_serve_tls(pod, cluster) => Some("HTTPS"),
+        _ => named,
     }
+}
+
+/// Whether a Pod has a single open port and a volume with a TLS Secret.
+fn appears_to_serve_tls(pod: &Object<'_>, cluster: &Snapshot) -> bool {
+    let has_one_port = Listeners::of(pod, cluster).is_some_and(|it| it.open_ports().len() == 1);
+    let names = pod.list("/spec/volumes").map(|it| text(it, "/secret/secretName"));
+    let mut secrets = names.filter_map(|name| cluster.find(SECRETS, pod.namespace(), name));
+    has_one_port && secrets.any(|it| it.text("/type") == "kubernetes.io/tls")
 }
 
 fn protocol(ingress: &Object<'_>, path: &Value, cluster: &Snapshot) -> Option<Finding> {

@@ -76,6 +76,7 @@ mod volumes;
 mod workloads;
 
 use alloc::format;
+use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
 pub(crate) use knarr_api_core::json::{items, text};
@@ -212,15 +213,15 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     };
 
     let limit = row(&target.resource).map_or(GENERIC, |(.., limit)| limit);
-    let limit = (!limit.is_empty()).then(|| limit.into());
-    let ingress_limits =
-        (target.kind == "ingress").then(|| ingress_backends::unchecked(&object)).flatten();
-    let unchecked = limit
-        .into_iter()
-        .chain(ingress_limits)
-        .chain(facts)
-        .chain(cluster.take_refusals())
-        .collect();
+    let mut unchecked = Vec::new();
+    if !limit.is_empty() {
+        unchecked.push(limit.into());
+    }
+    if target.kind == "ingress" {
+        unchecked.extend(ingress_backends::unchecked(&object));
+    }
+    unchecked.extend(facts);
+    unchecked.extend(cluster.take_refusals());
     Ok(Finding { unchecked, is_healthy: true, ..finding })
 }
 

@@ -157,11 +157,7 @@ fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(
     let mut versions = Vec::new();
     let mut result = Ok(());
 
-    let states = container::all(pod).flat_map(|it| {
-        ["/state/running", "/state/terminated", "/lastState/terminated"]
-            .map(|state| text(it.status, &format!("{state}/startedAt")))
-    });
-    let starts: BTreeSet<Timestamp> = states.filter_map(|time| time.parse().ok()).collect();
+    let starts = container_start_times(pod);
 
     let unreadable =
         |reason: &str| Err(Unknown::from(format!("{reason}, so they cannot be redacted")));
@@ -200,6 +196,19 @@ fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(
     values.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
     values.dedup();
     (values, result)
+}
+
+/// When the current and previous runs of a Pod's containers started.
+fn container_start_times(pod: &Object<'_>) -> BTreeSet<Timestamp> {
+    let mut starts = BTreeSet::new();
+    for container in container::all(pod) {
+        for state in ["/state/running", "/state/terminated", "/lastState/terminated"] {
+            if let Ok(time) = text(container.status, &format!("{state}/startedAt")).parse() {
+                starts.insert(time);
+            }
+        }
+    }
+    starts
 }
 
 fn redact(output: &str, values: &[String]) -> String {

@@ -73,6 +73,7 @@ pub(crate) fn resolve<'a>(
     let host_labels: Vec<&str> = host.trim_end_matches('.').split('.').collect();
     let end = host_labels.iter().skip(1).position(|label| matches!(*label, "svc" | "cluster"));
     let (labels, suffix) = host_labels.split_at(end.map_or(host_labels.len(), |index| index + 1));
+
     let is_usual =
         matches!(suffix, [] | ["svc"] | ["svc", "cluster", "local"] | ["cluster", "local"]);
     let is_cluster_domain = || {
@@ -99,13 +100,18 @@ pub(crate) fn resolve<'a>(
         let cause = unknown_host(client, &readings, is_internal, has_failed, cluster);
         // Other search domains may have the name.
         let is_sure = has_failed || client.at("/spec/dnsConfig/searches").is_null();
-        return cause.filter(|_| is_sure).map_or(Resolution::Elsewhere, Resolution::Fails);
+        return match cause {
+            Some(cause) if is_sure => Resolution::Fails(cause),
+            _ => Resolution::Elsewhere,
+        };
     };
 
-    let cause = other_resolver(client)
+    let mut cause = other_resolver(client)
         .or_else(|| wrong_suffix(host, labels, suffix, reading, cluster))
-        .or_else(|| no_record(reading, &service, cluster))
-        .or_else(|| has_failed.then(|| no_search_path(client))?);
+        .or_else(|| no_record(reading, &service, cluster));
+    if cause.is_none() && has_failed {
+        cause = no_search_path(client);
+    }
     cause.map_or(Resolution::Service(service), Resolution::Fails)
 }
 
@@ -209,8 +215,11 @@ fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> 
         );
     }
 
-    let pods = traffic::selected(service, cluster)
-        .filter(|_| is_headless || reading.hostname.is_some())?;
+    let pods = traffic::selected(service, cluster)?;
+    if !is_headless && reading.hostname.is_none() {
+        return None;
+    }
+
     let is_published =
         |pod: &Object<'_>| pod::is_ready(pod) || service.is("/spec/publishNotReadyAddresses");
     let publish_remedy = format!(
@@ -239,27 +248,27 @@ fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> 
 
     let pod = named.id();
     let name = service.name();
-    Some(match named.text("/spec/subdomain") {
-        subdomain if subdomain != name || named.text("/spec/hostname").is_empty() => {
-            finding(format!(
-                "{pod} needs a hostname and the subdomain {name:?} for that name, but its \
-                 subdomain is {subdomain:?}"
-            ))
-            .remedy(format!(
-                "set serviceName: {name} in its StatefulSet, or hostname and subdomain in the Pod"
-            ))
-        }
-        _ if !traffic::selects(service, &named) => {
-            finding(format!("{id} does not select {pod}")).remedy("correct its selector")
-        }
-        _ if !is_published(&named) => {
-            finding(format!("{pod} has no DNS record until it is Ready")).remedy(publish_remedy)
-        }
-        _ if !is_headless => {
-            finding(format!("{id} is not headless")).suspicion().remedy("set clusterIP: None")
-        }
-        _ => return None,
-    })
+    let subdomain = named.text("/spec/subdomain");
+    if subdomain != name || named.text("/spec/hostname").is_empty() {
+        let message = format!(
+            "{pod} needs a hostname and the subdomain {name:?} for that name, but its \
+                subdomain is {subdomain:?}"
+        );
+        let remedy = format!(
+            "set serviceName: {name} in its StatefulSet, or hostname and subdomain in the Pod"
+        );
+        return Some(finding(message).remedy(remedy));
+    }
+
+    if !traffic::selects(service, &named) {
+        Some(finding(format!("{id} does not select {pod}")).remedy("correct its selector"))
+    } else if !is_published(&named) {
+        Some(finding(format!("{pod} has no DNS record until it is Ready")).remedy(publish_remedy))
+    } else if !is_headless {
+        Some(finding(format!("{id} is not headless")).suspicion().remedy("set clusterIP: None"))
+    } else {
+        None
+    }
 }
 
 /// A name such as `a.b` that failed to resolve, if one of its readings fits the cluster.
@@ -301,6 +310,7 @@ fn no_service(client: &Object<'_>, reading: Reading<'_>, cluster: &Snapshot) -> 
     let text = format!("namespace {namespace} has no service/{name}");
     let finding = Finding { code: Code::HostNotFound, text, ..absent };
     let hint = |text: String| [Finding::new(Code::Hint, text)];
+
     let is_container = containers(client.at("/spec")).any(|it| it["name"] == name);
     let has_several_containers = client.list("/spec/containers").count() > 1;
     if is_container && has_several_containers && finding.causes.is_empty() {
@@ -326,17 +336,17 @@ fn no_service(client: &Object<'_>, reading: Reading<'_>, cluster: &Snapshot) -> 
     }
 
     let names = cluster.objects(SERVICES, namespace).map(|it| it.name()).collect::<Vec<_>>();
-    let is_related =
-        |it: &&str| it.ends_with(&format!("-{name}")) || name.ends_with(&format!("-{it}"));
-    let related = names
+    let remedy = "correct the name; a Service in another namespace is NAME.NAMESPACE";
+    Some(finding.because(affixed_service_hint(name, &names)).remedy(remedy))
+}
+
+/// Suggests a Service whose name differs from `name` by a prefix, unless `name` looks like a typo.
+fn affixed_service_hint(name: &str, services: &[&str]) -> Option<Finding> {
+    let related = services
         .iter()
-        .copied()
-        .find(is_related)
-        .filter(|_| near_miss(name, names.iter().copied()).is_none());
-    let related = related.into_iter().flat_map(|it| hint(format!("did you mean service/{it}?")));
-    Some(
-        finding
-            .because(related)
-            .remedy("correct the name; a Service in another namespace is NAME.NAMESPACE"),
-    )
+        .find(|it| it.ends_with(&format!("-{name}")) || name.ends_with(&format!("-{it}")))?;
+    if near_miss(name, services.iter().copied()).is_some() {
+        return None;
+    }
+    Some(Finding::new(Code::Hint, format!("did you mean service/{related}?")))
 }

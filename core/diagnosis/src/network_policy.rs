@@ -209,11 +209,10 @@ pub(crate) fn dropped(
     }
 
     // The node had no rules for a new Service yet, so the policy saw the Service's address.
-    let mut services = cluster.objects(SERVICES, pod.namespace());
-    if services
-        .any(|it| strings(it.tree, "/spec/clusterIPs").any(|cluster_ip| cluster_ip == drop.peer))
-    {
-        return None;
+    for service in cluster.objects(SERVICES, pod.namespace()) {
+        if strings(service.tree, "/spec/clusterIPs").any(|ip| ip == drop.peer) {
+            return None;
+        }
     }
     if !drop.outbound && drop.peer.is_empty() && admits_other_namespace(pod, drop, cluster) {
         return None;
@@ -231,6 +230,7 @@ pub(crate) fn dropped(
         .find(|local| address.is_none_or(|it| it.is_ipv4() == local.is_ipv4()))?;
     // An address that no Pod has stands for the hidden one.
     let remote = address.unwrap_or(if local.is_ipv4() { [0; 4].into() } else { [0_u8; 16].into() });
+
     let (direction, from, to, traffic) = match drop.outbound {
         true => (Direction::Egress, local, remote, "its connections to"),
         false => (Direction::Ingress, remote, local, "connections to it from"),
@@ -325,6 +325,9 @@ fn blocked_port(
     let names = some(policies.iter().map(Object::id));
     let message = format!("{names} denies all ingress to port {number} of {}", pod.id());
     let remedy = format!("allow the clients to reach port {number}, the Service's targetPort");
-    let finding = Finding::new(Code::PolicyDenies, message).because(causes).remedy(remedy);
-    Some(policies.iter().map(Object::reference).fold(finding, Finding::about))
+    let mut finding = Finding::new(Code::PolicyDenies, message).because(causes).remedy(remedy);
+    for policy in policies {
+        finding = finding.about(policy.reference());
+    }
+    Some(finding)
 }

@@ -153,26 +153,33 @@ fn decided(
         );
     }
 
-    let isolating = policies.iter().filter(|policy| end.access(&[**policy]) != Access::NotIsolated);
-    let isolating: Vec<(Resource, &Value)> = isolating.copied().collect();
+    let mut isolating: Vec<(Resource, &Value)> = policies;
+    isolating.retain(|policy| end.access(&[*policy]) != Access::NotIsolated);
     let names: Vec<&str> = isolating.iter().map(|(_, it)| text(it, "/metadata/name")).collect();
+
     match end.access(&isolating) {
         Access::NotIsolated => {
             let first = end.first(&baseline).unwrap_or((Access::NotIsolated, ""));
             cluster_verdict(first, "allow it in a network policy, which takes precedence over", "")
         }
         Access::Allowed => {
-            let by = isolating.iter().position(|policy| end.access(&[*policy]) == Access::Allowed);
-            let by = by.map_or_else(|| names.join(", "), |index| names[index].to_string());
+            let allowing =
+                isolating.iter().position(|policy| end.access(&[*policy]) == Access::Allowed);
+            let by = match allowing {
+                Some(index) => names[index].to_string(),
+                None => names.join(", "),
+            };
             (Access::Allowed, Finding::new(Code::Passed, format!("networkpolicy/{by} allows it")))
         }
         Access::Denied => {
-            let finding = restricted(&format!("networkpolicy/{}", names.join(", ")));
+            let mut finding = restricted(&format!("networkpolicy/{}", names.join(", ")));
+            for name in &names {
+                finding = finding.about(Reference::new("networkpolicy", pod.namespace(), name));
+            }
+
             let first: String = names.first().map(ToString::to_string).unwrap_or_default();
             let remedy = format!("allow it in networkpolicy/{first}, or in a new policy");
-            let policies =
-                names.iter().map(|it| Reference::new("networkpolicy", pod.namespace(), it));
-            (Access::Denied, policies.fold(finding, Finding::about).remedy(remedy))
+            (Access::Denied, finding.remedy(remedy))
         }
     }
 }

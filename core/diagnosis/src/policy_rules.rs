@@ -147,42 +147,40 @@ fn peer_mismatch(
     let summary = format!("{} in {scope}", described("Pods", pod_selector));
 
     let Some(other) = other else {
-        let matches_nothing = |it: &Value| {
-            cluster
-                .listed(NAMESPACES, "")
-                .is_some_and(|namespaces| labels::selected(it, &namespaces).is_empty())
-        };
-        return Some(if namespace_selector.is_some_and(matches_nothing) {
-            summary + ", which no namespace has"
-        } else {
-            summary
-        });
-    };
-
-    let label_mismatch = |object: &Object<'_>, selector: &Value| {
-        (selector.is_object() && labels::selected(selector, &[*object]).is_empty()).then(|| {
-            let actual = Some(labels::of_map(object.labels())).filter(|actual| !actual.is_empty());
-            format!("{} has {}", object.id(), actual.unwrap_or("no labels".into()))
-        })
+        if let Some(selector) = namespace_selector
+            && let Some(namespaces) = cluster.listed(NAMESPACES, "")
+            && labels::selected(selector, &namespaces).is_empty()
+        {
+            return Some(summary + ", which no namespace has");
+        }
+        return Some(summary);
     };
 
     let namespace_mismatch = match namespace_selector {
-        None => (other.namespace() != namespace).then(|| {
-            format!(
-                "{} is in namespace {}, which needs a namespaceSelector",
-                other.id(),
-                other.namespace()
-            )
-        }),
+        None if other.namespace() == namespace => None,
+        None => Some(format!(
+            "{} is in namespace {}, which needs a namespaceSelector",
+            other.id(),
+            other.namespace()
+        )),
         Some(selector) => match cluster.find(NAMESPACES, "", other.namespace()) {
             Some(other_namespace) => label_mismatch(&other_namespace, selector),
             None => return Some(summary),
         },
     };
-    Some(format!(
-        "{summary}, but {}",
-        namespace_mismatch.or_else(|| label_mismatch(other, pod_selector))?
-    ))
+    let mismatch = namespace_mismatch.or_else(|| label_mismatch(other, pod_selector))?;
+    Some(format!("{summary}, but {mismatch}"))
+}
+
+/// Describes an object's labels if the selector does not match them.
+fn label_mismatch(object: &Object<'_>, selector: &Value) -> Option<String> {
+    if !selector.is_object() || !labels::selected(selector, &[*object]).is_empty() {
+        return None;
+    }
+
+    let actual = labels::of_map(object.labels());
+    let actual = if actual.is_empty() { "no labels" } else { &actual };
+    Some(format!("{} has {actual}", object.id()))
 }
 
 /// Whether a rule covers a port of a Pod.

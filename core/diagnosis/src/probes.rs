@@ -175,6 +175,7 @@ impl Probe<'_> {
             if problem.code != Code::NotListening {
                 return Some(problem);
             }
+
             // A port of another container says nothing about this one.
             let others = ports::declared(self.container.pod.at("/spec"));
             let others = others.filter(|it| !declared.contains(it));
@@ -186,9 +187,11 @@ impl Probe<'_> {
             }
         }
 
-        (declaration.is_none() && (port.is_string() || !declared.is_empty())).then(|| {
-            wrong(format!("which the container does not declare: {}", ports::summary(&declared)))
-        })
+        let is_undeclared = declaration.is_none() && (port.is_string() || !declared.is_empty());
+        if !is_undeclared {
+            return None;
+        }
+        Some(wrong(format!("which the container does not declare: {}", ports::summary(&declared))))
     }
 
     fn timeout(&self) -> Option<Finding> {

@@ -60,20 +60,23 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
         // Two common harmless cases: a Role may grant access to its own Namespace, and
         // ingress-nginx's Role repeats a rule of its ClusterRole.
         let is_usual = matches!(name, "namespaces" | "ingressclasses");
-        let is_out_of_reach = role.kind == "role" && !kind.namespaced() && !is_usual;
-        return is_out_of_reach.then(|| {
-            Finding::new(
-                Code::InvalidRule,
-                format!("{name} are cluster-scoped, and a Role applies to one namespace"),
-            )
-            .remedy("use a ClusterRole with a ClusterRoleBinding")
-        });
+        if role.kind != "role" || kind.namespaced() || is_usual {
+            return None;
+        }
+
+        let message = format!("{name} are cluster-scoped, and a Role applies to one namespace");
+        let remedy = "use a ClusterRole with a ClusterRoleBinding";
+        return Some(Finding::new(Code::InvalidRule, message).remedy(remedy));
     }
 
     // Custom groups have a dot, and may have resources of any name.
     let is_built_in =
         |group: &&str| !group.contains('.') || catalog.kinds().any(|it| it.group == *group);
-    let kind = target::built_in(catalog, name).filter(|_| groups.iter().all(is_built_in))?;
+    if !groups.iter().all(is_built_in) {
+        return None;
+    }
+
+    let kind = target::built_in(catalog, name)?;
     let plural = &kind.plural;
     let group = &kind.group;
 
@@ -84,6 +87,7 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
     {
         return None;
     }
+
     let (message, remedy) = if plural == name {
         (
             format!("{name} are in the API group {group:?}, not in {groups:?}"),

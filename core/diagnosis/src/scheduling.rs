@@ -250,21 +250,33 @@ fn pod_affinity(pod: &Object<'_>, nodes: &[Object<'_>], cluster: &Snapshot) -> V
     others.retain(|it| it.namespace() == pod.namespace() && !it.text("/spec/nodeName").is_empty());
     let terms = |field: &str| pod.list(&format!("/spec/affinity/{field}/{REQUIRED}"));
 
-    let wanted = terms("podAffinity").filter_map(|term| {
+    let mut findings = Vec::new();
+    for term in terms("podAffinity") {
         let is_local = term["namespaces"].is_null() && term["namespaceSelector"].is_null();
-        let unmatched = labels::unmatched("podAffinity", &term["labelSelector"], "Pod", &others);
-        unknown_topology(term, nodes).or(unmatched.filter(|_| is_local))
-    });
+        if let Some(finding) = unknown_topology(term, nodes) {
+            findings.push(finding);
+        } else if is_local {
+            findings.extend(labels::unmatched(
+                "podAffinity",
+                &term["labelSelector"],
+                "Pod",
+                &others,
+            ));
+        }
+    }
 
-    let avoided = terms("podAntiAffinity").filter_map(|term| {
+    for term in terms("podAntiAffinity") {
         let names = some(labels::selected(&term["labelSelector"], &others).iter().map(Object::id));
+        if names.is_empty() {
+            continue;
+        }
+
         let key = text(term, "/topologyKey");
         let message = format!("its required podAntiAffinity excludes the {key} of {names}");
         let remedy = "add nodes, run fewer replicas, or make the rule preferred";
-        (!names.is_empty()).then(|| Finding::detail(message).remedy(remedy))
-    });
-
-    wanted.chain(avoided).collect()
+        findings.push(Finding::detail(message).remedy(remedy));
+    }
+    findings
 }
 
 fn unknown_topology(term: &Value, nodes: &[Object<'_>]) -> Option<Finding> {

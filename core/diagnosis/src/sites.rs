@@ -59,34 +59,37 @@ fn last_check(tree: &Value) -> String {
 /// Conditions that need an operator: corruption alarms, and callers that may be a second cluster.
 fn warnings(tree: &Value) -> String {
     let list = |name: &str| tree[name].as_array().into_iter().flatten();
-    let alarms = list("members").filter_map(|member| {
-        let name = member["name"].as_str()?;
-        Some(match member["alarm"].as_str()? {
-            "corrupt" => format!(
-                "\nALARM: the state of {name} differs from the majority's, so it does not count \
-                 as a copy and serves no clients. Stop it, run `knarr sites remove {name}` on \
-                 another member, move its DATA_DIR/store away, and add it again."
-            ),
-            _ => format!(
-                "\nALARM: the state of {name} differs from another member's, and no majority says \
-                 which is right. Compare backups of both, and replace the wrong one."
-            ),
-        })
-    });
-
-    let outsiders = list("outsiders").map(|outsider| {
-        let urls = outsider["urls"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let problem = match outsider["otherCluster"].as_bool() {
-            Some(true) => "belongs to ANOTHER CLUSTER, such as the one from before a restore",
-            _ => "is not in this group, and may serve old data",
-        };
-        format!(
-            "\nWARNING: {} connects to this member but {problem}. Stop it; to use it here, move \
-             its DATA_DIR/store away and add it.",
-            urls.collect::<Vec<_>>().join(",")
-        )
-    });
+    let alarms = list("members").filter_map(corruption_alarm);
+    let outsiders = list("outsiders").map(outsider_warning);
     alarms.chain(outsiders).collect()
+}
+
+fn corruption_alarm(member: &Value) -> Option<String> {
+    let name = member["name"].as_str()?;
+    Some(match member["alarm"].as_str()? {
+        "corrupt" => format!(
+            "\nALARM: the state of {name} differs from the majority's, so it does not count \
+            as a copy and serves no clients. Stop it, run `knarr sites remove {name}` on \
+            another member, move its DATA_DIR/store away, and add it again."
+        ),
+        _ => format!(
+            "\nALARM: the state of {name} differs from another member's, and no majority says \
+            which is right. Compare backups of both, and replace the wrong one."
+        ),
+    })
+}
+
+fn outsider_warning(outsider: &Value) -> String {
+    let urls = outsider["urls"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let problem = match outsider["otherCluster"].as_bool() {
+        Some(true) => "belongs to ANOTHER CLUSTER, such as the one from before a restore",
+        _ => "is not in this group, and may serve old data",
+    };
+    format!(
+        "\nWARNING: {} connects to this member but {problem}. Stop it; to use it here, move \
+        its DATA_DIR/store away and add it.",
+        urls.collect::<Vec<_>>().join(",")
+    )
 }
 
 /// Names the members that block an upgrade of the Raft group's version.
@@ -136,23 +139,31 @@ fn without_leader(here: &Value) -> String {
 /// The replication state of one of the `members`.
 pub fn state(member: &Value) -> String {
     let lag = member["lagMilliseconds"].as_u64();
-    let is_late = member["late"].as_bool();
-    match (member["leads"].as_bool(), member["role"].as_str()) {
-        _ if member["alarm"] == "corrupt" => "CORRUPT".to_owned(),
-        _ if member["unreachable"] == true => match lag.filter(|_| member["role"] != "witness") {
-            Some(lag) => format!("UNREACHABLE, last in sync {} ago", duration(lag)),
-            None => "UNREACHABLE".to_owned(),
-        },
-        (None, _) => "unknown".to_owned(),
-        (Some(true), _) => "leader".to_owned(),
-        (_, Some("witness")) if is_late == Some(false) => "voting".to_owned(),
-        (_, Some("witness")) => "not responding".to_owned(),
-        _ => match (lag, is_late) {
-            (Some(0), _) => "in sync".to_owned(),
-            (Some(lag), Some(false)) => format!("{} behind", duration(lag)),
-            (Some(lag), _) => format!("LAGGING, {} behind", duration(lag)),
-            (None, _) => "catching up".to_owned(),
-        },
+    let is_witness = member["role"] == "witness";
+    if member["alarm"] == "corrupt" {
+        return "CORRUPT".to_owned();
+    }
+    if member["unreachable"] == true {
+        return match lag {
+            Some(lag) if !is_witness => format!("UNREACHABLE, last in sync {} ago", duration(lag)),
+            _ => "UNREACHABLE".to_owned(),
+        };
+    }
+
+    let Some(is_leader) = member["leads"].as_bool() else { return "unknown".to_owned() };
+    if is_leader {
+        return "leader".to_owned();
+    }
+
+    let is_on_time = member["late"] == false;
+    if is_witness {
+        return if is_on_time { "voting" } else { "not responding" }.to_owned();
+    }
+    match lag {
+        Some(0) => "in sync".to_owned(),
+        Some(lag) if is_on_time => format!("{} behind", duration(lag)),
+        Some(lag) => format!("LAGGING, {} behind", duration(lag)),
+        None => "catching up".to_owned(),
     }
 }
 

@@ -28,35 +28,41 @@ pub(crate) fn check(
     let mut sample = pod::sample(&sorted, 1);
     sample.truncate(MAX_WORKLOADS);
 
-    // `None` if the Pod's sockets are unknown, and `Some(None)` if it serves the port.
-    let observe = |pod: &Object<'_>| {
-        let number = ports::number(pod, ports::target(port))?;
-        let problem = Listeners::of(pod, cluster)?.problem(number, ports::protocol(port));
-        // A Pod that is not Ready may still be starting.
-        (pod::is_ready(pod) || problem.is_none()).then_some(problem)
-    };
-    let observed: Vec<Option<Option<Finding>>> = sample.iter().map(observe).collect();
-    let working = observed.iter().position(|it| matches!(it, Some(None)));
-    let failing =
-        observed.iter().enumerate().find_map(|(index, it)| Some((sample[index], it.clone()??)));
+    let mut first_working = None;
+    let mut first_failing = None;
+    let mut has_unknown = false;
+    for pod in &sample {
+        if let Some(number) = ports::number(pod, ports::target(port))
+            && let Some(listeners) = Listeners::of(pod, cluster)
+        {
+            match listeners.problem(number, ports::protocol(port)) {
+                None => first_working = first_working.or(Some(pod)),
+                // A Pod that is not Ready may still be starting.
+                Some(_) if !pod::is_ready(pod) => has_unknown = true,
+                Some(problem) => first_failing = first_failing.or(Some((pod, problem))),
+            }
+        } else {
+            has_unknown = true;
+        }
+    }
 
-    match (failing, working) {
-        // A headless Service often only gives names to the Pods of several workloads.
-        (Some(_), Some(_)) if service.text("/spec/clusterIP") == "None" => None,
-        (Some((_, problem)), Some(index)) => {
+    // A headless Service often only gives names to the Pods of several workloads.
+    let is_headless = service.text("/spec/clusterIP") == "None";
+    match (first_failing, first_working) {
+        (Some(_), Some(_)) if is_headless => None,
+        (Some((_, problem)), Some(working)) => {
             let message = format!(
                 "its selector matches {}, but also Pods that do not serve its port",
-                sample[index].id()
+                working.id()
             );
             Some(too_broad(message).because([Finding { code: Code::Detail, ..problem }]))
         }
-        (Some((pod, problem)), None) => not_served(service, port, &pod, problem, cluster),
-        _ if observed.iter().all(Option::is_some) => {
-            unrelated(&sample).filter(|_| service.text("/spec/clusterIP") != "None")
-        }
-        _ => undeclared(port, pods)
+        (Some((pod, problem)), None) => not_served(service, port, pod, problem, cluster),
+        (None, _) if has_unknown => undeclared(port, pods)
             .or_else(|| loopback_in_command(port, pods.first()?))
             .or_else(|| partly_declared(port, &sample)),
+        (None, _) if is_headless => None,
+        (None, _) => unrelated(&sample),
     }
 }
 
@@ -170,14 +176,14 @@ pub(crate) fn undeclared(port: &Value, pods: &[Object<'_>]) -> Option<Finding> {
     let first = lacking.first()?;
 
     let declared: Vec<&Value> = ports::declared(first.at("/spec")).collect();
-    let evidence = match declared.is_empty() {
-        true => format!(
-            "is probed on port {}",
-            some(ports::probed(first).into_iter().map(ports::shown))
-        ),
-        false => format!("declares {}", ports::list(&declared)),
+    let evidence = if !declared.is_empty() {
+        Some(first.detail(&format!("declares {}", ports::list(&declared))))
+    } else if target.is_number() {
+        let probed = some(ports::probed(first).into_iter().map(ports::shown));
+        Some(first.detail(&format!("is probed on port {probed}")))
+    } else {
+        None
     };
-    let evidence = (!declared.is_empty() || target.is_number()).then(|| first.detail(&evidence));
 
     if lacking.len() < pods.len() {
         let names = some(lacking.iter().map(|pod| pod.id()));

@@ -185,9 +185,13 @@ pub(crate) fn for_client(
     let unmapped = pods.first().and_then(|pod| target_ports::unmapped(service, pod));
     // A Service without Ready Pods would be explained by the client itself.
     let is_circular = pods.is_empty() && selects(service, client);
-    let problem =
-        (!is_circular).then(|| delivery(service, port, Explained::None, cluster)).flatten();
-    problem.filter(|it| !it.is_suspicion).or(unmapped.filter(|_| !port.is_null()))
+    if !is_circular
+        && let Some(problem) = delivery(service, port, Explained::None, cluster)
+        && !problem.is_suspicion
+    {
+        return Some(problem);
+    }
+    if port.is_null() { None } else { unmapped }
 }
 
 /// The ports on which a healthy Pod or workload is not reached, through its Services or its node.

@@ -95,11 +95,11 @@ fn obstacle(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let volume_name = claim.text("/spec/volumeName");
     if !volume_name.is_empty() {
         let Some(volume) = cluster.find(VOLUMES, "", volume_name) else {
-            let failure = || {
-                events::newest(claim, FAILURES, cluster)
-                    .map(|it| Finding::new(Code::ProvisioningFailed, it))
-            };
-            return dangling("volumeName", VOLUMES, "", volume_name, cluster).or_else(failure);
+            if let Some(finding) = dangling("volumeName", VOLUMES, "", volume_name, cluster) {
+                return Some(finding);
+            }
+            let message = events::newest(claim, FAILURES, cluster)?;
+            return Some(Finding::new(Code::ProvisioningFailed, message));
         };
         return mismatch(claim, &volume);
     }
@@ -107,11 +107,10 @@ fn obstacle(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     if name.is_empty() {
         let remedy =
             "create such a volume, or recreate the claim with a class: kubectl get storageclass";
-        let reason = match claim.at("/spec/storageClassName").is_string() {
-            true => {
-                "its storageClassName is \"\", which turns off provisioning and the default class"
-            }
-            false => "it has no StorageClass",
+        let reason = if claim.at("/spec/storageClassName").is_string() {
+            "its storageClassName is \"\", which turns off provisioning and the default class"
+        } else {
+            "it has no StorageClass"
         };
         return no_volume(claim, reason, cluster).map(|it| it.remedy(remedy));
     }

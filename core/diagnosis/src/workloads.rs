@@ -252,31 +252,45 @@ pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
         true => Some(deletion::explain(pod, cluster)),
         false => pod::explain(pod, cluster),
     };
+
     let (healthy, mut pods): (Vec<_>, Vec<_>) =
         pods.iter().partition(|it| pod::looks_healthy(it, cluster));
     let replicas = if cluster.skips_healthy_pods.get() { 0 } else { HEALTHY_REPLICAS };
     pods.extend(pod::sample(&healthy, replicas).into_iter().take(MAX_PODS));
-    let mut groups: Vec<(Vec<String>, Finding, usize)> = Vec::new();
-    let mut rest = pods.iter();
-    for finding in rest.by_ref().filter_map(explain).take(MAX_PODS) {
-        let causes = finding.causes.iter().filter_map(|it| it.text.split(" (restarted ").next());
-        let key: Vec<String> =
-            causes.chain([finding.cause().code.name()]).map(String::from).collect();
-        match groups.iter_mut().find(|(other, ..)| *other == key) {
-            Some((.., others)) => *others += 1,
-            None => groups.push((key, finding, 0)),
+    let mut groups: Vec<FindingGroup> = Vec::new();
+    let mut unchecked = pods.iter();
+    for finding in unchecked.by_ref().filter_map(explain).take(MAX_PODS) {
+        let key = grouping_key(&finding);
+        match groups.iter_mut().find(|group| group.key == key) {
+            Some(group) => group.others += 1,
+            None => groups.push(FindingGroup { key, first: finding, others: 0 }),
         }
     }
 
-    let findings = groups.into_iter().map(|(_, mut first, others)| {
+    let mut findings = Vec::new();
+    for FindingGroup { mut first, others, .. } in groups {
         if others > 0 {
             first.text.push_str(&format!(", and {others} more like it"));
         }
-        first
-    });
+        findings.push(first);
+    }
 
-    let skipped = rest.len();
-    let skipped =
-        (skipped > 0).then(|| Finding::detail(format!("{skipped} more Pods were not checked")));
-    findings.chain(skipped).collect()
+    let skipped = unchecked.len();
+    if skipped > 0 {
+        findings.push(Finding::detail(format!("{skipped} more Pods were not checked")));
+    }
+    findings
+}
+
+/// The findings of Pods with the same causes.
+struct FindingGroup {
+    key: Vec<String>,
+    first: Finding,
+    others: usize,
+}
+
+/// A finding's causes, without their restart counts.
+fn grouping_key(finding: &Finding) -> Vec<String> {
+    let causes = finding.causes.iter().filter_map(|it| it.text.split(" (restarted ").next());
+    causes.chain([finding.cause().code.name()]).map(String::from).collect()
 }

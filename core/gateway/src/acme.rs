@@ -100,11 +100,16 @@ pub(crate) fn requests<C: Clone + PartialEq>(
     (claims, owners): (&Owners, &Shards<Owner>),
 ) -> Vec<Request> {
     let (kind, key) = id;
-    let is_served = match cluster.ingresses.get(key).filter(|_| *kind == Kind::Ingress) {
-        Some(ingress) => cluster.is_own_class(Kind::IngressClass, ingress.class()),
-        None => cluster.listeners.contains_key(id),
+    let is_served = match cluster.ingresses.get(key) {
+        Some(ingress) if *kind == Kind::Ingress => {
+            cluster.is_own_class(Kind::IngressClass, ingress.class())
+        }
+        _ => cluster.listeners.contains_key(id),
     };
-    let Some((metadata, certificates)) = wanted(cluster, id).filter(|_| is_served) else {
+    if !is_served {
+        return Vec::new();
+    }
+    let Some((metadata, certificates)) = wanted(cluster, id) else {
         return Vec::new();
     };
 

@@ -97,11 +97,12 @@ impl<C> Router<C> {
         };
 
         let Some((table, target)) = self.auth_rule(auth, arrival, head) else {
+            if is_protected_backend(&auth.backend) {
+                return Some(Conflict::OwnBackend);
+            }
             let is_unreachable =
                 auth.backend.external.as_ref().is_some_and(|it| !it.is_reachable());
-            let backend_conflict =
-                is_protected_backend(&auth.backend).then_some(Conflict::OwnBackend);
-            return backend_conflict.or(is_unreachable.then_some(Conflict::Unreachable));
+            return is_unreachable.then_some(Conflict::Unreachable);
         };
 
         let authenticates = |it: &Arc<Check>| matches!(**it, Check::Basic(_) | Check::External(_));

@@ -27,21 +27,37 @@ pub struct Canary {
 impl Canary {
     /// The index of the backend, if the request selects one.
     pub(crate) fn choose(&self, head: &RequestHead<'_>, steps: &Steps) -> Option<usize> {
-        let keyword_index =
-            |value: &str| ["never", "always"].iter().position(|word| *word == value);
-        let header = self.header.as_ref().and_then(|name| (head.header)(name));
-        let by_header = header.and_then(|value| match &self.value {
-            Some(wanted) => wanted.fits(&value, steps).then_some(1),
-            None => keyword_index(&value),
-        });
+        self.choose_by_header(head, steps).or_else(|| self.choose_by_cookie(head))
+    }
 
-        by_header.or_else(|| {
-            let name = self.cookie.as_deref()?;
-            let cookies = (head.header)("cookie")?;
-            let mut pairs =
-                cookies.split([';', ',']).filter_map(|pair| pair.trim().split_once('='));
-            keyword_index(pairs.find(|(key, _)| *key == name)?.1)
-        })
+    fn choose_by_header(&self, head: &RequestHead<'_>, steps: &Steps) -> Option<usize> {
+        let name = self.header.as_ref()?;
+        let value = (head.header)(name)?;
+        match &self.value {
+            Some(wanted) => wanted.fits(&value, steps).then_some(CANARY_BACKEND),
+            None => backend_for_keyword(&value),
+        }
+    }
+
+    fn choose_by_cookie(&self, head: &RequestHead<'_>) -> Option<usize> {
+        let name = self.cookie.as_deref()?;
+        let cookies = (head.header)("cookie")?;
+
+        let mut pairs = cookies.split([';', ',']).filter_map(|pair| pair.trim().split_once('='));
+        let (_, value) = pairs.find(|(key, _)| *key == name)?;
+        backend_for_keyword(value)
+    }
+}
+
+// Indexes into the backends of a combined rule.
+const PRIMARY_BACKEND: usize = 0;
+const CANARY_BACKEND: usize = 1;
+
+fn backend_for_keyword(value: &str) -> Option<usize> {
+    match value {
+        "never" => Some(PRIMARY_BACKEND),
+        "always" => Some(CANARY_BACKEND),
+        _ => None,
     }
 }
 
@@ -73,7 +89,10 @@ fn combine(primary: &Rule, canary: &Rule) -> Option<Rule> {
         |check: &Arc<Check>| matches!(**check, Check::Limit(_)) || primary.checks.contains(check);
     let is_covered = (canary.access == Access::Open || canary.access == primary.access)
         && canary.checks.iter().all(is_shared);
-    let selection = canary.canary.as_ref().filter(|_| is_covered)?;
+    if !is_covered {
+        return None;
+    }
+    let selection = canary.canary.as_ref()?;
 
     let primary_backend = primary.backends.first()?;
     let canary_backend = canary.backends.first()?;

@@ -231,11 +231,13 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
         return refused("TooManyListenerSets", "TooManyListenerSets", &message, references);
     }
 
-    let older = cluster.sets.of(&key).take_while(|other| **other < *origin);
-    let older = older.filter_map(|other| cluster.listener_sets.get(&other.object));
     let mut earlier = Listeners::default();
     earlier.add(&gateway.spec.listeners);
-    older.for_each(|other| earlier.add(&other.spec.listeners));
+    for older in cluster.sets.of(&key).take_while(|other| **other < *origin) {
+        if let Some(older_set) = cluster.listener_sets.get(&older.object) {
+            earlier.add(&older_set.spec.listeners);
+        }
+    }
 
     let specs = &set.spec.listeners;
     let owner = Owner { kind: Kind::ListenerSet, namespace, gateway };
@@ -302,9 +304,8 @@ fn addresses<C>(
     config: &Config,
     dedicated_ip: Option<IpAddr>,
 ) -> (Vec<IpAddr>, Option<String>) {
-    let requested: Vec<&str> =
-        gateway.spec.addresses.iter().map(|address| &*address.value).collect();
-    let requested: Vec<&str> = requested.into_iter().filter(|value| !value.is_empty()).collect();
+    let values = gateway.spec.addresses.iter().map(|address| &*address.value);
+    let requested: Vec<&str> = values.filter(|value| !value.is_empty()).collect();
     let shared = cluster.status_addresses(config);
     if requested.is_empty() {
         return (dedicated_ip.map_or_else(|| shared.to_vec(), |ip| vec![ip]), None);
@@ -313,12 +314,16 @@ fn addresses<C>(
     let hosts = &cluster.published.host_addresses;
     let local = [&config.addresses, &config.own_addresses, &config.identity.host_addresses];
     let available = || shared.iter().chain(hosts).chain(local.into_iter().flatten());
-    let parse_available =
-        |text: &&str| text.parse().ok().filter(|ip| available().any(|it| it == ip));
-
-    let usable = requested.iter().filter_map(parse_available).collect();
-    let unusable = requested.iter().find(|text| parse_available(text).is_none());
-    (usable, unusable.map(|text| String::from(*text)))
+    let mut usable = Vec::new();
+    let mut first_unusable = None;
+    for text in requested {
+        match text.parse::<IpAddr>() {
+            Ok(ip) if available().any(|it| *it == ip) => usable.push(ip),
+            _ if first_unusable.is_none() => first_unusable = Some(String::from(text)),
+            _ => {}
+        }
+    }
+    (usable, first_unusable)
 }
 
 /// A listener's protocol; `None` if it is unsupported.

@@ -38,11 +38,11 @@ pub(crate) fn table<C: Clone>(
     let (canaries, merged): (Vec<_>, Vec<_>) = merged
         .filter(|claim| claim.role == Role::Primary || has_ingress)
         .partition(|claim| claim.role == Role::Canary);
-    let stream = match is_ingress(first) {
-        true => passthrough(&merged).map(|claim| &claim.terms),
-        false => Some(&first.terms),
+    let stream = if is_ingress(first) {
+        passthrough(&merged).map(|claim| &claim.terms)
+    } else {
+        Some(&first.terms)
     };
-
     let terms = merge_terms(&merged, stream);
 
     let mut entries: Vec<_> = merged.iter().flat_map(|claim| &claim.entries).cloned().collect();

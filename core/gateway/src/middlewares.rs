@@ -146,11 +146,6 @@ fn action(name: &str, options: &Value, namespace: &str) -> Result<Action, String
 }
 
 fn headers(options: &Value) -> Result<Action, String> {
-    let is_set = |value: &Value| {
-        let is_empty = value.as_array().is_some_and(Vec::is_empty);
-        !(value.is_null() || *value == false || *value == "" || *value == 0 || is_empty)
-    };
-
     let mut custom = CustomHeaders::default();
     for (option, value) in options.as_object().into_iter().flatten().filter(|it| is_set(it.1)) {
         match option.as_str() {
@@ -165,6 +160,12 @@ fn headers(options: &Value) -> Result<Action, String> {
 
     custom.ignored.truncate(16);
     Ok(Action::Headers(custom))
+}
+
+/// Whether an option has a value other than its type's zero value.
+fn is_set(value: &Value) -> bool {
+    let is_empty = value.as_array().is_some_and(Vec::is_empty);
+    !(value.is_null() || *value == false || *value == "" || *value == 0 || is_empty)
 }
 
 impl CustomHeaders {

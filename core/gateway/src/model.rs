@@ -320,21 +320,18 @@ impl<C: Clone + PartialEq> Model<C> {
             }
 
             places.extend(self.replace(&id, offer));
-            match status {
-                Some(status) => drop(self.statuses.insert(id, status)),
+            if let Some(status) = status {
+                self.statuses.insert(id, status);
+            } else if had_status && id.0 > Kind::ListenerSet {
                 // Clear the status of a route that no longer refers to this controller.
-                None if had_status && id.0 > Kind::ListenerSet => {
-                    drop(self.statuses.insert(id, json!({"parents": []})))
-                }
-                None => {}
+                self.statuses.insert(id, json!({"parents": []}));
             }
         }
 
         for host in self.owners.settle(&mut self.router.owners) {
-            let from_host = self.claimants.range((host.clone(), (None, (0, Protocol::Http)))..);
-            places.extend(
-                from_host.map(|(place, _)| place.clone()).take_while(|place| place.0 == host),
-            );
+            let first_place = (host.clone(), (None, (0, Protocol::Http)));
+            let from_host = self.claimants.range(first_place..).map(|(place, _)| place);
+            places.extend(from_host.take_while(|(name, _)| *name == host).cloned());
         }
 
         let mut namespaces = BTreeSet::new();
@@ -344,7 +341,9 @@ impl<C: Clone + PartialEq> Model<C> {
             namespaces.extend(self.serving_namespaces(port, &host));
         }
 
-        namespaces.iter().for_each(|namespace| self.review_auth_urls(namespace));
+        for namespace in &namespaces {
+            self.review_auth_urls(namespace);
+        }
         self.update_defaults();
         self.router.clone()
     }
@@ -387,9 +386,10 @@ impl<C: Clone + PartialEq> Model<C> {
             Kind::Ingress => {
                 let Some(ingress) = cluster.ingresses.get(key) else { return Default::default() };
                 let is_ours = cluster.is_own_class(Kind::IngressClass, ingress.class());
-                let mut offer = match is_ours {
-                    true => ingress.offer(config, cluster, &mut self.expressions),
-                    false => Offer::default(),
+                let mut offer = if is_ours {
+                    ingress.offer(config, cluster, &mut self.expressions)
+                } else {
+                    Offer::default()
                 };
                 offer.references.insert((Kind::IngressClass, Key::new("", ingress.class())));
                 // The status depends on other claims, and is filled in later.
@@ -407,9 +407,9 @@ impl<C: Clone + PartialEq> Model<C> {
             Kind::Gateway => self.gateway(key),
             Kind::ListenerSet => self.listener_set(key),
             Kind::BackendTlsPolicy => {
-                let references = cluster.policies.get(key).map(policies::references);
-                let status = references.is_some().then_some(Value::Null);
-                (Offer { references: references.unwrap_or_default(), ..Offer::default() }, status)
+                let Some(policy) = cluster.policies.get(key) else { return Default::default() };
+                let references = policies::references(policy);
+                (Offer { references, ..Offer::default() }, Some(Value::Null))
             }
             _ => {
                 let route = cluster.routes.get(kind).and_then(|routes| routes.get(key));
@@ -637,20 +637,25 @@ impl<C: Clone + PartialEq> Model<C> {
             self.offers.insert(id.clone(), offer);
         }
 
-        for service in services {
-            if id.0 == Kind::BackendTlsPolicy {
-                self.resolve(&service.1);
+        let is_policy = id.0 == Kind::BackendTlsPolicy;
+        for (_, service) in services {
+            if is_policy {
+                self.resolve(&service);
             }
-            if id.0 == Kind::BackendTlsPolicy || has_moved {
-                // A policy's status names the Gateways that use it, and whether an older policy
-                // takes precedence.
-                let policies = self.policies(&service.1).map(|(key, _)| key.clone());
-                let policies: Vec<Key> = policies.collect();
-                let policy_ids = policies.into_iter().map(|key| (Kind::BackendTlsPolicy, key));
-                self.statuses.extend(policy_ids.map(|id| (id, Value::Null)));
+            if is_policy || has_moved {
+                self.invalidate_policy_statuses(&service);
             }
         }
         places
+    }
+
+    /// A policy's status names the Gateways that use it, and whether an older policy takes
+    /// precedence.
+    fn invalidate_policy_statuses(&mut self, service: &Key) {
+        let policies: Vec<Key> = self.policies(service).map(|(key, _)| key.clone()).collect();
+        for key in policies {
+            self.statuses.insert((Kind::BackendTlsPolicy, key), Value::Null);
+        }
     }
 
     /// Resolves the backends that gain their first user, and drops those that lose their last.

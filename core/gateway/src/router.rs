@@ -232,15 +232,19 @@ impl<C> Router<C> {
         port: LocalPort,
         host: &'b str,
     ) -> impl Iterator<Item = &'a HostTable<C>> + use<'a, 'b, C> {
-        let dedicated = self.ports.get(&port).filter(|_| port.0.is_some());
-        let hosts = dedicated.or_else(|| self.ports.get(&(None, port.1)));
+        let (address, shared_port) = port;
+        let dedicated = if address.is_some() { self.ports.get(&port) } else { None };
+        let hosts = dedicated.or_else(|| self.ports.get(&(None, shared_port)));
         let owner = move || host::candidates(host).find_map(|name| self.owners.get(name));
 
         host::candidates(host).filter_map(move |name| {
             let table = hosts?.get(name)?;
+
+            // An Ingress's wildcard matches exactly one label.
             let spans_labels = || host[..host.len() - name.len()].contains('.');
             let is_too_deep =
                 table.terms.listener.is_none() && name.starts_with('.') && spans_labels();
+
             let is_admitted = name == host
                 || dedicated.is_some()
                 || owner().is_none_or(|it| it.admits(&table.claimant));

@@ -117,14 +117,18 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         let gateway = self.cluster.gateway_of(id);
         let siblings = gateway.iter().flat_map(|gateway| self.cluster.merged(gateway));
         let siblings: Vec<&Listener<C>> = siblings.collect();
-        let attached: Attached<'a, C> = allowed
-            .map(|listener| (listener, self.hosts(listener, &siblings)))
-            .filter(|(_, hosts)| !hosts.is_empty())
-            .collect();
-        match attached.is_empty() {
-            true => refused("NoMatchingListenerHostname", "no listener matches its hostnames"),
-            false => Ok(attached),
+        let mut attached: Attached<'a, C> = Vec::new();
+        for listener in allowed {
+            let hosts = self.hosts(listener, &siblings);
+            if !hosts.is_empty() {
+                attached.push((listener, hosts));
+            }
         }
+
+        if attached.is_empty() {
+            return refused("NoMatchingListenerHostname", "no listener matches its hostnames");
+        }
+        Ok(attached)
     }
 
     /// A route's hostnames at a listener: the intersection of both, without those that a more
@@ -132,11 +136,10 @@ impl<C: Clone + PartialEq> Context<'_, C> {
     fn hosts(&self, listener: &Listener<C>, siblings: &[&Listener<C>]) -> BTreeSet<Box<str>> {
         let names = &self.route.spec.hostnames;
         let names: Vec<Box<str>> = names.iter().map(|name| hostname(name)).collect();
-        let shared: BTreeSet<Box<str>> = match names.is_empty() {
-            true => [listener.hostname.clone()].into(),
-            false => {
-                names.iter().filter_map(|name| intersection(name, &listener.hostname)).collect()
-            }
+        let mut hosts: BTreeSet<Box<str>> = if names.is_empty() {
+            [listener.hostname.clone()].into()
+        } else {
+            names.iter().filter_map(|name| intersection(name, &listener.hostname)).collect()
         };
 
         let is_more_specific = |other: &Listener<C>, host: &str| {
@@ -144,10 +147,8 @@ impl<C: Clone + PartialEq> Context<'_, C> {
                 && other.hostname.len() > listener.hostname.len()
                 && covers(&other.hostname, host)
         };
-        shared
-            .into_iter()
-            .filter(|host| !siblings.iter().any(|other| is_more_specific(other, host)))
-            .collect()
+        hosts.retain(|host| !siblings.iter().any(|other| is_more_specific(other, host)));
+        hosts
     }
 
     /// Claims hostnames at a listener's port, for the namespace of the listener's owner.

@@ -142,12 +142,12 @@ fn list(name: &str, old: &Value, new: &Value, now: &str) -> Value {
         _ => false,
     };
 
-    let others = old.iter().filter(is_foreign).cloned();
-    let ours = new.iter().map(|entry| {
-        let before = old.iter().find(|old| is_same(old, entry) && !is_foreign(old));
-        merged(before.unwrap_or(&Value::Null), entry, now)
-    });
-    others.chain(ours).collect()
+    let mut entries: Vec<Value> = old.iter().filter(is_foreign).cloned().collect();
+    for entry in new {
+        let previous = old.iter().find(|it| is_same(it, entry) && !is_foreign(it));
+        entries.push(merged(previous.unwrap_or(&Value::Null), entry, now));
+    }
+    Value::Array(entries)
 }
 
 #[cfg(test)]

@@ -135,13 +135,18 @@ impl<C> HostTable<C> {
         for entry in entries {
             uses_regex |= entry.asks_for_regex;
             table.is_restricted |= entry.rule.is_restricted();
-            table.guarded.extend(entry.guard.is_some().then(|| entry.clone()));
+            if entry.guard.is_some() {
+                table.guarded.push(entry.clone());
+            }
             if entry.is_guard_only {
                 continue;
             }
 
             let external = entry.rule.checks.iter().find(|it| matches!(***it, Check::External(_)));
-            table.protected.extend(external.map(|check| (entry.clone(), check.clone())));
+            if let Some(check) = external {
+                table.protected.push((entry.clone(), check.clone()));
+            }
+
             let bucket = match &entry.path {
                 PathMatch::Exact(path) => table.exact.entry(path.clone()).or_default(),
                 PathMatch::Prefix(path) => {
@@ -254,12 +259,11 @@ impl<C> HostTable<C> {
         }
 
         let prefix = self.longest_prefix(head, &decoded, steps);
-        let outranks_prefix = |regex: &&Arc<Entry>| {
-            prefix.is_none_or(|(entry, end)| {
-                (Some(end), &regex.rank) < (regex.regex_length(), &entry.rank)
-            })
-        };
-        regex.filter(outranks_prefix).map(|entry| (&**entry, 0)).or(prefix)
+        let Some(regex) = regex else { return prefix };
+        let outranks_prefix = prefix.is_none_or(|(entry, end)| {
+            (Some(end), &regex.rank) < (regex.regex_length(), &entry.rank)
+        });
+        if outranks_prefix { Some((&**regex, 0)) } else { prefix }
     }
 
     /// The best prefix or nginx location for a request, with the length of the matched path.

@@ -159,11 +159,13 @@ fn address_at(words: &[&str], index: usize) -> Option<Address> {
 
     let port_at =
         |index: usize| words.get(index)?.parse().ok().filter(|port| *port >= MIN_BARE_PORT);
-    let port = match words.get(index + 1).copied() {
+    let separate_port = match words.get(index + 1).copied() {
         Some("port" | "-p" | "--port") => port_at(index + 2),
-        _ => port_at(index + 1).filter(|_| takes_bare_port),
+        _ if takes_bare_port => port_at(index + 1),
+        _ => None,
     };
-    let port = address.port.filter(|port| *port >= MIN_BARE_PORT).or(port);
+
+    let port = address.port.filter(|port| *port >= MIN_BARE_PORT).or(separate_port);
     (port.is_some() || follows_host_flag).then_some(Address { port, ..address })
 }
 

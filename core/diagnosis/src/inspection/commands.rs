@@ -64,17 +64,18 @@ pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
     let has_command = spec["command"].is_array();
 
     let mut findings = Vec::from_iter(replaced_entrypoint(inspection));
-    findings.extend(
-        main.whole_line().filter(|_| has_command || inspection.line_with(&["exec: "]).is_some()),
-    );
+    if let Some(finding) = main.whole_line()
+        && (has_command || inspection.line_with(&["exec: "]).is_some())
+    {
+        findings.push(finding);
+    }
     findings.extend(main.flag_with_value().or_else(|| main.quoted_value()));
 
-    let handlers = HANDLERS.iter().map(|(field, pointer)| Command {
-        field,
-        words: strings(spec, pointer).collect(),
-        it: inspection,
-    });
-    for command in handlers.filter(|command| !command.words.is_empty()) {
+    for (field, pointer) in &HANDLERS {
+        let command = Command { field, words: strings(spec, pointer).collect(), it: inspection };
+        if command.words.is_empty() {
+            continue;
+        }
         findings.extend(command.whole_line().or_else(|| command.without_shell()));
         findings.extend(ignored(command.field, &command.words));
     }
@@ -177,15 +178,13 @@ fn endless(inspection: &Inspection<'_>) -> Option<Finding> {
 
     let has_sidecars =
         crate::container::all(inspection.pod).filter(|other| other.is_running()).count() > 1;
-    let listeners = Listeners::of(inspection.pod, inspection.cluster)
-        .filter(|listeners| !has_sidecars && !listeners.is_empty());
-    let is_endless = |word: &&str| {
-        logs::mentions(word, &["while true", "while :", "infinity", "tail -f"])
-            && !logs::mentions(word, &["break", "exit"])
+    let evidence: String = match Listeners::of(inspection.pod, inspection.cluster) {
+        Some(listeners) if !has_sidecars && !listeners.is_empty() => listeners.summary(),
+        _ if words(container.spec).into_iter().any(is_endless_script) => {
+            "its command never ends".into()
+        }
+        _ => return None,
     };
-    let endless =
-        words(container.spec).iter().any(is_endless).then(|| "its command never ends".into());
-    let evidence: String = listeners.map(|listeners| listeners.summary()).or(endless)?;
 
     let finding = if container.is_init {
         let message = format!("{evidence}, but the other containers start only after it has ended");
@@ -197,6 +196,11 @@ fn endless(inspection: &Inspection<'_>) -> Option<Finding> {
             .remedy("set a command that ends, or use a Deployment")
     };
     Some(finding.suspicion_if(!container.is_init))
+}
+
+fn is_endless_script(script: &str) -> bool {
+    logs::mentions(script, &["while true", "while :", "infinity", "tail -f"])
+        && !logs::mentions(script, &["break", "exit"])
 }
 
 /// The part of a command that makes it end at once with code 0.
@@ -328,23 +332,27 @@ impl Command<'_> {
             return Some(self.mistake(Code::ShellSyntax, word, effect).remedy(remedy));
         }
 
-        // In probes and hooks, the kubelet expands only variables with a literal value.
-        let is_unexpanded = |written: &str, name: &str| match self.it.environment.get(name) {
-            Some(it) if written.starts_with("$(") => {
-                self.field != "command" && (it.key.is_some() || it.value.is_none())
-            }
-            variable => {
-                variable.is_some() || self.it.is_failing && self.it.output.contains(written)
-            }
-        };
         let mut candidates = self.literal().flat_map(references);
-        let reference = candidates.find(|it| is_unexpanded(it.written, it.name))?;
+        let reference = candidates.find(|it| self.is_unexpanded(it.written, it.name))?;
 
         let finding =
             self.mistake(Code::VariableNotExpanded, reference.written, "which no shell expands");
-        let alternative =
-            (self.field == "command").then(|| format!("write $({}), or ", reference.name));
-        Some(finding.remedy(alternative.unwrap_or_default() + remedy))
+        if self.field == "command" {
+            return Some(finding.remedy(format!("write $({}), or {remedy}", reference.name)));
+        }
+        Some(finding.remedy(remedy))
+    }
+
+    /// Whether the program gets a reference to the variable `name` as it is written.
+    fn is_unexpanded(&self, written: &str, name: &str) -> bool {
+        match self.it.environment.get(name) {
+            // In probes and hooks, the kubelet expands only variables with a literal value.
+            Some(variable) if written.starts_with("$(") => {
+                self.field != "command" && (variable.key.is_some() || variable.value.is_none())
+            }
+            Some(_) => true,
+            None => self.it.is_failing && self.it.output.contains(written),
+        }
     }
 
     /// `sh SCRIPT`, which takes the script for a file name.

@@ -89,10 +89,12 @@ fn dropped_at_server(inspection: &Inspection<'_>) -> Option<Finding> {
     let client_addresses = policies::addresses(inspection.pod);
     let pods: Vec<_> = inspection.cluster.objects(PODS, namespace).filter(pod::is_active).collect();
 
-    let policies = inspection.cluster.objects(NETWORK_POLICIES, namespace);
-    let policies = policies.filter(|policy| network_policy::restricts(policy, "Ingress"));
-    let isolated: Vec<_> =
-        policies.flat_map(|it| labels::selected(it.at("/spec/podSelector"), &pods)).collect();
+    let mut isolated = Vec::new();
+    for policy in inspection.cluster.objects(NETWORK_POLICIES, namespace) {
+        if network_policy::restricts(&policy, "Ingress") {
+            isolated.extend(labels::selected(policy.at("/spec/podSelector"), &pods));
+        }
+    }
 
     pod::sample(&isolated, 1).iter().take(MAX_ADDRESSES).find_map(|server| {
         let is_from_client = |drop: &DroppedConnection| {
@@ -105,10 +107,8 @@ fn dropped_at_server(inspection: &Inspection<'_>) -> Option<Finding> {
             drop.port,
             server.id()
         );
-        Some(Finding {
-            text: message,
-            ..network_policy::dropped(server, &drop, inspection.cluster)?
-        })
+        let finding = network_policy::dropped(server, &drop, inspection.cluster)?;
+        Some(Finding { text: message, ..finding })
     })
 }
 
@@ -121,41 +121,43 @@ pub(crate) fn dropped_clients(pod: &Object<'_>, cluster: &Snapshot) -> Option<Fi
 fn of_variable(inspection: &Inspection<'_>, variable: &Variable<'_>) -> Vec<Address> {
     let name = variable.name.to_uppercase();
     let is_listener = ["LISTEN", "BIND", "IMAGE", "NO_PROXY"].iter().any(|it| name.contains(it));
-    let Some(value) = variable.public().filter(|_| !is_listener) else { return Vec::new() };
+    if is_listener {
+        return Vec::new();
+    }
+    let Some(value) = variable.public() else { return Vec::new() };
     let value = inspection.environment.expand(value);
 
     let prefix = HOST_VARIABLES.iter().find_map(|ending| name.strip_suffix(ending));
     // `HOST` is usually the server's own name, and `VHOST` is none.
     let prefix = prefix.filter(|prefix| prefix.ends_with('_') || *prefix == "PG");
-    let Some((prefix, address)) =
-        prefix.zip(Address::parse(&value, true)).filter(|_| !value.contains('/'))
-    else {
-        return addresses::of_text(&value);
-    };
+    if let Some(prefix) = prefix
+        && !value.contains('/')
+        && let Some(address) = Address::parse(&value, true)
+    {
+        let port_variable = inspection.environment.get(&format!("{prefix}PORT"));
+        let port = port_variable.and_then(|it| it.public()?.parse().ok());
+        return [Address { port: address.port.or(port), ..address }].into();
+    }
 
-    let port = inspection
-        .environment
-        .get(&format!("{prefix}PORT"))
-        .and_then(|it| it.public()?.parse().ok());
-    [Address { port: address.port.or(port), ..address }].into()
+    addresses::of_text(&value)
 }
 
 fn configured(inspection: &Inspection<'_>) -> Vec<(Address, String)> {
     let mut configured = Vec::new();
     let mut add = |addresses: Vec<Address>, source: String| {
-        configured.extend(
-            addresses.into_iter().take(MAX_ADDRESSES).map(|address| (address, source.clone())),
-        );
+        for address in addresses.into_iter().take(MAX_ADDRESSES) {
+            configured.push((address, source.clone()));
+        }
     };
 
-    inspection
-        .environment
-        .variables
-        .iter()
-        .for_each(|variable| add(of_variable(inspection, variable), variable.title()));
+    for variable in &inspection.environment.variables {
+        add(of_variable(inspection, variable), variable.title());
+    }
+
     let command =
         inspection.environment.expand(&commands::words(inspection.container.spec).join(" "));
     add(addresses::of_text(&command), "its command".into());
+
     let sources = inspection.environment.mounts.iter().filter_map(|mount| mount.source);
     for map in sources.filter(|source| source.kind != "secret") {
         for (_, file) in pairs(map.at("/data")).filter(|(_, file)| file.len() <= MAX_FILE) {
@@ -191,27 +193,31 @@ const MAX_CANDIDATES: usize = 10 * MAX_ADDRESSES;
 
 /// The addresses that the log or the node reports as failed, and whether it was a DNS lookup.
 fn failed_addresses(inspection: &Inspection<'_>) -> Vec<(Address, bool)> {
-    // A working container may have failed only while its servers started.
-    let is_current = |line: &&str| {
-        let failed = addresses::of_failure(line);
-        let repeats = |it: &str| addresses::is_failure(it) && addresses::of_failure(it) == failed;
-        inspection.is_failing || inspection.line_where(repeats).is_some()
-    };
     let failures = inspection.output.lines().rev().filter(|line| addresses::is_failure(line));
-    let failures: Vec<&str> = failures.take(MAX_ADDRESSES).filter(is_current).collect();
-    let logged = failures.iter().flat_map(|line| {
+    let mut failed = Vec::new();
+    for line in failures.take(MAX_ADDRESSES) {
+        let logged = addresses::of_failure(line);
+        let repeats = |it: &str| addresses::is_failure(it) && addresses::of_failure(it) == logged;
+        // A working container may have failed only while its servers started.
+        if !inspection.is_failing && inspection.line_where(repeats).is_none() {
+            continue;
+        }
+
         let is_lookup = logs::mentions(line, &LOOKUP_FAILURES);
-        addresses::of_failure(line).into_iter().map(move |address| (address, is_lookup))
-    });
+        failed.extend(logged.into_iter().map(|address| (address, is_lookup)));
+    }
 
-    let lookups =
-        facts::of_pod(inspection.pod, inspection.cluster).unresolved.into_iter().flatten();
-    let unresolved = lookups
-        .filter(|_| inspection.has_pod_facts)
-        .filter_map(|lookup| Address::parse(lookup.name.trim_end_matches('.'), true))
-        .map(|address| (address, true));
+    let lookups = facts::of_pod(inspection.pod, inspection.cluster).unresolved;
+    if inspection.has_pod_facts {
+        for lookup in lookups.into_iter().flatten() {
+            if let Some(address) = Address::parse(lookup.name.trim_end_matches('.'), true) {
+                failed.push((address, true));
+            }
+        }
+    }
 
-    logged.chain(unresolved).take(MAX_CANDIDATES).collect()
+    failed.truncate(MAX_CANDIDATES);
+    failed
 }
 
 /// Marks the use of `address` as failed, and adds one if the address is not configured.
@@ -339,13 +345,13 @@ fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> 
         return Some(finding(Code::ServicePortNotFound, &problem).remedy(remedy));
     }
 
-    let denials = port.map(|port| {
-        network_policy::blocked_client(inspection.pod, service, port, inspection.cluster)
-    });
-    if let Some(denials) = denials.filter(|denials| !denials.is_empty()) {
-        return Some(
-            finding(Code::PolicyDenies, "network policies deny the connection").because(denials),
-        );
+    if let Some(port) = port {
+        let denials =
+            network_policy::blocked_client(inspection.pod, service, port, inspection.cluster);
+        if !denials.is_empty() {
+            let denied = finding(Code::PolicyDenies, "network policies deny the connection");
+            return Some(denied.because(denials));
+        }
     }
 
     let is_suspect =
@@ -353,11 +359,11 @@ fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> 
     if !is_suspect {
         return None;
     }
+
     let port = port.unwrap_or(&Value::Null);
-    let Some(cause) = inspection
-        .cluster
-        .nested(|| traffic::for_client(service, port, inspection.pod, inspection.cluster))
-    else {
+    let cluster = inspection.cluster;
+    let cause = cluster.nested(|| traffic::for_client(service, port, inspection.pod, cluster));
+    let Some(cause) = cause else {
         return late_server(inspection, service).filter(|_| has_failed);
     };
 
@@ -367,8 +373,11 @@ fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> 
 }
 
 fn by_ip(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
-    let ip =
-        used.address.ip().filter(|ip| !ip.is_unspecified() && may_have_failed(inspection, used))?;
+    let ip = used.address.ip()?;
+    if ip.is_unspecified() || !may_have_failed(inspection, used) {
+        return None;
+    }
+
     let has_ip = |service: &Object<'_>| {
         strings(service.tree, "/spec/clusterIPs").any(|address| address.parse() == Ok(ip))
     };
@@ -385,19 +394,15 @@ fn by_ip(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
     // Only an address in the same /16 as a Service or as the Pod counts as one of the cluster.
     let network = |address: &str| address.rsplitn(3, '.').nth(2).map(ToString::to_string);
     let target_network = network(&used.address.host)?;
-    let api_address = inspection
-        .cluster
-        .find(SERVICES, "default", "kubernetes")
-        .map_or("", |it| it.text("/spec/clusterIP"));
+    let api_service = inspection.cluster.find(SERVICES, "default", "kubernetes");
+    let api_address = api_service.map_or("", |it| it.text("/spec/clusterIP"));
     if network(api_address).as_ref() == Some(&target_network) {
         if let Some(service) = inspection.cluster.listed(SERVICES, "")?.into_iter().find(has_ip) {
             return to_service(inspection, used, &service);
         }
     } else {
-        let is_in_pod_network = network(inspection.pod.text("/status/podIP"))
-            == Some(target_network)
-            && !inspection.pod.is("/spec/hostNetwork");
-        if !is_in_pod_network {
+        let pod_network = network(inspection.pod.text("/status/podIP"));
+        if pod_network != Some(target_network) || inspection.pod.is("/spec/hostNetwork") {
             return None;
         }
 
@@ -438,18 +443,15 @@ fn start_order(
     port: u64,
     listeners: Option<&Listeners<'_>>,
 ) -> Option<Finding> {
-    let mut others = inspection
-        .pod
-        .list("/spec/containers")
-        .filter(|other| *other != inspection.container.spec && inspection.is_failing);
-    let serves = |other: &&Value| {
-        items(other, "/ports").any(|declared| declared["containerPort"] == port)
-            || commands::words(other)
-                .iter()
-                .any(|word| word.contains(&port.to_string()) && !word.contains("://"))
-            || listeners.is_some_and(|listeners| listeners.accepts_locally(port, None))
-    };
-    let name = text(others.find(serves)?, "/name");
+    if !inspection.is_failing {
+        return None;
+    }
+
+    let is_open = || listeners.is_some_and(|it| it.accepts_locally(port, None));
+    let containers = inspection.pod.list("/spec/containers");
+    let mut others = containers.filter(|other| *other != inspection.container.spec);
+    let server = others.find(|other| mentions_port(other, port) || is_open())?;
+    let name = text(server, "/name");
 
     let problem = match inspection.container.is_init {
         true => "starts only after all init containers have ended",
@@ -464,6 +466,16 @@ fn start_order(
          startupProbe"
     );
     Some(finding.suspicion_if(!inspection.container.is_init).remedy(remedy))
+}
+
+/// Whether a container declares the port, or has it in its command outside a URL.
+fn mentions_port(container: &Value, port: u64) -> bool {
+    if items(container, "/ports").any(|declared| declared["containerPort"] == port) {
+        return true;
+    }
+
+    let port = port.to_string();
+    commands::words(container).iter().any(|word| word.contains(&port) && !word.contains("://"))
 }
 
 /// A URL on loopback, such as a sidecar's upstream, that no container of a Ready Pod serves.
@@ -522,10 +534,11 @@ fn proxied(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
         return None;
     }
 
-    let exceptions =
-        first_set(&["no_proxy", "NO_PROXY"]).map_or(Some(""), |it| it.value.as_deref())?;
-    let mut exceptions = exceptions.split(',').map(|it| it.trim().trim_start_matches(['*', '.']));
-    if exceptions.any(|it| it == host || (!it.is_empty() && host.ends_with(&format!(".{it}")))) {
+    let no_proxy = match first_set(&["no_proxy", "NO_PROXY"]) {
+        Some(variable) => variable.value.as_deref()?,
+        None => "",
+    };
+    if bypasses_proxy(host, no_proxy) {
         return None;
     }
 
@@ -536,6 +549,13 @@ fn proxied(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
     );
     let remedy = format!("add {host}, .svc and .cluster.local to NO_PROXY and no_proxy");
     Some(Finding::new(Code::ProxyUsedInCluster, message).suspicion().remedy(remedy))
+}
+
+fn bypasses_proxy(host: &str, no_proxy: &str) -> bool {
+    no_proxy.split(',').any(|entry| {
+        let domain = entry.trim().trim_start_matches(['*', '.']);
+        domain == host || (!domain.is_empty() && host.ends_with(&format!(".{domain}")))
+    })
 }
 
 /// A connection to the Pod itself, on a port that none of its containers serves.
@@ -549,11 +569,12 @@ fn loopback(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
 
     let port = used.address.port.map(u64::from);
     let listeners = Listeners::of(inspection.pod, inspection.cluster);
-    if !(used.has_failed || is_variable && may_have_failed(inspection, used)) {
+    let is_suspect = used.has_failed || (is_variable && may_have_failed(inspection, used));
+    if !is_suspect {
         return unserved_upstream(inspection, used, &listeners?);
     }
-    if let Some(cause) =
-        port.and_then(|port| start_order(inspection, used, port, listeners.as_ref()))
+    if let Some(port) = port
+        && let Some(cause) = start_order(inspection, used, port, listeners.as_ref())
     {
         return Some(cause);
     }
@@ -581,6 +602,7 @@ fn loopback(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
         (None, Some(sockets)) if !sockets.is_empty() && !inspection.is_failing => return None,
         _ => {}
     }
+
     let hint = intended_service(inspection, used);
     let state =
         listeners.map_or("no container there serves it".into(), |sockets| sockets.summary());

@@ -128,6 +128,7 @@ impl<'a> Environment<'a> {
                 variables.extend(variable(format!("{prefix}{key}"), object, key));
             }
         }
+
         for item in items(spec, "/env").take(MAX_ITEMS + 1) {
             let name = text(item, "/name").to_string();
             let from = &item["valueFrom"];

@@ -403,9 +403,12 @@ fn no_space(inspection: &Inspection<'_>) -> Option<Finding> {
     let is_shared_memory = logs::mentions(line, &["shm", "shared memory", "bus error"]);
 
     let mounts = || inspection.environment.mounts.iter().filter(|mount| !mount.is_projected());
-    let mount = mounts()
-        .find(|mount| line.contains(mount.path()))
-        .or(mounts().next().filter(|_| !is_shared_memory));
+    let mount = match mounts().find(|mount| line.contains(mount.path())) {
+        Some(mentioned) => Some(mentioned),
+        None if is_shared_memory => None,
+        None => mounts().next(),
+    };
+
     let node = || inspection.cluster.find(NODES, "", inspection.pod.text("/spec/nodeName"));
     let has_free_disk = || {
         !line.contains('/')
@@ -521,18 +524,14 @@ fn missing_program(inspection: &Inspection<'_>) -> Option<Finding> {
     let is_fatal = inspection.container.last_exit()["exitCode"] != Value::Null
         || !inspection.is_failing
         || inspection.container.is_init;
-    let script = inspection
-        .line_where(is_missing)
-        .filter(|_| is_fatal)
-        .and_then(|line| line.rsplit(": ").nth(1));
-    let message = match script {
-        Some(program) => {
-            format!("a script runs {program}, which is not in the image or not in PATH")
-        }
-        None if inspection.line_with(&["executable file not found"]).is_some() => {
-            "its program is not in the image".into()
-        }
-        None => return None,
+    let missing_line = inspection.line_where(is_missing);
+    let program = missing_line.and_then(|line| line.rsplit(": ").nth(1));
+    let message = if is_fatal && let Some(program) = program {
+        format!("a script runs {program}, which is not in the image or not in PATH")
+    } else if inspection.line_with(&["executable file not found"]).is_some() {
+        "its program is not in the image".into()
+    } else {
+        return None;
     };
 
     let has_path =

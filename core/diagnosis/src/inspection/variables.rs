@@ -69,18 +69,10 @@ fn service_link(inspection: &Inspection<'_>) -> Option<Finding> {
     inspection.line_with(&["tcp://", "udp://", "_port", "port is deprecated"])?;
 
     let variable = |name: &str| format!("{}_PORT", name.to_uppercase().replace('-', "_"));
-    let service =
-        inspection.cluster.objects(SERVICES, inspection.pod.namespace()).find(|service| {
-            let name = variable(service.name());
-            let address = service.text("/spec/clusterIP");
-            let is_about = |line: &str| {
-                line.contains(&format!("://{address}:"))
-                    || line.contains(&name) && logs::is_error(line)
-            };
-            !matches!(address, "" | "None")
-                && inspection.environment.get(&name).is_none()
-                && inspection.line_where(is_about).is_some()
-        })?;
+    let mut services = inspection.cluster.objects(SERVICES, inspection.pod.namespace());
+    let service = services.find(|service| {
+        reports_service_link(inspection, &variable(service.name()), service.text("/spec/clusterIP"))
+    })?;
 
     let name = variable(service.name());
     let address = service.text("/spec/clusterIP");
@@ -98,6 +90,18 @@ fn service_link(inspection: &Inspection<'_>) -> Option<Finding> {
             .suspicion_if(!inspection.is_failing)
             .remedy(remedy),
     )
+}
+
+/// Whether the output mentions a Service's variable, which the container does not override.
+fn reports_service_link(inspection: &Inspection<'_>, variable: &str, cluster_ip: &str) -> bool {
+    if matches!(cluster_ip, "" | "None") || inspection.environment.get(variable).is_some() {
+        return false;
+    }
+
+    let value = format!("://{cluster_ip}:");
+    let is_about =
+        |line: &str| line.contains(&value) || (line.contains(variable) && logs::is_error(line));
+    inspection.line_where(is_about).is_some()
 }
 
 /// The words of a line that look like the names of variables.
@@ -162,13 +166,10 @@ fn meant(inspection: &Inspection<'_>, name: &str) -> Option<String> {
         return Some(format!("it has {}", near.title()));
     }
 
-    if let Some(mount) =
-        inspection.environment.mounts.iter().find(|mount| mount.files().contains(&name))
-    {
-        return Some(format!(
-            "it is a file in {}; envFrom would make it a variable",
-            mount.title()
-        ));
+    let mounts = &inspection.environment.mounts;
+    if let Some(mount) = mounts.iter().find(|mount| mount.files().contains(&name)) {
+        let title = mount.title();
+        return Some(format!("it is a file in {title}; envFrom would make it a variable"));
     }
 
     let mut others =
@@ -272,19 +273,23 @@ fn duplicate(inspection: &Inspection<'_>) -> Option<Finding> {
     };
     let command_text = commands::all_words(inspection.container.spec).concat();
 
-    inspection.environment.variables.iter().find_map(|first| {
-        let last =
-            inspection.environment.get(&first.name).filter(|last| last.value != first.value)?;
-        let extends =
+    for first in &inspection.environment.variables {
+        let Some(last) = inspection.environment.get(&first.name) else { continue };
+        let extends_first =
             last.public().is_some_and(|value| value.contains(&format!("$({})", last.name)));
+        if last.value == first.value || extends_first {
+            continue;
+        }
+
         // Overriding a value of `envFrom` is a common intention.
         let is_relevant = inspection.is_failing
             && (command_text.contains(&last.name)
                 || last.public().is_some_and(|value| inspection.output.contains(value)));
-
-        (!extends && (count_in_env(&first.name) > 1 || is_relevant)).then(|| {
+        if count_in_env(&first.name) > 1 || is_relevant {
             let message = format!("{} is replaced by the later {}", first.title(), last.title());
-            Finding::new(Code::VariableOverridden, message).suspicion().remedy("remove one of them")
-        })
-    })
+            let finding = Finding::new(Code::VariableOverridden, message);
+            return Some(finding.suspicion().remedy("remove one of them"));
+        }
+    }
+    None
 }

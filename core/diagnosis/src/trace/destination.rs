@@ -107,10 +107,16 @@ fn only_port(
         Some((u16::try_from(number).ok()?, Protocol::parse(ports::protocol(port))?))
     };
 
-    let named = ports.iter().filter(|port| name.is_empty() || port["name"] == name);
-    let matching = named.filter_map(|port| parse(port));
-    let matching: Vec<_> =
-        matching.filter(|(_, actual)| protocol.is_none_or(|it| it == *actual)).collect();
+    let mut matching = Vec::new();
+    for port in ports {
+        if (name.is_empty() || port["name"] == name)
+            && let Some((number, actual)) = parse(port)
+            && protocol.is_none_or(|wanted| wanted == actual)
+        {
+            matching.push((number, actual));
+        }
+    }
+
     match matching[..] {
         [only] => Ok(only),
         _ => Err(format!("give a port of {}: {}", object.id(), ports::summary(ports))),

@@ -226,6 +226,7 @@ impl Client<'_> {
         let mut weighted = rule.backends.iter().filter(|it| it.weight > 0 && it.external.is_none());
         let chosen = rule.backends.get(decision.backend.or(rule.backend(0)).unwrap_or_default());
         let backend = weighted.find(|it| lacks_endpoints(&it.name)).or(chosen);
+
         let Some(backend) = backend.filter(|it| !redirects && it.external.is_none()) else {
             let text = format!(
                 "redirects {request} or sends it out of the cluster; the rest is \
@@ -246,8 +247,11 @@ impl Client<'_> {
         };
 
         let filters = backend.filters.as_ref().or(rule.filters.as_ref());
-        let new_path = rewritten(filters, decision.prefix, head).filter(|new| new != head.path);
-        let rewrite_note = new_path.map(|new| format!(", as {new}")).unwrap_or_default();
+        let rewrite_note = match rewritten(filters, decision.prefix, head) {
+            Some(path) if path != head.path => format!(", as {path}"),
+            _ => Default::default(),
+        };
+
         let text = format!("forwards {request} to service/{}{rewrite_note}", backend.name);
         let suspicions = ingress.into_iter().flat_map(|(_, it)| mismatches(&it, self.cluster));
         let finding = route_finding(Code::Passed, text).because(suspicions);

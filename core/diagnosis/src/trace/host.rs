@@ -43,14 +43,16 @@ impl Client<'_> {
         let entry_node = entry_node.or(address.is_loopback().then(|| self.pod.name()));
         let is_node = entry_node.is_some();
 
-        let services =
-            self.cluster.all(SERVICES, "")?.into_iter().map(|it| Object::of(SERVICES, it));
-        let mut exposed = services.filter_map(|service| {
-            Some((service, self.exposed_port(&service, address, is_node, wanted.port)?))
-        });
-        let is_ordinary =
-            |it: &Object<'_>| it.at("/spec/selector").is_object() || it.name() != "gateway";
-        if let Some((service, port)) = exposed.find(|(service, _)| is_ordinary(service)) {
+        for tree in self.cluster.all(SERVICES, "")? {
+            let service = Object::of(SERVICES, tree);
+            let Some(port) = self.exposed_port(&service, address, is_node, wanted.port) else {
+                continue;
+            };
+            // The gateway's Service is traced below.
+            if service.name() == "gateway" && !service.at("/spec/selector").is_object() {
+                continue;
+            }
+
             if let Some(refusal) = self.refusal(&service, entry_node, address, wanted.port) {
                 steps.push(Step::end("host", refusal));
                 return Ok(());

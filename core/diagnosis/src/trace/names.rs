@@ -55,19 +55,20 @@ impl Client<'_> {
         let is_built_in = uses_cluster_dns && !self::servers(zone).is_empty();
         let custom = custom(is_built_in, self.cluster)?;
         let names = candidates(host, &config);
-        let answer = match uses_cluster_dns {
-            true => first(names.clone(), |name| self.addresses_of(name, &custom, MAX_ALIASES))?,
-            false => first([host.to_string()].into(), |name| outside(name, self.cluster))?,
+        let answer = if uses_cluster_dns {
+            first(names.clone(), |name| self.addresses_of(name, &custom, MAX_ALIASES))?
+        } else {
+            first([host.to_string()].into(), |name| outside(name, self.cluster))?
         };
 
         let Some((name, resolved)) = answer else {
-            steps.push(match HostName::of(host.trim_end_matches('.')) {
-                Some(_) if is_built_in => Step::passed("name", the_host(host)),
-                _ => {
-                    let cause = names.iter().find_map(|name| self.custom_cause(name, &custom));
-                    Step::end("name", self.unknown(host, uses_cluster_dns)?.because(cause))
-                }
-            });
+            if is_built_in && HostName::of(host.trim_end_matches('.')).is_some() {
+                steps.push(Step::passed("name", the_host(host)));
+            } else {
+                let cause = names.iter().find_map(|name| self.custom_cause(name, &custom));
+                let finding = self.unknown(host, uses_cluster_dns)?.because(cause);
+                steps.push(Step::end("name", finding));
+            }
             return Ok(Vec::new());
         };
 

@@ -40,12 +40,11 @@ impl Client<'_> {
             return Err(message.into());
         }
 
-        let mut owners = services.iter().filter(|(_, service)| has_address(&service.cluster_ips));
-        let Some((key, service)) =
-            owners.next().filter(|_| !names::servers(&self.zone).contains(&to))
-        else {
+        let owner = services.iter().find(|(_, service)| has_address(&service.cluster_ips));
+        let Some((key, service)) = owner else { return Ok(None) };
+        if names::servers(&self.zone).contains(&to) {
             return Ok(None);
-        };
+        }
 
         let gateway = self.gateway_object(key)?;
         if !service.is_proxied() && gateway.is_some() {
@@ -136,21 +135,31 @@ fn others(
     chosen: &[(IpAddr, u16)],
 ) -> Vec<Finding> {
     let endpoints = services.endpoints(key, (&port.name, port.protocol), family);
-    let name = |((ip, port), it): (&(IpAddr, u16), &&Endpoint)| match &it.target {
-        Some(target) => format!("{}/{}", target.kind.to_lowercase(), target.name),
-        None => endpoint(*ip, *port),
-    };
+    let mut unready = Vec::new();
+    let mut unused = Vec::new();
+    for (&(ip, port), backend) in &endpoints {
+        if chosen.contains(&(ip, port)) {
+            continue;
+        }
+        let name = match &backend.target {
+            Some(target) => format!("{}/{}", target.kind.to_lowercase(), target.name),
+            None => endpoint(ip, port),
+        };
+        if backend.ready {
+            unused.push(name);
+        } else {
+            unready.push(name);
+        }
+    }
 
-    let list_unused = |ready: bool, reason: &str| {
-        let rest =
-            endpoints.iter().filter(|(address, it)| !chosen.contains(address) && it.ready == ready);
-        let names: Vec<String> = rest.map(name).collect();
-        (!names.is_empty())
-            .then(|| Finding::detail(format!("{reason}: {}", some(names.into_iter()))))
-    };
-
-    let unready = list_unused(false, "not ready");
-    unready.into_iter().chain(list_unused(true, "ready, but not used from this node")).collect()
+    let mut findings = Vec::new();
+    for (reason, names) in [("not ready", unready), ("ready, but not used from this node", unused)]
+    {
+        if !names.is_empty() {
+            findings.push(Finding::detail(format!("{reason}: {}", some(names.into_iter()))));
+        }
+    }
+    findings
 }
 
 pub(super) fn endpoint(address: IpAddr, port: u16) -> String {

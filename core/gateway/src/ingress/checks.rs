@@ -46,12 +46,20 @@ pub(super) fn of<C: Clone + PartialEq>(
         }));
     }
 
-    let basic = basic(settings, lookup).transpose();
-    let basic = basic.map_err(|error| errors.push(format!("auth-secret: {error}")));
-    let external = settings.auth_url.as_ref().map(|url| external(url, settings, lookup));
-    let external = external.transpose().map_err(|error| errors.push(format!("auth-url: {error}")));
+    let basic = basic(settings, lookup).transpose().unwrap_or_else(|error| {
+        errors.push(format!("auth-secret: {error}"));
+        None
+    });
 
-    checks.extend(authentication(basic.ok().flatten(), external.ok().flatten(), review));
+    let mut external_auth = None;
+    if let Some(url) = &settings.auth_url {
+        match external(url, settings, lookup) {
+            Ok(auth) => external_auth = Some(auth),
+            Err(error) => errors.push(format!("auth-url: {error}")),
+        }
+    }
+
+    checks.extend(authentication(basic, external_auth, review));
     (checks.into_iter().map(Arc::new).collect(), errors)
 }
 

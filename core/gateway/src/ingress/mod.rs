@@ -262,10 +262,12 @@ impl Ingress {
         // The handshake accepts any certificate, and each request is checked.
         let accept_any = || Arc::new(ClientTls { authorities: "".into(), is_required: false });
 
-        let with_backends = entries.iter().filter(|entry| !entry.rule.backends.is_empty());
-        let first_entry =
-            with_backends.min_by_key(|entry| (entry.rank.is_default, &entry.ingress_path));
-        let passthrough = first_entry.filter(|_| rules.settings.ssl_passthrough == Some(true));
+        let passthrough = if rules.settings.ssl_passthrough == Some(true) {
+            let with_backends = entries.iter().filter(|entry| !entry.rule.backends.is_empty());
+            with_backends.min_by_key(|entry| (entry.rank.is_default, &entry.ingress_path))
+        } else {
+            None
+        };
 
         Terms {
             listener: None,

@@ -61,13 +61,16 @@ impl<'a> Rules<'a> {
         let is_logged = settings.enable_access_log != Some(false);
         let route = Arc::new(RouteName { is_logged, ..ingress.metadata.route_name("Ingress") });
         let (mut checks, mut errors) = checks::of(review, &route, lookup);
+
         let mut chain = Chain::default();
         if !checks::replaces_source_lists(settings) {
             chain.sources = review.sources.clone();
         }
-        let failure = chain.extend(&review.traefik.middlewares, lookup).err();
-        errors.extend(failure.map(|why| format!("router.middlewares: {why}")));
+        if let Err(error) = chain.extend(&review.traefik.middlewares, lookup) {
+            errors.push(format!("router.middlewares: {error}"));
+        }
         checks.append(&mut chain.checks);
+
         let tls = backend_tls(settings, lookup).unwrap_or_else(|why| {
             errors.push(format!("proxy-ssl-secret: {why}"));
             None
@@ -85,16 +88,20 @@ impl<'a> Rules<'a> {
             read_timeout: settings.proxy_read_timeout.or(default_timeout),
             max_body: settings.proxy_body_size.filter(|size| *size > 0),
         };
+
         let is_refused = review.is_refused() || !errors.is_empty();
         let access = |sources| if is_refused { Access::Refused } else { Access::of(sources) };
         // The causes of a refusal do not count towards the limit of warnings.
         lookup.offer.warnings.splice(..0, errors.iter().cloned().map(Warning::NotServed));
+
         let mut filters = filters(settings, lookup);
         chain.move_filters(&mut filters);
+
         let mut all_sources = chain.sources.clone();
         if checks::replaces_source_lists(settings) {
             all_sources.extend(&review.sources);
         }
+
         let shared = Rule {
             route: Some(route),
             filters: (filters != Filters::default()).then(|| Arc::new(filters)),

@@ -51,25 +51,34 @@ pub(crate) fn status<C>(
             .or_else(|| host_problem(host, claim, serving_table.map(|table| &**table), shared));
     }
 
-    let is_canary = offer.claims.values().any(|claim| claim.role == Role::Canary);
-    let cause = if is_canary {
-        "a canary needs an Ingress in its namespace with the same host and \
-             path, and with every access restriction that the canary has"
-    } else {
-        "another namespace serves requests without a matching host"
-    };
-    let unused = (!is_served).then(|| Warning::NotServed(cause.into()));
     warnings.extend(offer.warnings.iter().cloned());
-    warnings.extend(problem.map(Warning::PartlyServed).or(unused));
+    if let Some(problem) = problem {
+        warnings.push(Warning::PartlyServed(problem));
+    } else if !is_served {
+        warnings.push(Warning::NotServed(unserved_cause(offer).into()));
+    }
     warnings.extend(auth.map(AuthProblem::warning));
 
     let is_bound = has_bound_port(offer, config, cluster, warnings);
     let is_refused = offer.is_refused || auth.is_some_and(|problem| problem.is_total) || !is_bound;
-    warnings.extend(self_signed(offer, router, config).filter(|_| is_served && !is_refused));
+    if !is_served || is_refused {
+        return json!({"loadBalancer": {"ingress": null}});
+    }
 
-    let addresses = cluster.status_addresses(config).iter().map(|ip| json!({"ip": ip.to_string()}));
-    let addresses = (is_served && !is_refused).then(|| addresses.collect::<Value>());
+    warnings.extend(self_signed(offer, router, config));
+    let ips = cluster.status_addresses(config);
+    let addresses: Value = ips.iter().map(|ip| json!({"ip": ip.to_string()})).collect();
     json!({"loadBalancer": {"ingress": addresses}})
+}
+
+fn unserved_cause<C>(offer: &Offer<C>) -> &'static str {
+    let is_canary = offer.claims.values().any(|claim| claim.role == Role::Canary);
+    if is_canary {
+        "a canary needs an Ingress in its namespace with the same host and \
+         path, and with every access restriction that the canary has"
+    } else {
+        "another namespace serves requests without a matching host"
+    }
 }
 
 /// Warns of the first host for which the Ingress asks for TLS, and that has no certificate.

@@ -46,9 +46,14 @@ impl Pod {
 }
 
 pub(super) fn problems<C>(objects: &[&Value], settings: &PredictionSettings<C>) -> Vec<Problem> {
-    let policies = objects.iter().filter(|it| is(it, "networking.k8s.io", "NetworkPolicy"));
-    let policies = policies.filter_map(|it| Some((*it, NetworkPolicy::deserialize(*it).ok()?)));
-    let policies: Vec<_> = policies.collect();
+    let mut policies = Vec::new();
+    for &object in objects {
+        if is(object, "networking.k8s.io", "NetworkPolicy")
+            && let Ok(policy) = NetworkPolicy::deserialize(object)
+        {
+            policies.push((object, policy));
+        }
+    }
 
     let gateway = Pod::new("kube-system", json!({"k8s-app": "knarr-gateway"}), objects);
     let admits_gateway = |object: &Value, policy: &NetworkPolicy| {
@@ -71,10 +76,11 @@ pub(super) fn problems<C>(objects: &[&Value], settings: &PredictionSettings<C>) 
             "it admits the Pods of {name}, but not the gateway, so Ingresses to its Pods answer \
              502; add a peer for Pods in kube-system with the label k8s-app: knarr-gateway"
         );
-        let affected = policies.iter().filter(|(object, policy)| {
-            controller.is_admitted(object, policy) && !admits_gateway(object, policy)
-        });
-        problems.extend(affected.map(|it| Problem::new(it.0, Effect::NotServed, &*message)));
+        for (object, policy) in &policies {
+            if controller.is_admitted(object, policy) && !admits_gateway(object, policy) {
+                problems.push(Problem::new(object, Effect::NotServed, &*message));
+            }
+        }
     }
     problems
 }

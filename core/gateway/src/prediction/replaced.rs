@@ -94,28 +94,34 @@ pub(super) fn traefik_defaults<C: Clone + PartialEq>(
             problems.push(Problem::new(ingress, Effect::SelfSignedCertificate, message));
         }
 
-        for backend in items(rule, "/http/paths").map(|path| &path["backend"]["service"]) {
-            let is_named = |it: &&&Value| {
-                it["metadata"]["name"] == backend["name"]
-                    && it["metadata"]["namespace"] == ingress["metadata"]["namespace"]
-                    && is(it, "", "Service")
-            };
-            let Some(service) = objects.iter().find(is_named).filter(|_| !has_protocol) else {
-                continue;
-            };
-
-            let scheme = scheme(service, &backend["port"]);
-            if scheme != "http" {
-                let message = format!(
-                    "Traefik connects to Service {} with {scheme}; add the annotation \
-                                 nginx.ingress.kubernetes.io/backend-protocol",
-                    text(backend, "/name")
-                );
-                problems.push(Problem::new(ingress, Effect::PartlyServed, message));
-            }
+        if has_protocol {
+            continue;
+        }
+        for path in items(rule, "/http/paths") {
+            problems.extend(backend_scheme_problem(ingress, &path["backend"]["service"], objects));
         }
     }
     problems
+}
+
+/// Reports a backend that Traefik would not reach with plain HTTP.
+fn backend_scheme_problem(ingress: &Value, backend: &Value, objects: &[&Value]) -> Option<Problem> {
+    let service = objects.iter().find(|object| {
+        object["metadata"]["name"] == backend["name"]
+            && object["metadata"]["namespace"] == ingress["metadata"]["namespace"]
+            && is(object, "", "Service")
+    })?;
+    let scheme = scheme(service, &backend["port"]);
+    if scheme == "http" {
+        return None;
+    }
+
+    let message = format!(
+        "Traefik connects to Service {} with {scheme}; add the annotation \
+         nginx.ingress.kubernetes.io/backend-protocol",
+        text(backend, "/name")
+    );
+    Some(Problem::new(ingress, Effect::PartlyServed, message))
 }
 
 /// The scheme that Traefik uses for a port of a Service.

@@ -21,12 +21,17 @@ pub const SLICE_SELECTOR: &str =
 /// The requests that update the `live` slices, additions first. `service` is null if it does not
 /// exist.
 pub fn slice_requests(live: &[Value], service: &Value, registry: &Registry) -> Vec<ApiRequest> {
-    let instances = registry.iter().filter(|(_, it)| it.is_live() && !service.is_null());
-    let wanted: Vec<Value> = instances
-        .flat_map(|(id, instance)| Family::ALL.map(|family| slice(id, instance, family, service)))
-        .flatten()
-        .collect();
-    let is_same = |one: &Value, other: &Value, at: &str| one.pointer(at) == other.pointer(at);
+    let mut wanted: Vec<Value> = Vec::new();
+    if !service.is_null() {
+        for (id, instance) in registry.iter().filter(|(_, it)| it.is_live()) {
+            for family in Family::ALL {
+                wanted.extend(slice(id, instance, family, service));
+            }
+        }
+    }
+
+    let is_same =
+        |left: &Value, right: &Value, path: &str| left.pointer(path) == right.pointer(path);
 
     let mut requests = Vec::new();
     for slice in &wanted {

@@ -106,12 +106,18 @@ pub(super) fn complete<'t>(
     // The word being typed may be a flag's value: `--flag VALUE` or `--flag=VALUE`.
     let last_flag = rest.last().and_then(|arg| named_flag(&invocation, arg));
     let pending_flag = last_flag.filter(|flag| flag.bare_value().is_none());
-    rest.truncate(rest.len() - usize::from(pending_flag.is_some()));
+    if pending_flag.is_some() {
+        rest.pop();
+    }
     let is_valid = invocation.parse(&rest).is_ok() && invocation.dash.is_none();
-    let (inline_flag, inline_value) = typed
-        .split_once('=')
-        .and_then(|(name, value)| Some((named_flag(&invocation, name)?, value)))
-        .unzip();
+    let mut inline_flag = None;
+    let mut inline_value = None;
+    if let Some((name, value)) = typed.split_once('=')
+        && let Some(flag) = named_flag(&invocation, name)
+    {
+        inline_flag = Some(flag);
+        inline_value = Some(value);
+    }
 
     let mut completion = Completion {
         invocation,

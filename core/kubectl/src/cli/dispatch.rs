@@ -121,10 +121,13 @@ pub(super) fn expand_alias<'k>(
     args: &[String],
 ) -> Result<(Vec<String>, Option<&'k Alias>)> {
     let is_unknown = |args: &[String]| table.find(args).0.path.is_empty();
-    let index = table.first_word(table.root(), args).filter(|_| is_unknown(args));
-    let alias =
-        index.and_then(|index| kuberc.aliases.iter().find(|alias| alias.name == args[index]));
-    let Some((index, alias)) = index.zip(alias) else { return Ok((args.to_vec(), None)) };
+    let index = match table.first_word(table.root(), args) {
+        Some(index) if is_unknown(args) => index,
+        _ => return Ok((args.to_vec(), None)),
+    };
+    let Some(alias) = kuberc.aliases.iter().find(|alias| alias.name == args[index]) else {
+        return Ok((args.to_vec(), None));
+    };
 
     let name = &alias.name;
     let command = &alias.target.command;

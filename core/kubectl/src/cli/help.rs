@@ -24,11 +24,16 @@ pub(super) fn command(table: &Table, command: &Command) -> String {
         sections.push(format!("Available Commands:\n{lines}"));
     }
 
-    let local_flags = command.flags.iter().copied().filter(|_| !command.path.is_empty());
-    let (extensions, options): (Vec<_>, Vec<_>) =
-        local_flags.partition(|it| it.attribute("extension").is_some());
-    for (title, list) in [("Options", options), ("Options of knarr's kubectl only", extensions)] {
-        sections.extend((!list.is_empty()).then(|| format!("{title}:\n{}", flags(&list))));
+    // The root's flags are listed by `kubectl options`.
+    if !command.path.is_empty() {
+        let (extensions, options): (Vec<_>, Vec<_>) =
+            command.flags.iter().copied().partition(|it| it.attribute("extension").is_some());
+        if !options.is_empty() {
+            sections.push(format!("Options:\n{}", flags(&options)));
+        }
+        if !extensions.is_empty() {
+            sections.push(format!("Options of knarr's kubectl only:\n{}", flags(&extensions)));
+        }
     }
 
     let usage = [name.as_str(), command.usage.unwrap_or("COMMAND"), "[options]"];

@@ -63,6 +63,7 @@ pub fn reconcile(flags: &Invocation<'_>, wanted: &Value, live: Option<&Value>) -
         }
         Some(_) => (uncovered(existing, &wanted[field]), uncovered(&wanted[field], existing)),
     };
+
     let removes_extra = flags.is_on(flag) && wanted["aggregationRule"].is_null();
     if !removes_extra {
         extra.clear();
@@ -80,17 +81,21 @@ pub fn reconcile(flags: &Invocation<'_>, wanted: &Value, live: Option<&Value>) -
     };
 
     const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
-    let protected = live.filter(|it| it["metadata"]["annotations"][AUTOUPDATE] == "false");
-    let caveat = protected.map(|_| format!(", but object opted out ({AUTOUPDATE}: false)"));
+    let is_protected = live.is_some_and(|it| it["metadata"]["annotations"][AUTOUPDATE] == "false");
+    let caveat = if is_protected {
+        format!(", but object opted out ({AUTOUPDATE}: false)")
+    } else {
+        String::new()
+    };
 
     let mut details = String::new();
     if operation.is_some() {
-        details += &format!("\treconciliation required {verb}{}\n", caveat.unwrap_or_default());
+        details += &format!("\treconciliation required {verb}{caveat}\n");
         details += &listing(&format!("missing {field} added"), &missing);
         details += &listing(&format!("extra {field} removed"), &extra);
     }
 
-    Reconciled { object, operation: operation.filter(|_| protected.is_none()), details }
+    Reconciled { object, operation: if is_protected { None } else { operation }, details }
 }
 
 /// Adds missing labels, annotations and aggregation selectors; existing values win.

@@ -63,10 +63,9 @@ pub(super) fn parse<'a>(flags: &'a Invocation<'_>) -> Result<(&'a [String], Chan
     Error::when(specs.is_empty(), "at least one taint update is required")?;
 
     let mut taints = Taints::default();
-    specs
-        .iter()
-        .try_for_each(|spec| taints.add_spec(spec))
-        .map_err(|error| flags.usage_error(error))?;
+    for spec in specs {
+        taints.add_spec(spec).map_err(|error| flags.usage_error(error))?;
+    }
 
     let is_added = |taint: &&Taint| taints.add.iter().any(|added| matches(taint, &to_json(added)));
     let conflicts =
