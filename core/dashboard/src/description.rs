@@ -75,23 +75,27 @@ fn masked(kind: &str, object: &Value) -> Value {
 }
 
 fn answers(object: &Value, cluster: &Snapshot) -> Result<Answers, Problem> {
-    let answer = |request: Request| {
+    let refusal = |reason, message: &str| Err(ClientError::Refused(Status::new(reason, message)));
+
+    let mut answers = Vec::new();
+    let mut is_complete = true;
+    for request in requests(object, Events::Hide) {
         let prefix = if matches!(request, Request::List { .. }) { BRIEF } else { "" };
-        let refusal =
-            |reason, message: &str| Err(ClientError::Refused(Status::new(reason, message)));
         let answer = match read(cluster, &format!("{prefix}{}", request.target())) {
             Ok(tree) => Ok(tree.clone()),
-            Err(Problem::NotRead) => return None,
+            // Look up every request before giving up, so that all are fetched in one round.
+            Err(Problem::NotRead) => {
+                is_complete = false;
+                continue;
+            }
             Err(Problem::Missing(_)) => refusal(Reason::NotFound, "not found"),
             Err(Problem::Forbidden(message)) => refusal(Reason::Forbidden, &message),
             Err(problem) => refusal(Reason::Unknown, problem.message()),
         };
-        Some((request, answer))
-    };
+        answers.push((request, answer));
+    }
 
-    // Look up every request before giving up, so that all are fetched in one round.
-    let answers = Vec::from_iter(requests(object, Events::Hide).into_iter().map(answer));
-    answers.into_iter().collect::<Option<_>>().ok_or(Problem::NotRead)
+    if is_complete { Ok(Answers::from_iter(answers)) } else { Err(Problem::NotRead) }
 }
 
 fn indentation(line: &Line) -> usize {

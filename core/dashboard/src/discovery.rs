@@ -53,14 +53,24 @@ fn of_group(name: &str, cluster: &Snapshot) -> Result<Vec<Kind>, Problem> {
     let Some(group) = groups.find(|it| it["name"] == name) else { return Ok(Vec::new()) };
 
     let versions = [&group["preferredVersion"]].into_iter().chain(items(group, "/versions"));
-    let by_version: Vec<_> =
-        versions.map(|it| of_version(text(it, "/groupVersion"), cluster)).collect();
-    let first_problem = by_version.iter().find_map(|it| it.as_ref().err()).cloned();
+    let mut kinds: Vec<Kind> = Vec::new();
+    let mut first_problem = None;
+    for version in versions {
+        match of_version(text(version, "/groupVersion"), cluster) {
+            Ok(version_kinds) => kinds.extend(version_kinds),
+            Err(problem) => first_problem = first_problem.or(Some(problem)),
+        }
+    }
+    if kinds.is_empty()
+        && let Some(problem) = first_problem
+    {
+        return Err(problem);
+    }
 
-    let mut kinds: Vec<Kind> = by_version.into_iter().flatten().flatten().collect();
+    // The sort is stable, so the most preferred version remains.
     kinds.sort_by(|a, b| a.name.cmp(&b.name));
     kinds.dedup_by(|a, b| a.plural == b.plural);
-    first_problem.filter(|_| kinds.is_empty()).map_or(Ok(kinds), Err)
+    Ok(kinds)
 }
 
 impl Kind {

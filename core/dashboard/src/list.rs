@@ -242,12 +242,15 @@ impl<'a> List<'a> {
 
         // The name of an Event says nothing, so its row is headed by its object.
         let object = self.table.column("Object").filter(|_| kind.name == "Event");
-        let title = object.map_or("Name", |_| "Object");
-        let columns = self.table.columns.iter().enumerate().filter(|(_, it)| {
-            !it.name.eq_ignore_ascii_case(title)
-                && (self.is_usual(it) || !at.get("wide").is_empty())
-        });
-        let columns: Vec<(usize, &str)> = columns.map(|(index, it)| (index, it.name)).collect();
+        let title = if object.is_some() { "Object" } else { "Name" };
+
+        let is_wide = !at.get("wide").is_empty();
+        let mut columns: Vec<(usize, &str)> = Vec::new();
+        for (index, column) in self.table.columns.iter().enumerate() {
+            if !column.name.eq_ignore_ascii_case(title) && (self.is_usual(column) || is_wide) {
+                columns.push((index, column.name));
+            }
+        }
         let has_namespaces = kind.is_namespaced && at.namespace().is_empty();
 
         html! {

@@ -62,17 +62,17 @@ fn is_segment(word: &str) -> bool {
 impl Location {
     /// Parses the encoded path and query of a URL.
     pub fn parse(path: &str, query: &str) -> Self {
-        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        let pairs = pairs.map(|(key, value)| [key, value].map(percent::decode_query));
-        let pairs = pairs.map(|[key, value]| (key.to_string(), value.trim().to_string()));
-        let query: BTreeMap<_, _> = pairs.filter(|(_, value)| !value.is_empty()).collect();
+        let query = parse_query_parameters(query);
 
         let segments: Vec<_> =
             path.split('/').filter(|it| !it.is_empty()).map(percent::decode).collect();
         let segments: Vec<&str> = segments.iter().map(AsRef::as_ref).collect();
         let object = |resource: &str, namespace: &str, name: &str| {
-            let [resource, namespace, name] = [resource, namespace, name].map(String::from);
-            View::Object(ObjectName { resource, namespace, name })
+            View::Object(ObjectName {
+                resource: resource.into(),
+                namespace: namespace.into(),
+                name: name.into(),
+            })
         };
 
         let namespace = query.get("namespace").map(String::as_str);
@@ -146,6 +146,18 @@ impl Location {
         let [resource, namespace, name] = [resource, namespace, name].map(String::from);
         self.to(View::Object(ObjectName { resource, namespace, name }))
     }
+}
+
+/// Decodes a query, and omits the parameters with blank values.
+fn parse_query_parameters(query: &str) -> BTreeMap<String, String> {
+    let mut parameters = BTreeMap::new();
+    for (key, value) in query.split('&').filter_map(|pair| pair.split_once('=')) {
+        let value = percent::decode_query(value).trim().to_string();
+        if !value.is_empty() {
+            parameters.insert(percent::decode_query(key).to_string(), value);
+        }
+    }
+    parameters
 }
 
 /// The path and query. They never begin with `//`, so a link cannot leave the dashboard.

@@ -94,8 +94,13 @@ impl<'a> Selection<'a> {
             resource => pods::selector(resource, tree),
         };
         let list = selector.map(|it| pods::selected(tree, &it, cluster)).transpose()?;
-        let mut pods = Vec::from_iter(list.into_iter().flat_map(|list| items(list, "/items")));
-        pods.extend((kind.name == "Pod").then_some(tree));
+        let mut pods = Vec::new();
+        if let Some(list) = list {
+            pods.extend(items(list, "/items"));
+        }
+        if kind.name == "Pod" {
+            pods.push(tree);
+        }
         pods.sort_by_key(|pod| core::cmp::Reverse(text(pod, "/metadata/creationTimestamp")));
 
         let mut chosen = Vec::from_iter(pods.into_iter().flat_map(containers));
@@ -103,8 +108,10 @@ impl<'a> Selection<'a> {
         names.sort_unstable();
         names.dedup();
 
-        let wanted = names.iter().find(|name| **name == at.get("container"));
-        chosen.retain(|it| wanted.is_none_or(|name| it.name == *name));
+        let wanted = at.get("container");
+        if names.contains(&wanted) {
+            chosen.retain(|container| container.name == wanted);
+        }
 
         let selected = chosen.len();
         chosen.retain(if is_previous(at) {

@@ -128,21 +128,27 @@ pub(crate) fn reference(at: &Location, reference: &Value, cluster: &Snapshot) ->
 fn related(at: &Location, resource: &str, object: &Value) -> Vec<(&'static str, Location)> {
     let namespace = text(object, "/metadata/namespace");
     let name = text(object, "/metadata/name");
-    let link_to = |link_to, namespace| at.to(link_to).with("namespace", namespace);
+    let link_to = |view, namespace| at.to(view).with("namespace", namespace);
     let pods = |namespace| link_to(View::List("pods".into()), namespace);
     let trace = |end, kind| link_to(View::Trace, namespace).with(end, format!("{kind}/{name}"));
 
-    let selected = pods::selector(resource, object).map(|it| pods(namespace).with("labels", it));
-    let others = match resource {
-        "pods" => [("Trace from this Pod", trace("from", "pod"))].into(),
-        "services" => [("Trace to this Service", trace("to", "service"))].into(),
-        "nodes" => [("Its Pods", pods("").with("fields", format!("spec.nodeName={name}")))].into(),
-        "namespaces" => {
-            [("Its Pods", pods(name)), ("Its overview", link_to(View::Overview, name))].into()
+    let mut links = Vec::new();
+    if let Some(selector) = pods::selector(resource, object) {
+        links.push(("Its Pods", pods(namespace).with("labels", selector)));
+    }
+    match resource {
+        "pods" => links.push(("Trace from this Pod", trace("from", "pod"))),
+        "services" => links.push(("Trace to this Service", trace("to", "service"))),
+        "nodes" => {
+            links.push(("Its Pods", pods("").with("fields", format!("spec.nodeName={name}"))))
         }
-        _ => Vec::new(),
-    };
-    selected.map(|it| ("Its Pods", it)).into_iter().chain(others).collect()
+        "namespaces" => {
+            links.push(("Its Pods", pods(name)));
+            links.push(("Its overview", link_to(View::Overview, name)));
+        }
+        _ => {}
+    }
+    links
 }
 
 pub(crate) fn details(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {

@@ -62,8 +62,8 @@ fn all_pods(cluster: &Snapshot) -> Option<&Value> {
 
 pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let pods = all_pods(cluster);
-    let usage = (!at.is_past()).then(|| read(cluster, &NODE_METRICS.path("")));
-    let usage = usage.and_then(Result::ok).filter(|list| items(list, "/items").len() > 0);
+    let usage = if at.is_past() { None } else { read(cluster, &NODE_METRICS.path("")).ok() };
+    let usage = usage.filter(|list| items(list, "/items").len() > 0);
     let list = read(cluster, NODE_SUMMARIES)?;
     let mut nodes: Vec<&Value> = items(list, "/items").collect();
 
@@ -74,9 +74,13 @@ pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
 
     nodes.sort_by_cached_key(|node| is_ready(node));
     let ready = nodes.iter().filter(|node| is_ready(node)).count();
-    let unknown = [("use", usage.is_none()), ("requests", pods.is_none())];
-    let unknown: Vec<&str> =
-        unknown.into_iter().filter_map(|(name, is_unknown)| is_unknown.then_some(name)).collect();
+    let mut unknown = Vec::new();
+    if usage.is_none() {
+        unknown.push("use");
+    }
+    if pods.is_none() {
+        unknown.push("requests");
+    }
 
     Ok(html! {
         p.figure { strong { (ready) } " of " (counted(nodes.len(), "node")) " Ready" }
@@ -129,10 +133,10 @@ pub(crate) fn warnings(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
     for &event in &events.objects {
         let is_same = |other: &Value| ["reason", "message"].iter().all(|it| other[it] == event[it]);
         let object = ["/kind", "/namespace", "/name"].map(|it| text(&event["involvedObject"], it));
-        match distinct.iter().position(|(other, _)| is_same(other)) {
-            Some(index) => _ = distinct[index].1.insert(object),
-            None if distinct.len() < MAX_WARNINGS => distinct.push((event, [object].into())),
-            None => {}
+        if let Some((_, objects)) = distinct.iter_mut().find(|(other, _)| is_same(other)) {
+            objects.insert(object);
+        } else if distinct.len() < MAX_WARNINGS {
+            distinct.push((event, [object].into()));
         }
     }
 

@@ -152,11 +152,13 @@ impl Tree<'_> {
             && resource.matches('.').count() > 1
             && !resource.ends_with(".k8s.io");
 
-        let resources =
-            built_in.or(is_custom.then_some(&OF_CUSTOM[..])).filter(|_| depth < MAX_DEPTH);
-        let kinds = resources.into_iter().flatten();
-        let kinds = kinds.filter_map(|it| Kind::of_resource(it, self.cluster).ok());
-        let selector = built_in.map(|_| selector(owner)).unwrap_or_default();
+        let (resources, selector) = match built_in {
+            _ if depth >= MAX_DEPTH => return html! {},
+            Some(resources) => (resources, selector(owner)),
+            None if is_custom => (&OF_CUSTOM[..], Default::default()),
+            None => return html! {},
+        };
+        let kinds = resources.iter().filter_map(|it| Kind::of_resource(it, self.cluster).ok());
         html! { @for kind in kinds { (self.owned(&kind, owner, &selector, depth)) } }
     }
 

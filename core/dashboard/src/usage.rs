@@ -85,9 +85,12 @@ pub(crate) fn is_metered(resource: &str) -> bool {
 
 /// The use of the page's object, or of the Pods in the selected namespace.
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let object = at.object().map(|_| Found::or_unavailable(at, cluster)).transpose()?;
-    let (resource, object) =
-        object.map_or((String::new(), &Value::Null), |it| (it.kind.resource(), it.tree));
+    let (resource, object) = if at.object().is_some() {
+        let subject = Found::or_unavailable(at, cluster)?;
+        (subject.kind.resource(), subject.tree)
+    } else {
+        (String::new(), &Value::Null)
+    };
 
     let pods = POD_METRICS.path(at.nearest_namespace());
     let name = encoded(text(object, "/metadata/name"));

@@ -157,8 +157,9 @@ impl Plugin {
         }
 
         let text = |name: &str| -> Result<Option<String>, String> {
-            let text = status.field("ExecCredentialStatus", name).and_then(|field| field.text());
-            Ok(Some(text.map_err(decode_error)?).filter(|text| !text.is_empty()))
+            let field = status.field("ExecCredentialStatus", name).map_err(decode_error)?;
+            let text = field.text().map_err(decode_error)?;
+            Ok((!text.is_empty()).then_some(text))
         };
         let token = text("token")?;
         let certificate = match (text("clientCertificateData")?, text("clientKeyData")?) {

@@ -40,19 +40,15 @@ pub struct Router {
 impl Router {
     /// The routes to a server, whose URL has no trailing slash.
     pub fn new(flags: &Invocation<'_>, server: &str) -> Result<Self> {
-        let patterns = |flag: &str| {
-            let compile = |it| Regex::new(it).map_err(|error| format!("invalid --{flag}: {error}"));
-            let patterns = flags.text(flag).split(',').filter(|_| !flags.text(flag).is_empty());
-            patterns.map(compile).collect::<core::result::Result<Vec<_>, _>>()
-        };
         let filter = [
-            patterns("accept-hosts")?,
-            patterns("accept-paths")?,
-            patterns("reject-methods")?,
-            patterns("reject-paths")?,
+            compile_patterns(flags, "accept-hosts")?,
+            compile_patterns(flags, "accept-paths")?,
+            compile_patterns(flags, "reject-methods")?,
+            compile_patterns(flags, "reject-paths")?,
         ];
 
         let prefix = |flag| format!("{}/", flags.text(flag).trim_end_matches('/'));
+        // The path starts at the third slash of `scheme://host/path`.
         let origin_end = server.match_indices('/').nth(2).map_or(server.len(), |(index, _)| index);
         let server = if flags.is_on("append-server-path") { server } else { &server[..origin_end] };
 
@@ -106,6 +102,20 @@ impl Router {
                 && !matches(refused_paths, path)
         })
     }
+}
+
+/// Compiles the comma-separated regular expressions of a flag.
+fn compile_patterns(flags: &Invocation<'_>, flag: &str) -> Result<Vec<Regex>> {
+    let list = flags.text(flag);
+    if list.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut patterns = Vec::new();
+    for pattern in list.split(',') {
+        patterns.push(Regex::new(pattern).map_err(|error| format!("invalid --{flag}: {error}"))?);
+    }
+    Ok(patterns)
 }
 
 /// An absolute path without empty and dot segments. A trailing slash is kept.

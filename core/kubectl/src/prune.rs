@@ -154,7 +154,9 @@ impl<'m> ApplySet<'m> {
             words.filter(|word| !word.is_empty()).map(String::from).collect()
         };
         let mut extent = Extent { kinds: words(KINDS), namespaces: words(NAMESPACES) };
-        extent.namespaces.extend(Some(self.parent.namespace.clone()).filter(|it| !it.is_empty()));
+        if !self.parent.namespace.is_empty() {
+            extent.namespaces.insert(self.parent.namespace.clone());
+        }
         Ok(extent)
     }
 

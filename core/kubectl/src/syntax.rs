@@ -120,11 +120,14 @@ pub(crate) fn selector_object(spec: &str) -> Result<Value> {
         let mut values: Vec<&str> =
             elements(&requirement["values"]).filter_map(Value::as_str).collect();
         values.sort_unstable();
-        match (text(requirement, "/operator"), &values[..]) {
-            ("In", [value]) if is_equality(key) => drop(labels.insert(key, json!(value))),
-            (operator, _) => {
-                expressions.push(json!({"key": key, "operator": operator, "values": values}));
-            }
+        let operator = text(requirement, "/operator");
+        if let [value] = &values[..]
+            && operator == "In"
+            && is_equality(key)
+        {
+            labels.insert(key, json!(value));
+        } else {
+            expressions.push(json!({"key": key, "operator": operator, "values": values}));
         }
     }
 

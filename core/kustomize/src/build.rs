@@ -202,12 +202,8 @@ impl Target {
         accumulator: &mut Accumulator,
         path: &str,
     ) -> Result<()> {
-        let quoted = |prefix: &str, error: Error| match error.message.len() > MAX_QUOTED_ERROR {
-            true => Error::new(format!("{prefix} {error}")),
-            false => Error::new(format!("{prefix} {}", go::quote(&error.message))),
-        };
-
-        let loader = self.loader.enter(cx, path).map_err(|error| quoted("loader.New", error))?;
+        let loader =
+            self.loader.enter(cx, path).map_err(|error| quote_error("loader.New", &error))?;
         let result = self.load_child(cx, loader, path).and_then(|component| {
             let root = &component.loader.root;
             let kind = &component.fields.kind;
@@ -216,7 +212,7 @@ impl Target {
             }
             component.accumulate_as_child(cx, accumulator)
         });
-        result.map_err(|error| quoted("accumulateDirectory:", error))
+        result.map_err(|error| quote_error("accumulateDirectory:", &error))
     }
 
     fn run_generators(&self, cx: &mut Context, resources: &mut Resources) -> Result<()> {
@@ -367,5 +363,14 @@ impl Target {
         let config = decode(config, Mode::Lenient)
             .map_err(|error| error.prefixed("error unmarshaling JSON: while decoding JSON"));
         Some(config.and_then(|config| configure(cx, &self.loader, config)).map(Plugin::Transformer))
+    }
+}
+
+/// Prefixes an error, and quotes its message unless that is too long.
+fn quote_error(prefix: &str, error: &Error) -> Error {
+    if error.message.len() > MAX_QUOTED_ERROR {
+        Error::new(format!("{prefix} {error}"))
+    } else {
+        Error::new(format!("{prefix} {}", go::quote(&error.message)))
     }
 }

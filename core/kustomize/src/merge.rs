@@ -55,13 +55,16 @@ impl Walk<'_> {
             let is_kept = is_written_null && patch.is_none();
             return Ok(if is_kept { Outcome::InPlace } else { Outcome::Remove });
         };
-        sources.iter().try_for_each(|node| node.expect_kind(kind))?;
+        for node in &sources {
+            node.expect_kind(kind)?;
+        }
 
-        self.schema = self.schema.or_else(|| {
-            let type_of =
-                |node: &Node| self.openapi.type_of(node.field("apiVersion"), node.field("kind"));
-            sources.iter().copied().filter(|node| !node.field("kind").is_empty()).find_map(type_of)
-        });
+        if self.schema.is_none() {
+            let mut with_kind = sources.iter().filter(|node| !node.field("kind").is_empty());
+            self.schema = with_kind.find_map(|node| {
+                self.openapi.type_of(node.field("apiVersion"), node.field("kind"))
+            });
+        }
 
         if patch.as_deref().is_some_and(Node::is_null) {
             return Ok(Outcome::Remove);

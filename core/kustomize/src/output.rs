@@ -73,10 +73,13 @@ pub(crate) fn finish(cx: &Context, root: &Kustomization, resources: Resources) -
     let mut resources = resources.into_items();
     sort(cx, root, &mut resources)?;
 
-    let optional = [("originAnnotations", ORIGIN), ("transformerAnnotations", TRANSFORMATIONS)];
-    let unwanted = optional.into_iter().filter(|(option, _)| !root.has_build_metadata(option));
-    let removed_keys =
-        Vec::from_iter(unwanted.map(|(_, key)| key).chain(BUILD_ANNOTATIONS.iter().copied()));
+    let mut removed_keys = BUILD_ANNOTATIONS.to_vec();
+    if !root.has_build_metadata("originAnnotations") {
+        removed_keys.push(ORIGIN);
+    }
+    if !root.has_build_metadata("transformerAnnotations") {
+        removed_keys.push(TRANSFORMATIONS);
+    }
 
     let ids = Vec::from_iter(resources.iter().map(|resource| resource.id(&cx.openapi)));
     let namespaced = ids.iter().filter(|id| !id.is_cluster_scoped);

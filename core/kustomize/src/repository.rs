@@ -37,11 +37,7 @@ impl Repository {
             return None;
         }
 
-        let parameter = |name: &str| {
-            let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-            let (_, value) = pairs.find(|(key, _)| *key == name)?;
-            (!value.is_empty()).then(|| percent::decode_query(value).into_owned())
-        };
+        let parameter = |name: &str| query_parameter(query, name);
         let is_false =
             |value: String| ["0", "f", "F", "false", "False", "FALSE"].contains(&&*value);
 
@@ -53,6 +49,13 @@ impl Repository {
             timeout: parameter("timeout").and_then(|t| timeout(&t)).unwrap_or(DEFAULT_TIMEOUT),
         })
     }
+}
+
+/// The first value of a query parameter, unless it is empty.
+fn query_parameter(query: &str, name: &str) -> Option<String> {
+    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    let (_, value) = pairs.find(|(key, _)| *key == name)?;
+    (!value.is_empty()).then(|| percent::decode_query(value).into_owned())
 }
 
 fn timeout(text: &str) -> Option<Duration> {

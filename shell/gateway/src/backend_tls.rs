@@ -65,10 +65,14 @@ impl Trusts {
 
         // Drop the entries that the router no longer refers to.
         cache.retain(|(trust, _), _| Arc::strong_count(&trust.0) > 1);
-        let identity = trust.0.identity.as_ref().map(|Redacted([chain, key])| {
-            keys::read(chain.as_bytes(), key.as_bytes()).map(|pair| pair.0).map_err(Error::General)
-        });
-        let mut config = client_config_with_policy(Verifier::new(&trust.0), identity.transpose()?)?;
+        let identity = match &trust.0.identity {
+            Some(Redacted([chain, key])) => {
+                let pair = keys::read(chain.as_bytes(), key.as_bytes()).map_err(Error::General)?;
+                Some(pair.0)
+            }
+            None => None,
+        };
+        let mut config = client_config_with_policy(Verifier::new(&trust.0), identity)?;
         config.enable_sni = !trust.0.omits_sni;
         config.alpn_protocols = vec![if is_http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
 
@@ -110,8 +114,11 @@ impl Verifier {
                 .is_ok_and(|name| verify_server_name(parsed, &name).is_ok()),
             AltName::Uri(uri) => has_uri(certificate, uri),
         };
-        let has_match = self.names.iter().any(matches);
-        has_match.then_some(()).ok_or(CertificateError::NotValidForName.into())
+        if self.names.iter().any(matches) {
+            Ok(())
+        } else {
+            Err(CertificateError::NotValidForName.into())
+        }
     }
 }
 

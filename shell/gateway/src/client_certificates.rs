@@ -64,14 +64,18 @@ impl Proxy {
             _ => None,
         };
         if let Some(message) = refusal {
-            let page =
-                auth.error_page.as_ref().map(|page| self.place(verdict, &head.uri).expand(page));
-            let page = page.map(|page| Box::new(redirect(302, page)));
-            return Err(page.unwrap_or_else(|| reject(StatusCode::BAD_REQUEST, message)));
+            let Some(page) = &auth.error_page else {
+                return Err(reject(StatusCode::BAD_REQUEST, message));
+            };
+            let location = self.place(verdict, &head.uri).expand(page);
+            return Err(Box::new(redirect(302, location)));
         }
 
-        let result = is_valid
-            .map_or("NONE", |is_valid| if is_valid { "SUCCESS" } else { "FAILED:untrusted" });
+        let result = match is_valid {
+            None => "NONE",
+            Some(true) => "SUCCESS",
+            Some(false) => "FAILED:untrusted",
+        };
         describe(head, result, chain.first(), auth);
         Ok(())
     }

@@ -154,19 +154,20 @@ impl Exchange<'_> {
                     }
                 }
             };
+
             // An endpoint may close an idle connection just as it is reused.
             let may_repeat = was_idle && request.method().is_idempotent();
-            let copy = may_repeat.then(|| try_clone(&request)).flatten();
+            let copy = if may_repeat { try_clone(&request) } else { None };
             match sender.send(adapt_to_endpoint(request, &endpoint)).await {
                 Ok(response) => {
                     let lease = |body| Answer::new(body, self.pool.clone(), endpoint, sender);
                     return Ok(response.map(lease));
                 }
                 Err(mut error) => {
-                    let back = error.take_message().or(copy);
+                    let retry = error.take_message().or(copy);
                     debug!(?endpoint, error = %error.error(), "no response from an endpoint");
                     let is_full = error.error().source().is_some_and(|it| it.is::<BuffersFull>());
-                    match back {
+                    match retry {
                         Some(again) if was_idle => request = again,
                         Some(again) => return Err(Failure::Retriable(again)),
                         None if is_full => return Err(Failure::Final(OVERLOADED)),

@@ -48,7 +48,9 @@ impl Proxy {
         let request = subrequest(auth, head, &place).ok_or((StatusCode::BAD_REQUEST, FAILED));
         let request = request.map_err(failed)?;
         let target = self.auth_target(auth, verdict, &request).map_err(failed)?;
-        target.decision.checks.iter().try_for_each(|check| admission.limit(check, self))?;
+        for check in &target.decision.checks {
+            admission.limit(check, self)?;
+        }
 
         let response = tokio::time::timeout(TIMEOUT, self.send_subrequest(&target, request)).await;
         let response = response.unwrap_or(Err((StatusCode::GATEWAY_TIMEOUT, "timed out")));
@@ -109,10 +111,10 @@ impl Proxy {
                 Check::Certificate(_) => original.decision.checks.contains(check),
                 Check::Basic(_) | Check::External(_) => false,
             };
-            let is_usable = target.decision.checks.iter().all(is_met);
-            return is_usable
-                .then_some(target)
-                .ok_or((StatusCode::FORBIDDEN, "it needs authentication"));
+            if !target.decision.checks.iter().all(is_met) {
+                return Err((StatusCode::FORBIDDEN, "it needs authentication"));
+            }
+            return Ok(target);
         }
 
         let transport = Some(Arc::new(Transport { tls: auth.tls.clone(), ..Transport::default() }));
@@ -122,7 +124,7 @@ impl Proxy {
 
         let backend = find_backend(&router, Some(&auth.backend));
         let method = request.method().clone();
-        let turn = self.pool.next_sample().1;
+        let (_, turn) = self.pool.next_sample();
         Ok(Verdict { host, method, decision, turn, chosen: Some(0), backend })
     }
 }

@@ -66,16 +66,20 @@ pub(crate) async fn verify(
     if is_known() {
         return Ok(true);
     }
+
     let hasher = HASHER.acquire().await.map_err(|_| Busy)?;
     // The permits move into the task, because a client that disconnects does not stop the hashing.
     let hashed = tokio::task::spawn_blocking(move || {
         let _permits = (queue, slot, permit, hasher);
         let is_correct = is_password(&hash, &password);
+
         let mut verified = lock(&VERIFIED);
         if verified.len() >= MAX_VERIFIED {
             verified.clear();
         }
-        verified.extend(is_correct.then_some(tag));
+        if is_correct {
+            verified.insert(tag);
+        }
         is_correct
     });
     hashed.await.map_err(|_| Busy)

@@ -273,8 +273,11 @@ impl Proxy {
         let rule = &decision.rule;
         let redirects = rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some());
         let sticky = session_backend(router, rule, request.headers());
-        let mut chosen =
-            sticky.or(decision.backend).or_else(|| rule.backend(share)).filter(|_| !redirects);
+        let mut chosen = if redirects {
+            None
+        } else {
+            sticky.or(decision.backend).or_else(|| rule.backend(share))
+        };
         let mut backend = find_backend(router, chosen.map(|index| &rule.backends[index]));
 
         // As in ingress-nginx, the primary stands in for a canary without endpoints.
@@ -442,13 +445,17 @@ impl Proxy {
             Some(name) => Box::pin(self.pool.resolver.backend(name, namespace)).await?,
             None => verdict.backend.clone()?,
         };
+
         let session = rule.session.as_ref();
-        let stays =
-            session.and_then(|one| Some(sessions::read_token(one, request.headers())?.to_owned()));
+        let session_token = session.and_then(|it| sessions::read_token(it, request.headers()));
+        let stays = session_token.map(ToOwned::to_owned);
+
         let (mut head, body) = request.into_parts();
         let rewrite = rule.filters.as_ref().and_then(|it| it.response_rewrite.as_ref());
         let rewrite = rewrite.map(|rewrite| (rewrite, head.uri.clone()));
-        verdict.filters().try_for_each(|filters| self.apply(filters, verdict, &mut head))?;
+        for filters in verdict.filters() {
+            self.apply(filters, verdict, &mut head)?;
+        }
 
         let exchange = Exchange {
             pool: &self.pool,

@@ -218,22 +218,28 @@ impl Api {
             let response = self.attempt(request)?;
             let status = response.status();
             let headers = response.headers();
-            headers.get_all(header::WARNING).iter().for_each(|it| self.warn(it.as_bytes()));
-
-            let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-            let is_busy = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
-            let delay =
-                text(header::RETRY_AFTER).and_then(|it| it.parse().ok()).filter(|_| is_busy);
-            let is_moved = status.is_redirection() && request.method == Method::GET;
-            let location = text(header::LOCATION)
-                .filter(|it| is_moved && it.starts_with('/') && !it.starts_with("//"));
+            for warning in headers.get_all(header::WARNING) {
+                self.warn(warning.as_bytes());
+            }
 
             request.attempts -= 1;
-            match (delay, location) {
-                _ if request.attempts == 0 => return Ok(response),
-                (Some(seconds), _) => std::thread::sleep(Duration::from_secs(seconds)),
-                (None, Some(location)) => location.clone_into(&mut request.target),
-                (None, None) => return Ok(response),
+            if request.attempts == 0 {
+                return Ok(response);
+            }
+
+            let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+            let retry_after = text(header::RETRY_AFTER).and_then(|it| it.parse().ok());
+            let local_path =
+                text(header::LOCATION).filter(|it| it.starts_with('/') && !it.starts_with("//"));
+
+            let is_busy = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
+            let is_moved = status.is_redirection() && request.method == Method::GET;
+            if is_busy && let Some(seconds) = retry_after {
+                std::thread::sleep(Duration::from_secs(seconds));
+            } else if is_moved && let Some(path) = local_path {
+                path.clone_into(&mut request.target);
+            } else {
+                return Ok(response);
             }
         }
     }

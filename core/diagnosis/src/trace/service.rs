@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use knarr_api_core::ip::Family;
-use knarr_kube_proxy_core::{Endpoint, Key, Policy, Service, ServicePort, Services};
+use knarr_kube_proxy_core::{Key, Policy, Service, ServicePort, Services};
 
 use super::{Client, Step, names};
 use crate::finding::some;

@@ -81,9 +81,13 @@ pub(super) fn traefik_defaults<C: Clone + PartialEq>(
     objects: &[&Value],
     model: &Model<C>,
 ) -> Vec<Problem> {
+    if class(ingress) != "traefik" {
+        return Vec::new();
+    }
+
     let mut problems = Vec::new();
     let has_protocol = Review::of(ingress).settings.backend_protocol.is_some();
-    for rule in items(ingress, "/spec/rules").filter(|_| class(ingress) == "traefik") {
+    for rule in items(ingress, "/spec/rules") {
         let host = text(rule, "/host");
         if let Some(secret) = model.unused_certificate(&hostname(host)) {
             let message = format!(

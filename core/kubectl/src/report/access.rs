@@ -115,18 +115,23 @@ fn merged_rules(status: &Value) -> Vec<Value> {
     let granted = items(status, "/resourceRules").chain(items(status, "/nonResourceRules"));
     let mut rules: Vec<Value> = Vec::new();
     for part in granted.flat_map(break_down) {
-        let has_same_target = |rule: &&mut Value| {
-            let fields = ["apiGroups", "resources", "resourceNames"];
-            part["resources"].is_array() && fields.iter().all(|field| rule[field] == part[field])
+        let same_target = rules.iter_mut().find(|rule| has_same_resources(rule, &part));
+        let Some(verbs) = same_target.and_then(|rule| rule["verbs"].as_array_mut()) else {
+            rules.push(part);
+            continue;
         };
 
-        match rules.iter_mut().find(has_same_target).and_then(|it| it["verbs"].as_array_mut()) {
-            Some(verbs) if verbs.contains(&part["verbs"][0]) => {}
-            Some(verbs) => verbs.push(part["verbs"][0].clone()),
-            None => rules.push(part),
+        let verb = &part["verbs"][0];
+        if !verbs.contains(verb) {
+            verbs.push(verb.clone());
         }
     }
     rules
+}
+
+fn has_same_resources(rule: &Value, other: &Value) -> bool {
+    let fields = ["apiGroups", "resources", "resourceNames"];
+    other["resources"].is_array() && fields.iter().all(|field| rule[field] == other[field])
 }
 
 /// The table of `whoami`.
@@ -141,7 +146,7 @@ pub fn user(info: &Value) -> String {
         ("UID".to_string(), text(info, "/uid").to_string()),
         ("Groups".to_string(), list(&info["groups"])),
     ];
-    rows.retain(|row| !matches!(row.1.as_str(), "" | "[]"));
+    rows.retain(|(_, value)| !matches!(value.as_str(), "" | "[]"));
 
     let extra = info["extra"].as_object().into_iter().flatten();
     rows.extend(extra.map(|(key, values)| (format!("Extra: {key}"), list(values))));

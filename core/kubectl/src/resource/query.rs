@@ -146,7 +146,8 @@ impl<'a> Query<'a> {
                            resource arguments as well";
             Error::when(!words.types.is_empty(), problem)?;
             let problem = "resource/name arguments cannot be provided when a path is specified";
-            return Error::when(words.has_slashes, problem).map(|()| Targets::Files);
+            Error::when(words.has_slashes, problem)?;
+            return Ok(Targets::Files);
         }
 
         let is_type_alone = words.named.is_empty() && !words.types.is_empty();
@@ -164,11 +165,15 @@ impl<'a> Query<'a> {
             );
         }
 
-        let target = |(kind, name): &(&str, &str)| match resources.first() {
-            Some(resource) => self.target(resource, name),
-            None => self.target(mapper.by_argument(kind, warnings)?, name),
-        };
-        words.named.iter().map(target).collect::<Result<_>>().map(Targets::Named)
+        let mut targets = Vec::new();
+        for (kind, name) in &words.named {
+            let target = match resources.first() {
+                Some(resource) => self.target(resource, name)?,
+                None => self.target(mapper.by_argument(kind, warnings)?, name)?,
+            };
+            targets.push(target);
+        }
+        Ok(Targets::Named(targets))
     }
 
     fn all_kinds<'m>(&self, mapper: &'m Mapper) -> Vec<&'m ApiResource> {

@@ -102,8 +102,10 @@ fn replace(cx: &Context, replacement: &ReplacementField, resources: &mut Resourc
             selector.compile().map_err(|error| error.prefixed("error creating target selector"))
         };
         let select = compile(select)?;
-        let rejects = target.reject.iter().map(|reject| Ok((reject.id(), compile(reject)?)));
-        let rejects: Vec<_> = rejects.collect::<Result<_>>()?;
+        let mut rejects = Vec::new();
+        for reject in &target.reject {
+            rejects.push((reject.id(), compile(reject)?));
+        }
 
         let default_paths = [String::from(DEFAULT_FIELD)];
         let paths =

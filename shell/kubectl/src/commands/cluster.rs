@@ -150,11 +150,16 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
     let flags = cx.flags;
     let api = cx.api()?;
     let mut output = Output::new(cx.flags)?;
-    let dir = Some(flags.text("output-directory")).filter(|dir| !matches!(*dir, "" | "-"));
+    let dir = match flags.text("output-directory") {
+        "" | "-" => None,
+        dir => Some(dir),
+    };
     let save = |file: &str, bytes: &[u8]| save_dump(dir, file, bytes);
 
-    let extension =
-        Some(flags.text("output")).filter(|it| matches!(*it, "json" | "yaml")).unwrap_or("txt");
+    let extension = match flags.text("output") {
+        format @ ("json" | "yaml") => format,
+        _ => "txt",
+    };
     let mut dump_list = |path: String, file: &str| -> Result<Value> {
         let list = api.get(path)?;
         let (bytes, printed) = output.render(list.clone(), "");
@@ -176,6 +181,7 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
             save(&format!("{namespace}/{}/logs.txt", name(pod)), &dumped_logs(cx, pod)?)?;
         }
     }
+
     if let Some(dir) = dir {
         console::line(format!("Cluster info dumped to {dir}"));
     }

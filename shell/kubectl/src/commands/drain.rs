@@ -24,17 +24,14 @@ const POLL_PERIOD: Duration = Duration::from_secs(1);
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
     let command = cx.flags.command.path;
-    match (flags.args.is_empty(), flags.has("selector")) {
-        (true, false) if !flags.is_set("selector") => {
-            return Err(flags.usage_error(format!("USAGE: {command} NODE [flags]")));
-        }
-        (false, true) => {
-            return Err(
-                flags.usage_error("cannot specify both a node name and a --selector option")
-            );
-        }
-        _ => {}
+    let has_names = !flags.args.is_empty();
+    if !has_names && !flags.has("selector") && !flags.is_set("selector") {
+        return Err(flags.usage_error(format!("USAGE: {command} NODE [flags]")));
     }
+    if has_names && flags.has("selector") {
+        return Err(flags.usage_error("cannot specify both a node name and a --selector option"));
+    }
+
     let problem = "--pod-selector=<pod_selector> must be a valid label selector";
     Error::when(LabelSelector::parse(flags.text("pod-selector")).is_err(), problem)?;
 
@@ -51,10 +48,13 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 
     // Unlike upstream, a node that cannot be cordoned fails the command, and is not drained.
     Error::all(nodes.iter().filter_map(|node| cordon(&writer, &mut output, node).err()))?;
+    if command != "drain" {
+        return Ok(());
+    }
 
     let mut errors = Vec::new();
     let mut pending = String::new();
-    for node in nodes.into_iter().filter(|_| command == "drain") {
+    for node in nodes {
         let name = &node.target.name;
         match remove_pods(&writer, name) {
             Ok(()) => output.print(node.object, "drained")?,

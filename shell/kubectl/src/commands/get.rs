@@ -109,9 +109,11 @@ impl<'a> Get<'a> {
             Ok(())
         }));
 
-        if is_single && outcome.is_err() || count == 0 && self.cx.flags.is_on("ignore-not-found") {
+        let is_ignored = count == 0 && self.cx.flags.is_on("ignore-not-found");
+        if (is_single && outcome.is_err()) || is_ignored {
             return outcome;
         }
+
         if let Some(sort_by) = self.sort_by.as_ref().filter(|_| count > 1) {
             sort_by.sort_objects(&mut buffered)?;
         }
@@ -206,7 +208,9 @@ impl<'a> Get<'a> {
             Ok(())
         }));
         let has_several_kinds = buffered.iter().any(|it| it.0 != buffered[0].0);
-        buffered.iter().for_each(|(resource, table)| add(resource, table, has_several_kinds));
+        for (resource, table) in &buffered {
+            add(resource, table, has_several_kinds);
+        }
 
         let texts = printers.iter_mut().map(|(_, printer)| printer.flush());
         let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
@@ -246,14 +250,13 @@ impl<'a> Get<'a> {
 
     fn watch(&self, output: GetOutput) -> Result<()> {
         let flags = self.cx.flags;
-        match (&self.sort_by, flags.is_on("watch")) {
-            (None, _) => {}
-            (_, true) => console::note(
-                "warning: --watch requested, --sort-by will be ignored for watch events received",
-            ),
-            (_, false) => {
-                console::note("warning: --watch-only requested, --sort-by will be ignored")
-            }
+        if self.sort_by.is_some() {
+            let warning = if flags.is_on("watch") {
+                "warning: --watch requested, --sort-by will be ignored for watch events received"
+            } else {
+                "warning: --watch-only requested, --sort-by will be ignored"
+            };
+            console::note(warning);
         }
 
         let (resource, request) = self.watched()?;
@@ -265,19 +268,25 @@ impl<'a> Get<'a> {
             ),
         };
 
-        let label = |kind| flags.is_on("output-watch-events").then_some(kind);
-        let version = self.cx.chunks(&request, &mut |mut chunk| match &mut printer {
-            WatchPrinter::Table(table) if flags.is_on("watch-only") => {
-                table.learn_columns(&chunk);
-                Ok(())
+        let label = flags.is_on("output-watch-events").then_some("ADDED");
+        let is_watch_only = flags.is_on("watch-only");
+        let version = self.cx.chunks(&request, &mut |mut chunk| {
+            match &mut printer {
+                WatchPrinter::Table(table) if is_watch_only => {
+                    table.learn_columns(&chunk);
+                }
+                WatchPrinter::Objects(_) if is_watch_only => {}
+                WatchPrinter::Table(_) => {
+                    self.sort(&mut chunk)?;
+                    printer.print(chunk, label)?;
+                }
+                WatchPrinter::Objects(_) => {
+                    for object in into_items(chunk) {
+                        printer.print(object, label)?;
+                    }
+                }
             }
-            _ if flags.is_on("watch-only") => Ok(()),
-            WatchPrinter::Table(_) => {
-                self.sort(&mut chunk).and_then(|()| printer.print(chunk, label("ADDED")))
-            }
-            WatchPrinter::Objects(_) => {
-                into_items(chunk).into_iter().try_for_each(|it| printer.print(it, label("ADDED")))
-            }
+            Ok(())
         })?;
         printer.flush();
 

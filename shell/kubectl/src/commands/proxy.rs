@@ -49,15 +49,16 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     let proxy = Arc::new(Proxy { router: Router::new(flags, &api.server)?, api });
     let port =
         u16::try_from(flags.integer("port")).map_err(|_| "--port must be between 0 and 65535")?;
-    let keepalive =
-        Some(flags.duration("keepalive")).filter(|it| it.is_positive()).map(|it| it.unsigned_abs());
+    let period = flags.duration("keepalive");
+    let keepalive = period.is_positive().then(|| period.unsigned_abs());
 
     RUNTIME.block_on(async {
         if !socket.is_empty() {
             let listener = bind_privately(socket)?;
             console::line(format!("Starting to serve on {socket}"));
             loop {
-                proxy.clone().serve(listener.accept().await.map_err(failed("accept", socket))?.0);
+                let (connection, _) = listener.accept().await.map_err(failed("accept", socket))?;
+                proxy.clone().serve(connection);
             }
         }
 

@@ -74,8 +74,10 @@ fn follow(cx: &Context<'_>, pod: &Value) -> Result<()> {
         attach_or_print_log(cx, &pod, container)?;
     }
 
+    if cx.flags.is_on("leave-stdin-open") {
+        return Ok(());
+    }
     let pod = match text(&pod, "/spec/restartPolicy") {
-        _ if cx.flags.is_on("leave-stdin-open") => return Ok(()),
         "Never" => wait(&is_finished)?,
         "OnFailure" => wait(&|pod| pod["status"]["phase"] == "Succeeded")?,
         _ => return Ok(()),
@@ -159,8 +161,8 @@ fn debug_one<'a>(cx: &'a Context<'a>, info: &Info<'_>) -> Result<()> {
     };
     let started = watch::until_state(cx.api()?, &pods::target(cx, &pod)?, None, &mut |pod| {
         let state = state(pod);
-        if let Some(message) =
-            state["waiting"]["message"].as_str().filter(|_| !flags.is_on("quiet"))
+        if !flags.is_on("quiet")
+            && let Some(message) = state["waiting"]["message"].as_str()
         {
             console::note(format!("Warning: container {container}: {message}"));
         }

@@ -51,12 +51,15 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         Error::when(infos.is_empty() && read_result.is_ok(), "no matching resources found")?;
     }
 
-    let failures = infos.iter().filter_map(|info| {
-        let mut wait =
-            |condition| output.print(wait(cx, info, condition, deadline)?, "condition met");
-        conditions.iter().try_for_each(&mut wait).err()
-    });
-    Error::all(read_result.err().into_iter().chain(failures))
+    let mut errors = Vec::from_iter(read_result.err());
+    for info in &infos {
+        let result = conditions.iter().try_for_each(|condition| {
+            let object = wait(cx, info, condition, deadline)?;
+            output.print(object, "condition met")
+        });
+        errors.extend(result.err());
+    }
+    Error::all(errors)
 }
 
 /// Waits for an object to meet the condition, and returns it in that state.
