@@ -18,7 +18,7 @@ pub enum Members {
 /// An etcd of several members.
 pub struct Etcd<'a> {
     machine: &'a Machine,
-    whose: Members,
+    implementation: Members,
     flags: String,
     scheme: &'a str,
     members: Vec<Option<Running>>,
@@ -40,7 +40,7 @@ impl<'a> Etcd<'a> {
         flags: &str,
     ) -> Self {
         let flags = flags.to_owned();
-        let mut etcd = Self { machine, whose, flags, scheme, members: Vec::new() };
+        let mut etcd = Self { machine, implementation: whose, flags, scheme, members: Vec::new() };
         etcd.members.resize_with(count, || None);
         (0..count).for_each(|n| etcd.run(n));
         (0..count).for_each(|n| etcd.ready(n));
@@ -96,7 +96,7 @@ impl<'a> Etcd<'a> {
         let peer = peer(n);
         let dir = self.machine.path("").display().to_string();
 
-        let mut command = match self.whose {
+        let mut command = match self.implementation {
             Members::Debian => Command::new("etcd"),
             Members::Knarr => self.machine.command("etcd"),
         };

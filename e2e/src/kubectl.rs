@@ -75,7 +75,7 @@ impl Machine {
             outcome = self.try_kubectl(&args);
         }
 
-        self.note_cgroups();
+        self.record_cgroups();
         if !outcome.status.success() {
             let state = self.try_kubectl(&format!("get {object} -o yaml")).out;
             let pods = self.try_kubectl("get pods -A -o wide").out;

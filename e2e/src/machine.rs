@@ -262,7 +262,7 @@ impl Machine {
 
     /// Records the cgroups that hold this machine's processes, for cleanup: they outlive the
     /// namespaces.
-    pub fn note_cgroups(&self) {
+    pub fn record_cgroups(&self) {
         let mut clusters = self.clusters();
         for pid in Snapshot::pids() {
             let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
@@ -298,7 +298,7 @@ pub(crate) fn noted_clusters(dir: &Path) -> BTreeSet<String> {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        self.note_cgroups();
+        self.record_cgroups();
     }
 }
 

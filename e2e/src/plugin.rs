@@ -51,7 +51,7 @@ impl Plugin {
     ///
     /// # Errors
     /// The injected fault.
-    pub async fn called(&self, method: &str, details: &str) -> Result<(), Status> {
+    pub async fn record_call(&self, method: &str, details: &str) -> Result<(), Status> {
         println!("{method} {details}");
         let fault = self.dir.join("faults").join(method);
         match fs::read_to_string(&fault).unwrap_or_default().trim() {

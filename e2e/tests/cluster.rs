@@ -151,7 +151,7 @@ fn reset_cleans_up_after_a_kill_during_pod_startup() {
         machine.apply(&nginx(20));
         pods.line("the first to run", |line| line.contains("Running"));
         up.end(Signal::KILL);
-        machine.note_cgroups();
+        machine.record_cgroups();
         assert!(machine.shims() > 0, "nothing had started: a poor test");
         machine.knarr("reset --yes @data @root").success();
         machine.assert_as_before();

@@ -134,7 +134,7 @@ fn follow(machine: &Machine, page: &str) {
     let terminal = if has_output { "set +x; exec 2>&1\n" } else { "" };
     let outcome = typed(machine, &format!("{terminal}{}", blocks(page, "sh").concat()));
 
-    machine.note_cgroups();
+    machine.record_cgroups();
     let reset = "for host in $(ls hosts); do ssh $host knarr reset --yes; done; knarr reset --yes";
     typed(machine, reset).success();
     let output = outcome.success();

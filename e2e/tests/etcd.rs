@@ -83,7 +83,7 @@ fn key_values_json(keyspace: &Keyspace, revision: u64) -> Value {
 
 /// Asserts that the running etcd and the keyspace match at every revision and in their hash.
 #[track_caller]
-fn agree(keyspace: &Keyspace) {
+fn assert_same_state(keyspace: &Keyspace) {
     let newest = answer("get x");
     assert_eq!(newest["header"]["revision"], json!(keyspace.revision().0));
     let image = Image::new(keyspace.snapshot());
@@ -148,7 +148,7 @@ fn etcd_snapshot_is_read_with_history_leases_and_users() {
         let items = read_etcd_snapshot(&fs::read(&file).unwrap(), HashCheck::Required).unwrap();
         let keyspace = restored(items);
         assert_eq!(keyspace.compacted(), Revision(7));
-        agree(&keyspace);
+        assert_same_state(&keyspace);
 
         // etcd also restores from the imported state, with the same users.
         let users = || ["user get alice", "role get reader"].map(etcdctl);
@@ -156,7 +156,7 @@ fn etcd_snapshot_is_read_with_history_leases_and_users() {
         drop(running);
         restore(machine, &keyspace, "again");
         let _etcd = etcd(machine, "again");
-        agree(&keyspace);
+        assert_same_state(&keyspace);
         assert_eq!(users(), before);
     });
 }
@@ -209,7 +209,7 @@ fn etcd_restores_a_snapshot_written_from_a_keyspace() {
         let keyspace = history();
         restore(machine, &keyspace, "etcd");
         let etcd = etcd(machine, "etcd");
-        agree(&keyspace);
+        assert_same_state(&keyspace);
 
         let compacted = Outcome::of(Command::new("etcdctl").env("ETCDCTL_API", "3").args([
             "get",

@@ -241,7 +241,7 @@ fn metrics(page: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
 }
 
 /// Whether the docs list a metric as missing; `*` matches the rest of a name.
-fn said_to_be_missing(name: &str) -> bool {
+fn is_documented_as_missing(name: &str) -> bool {
     let text = include_str!("../../docs/etcd.md");
     let table = text.split("| not there | because |").nth(1).unwrap().split("\n\n").next().unwrap();
     let first = table.lines().filter_map(|row| row.split('|').nth(1));
@@ -297,13 +297,13 @@ fn metric_names_types_and_labels_match_etcd() {
         let theirs = metrics(&their_text);
         let ours = metrics(&text);
         for (name, metric) in &theirs {
-            match said_to_be_missing(name) {
+            match is_documented_as_missing(name) {
                 true => assert_eq!(ours.get(name), None, "{name} is there"),
                 false => assert_eq!(ours.get(name), Some(metric), "{name}"),
             }
         }
         for name in MIXIN {
-            assert!(ours.contains_key(*name) != said_to_be_missing(name), "{name}");
+            assert!(ours.contains_key(*name) != is_documented_as_missing(name), "{name}");
         }
 
         let value_in = |text: &str, series: &str| {

@@ -81,7 +81,7 @@ fn curl(rest: &str) -> String {
 
 /// Normalizes what differs between servers: IDs, terms, sizes and times. Lease IDs are numbered in
 /// order of appearance.
-fn plain(text: &str, leases: &mut Vec<String>) -> String {
+fn normalize_output(text: &str, leases: &mut Vec<String>) -> String {
     let mut normalize_json = |line: &str| match serde_json::from_str::<Value>(line) {
         // Later gateways answer 400 where 3.4's answered 412.
         Ok(value) if value == 412 => "400".to_owned(),
@@ -177,7 +177,9 @@ fn compare(machine: &Machine, script: &str, flags: &str) {
         let mut leases = Vec::new();
         let lines = script.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         let answers: Vec<(String, String)> = lines
-            .map(|line| (line.to_owned(), plain(&hide_member(answer(line)), &mut leases)))
+            .map(|line| {
+                (line.to_owned(), normalize_output(&hide_member(answer(line)), &mut leases))
+            })
             .collect();
         running.end(Signal::TERM);
         answers

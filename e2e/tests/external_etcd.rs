@@ -130,12 +130,12 @@ fn foreign(etcd: &Etcd<'_>) {
 }
 
 /// A watcher's events: revision, name and arrival time.
-type Seen = Vec<(u64, String, Instant)>;
+type ReceivedEvents = Vec<(u64, String, Instant)>;
 
 /// Watches ConfigMaps until one is named "last".
-fn follow(command: &mut Command) -> Seen {
+fn follow(command: &mut Command) -> ReceivedEvents {
     let watcher = Running::start("watcher", command);
-    let mut seen = Seen::new();
+    let mut seen = ReceivedEvents::new();
     loop {
         let line = watcher.line("a change", |line| !line.is_empty());
         let event: Value = serde_json::from_str(&line).unwrap_or_else(|_| panic!("{line}"));
@@ -238,7 +238,7 @@ fn die_under_load(machine: &Machine, implementation: Members) {
 }
 
 /// Prints the event gap after each kill.
-fn report(seen: &Seen, killed: &[Instant]) {
+fn report(seen: &ReceivedEvents, killed: &[Instant]) {
     for at in killed {
         let next = seen.iter().find(|(.., when)| when > at).map(|(.., when)| *when - *at);
         println!("the first event after the kill came after {next:?}");
@@ -246,7 +246,7 @@ fn report(seen: &Seen, killed: &[Instant]) {
 }
 
 /// Asserts that both watchers saw the same events in order, with none lost or duplicated.
-fn check(acknowledged: &[String], seen: &[Seen; 2]) {
+fn check(acknowledged: &[String], seen: &[ReceivedEvents; 2]) {
     let revisions = seen.each_ref().map(|seen| {
         assert!(seen.is_sorted_by(|a, b| a.0 < b.0), "out of order");
         let revisions: BTreeMap<&str, u64> =

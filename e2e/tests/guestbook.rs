@@ -77,7 +77,7 @@ fn registry(machine: &Machine) -> Running {
 }
 
 /// Starts a DNS server that answers every A query with 198.51.100.7.
-fn world() {
+fn start_upstream_dns() {
     let socket = UdpSocket::bind(WORLD).unwrap();
     std::thread::spawn(move || {
         let mut buffer = [0; 1024];
@@ -125,7 +125,7 @@ fn shell(machine: &Machine, line: &str) -> String {
 fn guestbook_tiers_connect_through_services_and_dns() {
     alone(|machine| {
         own_address();
-        world();
+        start_upstream_dns();
         let _registry = registry(machine);
         let up = up(machine);
         machine.apply(&fs::read_to_string("../examples/guestbook.yaml").unwrap());
@@ -148,7 +148,7 @@ fn guestbook_tiers_connect_through_services_and_dns() {
             let page = shell(machine, &format!("wget -qO- http://{host}/cgi-bin/guestbook"));
             assert!(page.contains("Anna\nBela\n"), "{host}: {page}");
         }
-        names(machine, &ip);
+        check_dns_records(machine, &ip);
         // The API server, by its Service.
         assert_eq!(shell(machine, "nc -w 60 kubernetes 443 -e true && echo there"), "there\n");
         let said = up.output();
@@ -159,7 +159,7 @@ fn guestbook_tiers_connect_through_services_and_dns() {
 }
 
 /// Checks the DNS records of the Services.
-fn names(machine: &Machine, ip: &str) {
+fn check_dns_records(machine: &Machine, ip: &str) {
     let lookup = |kind: &str, name: &str| {
         shell(machine, &format!("nslookup -type={kind} {name} 2>&1 || true"))
     };

@@ -20,7 +20,7 @@ fn sh(script: &str) {
 }
 
 /// Gives the test a private `/var/lib` and `/etc/passwd`.
-fn own_places(machine: &Machine) {
+fn isolate_system_files(machine: &Machine) {
     let home = machine.path("ada");
     let var = machine.path("var-lib");
     let passwd = machine.path("passwd");
@@ -85,7 +85,7 @@ fn killed_while_writing(machine: &Machine, args: &str) {
 #[test]
 fn kubectl_works_without_root_after_sudo_knarr_up() {
     alone(|machine| {
-        own_places(machine);
+        isolate_system_files(machine);
         let kube = machine.path("ada/.kube");
         fs::create_dir(&kube).unwrap();
         chown(&kube, Some(ADA), Some(ADA)).unwrap();
@@ -121,7 +121,7 @@ fn kubectl_works_without_root_after_sudo_knarr_up() {
         sh(&format!("head -c 11M /dev/zero >> {}", log.display()));
         eventually(PATIENCE, "the log is rotated", || log.with_extension("log.1").exists());
 
-        machine.note_cgroups();
+        machine.record_cgroups();
         let before = fs::read_to_string(kube.join("config")).unwrap();
         killed_while_writing(machine, "reset @data @root --yes");
         assert_eq!(fs::read_to_string(kube.join("config")).unwrap(), before);
@@ -143,7 +143,7 @@ fn kubectl_works_without_root_after_sudo_knarr_up() {
 #[test]
 fn failed_or_slow_detached_start_reports_the_reason() {
     alone(|machine| {
-        own_places(machine);
+        isolate_system_files(machine);
         let last = machine.path("data/last-start.json");
         fs::create_dir(machine.path("data")).unwrap();
         fs::write(&last, json!({"version": "v1.34.1"}).to_string()).unwrap();
@@ -157,7 +157,7 @@ fn failed_or_slow_detached_start_reports_the_reason() {
         let late = up_detached(machine, "@data @root --wait 1ms").failure();
         assert!(late.contains("not ready after") && late.contains("knarr down"), "{late}");
 
-        machine.note_cgroups();
+        machine.record_cgroups();
         machine.knarr("reset @data @root --yes").success();
         leave();
         machine.assert_as_before();
@@ -199,7 +199,7 @@ fn full_disk_error_names_the_path() {
         // An unwritable log file does not stop knarr.
         let other = "--data-dir=@other @root";
         up_detached(machine, &format!("{other} --log-file=@data/log")).success();
-        machine.note_cgroups();
+        machine.record_cgroups();
         machine.knarr(&format!("reset {other} --yes")).success();
 
         fs::remove_file(data.join("filler")).unwrap();
@@ -212,7 +212,7 @@ fn full_disk_error_names_the_path() {
 #[test]
 fn named_clusters_run_side_by_side() {
     alone(|machine| {
-        own_places(machine);
+        isolate_system_files(machine);
         for name in ["one", "two"] {
             up_detached(machine, &format!("--name {name} --node-name {name}")).success();
         }
@@ -240,7 +240,7 @@ fn named_clusters_run_side_by_side() {
 
         let status = machine.knarr("status").success();
         assert!(status.contains("knarr-one") && status.contains("knarr-two"), "{status}");
-        machine.note_cgroups();
+        machine.record_cgroups();
         machine.knarr("reset --name one --yes").success();
         let nodes = kubectl_as_ada(machine, "--context knarr-two get nodes").success();
         assert!(nodes.contains("Ready"), "{nodes}");

@@ -91,7 +91,7 @@ spec:
 
 /// Watches a Pod's events until each text has appeared.
 #[track_caller]
-fn assert_told(machine: &Machine, pod: &str, mut texts: Vec<&str>) {
+fn assert_has_events(machine: &Machine, pod: &str, mut texts: Vec<&str>) {
     let events = machine.follow(&format!("events --for pod/{pod} --watch"));
     while !texts.is_empty() {
         let line = events.line(&texts.join(" or "), |line| texts.iter().any(|t| line.contains(t)));
@@ -117,7 +117,7 @@ fn image_is_pulled_by_tag_and_by_digest() {
         let pod = pod(machine);
         let pulling = format!("Pulling image \"{image}\"");
         let pulled = format!("Successfully pulled image \"{image}\" in ");
-        assert_told(machine, &pod, vec![&pulling, &pulled]);
+        assert_has_events(machine, &pod, vec![&pulling, &pulled]);
 
         let id = machine.value(&format!("pod/{pod}"), ".status.containerStatuses[0].imageID");
         assert!(id.starts_with("localhost:5000/team/busybox@sha256:"), "{id}");
@@ -228,7 +228,7 @@ fn unknown_tag_backs_off_like_upstream_until_the_image_changes() {
             "Error: ErrImagePull",
             "Error: ImagePullBackOff",
         ];
-        assert_told(machine, &first, texts);
+        assert_has_events(machine, &first, texts);
 
         // The Pod itself is changed, not replaced.
         machine.kubectl(&format!("set image {status} main=localhost:5000/busybox:1"));

@@ -110,7 +110,7 @@ fn stopped_k3s_server_is_imported_without_changing_its_files() {
             assert_eq!(machine.value(object, path), expected);
         }
         assert!(machine.path("root/var/log/knarr-audit.log").exists());
-        machine.note_cgroups();
+        machine.record_cgroups();
         machine.knarr("reset --yes @data @root").success();
         assert_eq!(fingerprint(machine), before);
     });
@@ -214,7 +214,7 @@ fn imported_pods_start_although_admission_refuses_everything() {
         let key = || machine.value("node/pi", r".metadata.annotations.knarr\.io/node-key");
         eventually(PATIENCE, "the Node is bound to this machine", || !key().is_empty());
         machine.wait("csinode/pi", "create");
-        machine.note_cgroups();
+        machine.record_cgroups();
     });
 }
 
@@ -270,6 +270,6 @@ fn old_kubeconfig_works_and_agents_join_after_a_ca_rotation_in_k3s() {
         curl.args(["--silent", "--show-error", "--resolve", "pi:6443:127.0.0.1", "--noproxy", "*"]);
         curl.arg("https://pi:6443/version").arg("--cacert").arg(machine.path("ca.crt"));
         assert!(Outcome::of(&mut curl).success().contains("Unauthorized"));
-        machine.note_cgroups();
+        machine.record_cgroups();
     });
 }

@@ -93,7 +93,7 @@ fn isolation_examples_separate_workloads_at_every_level() {
         let single = places(machine, "machine", "single");
         assert_eq!(single.iter().collect::<BTreeSet<_>>().len(), 3);
 
-        a_team_stays_within_its_own(machine);
+        check_team_isolation(machine);
         // The checkout service has the highest priority.
         places(machine, "service", "checkout");
         let priorities = machine.values("pods --selector=app=checkout", ".items[*].spec.priority");
@@ -122,7 +122,7 @@ fn isolation_examples_separate_workloads_at_every_level() {
 }
 
 /// Checks a team's quota, RBAC and Pod security. Network isolation has its own tests.
-fn a_team_stays_within_its_own(machine: &Machine) {
+fn check_team_isolation(machine: &Machine) {
     machine.apply(&example("product-line"));
     let as_team = "--as=ann --as-group=shop-team";
     let run = "--image=busybox:1 --restart=Never";

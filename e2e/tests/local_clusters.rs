@@ -74,7 +74,7 @@ fn named_clusters_keep_their_flags_and_ports_apart() {
             second_cluster_has_its_own_gateway(machine);
             restart_uses_the_remembered_flags(machine);
 
-            machine.note_cgroups();
+            machine.record_cgroups();
             assert!(machine.knarr("reset --name dev").failure().contains("--yes"));
             for name in ["dev", "two"] {
                 let deleted = machine.knarr(&format!("delete cluster --name {name}"));
@@ -195,7 +195,7 @@ fn cluster_from_kinds_file_has_its_nodes_ports_mounts_and_classes() {
             await_page("127.0.0.1:80", "web");
             worker_has_its_host_port_and_mount(machine);
 
-            machine.note_cgroups();
+            machine.record_cgroups();
             machine.knarr("delete cluster --config @kind.yaml").success();
         });
     });

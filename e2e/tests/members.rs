@@ -108,7 +108,7 @@ member list";
 
 /// etcdctl's output lines, sorted and with `@4` for the fourth member's ID: the order follows IDs,
 /// which differ per group.
-fn said(outcome: &Outcome, id: &str) -> Vec<String> {
+fn normalized_lines(outcome: &Outcome, id: &str) -> Vec<String> {
     let line = |line: &str| {
         let line = line.split(" took = ").next().unwrap_or_default();
         let id = if id.is_empty() { "no id" } else { id };
@@ -171,7 +171,7 @@ fn member_commands_match_etcd() {
                 if id.is_empty() {
                     id = outcome.out.split_whitespace().nth(1).unwrap().to_owned();
                 }
-                outputs.push((line, said(&outcome, &id)));
+                outputs.push((line, normalized_lines(&outcome, &id)));
             }
 
             drop(etcd);

@@ -55,7 +55,7 @@ fn allowed(machine: &Machine, pod: &str) -> BTreeSet<u32> {
 
 /// From the PodResources API: exclusive CPUs, allocatable CPUs, assigned memory in bytes, and the
 /// number of NUMA nodes with allocatable memory.
-fn told(machine: &Machine) -> (Vec<i64>, Vec<i64>, Vec<u64>, usize) {
+fn pod_resources(machine: &Machine) -> (Vec<i64>, Vec<i64>, Vec<u64>, usize) {
     let socket = machine.path("root/var/lib/kubelet/pod-resources/kubelet.sock");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -98,7 +98,7 @@ fn guaranteed_container_gets_an_exclusive_cpu() {
 
         let id = exclusive.iter().map(|cpu| i64::from(*cpu)).collect::<Vec<_>>();
         let allocatable: Vec<i64> = all_cpus.iter().skip(1).map(|cpu| i64::from(*cpu)).collect();
-        assert_eq!(told(machine), (id, allocatable, vec![64 << 20], 1));
+        assert_eq!(pod_resources(machine), (id, allocatable, vec![64 << 20], 1));
         let status = machine.kubectl("exec own -- grep Mems_allowed_list /proc/self/status");
         assert!(status.ends_with("\t0\n"), "{status}");
 

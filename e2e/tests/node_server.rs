@@ -90,12 +90,12 @@ fn kubelet_metrics_and_stats_require_authorization() {
         has(&page, "prober_probe_total", "probe_type=\"Readiness\",result=\"successful\"");
         let (_, page) = get(machine, "metrics", token);
         has(&page, "kubelet_volume_stats_capacity_bytes", "persistentvolumeclaim=\"data\"");
-        what_is_used(machine);
+        check_stats_summary(machine);
         what_administrators_read(machine);
     });
 }
 
-fn what_is_used(machine: &Machine) {
+fn check_stats_summary(machine: &Machine) {
     let raw = |path: &str| machine.kubectl(&format!("get --raw /api/v1/nodes/node-1/proxy/{path}"));
     let summary: Value = serde_json::from_str(&raw("stats/summary")).unwrap();
     let find = |list: &Value, key: &str, name: &str| -> Value {

@@ -43,7 +43,7 @@ impl Logind {
     }
 
     /// Runs a line of Python.
-    fn tell(&self, line: &str) -> Outcome {
+    fn run_python(&self, line: &str) -> Outcome {
         let script = format!("{MANAGER}{line}");
         Outcome::of(Command::new("/usr/bin/python3").args(["-c", &script, &self.address]))
     }
@@ -52,11 +52,11 @@ impl Logind {
     fn wait_for_inhibitors(&self, wanted: &str) {
         let deadline = Instant::now() + PATIENCE;
         let list = "print([str(own[1]) for own in manager.ListInhibitors()])";
-        let mut seen = self.tell(list);
+        let mut seen = self.run_python(list);
         while seen.out.trim() != wanted {
             assert!(Instant::now() < deadline, "{seen}");
             sleep(Duration::from_millis(50));
-            seen = self.tell(list);
+            seen = self.run_python(list);
         }
     }
 }
@@ -94,7 +94,7 @@ fn graceful_node_shutdown_terminates_critical_pods_last() {
         machine.wait("pod/usual", "condition=Ready");
         logind.wait_for_inhibitors("['kubelet']");
 
-        logind.tell(SHUT_DOWN).success();
+        logind.run_python(SHUT_DOWN).success();
         logind.wait_for_inhibitors("[]");
         let [first, last] = ["usual", "critical"].map(|name| {
             let status = &machine.json(&format!("get pod {name}"))["status"];

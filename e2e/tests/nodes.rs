@@ -218,7 +218,7 @@ fn dual_stack_pods_and_services_have_both_ip_families() {
 
         let report = machine.check_network("--kubeconfig @admin.kubeconfig").success();
         assert_eq!(report.lines().filter(|line| line.starts_with("ok ")).count(), 9, "{report}");
-        a_pod_has_no_other_source_than_its_own(machine);
+        check_spoofed_source_is_dropped(machine);
 
         drop(up);
         machine.knarr("reset --yes @data @root").success();
@@ -229,7 +229,7 @@ fn dual_stack_pods_and_services_have_both_ip_families() {
 }
 
 /// Policies match source addresses, so a Pod must not spoof one.
-fn a_pod_has_no_other_source_than_its_own(machine: &Machine) {
+fn check_spoofed_source_is_dropped(machine: &Machine) {
     machine.apply(&sleeper("one", "node-1"));
     machine.wait("pod/one", "condition=Ready");
 
@@ -263,7 +263,7 @@ fn python(machine: &Machine, pod: &str, family: &str, script: &str) -> Command {
 
 /// Replaces the nodes' subnets with host routes, as if a router without Pod routes were between
 /// them.
-fn part(machine: &Machine, addresses: [&str; 2]) {
+fn separate_subnets(machine: &Machine, addresses: [&str; 2]) {
     let [first, second] = addresses;
     let link =
         ip("-o -4 address show").lines().find(|line| line.contains(first)).unwrap().to_owned();
@@ -332,7 +332,7 @@ fn pods_on_different_subnets_connect_through_a_tunnel() {
         let second = node(SECOND);
         shell(machine, "two", "head -c 3000000 /dev/zero >/tmp/big; httpd -p 80 -h /tmp");
         until_traced(machine, &format!("directly via {second}"));
-        part(machine, [&first, &second]);
+        separate_subnets(machine, [&first, &second]);
         let end = std::time::Instant::now() + knarr_e2e::PATIENCE;
         while !ip("route show proto 107").contains(&format!("dst {second}")) {
             assert!(std::time::Instant::now() < end, "{}{}", ip("route"), up.output());

@@ -101,7 +101,7 @@ fn tarball_installs_a_working_cluster_on_a_bare_host() {
              test -z \"$(find / -xdev -name '*knarr*' ! -path '/tmp/*')\"",
         );
 
-        machine.note_cgroups();
+        machine.record_cgroups();
         let output = output.success();
         assert!(
             output.contains("Kubernetes v1.36") && output.contains("Ready: node n1"),

@@ -38,7 +38,7 @@ fn revision(machine: &Machine, name: &str) -> String {
 }
 
 /// Checks `m` at the revision where `k` was `one`.
-fn as_it_was(machine: &Machine, first: &str) {
+fn check_first_revision(machine: &Machine, first: &str) {
     let data = "get configmap m -o jsonpath={.data.k}";
     assert_eq!(kubectl_at(machine, first, data), "one");
     let table = kubectl_at(machine, first, "get configmaps");
@@ -77,7 +77,7 @@ fn deleted_object_is_readable_at_a_past_revision() {
         machine.kubectl("create configmap other");
         machine.kubectl("delete configmap m");
         let last = revision(machine, "other");
-        as_it_was(machine, &first);
+        check_first_revision(machine, &first);
         let data = "get configmap m -o jsonpath={.data.k}";
         assert_eq!(kubectl_at(machine, &second, data), "two");
         let raw = format!("get --raw /at/{first}/api/v1/namespaces/default/configmaps/m");
@@ -123,7 +123,7 @@ fn deleted_object_is_readable_at_a_past_revision() {
         let shown = machine.knarr("store show configmaps/default/m --data-dir=@restored");
         assert!(shown.success().contains("k: one"));
         let _up = server(machine);
-        as_it_was(machine, &first);
+        check_first_revision(machine, &first);
         let future = machine.knarr("store show --at 999999 configmaps/default/m @data").failure();
         assert!(future.contains("required revision is a future revision"), "{future}");
     });

@@ -107,7 +107,7 @@ fn api_is_served_until_the_node_can_start() {
         machine.import("busybox");
         machine.kubectl("run a --image=busybox:1 --image-pull-policy=Never -- sleep 1000");
         machine.wait("pod/a", "condition=Ready");
-        machine.note_cgroups();
+        machine.record_cgroups();
         machine.knarr("reset @data @root --yes").success();
     });
 }

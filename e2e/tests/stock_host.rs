@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, Running, alone_within, eventually};
-use knarr_test_vm::Stock;
+use knarr_test_vm::StockGuest;
 
 /// Emulation is ten times slower, and other tests run beside it.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(420);
@@ -31,7 +31,7 @@ http: {addr: '10.0.2.2:5000', tls: {certificate: tls.crt, key: tls.key}}";
 /// The guest, and the router and registry of its network.
 pub(crate) struct Host<'a> {
     machine: &'a Machine,
-    guest: Stock,
+    guest: StockGuest,
     began: Instant,
     _services: [Running; 2],
 }
@@ -46,12 +46,12 @@ impl<'a> Host<'a> {
             command
         };
 
-        Outcome::of(command("sh").args(["-ec", NETWORK, Stock::TAP])).success();
+        Outcome::of(command("sh").args(["-ec", NETWORK, StockGuest::TAP])).success();
         let router = format!(
             "--no-daemon --conf-file=/dev/null --no-resolv --no-hosts --leasefile-ro --local=/#/ \
              --host-record=registry.example,10.0.2.2 --dhcp-range=10.0.2.0,static \
              --dhcp-host={},{GUEST}",
-            Stock::MAC
+            StockGuest::MAC
         );
         let router = Running::start("dnsmasq", command("dnsmasq").args(router.split_whitespace()));
 
@@ -72,7 +72,7 @@ impl<'a> Host<'a> {
         let deb = machine.package(".deb");
         let ca = machine.path("ca.crt");
         let files = [&[&*deb, &ca, &manifests, machine.kubectl_binary()], more].concat();
-        let mut guest = Stock::boot(&machine.path("guest"), &files);
+        let mut guest = StockGuest::boot(&machine.path("guest"), &files);
         guest.run("cat /mnt/in/ca.crt >>/etc/ssl/certs/ca-certificates.crt");
         Self { machine, guest, began, _services: [router, registry] }
     }

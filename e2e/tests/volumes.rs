@@ -47,7 +47,7 @@ fn inside(machine: &Machine, line: &str) -> String {
 }
 
 /// Deletes the Pod, and asserts that no mounts or files remain.
-fn gone(machine: &Machine) {
+fn delete_and_check_cleanup(machine: &Machine) {
     machine.kubectl("delete pod p --timeout=60s");
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
     let pods_dir = machine.path("root/var/lib/kubelet/pods");
@@ -97,7 +97,7 @@ fn config_map_updates_reach_a_running_container() {
         let written = machine.try_kubectl("exec p -- touch /map/new").failure();
         assert!(written.contains("Read-only file system"), "{written}");
         assert_eq!(inside(machine, "stat -L -c %a /map/key /secret/key"), "644\n400");
-        gone(machine);
+        delete_and_check_cleanup(machine);
     });
 }
 
@@ -110,7 +110,7 @@ fn pod_waits_for_a_missing_config_map_volume(machine: &Machine) {
     machine.kubectl("create configmap late --from-literal=key=here");
     machine.wait("pod/p", "condition=Ready");
     assert_eq!(inside(machine, "cat /map/key"), "here");
-    gone(machine);
+    delete_and_check_cleanup(machine);
 }
 
 fn pod_waits_for_a_missing_config_map_key_ref(machine: &Machine) {
@@ -122,7 +122,7 @@ fn pod_waits_for_a_missing_config_map_key_ref(machine: &Machine) {
     machine.kubectl("create configmap late --from-literal=key=here");
     machine.wait("pod/p", "condition=Ready");
     assert_eq!(machine.kubectl("logs p"), "here\n");
-    gone(machine);
+    delete_and_check_cleanup(machine);
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn mounts_propagate_between_containers_and_are_cleaned_up() {
         let log = machine.follow("logs -f p -c other");
         log.line("what the first one mounted", |line| line == "of the node");
 
-        gone(machine);
+        delete_and_check_cleanup(machine);
         let kept = fs::read_to_string(host_dir.join("inner/file")).unwrap();
         assert_eq!(kept, "of the node", "what a Pod mounted is not its own");
     });
@@ -183,7 +183,7 @@ fn downward_api_volume_reflects_label_changes(machine: &Machine) {
     assert_eq!(inside(machine, "stat -L -c %a /self/memory"), "440");
     // The tmpfs has the size of the Pod's memory limit, in blocks of 4 KiB.
     assert_eq!(inside(machine, "stat -f -c %b /self"), "16384");
-    gone(machine);
+    delete_and_check_cleanup(machine);
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn projected_token_is_bound_to_its_audience_and_pod() {
         let shown = inside(machine, &format!("stat -L -c %a:%u:%g {folder}/token /own/token"));
         assert_eq!(shown, "640:1000:2000\n640:1000:2000");
         assert_eq!(inside(machine, &format!("cat {folder}/namespace")), "default");
-        gone(machine);
+        delete_and_check_cleanup(machine);
     });
 }
 
@@ -256,7 +256,7 @@ fn empty_dir_is_shared_and_its_memory_size_limit_is_enforced(machine: &Machine) 
     let shown = inside(machine, "stat -c %a:%g /disk /memory /disk/file");
     assert_eq!(shown, "2777:3000\n3777:3000\n644:3000");
     assert_eq!(inside(machine, "cat /memory/inner/file"), "mine");
-    gone(machine);
+    delete_and_check_cleanup(machine);
 }
 
 fn host_path_type_is_checked(machine: &Machine) {
@@ -281,18 +281,18 @@ fn host_path_type_is_checked(machine: &Machine) {
         let text = text.replace("/ is", " is");
         let events = machine.follow("events --for pod/p --watch");
         events.line(&text, |line| line.replace("/ is", " is").contains(&text));
-        gone(machine);
+        delete_and_check_cleanup(machine);
     }
 
     run(machine, &pod(SLEEP, &volume("new/deep", "DirectoryOrCreate"), mount, ""));
     let written = machine.try_kubectl("exec p -- touch /host/x").failure();
     assert!(written.contains("Read-only file system"), "{written}");
-    gone(machine);
+    delete_and_check_cleanup(machine);
     assert!(machine.path("host/new/deep").is_dir(), "what is the node's stays");
 
     run(machine, &pod(SLEEP, &volume("file", "FileOrCreate"), mount, ""));
     assert_eq!(inside(machine, "cat /host"), "of the node");
-    gone(machine);
+    delete_and_check_cleanup(machine);
     assert!(machine.path("host/file").is_file());
 }
 
@@ -314,7 +314,7 @@ fn sub_path_is_created_and_cannot_escape_through_a_symlink(machine: &Machine) {
     states.line("why it waits", |line| line.trim() == expected);
     assert_eq!(machine.kubectl("logs p"), "x\ny\n");
     assert!(!std::path::Path::new("/b").exists());
-    gone(machine);
+    delete_and_check_cleanup(machine);
 }
 
 #[test]

@@ -125,7 +125,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
 
     let result = match std::env::var_os(INSIDE) {
         Some(dir) => measure(args, &names, PathBuf::from(dir)),
-        None => alone(&names),
+        None => run_in_namespaces(&names),
     };
     result.map_err(|error| error.to_string())
 }
@@ -138,7 +138,7 @@ fn names(args: &[String]) -> Vec<&str> {
 }
 
 /// Runs this program again in new namespaces, in a folder that is removed afterwards.
-fn alone(names: &[&str]) -> Outcome<()> {
+fn run_in_namespaces(names: &[&str]) -> Outcome<()> {
     build_examples(names)?;
     // Not in /tmp, which may be memory: syncing to the disk is part of what is measured.
     let dir = Path::new("/var/tmp").join(format!("knarr-bench-{}", std::process::id()));

@@ -37,7 +37,7 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     if flags.group.witness {
         state_format::write(&data)?;
         let superseded = member.take_superseded(&data)?;
-        member.keep_site(&data, Owner::Nobody);
+        member.persist_site(&data, Owner::Nobody);
         let ready = witness::report_ready;
         let run = member.run_witness(&flags.name, &data, None, superseded, ready, shutdown.clone());
         return Ok(unless_shutdown(shutdown, run).await.unwrap_or(Ok(()))?);
@@ -123,7 +123,7 @@ async fn open_store(
     let unusable = |error| Fatal(format!("failed to open --data-dir {}: {error}", data.display()));
     let superseded = member.take_superseded(data)?;
     let disk = RealDisk::open(knarr_os::paths::store(data)).map_err(unusable)?;
-    member.keep_site(data, owner(&disk).map_err(unusable)?);
+    member.persist_site(data, owner(&disk).map_err(unusable)?);
 
     match member.open(&flags.name, None, disk, config, superseded).await? {
         Opened::Member(joined) => Ok(joined),

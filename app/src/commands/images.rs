@@ -146,7 +146,7 @@ fn tag(stores: &Stores, image: &str, name: &str) -> Result<(), Fatal> {
         node.store.add_name(reference, name)?;
     }
     println!("{image} tagged as {}", Reference::parse(name)?);
-    stores.reach(nodes.len()).inspect(|line| println!("{line}"));
+    stores.describe_node_count(nodes.len()).inspect(|line| println!("{line}"));
     Ok(())
 }
 
@@ -198,7 +198,7 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
         let digest = image.repo_digests.first().unwrap_or(&image.id);
         println!("{digest} {}", megabytes(image.size));
         // Scripts read the digest from standard output.
-        if let Some(line) = stores.reach(stores.0.len()) {
+        if let Some(line) = stores.describe_node_count(stores.0.len()) {
             eprintln!("{line}");
         }
         Ok(())

@@ -76,7 +76,7 @@ async fn run_controllers(
         _ = shutdown.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
 
-    let mut controllers = knarr_controllers_core::all(&config);
+    let mut controllers = knarr_controllers_core::enabled_controllers(&config);
     controllers.retain(|controller| cluster.runs(controller.name));
 
     let users: BTreeSet<&str> = controllers.iter().map(|controller| controller.user).collect();
@@ -116,7 +116,7 @@ async fn account_client(
     let manager = client.clone();
     let kubeconfig = kubeconfig.clone();
     let account = ObjectKey::new(namespace, name);
-    let first = retry(Duration::MAX, || token(&manager, &kubeconfig, &account), |_| true);
+    let first = retry(Duration::MAX, || request_token(&manager, &kubeconfig, &account), |_| true);
     let (config, mut renew_at) = first.await?;
     let client = manager.with_credentials(&config)?;
 
@@ -125,7 +125,7 @@ async fn account_client(
         loop {
             sleep_until(renew_at).await;
             let renewal =
-                token(&manager, &kubeconfig, &account).await.and_then(|(config, next)| {
+                request_token(&manager, &kubeconfig, &account).await.and_then(|(config, next)| {
                     renewed_client.set_credentials(&config)?;
                     Ok(next)
                 });
@@ -143,7 +143,7 @@ async fn account_client(
 }
 
 /// Requests a ServiceAccount token. Returns a kubeconfig with it, and the midpoint of its lifetime.
-async fn token(
+async fn request_token(
     client: &Client,
     kubeconfig: &Kubeconfig,
     account: &ObjectKey,

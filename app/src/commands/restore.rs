@@ -96,7 +96,7 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     }
     let Some(items) = backup.items()? else { return backup.restore_only_volumes() };
     if !flags.check && flags.at.is_none() && !flags.in_place {
-        return backup.begin(Selection::latest(items));
+        return backup.create_data_dir(Selection::latest(items));
     }
 
     let files = backup.content.history.drain(..);
@@ -119,7 +119,7 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
         None => Selection::latest(past.items(past.newest())?),
     };
     if !flags.in_place {
-        return backup.begin(selection);
+        return backup.create_data_dir(selection);
     }
     refuse_another(&flags.data_dir, &backup.content)?;
     revert(flags, Some(&backup), selection)
@@ -244,7 +244,7 @@ impl<'a> Backup<'a> {
 
     /// Creates a data directory. The revision is bumped, because clients may have seen revisions
     /// from after the backup.
-    fn begin(&self, selection: Selection) -> Result<(), Fatal> {
+    fn create_data_dir(&self, selection: Selection) -> Result<(), Fatal> {
         let data = &self.flags.data_dir;
         let Selection { mut items, description } = selection;
         let existing = KEPT.iter().map(|name| data.join(name)).filter(|path| path.exists());

@@ -91,8 +91,9 @@ impl Listed {
     /// This user's clusters, and root's.
     fn all() -> Vec<Self> {
         let caller = Caller::of_this_process();
-        let homes =
-            [&caller.own].into_iter().chain(caller.other.iter().filter(|_| !caller.is_root()));
+        let homes = [&caller.home]
+            .into_iter()
+            .chain(caller.other_home.iter().filter(|_| !caller.is_root()));
         let listed = homes.flat_map(|home| home.clusters()).map(|cluster| {
             let dir = cluster.dir();
             Self { state: State::of(&dir), gateway: GatewayPorts::recorded(&dir), cluster }

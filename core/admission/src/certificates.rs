@@ -30,7 +30,7 @@ pub(crate) fn approval(
     }
 }
 
-pub(crate) fn signing(
+pub(crate) fn authorize_signing(
     ctx: &Context,
     attributes: &Attributes<'_>,
     object: &Value,
@@ -97,7 +97,7 @@ fn signer_allows(
     Err(attributes.forbidden(object, &why))
 }
 
-pub(crate) fn subject(
+pub(crate) fn restrict_subject(
     _: &Context,
     attributes: &Attributes<'_>,
     object: &Value,

@@ -118,7 +118,7 @@ struct Outcome {
 
 impl Outcome {
     /// Records a failure, unless the failure policy ignores it. A `Status` is returned at once.
-    fn failed(
+    fn record_failure(
         &mut self,
         invocation: &Invocation<Mutations>,
         failure: Failure,
@@ -163,7 +163,7 @@ impl Mutating {
         for invocation in &invocations {
             let context = (invocation, round);
             let invoked = self.invoke(exchange, attributes, object, context, &mut outcome).await;
-            invoked.or_else(|failure| outcome.failed(invocation, failure))?;
+            invoked.or_else(|failure| outcome.record_failure(invocation, failure))?;
         }
 
         if outcome.patched {
@@ -222,7 +222,7 @@ impl Mutating {
                         trees[0] = tree;
                     }
                     Err(failure) => {
-                        outcome.failed(invocation, failure).map_err(Failure::Status)?;
+                        outcome.record_failure(invocation, failure).map_err(Failure::Status)?;
                     }
                 }
             }

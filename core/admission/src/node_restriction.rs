@@ -85,7 +85,9 @@ pub(crate) fn admit(
     attributes: &Attributes<'_>,
     object: &mut Value,
 ) -> Result<(), Status> {
-    let Some(node) = node_of(attributes.user) else { return bootstrap(ctx, attributes, object) };
+    let Some(node) = node_of(attributes.user) else {
+        return check_bootstrap_request(ctx, attributes, object);
+    };
     if attributes.operation == Operation::Connect {
         return Ok(());
     }
@@ -123,7 +125,11 @@ fn check_renewal(
 }
 
 /// A join token gets no certificate for a Node that is bound to another machine's key.
-fn bootstrap(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+fn check_bootstrap_request(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
     let is_request = attributes.operation == Operation::Create
         && attributes.target() == ("certificates.k8s.io", "certificatesigningrequests", "");
     if !is_request || !attributes.user.in_group("system:bootstrappers") {
@@ -149,17 +155,17 @@ impl Check<'_> {
         require!(!self.node.is_empty(), "could not determine node from user {user:?}");
 
         match self.attributes.target() {
-            ("", "pods", "") => self.pod(),
-            ("", "pods", "status") => self.pod_status(),
-            ("", "pods", "eviction") => self.eviction(),
+            ("", "pods", "") => self.check_pod(),
+            ("", "pods", "status") => self.check_pod_status(),
+            ("", "pods", "eviction") => self.check_eviction(),
             ("", "pods", other) => Err(format!(
                 "unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"
             )
             .into()),
-            ("", "nodes", _) => self.node(),
-            ("", "persistentvolumeclaims", "status") => self.claim_status(),
+            ("", "nodes", _) => self.check_node(),
+            ("", "persistentvolumeclaims", "status") => self.check_claim_status(),
             ("", "persistentvolumeclaims", _) => Err("may only update PVC status".into()),
-            ("", "serviceaccounts", "token") => self.token(),
+            ("", "serviceaccounts", "token") => self.check_token(),
             ("coordination.k8s.io", "leases", _) => self.lease(),
             ("storage.k8s.io", "csinodes", _) => {
                 let message = "can only access CSINode with the same name as the requesting node";
@@ -237,10 +243,10 @@ impl Check<'_> {
     }
 
     /// A kubelet may create mirror Pods and delete its own Pods, but never update a Pod.
-    fn pod(&self) -> Verdict {
+    fn check_pod(&self) -> Verdict {
         let node = self.node;
         match self.attributes.operation {
-            Operation::Create => self.new_pod(),
+            Operation::Create => self.check_new_pod(),
             Operation::Delete => {
                 let is_on_node = text(self.old(), "/spec/nodeName") == node;
                 require!(
@@ -257,7 +263,7 @@ impl Check<'_> {
         }
     }
 
-    fn new_pod(&self) -> Verdict {
+    fn check_new_pod(&self) -> Verdict {
         let node = self.node;
         let pod = self.object;
         require!(
@@ -267,7 +273,7 @@ impl Check<'_> {
 
         let is_on_node = text(pod, "/spec/nodeName") == node;
         require!(is_on_node, "node {node:?} can only create pods with spec.nodeName set to itself");
-        self.owner(&items(&pod["metadata"], "ownerReferences").collect::<Vec<_>>())?;
+        self.check_owner(&items(&pod["metadata"], "ownerReferences").collect::<Vec<_>>())?;
 
         let reference = references::api_object(pod)
             .map_err(|error| format!("error checking mirror pod for API references: {error}"))?;
@@ -280,7 +286,7 @@ impl Check<'_> {
     }
 
     /// Requires a mirror Pod's only owner to be its Node, so that it is deleted with the Node.
-    fn owner(&self, owners: &[&Value]) -> Verdict {
+    fn check_owner(&self, owners: &[&Value]) -> Verdict {
         let node = self.node;
         let [owner] = owners else {
             let which = if owners.is_empty() { "an" } else { "a single" };
@@ -313,7 +319,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn pod_status(&self) -> Verdict {
+    fn check_pod_status(&self) -> Verdict {
         let node = self.node;
         let old = self.old();
         require!(
@@ -338,7 +344,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn eviction(&self) -> Verdict {
+    fn check_eviction(&self) -> Verdict {
         let node = self.node;
         let pod = self.get_pod(self.attributes.name)?;
         let is_on_node = text(&pod, "/spec/nodeName") == node;
@@ -347,7 +353,7 @@ impl Check<'_> {
     }
 
     /// A kubelet may update only the volume expansion fields of a claim's status.
-    fn claim_status(&self) -> Verdict {
+    fn check_claim_status(&self) -> Verdict {
         let old = without_expansion_fields(self.old());
         let new = without_expansion_fields(self.object);
 
@@ -363,7 +369,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn node(&self) -> Verdict {
+    fn check_node(&self) -> Verdict {
         let node = self.node;
         let requested = self.attributes.name;
         let old = self.old();
@@ -407,7 +413,7 @@ impl Check<'_> {
     }
 
     /// A node may request tokens only for its own Pods, and only for their audiences.
-    fn token(&self) -> Verdict {
+    fn check_token(&self) -> Verdict {
         let bound = &self.object["spec"]["boundObjectRef"];
         let name = text(bound, "/name");
         let is_pod = text(bound, "/apiVersion") == "v1" && text(bound, "/kind") == "Pod";
@@ -425,10 +431,10 @@ impl Check<'_> {
             text(&pod, "/spec/nodeName") == self.node,
             "node requested token bound to a pod scheduled on a different node"
         );
-        self.audience(&pod)
+        self.check_audience(&pod)
     }
 
-    fn audience(&self, pod: &Value) -> Verdict {
+    fn check_audience(&self, pod: &Value) -> Verdict {
         let audiences = strings(self.object, "/spec/audiences");
         require!(audiences.len() <= 1, "node may only request 0 or 1 audiences");
         let audience = audiences.into_iter().next().unwrap_or_default();

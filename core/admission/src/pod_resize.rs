@@ -13,10 +13,11 @@ use knarr_apiserver_context_core::{Attributes, Context, Operation};
 use knarr_json_core::{Value, json};
 
 /// Converts a quantity to the number shown in errors.
-type Shown = fn(&Quantity) -> i64;
+type DisplayUnit = fn(&Quantity) -> i64;
 
 /// The resizable resources: CPU in millicores, memory in bytes.
-const SHOWN: [(&str, Shown); 2] = [("cpu", Quantity::milli_value), ("memory", Quantity::value)];
+const SHOWN: [(&str, DisplayUnit); 2] =
+    [("cpu", Quantity::milli_value), ("memory", Quantity::value)];
 
 pub(crate) fn validate(
     ctx: &Context,
@@ -60,7 +61,7 @@ fn exceeded_resources(pod: &Value, node: &Value) -> Vec<String> {
     let mut requests = pod_total(&pod["spec"], Requirement::Requests);
     add(&mut requests, &resource_list(&pod["spec"]["overhead"]));
     let allocatable = resource_list(&node["status"]["allocatable"]);
-    let lacking = |(name, shown): (&str, Shown)| {
+    let lacking = |(name, shown): (&str, DisplayUnit)| {
         let has = allocatable.get(name).cloned().unwrap_or_default();
         let wants = requests.get(name).filter(|wants| **wants > has)?;
         Some(format!("{name}, requested: {}, allocatable: {}", shown(wants), shown(&has)))

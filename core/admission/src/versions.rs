@@ -23,7 +23,7 @@ pub(crate) struct Versions<'a> {
     attributes: &'a Attributes<'a>,
     object: &'a Value,
     /// By `apiVersion`.
-    known: BTreeMap<String, Trees>,
+    converted: BTreeMap<String, Trees>,
 }
 
 impl<'a> Versions<'a> {
@@ -32,7 +32,7 @@ impl<'a> Versions<'a> {
         attributes: &'a Attributes<'a>,
         object: &'a Value,
     ) -> Self {
-        Self { exchange, attributes, object, known: BTreeMap::new() }
+        Self { exchange, attributes, object, converted: BTreeMap::new() }
     }
 
     /// The object and the old object in the version of a kind.
@@ -41,7 +41,7 @@ impl<'a> Versions<'a> {
     /// The conversion webhook fails.
     pub(crate) async fn get(&mut self, kind: &Arc<Kind>) -> Result<Trees, Status> {
         let version = kind.api_version();
-        if let Some(trees) = self.known.get(&version) {
+        if let Some(trees) = self.converted.get(&version) {
             return Ok(trees.clone());
         }
 
@@ -50,7 +50,7 @@ impl<'a> Versions<'a> {
         let trees = [self.object.clone(), old];
         let trees = in_version(self.exchange, self.attributes, (request_kind, kind), trees).await?;
         let trees = Trees::new(trees);
-        self.known.insert(version, trees.clone());
+        self.converted.insert(version, trees.clone());
         Ok(trees)
     }
 }

@@ -69,7 +69,7 @@ pub fn has_pod_level(spec: &Value) -> bool {
 
 /// The Pod-level requests or limits of a spec.
 pub fn pod_level(spec: &Value, requirement: Requirement) -> ResourceList {
-    let mut asked = asked(spec, requirement);
+    let mut asked = container_resources(spec, requirement);
     asked.retain(|name, _| is_pod_level(name));
     asked
 }
@@ -85,7 +85,7 @@ pub fn pod_total(spec: &Value, requirement: Requirement) -> ResourceList {
 
 /// Like [`pod_total`], but ignores Pod-level resources.
 pub fn containers_total(spec: &Value, requirement: Requirement) -> ResourceList {
-    total(spec, requirement, |container| asked(container, requirement))
+    total(spec, requirement, |container| container_resources(container, requirement))
 }
 
 /// Like [`pod_total`] during a resize: a long-running container counts with the maximum of its
@@ -106,15 +106,15 @@ pub fn resized_pod_total(pod: &Value, requirement: Requirement) -> ResourceList 
         let Some(container_status) =
             container_status.filter(|container_status| container_status["resources"].is_object())
         else {
-            return asked(container, requirement);
+            return container_resources(container, requirement);
         };
 
-        let mut maximum = asked(container_status, requirement);
+        let mut maximum = container_resources(container_status, requirement);
         if requirement == Requirement::Requests {
             raise(&mut maximum, &resource_list(&container_status["allocatedResources"]));
         }
         if !is_infeasible {
-            raise(&mut maximum, &asked(container, requirement));
+            raise(&mut maximum, &container_resources(container, requirement));
         }
         maximum
     });
@@ -123,7 +123,7 @@ pub fn resized_pod_total(pod: &Value, requirement: Requirement) -> ResourceList 
     total
 }
 
-fn asked(container: &Value, requirement: Requirement) -> ResourceList {
+fn container_resources(container: &Value, requirement: Requirement) -> ResourceList {
     resource_list(&container["resources"][requirement.field()])
 }
 
@@ -142,7 +142,11 @@ fn total(
     let mut peak = ResourceList::new();
     for container in containers("initContainers") {
         let is_sidecar = container["restartPolicy"] == "Always";
-        let amounts = if is_sidecar { lasting(container) } else { asked(container, requirement) };
+        let amounts = if is_sidecar {
+            lasting(container)
+        } else {
+            container_resources(container, requirement)
+        };
 
         let mut running = sidecars.clone();
         add(&mut running, &amounts);

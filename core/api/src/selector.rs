@@ -99,7 +99,7 @@ impl LabelSelector {
 
         let expressions = selector.get("matchExpressions").and_then(Value::as_array);
         for expression in expressions.into_iter().flatten() {
-            requirements.push(expression_of(expression)?);
+            requirements.push(parse_expression(expression)?);
         }
         Some(Self(requirements))
     }
@@ -171,7 +171,7 @@ impl fmt::Display for LabelSelector {
 }
 
 /// One entry of `matchExpressions` (also of node selectors, which add Gt and Lt).
-fn expression_of(expression: &Value) -> Option<Requirement> {
+fn parse_expression(expression: &Value) -> Option<Requirement> {
     let values = expression.get("values").and_then(Value::as_array).into_iter().flatten();
     let operator = match expression.get("operator")?.as_str()? {
         "In" => Operator::In,

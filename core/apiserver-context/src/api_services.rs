@@ -239,7 +239,7 @@ impl Views {
 
     /// Records an aggregated API server's OpenAPI document. Only its own group
     /// version is used.
-    pub fn described(&mut self, name: &str, mut document: Value) {
+    pub fn record_openapi(&mut self, name: &str, mut document: Value) {
         let Some(current) = self.api_services.0.get(name) else { return };
         filter_paths(&mut document, &format!("/apis/{}/{}/", current.group, current.version));
 

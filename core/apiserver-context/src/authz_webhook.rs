@@ -39,18 +39,18 @@ pub enum Verdict {
 
 /// The webhook authorization checks of one call, and their results.
 #[derive(Clone, Debug, Default)]
-pub struct Verdicts(Arc<Mutex<Asked>>);
+pub struct Verdicts(Arc<Mutex<WebhookReviews>>);
 
 #[derive(Debug, Default)]
-struct Asked {
-    known: BTreeMap<Question, Verdict>,
-    open: Vec<Question>,
+struct WebhookReviews {
+    answered: BTreeMap<Question, Verdict>,
+    pending: Vec<Question>,
 }
 
 impl Verdicts {
     pub(crate) fn of(&self, webhook: &Webhook, user: &User, request: &Attributes) -> Verdict {
         let spec = spec(user, request);
-        match webhook.is_asked(&spec).map_err(|error| alloc::format!("{error}")) {
+        match webhook.matches_conditions(&spec).map_err(|error| alloc::format!("{error}")) {
             Ok(true) => {}
             Ok(false) => return Verdict::NoOpinion(String::new()),
             Err(error) if webhook.denies_on_failure => return Verdict::Deny(error),
@@ -58,7 +58,7 @@ impl Verdicts {
         }
 
         let question = Question { webhook: webhook.name.clone(), spec: spec.to_string() };
-        let Asked { known: answered, open: pending } = &mut *self.0.lock();
+        let WebhookReviews { answered, pending } = &mut *self.0.lock();
         if let Some(verdict) = answered.get(&question) {
             return verdict.clone();
         }
@@ -70,15 +70,15 @@ impl Verdicts {
     /// Fails while a webhook's decision is still pending.
     pub fn settled(&self) -> Result<(), Status> {
         let why = "an authorizer has not been called yet";
-        if self.0.lock().open.is_empty() { Ok(()) } else { Err(Status::internal(why)) }
+        if self.0.lock().pending.is_empty() { Ok(()) } else { Err(Status::internal(why)) }
     }
 
     pub(crate) fn take_open(&self) -> Vec<Question> {
-        mem::take(&mut self.0.lock().open)
+        mem::take(&mut self.0.lock().pending)
     }
 
     pub(crate) fn learn(&self, answers: impl Iterator<Item = (Question, Verdict)>) {
-        self.0.lock().known.extend(answers);
+        self.0.lock().answered.extend(answers);
     }
 }
 

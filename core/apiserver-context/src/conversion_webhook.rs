@@ -62,7 +62,7 @@ pub(crate) async fn convert(
     let request = config.request_to(config.url(), &ctx, TIMEOUT, &review);
 
     let response = post(exchange, [request].into()).await.pop().unwrap_or(Ok(Value::Null));
-    let response = response.and_then(|response| Ok(converted(response, &review)?));
+    let response = response.and_then(|response| Ok(extract_converted_objects(response, &review)?));
     let converted = response.map_err(|error| failed(format!("failed: {error}")))?;
 
     if converted.len() != objects.len() {
@@ -82,7 +82,7 @@ pub(crate) async fn convert(
 }
 
 /// Extracts the converted objects from a ConversionReview response.
-fn converted(mut answer: Value, review: &Value) -> Result<Vec<Value>, String> {
+fn extract_converted_objects(mut answer: Value, review: &Value) -> Result<Vec<Value>, String> {
     let api_version = text(&answer, "/apiVersion");
     let kind = text(&answer, "/kind");
     // Upstream does not apply these checks to v1beta1 responses.

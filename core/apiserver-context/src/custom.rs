@@ -28,7 +28,7 @@ const DEFINITIONS: GroupResource<'_> =
     GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" };
 
 /// A stored object after local conversion.
-enum Found {
+enum LocalConversion {
     Served(Bytes),
     /// To be converted by a webhook.
     InOtherVersion(Value),
@@ -60,7 +60,7 @@ fn encode(kind: &Kind, api_version: &str, object: &Value) -> Bytes {
     knarr_schema_core::encode(&kind.kind, api_version, object).into()
 }
 
-fn find(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Found {
+fn find(schema: &Schema, kind: &Kind, kv: &KeyValue) -> LocalConversion {
     let served_version = kind.api_version();
     let head = format!("{{\"kind\":\"{}\",\"apiVersion\":\"{served_version}\",", kind.kind);
     let is_served_version = kv.value.starts_with(head.as_bytes());
@@ -90,7 +90,7 @@ pub(crate) fn shown(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
 }
 
 /// Converts stored objects to their served version.
-pub async fn served(
+pub async fn convert_to_served(
     exchange: &Exchange,
     ctx: &Context,
     kind: &Kind,
@@ -125,7 +125,7 @@ pub async fn live(
 ) -> Result<Option<KeyValue>, Status> {
     match found.cloned() {
         Some(kv) if kind.custom => {
-            Ok(served(exchange, &exchange.context(), kind, [kv].into()).await?.pop())
+            Ok(convert_to_served(exchange, &exchange.context(), kind, [kv].into()).await?.pop())
         }
         found => Ok(found),
     }
@@ -138,7 +138,7 @@ pub(crate) async fn trees(
     mut found: Vec<KeyValue>,
 ) -> Result<Vec<Value>, Status> {
     if kind.custom {
-        found = served(exchange, &exchange.context(), kind, found).await?;
+        found = convert_to_served(exchange, &exchange.context(), kind, found).await?;
     }
     found.iter().map(|kv| tree_at(kind, kv)).collect()
 }
@@ -180,7 +180,7 @@ pub async fn store(
 
     let kv =
         KeyValue { value: stored.clone(), mod_revision: Revision(u64::MAX), ..empty_key_value() };
-    let read_back = served(exchange, &ctx, kind, [kv].into()).await?;
+    let read_back = convert_to_served(exchange, &ctx, kind, [kv].into()).await?;
     Ok(read_back.into_iter().next().map(|kv| kv.value))
 }
 
@@ -208,7 +208,7 @@ pub async fn watched(
     // The CRD may have changed since the watch began.
     let Kind { group, version, plural, .. } = &*kind;
     let kind = ctx.catalog().resource(group, version, plural).ok_or_else(Status::no_such_path)?;
-    served(&exchange, &ctx, kind, found).await
+    convert_to_served(&exchange, &ctx, kind, found).await
 }
 
 /// A compare that fails the write of a custom object if its CRD has changed since the request

@@ -237,17 +237,21 @@ impl Question<'_> {
             ("", "serviceaccounts") => self.token(sub),
             ("coordination.k8s.io", "leases") => {
                 let reason = "can only get, create, update, patch, or delete a node lease";
-                self.own_verb(reason)?;
+                self.require_object_verb(reason)?;
                 let reason = format!("can only access leases in the {LEASES:?} system namespace");
                 allow_if(request.namespace == LEASES, &reason)?;
-                self.own_name(
+                self.require_node_name(
                     "can only access node lease with the same name as the requesting node",
                 )
             }
             ("storage.k8s.io", "csinodes") => {
-                self.own_verb("can only get, create, update, patch, or delete a CSINode")?;
+                self.require_object_verb(
+                    "can only get, create, update, patch, or delete a CSINode",
+                )?;
                 allow_if(sub.is_empty(), "cannot authorize CSINode subresources")?;
-                self.own_name("can only access CSINode with the same name as the requesting node")
+                self.require_node_name(
+                    "can only access CSINode with the same name as the requesting node",
+                )
             }
             ("resource.k8s.io", "resourceslices") => self.resource_slice(sub),
             ("", "nodes") => self.node(sub),
@@ -361,14 +365,14 @@ impl Question<'_> {
         self.related(self.refers(Target::ServiceAccount))
     }
 
-    fn own_verb(&self, why: &str) -> Verdict {
+    fn require_object_verb(&self, why: &str) -> Verdict {
         let verbs = ["get", "create", "update", "patch", "delete"];
         allow_if(verbs.contains(&self.wanted.verb.as_str()), why)
     }
 
     /// Allows access to the object named after the node. A create has no name yet, so
     /// NodeRestriction checks it.
-    fn own_name(&self, why: &str) -> Verdict {
+    fn require_node_name(&self, why: &str) -> Verdict {
         allow_if(self.wanted.verb == "create" || self.wanted.name == self.node, why)
     }
 

@@ -259,7 +259,7 @@ struct Binding {
 
 impl Binding {
     /// The namespace in which to look up the role: the binding's, or none for a ClusterRole.
-    fn home<'a>(&self, scope: &'a str) -> &'a str {
+    fn role_namespace<'a>(&self, scope: &'a str) -> &'a str {
         if self.cluster_role { "" } else { scope }
     }
 }
@@ -286,7 +286,7 @@ impl Subject {
         })
     }
 
-    fn is(&self, user: &User) -> bool {
+    fn matches(&self, user: &User) -> bool {
         match self {
             Self::User(name) => *name == user.name,
             Self::Group(group) => user.in_group(group),
@@ -338,7 +338,7 @@ impl Rbac {
     pub fn grant(&self, user: &User, request: &Attributes) -> Option<String> {
         let mut bindings = self.bindings_of(user, &request.namespace);
         let (key, binding) = bindings.find(|((scope, _), binding)| {
-            let rules = self.role(binding.home(scope), &binding.role);
+            let rules = self.role(binding.role_namespace(scope), &binding.role);
             rules.into_iter().flatten().any(|rule| rule.allows(request))
         })?;
 
@@ -348,7 +348,7 @@ impl Rbac {
             scope => ("RoleBinding", format!("{name}/{scope}")),
         };
         let role = if binding.cluster_role { "ClusterRole" } else { "Role" };
-        let subject = match binding.subjects.iter().find(|subject| subject.is(user))? {
+        let subject = match binding.subjects.iter().find(|subject| subject.matches(user))? {
             Subject::User(name) => format!("User {name:?}"),
             Subject::Group(name) => format!("Group {name:?}"),
             Subject::ServiceAccount(namespace, name) => {
@@ -364,7 +364,7 @@ impl Rbac {
         let missing = bindings.filter_map(|((scope, _), binding)| {
             let kind = if binding.cluster_role { "clusterrole" } else { "role" };
             let name = &binding.role;
-            let found = self.role(binding.home(scope), name).is_some();
+            let found = self.role(binding.role_namespace(scope), name).is_some();
             (!found).then(|| format!("{kind}.{GROUP} {name:?} not found"))
         });
         match &missing.collect::<Vec<_>>()[..] {
@@ -381,7 +381,7 @@ impl Rbac {
         namespace: &'a str,
     ) -> impl Iterator<Item = &'a Rule> {
         self.bindings_of(user, namespace).flat_map(|((scope, _), binding)| {
-            self.role(binding.home(scope), &binding.role).into_iter().flatten()
+            self.role(binding.role_namespace(scope), &binding.role).into_iter().flatten()
         })
     }
 
@@ -398,9 +398,9 @@ impl Rbac {
 
         // ClusterRoleBindings have the empty scope, and apply in every namespace.
         let scopes = [""].into_iter().chain((!namespace.is_empty()).then_some(namespace));
-        scopes
-            .flat_map(in_scope)
-            .filter(move |(_, binding)| binding.subjects.iter().any(|subject| subject.is(user)))
+        scopes.flat_map(in_scope).filter(move |(_, binding)| {
+            binding.subjects.iter().any(|subject| subject.matches(user))
+        })
     }
 }
 

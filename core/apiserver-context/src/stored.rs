@@ -44,7 +44,7 @@ pub fn readable(kind: &Kind, kv: &KeyValue) -> Result<(), Status> {
     if kind.custom || has_known_version(kind, &kv.value) {
         return Ok(());
     }
-    let why = Read::of(&kv.value).map_or_else(|why| why, |read| read.unknown());
+    let why = DecodedValue::of(&kv.value).map_or_else(|why| why, |read| read.unknown());
     Err(Status::internal(format!("failed to decode key {:?}: {why}", key())))
 }
 
@@ -118,7 +118,7 @@ pub fn canonical(
     value: &[u8],
     allocations: fn(&Kind, &Value) -> Vec<(String, Bytes)>,
 ) -> Result<Stored, Unreadable> {
-    let decoded = Read::of(value)?.upgraded()?;
+    let decoded = DecodedValue::of(value)?.upgraded()?;
     let Some(kind) = catalog.kind(&decoded.api_version, &decoded.kind) else {
         return decoded.custom(catalog, key);
     };
@@ -155,7 +155,7 @@ pub fn encode(kind: &Kind, tree: &mut Value) -> Bytes {
 }
 
 /// A stored value with its declared type.
-struct Read<'a> {
+struct DecodedValue<'a> {
     api_version: String,
     kind: String,
     body: Body<'a>,
@@ -166,7 +166,7 @@ enum Body<'a> {
     Json(Value),
 }
 
-impl<'a> Read<'a> {
+impl<'a> DecodedValue<'a> {
     fn of(value: &'a [u8]) -> Result<Self, Unreadable> {
         if let Some(rest) = value.strip_prefix(ENCRYPTED) {
             let provider = rest.split(|byte| *byte == b':').next().unwrap_or_default();

@@ -34,7 +34,7 @@ pub(crate) fn authorized(
 }
 
 /// Records the request body: objects decoded, patches as sent.
-pub(crate) fn sent(ctx: &Context, info: &RequestInfo, body: &[u8]) {
+pub(crate) fn record_request(ctx: &Context, info: &RequestInfo, body: &[u8]) {
     if info.verb == "patch" {
         ctx.audit
             .note(Level::Request, |record| record.request_patch(serde_json::from_slice(body).ok()));
@@ -74,7 +74,7 @@ pub(crate) fn request_object(ctx: &Context, object: impl FnOnce() -> Option<Valu
 }
 
 /// Records the response.
-pub(crate) fn answered(ctx: &Context, response: &Response) {
+pub(crate) fn record_response(ctx: &Context, response: &Response) {
     let Body::Chunks(chunks) = &response.body else { return };
     let size: usize = chunks.iter().map(Bytes::len).sum();
     let body = || serde_json::from_slice::<Value>(&response.bytes()?).ok();

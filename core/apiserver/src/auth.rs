@@ -52,8 +52,8 @@ pub(crate) fn authenticate(ctx: &Context, credential: &Credential) -> Result<Use
             Ok(User { uid: uid.clone(), ..User::new(name, &groups) })
         }
         Credential::Invalid => Err(unauthorized()),
-        Credential::ServiceAccount(claims) => service_account(ctx, claims),
-        Credential::Token(token) => bootstrap_token(ctx, token),
+        Credential::ServiceAccount(claims) => authenticate_service_account(ctx, claims),
+        Credential::Token(token) => authenticate_bootstrap_token(ctx, token),
     }
 }
 
@@ -66,7 +66,7 @@ fn unauthorized() -> Status {
 }
 
 /// Checks that a token's service account and bound objects still exist.
-fn service_account(ctx: &Context, claims: &Claims) -> Result<User, Status> {
+fn authenticate_service_account(ctx: &Context, claims: &Claims) -> Result<User, Status> {
     let token_namespace = claims.namespace.as_str();
     let account = Some((claims.name.clone(), claims.uid.clone()));
     // A Pod-bound token stays valid if the Pod's node is deleted.
@@ -145,7 +145,7 @@ fn holds_token(ctx: &Context, namespace: &str, (name, digest): &(String, [u8; 32
 }
 
 /// A bootstrap token: a Secret `bootstrap-token-ID` in kube-system that is not expired.
-fn bootstrap_token(ctx: &Context, token: &str) -> Result<User, Status> {
+fn authenticate_bootstrap_token(ctx: &Context, token: &str) -> Result<User, Status> {
     let (id, secret) = token.split_once('.').ok_or_else(unauthorized)?;
     let is_alphanumeric = |word: &str, length: usize| {
         word.len() == length && word.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())

@@ -33,14 +33,14 @@ pub(crate) async fn serve(
     user: &User,
 ) -> Result<Option<Response>, Status> {
     let admit_connect = || review(exchange, info, kind, user, streams::connect_options(info));
-    let body = || body(exchange, request, info, kind, user);
+    let body = || read_admitted_body(exchange, request, info, kind, user);
 
     let response = match (info.group.as_str(), info.resource.as_str(), info.subresource.as_str()) {
         ("authorization.k8s.io", "selfsubjectrulesreviews", _) => {
-            reviews::rules(&exchange.context(), body().await?, user)?
+            reviews::review_rules(&exchange.context(), body().await?, user)?
         }
         ("authorization.k8s.io", ..) => {
-            reviews::access(&exchange.context(), info, body().await?, user)?
+            reviews::review_access(&exchange.context(), info, body().await?, user)?
         }
         ("authentication.k8s.io", "selfsubjectreviews", _) => {
             let mut review = body().await?;
@@ -109,7 +109,7 @@ async fn review(
 }
 
 /// The object in the request's body, admitted.
-async fn body(
+async fn read_admitted_body(
     exchange: &Exchange,
     request: &Request,
     info: &RequestInfo,
@@ -119,7 +119,7 @@ async fn body(
     let body = exchange.body(request).await?;
     let object = serde_json::from_slice(&body.json)
         .map_err(|error| Status::bad_request(format!("{error}")))?;
-    let object = typed(object, kind, &info.subresource)?;
+    let object = set_type_meta(object, kind, &info.subresource)?;
     check_types(&exchange.context(), &object, &body.json)?;
 
     audit::request_object(&exchange.context(), || Some(object.clone()));
@@ -138,7 +138,7 @@ fn check_types(ctx: &Context, object: &Value, body: &[u8]) -> Result<(), Status>
 }
 
 /// Sets `kind` and `apiVersion`, which the response repeats.
-fn typed(mut tree: Value, kind: &Kind, subresource: &str) -> Result<Value, Status> {
+fn set_type_meta(mut tree: Value, kind: &Kind, subresource: &str) -> Result<Value, Status> {
     if !tree.is_object() {
         return Err(Status::bad_request("the body is not an object"));
     }
@@ -196,7 +196,7 @@ async fn bind(
 }
 
 /// The Pod after the binding is applied.
-pub(crate) fn bound(
+pub(crate) fn apply_binding(
     kind: &Kind,
     pod: &Value,
     binding: &Value,

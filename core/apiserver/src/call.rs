@@ -33,20 +33,20 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
     let mut is_unauthenticated = true;
 
     let answer = async {
-        let (info, user) = authenticated(&exchange, &request).await?;
+        let (info, user) = authenticate_request(&exchange, &request).await?;
         is_unauthenticated = auth::is_anonymous(&user);
-        let user = impersonated(&exchange, &request, &info, user).await?;
+        let user = resolve_impersonation(&exchange, &request, &info, user).await?;
         labels = RequestLabels::of(&request, &info);
 
         let seated;
-        (flow, seated) = flow::seat(&exchange, &info, &user).await;
+        (flow, seated) = flow::acquire_seats(&exchange, &info, &user).await;
         if let Err(refusal) = seated {
             return Ok(refusal);
         }
 
         // An attempt may need webhook verdicts that it lacks; it is repeated once they are in.
         for _ in 0..MAX_ROUNDS {
-            let answer = authorized(&exchange, &request, info.clone(), &user).await;
+            let answer = authorize_and_dispatch(&exchange, &request, info.clone(), &user).await;
             if !exchange.resolve_verdicts().await {
                 return answer;
             }
@@ -60,12 +60,12 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
     (response.flow, response.labels) = (flow, labels);
     response.is_unauthenticated = is_unauthenticated;
 
-    audit::answered(&exchange.context(), &response);
+    audit::record_response(&exchange.context(), &response);
     response
 }
 
 /// Parses and authenticates a request.
-async fn authenticated(
+async fn authenticate_request(
     exchange: &Exchange,
     request: &Request,
 ) -> Result<(RequestInfo, User), Status> {
@@ -80,7 +80,7 @@ async fn authenticated(
 }
 
 /// The impersonated user, or the authenticated one if the request does not impersonate.
-async fn impersonated(
+async fn resolve_impersonation(
     exchange: &Exchange,
     request: &Request,
     info: &RequestInfo,
@@ -99,7 +99,7 @@ async fn impersonated(
 }
 
 /// Authorizes a request and dispatches it.
-async fn authorized(
+async fn authorize_and_dispatch(
     exchange: &Exchange,
     request: &Request,
     info: RequestInfo,
@@ -160,10 +160,12 @@ async fn dispatch(
         return Ok(response);
     }
     let answer = match info.verb {
-        "get" | "watch" => match past::prepared(exchange, exchange.context(), &info, &kind).await {
-            Ok((ctx, kind)) => read::serve(exchange, &ctx, request, &info, &kind).await,
-            Err(status) => Err(status),
-        },
+        "get" | "watch" => {
+            match past::prepare_read(exchange, exchange.context(), &info, &kind).await {
+                Ok((ctx, kind)) => read::serve(exchange, &ctx, request, &info, &kind).await,
+                Err(status) => Err(status),
+            }
+        }
         "list" => past::list(exchange, request, &info, &kind, user).await,
         _ => write::serve(exchange, request, &info, user).await,
     };

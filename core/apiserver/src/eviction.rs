@@ -53,7 +53,7 @@ pub(crate) fn charge_budget(ctx: &Context, pod: &Value) -> Result<Option<Charge>
         return Ok(None);
     }
     let name = key_of(kind, &kv.key).name;
-    allow(kind, &name, &budget)?;
+    check_disruption_allowed(kind, &name, &budget)?;
 
     record_disruption(&mut budget, text(pod, "/metadata/name"), ctx.now);
     let value = stored::encode(kind, &mut budget);
@@ -73,7 +73,7 @@ fn lets_unhealthy_go(budget: &Value) -> bool {
         || healthy >= desired && desired > 0
 }
 
-fn allow(kind: &Kind, name: &str, budget: &Value) -> Result<(), Status> {
+fn check_disruption_allowed(kind: &Kind, name: &str, budget: &Value) -> Result<(), Status> {
     let generation = budget["metadata"]["generation"].as_i64().unwrap_or(0);
     if number(budget, "observedGeneration") < generation {
         let message =

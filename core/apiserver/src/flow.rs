@@ -32,7 +32,7 @@ pub(crate) fn is_session(info: &RequestInfo) -> bool {
 }
 
 /// Acquires the request's seats, or returns the rejection.
-pub(crate) async fn seat(
+pub(crate) async fn acquire_seats(
     exchange: &Exchange,
     info: &RequestInfo,
     user: &User,

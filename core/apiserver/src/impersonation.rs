@@ -43,7 +43,7 @@ const MODES: [Mode; 5] =
     [Mode::AssociatedNode, Mode::ArbitraryNode, Mode::ServiceAccount, Mode::UserInfo, Mode::Legacy];
 
 /// The user in a request's impersonation headers; `None` if there are none.
-fn wanted(headers: &[(String, String)]) -> Result<Option<User>, Status> {
+fn requested_user(headers: &[(String, String)]) -> Result<Option<User>, Status> {
     let mut user = User::default();
     for (name, value) in headers {
         match name.as_str() {
@@ -102,12 +102,12 @@ pub(crate) fn impersonate(
     headers: &[(String, String)],
     request: &Attributes,
 ) -> Result<Option<User>, Status> {
-    let Some(wanted) = wanted(headers)? else { return Ok(None) };
+    let Some(wanted) = requested_user(headers)? else { return Ok(None) };
 
     let mut refusal = None;
-    for mode in MODES.into_iter().filter(|mode| mode.fits(&wanted, requestor)) {
+    for mode in MODES.into_iter().filter(|mode| mode.applies_to(&wanted, requestor)) {
         let check = Check { ctx, requestor, mode };
-        match check.on_request(request).and_then(|()| check.user(&wanted)) {
+        match check.on_request(request).and_then(|()| check.check_user(&wanted)) {
             Ok(user) => {
                 audit::impersonated(ctx, &user, &check.attributes("", "").verb);
                 return Ok(Some(user));
@@ -141,7 +141,7 @@ impl Mode {
     }
 
     /// Whether this mode applies to the user to impersonate.
-    fn fits(self, wanted: &User, requestor: &User) -> bool {
+    fn applies_to(self, wanted: &User, requestor: &User) -> bool {
         let User { name, uid, groups, extra } = wanted;
         let has_only_name = uid.is_empty() && groups.is_empty() && extra.is_empty();
         let own_node = requestor.extra.get(NODE).and_then(|nodes| match &nodes[..] {
@@ -203,14 +203,14 @@ impl Check<'_> {
     }
 
     /// Checks each attribute of the wanted user, and returns that user.
-    fn user(&self, wanted: &User) -> Result<User, Status> {
+    fn check_user(&self, wanted: &User) -> Result<User, Status> {
         let mut user = wanted.clone();
-        self.name(&mut user)?;
+        self.check_name(&mut user)?;
         if !wanted.uid.is_empty() {
             self.allowed(&self.attributes("uids", &wanted.uid))?;
         }
-        self.groups(&wanted.groups)?;
-        self.extra(&wanted.extra)?;
+        self.check_groups(&wanted.groups)?;
+        self.check_extra(&wanted.extra)?;
 
         let group = match user.name.as_str() {
             "system:anonymous" => UNAUTHENTICATED,
@@ -224,7 +224,7 @@ impl Check<'_> {
     }
 
     /// Checks the name. Nodes and service accounts get their own groups.
-    fn name(&self, user: &mut User) -> Result<(), Status> {
+    fn check_name(&self, user: &mut User) -> Result<(), Status> {
         let mut request = self.attributes("users", &user.name);
         if let Some(node) = node(&user.name).filter(|_| self.constrained()) {
             let is_associated = self.mode == Mode::AssociatedNode;
@@ -242,7 +242,7 @@ impl Check<'_> {
         self.allowed(&request)
     }
 
-    fn groups(&self, groups: &[String]) -> Result<(), Status> {
+    fn check_groups(&self, groups: &[String]) -> Result<(), Status> {
         if self.constrained() {
             let refuse = |name: &str, reason: &str| {
                 Err(self.attributes("groups", name).forbidden(self.requestor, reason))
@@ -264,7 +264,7 @@ impl Check<'_> {
         groups.iter().try_for_each(|group| self.allowed(&self.attributes("groups", group)))
     }
 
-    fn extra(&self, extra: &BTreeMap<String, Vec<String>>) -> Result<(), Status> {
+    fn check_extra(&self, extra: &BTreeMap<String, Vec<String>>) -> Result<(), Status> {
         let check_value = |key: &str, value: &str| {
             self.allowed(&self.attributes(&format!("userextras/{key}"), value))
         };

@@ -246,7 +246,7 @@ impl ManagedFields<'_> {
             }
             applied => applied,
         };
-        applied.map_err(refused)
+        applied.map_err(refusal_status)
     }
 
     /// Copies the managed fields of a subresource's body to the object.
@@ -275,7 +275,7 @@ pub(crate) fn take(object: &mut Value) -> Option<Value> {
     remove(object, &MANAGED_FIELDS)
 }
 
-fn refused(refusal: Refusal) -> Status {
+fn refusal_status(refusal: Refusal) -> Status {
     let message = refusal.message();
     match refusal {
         Refusal::BadRequest(_) => Status::bad_request(message),

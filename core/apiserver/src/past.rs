@@ -93,7 +93,7 @@ pub(crate) async fn list(
         }
 
         if revision >= snapshot.oldest_readable() {
-            let (ctx, kind) = prepared(exchange, ctx, info, kind).await?;
+            let (ctx, kind) = prepare_read(exchange, ctx, info, kind).await?;
             match read::serve(exchange, &ctx, request, info, &kind).await {
                 // The revision left memory during the read.
                 Err(status) if status.code == 410 && revision < snapshot.oldest_readable() => {}
@@ -196,7 +196,7 @@ impl Lookup<'_> {
         let ctx = self.exchange.context();
         let now = self.time(&found).unwrap_or(ctx.now);
         let ctx = Context { now, snapshot: found.into_snapshot(), ..ctx };
-        prepared(self.exchange, ctx, self.info, self.kind).await
+        prepare_read(self.exchange, ctx, self.info, self.kind).await
     }
 }
 
@@ -205,7 +205,7 @@ fn only_reads(why: &str) -> Status {
 }
 
 /// The state for a read. For a kind with a conversion webhook, its objects are converted first.
-pub(crate) async fn prepared(
+pub(crate) async fn prepare_read(
     exchange: &Exchange,
     ctx: Context,
     info: &RequestInfo,
@@ -226,7 +226,7 @@ pub(crate) async fn prepared(
 
     let pieces: Result<Vec<_>, _> = ctx.snapshot.pieces(&range, revision).collect();
     let stored = pieces.map_err(|error| read::gone(&error, info))?.concat();
-    let kvs = custom::served(exchange, &ctx, kind, stored).await?;
+    let kvs = custom::convert_to_served(exchange, &ctx, kind, stored).await?;
     let ctx = Context { snapshot: PastRange { revision, time: None, kvs }.into_snapshot(), ..ctx };
 
     // All objects are converted now.

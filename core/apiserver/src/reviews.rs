@@ -19,7 +19,7 @@ use knarr_strategies_core::validate_review;
 use crate::response::Response;
 
 /// Serves SubjectAccessReview and its Self and Local variants.
-pub(crate) fn access(
+pub(crate) fn review_access(
     ctx: &Context,
     info: &RequestInfo,
     mut review: Value,
@@ -29,7 +29,7 @@ pub(crate) fn access(
     if ![namespace, &info.object.namespace].contains(&"") && namespace != info.object.namespace {
         return Err(Status::bad_request(OTHER_NAMESPACE));
     }
-    let causes = faults(info, &review);
+    let causes = validate_access_review(info, &review);
     if !causes.is_empty() {
         // Upstream omits the kind here.
         return Err(Status::invalid_options(".authorization.k8s.io", &causes));
@@ -52,7 +52,7 @@ pub(crate) fn access(
     Ok(Response::json(201, &review))
 }
 
-fn faults(info: &RequestInfo, review: &Value) -> Vec<Cause> {
+fn validate_access_review(info: &RequestInfo, review: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
     let spec = &review["spec"];
     let [resource, path] = ["resourceAttributes", "nonResourceAttributes"].map(|name| &spec[name]);
@@ -175,7 +175,11 @@ fn subject(spec: &Value) -> User {
 }
 
 /// SelfSubjectRulesReview.
-pub(crate) fn rules(ctx: &Context, mut review: Value, user: &User) -> Result<Response, Status> {
+pub(crate) fn review_rules(
+    ctx: &Context,
+    mut review: Value,
+    user: &User,
+) -> Result<Response, Status> {
     let namespace = text(&review, "/spec/namespace").to_owned();
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));

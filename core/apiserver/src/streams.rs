@@ -36,7 +36,7 @@ pub(crate) fn log(
     info: &RequestInfo,
     query: &str,
 ) -> Result<Response, Status> {
-    let causes = wrong_log_options(&info.query)?;
+    let causes = validate_log_options(&info.query)?;
     if !causes.is_empty() {
         return Err(Status::invalid_options("PodLogOptions", &causes));
     }
@@ -55,7 +55,7 @@ pub(crate) fn log(
 }
 
 /// Validates PodLogOptions.
-fn wrong_log_options(query: &Query) -> Result<Vec<Cause>, Status> {
+fn validate_log_options(query: &Query) -> Result<Vec<Cause>, Status> {
     let numbers = [
         ("tailLines", 0, "must be greater than or equal to 0"),
         ("limitBytes", 1, "must be greater than 0"),
@@ -170,7 +170,7 @@ pub(crate) fn proxy(
         return Ok(Response::moved_permanently(format!("{}/{query}", request.path)));
     }
 
-    let wanted = Wanted::parse(&info.object.name).ok_or_else(|| {
+    let wanted = ProxyTargetName::parse(&info.object.name).ok_or_else(|| {
         let singular = kind.singular.as_str();
         Status::bad_request(format!("invalid {singular} request {:?}", info.object.name))
     })?;
@@ -216,13 +216,13 @@ fn proxy_suffix(path: &str) -> &str {
 }
 
 /// A proxy target: `NAME`, `NAME:PORT` or `SCHEME:NAME:PORT`.
-struct Wanted<'a> {
+struct ProxyTargetName<'a> {
     scheme: &'a str,
     name: &'a str,
     port: &'a str,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> ProxyTargetName<'a> {
     fn parse(id: &'a str) -> Option<Self> {
         let (scheme, name, port) = match id.split(':').collect::<Vec<_>>()[..] {
             [name] => ("", name, ""),

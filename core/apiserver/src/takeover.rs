@@ -62,7 +62,7 @@ impl Takeover {
     }
 
     /// Imports one key.
-    pub fn take(&mut self, kv: &KeyValue) {
+    pub fn import_key(&mut self, kv: &KeyValue) {
         let name = String::from_utf8_lossy(&kv.key);
         let Some(rest) = name.strip_prefix(&self.prefix) else {
             return self.count_skipped("keys outside of the prefix");

@@ -44,14 +44,14 @@ pub(crate) async fn serve(
     info: &RequestInfo,
     mut request: Value,
 ) -> Result<Response, Status> {
-    let (claims, audiences, seconds) = wanted(&exchange.context(), info, &mut request)?;
+    let (claims, audiences, seconds) = prepare_token(&exchange.context(), info, &mut request)?;
     let token = exchange.sign_token(claims, audiences, seconds).await;
     set(&mut request, &["status", "token"], token.into());
     Ok(Response::json(201, &request))
 }
 
 /// The claims, audiences and lifetime to sign. Also fills in the rest of the response.
-fn wanted(
+fn prepare_token(
     ctx: &Context,
     info: &RequestInfo,
     request: &mut Value,

@@ -34,7 +34,7 @@ pub enum WatchStart {
 
 /// A watch event, before encoding.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ObservedEvent {
     /// The event type.
     pub event: EventType,
     /// The served form of the object, without resourceVersion. For a deletion, its last state.
@@ -43,7 +43,7 @@ pub struct Seen {
     pub revision: Revision,
 }
 
-impl Seen {
+impl ObservedEvent {
     fn new(event: EventType, value: Bytes, revision: Revision) -> Self {
         Self { event, value, revision }
     }
@@ -136,9 +136,10 @@ impl WatchSpec {
 
     /// The initial ADDED events, filtered by the selectors. Custom resources must be in served form
     /// ([`Call::served`](crate::Call::served)).
-    pub fn select(&self, found: Vec<KeyValue>) -> Vec<Seen> {
-        let seen =
-            |kv: &KeyValue| Some(Seen::new(EventType::Added, self.selected(kv)?, kv.mod_revision));
+    pub fn select(&self, found: Vec<KeyValue>) -> Vec<ObservedEvent> {
+        let seen = |kv: &KeyValue| {
+            Some(ObservedEvent::new(EventType::Added, self.selected(kv)?, kv.mod_revision))
+        };
         found.iter().filter_map(seen).collect()
     }
 
@@ -189,14 +190,22 @@ impl WatchSpec {
 
     /// Maps a change to a watch event; `None` if the selector excludes it. An object that stops
     /// matching is reported as deleted. `decode` is [`WatchSpec::decode`], or a cache of it.
-    pub fn see(&self, event: &Event, decode: impl Fn(&Bytes) -> Arc<Selectable>) -> Option<Seen> {
+    pub fn see(
+        &self,
+        event: &Event,
+        decode: impl Fn(&Bytes) -> Arc<Selectable>,
+    ) -> Option<ObservedEvent> {
         if self.filter.is_empty() {
             let (kind, kv) = match (&event.old, &event.new) {
                 (Some(_), Some(new)) => (EventType::Modified, new),
                 (None, Some(new)) => (EventType::Added, new),
                 (old, None) => (EventType::Deleted, old.as_ref()?),
             };
-            return Some(Seen::new(kind, served_builtin(&self.kind, &kv.value), event.revision));
+            return Some(ObservedEvent::new(
+                kind,
+                served_builtin(&self.kind, &kv.value),
+                event.revision,
+            ));
         }
 
         let selected = |kv: &Option<KeyValue>| {
@@ -210,7 +219,7 @@ impl WatchSpec {
             (Some(old), None) => (EventType::Deleted, old),
             (None, None) => return None,
         };
-        Some(Seen::new(kind, value, event.revision))
+        Some(ObservedEvent::new(kind, value, event.revision))
     }
 
     /// Whether events hold the whole object, and not a table or its metadata.
@@ -219,7 +228,7 @@ impl WatchSpec {
     }
 
     /// Encodes an event for the wire.
-    pub fn encode(&self, seen: &Seen, now: Timestamp, out: &mut Vec<Bytes>) {
+    pub fn encode(&self, seen: &ObservedEvent, now: Timestamp, out: &mut Vec<Bytes>) {
         let what = seen.event.name();
         let value = &seen.value;
         out.push(format!("{{\"type\":\"{what}\",\"object\":").into());

@@ -63,7 +63,7 @@ pub(crate) enum Operation {
 }
 
 /// The planned write of one object, ready to commit.
-struct Decided {
+struct WritePlan {
     /// The value to store; `None` deletes the key.
     stored: Option<Bytes>,
     /// The response body, without the revision.
@@ -85,7 +85,7 @@ pub(crate) async fn serve(
     }
 
     let body = exchange.body(request).await?;
-    audit::sent(&exchange.context(), info, &body.json);
+    audit::record_request(&exchange.context(), info, &body.json);
 
     let write = Write::new(&exchange.context(), request, &body, info, user)?;
     match (info.verb, &write.operation) {
@@ -233,7 +233,8 @@ impl Write {
         info: &RequestInfo,
     ) -> Result<Response, Status> {
         let mut items = Vec::<Value>::new();
-        let (ctx, kind) = past::prepared(exchange, exchange.context(), info, &self.kind).await?;
+        let (ctx, kind) =
+            past::prepare_read(exchange, exchange.context(), info, &self.kind).await?;
         for kv in selected(&ctx, info, &kind)? {
             self.target = knarr_apiserver_context_core::object::key_of(&self.kind, &kv.key);
             match self.execute(exchange).await {
@@ -253,7 +254,7 @@ impl Write {
     }
 
     /// Decides and commits, and retries on a conflict. Returns the decision and its revision.
-    async fn execute(&mut self, exchange: &Exchange) -> Result<(Decided, Revision), Status> {
+    async fn execute(&mut self, exchange: &Exchange) -> Result<(WritePlan, Revision), Status> {
         let mut conflicting = None;
         for _ in 0..MAX_ATTEMPTS {
             let live = conflicting.take().unwrap_or_else(|| self.live(&exchange.context()));
@@ -332,7 +333,7 @@ impl Write {
         &mut self,
         exchange: &Exchange,
         live: Option<&KeyValue>,
-    ) -> Result<Decided, Status> {
+    ) -> Result<WritePlan, Status> {
         match &self.operation {
             Operation::Create(tree) => {
                 let tree = tree.clone();
@@ -347,7 +348,7 @@ impl Write {
             {
                 let config = config.clone();
                 let mode = *mode;
-                let tree = self.applied(&exchange.context(), None, &config, mode)?;
+                let tree = self.apply_configuration(&exchange.context(), None, &config, mode)?;
                 self.create(exchange, tree, false).await
             }
             Operation::Delete(options) | Operation::Evict(options) => {
@@ -359,7 +360,7 @@ impl Write {
     }
 
     /// The requested object, in the subresource's form.
-    fn changed(&mut self, ctx: &Context, shown: &Value) -> Result<Value, Status> {
+    fn requested_object(&mut self, ctx: &Context, shown: &Value) -> Result<Value, Status> {
         match &self.operation {
             Operation::Patch(patch) => {
                 let schema = ctx.schema();
@@ -370,16 +371,16 @@ impl Write {
             Operation::Apply(config, mode) => {
                 let config = config.clone();
                 let mode = *mode;
-                self.applied(ctx, Some(shown), &config, mode)
+                self.apply_configuration(ctx, Some(shown), &config, mode)
             }
-            Operation::Bind(binding) => bindings::bound(&self.kind, shown, binding, ctx),
+            Operation::Bind(binding) => bindings::apply_binding(&self.kind, shown, binding, ctx),
             Operation::Update(tree) => Ok(tree.clone()),
             _ => Ok(shown.clone()),
         }
     }
 
     /// Applies a configuration to the live object, if any.
-    fn applied(
+    fn apply_configuration(
         &mut self,
         ctx: &Context,
         live: Option<&Value>,
@@ -405,7 +406,7 @@ impl Write {
     }
 
     /// Updates the managed fields of `new`. Server-side apply has already computed them.
-    fn note_managers(
+    fn update_managed_fields(
         &self,
         ctx: &Context,
         live: Option<&Value>,
@@ -425,7 +426,7 @@ impl Write {
         live.ok_or_else(|| Status::not_found(self.kind.group_resource(), &self.target.name))
     }
 
-    fn txn(&self, ctx: &Context, decided: &Decided, live: Option<&KeyValue>) -> Txn {
+    fn txn(&self, ctx: &Context, decided: &WritePlan, live: Option<&KeyValue>) -> Txn {
         let key = Bytes::copy_from_slice(decided.key.as_bytes());
         let range = KeyRange::single(key.clone());
 
@@ -482,7 +483,7 @@ impl Write {
         let id = self.object_type(ctx)?;
         codec::apply_defaults(ctx, id, &mut tree)?;
         ctx.schema().normalize(id, &mut tree);
-        self.note_managers(ctx, None, &mut tree, given);
+        self.update_managed_fields(ctx, None, &mut tree, given);
         Ok(tree)
     }
 
@@ -491,7 +492,7 @@ impl Write {
         exchange: &Exchange,
         sent: Value,
         is_name_taken: bool,
-    ) -> Result<Decided, Status> {
+    ) -> Result<WritePlan, Status> {
         let name = text(&sent, "/metadata/name").to_owned();
         let version = text(&sent, "/metadata/resourceVersion").parse::<u64>().unwrap_or_default();
 
@@ -547,7 +548,7 @@ impl Write {
         let key = self.kind.key(&ObjectKey::new(&*self.target.namespace, name));
         ctx.views.written.put(&self.kind, &key, &stored, tree);
         let shown = stored.clone();
-        Ok(Decided { shown, stored: Some(stored), code: 201, key, claims })
+        Ok(WritePlan { shown, stored: Some(stored), code: 201, key, claims })
     }
 
     /// Checks the `create` permission for an update or apply that creates the object.
@@ -570,10 +571,10 @@ impl Write {
         }
     }
 
-    /// Like [`Self::sent`], with only the conversions fetched so far.
+    /// Like [`Self::record_request`], with only the conversions fetched so far.
     fn managed(&mut self, ctx: &Context, live: &Value) -> Result<Value, Status> {
         let shown = self.managed_fields(ctx).shown(live);
-        let mut sent = self.changed(ctx, &shown)?;
+        let mut sent = self.requested_object(ctx, &shown)?;
         self.subresource.check_sent(&self.kind, &sent)?;
         meta::check_target(&self.kind, &mut sent, &self.target)?;
         meta::check_expectations(&self.kind, &sent, live)?;
@@ -591,12 +592,16 @@ impl Write {
                     set(&mut sent, &["metadata", "managedFields"], given);
                 }
             }
-            _ => self.note_managers(ctx, Some(&shown), &mut sent, given),
+            _ => self.update_managed_fields(ctx, Some(&shown), &mut sent, given),
         }
         Ok(sent)
     }
 
-    async fn update(&mut self, exchange: &Exchange, live_kv: &KeyValue) -> Result<Decided, Status> {
+    async fn update(
+        &mut self,
+        exchange: &Exchange,
+        live_kv: &KeyValue,
+    ) -> Result<WritePlan, Status> {
         let live = self.defaulted(&exchange.context(), live_kv)?;
         let mut sent = self.sent(exchange, &live).await?;
 
@@ -666,7 +671,7 @@ impl Write {
         }
         ctx.views.written.put(&self.kind, &key, &bytes, tree);
         let stored = (!is_finalized).then(|| bytes.clone());
-        Ok(Decided { stored, shown: bytes, code: 200, key, claims })
+        Ok(WritePlan { stored, shown: bytes, code: 200, key, claims })
     }
 
     async fn delete(
@@ -674,7 +679,7 @@ impl Write {
         exchange: &Exchange,
         live: &KeyValue,
         options: &DeleteOptions,
-    ) -> Result<Decided, Status> {
+    ) -> Result<WritePlan, Status> {
         let tree = tree_at(&self.kind, live)?;
         delete::check_preconditions(&self.kind, &tree, options)?;
 
@@ -701,7 +706,7 @@ impl Write {
 
         let ctx = &exchange.context();
         let key = self.kind.key(&self.target);
-        let decided = |stored, shown, claims| Decided { stored, shown, code: 200, key, claims };
+        let decided = |stored, shown, claims| WritePlan { stored, shown, code: 200, key, claims };
         let is_eviction = matches!(self.operation, Operation::Evict(_));
         let charges = if is_eviction { eviction::charge_budget(ctx, &tree)? } else { None };
         let charges: Vec<Charge> = charges.into_iter().collect();
@@ -738,7 +743,7 @@ impl Write {
     fn response(
         mut self,
         now: Timestamp,
-        decided: &Decided,
+        decided: &WritePlan,
         revision: Revision,
     ) -> Result<Response, Status> {
         let mut response = if self.answer == Answer::Status {
@@ -757,7 +762,7 @@ impl Write {
         Ok(response)
     }
 
-    fn success(&self, decided: &Decided) -> Response {
+    fn success(&self, decided: &WritePlan) -> Response {
         let mut status =
             json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"});
         if !matches!(self.operation, Operation::Delete(_)) {

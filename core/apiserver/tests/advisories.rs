@@ -3,12 +3,12 @@
 use knarr_apiserver_core::Method;
 use knarr_json_core::{Value, json};
 
-use crate::cluster::{Cluster, Sent};
+use crate::cluster::{Cluster, ScriptRequest};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 fn write(cluster: &mut Cluster, method: Method, path: &str, body: &Value) -> String {
-    let mut sent = Sent::new(method, path);
+    let mut sent = ScriptRequest::new(method, path);
     if method == Method::Patch {
         sent.content_type = "application/merge-patch+json".into();
     }
@@ -32,7 +32,7 @@ fn dot_segments_in_a_path_do_not_reach_another_resource() {
         "metadata": {"name": "v", "namespace": "default", "labels": {"hidden": "content"}}}));
 
     let mut is_shown = |path: &str| {
-        let sent = Sent::new(Method::Get, &format!("/apis/x.example/v1/{path}"));
+        let sent = ScriptRequest::new(Method::Get, &format!("/apis/x.example/v1/{path}"));
         let body = cluster.respond(&sent).bytes().unwrap();
         String::from_utf8_lossy(&body).contains("hidden")
     };
@@ -62,7 +62,7 @@ fn node_proxy_rejects_local_addresses_or_verifies_the_kubelet() {
         assert!(patched.starts_with("200"), "{patched}");
 
         let mut proxy = |node: &str| {
-            cluster.send(&Sent::new(Method::Get, &format!("/api/v1/nodes/{node}/proxy/x")))
+            cluster.send(&ScriptRequest::new(Method::Get, &format!("/api/v1/nodes/{node}/proxy/x")))
         };
         let other_port = proxy("https:n:6443");
         let kubelet = proxy("n");

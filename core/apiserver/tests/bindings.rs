@@ -3,7 +3,7 @@
 use knarr_apiserver_core::Method;
 use knarr_json_core::json;
 
-use crate::cluster::{Sent, pod_life};
+use crate::cluster::{ScriptRequest, pod_life};
 
 #[test]
 fn value_of_the_wrong_type_is_refused() {
@@ -13,7 +13,8 @@ fn value_of_the_wrong_type_is_refused() {
     let body = json!({"metadata": {"labels": {"a": {"x": 1}}}, "target": {"name": "n1"}});
     let token = "/api/v1/namespaces/default/serviceaccounts/default/token";
     for target in [&*bind.target, &bind.target.replace("binding", "eviction"), token] {
-        let response = cluster.call(Sent::new(Method::Post, target).request(), &body.to_string());
+        let response =
+            cluster.call(ScriptRequest::new(Method::Post, target).request(), &body.to_string());
         let text = String::from_utf8(response.bytes().unwrap().to_vec()).unwrap();
         assert!(response.code == 400 && text.contains("cannot unmarshal object"), "{text}");
     }

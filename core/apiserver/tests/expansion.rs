@@ -3,10 +3,11 @@
 use knarr_apiserver_core::Method;
 use knarr_json_core::{Value, json};
 
-use crate::cluster::{Cluster, Sent};
+use crate::cluster::{Cluster, ScriptRequest};
 
 fn post(cluster: &mut Cluster, path: &str, body: &Value) -> String {
-    cluster.send(&Sent { body: body.to_string(), ..Sent::new(Method::Post, path) })
+    cluster
+        .send(&ScriptRequest { body: body.to_string(), ..ScriptRequest::new(Method::Post, path) })
 }
 
 #[test]

@@ -4,7 +4,7 @@ use knarr_apiserver_core::Method;
 use knarr_json_core::json;
 use knarr_random_core::Random;
 
-use crate::cluster::{Cluster, KEYS_READ, Sent};
+use crate::cluster::{Cluster, KEYS_READ, ScriptRequest};
 
 const OBJECTS: usize = 60;
 
@@ -32,7 +32,7 @@ fn check(resource: &str, field: &str, values: [&str; 3], paths: &[&str]) {
             continue;
         }
         let target = format!("/api/v1/namespaces/{namespace}/{resource}/{name}");
-        assert_eq!(cluster.respond(&Sent::new(Method::Delete, &target)).code, 200);
+        assert_eq!(cluster.respond(&ScriptRequest::new(Method::Delete, &target)).code, 200);
 
         for path in paths {
             let scan = format!("{path}?fieldSelector={field}!={second},{field}!={third}");
@@ -47,7 +47,7 @@ fn check(resource: &str, field: &str, values: [&str; 3], paths: &[&str]) {
     // An object that cannot be read fails the list, as it does without the index.
     cluster.encrypt(&format!("/registry/{resource}/x/o0"));
     let target = format!("{}?fieldSelector={field}={wanted}", paths[0]);
-    assert_eq!(cluster.respond(&Sent::new(Method::Get, &target)).code, 500);
+    assert_eq!(cluster.respond(&ScriptRequest::new(Method::Get, &target)).code, 500);
 }
 
 #[test]

@@ -22,7 +22,7 @@ use knarr_apiserver_core::Method;
 use knarr_json_core::{Value, json};
 use knarr_test_runner::{golden, test_path};
 
-use crate::cluster::{Cluster, Sent};
+use crate::cluster::{Cluster, ScriptRequest};
 
 fn check(file: &str) {
     let path = test_path!("golden").join(file);
@@ -47,7 +47,7 @@ fn play(script: &str, cluster: Cluster) -> String {
 struct Player {
     cluster: Cluster,
     /// The base object of `TRY` lines.
-    base: Option<Sent>,
+    base: Option<ScriptRequest>,
 }
 
 impl Player {
@@ -177,7 +177,7 @@ fn show(answer: &str, out: &mut String) {
     answer.lines().for_each(|line| writeln!(out, "=> {line}").unwrap());
 }
 
-fn read_request(verb: &str, target: &str, rest: &[&str]) -> Sent {
+fn read_request(verb: &str, target: &str, rest: &[&str]) -> ScriptRequest {
     let method = match verb {
         "GET" | "WATCH" => Method::Get,
         "POST" => Method::Post,
@@ -188,7 +188,7 @@ fn read_request(verb: &str, target: &str, rest: &[&str]) -> Sent {
         other => panic!("no command {other}"),
     };
 
-    let mut sent = Sent::new(method, target);
+    let mut sent = ScriptRequest::new(method, target);
     let mut body = Vec::new();
     for line in rest {
         let (key, value) = line.split_once(':').unwrap_or((line, ""));
@@ -357,7 +357,7 @@ fn job_stored_before_selector_validation_can_be_updated() {
         "namespace": "default", "finalizers": ["a.b/c"]}, "spec": {"template": {"spec": pod}}}));
 
     let path = "/apis/batch/v1/namespaces/default/jobs/j";
-    let stored = cluster.respond(&Sent::new(Method::Get, path)).bytes().unwrap();
+    let stored = cluster.respond(&ScriptRequest::new(Method::Get, path)).bytes().unwrap();
     let stored = String::from_utf8(stored.to_vec()).unwrap();
     let (before, after) = stored.split_once("\"resourceVersion\":").unwrap();
     let stored = format!("{before}{}", after.split_once(',').unwrap().1);
@@ -484,8 +484,8 @@ fn every_golden_script_has_a_test() {
     }
 }
 
-fn service(name: &str, spec: &str) -> Sent {
-    let mut sent = Sent::new(Method::Post, "/api/v1/namespaces/default/services");
+fn service(name: &str, spec: &str) -> ScriptRequest {
+    let mut sent = ScriptRequest::new(Method::Post, "/api/v1/namespaces/default/services");
     sent.body = format!(r#"{{"metadata":{{"name":"{name}"}},"spec":{spec}}}"#);
     sent
 }
@@ -570,7 +570,7 @@ fn escalation_check_rejects_a_role_with_too_many_permissions() {
 
     let many: Vec<String> = (0..1000).map(|index| format!("x{index}")).collect();
     let path = format!("/apis/{api}/v1/namespaces/default/roles");
-    let mut sent = Sent::new(Method::Post, &path);
+    let mut sent = ScriptRequest::new(Method::Post, &path);
     sent.user = "eve".into();
     sent.body = knarr_json_core::json!({"metadata": {"name": "huge"},
         "rules": [{"verbs": many, "apiGroups": many, "resources": many}]})
@@ -583,7 +583,7 @@ fn escalation_check_rejects_a_role_with_too_many_permissions() {
 #[test]
 fn request_body_is_read_only_after_authorization() {
     let mut cluster = Cluster::new();
-    let mut sent = Sent::new(Method::Post, "/api/v1/namespaces/default/configmaps");
+    let mut sent = ScriptRequest::new(Method::Post, "/api/v1/namespaces/default/configmaps");
     sent.body = r#"{"metadata": {"name": "a"}}"#.into();
     for (user, bodies) in [("-", 0), ("eve", 0), ("admin system:masters", 1)] {
         let before = cluster.bodies;

@@ -3,7 +3,7 @@
 use knarr_apiserver_core::Method;
 use knarr_json_core::{Value, json};
 
-use crate::cluster::{Cluster, KEYS_READ, Sent};
+use crate::cluster::{Cluster, KEYS_READ, ScriptRequest};
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 
@@ -56,7 +56,11 @@ fn keys_read(cluster: &mut Cluster) -> Vec<(&'static str, usize)> {
     let cost = |(user, method, target, body): (&str, _, _, Value)| {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         KEYS_READ.set(0);
-        let answer = cluster.send(&Sent { user: user.into(), body, ..Sent::new(method, target) });
+        let answer = cluster.send(&ScriptRequest {
+            user: user.into(),
+            body,
+            ..ScriptRequest::new(method, target)
+        });
         assert!(answer.starts_with("20"), "{target}: {answer}");
         (target, KEYS_READ.get())
     };

@@ -3,13 +3,13 @@
 use knarr_apiserver_core::{Body, Method};
 use knarr_json_core::json;
 
-use crate::cluster::{Cluster, Sent};
+use crate::cluster::{Cluster, ScriptRequest};
 
 const SECRETS: &str = "/api/v1/namespaces/shop/secrets";
 
 /// Whether a GET reveals the history that it asks for.
 fn is_served(cluster: &mut Cluster, user: &str, target: &str) -> bool {
-    let sent = Sent { user: user.into(), ..Sent::new(Method::Get, target) };
+    let sent = ScriptRequest { user: user.into(), ..ScriptRequest::new(Method::Get, target) };
     let response = cluster.call(sent.request(), "");
     assert!([200, 410].contains(&response.code), "{target}: {}", response.code);
     match response.body {
@@ -32,12 +32,12 @@ fn only_cluster_wide_readers_see_an_earlier_namespace_of_the_same_name() {
     let former = create_shop(&mut cluster);
 
     for path in [&format!("{SECRETS}/db"), "/api/v1/namespaces/shop"] {
-        cluster.send(&Sent::new(Method::Delete, path));
+        cluster.send(&ScriptRequest::new(Method::Delete, path));
     }
     let mut finalized = cluster.get("/api/v1/namespaces/shop");
     finalized["spec"] = json!({});
-    let finalize = Sent::new(Method::Put, "/api/v1/namespaces/shop/finalize");
-    cluster.send(&Sent { body: finalized.to_string(), ..finalize });
+    let finalize = ScriptRequest::new(Method::Put, "/api/v1/namespaces/shop/finalize");
+    cluster.send(&ScriptRequest { body: finalized.to_string(), ..finalize });
     let current = create_shop(&mut cluster);
 
     let api_version = "rbac.authorization.k8s.io/v1";

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use knarr_apiserver_core::Method;
 use knarr_json_core::{Value, json};
 
-use crate::cluster::{Cluster, Sent};
+use crate::cluster::{Cluster, ScriptRequest};
 
 const PATH: &str = "/api/v1/namespaces/default/configmaps";
 const OBJECTS: usize = 300;
@@ -99,6 +99,6 @@ fn continue_token_with_a_resource_version_is_rejected() {
     let token = first["metadata"]["continue"].as_str().unwrap();
     for (version, code) in [("0", 200), ("5", 400)] {
         let target = format!("{PATH}?continue={token}&resourceVersion={version}");
-        assert_eq!(cluster.respond(&Sent::new(Method::Get, &target)).code, code);
+        assert_eq!(cluster.respond(&ScriptRequest::new(Method::Get, &target)).code, code);
     }
 }

@@ -7,7 +7,7 @@ use knarr_json_core::{Value, json};
 use knarr_schema_core::Schema;
 use knarr_test_runner::seeds;
 
-use crate::cluster::{Cluster, Sent, scattered};
+use crate::cluster::{Cluster, ScriptRequest, scattered};
 
 const POD: &str = "/api/v1/namespaces/default/pods/p";
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -50,7 +50,7 @@ fn targets() -> Vec<(Method, String)> {
 fn check(cluster: &mut Cluster, (method, target): &(Method, String), query: &str) {
     let pod = json!({"metadata": {"name": "p"},
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}]}});
-    let mut sent = Sent::new(*method, &format!("{target}{query}"));
+    let mut sent = ScriptRequest::new(*method, &format!("{target}{query}"));
     if matches!(method, Method::Post | Method::Put | Method::Patch) {
         sent.body = pod.to_string();
     }
@@ -66,8 +66,12 @@ fn check(cluster: &mut Cluster, (method, target): &(Method, String), query: &str
     }
 
     if *method == Method::Delete && response.code < 300 || query.is_empty() {
-        cluster.respond(&Sent::new(Method::Delete, &format!("{POD}?gracePeriodSeconds=0")));
-        cluster.respond(&Sent { body: pod.to_string(), ..Sent::new(Method::Post, PODS) });
+        cluster
+            .respond(&ScriptRequest::new(Method::Delete, &format!("{POD}?gracePeriodSeconds=0")));
+        cluster.respond(&ScriptRequest {
+            body: pod.to_string(),
+            ..ScriptRequest::new(Method::Post, PODS)
+        });
     }
 }
 
@@ -108,8 +112,10 @@ fn metric_labels_name_only_served_and_authorized_resources() {
         ("admin system:masters", format!("{POD}/invented"), "GET,,,,,resource,"),
         ("-", PODS.to_owned(), "LIST,,,,,,"),
     ] {
-        let response =
-            cluster.respond(&Sent { user: user.into(), ..Sent::new(Method::Get, &path) });
+        let response = cluster.respond(&ScriptRequest {
+            user: user.into(),
+            ..ScriptRequest::new(Method::Get, &path)
+        });
         assert_eq!(response.labels.values()[1..].join(","), expected);
     }
 }

@@ -4,7 +4,7 @@ use knarr_apiserver_core::{Method, Storage};
 use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{Event, KeyRange, Revision};
 
-use crate::cluster::{Cluster, Sent};
+use crate::cluster::{Cluster, ScriptRequest};
 
 const APPS: &str = "/apis/apps/v1/namespaces/default";
 
@@ -31,7 +31,7 @@ fn store_without(cluster: &mut Cluster, path: &str, fields: &[&str]) {
 
 #[track_caller]
 fn write(cluster: &mut Cluster, method: Method, path: &str, body: &Value) {
-    let mut sent = Sent::new(method, path);
+    let mut sent = ScriptRequest::new(method, path);
     if method == Method::Patch {
         sent.content_type = "application/merge-patch+json".into();
     }

@@ -189,7 +189,7 @@ fn takeover_converts_a_whole_keyspace_and_reports_skipped_keys() {
         kv("compact_rev_key", "7".into(), 0),
     ]);
     let mut takeover = Takeover::new(schema, "/k");
-    everything(&before).for_each(|kv| takeover.take(&kv));
+    everything(&before).for_each(|kv| takeover.import_key(&kv));
     let report = takeover.report().clone();
     let after = restored(takeover.items(&before));
 

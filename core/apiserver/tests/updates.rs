@@ -3,12 +3,12 @@
 use knarr_apiserver_core::Method;
 use knarr_json_core::{Value, json};
 
-use crate::cluster::{Cluster, Sent};
+use crate::cluster::{Cluster, ScriptRequest};
 
 const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/d";
 
 fn patch(cluster: &mut Cluster, path: &str, form: &str, body: &Value) -> u16 {
-    let mut sent = Sent::new(Method::Patch, path);
+    let mut sent = ScriptRequest::new(Method::Patch, path);
     sent.content_type = format!("application/{form}");
     sent.body = body.to_string();
     cluster.respond(&sent).code
@@ -69,12 +69,12 @@ fn update_may_keep_an_invalid_value_but_not_add_one() {
 #[test]
 fn invalid_stored_object_can_be_deleted() {
     let mut cluster = with_invalid_deployment();
-    assert_eq!(cluster.respond(&Sent::new(Method::Delete, DEPLOYMENT)).code, 200);
+    assert_eq!(cluster.respond(&ScriptRequest::new(Method::Delete, DEPLOYMENT)).code, 200);
     for left in [json!(["y"]), Value::Null] {
         let change = json!({"metadata": {"finalizers": left}});
         assert_eq!(merge(&mut cluster, DEPLOYMENT, &change), 200);
     }
-    assert_eq!(cluster.respond(&Sent::new(Method::Get, DEPLOYMENT)).code, 404);
+    assert_eq!(cluster.respond(&ScriptRequest::new(Method::Get, DEPLOYMENT)).code, 404);
 }
 
 /// `orphan` and `foregroundDeletion` conflict. The error quotes the whole list, so its text changes

@@ -9,7 +9,7 @@ use knarr_apiserver_core::{Method, Unreadable, canonical, needs_conversion};
 use knarr_json_core::{Value, json};
 use knarr_schema_core::Schema;
 
-use crate::cluster::{Cluster, Sent};
+use crate::cluster::{Cluster, ScriptRequest};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
@@ -80,7 +80,7 @@ fn without_revision(mut object: Value) -> Value {
 }
 
 fn send(cluster: &mut Cluster, method: Method, path: &str, body: &Value) -> String {
-    let mut sent = Sent::new(method, path);
+    let mut sent = ScriptRequest::new(method, path);
     if method == Method::Patch {
         sent.content_type = "application/merge-patch+json".into();
     }

@@ -266,7 +266,7 @@ impl Webhook {
     ///
     /// # Errors
     /// If a match condition cannot be evaluated.
-    pub fn is_asked(&self, spec: &Value) -> Result<bool, knarr_cel_core::Error> {
+    pub fn matches_conditions(&self, spec: &Value) -> Result<bool, knarr_cel_core::Error> {
         let activation = BTreeMap::from([("request", knarr_cel_core::Value::from(spec))]);
         let mut budget = LIMIT;
         let mut failure = None;
@@ -315,7 +315,7 @@ mod tests {
             panic!("other authorizers");
         };
 
-        let matches = |spec| webhook.is_asked(&spec);
+        let matches = |spec| webhook.matches_conditions(&spec);
         assert_eq!(matches(json!({"resourceAttributes": {"namespace": "a"}})), Ok(true));
         assert_eq!(matches(json!({"resourceAttributes": {"namespace": "b"}})), Ok(false));
         assert_eq!(matches(json!({"nonResourceAttributes": {"path": "/"}})), Ok(false));

@@ -28,14 +28,14 @@ pub(crate) fn check(
     let mut checker = Checker {
         environment,
         offsets,
-        known: Substitution::default(),
+        substitution: Substitution::default(),
         locals: Vec::new(),
         types,
         issues: Vec::new(),
     };
     checker.check(expr);
 
-    let Checker { known: mut substitution, types, issues, .. } = checker;
+    let Checker { substitution: mut substitution, types, issues, .. } = checker;
     match issues.is_empty() {
         true => Ok(types.iter().map(|ty| substitution.finalize(ty)).collect()),
         false => Err(issues),
@@ -45,7 +45,7 @@ pub(crate) fn check(
 struct Checker<'a> {
     environment: &'a Environment,
     offsets: &'a [usize],
-    known: Substitution,
+    substitution: Substitution,
     /// The comprehension variables in scope, innermost last.
     locals: Vec<(Arc<str>, Type)>,
     types: Vec<Type>,
@@ -70,12 +70,12 @@ impl Checker<'_> {
         let id = expr.id;
         let ty = match &mut expr.node {
             Node::Literal(value) => value.type_of(),
-            Node::Ident(_) | Node::Select(_) => self.name_or_field(expr),
-            Node::Call(call) => self.call(id, call),
-            Node::List(elements) => self.list(elements),
-            Node::Map(entries) => self.map(entries),
-            Node::Struct(literal) => self.object(id, literal),
-            Node::Comprehension(comprehension) => self.comprehension(comprehension),
+            Node::Ident(_) | Node::Select(_) => self.check_name_or_field(expr),
+            Node::Call(call) => self.check_call(id, call),
+            Node::List(elements) => self.check_list(elements),
+            Node::Map(entries) => self.check_map(entries),
+            Node::Struct(literal) => self.check_object(id, literal),
+            Node::Comprehension(comprehension) => self.check_comprehension(comprehension),
         };
 
         self.types[id] = ty.clone();
@@ -96,8 +96,8 @@ impl Checker<'_> {
     }
 
     /// `a.b` may be a qualified name, or a field of `a`.
-    fn name_or_field(&mut self, expr: &mut Expr) -> Type {
-        let resolved = qualified(expr).and_then(|name| self.lookup(&name));
+    fn check_name_or_field(&mut self, expr: &mut Expr) -> Type {
+        let resolved = qualified_name_of(expr).and_then(|name| self.lookup(&name));
         if let Some((name, ty)) = resolved {
             let is_local = self.locals.iter().any(|(local, _)| *local == name);
             let is_type = !is_local && !self.environment.variables.contains_key(&*name);
@@ -113,7 +113,7 @@ impl Checker<'_> {
         match &mut expr.node {
             Node::Select(select) => {
                 let Select { operand, field, test_only } = &mut **select;
-                let field = self.field(expr.id, operand, field, false);
+                let field = self.check_field(expr.id, operand, field, false);
                 if *test_only { Type::Bool } else { field }
             }
             _ => {
@@ -123,7 +123,7 @@ impl Checker<'_> {
         }
     }
 
-    fn field(
+    fn check_field(
         &mut self,
         id: usize,
         operand: &mut Expr,
@@ -131,14 +131,14 @@ impl Checker<'_> {
         optional: bool,
     ) -> Type {
         let operand = self.check(operand);
-        let operand = self.known.resolve(&operand);
+        let operand = self.substitution.resolve(&operand);
         let is_optional = optional || operand.as_optional().is_some();
 
         let field_type = match operand.as_optional().unwrap_or(&operand) {
             Type::Generic(Generic::Map, parts) => parts[1].clone(),
             Type::Object(name) => self.declared_field(id, name, field),
             variable @ Type::Variable(_) => {
-                self.known.assign(&Type::Dyn, variable);
+                self.substitution.assign(&Type::Dyn, variable);
                 Type::Dyn
             }
             Type::Dyn | Type::Error => Type::Dyn,
@@ -148,7 +148,7 @@ impl Checker<'_> {
             }
         };
 
-        let field_type = self.known.resolve(&field_type);
+        let field_type = self.substitution.resolve(&field_type);
         if is_optional { Type::optional(field_type) } else { field_type }
     }
 
@@ -164,14 +164,14 @@ impl Checker<'_> {
         self.report(id, format!("undefined field '{field}'"))
     }
 
-    fn call(&mut self, id: usize, call: &mut Call) -> Type {
+    fn check_call(&mut self, id: usize, call: &mut Call) -> Type {
         if &*call.name == "_?._" {
             return self.check_optional_select(id, call);
         }
 
         // `a.b.c()` may be the function `a.b.c`.
         if call.member
-            && let Some(prefix) = qualified(&call.args[0])
+            && let Some(prefix) = qualified_name_of(&call.args[0])
             && let Some(function) = self.environment.function(&format!("{prefix}.{}", call.name))
         {
             call.args.remove(0);
@@ -186,7 +186,7 @@ impl Checker<'_> {
         };
 
         call.function = Some(function);
-        self.overloads(id, call, function, args)
+        self.resolve_overloads(id, call, function, args)
     }
 
     /// `a.?b`, whose second argument is the field's name as a literal.
@@ -198,12 +198,12 @@ impl Checker<'_> {
         let mut name: Arc<str> = name.into();
         self.check(&mut call.args[1]);
 
-        let field_type = self.field(id, &mut call.args[0], &mut name, true);
+        let field_type = self.check_field(id, &mut call.args[0], &mut name, true);
         call.args[1].node = Node::Literal(Value::String(name));
         field_type
     }
 
-    fn overloads(
+    fn resolve_overloads(
         &mut self,
         id: usize,
         call: &mut Call,
@@ -213,8 +213,8 @@ impl Checker<'_> {
         if let Run::Logic(_) = function.run {
             call.overloads = function.overloads.iter().collect();
             for (arg, ty) in call.args.iter().zip(&args) {
-                if !self.known.assign(ty, &Type::Bool) {
-                    let ty = self.known.resolve(ty);
+                if !self.substitution.assign(ty, &Type::Bool) {
+                    let ty = self.substitution.resolve(ty);
                     self.mismatch(arg.id, &Type::Bool, &ty);
                 }
             }
@@ -223,7 +223,7 @@ impl Checker<'_> {
 
         let mut result: Option<Type> = None;
         for overload in function.overloads.iter().filter(|o| o.member == call.member) {
-            let Some(result_type) = self.fit(overload, &args) else { continue };
+            let Some(result_type) = self.match_overload(overload, &args) else { continue };
             call.overloads.push(overload);
             result = Some(match result {
                 None => result_type,
@@ -233,7 +233,7 @@ impl Checker<'_> {
         }
 
         result.unwrap_or_else(|| {
-            args.iter_mut().for_each(|arg| *arg = self.known.finalize(arg));
+            args.iter_mut().for_each(|arg| *arg = self.substitution.finalize(arg));
             let signature = match call.member {
                 true => format!("{}.({})", args[0], joined(&args[1..])),
                 false => format!("({})", joined(&args)),
@@ -246,15 +246,15 @@ impl Checker<'_> {
     }
 
     /// A call's result type, if the overload matches.
-    fn fit(&mut self, overload: &Overload, args: &[Type]) -> Option<Type> {
+    fn match_overload(&mut self, overload: &Overload, args: &[Type]) -> Option<Type> {
         let mut fresh: BTreeMap<char, Type> = BTreeMap::new();
-        let known = &mut self.known;
+        let known = &mut self.substitution;
         let mut open = |ty: &Type| {
             ty.instantiate(&mut |name| fresh.entry(name).or_insert_with(|| known.fresh()).clone())
         };
         let wanted: Vec<Type> = overload.args.iter().map(&mut open).collect();
         let result = open(&overload.result);
-        self.known.assign_all(args, &wanted).then(|| self.known.resolve(&result))
+        self.substitution.assign_all(args, &wanted).then(|| self.substitution.resolve(&result))
     }
 
     /// The inner type of an optional element in a list or map literal.
@@ -270,7 +270,7 @@ impl Checker<'_> {
     fn join(&mut self, before: Option<Type>, next: Type) -> Option<Type> {
         Some(match before {
             None => next,
-            Some(before) => match self.known.assign(&before, &next) {
+            Some(before) => match self.substitution.assign(&before, &next) {
                 true if next.is_dyn() => next,
                 true => before,
                 false => Type::Dyn,
@@ -278,7 +278,7 @@ impl Checker<'_> {
         })
     }
 
-    fn list(&mut self, elements: &mut [Element]) -> Type {
+    fn check_list(&mut self, elements: &mut [Element]) -> Type {
         let mut joined = None;
         for element in elements {
             let mut ty = self.check(&mut element.value);
@@ -287,10 +287,10 @@ impl Checker<'_> {
             }
             joined = self.join(joined, ty);
         }
-        Type::list(joined.unwrap_or_else(|| self.known.fresh()))
+        Type::list(joined.unwrap_or_else(|| self.substitution.fresh()))
     }
 
-    fn map(&mut self, entries: &mut [Entry]) -> Type {
+    fn check_map(&mut self, entries: &mut [Entry]) -> Type {
         let mut keys = None;
         let mut values = None;
         for entry in entries {
@@ -304,11 +304,11 @@ impl Checker<'_> {
             values = self.join(values, value);
         }
 
-        let key = keys.unwrap_or_else(|| self.known.fresh());
-        Type::map(key, values.unwrap_or_else(|| self.known.fresh()))
+        let key = keys.unwrap_or_else(|| self.substitution.fresh());
+        Type::map(key, values.unwrap_or_else(|| self.substitution.fresh()))
     }
 
-    fn object(&mut self, id: usize, literal: &mut Struct) -> Type {
+    fn check_object(&mut self, id: usize, literal: &mut Struct) -> Type {
         let name: Arc<str> = literal.name.strip_prefix('.').unwrap_or(&literal.name).into();
         if !self.environment.has_object(&name) {
             return self.undeclared(id, &name);
@@ -322,7 +322,7 @@ impl Checker<'_> {
                 given = self.unwrapped(&field.value, given);
             }
 
-            if !self.known.assign(&wanted, &given) {
+            if !self.substitution.assign(&wanted, &given) {
                 let field_name = field.key.as_literal().and_then(Value::as_str).unwrap_or_default();
                 let message = format!(
                     "expected type of field '{field_name}' is '{wanted}' but provided type is \
@@ -336,10 +336,10 @@ impl Checker<'_> {
         Type::Object(name)
     }
 
-    fn comprehension(&mut self, loop_: &mut Comprehension) -> Type {
+    fn check_comprehension(&mut self, loop_: &mut Comprehension) -> Type {
         let range = self.check(&mut loop_.range);
         let accumulator = self.check(&mut loop_.accu_init);
-        let range = self.known.resolve(&range);
+        let range = self.substitution.resolve(&range);
 
         let (key, value) = match &range {
             Type::Generic(Generic::List, parts) if loop_.iter_var2.is_some() => {
@@ -348,7 +348,7 @@ impl Checker<'_> {
             Type::Generic(Generic::List, parts) => (parts[0].clone(), Type::Dyn),
             Type::Generic(Generic::Map, parts) => (parts[0].clone(), parts[1].clone()),
             Type::Dyn | Type::Error | Type::Variable(_) => {
-                self.known.assign(&Type::Dyn, &range);
+                self.substitution.assign(&Type::Dyn, &range);
                 (Type::Dyn, Type::Dyn)
             }
             other => {
@@ -368,9 +368,9 @@ impl Checker<'_> {
         for (expr, expected) in [(&mut loop_.condition, Type::Bool), (&mut loop_.step, accumulator)]
         {
             let actual = self.check(expr);
-            if !self.known.assign(&expected, &actual) {
-                let expected = self.known.resolve(&expected);
-                let actual = self.known.resolve(&actual);
+            if !self.substitution.assign(&expected, &actual) {
+                let expected = self.substitution.resolve(&expected);
+                let actual = self.substitution.resolve(&actual);
                 self.mismatch(expr.id, &expected, &actual);
             }
         }
@@ -378,16 +378,16 @@ impl Checker<'_> {
         self.locals.truncate(depth + 1);
         let result = self.check(&mut loop_.result);
         self.locals.truncate(depth);
-        self.known.resolve(&result)
+        self.substitution.resolve(&result)
     }
 }
 
 /// The qualified name `a.b.c`, if the expression is only that.
-fn qualified(expr: &Expr) -> Option<String> {
+fn qualified_name_of(expr: &Expr) -> Option<String> {
     match &expr.node {
         Node::Ident(name) => Some((**name).to_owned()),
         Node::Select(select) if !select.test_only => {
-            Some(format!("{}.{}", qualified(&select.operand)?, select.field))
+            Some(format!("{}.{}", qualified_name_of(&select.operand)?, select.field))
         }
         _ => None,
     }

@@ -127,12 +127,12 @@ impl Cost {
                 },
                 _ => 1,
             },
-            _ => (1 + LIST).saturating_add(self.allocated(args)),
+            _ => (1 + LIST).saturating_add(self.allocation_cost(args)),
         }
     }
 
     /// The cost of the functions that allocate lists.
-    fn allocated(self, args: &[Value]) -> u64 {
+    fn allocation_cost(self, args: &[Value]) -> u64 {
         let size = |index: usize| args.get(index).map_or(1, Value::size);
         let int = |index: usize| match args.get(index) {
             Some(Value::Int(value)) => u64::try_from(*value).unwrap_or(0),

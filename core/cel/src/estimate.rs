@@ -89,14 +89,14 @@ pub(crate) struct Estimator<'a> {
     /// The comprehension variables in scope, innermost last.
     locals: Vec<Local<'a>>,
     paths: BTreeMap<usize, Path>,
-    known: BTreeMap<usize, Estimate>,
+    computed_sizes: BTreeMap<usize, Estimate>,
     entries: BTreeMap<usize, EntrySize>,
 }
 
 impl<'a> Estimator<'a> {
     pub(crate) fn new(types: &'a [Type], sizes: Sizes<'a>) -> Self {
         let (paths, known, entries) = <_>::default();
-        Self { types, sizes, locals: Vec::new(), paths, known, entries }
+        Self { types, sizes, locals: Vec::new(), paths, computed_sizes: known, entries }
     }
 
     pub(crate) fn cost(&mut self, expr: &'a Expr) -> Estimate {
@@ -184,7 +184,7 @@ impl<'a> Estimator<'a> {
     }
 
     fn record_size(&mut self, expr: &Expr, size: Option<Estimate>) {
-        self.known.extend(size.map(|size| (expr.id, size)));
+        self.computed_sizes.extend(size.map(|size| (expr.id, size)));
     }
 
     fn size_or_unknown(&mut self, expr: &Expr) -> Estimate {
@@ -192,7 +192,7 @@ impl<'a> Estimator<'a> {
     }
 
     fn size(&mut self, expr: &Expr) -> Option<Estimate> {
-        if let Some(size) = self.known.get(&expr.id) {
+        if let Some(size) = self.computed_sizes.get(&expr.id) {
             return Some(*size);
         }
 
@@ -209,7 +209,7 @@ impl<'a> Estimator<'a> {
 
         let ty = &self.types[expr.id];
         if let Some(size) = (self.sizes)(&self.path(expr), ty) {
-            self.known.insert(expr.id, size);
+            self.computed_sizes.insert(expr.id, size);
             return Some(size);
         }
 
@@ -284,7 +284,7 @@ impl<'a> Estimator<'a> {
         if let (Some(one), Some(other)) = (self.entry(truthy), self.entry(falsy)) {
             self.entries.insert(expr.id, one.union(other));
         }
-        self.known.insert(expr.id, size);
+        self.computed_sizes.insert(expr.id, size);
         costs[0].plus(costs[1].union(costs[2]))
     }
 
@@ -384,7 +384,7 @@ impl<'a> Estimator<'a> {
             return cost;
         }
 
-        self.variables(loop_);
+        self.declare_variables(loop_);
         let iteration_cost = self.cost(&loop_.condition).plus(self.cost(&loop_.step));
         self.locals.truncate(depth + 1);
         cost = cost.plus(self.cost(&loop_.result));
@@ -397,7 +397,7 @@ impl<'a> Estimator<'a> {
                 self.record_size(expr, size);
             }
             Node::List(_) | Node::Map(_) => {
-                self.known.insert(expr.id, iterations);
+                self.computed_sizes.insert(expr.id, iterations);
                 self.entries.extend(self.entry(&loop_.step).map(|entry| (expr.id, entry)));
             }
             _ => {}
@@ -406,7 +406,7 @@ impl<'a> Estimator<'a> {
     }
 
     /// Declares a comprehension's iteration variables.
-    fn variables(&mut self, loop_: &'a Comprehension) {
+    fn declare_variables(&mut self, loop_: &'a Comprehension) {
         let range = &loop_.range;
         let entry = self.entry(range);
         let is_list = match entry {

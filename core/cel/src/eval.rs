@@ -40,18 +40,18 @@ impl<'a> Evaluator<'a> {
     pub(crate) fn eval(&mut self, expr: &'a Expr) -> Outcome {
         match &expr.node {
             Node::Literal(value) => Ok(value.clone()),
-            Node::List(elements) => self.list(elements),
+            Node::List(elements) => self.eval_list(elements),
             Node::Map(entries) => {
                 self.charge(MAP)?;
-                Ok(self.map(entries)?.into())
+                Ok(self.eval_map(entries)?.into())
             }
             Node::Struct(literal) => {
                 self.charge(OBJECT)?;
-                let fields = self.map(&literal.fields)?;
+                let fields = self.eval_map(&literal.fields)?;
                 Ok(Value::Object(Arc::new(Object { name: literal.name.clone(), fields })))
             }
             Node::Comprehension(comprehension) => self.comprehension(comprehension),
-            Node::Call(call) if attribute(expr).is_none() => self.call(call),
+            Node::Call(call) if attribute(expr).is_none() => self.eval_call(call),
             _ => {
                 self.charge(root_cost(expr))?;
                 self.resolve(expr)
@@ -122,7 +122,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    fn call(&mut self, call: &'a Call) -> Outcome {
+    fn eval_call(&mut self, call: &'a Call) -> Outcome {
         let function = call.function.ok_or(Error::NoSuchOverload)?;
         match function.run {
             Run::Logic(end) => return self.logic(call, end),
@@ -239,7 +239,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    fn list(&mut self, elements: &'a [Element]) -> Outcome {
+    fn eval_list(&mut self, elements: &'a [Element]) -> Outcome {
         self.charge(LIST)?;
 
         let mut items = Vec::with_capacity(elements.len());
@@ -260,7 +260,7 @@ impl<'a> Evaluator<'a> {
         Ok(items.into())
     }
 
-    fn map(&mut self, entries: &'a [Entry]) -> Result<Map, Error> {
+    fn eval_map(&mut self, entries: &'a [Entry]) -> Result<Map, Error> {
         let mut map = Map::new();
         for entry in entries {
             let key = self.eval(&entry.key)?;

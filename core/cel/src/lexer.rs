@@ -46,7 +46,7 @@ pub(crate) fn tokens(source: &str) -> (Vec<Token<'_>>, Vec<Issue>) {
             break;
         }
 
-        let length = match token(rest) {
+        let length = match scan_token(rest) {
             Ok((kind, length)) => {
                 tokens.push(Token { kind, text: &rest[..length], offset });
                 length
@@ -78,11 +78,11 @@ fn blank(text: &str) -> usize {
 }
 
 /// The first token and its length. The error is the length of the invalid prefix.
-fn token(text: &str) -> Result<(Kind, usize), usize> {
+fn scan_token(text: &str) -> Result<(Kind, usize), usize> {
     let first_length = text.chars().next().map_or(0, char::len_utf8);
     if let Some((prefix, is_raw, is_bytes)) = quoted(text) {
         let kind = if is_bytes { Kind::Bytes } else { Kind::String };
-        return match string(&text[prefix..], is_raw) {
+        return match scan_string(&text[prefix..], is_raw) {
             Ok(length) => Ok((kind, prefix + length)),
             Err(invalid_length) => Err(prefix + invalid_length),
         };
@@ -91,8 +91,8 @@ fn token(text: &str) -> Result<(Kind, usize), usize> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let word_length = text.find(|c| !is_word(c)).unwrap_or(text.len());
     match text.as_bytes()[0] {
-        b'0'..=b'9' => Ok(number(text)),
-        b'.' if text[1..].starts_with(|c: char| c.is_ascii_digit()) => Ok(number(text)),
+        b'0'..=b'9' => Ok(scan_number(text)),
+        b'.' if text[1..].starts_with(|c: char| c.is_ascii_digit()) => Ok(scan_number(text)),
         _ if word_length > 0 && WORDS.contains(&&text[..word_length]) => {
             Ok((Kind::Symbol, word_length))
         }
@@ -118,7 +118,7 @@ fn quoted(text: &str) -> Option<(usize, bool, bool)> {
     rest.starts_with(['"', '\'']).then(|| (text.len() - rest.len(), raw.is_some(), is_bytes))
 }
 
-fn number(text: &str) -> (Kind, usize) {
+fn scan_number(text: &str) -> (Kind, usize) {
     let digits = |from: usize| text[from..].bytes().take_while(u8::is_ascii_digit).count();
 
     if let Some(hex) = text.strip_prefix("0x") {
@@ -150,7 +150,7 @@ fn integer_token(text: &str, end: usize) -> (Kind, usize) {
 }
 
 /// The length of a literal in quotes.
-fn string(text: &str, is_raw: bool) -> Result<usize, usize> {
+fn scan_string(text: &str, is_raw: bool) -> Result<usize, usize> {
     let triple = text[..1].repeat(3);
     let is_triple = text.starts_with(&triple);
     let delimiter = if is_triple { &*triple } else { &text[..1] };
@@ -164,14 +164,14 @@ fn string(text: &str, is_raw: bool) -> Result<usize, usize> {
         offset += match rest.chars().next() {
             None => return Err(offset),
             Some('\n' | '\r') if !is_triple => return Err(offset + 1),
-            Some('\\') if !is_raw => escape(rest).map_err(|read| offset + read)?,
+            Some('\\') if !is_raw => scan_escape(rest).map_err(|read| offset + read)?,
             Some(c) => c.len_utf8(),
         };
     }
 }
 
 /// The length of an escape sequence.
-fn escape(text: &str) -> Result<usize, usize> {
+fn scan_escape(text: &str) -> Result<usize, usize> {
     let Some(kind) = text[1..].chars().next() else { return Err(1) };
     let (digits, radix) = match kind {
         'a' | 'b' | 'f' | 'n' | 'r' | 't' | 'v' | '"' | '\'' | '\\' | '?' | '`' => return Ok(2),
@@ -239,7 +239,7 @@ fn parts(literal: &str) -> Vec<Part> {
     let mut offset = 0;
     while let Some(c) = content[offset..].chars().next() {
         let length = match c {
-            '\\' if !is_raw => escape(&content[offset..]).unwrap_or(1),
+            '\\' if !is_raw => scan_escape(&content[offset..]).unwrap_or(1),
             _ => c.len_utf8(),
         };
         parts.push(part(&content[offset..offset + length], is_raw));

@@ -72,7 +72,7 @@ pub(crate) fn parse(source: &str, macros: Macros) -> Parsed<(Expr, Vec<usize>)> 
 
     let (tokens, lexer_issues) = lexer::tokens(source);
     let mut parser =
-        Parser { tokens, at: 0, nesting: 0, open_operators: 0, build: Builder::new(macros) };
+        Parser { tokens, position: 0, nesting: 0, open_operators: 0, build: Builder::new(macros) };
     let parsed = parser.start();
 
     // A lexer error counts only if the parser gets that far.
@@ -89,7 +89,7 @@ pub(crate) fn parse(source: &str, macros: Macros) -> Parsed<(Expr, Vec<usize>)> 
 
 struct Parser<'a> {
     tokens: Vec<Token<'a>>,
-    at: usize,
+    position: usize,
     nesting: usize,
     /// The binary operators whose right operand is being parsed.
     open_operators: u32,
@@ -98,16 +98,16 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     fn peek(&self) -> Token<'a> {
-        self.tokens[self.at]
+        self.tokens[self.position]
     }
 
     fn second(&self) -> Token<'a> {
-        self.tokens[(self.at + 1).min(self.tokens.len() - 1)]
+        self.tokens[(self.position + 1).min(self.tokens.len() - 1)]
     }
 
     fn next(&mut self) -> Token<'a> {
         let token = self.peek();
-        self.at = (self.at + 1).min(self.tokens.len() - 1);
+        self.position = (self.position + 1).min(self.tokens.len() - 1);
         token
     }
 
@@ -135,7 +135,7 @@ impl<'a> Parser<'a> {
     }
 
     fn start(&mut self) -> Parsed {
-        let expr = self.expr()?;
+        let expr = self.parse_expr()?;
         let token = self.peek();
         match token.kind {
             Kind::End => Ok(expr),
@@ -146,20 +146,20 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn expr(&mut self) -> Parsed {
+    fn parse_expr(&mut self) -> Parsed {
         self.nesting += 1;
         if self.nesting > MAX_NESTING {
             let message = format!("expression recursion limit exceeded: {MAX_NESTING}");
             return Err(Issue::whole(message));
         }
 
-        let condition = self.binary(1)?;
+        let condition = self.parse_binary(1)?;
         let expr = match self.eat("?") {
             None => condition,
             Some(offset) => {
-                let truthy = self.binary(1)?;
+                let truthy = self.parse_binary(1)?;
                 self.expect(":")?;
-                let falsy = self.expr()?;
+                let falsy = self.parse_expr()?;
                 self.build.at(offset).call("_?_:_", [condition, truthy, falsy])
             }
         };
@@ -169,8 +169,8 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the operators with a precedence of at least `weakest`.
-    fn binary(&mut self, weakest: usize) -> Parsed {
-        let mut left = self.unary()?;
+    fn parse_binary(&mut self, weakest: usize) -> Parsed {
+        let mut left = self.parse_unary()?;
         while let Some((symbol, binding, function)) = self.operator(weakest) {
             if binding <= 2 {
                 left = self.logic(left, (symbol, binding, function))?;
@@ -192,7 +192,7 @@ impl<'a> Parser<'a> {
             return Err(Issue::whole(TOO_DEEP));
         }
 
-        let operand = self.binary(binding + 1);
+        let operand = self.parse_binary(binding + 1);
         self.open_operators -= 1;
         operand
     }
@@ -216,7 +216,7 @@ impl<'a> Parser<'a> {
         Ok(tree)
     }
 
-    fn unary(&mut self) -> Parsed {
+    fn parse_unary(&mut self) -> Parsed {
         for (symbol, function) in [("!", "!_"), ("-", "-_")] {
             let is_number = matches!(self.second().kind, Kind::Int | Kind::Float);
             if !self.is_at(symbol) || symbol == "-" && is_number {
@@ -229,25 +229,25 @@ impl<'a> Parser<'a> {
                 repeats += 1;
             }
 
-            let operand = self.member()?;
+            let operand = self.parse_member()?;
             return Ok(match repeats % 2 {
                 0 => operand,
                 _ => self.build.at(offset).call(function, [operand]),
             });
         }
 
-        self.member()
+        self.parse_member()
     }
 
-    fn member(&mut self) -> Parsed {
-        let mut expr = self.primary()?;
+    fn parse_member(&mut self) -> Parsed {
+        let mut expr = self.parse_primary()?;
         loop {
             self.build.check()?;
             if let Some(dot) = self.eat(".") {
-                expr = self.select(expr, dot)?;
+                expr = self.parse_select(expr, dot)?;
             } else if let Some(bracket) = self.eat("[") {
                 let function = if self.eat("?").is_some() { "_[?_]" } else { "_[_]" };
-                let index = self.expr()?;
+                let index = self.parse_expr()?;
                 self.expect("]")?;
                 expr = self.build.at(bracket).call(function, [expr, index]);
             } else {
@@ -256,7 +256,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn select(&mut self, operand: Expr, dot: usize) -> Parsed {
+    fn parse_select(&mut self, operand: Expr, dot: usize) -> Parsed {
         let is_optional = self.eat("?").is_some();
         let token = self.peek();
         if token.kind != Kind::Identifier {
@@ -278,58 +278,58 @@ impl<'a> Parser<'a> {
         match self.eat("(") {
             None => Ok(self.build.at(dot).select(operand, name)),
             Some(open) => {
-                let args = self.arguments()?;
+                let args = self.parse_arguments()?;
                 macros::expand(&mut self.build, open, name, Some(operand), args)
             }
         }
     }
 
-    fn arguments(&mut self) -> Parsed<Vec<Expr>> {
+    fn parse_arguments(&mut self) -> Parsed<Vec<Expr>> {
         let mut args = Vec::new();
         if self.eat(")").is_some() {
             return Ok(args);
         }
-        args.push(self.expr()?);
+        args.push(self.parse_expr()?);
         while self.eat(",").is_some() {
-            args.push(self.expr()?);
+            args.push(self.parse_expr()?);
         }
         self.expect(")")?;
         Ok(args)
     }
 
-    fn primary(&mut self) -> Parsed {
+    fn parse_primary(&mut self) -> Parsed {
         let token = self.peek();
         match (token.kind, token.text) {
-            (Kind::Identifier, _) => self.name(),
-            (Kind::Symbol, ".") if self.second().kind == Kind::Identifier => self.name(),
+            (Kind::Identifier, _) => self.parse_name(),
+            (Kind::Symbol, ".") if self.second().kind == Kind::Identifier => self.parse_name(),
             (Kind::Symbol, "(") => {
                 self.next();
-                let expr = self.expr()?;
+                let expr = self.parse_expr()?;
                 self.expect(")")?;
                 Ok(expr)
             }
-            (Kind::Symbol, "[") => self.list(),
-            (Kind::Symbol, "{") => self.map(),
+            (Kind::Symbol, "[") => self.parse_list(),
+            (Kind::Symbol, "{") => self.parse_map(),
             (Kind::Symbol, "-") if matches!(self.second().kind, Kind::Int | Kind::Float) => {
                 self.next();
                 let number = self.next();
-                self.literal(Token { offset: token.offset, ..number }, "-")
+                self.parse_literal(Token { offset: token.offset, ..number }, "-")
             }
             (Kind::Symbol, "true" | "false" | "null") => {
                 self.next();
-                self.literal(token, "")
+                self.parse_literal(token, "")
             }
             (Kind::Symbol | Kind::End, _) => {
                 Err(self.unexpected(EXPRESSION, begins_expression(self.second()), token))
             }
             _ => {
                 self.next();
-                self.literal(token, "")
+                self.parse_literal(token, "")
             }
         }
     }
 
-    fn literal(&mut self, token: Token<'_>, sign: &str) -> Parsed {
+    fn parse_literal(&mut self, token: Token<'_>, sign: &str) -> Parsed {
         let invalid = |what: &str| Issue::new(token.offset, format!("invalid {what} literal"));
         let text = token.text;
 
@@ -361,10 +361,10 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses a variable, a call or an object literal.
-    fn name(&mut self) -> Parsed {
+    fn parse_name(&mut self) -> Parsed {
         let dot = if self.eat(".").is_some() { "." } else { "" };
         if let Some(length) = self.type_name() {
-            return self.object(dot, length);
+            return self.parse_object(dot, length);
         }
 
         let token = self.next();
@@ -377,7 +377,7 @@ impl<'a> Parser<'a> {
         match self.eat("(") {
             None => Ok(self.build.at(token.offset).ident(&name)),
             Some(open) => {
-                let args = self.arguments()?;
+                let args = self.parse_arguments()?;
                 macros::expand(&mut self.build, open, &name, None, args)
             }
         }
@@ -385,7 +385,7 @@ impl<'a> Parser<'a> {
 
     /// The number of tokens of a type name that starts an object literal: `a.b{`.
     fn type_name(&self) -> Option<usize> {
-        let rest = &self.tokens[self.at..];
+        let rest = &self.tokens[self.position..];
         let is_name = |(at, token): (usize, &Token<'_>)| match at % 2 {
             0 => token.kind == Kind::Identifier,
             _ => is(*token, "."),
@@ -394,7 +394,7 @@ impl<'a> Parser<'a> {
         (length % 2 == 1 && rest.get(length).is_some_and(|t| is(*t, "{"))).then_some(length)
     }
 
-    fn object(&mut self, dot: &str, length: usize) -> Parsed {
+    fn parse_object(&mut self, dot: &str, length: usize) -> Parsed {
         let name: String = (0..length).map(|_| self.next().text).collect();
         let brace = self.next().offset;
 
@@ -414,7 +414,7 @@ impl<'a> Parser<'a> {
             self.next();
             let colon = self.expect(":")?;
             let key = self.build.at(colon).literal(token.text);
-            fields.push(Entry { key, value: self.expr()?, optional });
+            fields.push(Entry { key, value: self.parse_expr()?, optional });
             if self.eat(",").is_none() {
                 break;
             }
@@ -424,12 +424,12 @@ impl<'a> Parser<'a> {
         Ok(self.build.at(brace).object(&format!("{dot}{name}"), fields))
     }
 
-    fn list(&mut self) -> Parsed {
+    fn parse_list(&mut self) -> Parsed {
         let bracket = self.next().offset;
         let mut elements = Vec::new();
         while !self.is_at("]") {
             let optional = self.eat("?").is_some();
-            elements.push(Element { value: self.expr()?, optional });
+            elements.push(Element { value: self.parse_expr()?, optional });
             if self.eat(",").is_none() {
                 break;
             }
@@ -438,7 +438,7 @@ impl<'a> Parser<'a> {
         Ok(self.build.at(bracket).node(Node::List(elements)))
     }
 
-    fn map(&mut self) -> Parsed {
+    fn parse_map(&mut self) -> Parsed {
         let brace = self.next().offset;
         let mut entries = Vec::new();
         while !self.is_at("}") {
@@ -451,9 +451,9 @@ impl<'a> Parser<'a> {
                 return Err(self.unexpected(&wanted, begins_expression(self.second()), token));
             }
 
-            let key = self.expr()?;
+            let key = self.parse_expr()?;
             self.expect(":")?;
-            entries.push(Entry { key, value: self.expr()?, optional });
+            entries.push(Entry { key, value: self.parse_expr()?, optional });
             if self.eat(",").is_none() {
                 break;
             }

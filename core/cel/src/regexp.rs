@@ -127,7 +127,7 @@ fn translate(pattern: &str) -> Result<String, &str> {
 
     while let Some(c) = rest.chars().next() {
         if c == '[' {
-            rest = class(&rest[1..], &mut out).ok_or(rest)?;
+            rest = translate_class(&rest[1..], &mut out).ok_or(rest)?;
         } else if rest.starts_with(r"\b") || rest.starts_with(r"\B") {
             out.push_str(&format!("(?-u:{})", &rest[..2]));
             rest = &rest[2..];
@@ -135,7 +135,7 @@ fn translate(pattern: &str) -> Result<String, &str> {
             let (literal, after) = quoted.split_once(r"\E").unwrap_or((quoted, ""));
             regex_syntax::escape_into(literal, &mut out);
             rest = after;
-        } else if let Some(after) = named_class(rest, &mut out) {
+        } else if let Some(after) = translate_named_class(rest, &mut out) {
             rest = after;
         } else if c == '{' && !repeats(rest) {
             out.push_str(r"\{");
@@ -156,7 +156,7 @@ fn repeats(rest: &str) -> bool {
 }
 
 /// Translates a class after its opening bracket, and returns the rest; `None` if it is not closed.
-fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
+fn translate_class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
     out.push('[');
     if let Some(after) = rest.strip_prefix('^') {
         out.push('^');
@@ -167,7 +167,7 @@ fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
     let mut is_first = true;
     while is_first || !rest.starts_with(']') {
         is_first = false;
-        if let Some(after) = named_class(rest, out) {
+        if let Some(after) = translate_named_class(rest, out) {
             rest = after;
             continue;
         }
@@ -185,7 +185,7 @@ fn class<'p>(mut rest: &'p str, out: &mut String) -> Option<&'p str> {
 }
 
 /// Translates a leading `\d`, `\pL`, `\p{Greek}` or `[:alpha:]`, and returns the rest.
-fn named_class<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
+fn translate_named_class<'p>(rest: &'p str, out: &mut String) -> Option<&'p str> {
     if let Some((perl, class)) = PERL.iter().find(|(perl, _)| rest.starts_with(perl)) {
         out.push_str(class);
         return Some(&rest[perl.len()..]);

@@ -20,7 +20,7 @@ pub struct Url {
 impl Url {
     /// Reads an absolute URL or an absolute path.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        read(text).map_err(|why| format!("parse {text:?}: {why}"))
+        parse_url(text).map_err(|why| format!("parse {text:?}: {why}"))
     }
 
     pub(crate) fn hostname(&self) -> &str {
@@ -49,7 +49,7 @@ impl Url {
     }
 }
 
-fn read(text: &str) -> Result<Url, String> {
+fn parse_url(text: &str) -> Result<Url, String> {
     if text.bytes().any(|c| c < b' ' || c == 0x7f) {
         return Err("net/url: invalid control character in URL".into());
     }
@@ -74,7 +74,7 @@ fn read(text: &str) -> Result<Url, String> {
         None => rest,
         Some(rest) => {
             let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            url.host = host(authority.rsplit('@').next().unwrap_or_default())?;
+            url.host = parse_host(authority.rsplit('@').next().unwrap_or_default())?;
             path
         }
     };
@@ -93,7 +93,7 @@ fn scheme(text: &str) -> Result<(&str, &str), String> {
     }
 }
 
-fn host(text: &str) -> Result<String, String> {
+fn parse_host(text: &str) -> Result<String, String> {
     let port = match text.strip_prefix('[') {
         Some(rest) => rest.split_once(']').ok_or("missing ']' in host")?.1,
         None => text.find(':').map_or("", |offset| &text[offset..]),

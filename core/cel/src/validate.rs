@@ -34,15 +34,17 @@ impl Validator<'_> {
         let mut is_format = is_within_format;
         match &expr.node {
             Node::Call(call) => {
-                self.arguments(expr, call);
+                self.check_arguments(expr, call);
                 is_format |= &*call.name == "format";
             }
             Node::List(elements) if !is_within_format => {
-                self.same(elements.iter().map(|element| (&element.value, element.optional)));
+                self.check_same_type(
+                    elements.iter().map(|element| (&element.value, element.optional)),
+                );
             }
             Node::Map(entries) if !is_within_format => {
-                self.same(entries.iter().map(|entry| (&entry.key, false)));
-                self.same(entries.iter().map(|entry| (&entry.value, entry.optional)));
+                self.check_same_type(entries.iter().map(|entry| (&entry.key, false)));
+                self.check_same_type(entries.iter().map(|entry| (&entry.value, entry.optional)));
             }
             _ => {}
         }
@@ -51,7 +53,7 @@ impl Validator<'_> {
     }
 
     /// Reports the first element whose type differs from the first element's.
-    fn same<'e>(&mut self, exprs: impl Iterator<Item = (&'e Expr, bool)>) {
+    fn check_same_type<'e>(&mut self, exprs: impl Iterator<Item = (&'e Expr, bool)>) {
         let types = self.types;
         let mut typed = exprs.map(|(expr, is_optional)| {
             let ty = &types[expr.id];
@@ -63,7 +65,7 @@ impl Validator<'_> {
         }
     }
 
-    fn arguments(&mut self, expr: &Expr, call: &Call) {
+    fn check_arguments(&mut self, expr: &Expr, call: &Call) {
         let argument = call.args.get(usize::from(call.member));
         let literal = argument.and_then(Expr::as_literal);
 

@@ -357,7 +357,7 @@ impl PartialEq for List {
         match &self.merge {
             Merge::Atomic => self.items == other.items,
             _ => {
-                let positions = self.places();
+                let positions = self.positions();
                 let position_of = |item| positions.get(&self.identity(item));
                 other.items.iter().all(|item| {
                     position_of(item).is_some_and(|position| self.items[*position] == *item)
@@ -380,7 +380,7 @@ impl List {
     }
 
     /// The index of each element, by identity.
-    fn places(&self) -> BTreeMap<String, usize> {
+    fn positions(&self) -> BTreeMap<String, usize> {
         self.items.iter().enumerate().map(|(at, item)| (self.identity(item), at)).collect()
     }
 
@@ -392,7 +392,7 @@ impl List {
             return;
         }
 
-        let mut positions = self.places();
+        let mut positions = self.positions();
         for item in &other.items {
             match positions.entry(self.identity(item)) {
                 Entry::Occupied(entry) => self.items[*entry.get()] = item.clone(),
@@ -413,7 +413,7 @@ impl fmt::Display for Value {
             Self::Bool(value) => write!(f, "{value}"),
             Self::Int(value) => write!(f, "{value}"),
             Self::Uint(value) => write!(f, "{value}"),
-            Self::Double(value) => f.write_str(&general(*value)),
+            Self::Double(value) => f.write_str(&format_general(*value)),
             Self::String(text) => f.write_str(text),
             Self::Bytes(bytes) => f.write_str(&String::from_utf8_lossy(bytes)),
             Self::Duration(nanos) => f.write_str(&time::duration_text(*nanos)),
@@ -438,7 +438,7 @@ fn joined(map: &Map) -> String {
 }
 
 /// Formats a double as C's `%g` does, with the shortest exact digits.
-pub(crate) fn general(value: f64) -> String {
+pub(crate) fn format_general(value: f64) -> String {
     if value.is_nan() {
         return "NaN".into();
     }

@@ -39,9 +39,9 @@ pub struct TestPod {
 #[derive(Clone, Debug, Default)]
 pub struct ClientLog {
     /// The addresses that the client reports as its own.
-    own: BTreeSet<IpAddr>,
+    local_addresses: BTreeSet<IpAddr>,
     /// Answers by target.
-    got: BTreeMap<String, String>,
+    responses: BTreeMap<String, String>,
     /// The last error by target.
     failed: BTreeMap<String, String>,
 }
@@ -118,8 +118,8 @@ impl ClientLog {
             let rest = words.next().unwrap_or_default().trim().to_owned();
 
             match verb {
-                "own" => log.own.extend(address(subject)),
-                "got" => drop(log.got.insert(subject.to_owned(), rest)),
+                "own" => log.local_addresses.extend(address(subject)),
+                "got" => drop(log.responses.insert(subject.to_owned(), rest)),
                 "failed" => drop(log.failed.insert(subject.to_owned(), rest)),
                 _ => {}
             }
@@ -128,7 +128,7 @@ impl ClientLog {
     }
 
     fn answer(&self, key: &str) -> Result<&str, String> {
-        self.got.get(key).map(String::as_str).ok_or_else(|| match self.failed.get(key) {
+        self.responses.get(key).map(String::as_str).ok_or_else(|| match self.failed.get(key) {
             Some(error) => format!("no response: {error}"),
             None => "no response".to_owned(),
         })
@@ -320,7 +320,7 @@ impl Findings {
         let mut failures = Vec::new();
         for (client, log) in self.host_clients() {
             for (server, key) in self.pod_targets() {
-                let is_source = |ip| log.own.contains(&ip);
+                let is_source = |ip| log.local_addresses.contains(&ip);
                 failures.extend(check_source_address(
                     log.answer(&key),
                     is_source,
@@ -351,13 +351,15 @@ impl Findings {
     /// Whether `source` is an address of `node`, and `destination` one of a tunnel's other end.
     fn is_expected_masquerade(&self, node: &str, source: IpAddr, destination: IpAddr) -> bool {
         self.tunnel_peers.get(node).is_some_and(|peers| peers.contains(&destination))
-            && self.host_clients().any(|(host, log)| host.node == node && log.own.contains(&source))
+            && self
+                .host_clients()
+                .any(|(host, log)| host.node == node && log.local_addresses.contains(&source))
     }
 
     fn same_address(&self) -> Vec<String> {
         let mut failures = Vec::new();
         for (client, log) in self.pod_clients() {
-            if let Some(ip) = client.addresses.iter().find(|ip| !log.own.contains(ip)) {
+            if let Some(ip) = client.addresses.iter().find(|ip| !log.local_addresses.contains(ip)) {
                 failures.push(format!(
                     "{}: its status has {ip}, which is not assigned inside the Pod",
                     client.name
@@ -365,7 +367,7 @@ impl Findings {
             }
 
             for (server, key) in self.pod_targets() {
-                let is_source = |ip| log.own.contains(&ip);
+                let is_source = |ip| log.local_addresses.contains(&ip);
                 failures.extend(check_source_address(
                     log.answer(&key),
                     is_source,
@@ -519,7 +521,7 @@ mod tests {
         ] {
             let mut findings = healthy();
             findings.tunnel_peers.insert("a".into(), [ip("10.44.0.2")].into());
-            findings.clients[0].1.got.insert(target.into(), seen_as.into());
+            findings.clients[0].1.responses.insert(target.into(), seen_as.into());
 
             assert_eq!(failing(&findings), failed, "{target} as {seen_as}");
         }
@@ -539,8 +541,8 @@ mod tests {
             let mut findings = healthy();
             for (index, (_, log)) in findings.clients.iter_mut().enumerate() {
                 if client == index || client == 9 {
-                    log.got.remove(key);
-                    log.got.extend(answer.map(|answer| (key.to_owned(), answer.to_owned())));
+                    log.responses.remove(key);
+                    log.responses.extend(answer.map(|answer| (key.to_owned(), answer.to_owned())));
                 }
             }
             failing(&findings)
@@ -565,7 +567,7 @@ mod tests {
         assert_eq!(failing_with("nodeport/10.44.0.2", None, 0), [9]);
 
         let mut no_local_address = healthy();
-        no_local_address.clients[0].1.own.clear();
+        no_local_address.clients[0].1.local_addresses.clear();
         assert_eq!(failing(&no_local_address), [7]);
     }
 }

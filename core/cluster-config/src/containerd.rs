@@ -74,7 +74,7 @@ fn dotted(key: &str) -> Vec<String> {
 }
 
 impl Translation {
-    pub(crate) fn containerd_patches(&mut self, patches: &Field<'_>, mounts: &[Mount]) {
+    pub(crate) fn translate_containerd_patches(&mut self, patches: &Field<'_>, mounts: &[Mount]) {
         let mut registries = json!({});
         for patch in self.items(patches) {
             let settings = match parse(&self.text(&patch).unwrap_or_default()) {
@@ -89,14 +89,14 @@ impl Translation {
                 let key: Vec<&str> = key.iter().map(|part| &**part).collect();
                 let path = format!("{}: {}", patch.path, key[key.len().min(2)..].join("."));
                 let field = Field::root(&value, path.trim_end_matches([':', ' ']));
-                self.containerd_setting(&key, &field, mounts, &mut registries);
+                self.translate_containerd_setting(&key, &field, mounts, &mut registries);
             }
         }
 
         self.registries = (registries != json!({})).then(|| registries.to_string());
     }
 
-    fn containerd_setting(
+    fn translate_containerd_setting(
         &mut self,
         key: &[&str],
         field: &Field<'_>,
@@ -125,7 +125,7 @@ impl Translation {
                 let is_inside = |mount: &Mount| mount.node.starts_with(text);
                 match on_host(text, mounts).is_some() || mounts.iter().any(is_inside) {
                     true => self.unsupported(field, "copy its files to ROOT/etc/knarr/certs.d"),
-                    false => self.unused(field, "use ROOT/etc/knarr/certs.d, or --registry"),
+                    false => self.warn_if_set(field, "use ROOT/etc/knarr/certs.d, or --registry"),
                 }
             }
             ["plugins", _, "registry", ..] => self.refuse(field, "unknown registry setting"),

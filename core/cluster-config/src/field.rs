@@ -48,7 +48,7 @@ impl Translation {
     }
 
     /// Warns of a field if it is set.
-    pub(crate) fn unused(&mut self, field: &Field<'_>, why: &str) {
+    pub(crate) fn warn_if_set(&mut self, field: &Field<'_>, why: &str) {
         if field.is_set() {
             self.warnings.push(format!("{} has no effect: {why}", field.path));
         }
@@ -62,7 +62,7 @@ impl Translation {
     }
 
     /// Refuses the fields of a mapping that are not among the words of `known`.
-    pub(crate) fn only(&mut self, field: &Field<'_>, known: &str) {
+    pub(crate) fn check_known_keys(&mut self, field: &Field<'_>, known: &str) {
         for (key, inner) in self.entries(field) {
             if !known.split(' ').any(|it| it == key) {
                 let remedy = nearest(key, known.split(' '))

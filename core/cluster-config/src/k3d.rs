@@ -114,9 +114,9 @@ fn port_mappings(text: &str) -> Option<(Option<IpAddr>, Vec<PortPair>)> {
 }
 
 impl Translation {
-    pub(crate) fn k3d(&mut self, root: &Field<'_>, dir: &str) {
-        self.only(root, SIMPLE);
-        self.only(&root.get("metadata"), "name");
+    pub(crate) fn translate_k3d(&mut self, root: &Field<'_>, dir: &str) {
+        self.check_known_keys(root, SIMPLE);
+        self.check_known_keys(&root.get("metadata"), "name");
         self.name = self.text(&root.get("metadata").get("name"));
 
         let mut count = |key: &str, default: usize| {
@@ -124,33 +124,34 @@ impl Translation {
         };
         let servers = count("servers", 1);
         let agents = count("agents", 0);
-        self.counts(&root.get("servers"), servers, servers + agents);
+        self.set_counts(&root.get("servers"), servers, servers + agents);
         let nodes = Nodes { servers: servers.min(MAX_NODES), agents: agents.min(MAX_NODES) };
 
         self.image(&root.get("image"));
-        self.k3d_network(root);
-        self.unused(&root.get("token"), "knarr generates its join tokens");
-        self.unused(&root.get("env"), "nodes have the environment of `knarr up`");
+        self.translate_k3d_network(root);
+        self.warn_if_set(&root.get("token"), "knarr generates its join tokens");
+        self.warn_if_set(&root.get("env"), "nodes have the environment of `knarr up`");
         self.unsupported(&root.get("hostAliases"), "use the Pods' hostAliases, or --stub-domain");
         self.unsupported(&root.get("files"), "use --manifests-dir for manifests, or volumes");
 
-        for port in self.filtered(&root.get("ports"), "port", nodes) {
+        for port in self.filtered_entries(&root.get("ports"), "port", nodes) {
             self.k3d_port(&port);
         }
-        let volumes = self.filtered(&root.get("volumes"), "volume", nodes);
-        let mounts: Vec<Mount> = volumes.iter().filter_map(|it| self.volume(it, dir)).collect();
-        self.k3d_registries(&root.get("registries"), dir);
+        let volumes = self.filtered_entries(&root.get("volumes"), "volume", nodes);
+        let mounts: Vec<Mount> =
+            volumes.iter().filter_map(|it| self.translate_volume(it, dir)).collect();
+        self.translate_k3d_registries(&root.get("registries"), dir);
 
         let options = root.get("options");
-        self.only(&options, "k3d k3s kubeconfig runtime");
-        self.k3s_options(&options.get("k3s"), nodes, &mounts);
-        self.k3d_options(&options);
+        self.check_known_keys(&options, "k3d k3s kubeconfig runtime");
+        self.translate_k3s_options(&options.get("k3s"), nodes, &mounts);
+        self.translate_k3d_options(&options);
         self.set("ingress-classes", "traefik");
     }
 
-    fn k3d_network(&mut self, root: &Field<'_>) {
+    fn translate_k3d_network(&mut self, root: &Field<'_>) {
         let api = root.get("kubeAPI");
-        self.only(&api, "host hostIP hostPort");
+        self.check_known_keys(&api, "host hostIP hostPort");
         if let Some(host) = self.text(&api.get("host")) {
             self.set("tls-san", host);
         }
@@ -161,7 +162,7 @@ impl Translation {
             self.set("secure-port", port);
         }
 
-        self.unused(&root.get("network"), "nodes are not in a Docker network");
+        self.warn_if_set(&root.get("network"), "nodes are not in a Docker network");
         if let Some(subnet) = self.text(&root.get("subnet")).filter(|subnet| subnet != "auto") {
             self.set("node-cidr", subnet);
             self.host_only_network();
@@ -169,10 +170,15 @@ impl Translation {
     }
 
     /// An entry without filters applies to all nodes.
-    fn filtered<'a>(&mut self, list: &Field<'a>, key: &str, nodes: Nodes) -> Vec<Filtered<'a>> {
+    fn filtered_entries<'a>(
+        &mut self,
+        list: &Field<'a>,
+        key: &str,
+        nodes: Nodes,
+    ) -> Vec<Filtered<'a>> {
         let mut entries = Vec::new();
         for field in self.items(list) {
-            self.only(&field, &format!("{key} nodeFilters"));
+            self.check_known_keys(&field, &format!("{key} nodeFilters"));
 
             let filters = self.items(&field.get("nodeFilters"));
             let mut numbers = nodes::all(if filters.is_empty() { nodes.count() } else { 0 });
@@ -203,7 +209,7 @@ impl Translation {
         }
     }
 
-    fn volume(&mut self, entry: &Filtered<'_>, dir: &str) -> Option<Mount> {
+    fn translate_volume(&mut self, entry: &Filtered<'_>, dir: &str) -> Option<Mount> {
         let mut parts = entry.text.splitn(3, ':');
         let source = parts.next().unwrap_or_default();
         let node = parts.next().unwrap_or(source);
@@ -232,9 +238,9 @@ impl Translation {
         Some(mount)
     }
 
-    fn k3d_registries(&mut self, field: &Field<'_>, dir: &str) {
-        self.only(field, "create use config");
-        self.unused(&field.get("use"), "name images by the registry's port on localhost");
+    fn translate_k3d_registries(&mut self, field: &Field<'_>, dir: &str) {
+        self.check_known_keys(field, "create use config");
+        self.warn_if_set(&field.get("use"), "name images by the registry's port on localhost");
         match self.text(&field.get("config")) {
             Some(text) if text.contains('\n') => self.registries = Some(text),
             Some(path) => self.set("private-registry", absolute(&path, dir)),
@@ -245,37 +251,37 @@ impl Translation {
         if create.value.is_null() {
             return;
         }
-        self.only(&create, "name host hostPort image proxy volumes enforcePortMatch");
+        self.check_known_keys(&create, "name host hostPort image proxy volumes enforcePortMatch");
         let port = self.text(&create.get("hostPort")).filter(|port| port != "random");
         self.settings.push(("registry".into(), port));
 
-        self.unused(&create.get("name"), "name images localhost:PORT/NAME, also in Pods");
+        self.warn_if_set(&create.get("name"), "name images localhost:PORT/NAME, also in Pods");
         if create.value["host"] != "127.0.0.1" {
-            self.unused(&create.get("host"), "the registry listens on loopback");
+            self.warn_if_set(&create.get("host"), "the registry listens on loopback");
         }
         for key in ["image", "proxy", "volumes"] {
             let reason =
                 "the built-in registry serves pushed images, and is deleted with the cluster";
-            self.unused(&create.get(key), reason);
+            self.warn_if_set(&create.get(key), reason);
         }
     }
 
-    fn k3s_options(&mut self, field: &Field<'_>, nodes: Nodes, mounts: &[Mount]) {
-        self.only(field, "extraArgs nodeLabels");
+    fn translate_k3s_options(&mut self, field: &Field<'_>, nodes: Nodes, mounts: &[Mount]) {
+        self.check_known_keys(field, "extraArgs nodeLabels");
         let count = nodes.count();
 
-        for label in self.filtered(&field.get("nodeLabels"), "label", nodes) {
+        for label in self.filtered_entries(&field.get("nodeLabels"), "label", nodes) {
             let scope = Scope { numbers: &label.numbers, count, mounts };
             self.kubelet_arg(&label.field, "node-labels", &label.text, scope);
         }
 
-        for arg in self.filtered(&field.get("extraArgs"), "arg", nodes) {
+        for arg in self.filtered_entries(&field.get("extraArgs"), "arg", nodes) {
             let scope = Scope { numbers: &arg.numbers, count, mounts };
-            self.k3s_arg(&arg.field, &arg.text, scope);
+            self.translate_k3s_arg(&arg.field, &arg.text, scope);
         }
     }
 
-    fn k3s_arg(&mut self, field: &Field<'_>, text: &str, scope: Scope<'_>) {
+    fn translate_k3s_arg(&mut self, field: &Field<'_>, text: &str, scope: Scope<'_>) {
         if !text.starts_with("--") {
             return self.refuse(field, "expected --NAME or --NAME=VALUE");
         }
@@ -286,7 +292,7 @@ impl Translation {
             "node-label" => self.kubelet_arg(field, "node-labels", value, scope),
             "node-taint" => self.kubelet_arg(field, "register-with-taints", value, scope),
             "kubelet-arg" => self.kubelet_arg(field, inner_name, inner_value, scope),
-            "token" => self.unused(field, "knarr generates its join tokens"),
+            "token" => self.warn_if_set(field, "knarr generates its join tokens"),
             _ if name.ends_with("-arg") => {
                 let value = self.host_value(field, inner_value, scope.mounts);
                 self.set(name, format!("{inner_name}={value}"));
@@ -298,12 +304,12 @@ impl Translation {
         }
     }
 
-    fn k3d_options(&mut self, options: &Field<'_>) {
+    fn translate_k3d_options(&mut self, options: &Field<'_>) {
         let k3d = options.get("k3d");
         let kubeconfig = options.get("kubeconfig");
         let known_keys = "wait timeout disableLoadbalancer disableImageVolume disableRollback \
                      loadbalancer";
-        self.only(&k3d, known_keys);
+        self.check_known_keys(&k3d, known_keys);
 
         if let Some(timeout) = self.text(&k3d.get("timeout")).filter(|it| it != "0s" && it != "0") {
             self.set("wait", timeout);
@@ -311,9 +317,9 @@ impl Translation {
         if self.boolean(&k3d.get("wait")) == Some(false) {
             self.warn(&k3d.get("wait"), "`create cluster` always waits for the nodes");
         }
-        self.unused(&k3d.get("loadbalancer"), "knarr forwards published ports itself");
+        self.warn_if_set(&k3d.get("loadbalancer"), "knarr forwards published ports itself");
 
-        self.only(&kubeconfig, "updateDefaultKubeconfig switchCurrentContext");
+        self.check_known_keys(&kubeconfig, "updateDefaultKubeconfig switchCurrentContext");
         let switch = kubeconfig.get("switchCurrentContext");
         let updates = self.boolean(&kubeconfig.get("updateDefaultKubeconfig")) != Some(false);
         let switches = self.boolean(&switch) != Some(false);
@@ -323,7 +329,7 @@ impl Translation {
         }
 
         for (_, field) in self.entries(&options.get("runtime")) {
-            self.unused(&field, "nodes are not containers");
+            self.warn_if_set(&field, "nodes are not containers");
         }
     }
 }

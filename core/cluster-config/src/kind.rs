@@ -23,11 +23,11 @@ const RANGES: [(&str, &str, &str); 3] = [
 ];
 
 impl Translation {
-    pub(crate) fn kind(&mut self, root: &Field<'_>, dir: &str) {
-        self.only(root, CLUSTER);
+    pub(crate) fn translate_kind(&mut self, root: &Field<'_>, dir: &str) {
+        self.check_known_keys(root, CLUSTER);
         self.name = self.text(&root.get("name"));
         let nodes = self.kind_nodes(&root.get("nodes"));
-        self.networking(&root.get("networking"));
+        self.translate_networking(&root.get("networking"));
         for (key, flag) in [("featureGates", "feature-gates"), ("runtimeConfig", "runtime-config")]
         {
             self.pairs(&root.get(key)).iter().for_each(|pair| self.set(flag, pair));
@@ -45,7 +45,7 @@ impl Translation {
             self.kubeadm_patches(node, Scope { numbers: &[number], count, mounts: &mounts });
         }
 
-        self.containerd_patches(&root.get("containerdConfigPatches"), &mounts);
+        self.translate_containerd_patches(&root.get("containerdConfigPatches"), &mounts);
         let remedy = "use containerdConfigPatches for registries";
         self.unsupported(&root.get("containerdConfigPatchesJSON6902"), remedy);
     }
@@ -63,14 +63,14 @@ impl Translation {
         }
 
         if field.is_set() {
-            self.counts(field, control_planes.len(), control_planes.len() + workers.len());
+            self.set_counts(field, control_planes.len(), control_planes.len() + workers.len());
         }
         control_planes.into_iter().chain(workers).take(MAX_NODES).collect()
     }
 
     /// Returns the node's mounts.
     fn kind_node(&mut self, node: &Field<'_>, number: usize, dir: &str) -> Vec<Mount> {
-        self.only(node, NODE);
+        self.check_known_keys(node, NODE);
         self.image(&node.get("image"));
         for label in self.pairs(&node.get("labels")) {
             self.per_node(number, "node-labels", &label);
@@ -83,7 +83,7 @@ impl Translation {
     }
 
     fn port_mapping(&mut self, field: &Field<'_>, number: usize) -> Option<()> {
-        self.only(field, "containerPort hostPort listenAddress protocol");
+        self.check_known_keys(field, "containerPort hostPort listenAddress protocol");
         let address = self.parsed(&field.get("listenAddress"), "expected an IP address");
         let protocol = self.text(&field.get("protocol")).unwrap_or("TCP".into());
         let host = self.port(&field.get("hostPort"));
@@ -99,10 +99,10 @@ impl Translation {
     }
 
     fn extra_mount(&mut self, field: &Field<'_>, number: usize, dir: &str) -> Option<Mount> {
-        self.only(field, "containerPath hostPath readOnly selinuxRelabel propagation");
-        self.unused(&field.get("selinuxRelabel"), "knarr relabels no host path");
+        self.check_known_keys(field, "containerPath hostPath readOnly selinuxRelabel propagation");
+        self.warn_if_set(&field.get("selinuxRelabel"), "knarr relabels no host path");
         if field.value["propagation"] != "None" {
-            self.unused(&field.get("propagation"), "set mountPropagation in the Pod");
+            self.warn_if_set(&field.get("propagation"), "set mountPropagation in the Pod");
         }
         let is_read_only = self.boolean(&field.get("readOnly")) == Some(true);
         let host = field.get("hostPath");
@@ -113,8 +113,8 @@ impl Translation {
         Some(mount)
     }
 
-    fn networking(&mut self, field: &Field<'_>) {
-        self.only(field, NETWORKING);
+    fn translate_networking(&mut self, field: &Field<'_>) {
+        self.check_known_keys(field, NETWORKING);
 
         let family = self.text(&field.get("ipFamily")).unwrap_or("ipv4".into());
         let has_own_cni = self.boolean(&field.get("disableDefaultCNI")) == Some(true);
@@ -122,7 +122,7 @@ impl Translation {
             self.set("disable", "pod-network");
         }
         // The manifests of CNI providers assume kind's ranges. Other IPv4 clusters get free ones.
-        self.ranges(field, &family, has_own_cni || family != "ipv4");
+        self.translate_ranges(field, &family, has_own_cni || family != "ipv4");
 
         let loopback: IpAddr = match &*family {
             "ipv6" => Ipv6Addr::LOCALHOST.into(),
@@ -142,7 +142,7 @@ impl Translation {
         match self.text(&mode).as_deref() {
             None | Some("nftables") => {}
             Some("none") => self.set("disable", "kube-proxy"),
-            Some("iptables" | "ipvs") => self.unused(&mode, "kube-proxy uses nftables"),
+            Some("iptables" | "ipvs") => self.warn_if_set(&mode, "kube-proxy uses nftables"),
             _ => self.refuse(&mode, "expected iptables, ipvs, nftables or none"),
         }
 
@@ -151,7 +151,7 @@ impl Translation {
         }
     }
 
-    fn ranges(&mut self, field: &Field<'_>, family: &str, has_defaults: bool) {
+    fn translate_ranges(&mut self, field: &Field<'_>, family: &str, has_defaults: bool) {
         let Some((_, pods, services)) = RANGES.iter().find(|(name, ..)| *name == family) else {
             return self.refuse(&field.get("ipFamily"), "expected ipv4, ipv6 or dual");
         };

@@ -56,18 +56,22 @@ impl Translation {
                 let applies = |number: &usize| (*number == 1) == (kind == "InitConfiguration");
                 let numbers: Vec<usize> = scope.numbers.iter().copied().filter(applies).collect();
                 match numbers.is_empty() {
-                    true => self.unused(patch, "it applies to none of its nodes, as in kind"),
-                    false => self.registration(patch, Scope { numbers: &numbers, ..scope }),
+                    true => self.warn_if_set(patch, "it applies to none of its nodes, as in kind"),
+                    false => {
+                        self.translate_registration(patch, Scope { numbers: &numbers, ..scope })
+                    }
                 }
             }
-            "ClusterConfiguration" => self.cluster_configuration(patch, scope.mounts),
+            "ClusterConfiguration" => self.translate_cluster_configuration(patch, scope.mounts),
             "KubeletConfiguration" => {
                 self.warn_if_partial(patch, scope);
                 let mut configuration = patch.value.clone();
                 configuration["apiVersion"] = "kubelet.config.k8s.io/v1beta1".into();
                 self.kubelet_configurations.push(configuration.to_string());
             }
-            "KubeProxyConfiguration" => self.unused(patch, "kube-proxy has no configuration file"),
+            "KubeProxyConfiguration" => {
+                self.warn_if_set(patch, "kube-proxy has no configuration file")
+            }
             _ => self.unsupported(patch, "expected the `kind` of a kubeadm configuration"),
         }
     }
@@ -78,20 +82,23 @@ impl Translation {
         }
     }
 
-    fn registration(&mut self, patch: &Field<'_>, scope: Scope<'_>) {
-        self.only(patch, "apiVersion kind metadata nodeRegistration skipPhases");
+    fn translate_registration(&mut self, patch: &Field<'_>, scope: Scope<'_>) {
+        self.check_known_keys(patch, "apiVersion kind metadata nodeRegistration skipPhases");
         for phase in self.items(&patch.get("skipPhases")) {
             match phase.value.as_str() {
                 Some("addon/kube-proxy") => self.set("disable", "kube-proxy"),
                 Some("addon/coredns") => self.set("disable", "dns"),
-                _ => self.unused(&phase, "knarr does not run kubeadm"),
+                _ => self.warn_if_set(&phase, "knarr does not run kubeadm"),
             }
         }
 
         let field = patch.get("nodeRegistration");
-        self.only(&field, "kubeletExtraArgs taints name criSocket ignorePreflightErrors");
+        self.check_known_keys(
+            &field,
+            "kubeletExtraArgs taints name criSocket ignorePreflightErrors",
+        );
         for key in ["name", "criSocket", "ignorePreflightErrors"] {
-            self.unused(&field.get(key), "knarr does not run kubeadm");
+            self.warn_if_set(&field.get(key), "knarr does not run kubeadm");
         }
 
         for taint in self.items(&field.get("taints")) {
@@ -134,18 +141,18 @@ impl Translation {
         args
     }
 
-    fn cluster_configuration(&mut self, patch: &Field<'_>, mounts: &[Mount]) {
+    fn translate_cluster_configuration(&mut self, patch: &Field<'_>, mounts: &[Mount]) {
         let known_keys = "apiVersion kind metadata apiServer controllerManager scheduler \
                           networking etcd dns imageRepository";
-        self.only(patch, known_keys);
+        self.check_known_keys(patch, known_keys);
         for key in ["dns", "imageRepository"] {
-            self.unused(&patch.get(key), "knarr's components have no images");
+            self.warn_if_set(&patch.get(key), "knarr's components have no images");
         }
-        self.only(&patch.get("etcd"), "local");
-        self.unused(&patch.get("etcd").get("local"), "knarr has its own store");
+        self.check_known_keys(&patch.get("etcd"), "local");
+        self.warn_if_set(&patch.get("etcd").get("local"), "knarr has its own store");
 
         let networking = patch.get("networking");
-        self.only(&networking, "dnsDomain podSubnet serviceSubnet");
+        self.check_known_keys(&networking, "dnsDomain podSubnet serviceSubnet");
         for (key, flag) in [
             ("dnsDomain", "cluster-domain"),
             ("podSubnet", "cluster-cidr"),
@@ -158,13 +165,13 @@ impl Translation {
         }
 
         for (component, key) in COMPONENTS {
-            self.component(&patch.get(component), key, mounts);
+            self.translate_component(&patch.get(component), key, mounts);
         }
     }
 
-    fn component(&mut self, field: &Field<'_>, key: &str, mounts: &[Mount]) {
-        self.only(field, "extraArgs extraVolumes certSANs timeoutForControlPlane");
-        self.unused(&field.get("timeoutForControlPlane"), "use --wait");
+    fn translate_component(&mut self, field: &Field<'_>, key: &str, mounts: &[Mount]) {
+        self.check_known_keys(field, "extraArgs extraVolumes certSANs timeoutForControlPlane");
+        self.warn_if_set(&field.get("timeoutForControlPlane"), "use --wait");
         for name in self.items(&field.get("certSANs")) {
             self.text(&name).into_iter().for_each(|name| self.set("tls-san", name));
         }

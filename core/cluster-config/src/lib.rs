@@ -67,14 +67,14 @@ fn api_version(bytes: &[u8]) -> Option<String> {
 /// Translates a file for which [`is_cluster_file`] holds.
 pub fn translate(bytes: &[u8], context: Context<'_>) -> Translation {
     let mut out = Translation::default();
-    if let Err(why) = out.file(bytes, context) {
+    if let Err(why) = out.translate_file(bytes, context) {
         out.errors.push(why);
     }
     out
 }
 
 impl Translation {
-    fn file(&mut self, bytes: &[u8], context: Context<'_>) -> Result<(), String> {
+    fn translate_file(&mut self, bytes: &[u8], context: Context<'_>) -> Result<(), String> {
         if bytes.len() > MAX_BYTES {
             return Err(format!("the file is larger than {} KiB", MAX_BYTES >> 10));
         }
@@ -88,9 +88,11 @@ impl Translation {
 
         let root = Field::root(&tree, "");
         match (tree["apiVersion"].as_str(), tree["kind"].as_str()) {
-            (Some("kind.x-k8s.io/v1alpha4"), Some("Cluster")) => self.kind(&root, context.dir),
+            (Some("kind.x-k8s.io/v1alpha4"), Some("Cluster")) => {
+                self.translate_kind(&root, context.dir)
+            }
             (Some("k3d.io/v1alpha4" | "k3d.io/v1alpha5"), Some("Simple")) => {
-                self.k3d(&root, context.dir);
+                self.translate_k3d(&root, context.dir);
             }
             _ => {
                 return Err("unsupported apiVersion or kind; use a Cluster of \

@@ -56,7 +56,7 @@ pub(crate) fn on_host(path: &str, mounts: &[Mount]) -> Option<String> {
 
 impl Translation {
     /// Every control plane of kind and k3d is also a node.
-    pub(crate) fn counts(&mut self, field: &Field<'_>, servers: usize, nodes: usize) {
+    pub(crate) fn set_counts(&mut self, field: &Field<'_>, servers: usize, nodes: usize) {
         if servers == 0 || nodes > MAX_NODES {
             let reason =
                 format!("expected at least one control plane and at most {MAX_NODES} nodes");
@@ -86,7 +86,10 @@ impl Translation {
                 || image.contains(&format!("rancher/k3s:{version}."))
         };
         if !self.text(field).is_some_and(is_same) {
-            self.unused(field, &format!("knarr has no node images, and runs Kubernetes {version}"));
+            self.warn_if_set(
+                field,
+                &format!("knarr has no node images, and runs Kubernetes {version}"),
+            );
         }
     }
 
@@ -125,7 +128,7 @@ impl Translation {
                 return false;
             }
         };
-        self.unused(field, why);
+        self.warn_if_set(field, why);
         false
     }
 

@@ -192,7 +192,7 @@ impl Call {
             config: Map::new(),
         };
         if needs.contains(&"CNI_CONTAINERID") {
-            call.look_at_names()?;
+            call.validate_names()?;
         }
         if *command != Command::Version {
             call.read_config(stdin, since)?;
@@ -200,7 +200,7 @@ impl Call {
         Ok(call)
     }
 
-    fn look_at_names(&self) -> Result<(), Failure> {
+    fn validate_names(&self) -> Result<(), Failure> {
         let invalid = |msg: &str, details: &str| {
             Err(Failure { details: details.into(), ..Failure::new(Failure::ENVIRONMENT, msg) })
         };

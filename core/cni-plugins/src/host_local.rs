@@ -69,7 +69,7 @@ struct Ipam {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Wanted {
+struct RequestedIps {
     ips: Vec<String>,
     #[serde(rename = "ipRanges")]
     ranges: Vec<Vec<RangeConfig>>,
@@ -78,14 +78,14 @@ struct Wanted {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Args {
-    cni: Wanted,
+    cni: RequestedIps,
 }
 
 #[derive(Debug, Deserialize)]
 struct Config {
     ipam: Option<Ipam>,
     #[serde(rename = "runtimeConfig", default)]
-    runtime: Wanted,
+    runtime: RequestedIps,
     #[serde(default, deserialize_with = "nullable")]
     args: Args,
 }
@@ -144,7 +144,7 @@ impl Range {
     }
 }
 
-fn set(set_index: usize, set: &[RangeConfig]) -> Result<Vec<Range>, String> {
+fn parse_range_set(set_index: usize, set: &[RangeConfig]) -> Result<Vec<Range>, String> {
     let invalid = |reason: String| format!("invalid range set {set_index}: {reason}");
     let ranges =
         set.iter().map(RangeConfig::read).collect::<Result<Vec<_>, _>>().map_err(invalid)?;
@@ -184,7 +184,7 @@ impl Addresses {
             config.runtime.ranges.into_iter().chain(top_level_range).chain(ipam.ranges);
         let mut sets = Vec::new();
         for (index, ranges) in configured.enumerate() {
-            sets.push(set(index, &ranges)?);
+            sets.push(parse_range_set(index, &ranges)?);
         }
         if sets.is_empty() {
             return Err("no IP ranges specified".into());

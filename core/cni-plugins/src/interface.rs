@@ -51,7 +51,7 @@ impl LinkConfig {
         Ok(known.into_iter().find(|mac| !mac.is_empty()).cloned().unwrap_or_default())
     }
 
-    fn look_at(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<(), Failure> {
         match self.ip_masq_backend.as_deref() {
             None | Some("iptables") => Ok(()),
             Some(_) => unsupported("ipMasqBackend other than \"iptables\""),
@@ -80,7 +80,7 @@ impl PtpConfig {
     /// It is malformed.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let config: Self = call.decode()?;
-        config.link.look_at()?;
+        config.link.validate()?;
         Ok(config)
     }
 }
@@ -180,7 +180,7 @@ impl BridgeConfig {
     /// If the configuration is contradictory or unsupported.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let mut config: Self = call.decode()?;
-        config.link.look_at()?;
+        config.link.validate()?;
         config.mac = config.link.mac(call)?;
         if config.bridge.is_empty() {
             config.bridge = "cni0".into();

@@ -23,7 +23,7 @@ mod tuning;
 
 pub use bandwidth::{Limit, Limits, ifb_name};
 pub use call::{Call, Command, Failure, VERSIONS, parse, supported};
-pub use dhcp::{Asking, DhcpConfig, Heard, Lease, PAUSES, client_id};
+pub use dhcp::{DhcpConfig, DhcpEvent, DhcpExchange, Lease, PAUSES, client_id};
 pub use firewall::firewall;
 pub use host_local::{Addresses, Offer};
 pub use interface::{
@@ -36,4 +36,4 @@ pub use portmap::{PortMap, port_map, port_map_chains};
 pub use result::{Dns, Interface, Ip, Route, Success};
 pub use rules::{Chain, Match, Place, Rule, Sense, Table, Target, hash};
 pub use static_addresses::static_addresses;
-pub use tuning::{Tuning, Wanted, is_allowed, sysctl_path};
+pub use tuning::{LinkSettings, Tuning, is_allowed, sysctl_path};

@@ -29,21 +29,21 @@ struct Ipam {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Wanted {
+struct RequestedIps {
     ips: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Args {
-    cni: Wanted,
+    cni: RequestedIps,
 }
 
 #[derive(Debug, Deserialize)]
 struct Config {
     ipam: Option<Ipam>,
     #[serde(rename = "runtimeConfig", default)]
-    runtime: Wanted,
+    runtime: RequestedIps,
     #[serde(default, deserialize_with = "nullable")]
     args: Args,
 }

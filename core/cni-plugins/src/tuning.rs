@@ -12,7 +12,7 @@ use crate::result::nullable;
 /// A link's attributes, either desired or saved. The backup file has the same fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Wanted {
+pub struct LinkSettings {
     /// The hardware address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
@@ -30,7 +30,7 @@ pub struct Wanted {
     pub queue: Option<u32>,
 }
 
-impl Wanted {
+impl LinkSettings {
     fn overridden_by(self, over: Self) -> Self {
         let over = over.plain();
         Self {
@@ -58,7 +58,7 @@ pub struct Tuning {
     /// Kernel settings by name.
     pub sysctl: BTreeMap<String, String>,
     /// The link.
-    pub wanted: Wanted,
+    pub wanted: LinkSettings,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -67,7 +67,7 @@ struct Settings {
     #[serde(deserialize_with = "nullable")]
     sysctl: BTreeMap<String, String>,
     #[serde(flatten)]
-    wanted: Wanted,
+    wanted: LinkSettings,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -84,7 +84,7 @@ struct Config {
     #[serde(flatten)]
     configured: Settings,
     #[serde(default)]
-    runtime_config: Wanted,
+    runtime_config: LinkSettings,
     #[serde(default, deserialize_with = "nullable")]
     args: Args,
 }
@@ -96,8 +96,11 @@ impl Tuning {
     /// It is malformed.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let config: Config = call.decode()?;
-        let argument = Wanted { mac: call.arguments(&["MAC"])?.remove("MAC"), ..Wanted::default() };
-        let runtime = Wanted { mac: config.runtime_config.mac, ..Wanted::default() };
+        let argument = LinkSettings {
+            mac: call.arguments(&["MAC"])?.remove("MAC"),
+            ..LinkSettings::default()
+        };
+        let runtime = LinkSettings { mac: config.runtime_config.mac, ..LinkSettings::default() };
         let configured = config.configured;
         let args = config.args.cni;
 

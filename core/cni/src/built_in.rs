@@ -11,7 +11,7 @@ use core::net::IpAddr;
 
 use knarr_json_core::{Value, json};
 
-use crate::call::Wanted;
+use crate::call::AttachRequest;
 use crate::list::{List, Refused};
 
 /// The name of the built-in network, and its plugin type.
@@ -87,7 +87,7 @@ pub struct BuiltInLink<'a> {
 
 impl BuiltInLink<'_> {
     /// The `prevResult` of the first chained plugin. As with `ptp`, the host end comes first.
-    pub fn result(&self, version: &str, wanted: &Wanted) -> Value {
+    pub fn result(&self, version: &str, wanted: &AttachRequest) -> Value {
         let mac = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
         let mut ips = Vec::new();
         let mut routes = Vec::new();

@@ -52,7 +52,7 @@ impl Verb {
 
 /// A Pod's requested network attachment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Wanted {
+pub struct AttachRequest {
     /// The sandbox.
     pub sandbox: String,
     /// A path that names its network namespace; empty when that is gone.
@@ -124,7 +124,7 @@ pub struct Attachment {
     /// The network.
     pub list: List,
     /// The container and network that it connects.
-    pub wanted: Wanted,
+    pub wanted: AttachRequest,
     /// The plugin search path.
     pub bin_dirs: Vec<String>,
     /// The network namespace's inode. Its path may later name another namespace.
@@ -133,7 +133,7 @@ pub struct Attachment {
     pub result: Option<Value>,
 }
 
-impl Wanted {
+impl AttachRequest {
     /// A plugin's environment variables, except `PATH`. `bin_dirs` is the plugin search path.
     pub fn environment(&self, verb: Verb, bin_dirs: &[String]) -> Vec<(&'static str, String)> {
         let args = format!(

@@ -22,7 +22,7 @@ pub use answer::{addresses, failure, result};
 pub use built_in::{
     BUILT_IN, BUILT_IN_CONFIG, BUILT_IN_FILE, BuiltInLink, delegates_to_built_in, is_built_in,
 };
-pub use call::{Attachment, Bandwidth, PortMapping, Verb, Wanted};
+pub use call::{AttachRequest, Attachment, Bandwidth, PortMapping, Verb};
 pub use list::{List, Plugin, Refused};
 pub use networks::{NETWORK_STATUS, NETWORKS, attachments, status};
 pub use pod::port_mappings;

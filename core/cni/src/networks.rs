@@ -15,7 +15,7 @@ use knarr_json_core::{Map, Value, json};
 use knarr_oci_core::cri::NetworkAttachment;
 
 use crate::answer::{addresses, default_gateways};
-use crate::call::Wanted;
+use crate::call::AttachRequest;
 use crate::list::{List, Refused};
 
 /// A Pod's annotation that names further networks.
@@ -108,7 +108,7 @@ impl List {
     ///
     /// # Errors
     /// If the configuration is invalid, or lacks a capability that the Pod's request needs.
-    pub fn further(network: &NetworkAttachment) -> Result<Self, Refused> {
+    pub fn secondary(network: &NetworkAttachment) -> Result<Self, Refused> {
         let NetworkAttachment { name, namespace, config, ips, mac, .. } = network;
         let invalid = |reason: &str| {
             Refused::from(format!("NetworkAttachmentDefinition {namespace}/{name}: {reason}"))
@@ -145,7 +145,7 @@ impl List {
     }
 }
 
-impl Wanted {
+impl AttachRequest {
     /// The same sandbox's attachment to an additional network.
     #[must_use]
     pub fn further(&self, network: &NetworkAttachment) -> Self {

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_api_core::quantity::Quantity;
 use knarr_oci_core::cri::{PodSandboxConfig, Protocol};
 
-use crate::call::{Bandwidth, PortMapping, Wanted};
+use crate::call::{AttachRequest, Bandwidth, PortMapping};
 use crate::list::Refused;
 
 /// The name of a Pod's interface.
@@ -15,7 +15,7 @@ const INTERFACE: &str = "eth0";
 /// Upstream's burst for a bandwidth limit.
 const BURST: u64 = u32::MAX as u64;
 
-impl Wanted {
+impl AttachRequest {
     /// The connection of a sandbox, whose network namespace a path names.
     ///
     /// # Errors

@@ -2,8 +2,8 @@
 //! plugins get. The result's fields are those of the CNI specification, section 5.
 
 use knarr_cni_core::{
-    BUILT_IN_CONFIG, BUILT_IN_FILE, BuiltInLink, List, Wanted, candidates, delegates_to_built_in,
-    is_built_in,
+    AttachRequest, BUILT_IN_CONFIG, BUILT_IN_FILE, BuiltInLink, List, candidates,
+    delegates_to_built_in, is_built_in,
 };
 use knarr_json_core::{Value, json};
 
@@ -70,7 +70,8 @@ fn result_names_both_ends_and_each_address_family() {
         pod_mac: [2, 0, 0, 0, 0, 0xb],
         addresses: vec![pair("10.42.0.2", "169.254.1.1"), pair("fd42::2", "fe80::1")],
     };
-    let wanted = Wanted { interface: "eth0".into(), netns: "/ns".into(), ..Wanted::default() };
+    let wanted =
+        AttachRequest { interface: "eth0".into(), netns: "/ns".into(), ..AttachRequest::default() };
 
     let expected = json!({
         "cniVersion": "1.0.0",

@@ -10,8 +10,8 @@
 use std::fs;
 
 use knarr_cni_core::{
-    Attachment, List, Refused, Verb, Wanted, addresses, attachments, candidates, failure, result,
-    status,
+    AttachRequest, Attachment, List, Refused, Verb, addresses, attachments, candidates, failure,
+    result, status,
 };
 use knarr_json_core::Value;
 use knarr_oci_core::cri::{NetworkAttachment, PodSandboxConfig};
@@ -20,7 +20,7 @@ use knarr_test_runner::{golden, test_path};
 #[derive(Default)]
 struct Fixture {
     list: Option<List>,
-    wanted: Wanted,
+    wanted: AttachRequest,
     result: Option<Value>,
 }
 
@@ -39,7 +39,7 @@ impl Fixture {
             },
             "sandbox" => {
                 let config: PodSandboxConfig = serde_saphyr::from_str(body).unwrap();
-                match Wanted::of(&config, "box", "/proc/7/ns/net") {
+                match AttachRequest::of(&config, "box", "/proc/7/ns/net") {
                     Ok(wanted) => {
                         self.wanted = wanted;
                         vec![serde_json::to_string(&self.wanted).unwrap()]
@@ -99,7 +99,7 @@ fn list(verb: &str, name: &str, config: &str) -> Result<List, Refused> {
     let config = config.to_owned();
     match verb {
         "decode" => List::decode(&name, config.as_bytes()),
-        _ => List::further(&NetworkAttachment {
+        _ => List::secondary(&NetworkAttachment {
             name,
             namespace: "ns".to_owned(),
             config,
@@ -127,7 +127,7 @@ fn attachment_options_require_a_plugin_capability() {
     let wanted = |annotation: &str| {
         let mut network = attachments(annotation, "ns").unwrap().remove(0);
         network.config = config.to_owned();
-        List::further(&network).map_err(|refused| refused.to_string())
+        List::secondary(&network).map_err(|refused| refused.to_string())
     };
     wanted(r#"[{"name": "a", "ips": ["10.1.0.9/24"]}]"#).unwrap();
     let why = wanted(r#"[{"name": "a", "mac": "c2:b0:57:49:47:f1"}]"#).unwrap_err();

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_json_core::{Value, json};
-use knarr_reconcile_core::{Change, Config, Engine, KindRow, Outcome, Write};
+use knarr_reconcile_core::{Change, Config, Engine, KindInfo, Outcome, Write};
 
 const PODS: Resource = Resource::new("v1", "pods");
 const NODES: Resource = Resource::new("v1", "nodes");
@@ -173,10 +173,10 @@ impl Cluster {
 fn main() {
     let count = std::env::args().nth(1).map_or(10_000, |word| word.parse().expect("a number"));
     let row = |&(api_version, kind, plural, namespaced): &(&'static str, &str, &'static str, _)| {
-        KindRow { kind: kind.into(), resource: Resource::new(api_version, plural), namespaced }
+        KindInfo { kind: kind.into(), resource: Resource::new(api_version, plural), namespaced }
     };
     let config = Config { kinds: KINDS.iter().map(row).collect(), ..Config::default() };
-    let engine = Engine::new(knarr_controllers_core::all(&config), config);
+    let engine = Engine::new(knarr_controllers_core::enabled_controllers(&config), config);
     let now = "2026-01-01T00:00:10Z".parse().expect("a time");
     let mut cluster = Cluster { engine, revision: 0, now, runs: 0, writes: 0 };
     for resource in cluster.engine.resources() {

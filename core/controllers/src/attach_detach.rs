@@ -77,7 +77,7 @@ fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 fn of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let using =
         |pod: &&CachedObject| !Pod::of(pod).node.is_empty() && !Pod::of(pod).claims.is_empty();
-    let rows = delta.rows().filter(using);
+    let rows = delta.versions().filter(using);
     let keys = rows
         .flat_map(|pod| exclusive::keys_of_pod(cache, pod).chain([node_key(&Pod::of(pod).node)]));
     keys.collect::<BTreeSet<_>>().into_iter().collect()

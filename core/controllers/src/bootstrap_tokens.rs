@@ -65,7 +65,12 @@ fn key_of_cluster_info(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         SECRETS => Token::of(object).is_some(),
         _ => *object.key == cluster_info(),
     };
-    delta.rows().any(matters).then(|| Key::new(CONFIG_MAPS, cluster_info())).into_iter().collect()
+    delta
+        .versions()
+        .any(matters)
+        .then(|| Key::new(CONFIG_MAPS, cluster_info()))
+        .into_iter()
+        .collect()
 }
 
 /// The data of a bootstrap token's Secret.

@@ -71,7 +71,7 @@ fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         return Vec::new();
     }
     policies_with_peer(cache, |peer| match peer {
-        Peer::Pods(peers) => delta.rows().any(|pod| peers.pods.matches_map(&pod.meta.labels)),
+        Peer::Pods(peers) => delta.versions().any(|pod| peers.pods.matches_map(&pod.meta.labels)),
         Peer::Nodes(_) | Peer::Network(_) => false,
     })
 }
@@ -91,7 +91,7 @@ fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 fn keys_of_slice(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let owners = delta.rows().filter_map(|slice| slice.meta.controller());
+    let owners = delta.versions().filter_map(|slice| slice.meta.controller());
     let mut owners = owners.filter(|owner| *owner.kind == *KIND);
     let key = |name: &str| Key::new(CLUSTER_NETWORK_POLICIES, ObjectKey::new("", name));
     owners.next().map(|owner| key(&owner.name)).into_iter().collect()

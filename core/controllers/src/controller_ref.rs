@@ -130,7 +130,7 @@ pub(crate) fn keys_of_dependent(
     delta: &Delta<'_>,
 ) -> Vec<Key> {
     let mut keys = Wake::Controller(resource, kind).keys(cache, delta);
-    for orphan in delta.rows().filter(|object| object.meta.controller().is_none()) {
+    for orphan in delta.versions().filter(|object| object.meta.controller().is_none()) {
         keys.extend(selecting::<Workload>(cache, resource, orphan));
     }
     keys

@@ -181,7 +181,7 @@ fn finalize(resource: Resource, crd: &CachedObject, tree: &Value, ctx: &Ctx<'_>)
         return report(crd, tree, ctx, "InstanceDeletionFailed", &message).back_off(FIRST_RETRY);
     }
     if !answer.is_null() {
-        return Plan::view_is_behind();
+        return Plan::cache_is_stale();
     }
     remove_finalizer(crd, tree, ctx, "InstanceDeletionCompleted", "removed all instances")
 }

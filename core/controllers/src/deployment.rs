@@ -38,7 +38,7 @@ pub fn controller() -> Controller {
 }
 
 fn keys_of_changed_set(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    delta.rows().flat_map(|set| keys_of_set(cache, set)).collect()
+    delta.versions().flat_map(|set| keys_of_set(cache, set)).collect()
 }
 
 /// The key of a ReplicaSet's Deployment, or those of the Deployments that could adopt it.

@@ -88,7 +88,7 @@ fn users(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 fn users_of_slice(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_tainted =
         |slice: &CachedObject| devices(&slice.tree()).any(|device| taints(device).next().is_some());
-    if !delta.rows().any(is_tainted) {
+    if !delta.versions().any(is_tainted) {
         return Vec::new();
     }
     let pool = pool_of_slice(delta.latest());

@@ -76,7 +76,7 @@ fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         return Vec::new();
     }
 
-    let mut keys: Vec<Key> = delta.rows().flat_map(|pod| budgets_of(cache, pod)).collect();
+    let mut keys: Vec<Key> = delta.versions().flat_map(|pod| budgets_of(cache, pod)).collect();
     keys.sort();
     keys.dedup();
     if keys.len() > 1 {

@@ -14,7 +14,7 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
     Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index,
-    InformerCache, Key, KindRow, Owner, Plan, Wake, Watch, Write,
+    InformerCache, Key, KindInfo, Owner, Plan, Wake, Watch, Write,
 };
 
 use crate::api;
@@ -70,7 +70,7 @@ fn keys_of_change(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         keys.push(key((delta.resource, object)));
     }
 
-    for owner in delta.rows().flat_map(|object| &*object.meta.owner_references) {
+    for owner in delta.versions().flat_map(|object| &*object.meta.owner_references) {
         keys.extend(cache.everywhere(&WAITING, &owner.uid).map(key));
     }
 
@@ -101,7 +101,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 
     if !object.meta.finalizers.is_empty() && is_starting(cache, ctx) {
-        Plan::view_is_behind()
+        Plan::cache_is_stale()
     } else if object.meta.has_finalizer(ORPHAN) {
         orphan(cache, resource, object)
     } else if object.meta.has_finalizer(FOREGROUND) {
@@ -169,11 +169,12 @@ fn is_recently_written(object: &CachedObject, ctx: &Ctx<'_>) -> bool {
 /// Whether dependents may be missing from the cache, because a custom or aggregated resource has
 /// not been listed yet. A resource that cannot be listed blocks only for a limited time.
 fn is_starting(cache: &InformerCache, ctx: &Ctx<'_>) -> bool {
-    let is_unlisted = |kind: &KindRow| cache.watches(kind.resource) && !cache.synced(kind.resource);
+    let is_unlisted =
+        |kind: &KindInfo| cache.watches(kind.resource) && !cache.synced(kind.resource);
     ctx.now.duration_since(ctx.since).as_secs() < 30 && ctx.config.kinds.iter().any(is_unlisted)
 }
 
-fn kind_of<'a>(owner: &Owner, ctx: &Ctx<'a>) -> Option<&'a KindRow> {
+fn kind_of<'a>(owner: &Owner, ctx: &Ctx<'a>) -> Option<&'a KindInfo> {
     let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
     ctx.config.kinds.iter().find(|kind| *kind.kind == *owner.kind && kind.resource.group() == group)
 }
@@ -293,7 +294,7 @@ fn unless_confirmed_gone(owners: &[&Owner], namespace: &str, ctx: &Ctx<'_>) -> O
         .iter()
         .zip(answers)
         .any(|(owner, live)| api::Object(live).metadata().uid() == Some(&owner.uid));
-    any_exists.then(Plan::view_is_behind)
+    any_exists.then(Plan::cache_is_stale)
 }
 
 /// Deletes with a resourceVersion precondition, because the object may just have got another owner.

@@ -23,7 +23,7 @@ use knarr_reconcile_core::{
 use crate::api;
 use crate::fields::{ENDPOINTS, JOBS, NAMESPACES, SERVICE_ACCOUNTS};
 use job::{Action, BINDING_PREFIX, Run};
-pub use spec::review;
+pub use spec::chart_problems;
 use spec::{Inputs, secret_names};
 
 /// The image of the Jobs unless a flag or the chart names another: that of k3s.
@@ -140,7 +140,7 @@ fn unbind(cache: &InformerCache, chart: &ObjectKey, ctx: &Ctx<'_>) -> Plan {
     match ctx.answer(&ask) {
         None => Plan::ask([ask].into()),
         Some(Value::Null) => Plan::writes([Write::delete(BINDINGS, binding)].into()),
-        Some(_) => Plan::view_is_behind(),
+        Some(_) => Plan::cache_is_stale(),
     }
 }
 
@@ -178,7 +178,7 @@ impl Progress {
 
 impl Chart<'_> {
     fn install(&self) -> Plan {
-        let problems = review(&self.tree);
+        let problems = chart_problems(&self.tree);
         if !problems.is_empty() {
             let plan = match self.job(Action::Install) {
                 Some(job) if Progress::of(job) == Progress::Running => self.stop(job),
@@ -232,7 +232,7 @@ impl Chart<'_> {
         let ask = Ask::get(CONFIGS, (*self.object.key).clone());
         match self.ctx.answer(&ask) {
             None => Some(Plan::ask([ask].into())),
-            Some(live) => (live["spec"] != inputs.config).then(Plan::view_is_behind),
+            Some(live) => (live["spec"] != inputs.config).then(Plan::cache_is_stale),
         }
     }
 

@@ -77,7 +77,7 @@ use knarr_reconcile_core::{Config, Controller};
 
 /// All controllers. The garbage collector and the namespace controller watch one version of each
 /// kind in `config.kinds` that can be watched and deleted.
-pub fn all(config: &Config) -> Vec<Controller> {
+pub fn enabled_controllers(config: &Config) -> Vec<Controller> {
     let resources: Vec<_> = config.kinds.iter().map(|kind| kind.resource).collect();
     let namespaced = config.kinds.iter().filter(|kind| kind.namespaced);
     let namespaced: Vec<_> = namespaced.map(|kind| kind.resource).collect();

@@ -18,6 +18,6 @@ pub(crate) fn unless_confirmed(
     let ask = Ask::get(resource, key.clone());
     match ctx.answer(&ask) {
         None => Some(Plan::ask([ask].into())),
-        Some(live) => (!holds(live)).then(Plan::view_is_behind),
+        Some(live) => (!holds(live)).then(Plan::cache_is_stale),
     }
 }

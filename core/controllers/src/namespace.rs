@@ -90,7 +90,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     match ctx.answer(&live_read) {
         None if deletes_objects(&plan) => return Plan::ask([live_read].into()),
         Some(live) if !is_same_object(live, namespace) => {
-            return Plan::view_is_behind();
+            return Plan::cache_is_stale();
         }
         _ => {}
     }
@@ -186,7 +186,7 @@ fn delete_collections(deletes: &[Write], namespace: &str, ctx: &Ctx<'_>) -> Opti
     match ctx.answers_to(&asks) {
         None => Some(Plan::ask(asks)),
         Some(answers) => {
-            answers.iter().any(|answer| error_message(answer).is_none()).then(Plan::view_is_behind)
+            answers.iter().any(|answer| error_message(answer).is_none()).then(Plan::cache_is_stale)
         }
     }
 }

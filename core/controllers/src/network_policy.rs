@@ -88,7 +88,7 @@ fn keys_of_pod(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(|pod| (&pod.meta.labels, addresses(pod))) {
         return Vec::new();
     }
-    let words = delta.rows().flat_map(|pod| {
+    let words = delta.versions().flat_map(|pod| {
         let here = label_words(&pod.key.namespace, pod);
         here.into_iter().chain(label_words(ANYWHERE, pod))
     });

@@ -71,7 +71,7 @@ fn keys_of_volume(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let naming = cache.by_index(CLAIMS, &BY_VOLUME_NAME, &key.name);
     keys.extend(naming.map(|claim| Key::new(CLAIMS, claim.key.clone())));
 
-    for volume in delta.rows().map(facts) {
+    for volume in delta.versions().map(facts) {
         keys.extend(volume.claim.as_ref().map(|claim| Key::new(CLAIMS, claim.key())));
     }
     if let Some(volume) = delta.new.map(facts).filter(|volume| volume.claim.is_none()) {
@@ -192,7 +192,7 @@ impl<'a> Binding<'a> {
             Some(Value::Null) => {
                 self.report_data_loss("ClaimLost", "Bound claim has lost its PersistentVolume.")
             }
-            Some(_) => Plan::view_is_behind(),
+            Some(_) => Plan::cache_is_stale(),
         }
     }
 
@@ -421,7 +421,7 @@ fn reconcile_volume(cache: &InformerCache, cached_volume: &CachedObject, ctx: &C
             Some(live)
                 if api::PersistentVolumeClaim(live).metadata().uid() == Some(&claim_ref.uid) =>
             {
-                Plan::view_is_behind()
+                Plan::cache_is_stale()
             }
             Some(_) => enter_phase("Released"),
         };

@@ -122,7 +122,7 @@ fn may_lower_usage(delta: &Delta<'_>) -> bool {
 
     match delta.resource {
         // This avoids parsing the Pod.
-        PODS if delta.rows().all(has_initial_resources) => {
+        PODS if delta.versions().all(has_initial_resources) => {
             delta.differs(|pod| Pod::of(pod).finished())
         }
         PODS => delta.differs(pod_usage),

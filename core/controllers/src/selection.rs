@@ -85,7 +85,7 @@ impl Origin {
 }
 
 /// Whether `word` names a controller.
-pub fn names(word: &str, controller: &str) -> bool {
+pub fn is_name_of(word: &str, controller: &str) -> bool {
     let is_its = |line: &&str| line.split(' ').next() == Some(controller);
     word == controller || ALIASES.lines().find(is_its).is_some_and(|line| lists(line, word))
 }
@@ -97,9 +97,10 @@ pub fn is_absent(word: &str) -> bool {
 
 /// An explicit name overrides `*`. An empty list enables all.
 pub fn is_enabled(controller: &str, chosen: &[String]) -> bool {
-    let is_off = |word: &String| word.strip_prefix('-').is_some_and(|name| names(name, controller));
+    let is_off =
+        |word: &String| word.strip_prefix('-').is_some_and(|name| is_name_of(name, controller));
     chosen.is_empty()
-        || chosen.iter().any(|word| names(word, controller))
+        || chosen.iter().any(|word| is_name_of(word, controller))
         || chosen.iter().any(|word| word == "*") && !chosen.iter().any(is_off)
 }
 
@@ -109,7 +110,7 @@ mod tests {
 
     #[test]
     fn selection_tables_name_existing_controllers() {
-        let controllers = crate::all(&Default::default());
+        let controllers = crate::enabled_controllers(&Default::default());
         let aliased = ALIASES.lines().filter_map(|line| line.split(' ').next());
         for name in aliased.chain(OF_API_SERVER.split(' ')).chain(ADD_ONS.split(' ')) {
             assert!(controllers.iter().any(|controller| controller.name == name), "{name}");

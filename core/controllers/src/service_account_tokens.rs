@@ -110,7 +110,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             secret: (cached_secret.key.name.clone(), (*cached_secret.meta.uid).into()),
         };
         let Some(token) = ctx.answer(&sign) else { return Plan::ask([ask, sign].into()) };
-        let Some(token) = token.as_str() else { return Plan::view_is_behind() };
+        let Some(token) = token.as_str() else { return Plan::cache_is_stale() };
         secret["data"]["token"] = STANDARD.encode(token).into();
     }
 

@@ -177,7 +177,7 @@ pub fn repair_controller() -> Controller {
 /// IPAddress.
 fn addresses_of(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let service = delta.latest();
-    let addresses = delta.rows().flat_map(|service| &Service::of(service).cluster_ips);
+    let addresses = delta.versions().flat_map(|service| &Service::of(service).cluster_ips);
     let keys = addresses.map(|address| Key::new(ADDRESSES, ObjectKey::new("", &**address)));
     keys.filter(|key| delta.new.is_none() || !is_held(cache, key, service)).collect()
 }

@@ -99,7 +99,7 @@ fn all_pools(cache: &InformerCache) -> Vec<Key> {
 /// [`assignment`] if an address may have been freed or requested.
 fn keys_of_service(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let ports: BTreeSet<&str> =
-        delta.rows().flat_map(|service| ports_at_nodes(cache, service)).collect();
+        delta.versions().flat_map(|service| ports_at_nodes(cache, service)).collect();
     let rivals = ports.iter().flat_map(|port| cache.by_index(SERVICES, &BY_HOST_PORT, port));
     let mut keys: BTreeSet<_> = rivals.map(key).chain([key(delta.latest())]).collect();
     keys.extend(reserved::affected(cache, delta).into_iter().map(key));
@@ -110,7 +110,7 @@ fn keys_of_service(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         (addresses, &service.request, &service.balanced_ports, &service.cluster_ips)
     };
     if cache.all(IP_POOLS).next().is_some() && delta.differs(pool_inputs) {
-        let addresses: BTreeSet<String> = delta.rows().flat_map(BY_ADDRESS.values).collect();
+        let addresses: BTreeSet<String> = delta.versions().flat_map(BY_ADDRESS.values).collect();
         let sharing = addresses.iter().flat_map(|ip| cache.by_index(SERVICES, &BY_ADDRESS, ip));
         keys.extend(sharing.map(key));
         if cache.count(SERVICES, &LACKING, "") > 0 {
@@ -219,7 +219,7 @@ fn balance(cache: &InformerCache, cached_service: &CachedObject) -> Plan {
         return Plan::writes(publish(cached_service, &[]).into_iter().collect());
     }
     match Source::of(cache, cached_service) {
-        Source::Unknown => Plan::view_is_behind(),
+        Source::Unknown => Plan::cache_is_stale(),
         Source::Nodes => assign_node_addresses(cache, cached_service),
         Source::Pools(pools) => pools::prune(cache, cached_service, &pools),
     }

@@ -27,7 +27,10 @@ pub(crate) fn max_backends(service: api::Service<'_>) -> usize {
 /// The keys of the Services whose endpoints a Pod's change may affect.
 pub(crate) fn services_of(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if delta.differs(|pod| &pod.meta.labels) {
-        return delta.rows().flat_map(|pod| selecting::<Service>(cache, SERVICES, pod)).collect();
+        return delta
+            .versions()
+            .flat_map(|pod| selecting::<Service>(cache, SERVICES, pod))
+            .collect();
     }
 
     let endpoint_fields = |cached_pod| {

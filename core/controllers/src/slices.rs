@@ -60,7 +60,7 @@ pub(crate) fn keys_of_slice(delta: &Delta<'_>, manager: &str, resource: Resource
         (labels.get(MANAGED_BY)? == manager)
             .then(|| Key::new(resource, ObjectKey::new(&slice.key.namespace, name)))
     };
-    delta.rows().filter_map(key_of).collect()
+    delta.versions().filter_map(key_of).collect()
 }
 
 /// Deletes a slice, unless its labels or owner may have changed since it was cached.

@@ -39,7 +39,7 @@ pub fn controller() -> Controller {
 /// The Pods of a node whose NoExecute taints changed.
 fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let node = delta.latest();
-    let is_tainted = delta.rows().any(|node| Node::of(node).no_execute().next().is_some());
+    let is_tainted = delta.versions().any(|node| Node::of(node).no_execute().next().is_some());
     if !is_tainted || !delta.differs(|node| Vec::from_iter(Node::of(node).no_execute())) {
         return Vec::new();
     }

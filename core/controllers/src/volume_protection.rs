@@ -78,7 +78,7 @@ fn classes(object: &CachedObject) -> Vec<String> {
 }
 
 fn keys_of_classes(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
-    let names = delta.rows().flat_map(classes);
+    let names = delta.versions().flat_map(classes);
     names.map(|name| Key::new(CLASSES, ObjectKey::new("", name))).collect()
 }
 
@@ -144,7 +144,7 @@ fn reconcile_claim(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let ask = Ask::All { resource: PODS, namespace: namespace.clone() };
     let Some(pods) = ctx.answer(&ask) else { return Plan::ask([ask].into()) };
     match elements(pods).any(|pod| blocks_deletion(pod, name)) {
-        true => Plan::view_is_behind(),
+        true => Plan::cache_is_stale(),
         false => release(CLAIMS, claim, CLAIM),
     }
 }

@@ -12,8 +12,10 @@ const PODS: Resource = Resource::new("v1", "pods");
 const NODES: usize = 3;
 
 fn controller() -> Vec<Controller> {
-    let mut controllers =
-        knarr_controllers_core::all(&Config { kinds: sim::kinds(), ..Config::default() });
+    let mut controllers = knarr_controllers_core::enabled_controllers(&Config {
+        kinds: sim::kinds(),
+        ..Config::default()
+    });
     controllers.retain(|it| it.name == "persistentvolume-attach-detach-controller");
     controllers
 }

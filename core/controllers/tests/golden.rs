@@ -5,10 +5,11 @@ use knarr_reconcile_core::Controller;
 use crate::sim;
 
 pub fn named(name: &str) -> Vec<Controller> {
-    let mut controllers = knarr_controllers_core::all(&knarr_reconcile_core::Config {
-        kinds: sim::kinds(),
-        ..Default::default()
-    });
+    let mut controllers =
+        knarr_controllers_core::enabled_controllers(&knarr_reconcile_core::Config {
+            kinds: sim::kinds(),
+            ..Default::default()
+        });
     if name != "all" {
         controllers.push(knarr_controllers_core::cluster_trust_bundle_publisher::controller());
         controllers.push(knarr_controllers_core::pod_certificate_request_cleaner::controller());

@@ -68,7 +68,7 @@ fn bind(sim: &mut Sim, node: &str) {
 /// A cluster with this many nodes, namespaces and applications (a Service and a Pod each).
 fn cluster(size: usize) -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    let mut sim = Sim::new(knarr_controllers_core::enabled_controllers(&config));
     sim.put(namespace("team"));
     sim.put(range("kubernetes", "10.96.0.0/16"));
 
@@ -89,10 +89,10 @@ fn cluster(size: usize) -> Sim {
 fn costs(sim: &mut Sim) -> Vec<(&'static str, u64)> {
     let mut costs = Vec::new();
     let mut step = |what, change: &dyn Fn(&mut Sim)| {
-        let before = sim.engine.view().visited();
+        let before = sim.engine.cache().visited();
         change(sim);
         sim.settle();
-        costs.push((what, sim.engine.view().visited() - before));
+        costs.push((what, sim.engine.cache().visited() - before));
     };
 
     step("a node comes", &|sim| {
@@ -149,7 +149,7 @@ fn reconcile_cost_does_not_grow_with_cluster_size() {
 /// The cost of assigning and of releasing a load balancer address, with `given` addresses in use.
 fn costs_of_addresses(given: usize) -> [u64; 2] {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    let mut sim = Sim::new(knarr_controllers_core::enabled_controllers(&config));
     sim.put(json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "ippools.network.knarr.io"},
         "spec": {"group": "network.knarr.io", "scope": "Cluster",
@@ -171,15 +171,15 @@ fn costs_of_addresses(given: usize) -> [u64; 2] {
 
     let services = Resource::new("v1", "services");
     let new = ObjectKey::new("team", "new");
-    let before = sim.engine.view().visited();
+    let before = sim.engine.cache().visited();
     sim.put(balancer("new"));
     sim.settle();
     assert!(sim.get(services, &new).unwrap()["status"]["loadBalancer"]["ingress"].is_array());
 
-    let after = sim.engine.view().visited();
+    let after = sim.engine.cache().visited();
     sim.remove(services, &new);
     sim.settle();
-    [after - before, sim.engine.view().visited() - after]
+    [after - before, sim.engine.cache().visited() - after]
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn address_allocation_cost_does_not_grow_with_allocations() {
 /// The objects visited for one Pod and its quota charge, in a namespace with `pods` Pods.
 fn cost_of_a_charge(pods: usize) -> u64 {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    let mut sim = Sim::new(knarr_controllers_core::enabled_controllers(&config));
     sim.put(namespace("team"));
     sim.put(node("node", true));
     for n in 0..pods {
@@ -205,12 +205,12 @@ fn cost_of_a_charge(pods: usize) -> u64 {
     let mut quota = sim.all("resourcequotas").remove(0);
     assert_eq!(quota["status"]["used"]["pods"], pods.to_string());
 
-    let before = sim.engine.view().visited();
+    let before = sim.engine.cache().visited();
     quota["status"]["used"]["pods"] = (pods + 1).to_string().into();
     sim.put(pod("new", "node"));
     sim.put(quota);
     sim.settle();
-    sim.engine.view().visited() - before
+    sim.engine.cache().visited() - before
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn quota_charge_cost_does_not_grow_with_namespace_size() {
 /// have the first label of its selector, and it is a load balancer with the Local traffic policy.
 fn cost_of_an_endpoint(size: usize) -> u64 {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    let mut sim = Sim::new(knarr_controllers_core::enabled_controllers(&config));
     let backend = |name: &str, on: &str| {
         let mut backend = pod(name, on);
         backend["metadata"]["labels"] = json!({"app": "shop", "component": name});
@@ -246,11 +246,11 @@ fn cost_of_an_endpoint(size: usize) -> u64 {
     sim.put(balancer);
     sim.settle();
 
-    let before = sim.engine.view().visited();
+    let before = sim.engine.cache().visited();
     sim.put(backend("new", "node-0"));
     sim.settle();
     assert_eq!(sim.all("endpointslices")[0]["endpoints"][0]["nodeName"], "node-0");
-    sim.engine.view().visited() - before
+    sim.engine.cache().visited() - before
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn endpoint_change_cost_does_not_grow_with_cluster_size() {
 /// The objects visited when one of `size` nodes gets a label that no DaemonSet selects.
 fn cost_of_a_node_label(size: usize) -> u64 {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    let mut sim = Sim::new(knarr_controllers_core::enabled_controllers(&config));
     sim.put(namespace("team"));
     for n in 0..size {
         sim.put(node(&format!("node-{n}"), true));
@@ -276,11 +276,11 @@ fn cost_of_a_node_label(size: usize) -> u64 {
     assert_eq!(sim.all("pods").len(), size);
 
     let mut node = sim.all("nodes").remove(0);
-    let before = sim.engine.view().visited();
+    let before = sim.engine.cache().visited();
     node["metadata"]["labels"]["rack"] = "7".into();
     sim.put(node);
     sim.settle();
-    sim.engine.view().visited() - before
+    sim.engine.cache().visited() - before
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::sim::Sim;
 
 #[test]
 fn oversized_network_policy_is_truncated_and_reported() {
-    let mut controllers = knarr_controllers_core::all(&Default::default());
+    let mut controllers = knarr_controllers_core::enabled_controllers(&Default::default());
     controllers.retain(|it| it.name == "network-policy-controller");
     let mut sim = Sim::new(controllers);
 

@@ -19,7 +19,7 @@ fn lease(hour: &str, time: &str) -> Value {
 
 /// A Ready node, 40 seconds after its first heartbeat.
 fn cluster(hour: &str) -> Sim {
-    let controllers = knarr_controllers_core::all(&Config::default()).into_iter();
+    let controllers = knarr_controllers_core::enabled_controllers(&Config::default()).into_iter();
     let lifecycle = controllers.filter(|it| it.name == "node-lifecycle-controller");
     let mut sim = Sim::new(lifecycle.collect());
     sim.put(json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n1"},

@@ -30,7 +30,7 @@ fn workloads(count: i64, padding: usize) -> [Value; 4] {
 
 /// The number of Pods in each stage of the first plan that creates some.
 fn batches(workload: Value) -> Vec<usize> {
-    let mut controllers = knarr_controllers_core::all(&Config::default());
+    let mut controllers = knarr_controllers_core::enabled_controllers(&Config::default());
     let name = format!("{}-controller", workload["kind"].as_str().unwrap().to_lowercase());
     controllers.retain(|controller| controller.name == name);
 
@@ -63,7 +63,7 @@ fn plan_holds_few_copies_of_a_large_template() {
 
 /// Runs one controller on `objects` until it settles.
 fn settled(name: &str, objects: impl IntoIterator<Item = Value>) -> Sim {
-    let mut controllers = knarr_controllers_core::all(&Config::default());
+    let mut controllers = knarr_controllers_core::enabled_controllers(&Config::default());
     controllers.retain(|controller| controller.name == name);
     let mut sim = Sim::new(controllers);
     for object in objects {

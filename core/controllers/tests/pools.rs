@@ -16,8 +16,10 @@ const POOLS: Resource = Resource::new("network.knarr.io/v1", "ippools");
 const ADDRESSES: usize = 5;
 
 fn controller() -> Vec<Controller> {
-    let mut controllers =
-        knarr_controllers_core::all(&Config { kinds: sim::kinds(), ..Config::default() });
+    let mut controllers = knarr_controllers_core::enabled_controllers(&Config {
+        kinds: sim::kinds(),
+        ..Config::default()
+    });
     controllers.retain(|it| it.name == "service-lb-controller");
     controllers
 }

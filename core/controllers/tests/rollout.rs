@@ -22,7 +22,7 @@ fn deployment(replicas: i64, surge: &Value, unavailable: &Value, image: &str) ->
 
 fn cluster() -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut controllers = knarr_controllers_core::all(&config);
+    let mut controllers = knarr_controllers_core::enabled_controllers(&config);
     controllers.retain(|it| ["deployment-controller", "replicaset-controller"].contains(&it.name));
     Sim::new(controllers)
 }

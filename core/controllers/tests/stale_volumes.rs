@@ -7,7 +7,7 @@ use crate::sim::{self, Sim, resource_of};
 
 fn cluster_with(controller: &str) -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut controllers = knarr_controllers_core::all(&config);
+    let mut controllers = knarr_controllers_core::enabled_controllers(&config);
     controllers.retain(|candidate| candidate.name == controller);
     Sim::new(controllers)
 }

@@ -18,7 +18,7 @@ fn node(ready: &str) -> Value {
 /// A simulation of `--controllers=nodelifecycle` that has reconciled `objects`.
 fn started(objects: impl IntoIterator<Item = Value>) -> Sim {
     let config = Config { controllers: vec!["nodelifecycle".into()], ..Config::default() };
-    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    let mut sim = Sim::new(knarr_controllers_core::enabled_controllers(&config));
     for object in objects {
         sim.put(object);
     }

@@ -82,7 +82,7 @@ fn refused_plan_reports_its_created_pods_and_the_generate_name() {
 
 #[test]
 fn event_sources_are_upstreams() {
-    let controllers = controllers::all(&Default::default());
+    let controllers = controllers::enabled_controllers(&Default::default());
     let mut renamed: Vec<_> =
         controllers.iter().filter(|it| it.event_source() != it.name).collect();
     renamed.sort_by_key(|it| it.event_source());

@@ -21,7 +21,7 @@ fn tainted(sim: &Sim) -> usize {
 /// disrupted one.
 #[test]
 fn fully_disrupted_zone_switches_to_the_normal_taint_rate() {
-    let controllers = knarr_controllers_core::all(&Config::default()).into_iter();
+    let controllers = knarr_controllers_core::enabled_controllers(&Config::default()).into_iter();
     let lifecycle = controllers.filter(|it| it.name == "node-lifecycle-controller");
     let mut sim = Sim::new(lifecycle.collect());
 

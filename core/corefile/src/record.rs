@@ -81,8 +81,8 @@ impl Record {
         }
 
         let (name, values) = words.split_first().ok_or("a record has no type")?;
-        let (_, kind, fields) = row(name)?;
-        let data = data(kind, fields, values, origin).filter(|data| data.len() <= MAX_DATA);
+        let (_, kind, fields) = record_type(name)?;
+        let data = encode_data(kind, fields, values, origin).filter(|data| data.len() <= MAX_DATA);
         let data = data.ok_or_else(|| format!("invalid or unsupported {name} record"))?;
 
         let alias = (kind == CNAME).then(|| qualified(values[0], origin)).transpose()?;
@@ -94,16 +94,16 @@ impl Record {
     }
 }
 
-fn row(name: &str) -> Result<(&'static str, u16, &'static str), String> {
+fn record_type(name: &str) -> Result<(&'static str, u16, &'static str), String> {
     let row = TYPES.into_iter().find(|row| row.0.eq_ignore_ascii_case(name));
     row.ok_or_else(|| format!("the record type {name:?} is not supported"))
 }
 
 pub(crate) fn kind(name: &str) -> Result<u16, String> {
-    row(name).map(|row| row.1)
+    record_type(name).map(|row| row.1)
 }
 
-fn data(kind: u16, fields: &str, values: &[&str], origin: &str) -> Option<Vec<u8>> {
+fn encode_data(kind: u16, fields: &str, values: &[&str], origin: &str) -> Option<Vec<u8>> {
     let mut data = Vec::new();
     match (kind, values) {
         (_, []) => return None,

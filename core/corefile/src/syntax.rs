@@ -40,7 +40,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive>, String> {
     let mut open = Vec::from([Directive::default()]);
     let mut current = Directive::default();
 
-    for (line, token) in tokens(text) {
+    for (line, token) in tokenize(text) {
         let depth = open.len();
         let parent = open.last_mut().expect("the file is never closed");
         match token {
@@ -72,7 +72,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive>, String> {
 }
 
 /// Each token with its line number. The last is a line end.
-fn tokens(text: &str) -> Vec<(usize, Token)> {
+fn tokenize(text: &str) -> Vec<(usize, Token)> {
     let mut tokens = Vec::new();
     let mut chars = text.chars().peekable();
     let mut line = 1;

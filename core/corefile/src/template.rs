@@ -58,7 +58,7 @@ impl Template {
                 }
                 ("answer", texts) => {
                     for text in texts {
-                        template.answers.push(answer(text)?);
+                        template.answers.push(parse_answer(text)?);
                     }
                 }
                 ("rcode", ["NOERROR"]) => template.code = Rcode::NoError,
@@ -100,7 +100,7 @@ impl Template {
 }
 
 /// Parses an answer. One without groups is checked as a record too.
-fn answer(text: &str) -> Result<Vec<Part>, String> {
+fn parse_answer(text: &str) -> Result<Vec<Part>, String> {
     let mut pieces = text.split("{{");
     let mut parts = Vec::from_iter(pieces.next().map(|first| Part::Text(first.into())));
 

@@ -70,14 +70,14 @@ impl Field {
         let mut bits = 0;
         let mut has_wildcard = false;
         for part in text.split(',') {
-            let (range_bits, is_wildcard) = self.range(part)?;
+            let (range_bits, is_wildcard) = self.parse_range(part)?;
             bits |= range_bits;
             has_wildcard |= is_wildcard;
         }
         Ok((bits, has_wildcard))
     }
 
-    fn range(&self, text: &str) -> Result<(u64, bool), String> {
+    fn parse_range(&self, text: &str) -> Result<(u64, bool), String> {
         let (range, step) = match text.split_once('/') {
             Some((_, step)) if step.contains('/') => {
                 return Err(format!("too many slashes: {text}"));

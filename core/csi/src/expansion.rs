@@ -72,7 +72,7 @@ impl Expansion {
 
     /// The claim update that marks it as finished.
     pub fn done(&self, claim: &Value) -> Value {
-        let conditions = other(claim, &CONDITIONS);
+        let conditions = conditions_except(claim, &CONDITIONS);
         let status = json!({"capacity": {"storage": self.size}, "conditions": conditions,
             "allocatedResourceStatuses": {"storage": null}});
         change(claim, status)
@@ -81,7 +81,7 @@ impl Expansion {
     /// The claim update that records a failure, and whether it is infeasible.
     pub fn failed(claim: &Value, why: &str, is_infeasible: bool, now: &str) -> Value {
         const ERROR: &str = "NodeResizeError";
-        let mut conditions = other(claim, &[ERROR]);
+        let mut conditions = conditions_except(claim, &[ERROR]);
         conditions.push(json!({"type": ERROR, "status": "True", "lastTransitionTime": now,
             "message": format!("failed to expand pvc with {why}")}));
         let mut status = json!({"conditions": conditions});
@@ -98,7 +98,7 @@ fn change(claim: &Value, status: Value) -> Value {
     json!({"metadata": {"resourceVersion": version}, "status": status})
 }
 
-pub(crate) fn other(claim: &Value, types: &[&str]) -> Vec<Value> {
+pub(crate) fn conditions_except(claim: &Value, types: &[&str]) -> Vec<Value> {
     let conditions =
         claim["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_other = |condition: &&Value| types.iter().all(|kind| condition["type"] != *kind);

@@ -53,7 +53,7 @@ pub use publish::{
 pub use request::{Capabilities, MountContext, MountRequest, Token};
 pub use resize::{Resize, bytes_of, size_of};
 pub use secret::credentials;
-pub use topology::{Places, Segments, Strictness, place, topology_keys};
+pub use topology::{ClusterTopology, Segments, Strictness, place, topology_keys};
 pub use volume::{LifecycleMode, PodInfo, Volume, VolumeRecord};
 
 use alloc::string::String;

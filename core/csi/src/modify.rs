@@ -7,7 +7,7 @@ use alloc::string::String;
 use knarr_api_core::ObjectKey;
 use knarr_json_core::{Value, json};
 
-use crate::expansion::other;
+use crate::expansion::conditions_except;
 use crate::provision::{MODIFY_SECRET, secret_of};
 use crate::{CallError, text};
 
@@ -45,7 +45,7 @@ impl Modify<'_> {
 
     fn with(&self, state: Value, conditions: &[Value]) -> Value {
         let mut claim = self.claim.clone();
-        let mut merged = other(self.claim, &[MODIFYING, ERROR]);
+        let mut merged = conditions_except(self.claim, &[MODIFYING, ERROR]);
         merged.extend(conditions.iter().cloned());
         claim["status"]["conditions"] = merged.into();
         claim["status"]["modifyVolumeStatus"] = state;

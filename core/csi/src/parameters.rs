@@ -50,7 +50,7 @@ impl Purpose {
 
 /// A StorageClass's parameters, with the volume and claim that their templates refer to.
 pub(crate) struct Parameters<'a> {
-    pub(crate) all: &'a BTreeMap<String, String>,
+    pub(crate) entries: &'a BTreeMap<String, String>,
     pub(crate) volume: &'a str,
     pub(crate) claim: &'a Value,
 }
@@ -89,13 +89,13 @@ impl Parameters<'_> {
     /// The templates for a name and a namespace.
     fn templates(&self, purpose: Purpose) -> Result<Option<[String; 2]>, String> {
         let Purpose(what, _) = purpose;
-        let [name, namespace] = purpose.keys().map(|key| self.all.get(&key));
+        let [name, namespace] = purpose.keys().map(|key| self.entries.get(&key));
 
         let mut old_name = None;
         let mut old_namespace = None;
         if WITH_OLD_NAMES.contains(&what) {
-            old_name = self.all.get(&format!("csi{what}SecretName"));
-            old_namespace = self.all.get(&format!("csi{what}SecretNamespace"));
+            old_name = self.entries.get(&format!("csi{what}SecretName"));
+            old_namespace = self.entries.get(&format!("csi{what}SecretNamespace"));
         }
         if old_name.and(name).is_some() || old_namespace.and(namespace).is_some() {
             return Err(format!(
@@ -121,7 +121,7 @@ impl Parameters<'_> {
     /// The class's file system type; empty if unset.
     pub(crate) fn fs_type(&self) -> Result<String, String> {
         let is_it = |key: &str| key == FS_TYPE || key.eq_ignore_ascii_case("fstype");
-        let mut found = self.all.iter().filter(|(key, _)| is_it(key)).map(|(_, value)| value);
+        let mut found = self.entries.iter().filter(|(key, _)| is_it(key)).map(|(_, value)| value);
         let first = found.next().cloned().unwrap_or_default();
         match found.next() {
             None => Ok(first),
@@ -137,13 +137,13 @@ impl Parameters<'_> {
         let is_reserved = |key: &&String| key.starts_with(PREFIX);
         let is_unknown = |key: &&String| *key != FS_TYPE && !secret_keys.contains(*key);
 
-        match self.all.keys().filter(is_reserved).find(is_unknown) {
+        match self.entries.keys().filter(is_reserved).find(is_unknown) {
             Some(key) => Err(format!(
                 "failed to strip CSI Parameters of prefixed keys: found unknown parameter key \
                  {key:?} with reserved namespace {PREFIX}"
             )),
             None => {
-                let unreserved = self.all.iter().filter(|(key, _)| !is_reserved(key));
+                let unreserved = self.entries.iter().filter(|(key, _)| !is_reserved(key));
                 Ok(unreserved.map(|(key, value)| (key.clone(), value.clone())).collect())
             }
         }
@@ -195,7 +195,7 @@ mod tests {
         let entries = knarr_json_core::from_value(entries).expect("texts");
         let claim = json!({"metadata": {"namespace": "team", "name": "data",
             "annotations": {"example.com/key": "mine"}}});
-        read(&Parameters { all: &entries, volume: "pvc-1", claim: &claim })
+        read(&Parameters { entries: &entries, volume: "pvc-1", claim: &claim })
     }
 
     fn secret(entries: Value, purpose: Purpose) -> Result<String, String> {

@@ -17,7 +17,7 @@ use crate::parameters::{
     NODE_STAGE, PROVISIONER, Parameters, Purpose,
 };
 use crate::resize::size_of;
-use crate::topology::{Places, node_affinity};
+use crate::topology::{ClusterTopology, node_affinity};
 use crate::{DriverCapabilities, text};
 
 /// A PersistentVolume finalizer, present until the driver has deleted the volume.
@@ -53,7 +53,7 @@ pub struct ProvisionInputs<'a> {
     /// The content of the Secret for it.
     pub secrets: BTreeMap<String, String>,
     /// The candidate topologies, if the driver uses topology.
-    pub places: Option<&'a Places>,
+    pub places: Option<&'a ClusterTopology>,
     /// `volume_content_source`
     pub content_source: Option<Value>,
     /// The claim's VolumeAttributesClass.
@@ -79,7 +79,7 @@ impl<'a> Provision<'a> {
     }
 
     fn parameters(&self) -> Parameters<'_> {
-        Parameters { all: &self.parameters, volume: &self.name, claim: self.claim }
+        Parameters { entries: &self.parameters, volume: &self.name, claim: self.claim }
     }
 
     fn size(&self) -> i64 {
@@ -310,6 +310,7 @@ pub fn deletion_secret(volume: &Value, class: Option<&Value>) -> Option<ObjectKe
     let entries = class?["parameters"].as_object().into_iter().flatten();
     let entries = entries.map(|(key, value)| (key.to_string(), text(value))).collect();
     let claim = json!({"metadata": volume["spec"]["claimRef"]});
-    let parameters = Parameters { all: &entries, volume: &text(&metadata["name"]), claim: &claim };
+    let parameters =
+        Parameters { entries: &entries, volume: &text(&metadata["name"]), claim: &claim };
     parameters.secret(PROVISIONER).ok().flatten()
 }

@@ -11,7 +11,7 @@ use knarr_api_core::quantity::Quantity;
 use knarr_json_core::{Value, json};
 
 use crate::access_mode::capability_of;
-use crate::expansion::{CONDITIONS, NOT_REQUIRED, bytes, other};
+use crate::expansion::{CONDITIONS, NOT_REQUIRED, bytes, conditions_except};
 use crate::publish::secret_ref;
 use crate::{CallError, DriverCapabilities, text};
 
@@ -79,7 +79,7 @@ impl Resize<'_> {
             && self.condition(ERROR).is_none();
 
         let mut claim = self.with(|status| {
-            let mut conditions = other(self.claim, &CONDITIONS);
+            let mut conditions = conditions_except(self.claim, &CONDITIONS);
             conditions.push(json!({"type": "Resizing", "status": "True",
                 "lastTransitionTime": now}));
             status["conditions"] = conditions.into();
@@ -122,7 +122,7 @@ impl Resize<'_> {
     pub fn pending_on_node(&self, now: &str) -> Value {
         const PENDING: &str = "FileSystemResizePending";
         self.with(|status| {
-            let mut conditions = other(self.claim, &[PENDING]);
+            let mut conditions = conditions_except(self.claim, &[PENDING]);
             conditions.push(json!({"type": PENDING, "status": "True", "lastTransitionTime": now,
                 "message": "Waiting for user to (re-)start a pod to finish file system resize of \
                             volume on node."}));
@@ -135,7 +135,7 @@ impl Resize<'_> {
     pub fn finished(&self, size: &str) -> Value {
         let mut claim = self.with(|status| {
             status["capacity"]["storage"] = size.into();
-            status["conditions"] = other(self.claim, &CONDITIONS).into();
+            status["conditions"] = conditions_except(self.claim, &CONDITIONS).into();
             let states = status["allocatedResourceStatuses"].as_object_mut();
             states.map(|states| states.remove("storage"));
         });
@@ -146,7 +146,7 @@ impl Resize<'_> {
     /// The claim update after the driver returned an error.
     pub fn failed(&self, error: &CallError, now: &str) -> Value {
         self.with(|status| {
-            let mut conditions: Vec<Value> = other(self.claim, &[ERROR]);
+            let mut conditions: Vec<Value> = conditions_except(self.claim, &[ERROR]);
             conditions.push(json!({"type": ERROR, "status": "True", "lastTransitionTime": now,
                 "message": format!("failed to expand pvc with {error}")}));
             status["conditions"] = conditions.into();

@@ -26,11 +26,11 @@ pub enum Strictness {
 
 /// The candidate topologies for a volume.
 #[derive(Clone, Debug, Default)]
-pub struct Places {
+pub struct ClusterTopology {
     /// The topology of the selected node, if there is one.
     pub selected: Option<Segments>,
     /// The topologies of all the driver's nodes.
-    pub all: Vec<Segments>,
+    pub available: Vec<Segments>,
     /// Whether the selected node's topology is required or only preferred.
     pub strictness: Strictness,
 }
@@ -43,7 +43,7 @@ pub fn place<'a>(
     keys.map(|key| Some((key.to_string(), labels.get(key)?.clone()))).collect()
 }
 
-impl Places {
+impl ClusterTopology {
     /// `accessibility_requirements` of a CreateVolume request.
     ///
     /// # Errors
@@ -61,7 +61,7 @@ impl Places {
                 }
                 [selected.clone()].into()
             }
-            _ if allowed.is_empty() => self.all.clone(),
+            _ if allowed.is_empty() => self.available.clone(),
             _ => allowed,
         };
 
@@ -161,20 +161,24 @@ mod tests {
     #[test]
     fn topology_requirement_prefers_the_selected_node() {
         let available = [at("2", "b"), at("1", "a"), at("2", "b"), at("1", "b")].into();
-        let places = Places { selected: Some(at("1", "b")), all: available, ..Places::default() };
+        let places = ClusterTopology {
+            selected: Some(at("1", "b")),
+            available,
+            ..ClusterTopology::default()
+        };
         let wanted = places.requirement("data", &[]).expect("there are places");
         // Sorted by rack, then by zone, because the keys are sorted.
         assert_eq!(shown(&wanted["requisite"]), ["1a", "1b", "2b"]);
         assert_eq!(shown(&wanted["preferred"]), ["1b", "2b", "1a"]);
 
-        let strict = Places { strictness: Strictness::Strict, ..places.clone() };
+        let strict = ClusterTopology { strictness: Strictness::Strict, ..places.clone() };
         let wanted = strict.requirement("data", &[]).expect("it is one");
         assert_eq!(shown(&wanted["requisite"]), ["1b"]);
 
         let allowed = [json!({"matchLabelExpressions": [{"key": "zone", "values": ["2", "3"]}]})];
         strict.requirement("data", &allowed).expect_err("the class does not allow it");
         places.requirement("data", &allowed).expect_err("the same");
-        Places::default().requirement("data", &[]).expect_err("no node has the driver");
+        ClusterTopology::default().requirement("data", &[]).expect_err("no node has the driver");
     }
 
     /// The example of upstream's `flatten`.
@@ -182,7 +186,8 @@ mod tests {
     fn allowed_topologies_flatten_to_every_combination() {
         let allowed = json!({"matchLabelExpressions": [
             {"key": "zone", "values": ["1", "2"]}, {"key": "rack", "values": ["A", "B"]}]});
-        let wanted = Places::default().requirement("web", &[allowed]).expect("the class says it");
+        let wanted =
+            ClusterTopology::default().requirement("web", &[allowed]).expect("the class says it");
         assert_eq!(shown(&wanted["requisite"]), ["1A", "2A", "1B", "2B"]);
     }
 

@@ -16,7 +16,7 @@ use maud::{Markup, html};
 
 use crate::Location;
 use crate::discovery::Kind;
-use crate::object::Found;
+use crate::object::LoadedObject;
 use crate::problem::{Problem, read};
 
 /// The limit on lines, above a ConfigMap of 1 MiB with lines of ordinary length.
@@ -25,7 +25,7 @@ const MAX_LINES: usize = 20_000;
 const MAX_DEPTH: usize = 6;
 
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
+    let LoadedObject { kind, tree, .. } = LoadedObject::or_unavailable(at, cluster)?;
     let object = masked(&kind.name, tree);
     let now = cluster.now().to_zoned(TimeZone::UTC);
     let full =

@@ -97,7 +97,9 @@ pub struct ErrorHtml(pub String);
 /// # Errors
 /// It does not exist, or may not be read.
 pub fn object_path(at: &Location, cluster: &Snapshot) -> Result<String, ErrorHtml> {
-    object::Found::at(at, cluster).map(|it| it.path).map_err(|it| ErrorHtml(rendered(Err(it), at)))
+    object::LoadedObject::at(at, cluster)
+        .map(|it| it.path)
+        .map_err(|it| ErrorHtml(rendered(Err(it), at)))
 }
 
 /// The logs that the page at a location shows.

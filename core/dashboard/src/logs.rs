@@ -11,7 +11,7 @@ use knarr_json_core::Value;
 use maud::{Markup, html};
 
 use crate::log_stream::{LogFormat, LogStream};
-use crate::object::Found;
+use crate::object::LoadedObject;
 use crate::problem::Problem;
 use crate::widgets::{State, counted, is_partial, notice};
 use crate::{Location, pods};
@@ -88,7 +88,7 @@ impl<'a> Selection<'a> {
             ));
         }
 
-        let Found { kind, tree, .. } = Found::at(at, cluster)?;
+        let LoadedObject { kind, tree, .. } = LoadedObject::at(at, cluster)?;
         let selector = match &*kind.resource() {
             "cronjobs.batch" => pods::selector_of_jobs(tree, cluster)?,
             resource => pods::selector(resource, tree),

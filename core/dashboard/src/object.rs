@@ -20,7 +20,7 @@ const MAX_EVENTS: usize = 20;
 const EARLIER: [&str; 6] = ["-10s", "-1m", "-10m", "-1h", "-6h", "-23h"];
 
 /// The object at a location.
-pub(crate) struct Found<'a> {
+pub(crate) struct LoadedObject<'a> {
     pub(crate) kind: Kind,
     pub(crate) path: String,
     pub(crate) tree: &'a Value,
@@ -30,7 +30,7 @@ fn name_at(at: &Location) -> Result<&ObjectName, Problem> {
     at.object().ok_or_else(|| Problem::Missing("This address names no object.".into()))
 }
 
-impl<'a> Found<'a> {
+impl<'a> LoadedObject<'a> {
     pub(crate) fn at(at: &Location, cluster: &'a Snapshot) -> Result<Self, Problem> {
         let object = name_at(at)?;
         let kind = Kind::of_resource(&object.resource, cluster)?;
@@ -98,7 +98,7 @@ fn absent(at: &Location, kind: &Kind, path: &str, cluster: &Snapshot) -> Markup 
 }
 
 pub(crate) fn why(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let Found { kind, path, tree } = Found::at(at, cluster)?;
+    let LoadedObject { kind, path, tree } = LoadedObject::at(at, cluster)?;
     let name = text(tree, "/metadata/name").into();
     let target = Target { kind: kind.name.to_lowercase(), resource: kind.resource(), name, path };
     let finding = knarr_diagnosis_core::why(&target, cluster)
@@ -152,7 +152,7 @@ fn related(at: &Location, resource: &str, object: &Value) -> Vec<(&'static str, 
 }
 
 pub(crate) fn details(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
+    let LoadedObject { kind, tree, .. } = LoadedObject::or_unavailable(at, cluster)?;
     let labels = tree["metadata"]["labels"].as_object().into_iter().flatten();
     let labels = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
     let labels: Vec<String> = labels.collect();
@@ -199,7 +199,7 @@ pub(crate) fn events(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
 }
 
 pub(crate) fn yaml(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let Found { kind, tree, .. } = Found::at(at, cluster)?;
+    let LoadedObject { kind, tree, .. } = LoadedObject::at(at, cluster)?;
     Ok(html! {
         div.line {
             span.muted {

@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use crate::Location;
 use crate::causes::is_ready;
 use crate::discovery::Kind;
-use crate::object::Found;
+use crate::object::LoadedObject;
 use crate::problem::{Problem, read};
 use crate::widgets::State;
 
@@ -50,7 +50,8 @@ struct Tree<'a> {
 }
 
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let Found { mut kind, tree: mut object, .. } = Found::or_unavailable(at, cluster)?;
+    let LoadedObject { mut kind, tree: mut object, .. } =
+        LoadedObject::or_unavailable(at, cluster)?;
     let tree = Tree { at, cluster, current: text(object, "/metadata/uid") };
     let mut markup = tree.item(&kind, object, &tree.dependents(&kind, object, 1));
 

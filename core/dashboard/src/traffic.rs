@@ -13,7 +13,7 @@ use maud::{Markup, html};
 
 use crate::causes::is_ready;
 use crate::discovery::Kind;
-use crate::object::Found;
+use crate::object::LoadedObject;
 use crate::owners::{controller, find_owner, problem};
 use crate::problem::{Problem, read};
 use crate::widgets::{State, counted, is_partial};
@@ -40,7 +40,7 @@ struct Diagram<'a> {
 }
 
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
-    let Found { kind, tree, .. } = Found::or_unavailable(at, cluster)?;
+    let LoadedObject { kind, tree, .. } = LoadedObject::or_unavailable(at, cluster)?;
     // All three lookups run before any error is returned.
     let [services, ingresses, pods] =
         ["services", INGRESSES, "pods"].map(|resource| Kind::of_resource(resource, cluster));
@@ -96,7 +96,7 @@ fn lane(ingresses: &Markup, service: &Markup, branches: &Markup) -> Markup {
 }
 
 /// Renders the first few of some items, and counts the rest.
-fn some<T>(entries: &[T], noun: &str, render: impl Fn(&T) -> Markup) -> Markup {
+fn first_few<T>(entries: &[T], noun: &str, render: impl Fn(&T) -> Markup) -> Markup {
     html! {
         @for item in entries.iter().take(MAX_SHOWN) { (render(item)) }
         @if entries.len() > MAX_SHOWN {
@@ -121,7 +121,7 @@ impl<'a> Diagram<'a> {
         names.sort_unstable();
         names.dedup();
 
-        let lanes = some(&names, "Service", |name| {
+        let lanes = first_few(&names, "Service", |name| {
             let routes = routes_to(self.current, name).join("\n");
             let ingress = self.hop(&self.ingresses, self.current, &routes);
             let missing = || gap(State::Bad, &format!("service/{name} does not exist"));
@@ -142,7 +142,7 @@ impl<'a> Diagram<'a> {
             !selector.is_empty() && selector.matches(labels)
         });
         if !services.is_empty() {
-            return Ok(some(&services, "Service", |service| self.lane(service)));
+            return Ok(first_few(&services, "Service", |service| self.lane(service)));
         }
         Ok(html! { p.muted { "No Service selects this " (kind.name) "." } })
     }
@@ -156,9 +156,9 @@ impl<'a> Diagram<'a> {
 
         let ingresses = match ingresses {
             Ok(entries) if entries.is_empty() => gap(State::Unknown, "No Ingress"),
-            Ok(entries) => {
-                some(&entries, "Ingress", |it| self.hop(&self.ingresses, it.0, &it.1.join("\n")))
-            }
+            Ok(entries) => first_few(&entries, "Ingress", |it| {
+                self.hop(&self.ingresses, it.0, &it.1.join("\n"))
+            }),
             Err(problem) => gap(State::Unknown, problem.message()),
         };
         self.lane_from(&ingresses, service)
@@ -201,7 +201,7 @@ impl<'a> Diagram<'a> {
         let pod_list = self.at.to(View::List("pods".into())).with("namespace", self.namespace);
         html! {
             @if groups.is_empty() { (stage(&gap(State::Bad, &format!("No Pod has {selector}")))) }
-            (some(&groups, "workload", |(workload, pods)| self.branch(workload.as_ref(), pods)))
+            (first_few(&groups, "workload", |(workload, pods)| self.branch(workload.as_ref(), pods)))
             @if is_partial(list) {
                 p.muted {
                     "Of the first " (pods::MAX_PODS) " Pods. "
@@ -231,7 +231,7 @@ impl<'a> Diagram<'a> {
             None => gap(State::Unknown, "No known workload"),
         };
 
-        let pods = some(&pods, "Pod", |pod| {
+        let pods = first_few(&pods, "Pod", |pod| {
             let placement = ["/status/podIP", "/spec/nodeName"].map(|field| text(pod, field));
             self.hop(&self.pods, pod, placement.join(" on ").trim_start_matches(" on "))
         });

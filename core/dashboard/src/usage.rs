@@ -11,7 +11,7 @@ use knarr_diagnosis_core::Snapshot;
 use knarr_json_core::Value;
 use maud::{Markup, html};
 
-use crate::object::Found;
+use crate::object::LoadedObject;
 use crate::problem::{Problem, read};
 use crate::{Location, pods};
 
@@ -86,7 +86,7 @@ pub(crate) fn is_metered(resource: &str) -> bool {
 /// The use of the page's object, or of the Pods in the selected namespace.
 pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Problem> {
     let (resource, object) = if at.object().is_some() {
-        let subject = Found::or_unavailable(at, cluster)?;
+        let subject = LoadedObject::or_unavailable(at, cluster)?;
         (subject.kind.resource(), subject.tree)
     } else {
         (String::new(), &Value::Null)

@@ -38,20 +38,20 @@ const SOURCES: [(&str, &str, &str); 5] = [
 
 pub(crate) fn autoscaler(page: &mut Page<'_>, object: &Value) -> Outcome {
     if object["apiVersion"] != "autoscaling/v1" {
-        version_2(page, object);
+        write_v2(page, object);
         return Ok(());
     }
 
     let collection =
         Collection::new("autoscaling/v2", "horizontalpodautoscalers", namespace(object));
     match page.get(collection.named(name(object))) {
-        Ok(converted) if converted.is_object() => version_2(page, converted),
-        _ => version_1(page, object),
+        Ok(converted) if converted.is_object() => write_v2(page, converted),
+        _ => write_v1(page, object),
     }
     Ok(())
 }
 
-fn version_1(page: &mut Page<'_>, autoscaler: &Value) {
+fn write_v1(page: &mut Page<'_>, autoscaler: &Value) {
     page.header(autoscaler, &[NAME, NAMESPACE]);
     page.lines(
         autoscaler,
@@ -66,7 +66,7 @@ fn version_1(page: &mut Page<'_>, autoscaler: &Value) {
     page.lines(autoscaler, &[PODS]);
 }
 
-fn version_2(page: &mut Page<'_>, autoscaler: &Value) {
+fn write_v2(page: &mut Page<'_>, autoscaler: &Value) {
     let spec = &autoscaler["spec"];
     let status = &autoscaler["status"];
     page.header(autoscaler, &[NAME, NAMESPACE]);

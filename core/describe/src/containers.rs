@@ -58,14 +58,14 @@ pub(crate) fn write(page: &mut Page<'_>, pod: &Value, owner: Owner) {
             let status = statuses.rfind(|status| status["name"] == container["name"]);
 
             page.lines(container, &[owner.name_line()]);
-            overview(page, container, status.unwrap_or(&Value::Null));
-            environment(page, container, (owner == Owner::Pod).then_some(pod));
-            mounts(page, container);
+            write_overview(page, container, status.unwrap_or(&Value::Null));
+            write_environment(page, container, (owner == Owner::Pod).then_some(pod));
+            write_mounts(page, container);
         }
     }
 }
 
-fn overview(page: &mut Page<'_>, container: &Value, status: &Value) {
+fn write_overview(page: &mut Page<'_>, container: &Value, status: &Value) {
     page.section(status, &["    Container ID:\t{containerID}"]);
     page.lines(container, &["    Image:\t{image}"]);
     page.section(status, &["    Image ID:\t{imageID}"]);
@@ -86,9 +86,9 @@ fn overview(page: &mut Page<'_>, container: &Value, status: &Value) {
     }
 
     if !status.is_null() {
-        state(page, "State", &status["state"]);
+        write_state(page, "State", &status["state"]);
         if status["lastState"]["terminated"].is_object() {
-            state(page, "Last State", &status["lastState"]);
+            write_state(page, "Last State", &status["lastState"]);
         }
         page.lines(status, &["    Ready:\t{ready:title}", "    Restart Count:\t{restartCount|0}"]);
     }
@@ -119,7 +119,7 @@ fn ports(page: &mut Page<'_>, container: &Value, title: &str, template: &str) {
     page.line(format!("    {title}{plural}:\t{}", or(&ports.join(", "), "<none>")));
 }
 
-fn state(page: &mut Page<'_>, title: &str, state: &Value) {
+fn write_state(page: &mut Page<'_>, title: &str, state: &Value) {
     let terminated = &state["terminated"];
     if state["running"].is_object() {
         page.line(format!("    {title}:\tRunning"));
@@ -168,7 +168,7 @@ fn url(get: &Value) -> String {
 }
 
 /// `pod` is absent for a template, whose fields have no values yet.
-fn environment(page: &mut Page<'_>, container: &Value, pod: Option<&Value>) {
+fn write_environment(page: &mut Page<'_>, container: &Value, pod: Option<&Value>) {
     if is_set(&container["envFrom"]) {
         page.line("    Environment Variables from:");
     }
@@ -254,7 +254,7 @@ fn resource_value(reference: &Value, container: &Value) -> Option<String> {
     Some(amount.unsigned_abs().div_ceil(divisor.unsigned_abs().max(1)).to_string())
 }
 
-fn mounts(page: &mut Page<'_>, container: &Value) {
+fn write_mounts(page: &mut Page<'_>, container: &Value) {
     let mounts = &container["volumeMounts"];
     let devices = &container["volumeDevices"];
     let none = if is_set(mounts) { "" } else { "\t<none>" };

@@ -20,12 +20,12 @@ pub(crate) fn object(page: &mut Page<'_>, object: &Value) -> Outcome {
     page.header(object, &[NAME, NAMESPACE]);
     for (name, value) in members(object) {
         let skipped: &[&str] = if name == "metadata" { &SKIPPED } else { &[] };
-        member(page, "", name, value, skipped);
+        write_member(page, "", name, value, skipped);
     }
     Ok(())
 }
 
-fn member(page: &mut Page<'_>, indent: &str, name: &str, value: &Value, skipped: &[&str]) {
+fn write_member(page: &mut Page<'_>, indent: &str, name: &str, value: &Value, skipped: &[&str]) {
     let label = label(name);
     let children = match value {
         Value::Array(elements) => elements.as_slice(),
@@ -40,7 +40,7 @@ fn member(page: &mut Page<'_>, indent: &str, name: &str, value: &Value, skipped:
             page.line(format!("{indent}{}", go_format::display(child)));
         }
         for (name, value) in members(child).filter(|(name, _)| !skipped.contains(&name.as_str())) {
-            member(page, &indent, name, value, &[]);
+            write_member(page, &indent, name, value, &[]);
         }
     }
 }

@@ -60,7 +60,7 @@ pub(crate) fn network_policy(page: &mut Page<'_>, policy: &Value) -> Outcome {
             if index > 0 {
                 page.line("    ----------");
             }
-            rule(page, policy_rule, direction);
+            write_rule(page, policy_rule, direction);
         }
     }
 
@@ -68,7 +68,7 @@ pub(crate) fn network_policy(page: &mut Page<'_>, policy: &Value) -> Outcome {
     Ok(())
 }
 
-fn rule(page: &mut Page<'_>, rule: &Value, direction: &Direction) {
+fn write_rule(page: &mut Page<'_>, rule: &Value, direction: &Direction) {
     let Direction { peers, title, role, .. } = *direction;
     if !is_set(&rule["ports"]) {
         page.line("    To Port: <any> (traffic allowed to all ports)");

@@ -56,14 +56,14 @@ pub(crate) fn node(page: &mut Page<'_>, node: &Value) -> Outcome {
     let taints = sorted(&spec["taints"], |taint| (text(taint, "/effect"), text(taint, "/key")));
     page.entries("Taints", taints.into_iter().map(pod::taint));
     page.lines(spec, &["Unschedulable:\t{unschedulable|false}"]);
-    lease(page, node);
+    write_lease(page, node);
     page.table(&status["conditions"], &CONDITIONS);
 
     page.line("Addresses:");
     page.each(&status["addresses"], &["  {type}:\t{address}"]);
     page.amounts("", "Capacity", &status["capacity"]);
     page.amounts("", "Allocatable", &status["allocatable"]);
-    resource_slices(page, node);
+    write_resource_slices(page, node);
     page.lines(&status["nodeInfo"], &SYSTEM_INFO);
     page.lines(
         spec,
@@ -80,7 +80,7 @@ pub(crate) fn node(page: &mut Page<'_>, node: &Value) -> Outcome {
             let field = if is_set(&status["allocatable"]) { "allocatable" } else { "capacity" };
             let allocatable = resources::resource_list(&status[field]);
             pod_rows(page, pods, &allocatable);
-            totals(page, pods, &allocatable);
+            write_totals(page, pods, &allocatable);
         }
         Err(error) if error.is(Reason::Forbidden) => page.line("Pods:\tnot authorized"),
         Err(error) => return Err(error.into()),
@@ -98,7 +98,7 @@ fn roles(node: &Value) -> String {
     Vec::from_iter(roles).join(",")
 }
 
-fn lease(page: &mut Page<'_>, node: &Value) {
+fn write_lease(page: &mut Page<'_>, node: &Value) {
     let leases = Collection::new("coordination.k8s.io/v1", "leases", "kube-node-lease");
     match page.get(leases.named(name(node))) {
         Ok(lease) => page.lines(
@@ -122,7 +122,7 @@ struct Pool<'a> {
     devices: usize,
 }
 
-fn resource_slices(page: &mut Page<'_>, node: &Value) {
+fn write_resource_slices(page: &mut Page<'_>, node: &Value) {
     let collection = Collection::new("resource.k8s.io/v1", "resourceslices", "");
     let slices = page.list_or_empty(collection.with_fields(&[("spec.nodeName=", name(node))]));
 
@@ -196,7 +196,7 @@ fn pod_rows(page: &mut Page<'_>, pods: &Value, allocatable: &ResourceList) {
 }
 
 /// Unlike the rows of the Pods, the totals ignore a resize in progress.
-fn totals(page: &mut Page<'_>, pods: &Value, allocatable: &ResourceList) {
+fn write_totals(page: &mut Page<'_>, pods: &Value, allocatable: &ResourceList) {
     let used = REQUIREMENTS.map(|requirement| {
         let mut total = ResourceList::new();
         for pod in elements(pods) {

@@ -41,7 +41,7 @@ pub(crate) fn pod(page: &mut Page<'_>, pod: &Value) -> Outcome {
         ],
     );
 
-    state(page, pod);
+    write_status(page, pod);
     page.controlled_by(pod);
     page.lines(status, &["?NominatedNodeName:\t{nominatedNodeName@Node}"]);
 
@@ -83,7 +83,7 @@ pub(crate) fn template(page: &mut Page<'_>, template: &Value) {
     page.section(&spec["schedulingGroup"], &["  SchedulingGroup:", GROUP_NAME]);
 }
 
-fn state(page: &mut Page<'_>, pod: &Value) {
+fn write_status(page: &mut Page<'_>, pod: &Value) {
     let has_ended = matches!(text(pod, "/status/phase"), "Failed" | "Succeeded");
     if is_set(&pod["metadata"]["deletionTimestamp"]) && !has_ended {
         page.lines(

@@ -86,7 +86,7 @@ pub(crate) fn volume(page: &mut Page<'_>, volume: &Value) -> Outcome {
     }
 
     page.lines(volume, &["Message:\t{status.message}", "Source:"]);
-    volumes::source(page, spec, Scope::PersistentVolume);
+    volumes::write_source(page, spec, Scope::PersistentVolume);
     Ok(())
 }
 

@@ -33,12 +33,12 @@ pub(crate) fn of_pod(page: &mut Page<'_>, spec: &Value, owner: Owner) {
     page.line(format!("{}Volumes:{none}", owner.indent()));
     for volume in elements(&spec["volumes"]) {
         page.lines(volume, &[owner.name_line()]);
-        source(page, volume, Scope::Pod);
+        write_source(page, volume, Scope::Pod);
     }
 }
 
 /// Writes the source that is a member of `holder`.
-pub(crate) fn source(page: &mut Page<'_>, holder: &Value, scope: Scope) {
+pub(crate) fn write_source(page: &mut Page<'_>, holder: &Value, scope: Scope) {
     let mut lines = SOURCES.lines();
     let heading = lines.find_map(|line| {
         line.split_once(' ').filter(|&(field, _)| !field.is_empty() && holder[field].is_object())
@@ -52,7 +52,7 @@ pub(crate) fn source(page: &mut Page<'_>, holder: &Value, scope: Scope) {
     page.line(format!("    Type:\t{description}"));
     for line in lines.map_while(|line| line.strip_prefix("  ")) {
         if scope == Scope::PersistentVolume || !line.starts_with('+') {
-            detail(page, source, line.trim_start_matches('+'), scope);
+            write_detail(page, source, line.trim_start_matches('+'), scope);
         }
     }
 
@@ -70,7 +70,7 @@ pub(crate) fn source(page: &mut Page<'_>, holder: &Value, scope: Scope) {
     }
 }
 
-fn detail(page: &mut Page<'_>, source: &Value, line: &str, scope: Scope) {
+fn write_detail(page: &mut Page<'_>, source: &Value, line: &str, scope: Scope) {
     match line {
         "SecretRef:" => {
             page.line(format!("    SecretRef:\t{}", secret_reference(&source["secretRef"], scope)));

@@ -157,12 +157,12 @@ pub(crate) fn deployment(page: &mut Page<'_>, deployment: &Value) -> Outcome {
 
     pod::template(page, &spec["template"]);
     page.table(&deployment["status"]["conditions"], &CONDITIONS);
-    replica_sets(page, deployment);
+    write_replica_sets(page, deployment);
     Ok(())
 }
 
 /// The new ReplicaSet is the oldest one with the Deployment's template.
-fn replica_sets(page: &mut Page<'_>, deployment: &Value) {
+fn write_replica_sets(page: &mut Page<'_>, deployment: &Value) {
     let collection = Collection::new("apps/v1", "replicasets", namespace(deployment));
     let selected = page.list_or_empty(collection.with_labels(&selector(deployment)));
     let created = |set: &Value| cells::timestamp(&set["metadata"]["creationTimestamp"]);

@@ -14,7 +14,7 @@ const SCALABLE: [(&str, Resource); 3] =
     [("Deployment", DEPLOYMENTS), ("StatefulSet", STATEFUL_SETS), ("ReplicaSet", REPLICA_SETS)];
 
 pub(crate) fn explain(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let mut causes = target(autoscaler, cluster);
+    let mut causes = target_problems(autoscaler, cluster);
     for kind in ["AbleToScale", "ScalingActive"] {
         causes.extend(conditions::with_status(autoscaler, kind, "False"));
     }
@@ -49,7 +49,7 @@ pub(crate) fn explain(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Fin
 }
 
 /// Reports a scale target that is missing, or lacks the requests that utilization metrics need.
-fn target(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+fn target_problems(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let kind = autoscaler.text("/spec/scaleTargetRef/kind");
     let name = autoscaler.text("/spec/scaleTargetRef/name");
     let namespace = autoscaler.namespace();

@@ -72,7 +72,7 @@ pub fn to_yaml(kind: &str, object: &Value) -> String {
 
 /// An object without `managedFields`, and with the values of a Secret masked.
 pub fn redacted(kind: &str, object: &Value) -> Value {
-    shown(kind, object, &Value::Null, "")
+    redacted_for_display(kind, object, &Value::Null, "")
 }
 
 fn without_status(object: &Value) -> Value {
@@ -85,7 +85,7 @@ fn without_status(object: &Value) -> Value {
 }
 
 /// Redacts an object for display. A masked value that differs in `other` gets `suffix`.
-fn shown(kind: &str, object: &Value, other: &Value, suffix: &str) -> Value {
+fn redacted_for_display(kind: &str, object: &Value, other: &Value, suffix: &str) -> Value {
     let mut object = object.clone();
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");
@@ -118,8 +118,8 @@ impl Change {
             (_, Value::Null) => ("deleted", old),
             _ => ("changed", new),
         };
-        let old_yaml = comparable_yaml(shown(kind, old, new, " (before)"));
-        let new_yaml = comparable_yaml(shown(kind, new, old, " (after)"));
+        let old_yaml = comparable_yaml(redacted_for_display(kind, old, new, " (before)"));
+        let new_yaml = comparable_yaml(redacted_for_display(kind, new, old, " (after)"));
 
         Self {
             object: format!("{}/{}", kind.to_lowercase(), text(object, "/metadata/name")),

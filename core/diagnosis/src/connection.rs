@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_kube_proxy_core::{Access, Connection, Direction, Family, Protocol};
 
 use crate::error::DiagnosisError;
-use crate::policies::{addresses, judge, pair};
+use crate::policies::{addresses, evaluate_policies, pair};
 use crate::snapshot::{Unknown, or_nothing};
 use crate::target::pod;
 use crate::{Code, Finding, Snapshot, node_paths};
@@ -48,7 +48,7 @@ fn between(
     let mut causes = Vec::new();
     let mut unread = Vec::new();
     for (pod, direction) in [(&from, Direction::Egress), (&to, Direction::Ingress)] {
-        let (access, finding) = judge(pod, direction, &connection, cluster)?;
+        let (access, finding) = evaluate_policies(pod, direction, &connection, cluster)?;
         match access {
             Access::Denied => causes.push(finding),
             _ => unread = finding.causes,

@@ -116,11 +116,13 @@ impl<'a> Container<'a> {
             }
             "PodInitializing" | "ContainerCreating" => return None,
             "" if self.has_completed() && !self.always_restarts() => return None,
-            "" if self.has_restarted(cluster) => self.exit(Run::Previous, cluster),
-            "" if self.is_running() && self.status["ready"] != true => self.unready(cluster),
+            "" if self.has_restarted(cluster) => self.explain_exit(Run::Previous, cluster),
+            "" if self.is_running() && self.status["ready"] != true => {
+                self.explain_unready(cluster)
+            }
             "" if self.is_running() => return inspection::of_working(self, has_pod_facts, cluster),
             "" | "CrashLoopBackOff" if self.last_exit().is_null() => return None,
-            "" | "CrashLoopBackOff" => self.exit(Run::Current, cluster),
+            "" | "CrashLoopBackOff" => self.explain_exit(Run::Current, cluster),
             _ => {
                 let message = logs::redacted(&self.pod, message, cluster);
                 let summary = format!("{}: {reason}: {message}", self.title());
@@ -132,7 +134,7 @@ impl<'a> Container<'a> {
     }
 
     /// Describes its last exit. Also returns the output of that instance.
-    fn exit(&self, run: Run, cluster: &Snapshot) -> (Finding, String) {
+    fn explain_exit(&self, run: Run, cluster: &Snapshot) -> (Finding, String) {
         let title = self.title();
         let restarts = self.restarts();
         let state = self.last_exit();
@@ -202,11 +204,11 @@ impl<'a> Container<'a> {
         let name = quoted(self.name());
         let is_waiting = self.state("waiting").is_some() && self.restarts() > 0;
         let previous = if run == Run::Previous || is_waiting { " --previous" } else { "" };
-        format!("kubectl logs {pod}{} -c {name}{previous}", self.pod.flag())
+        format!("kubectl logs {pod}{} -c {name}{previous}", self.pod.namespace_flag())
     }
 
     /// Describes a running container that is not ready. Also returns its output.
-    fn unready(&self, cluster: &Snapshot) -> (Finding, String) {
+    fn explain_unready(&self, cluster: &Snapshot) -> (Finding, String) {
         let title = self.title();
         let log = logs::tail(self, Run::Current, cluster);
         let probe = if self.status["started"] == true { "readiness" } else { "startup" };

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::pem;
 use knarr_x509_core::x509::Certificate;
 
-use crate::finding::{quoted, some};
+use crate::finding::{abbreviated_list, quoted};
 use crate::references::dangling;
 use crate::{Code, Finding, Object, SECRETS, SERVICE_ACCOUNTS, Snapshot, conditions, rbac, text};
 
@@ -58,7 +58,11 @@ pub(crate) fn key_pair(secret: &Object<'_>, hosts: &[&str], cluster: &Snapshot) 
     }
 
     let host = hosts.iter().find(|host| !dns_names.iter().any(|name| covers(name, host)))?;
-    let names = if dns_names.is_empty() { "no DNS name".into() } else { some(dns_names.iter()) };
+    let names = if dns_names.is_empty() {
+        "no DNS name".into()
+    } else {
+        abbreviated_list(dns_names.iter())
+    };
     invalid(&format!("has a certificate for {names}, which does not match the host {host}"))
 }
 

@@ -26,7 +26,7 @@ pub(crate) fn explain(object: &Object<'_>, cluster: &Snapshot) -> Finding {
     let mut causes: Vec<Finding> = object
         .list("/metadata/finalizers")
         .filter_map(Value::as_str)
-        .map(|finalizer| held_by(object, finalizer, cluster))
+        .map(|finalizer| explain_finalizer(object, finalizer, cluster))
         .collect();
     causes.extend(namespace(object));
 
@@ -46,7 +46,7 @@ pub(crate) fn explain(object: &Object<'_>, cluster: &Snapshot) -> Finding {
         .because(causes)
 }
 
-fn held_by(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding {
+fn explain_finalizer(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding {
     let built_in = FINALIZERS.iter().find(|(name, _)| *name == finalizer);
     if let Some((_, meaning)) = built_in {
         let finding =
@@ -63,7 +63,7 @@ fn held_by(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding 
     };
     let kind = quoted(object.kind);
     let name = quoted(object.name());
-    let flag = object.flag();
+    let flag = object.namespace_flag();
     Finding::new(Code::FinalizerPending, message)
         .remedy("check that the controller is running, and read its logs")
         .remedy(format!(
@@ -109,7 +109,7 @@ fn running(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         tree.and_then(|tree| Object::new("node", tree).condition_is("Ready", "Unknown"));
     if unreachable.is_some() {
         let name = pod.name();
-        let flag = pod.flag();
+        let flag = pod.namespace_flag();
         let message =
             format!("node/{node} is unreachable, and only its kubelet can stop the containers");
         return Some(Finding::new(Code::NodeUnreachable, message).remedy(format!(

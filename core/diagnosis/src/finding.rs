@@ -182,7 +182,7 @@ pub fn quoted(word: &str) -> String {
 }
 
 /// Joins the first few names, and counts the rest.
-pub(crate) fn some(names: impl Iterator<Item = impl ToString>) -> String {
+pub(crate) fn abbreviated_list(names: impl Iterator<Item = impl ToString>) -> String {
     const SHOWN: usize = 3;
     let names: Vec<String> = names.map(|name| name.to_string()).collect();
     let first = names[..names.len().min(SHOWN)].join(", ");

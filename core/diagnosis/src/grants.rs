@@ -7,9 +7,9 @@ use alloc::vec::Vec;
 use knarr_json_core::Value;
 
 use crate::denied::between;
-use crate::finding::{quoted, some};
+use crate::finding::{abbreviated_list, quoted};
 use crate::object::strings;
-use crate::rbac::{CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS, role_place};
+use crate::rbac::{CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS, role_location};
 use crate::references::{dangling, field_or};
 use crate::{Code, Finding, Object, Snapshot, rbac, text};
 
@@ -72,7 +72,7 @@ impl<'a> Request<'a> {
     }
 
     /// `deployments.apps/scale`, or the path.
-    fn what(&self) -> String {
+    fn qualified_resource(&self) -> String {
         let at = self.resource.find('/').unwrap_or(self.resource.len());
         let (resource, part) = self.resource.split_at(at);
         format!("{resource}{}{}{part}", if self.group.is_empty() { "" } else { "." }, self.group)
@@ -152,7 +152,7 @@ impl<'a> Request<'a> {
     /// The reason that one of the user's own bindings does not allow the request.
     fn near_grant(&self, binding: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         let Some(role) = role(binding, cluster) else {
-            let (resource, namespace) = role_place(binding);
+            let (resource, namespace) = role_location(binding);
             let from = format!("the roleRef of {}", binding.id());
             return dangling(&from, resource, namespace, binding.text("/roleRef/name"), cluster);
         };
@@ -192,7 +192,8 @@ impl<'a> Request<'a> {
             None => "and the request has no name".into(),
         };
 
-        let listed = some(strings(rule, &format!("/{field}")).map(|it| format!("{it:?}")));
+        let listed =
+            abbreviated_list(strings(rule, &format!("/{field}")).map(|it| format!("{it:?}")));
         let message = format!("has a rule for it, but its {field} are {listed}, {wanted}");
         Some(
             role.finding(Code::InvalidRule, &message)
@@ -236,9 +237,9 @@ impl<'a> Request<'a> {
     }
 
     /// The commands that grant exactly this request.
-    fn grant(&self) -> String {
+    fn grant_command(&self) -> String {
         let verb = self.verb;
-        let resource = self.what();
+        let resource = self.qualified_resource();
         let name = format!("{verb}-{}", resource.trim_start_matches('/').replace(['/', '.'], "-"));
         let target = if resource.starts_with('/') { "non-resource-url" } else { "resource" };
 
@@ -263,8 +264,12 @@ impl<'a> Request<'a> {
     pub(crate) fn explain(&self, cluster: &Snapshot) -> Finding {
         let scope =
             self.namespace.map_or("at the cluster scope".into(), |it| format!("in namespace {it}"));
-        let message =
-            format!("no RBAC rule allows {} to {} {} {scope}", self.user, self.verb, self.what());
+        let message = format!(
+            "no RBAC rule allows {} to {} {} {scope}",
+            self.user,
+            self.verb,
+            self.qualified_resource()
+        );
 
         let (user_bindings, others): (Vec<_>, Vec<_>) =
             self.bindings(cluster).into_iter().partition(|it| self.is_named_by(it));
@@ -282,7 +287,7 @@ impl<'a> Request<'a> {
         let is_misdirected =
             near_miss.as_ref().is_some_and(|it| it.code == Code::WrongServiceAccount);
         let finding = Finding::new(Code::Forbidden, message).because(held_roles).because(near_miss);
-        if is_misdirected { finding } else { finding.remedy(self.grant()) }
+        if is_misdirected { finding } else { finding.remedy(self.grant_command()) }
     }
 
     /// As [`Self::explain`], for a request that a container reports; `None` if it is allowed now.
@@ -308,6 +313,6 @@ impl<'a> Request<'a> {
 }
 
 fn role<'a>(binding: &Object<'_>, cluster: &'a Snapshot) -> Option<Object<'a>> {
-    let (resource, namespace) = role_place(binding);
+    let (resource, namespace) = role_location(binding);
     cluster.find(resource, namespace, binding.text("/roleRef/name"))
 }

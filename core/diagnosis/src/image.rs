@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_json_core::Value;
 
 use crate::container::Container;
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::object::strings;
 use crate::references::{field_or, near_miss};
 use crate::{Code, Finding, NODES, Object, SECRETS, Snapshot, credentials, logs, text};
@@ -122,7 +122,7 @@ fn similar_images(repository: &str, present: &[&str], node: &str) -> Option<Find
         name == wanted || Some(name) == near
     });
 
-    let similar = some(similar);
+    let similar = abbreviated_list(similar);
     (!similar.is_empty()).then(|| Finding::new(Code::Hint, format!("node/{node} has {similar}")))
 }
 
@@ -167,7 +167,7 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
     }
 
     if let Some(secret) = secrets.first() {
-        let hosts = some(registries(secret).iter());
+        let hosts = abbreviated_list(registries(secret).iter());
         let contents = if hosts.is_empty() {
             "no registry under \"auths\"".into()
         } else {

@@ -13,7 +13,7 @@ use knarr_ingress_annotations_core::{
 use knarr_json_core::Value;
 
 use crate::credentials::{covers, key_pair};
-use crate::finding::{quoted, some};
+use crate::finding::{abbreviated_list, quoted};
 use crate::ingress_backends::{self, MAX_ROUTES, NGINX, Proxy, routes};
 use crate::object::{pairs, strings};
 use crate::references::{dangling, missing};
@@ -44,7 +44,7 @@ enum Controller {
 pub(crate) fn explain(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let controller = controller(ingress, cluster)?;
     let proxy = if matches!(controller, Controller::Knarr) { Proxy::Knarr } else { Proxy::Other };
-    let mut causes = ingress_backends::all(ingress, proxy, cluster);
+    let mut causes = ingress_backends::backend_problems(ingress, proxy, cluster);
     causes.extend(secrets(ingress, cluster));
 
     match controller {
@@ -242,8 +242,8 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         let is_used = |name: &&str| served.iter().any(|it| covers(name, it) || covers(it, name));
         let serves_any_host = served.is_empty() || served.contains("");
         if !hosts.is_empty() && !serves_any_host && !hosts.iter().any(is_used) {
-            let hosts = some(hosts.iter());
-            let served = some(served.iter());
+            let hosts = abbreviated_list(hosts.iter());
+            let served = abbreviated_list(served.iter());
             let message = format!("spec.tls is for {hosts}, but the rules are for {served}");
             let remedy = "list the hosts of the rules in spec.tls";
             causes.push(Finding::new(Code::TlsHostMismatch, message).remedy(remedy));
@@ -367,7 +367,7 @@ fn literal_pattern(path: &Value) -> Option<Finding> {
 pub(crate) fn ingress_class(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let controller = (!is_served(object.tree)).then(|| object.text("/spec/controller"))?;
     let ingresses = cluster.objects(INGRESSES, "").filter(|it| class(it.tree) == object.name());
-    let waiting = some(ingresses.filter(|it| !has_address(it)).map(|it| it.id()));
+    let waiting = abbreviated_list(ingresses.filter(|it| !has_address(it)).map(|it| it.id()));
     if waiting.is_empty() {
         return None;
     }

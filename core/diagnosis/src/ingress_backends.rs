@@ -44,7 +44,11 @@ fn target(backend: &Value) -> (&str, &Value) {
 }
 
 /// The problems of an Ingress's backends.
-pub(crate) fn all(ingress: &Object<'_>, proxy: Proxy, cluster: &Snapshot) -> Vec<Finding> {
+pub(crate) fn backend_problems(
+    ingress: &Object<'_>,
+    proxy: Proxy,
+    cluster: &Snapshot,
+) -> Vec<Finding> {
     let path_backends = routes(ingress)
         .map(|(host, path)| (format!("path {host}{}", text(path, "/path")), &path["backend"]));
     let default = (String::from("defaultBackend"), ingress.at("/spec/defaultBackend"));

@@ -192,7 +192,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
     cluster.missing_facts.take();
 
     let mut diagnosis = problem(target, cluster)?;
-    let tree = cluster.known(&target.path).unwrap_or(&knarr_json_core::Value::Null);
+    let tree = cluster.try_read(&target.path).unwrap_or(&knarr_json_core::Value::Null);
     let object = Object::new(&target.kind, tree);
     if diagnosis.as_ref().is_none_or(|finding| finding.is_suspicion) {
         let suspected = diagnosis.unwrap_or_else(|| object.detail(""));

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_api_core::ObjectKey;
 use knarr_api_core::names::dns1123_label;
 
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::object::{containers, strings};
 use crate::references::{missing, near_miss};
 use crate::workloads::{DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS};
@@ -296,7 +296,7 @@ fn other_names(reading: Reading<'_>, cluster: &Snapshot) -> Option<Finding> {
         }
     }
 
-    let names = some(cluster.objects(SERVICES, namespace).map(|it| it.name()));
+    let names = abbreviated_list(cluster.objects(SERVICES, namespace).map(|it| it.name()));
     (!names.is_empty()).then(|| Finding::new(Code::Hint, format!("its Services are {names}")))
 }
 

@@ -8,9 +8,9 @@ use knarr_kube_proxy_core::{Access, Connection, Direction, Protocol};
 use knarr_network_api_core::network_policy::NETWORK_POLICIES;
 use knarr_pod_facts_core::DroppedConnection;
 
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::object::strings;
-use crate::policies::{addresses, judge, pair};
+use crate::policies::{addresses, evaluate_policies, pair};
 use crate::{
     Code, Finding, NAMESPACES, Object, PODS, SERVICES, Snapshot, events, items, labels, pod,
     policy_rules, ports, traffic,
@@ -115,7 +115,7 @@ fn empty_peer(peer: &Value, namespace: &str, cluster: &Snapshot) -> Option<Findi
         pods.push(Object::of(PODS, &gateway));
     }
 
-    let description = format!("Pod in namespace {}", some(namespaces.iter()));
+    let description = format!("Pod in namespace {}", abbreviated_list(namespaces.iter()));
     labels::unmatched("the peer's podSelector", selector, &description, &pods)
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn blocked_dns(pod: &Object<'_>, cluster: &Snapshot) -> Option<Findin
         strings(dns.tree, "/spec/clusterIPs").filter_map(|it| it.parse().ok()).collect();
     let (from, to) = pair(&addresses(pod), &servers)?;
     let query = Connection { from, to, protocol: Protocol::Udp, port: 53 };
-    let (access, cause) = judge(pod, Direction::Egress, &query, cluster).ok()?;
+    let (access, cause) = evaluate_policies(pod, Direction::Egress, &query, cluster).ok()?;
 
     let finding =
         pod.finding(Code::DnsBlocked, "is not allowed to query cluster DNS (UDP port 53)");
@@ -191,7 +191,7 @@ pub(crate) fn denial(
     connection: &Connection,
     cluster: &Snapshot,
 ) -> Option<Finding> {
-    let (access, cause) = judge(pod, direction, connection, cluster).ok()?;
+    let (access, cause) = evaluate_policies(pod, direction, connection, cluster).ok()?;
     let details = || policy_rules::mismatches(pod, direction, peer, connection, cluster);
     (access == Access::Denied).then(|| cause.because(details()))
 }
@@ -316,13 +316,14 @@ fn blocked_port(
     }
 
     let allowed = rules().flat_map(|rule| items(rule, "/ports"));
-    let allowed =
-        some(allowed.map(|it| format!("{}/{}", ports::shown(&it["port"]), ports::protocol(it))));
+    let allowed = abbreviated_list(
+        allowed.map(|it| format!("{}/{}", ports::shown(&it["port"]), ports::protocol(it))),
+    );
     if causes.is_empty() && !allowed.is_empty() {
         causes.push(Finding::detail(format!("the rules allow only port {allowed}")));
     }
 
-    let names = some(policies.iter().map(Object::id));
+    let names = abbreviated_list(policies.iter().map(Object::id));
     let message = format!("{names} denies all ingress to port {number} of {}", pod.id());
     let remedy = format!("allow the clients to reach port {number}, the Service's targetPort");
     let mut finding = Finding::new(Code::PolicyDenies, message).because(causes).remedy(remedy);

@@ -17,7 +17,9 @@ pub(crate) const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "ru
 pub(crate) fn server(cluster: &Snapshot) -> Result<Object<'_>, Unknown> {
     let queries = ["labelSelector=node-role.kubernetes.io%2Fcontrol-plane&limit=1", "limit=1"];
     for query in queries {
-        if let Some(node) = cluster.known(&format!("{}?{query}", NODES.path("")))?["items"].get(0) {
+        if let Some(node) =
+            cluster.try_read(&format!("{}?{query}", NODES.path("")))?["items"].get(0)
+        {
             return Ok(Object::of(NODES, node));
         }
     }

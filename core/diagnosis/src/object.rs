@@ -116,7 +116,7 @@ impl<'a> Object<'a> {
     }
 
     /// For commands: ` -n NAMESPACE`.
-    pub(crate) fn flag(&self) -> String {
+    pub(crate) fn namespace_flag(&self) -> String {
         match self.namespace() {
             "" | "default" => String::new(),
             namespace => format!(" -n {}", quoted(namespace)),
@@ -125,7 +125,7 @@ impl<'a> Object<'a> {
 
     /// `kubectl VERB KIND NAME -n NAMESPACE`.
     pub(crate) fn kubectl(&self, verb: &str) -> String {
-        format!("kubectl {verb} {} {}{}", self.kind, quoted(self.name()), self.flag())
+        format!("kubectl {verb} {} {}{}", self.kind, quoted(self.name()), self.namespace_flag())
     }
 }
 

@@ -76,24 +76,24 @@ impl End<'_> {
 }
 
 /// The verdict of the policies at one end of a connection, and a finding that names them.
-pub(crate) fn judge(
+pub(crate) fn evaluate_policies(
     subject: &Object<'_>,
     direction: Direction,
     connection: &Connection,
     cluster: &Snapshot,
 ) -> Result<(Access, Finding), Unknown> {
-    let (cluster_policies, unread) = match cluster.all(CLUSTER_NETWORK_POLICIES, "") {
+    let (cluster_policies, unread) = match cluster.try_list(CLUSTER_NETWORK_POLICIES, "") {
         // A user who may not read ClusterNetworkPolicies still gets the verdict of NetworkPolicies.
         Err(Unknown::Because(error)) => (Vec::new(), Some(error.to_string())),
         result => (result?, None),
     };
-    let policies = cluster.all(NETWORK_POLICIES, subject.namespace())?;
+    let policies = cluster.try_list(NETWORK_POLICIES, subject.namespace())?;
 
-    let mut peers = cluster.all(Services::SLICES, subject.namespace())?;
+    let mut peers = cluster.try_list(Services::SLICES, subject.namespace())?;
     let mut namespaces = Vec::new();
     if !cluster_policies.is_empty() {
-        namespaces = cluster.all(Policies::NAMESPACES, "")?;
-        peers.extend(cluster.all(Services::SLICES, SLICES_IN)?);
+        namespaces = cluster.try_list(Policies::NAMESPACES, "")?;
+        peers.extend(cluster.try_list(Services::SLICES, SLICES_IN)?);
     }
     peers.retain(|slice| slice["metadata"]["labels"][PEERS].is_string());
 
@@ -103,7 +103,7 @@ pub(crate) fn judge(
         Direction::Ingress => "ingress",
         Direction::Egress => "egress",
     };
-    let (access, finding) = decided(&end, subject, side, &cluster_policies, &policies);
+    let (access, finding) = decide(&end, subject, side, &cluster_policies, &policies);
 
     let unread = unread.map(|error| format!("cannot read ClusterNetworkPolicies: {error}"));
     Ok((access, finding.because(unread.map(Finding::detail))))
@@ -117,7 +117,7 @@ fn in_order<'a>(policies: &[&'a Value], tier: &str) -> Vec<(Resource, &'a Value)
     tier.into_iter().map(|policy| (CLUSTER_NETWORK_POLICIES, policy)).collect()
 }
 
-fn decided(
+fn decide(
     end: &End<'_>,
     pod: &Object<'_>,
     side: &str,

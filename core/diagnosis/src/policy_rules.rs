@@ -8,7 +8,7 @@ use knarr_json_core::Value;
 use knarr_kube_proxy_core::{Connection, Direction};
 use knarr_network_api_core::network_policy::NETWORK_POLICIES;
 
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::network_policy::restricts;
 use crate::{
     Code, Finding, NAMESPACES, Object, SERVICES, Snapshot, items, labels, ports, text, traffic,
@@ -119,7 +119,7 @@ fn rule_mismatch(
 }
 
 fn allowed_ports(rule: &Value) -> String {
-    some(
+    abbreviated_list(
         items(rule, "/ports")
             .map(|it| format!("{}/{}", ports::shown(&it["port"]), ports::protocol(it))),
     )

@@ -108,7 +108,7 @@ pub(crate) fn binding(binding: &Object<'_>, cluster: &Snapshot) -> Option<Findin
     }
 
     let name = binding.text("/roleRef/name");
-    let (resource, namespace) = role_place(binding);
+    let (resource, namespace) = role_location(binding);
     let role_problem = match cluster.find(resource, namespace, name) {
         Some(bound_role) => role(&bound_role, cluster),
         None => dangling("roleRef", resource, namespace, name, cluster).map(|missing| {
@@ -153,7 +153,7 @@ pub(crate) fn bindings_of(account: &Object<'_>, cluster: &Snapshot) -> Vec<Findi
 }
 
 /// The resource and namespace of the role that a binding refers to.
-pub(crate) fn role_place<'a>(binding: &Object<'a>) -> (Resource, &'a str) {
+pub(crate) fn role_location<'a>(binding: &Object<'a>) -> (Resource, &'a str) {
     match binding.text("/roleRef/kind") {
         "Role" => (ROLES, binding.namespace()),
         _ => (CLUSTER_ROLES, ""),

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{FieldSelector, ObjectKey, Resource, encoded};
 use knarr_gostd_core::spelling;
 
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::object::singular;
 use crate::rbac::{CLUSTER_ROLES, ROLES};
 use crate::{CONFIG_MAPS, Code, Finding, Reference, SECRETS, Snapshot, text};
@@ -42,8 +42,9 @@ pub(crate) fn near_miss<'a>(
 pub(crate) fn alternatives(name: &str, known: &[&str], what: &str) -> Option<Finding> {
     match near_miss(name, known.iter().copied()) {
         Some(near) => Some(Finding::new(Code::Hint, format!("did you mean {near:?}?"))),
-        None => (!known.is_empty())
-            .then(|| Finding::new(Code::Hint, format!("{what} {}", some(known.iter())))),
+        None => (!known.is_empty()).then(|| {
+            Finding::new(Code::Hint, format!("{what} {}", abbreviated_list(known.iter())))
+        }),
     }
 }
 
@@ -55,7 +56,7 @@ pub(crate) fn hints(kind: &str, path: &str, name: &str, cluster: &Snapshot) -> V
         let (_, plural) = rest.split_once('/')?;
         let selector = encoded(&format!("metadata.name={}", FieldSelector::escape(name)));
         let found = cluster.items(&format!("{root}/{plural}?fieldSelector={selector}"));
-        let namespaces = some(found.map(|tree| text(tree, "/metadata/namespace")));
+        let namespaces = abbreviated_list(found.map(|tree| text(tree, "/metadata/namespace")));
         (!namespaces.is_empty()).then(|| format!("{kind}/{name} exists in namespace {namespaces}"))
     });
     near.into_iter().chain(elsewhere).collect()
@@ -81,7 +82,7 @@ pub(crate) fn missing(
         suggestions.extend(other.map(|other| format!("did you mean {}?", other.id())));
     }
     if suggestions.is_empty() && resource.plural.ends_with("classes") {
-        let classes = some(cluster.objects(resource, "").map(|class| class.name()));
+        let classes = abbreviated_list(cluster.objects(resource, "").map(|class| class.name()));
         suggestions.extend((!classes.is_empty()).then(|| format!("the cluster has {classes}")));
     }
 

@@ -57,7 +57,7 @@ fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Reference> {
 /// Whether an object exists and works. A Job or CronJob must have succeeded: one that has just
 /// started shows no problem yet.
 pub fn works(target: &Target, cluster: &Snapshot) -> bool {
-    let status = cluster.known(&target.path).map_or(&Value::Null, |tree| &tree["status"]);
+    let status = cluster.try_read(&target.path).map_or(&Value::Null, |tree| &tree["status"]);
     let is_proven = match &*target.resource {
         "jobs.batch" => status["succeeded"].is_u64(),
         "cronjobs.batch" => status["lastSuccessfulTime"].is_string(),

@@ -10,7 +10,7 @@ use knarr_scheduler_core::{
     Configuration, DEFAULT_SCHEDULER, Kind, NodeObjections, Objection, Scheduler,
 };
 
-use crate::finding::{quoted, some};
+use crate::finding::{abbreviated_list, quoted};
 use crate::object::{containers, pairs};
 use crate::references::near_miss;
 use crate::{
@@ -88,7 +88,7 @@ pub(crate) fn by_nodes(pod: &Object<'_>, finding: Finding, cluster: &Snapshot) -
 /// A scheduler loaded with the cluster's state; `None` if a list is forbidden or not fetched yet.
 fn scheduler_of(without: &[Object<'_>], cluster: &Snapshot) -> Option<Scheduler> {
     // Read Pods first: that list is the most likely to be forbidden, making the others useless.
-    cluster.known(&PODS.path("")).ok()?;
+    cluster.try_read(&PODS.path("")).ok()?;
     let lists = Kind::ALL.map(|kind| cluster.read(&kind.resource().path("")));
     if !lists.iter().all(|list| matches!(list, Some(Answer::Found(_)))) {
         return None;
@@ -130,7 +130,8 @@ fn grouped(
             [only] => format!("node/{only}"),
             _ => format!("{} nodes", nodes.len()),
         };
-        let reasons: Vec<String> = objections.iter().map(|it| sentence(pod, it)).collect();
+        let reasons: Vec<String> =
+            objections.iter().map(|it| describe_objection(pod, it)).collect();
         let code = if index == 0 { code(&objections[0]) } else { Code::Detail };
         Finding::new(code, format!("{subject}: {}", reasons.join("; ")))
     });
@@ -266,7 +267,9 @@ fn pod_affinity(pod: &Object<'_>, nodes: &[Object<'_>], cluster: &Snapshot) -> V
     }
 
     for term in terms("podAntiAffinity") {
-        let names = some(labels::selected(&term["labelSelector"], &others).iter().map(Object::id));
+        let names = abbreviated_list(
+            labels::selected(&term["labelSelector"], &others).iter().map(Object::id),
+        );
         if names.is_empty() {
             continue;
         }
@@ -297,7 +300,7 @@ fn code(objection: &Objection) -> Code {
     }
 }
 
-fn sentence(pod: &Object<'_>, objection: &Objection) -> String {
+fn describe_objection(pod: &Object<'_>, objection: &Objection) -> String {
     match objection {
         Objection::Insufficient { resource, missing } if resource == "pods" => {
             format!("is at its Pod limit ({missing} too many)")

@@ -42,7 +42,7 @@ pub fn notes(tree: &Value) -> String {
         1 => "WARNING: the latest acknowledged writes are on ONE disk only.".to_owned(),
         copies => format!("Acknowledged writes are stored on {copies} disks."),
     };
-    let notes = [last_check(tree), should_lead(tree), waits_with_version(tree), warnings(tree)];
+    let notes = [last_check(tree), should_lead(tree), version_note(tree), warnings(tree)];
     copies + &notes.concat()
 }
 
@@ -93,7 +93,7 @@ fn outsider_warning(outsider: &Value) -> String {
 }
 
 /// Names the members that block an upgrade of the Raft group's version.
-fn waits_with_version(tree: &Value) -> String {
+fn version_note(tree: &Value) -> String {
     let members: Vec<&Value> = tree["members"].as_array().into_iter().flatten().collect();
     let newest_version_of = |member: &Value| member["newestVersion"].as_u64();
     let newest = members.iter().filter_map(|member| newest_version_of(member)).max().unwrap_or(0);

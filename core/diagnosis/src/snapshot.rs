@@ -172,7 +172,7 @@ impl Snapshot {
     }
 
     /// The response at a path; null for 404.
-    pub(crate) fn known(&self, path: &str) -> Result<&Value, Unknown> {
+    pub(crate) fn try_read(&self, path: &str) -> Result<&Value, Unknown> {
         match self.read(path) {
             None => Err(Unknown::NotRead),
             Some(Answer::Found(tree)) => Ok(tree),
@@ -208,8 +208,12 @@ impl Snapshot {
     }
 
     /// All items of a collection, or why they are not known.
-    pub(crate) fn all(&self, resource: Resource, namespace: &str) -> Result<Vec<&Value>, Unknown> {
-        Ok(items(self.known(&resource.path(namespace))?, "/items").collect())
+    pub(crate) fn try_list(
+        &self,
+        resource: Resource,
+        namespace: &str,
+    ) -> Result<Vec<&Value>, Unknown> {
+        Ok(items(self.try_read(&resource.path(namespace))?, "/items").collect())
     }
 
     /// Whether the object is known not to exist.
@@ -256,7 +260,7 @@ impl Snapshot {
     /// The objects of a collection; `None` if it is unknown. Use this, not [`Self::objects`],
     /// before reporting an object as missing.
     pub(crate) fn listed(&self, resource: Resource, namespace: &str) -> Option<Vec<Object<'_>>> {
-        let trees = self.all(resource, namespace).ok()?;
+        let trees = self.try_list(resource, namespace).ok()?;
         Some(trees.into_iter().map(|tree| Object::of(resource, tree)).collect())
     }
 

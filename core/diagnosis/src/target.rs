@@ -96,7 +96,7 @@ impl Target {
     ) -> Option<Self> {
         let catalog = Catalog::builtin();
         let found = built_in(&catalog, kind).map(|kind| Self::built_in(kind, namespace, name));
-        found.or_else(|| discovered(kind, namespace, name, cluster))
+        found.or_else(|| discover(kind, namespace, name, cluster))
     }
 
     fn built_in(kind: &Kind, namespace: &str, name: &str) -> Self {
@@ -162,14 +162,15 @@ pub(crate) fn built_in<'a>(catalog: &'a Catalog, word: &str) -> Option<&'a Kind>
 }
 
 /// Finds a kind in the discovery documents, which every user may read.
-fn discovered(word: &str, namespace: &str, name: &str, cluster: &Snapshot) -> Option<Target> {
-    let groups = items(cluster.known("/apis").ok()?, "/groups");
+fn discover(word: &str, namespace: &str, name: &str, cluster: &Snapshot) -> Option<Target> {
+    let groups = items(cluster.try_read("/apis").ok()?, "/groups");
     let mut versions = groups.flat_map(|group| items(group, "/versions"));
 
     versions.find_map(|version| {
         let api_version = text(version, "/groupVersion");
         let (group, version) = api_version.split_once('/')?;
-        let resources = items(cluster.known(&format!("/apis/{api_version}")).ok()?, "/resources");
+        let resources =
+            items(cluster.try_read(&format!("/apis/{api_version}")).ok()?, "/resources");
         let resource = resources.filter(|it| !text(it, "/name").contains('/')).find(|it| {
             let names = ["/name", "/singularName", "/kind"].map(|field| text(it, field));
             is_kind(word, names.into_iter().chain(strings(it, "/shortNames")), version, group)
@@ -227,7 +228,7 @@ pub(crate) fn object<'a>(
     name: &str,
     cluster: &'a Snapshot,
 ) -> Result<Object<'a>, Unknown> {
-    match cluster.known(&resource.object_path(&ObjectKey::new(namespace, name), ""))? {
+    match cluster.try_read(&resource.object_path(&ObjectKey::new(namespace, name), ""))? {
         tree if tree.is_null() || name.is_empty() => {
             Err(absent(resource, namespace, name, cluster).into())
         }
@@ -284,10 +285,13 @@ pub(crate) fn pod<'a>(
         map if resource.group().is_empty() && map.is_object() => json!({"matchLabels": map}),
         selector => selector.clone(),
     };
-    let candidates = cluster.all(PODS, namespace)?.into_iter().map(|tree| Object::of(PODS, tree));
+    let candidates =
+        cluster.try_list(PODS, namespace)?.into_iter().map(|tree| Object::of(PODS, tree));
     let pods = labels::selected(&selector, &candidates.collect::<Vec<_>>()).into_iter();
     let best = pods.min_by_key(|pod| (pod.is_deleting(), !crate::pod::is_ready(pod)));
 
     let id = owner.id();
-    best.ok_or_else(|| format!("{id} has no Pods; see knarr why {id}{}", owner.flag()).into())
+    best.ok_or_else(|| {
+        format!("{id} has no Pods; see knarr why {id}{}", owner.namespace_flag()).into()
+    })
 }

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use knarr_json_core::Value;
 
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::listeners::{Listeners, loopback_in_command};
 use crate::references::alternatives;
 use crate::{Code, Finding, Object, Snapshot, pod, ports};
@@ -97,7 +97,8 @@ fn not_served(
 
     // An open port of a sidecar is no sign that an optional one is wrong.
     let has_sidecar = pod.list("/spec/containers").count() > 1 && is_optional;
-    let unused = some(open.iter().filter(|open| !has_sidecar && !targets.contains(open)));
+    let unused =
+        abbreviated_list(open.iter().filter(|open| !has_sidecar && !targets.contains(open)));
     if unused.is_empty() {
         let remedy =
             "check that the server has started, and its port; a readinessProbe would detect this";
@@ -179,14 +180,14 @@ pub(crate) fn undeclared(port: &Value, pods: &[Object<'_>]) -> Option<Finding> {
     let evidence = if !declared.is_empty() {
         Some(first.detail(&format!("declares {}", ports::list(&declared))))
     } else if target.is_number() {
-        let probed = some(ports::probed(first).into_iter().map(ports::shown));
+        let probed = abbreviated_list(ports::probed(first).into_iter().map(ports::shown));
         Some(first.detail(&format!("is probed on port {probed}")))
     } else {
         None
     };
 
     if lacking.len() < pods.len() {
-        let names = some(lacking.iter().map(|pod| pod.id()));
+        let names = abbreviated_list(lacking.iter().map(|pod| pod.id()));
         let message =
             format!("its selector also matches Pods without targetPort {target}: {names}");
         return Some(

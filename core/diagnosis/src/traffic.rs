@@ -11,7 +11,7 @@ use knarr_network_api_core::network_policy::PEERS;
 use knarr_network_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_network_api_core::source_ranges;
 
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::listeners::Listeners;
 use crate::object::pairs;
 use crate::references::dangling;
@@ -35,7 +35,7 @@ pub(crate) fn service(service: &Object<'_>, cluster: &Snapshot) -> Option<Findin
         service.finding(Code::ServiceBlocked, "is blocked by network policies").because(blocked);
     let restricted = service.finding(Code::Misconfigured, "does not work for all clients");
     let restricted = restricted.because(restrictions(service, cluster));
-    let delivery = delivery(service, &Value::Null, Explained::All, cluster);
+    let delivery = delivery_problem(service, &Value::Null, Explained::All, cluster);
 
     let findings =
         [exposure(service, cluster), delivery, blocked.if_caused(), restricted.if_caused()];
@@ -125,7 +125,7 @@ pub(crate) enum Explained {
 }
 
 /// Why connections to a Service do not reach working Pods. `only` is one of its ports, or null.
-fn delivery(
+fn delivery_problem(
     service: &Object<'_>,
     only: &Value,
     explained: Explained,
@@ -186,7 +186,7 @@ pub(crate) fn for_client(
     // A Service without Ready Pods would be explained by the client itself.
     let is_circular = pods.is_empty() && selects(service, client);
     if !is_circular
-        && let Some(problem) = delivery(service, port, Explained::None, cluster)
+        && let Some(problem) = delivery_problem(service, port, Explained::None, cluster)
         && !problem.is_suspicion
     {
         return Some(problem);
@@ -242,8 +242,9 @@ fn restrictions(service: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
 
     let local = local.filter_map(|(field, _)| {
         let nodes = cluster.items(NODE_SUMMARIES).map(|node| text(node, "/metadata/name"));
-        let empty_nodes =
-            some(nodes.filter(|node| pods.iter().all(|it| it.text("/spec/nodeName") != *node)));
+        let empty_nodes = abbreviated_list(
+            nodes.filter(|node| pods.iter().all(|it| it.text("/spec/nodeName") != *node)),
+        );
         let message = format!(
             "{field} is Local, so connections through node {empty_nodes} are dropped: it \
             has none of the Pods"
@@ -260,7 +261,7 @@ fn restrictions(service: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
 pub(crate) fn no_endpoints(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let pods = selected(service, cluster)?;
     if !pods.iter().any(pod::is_ready) {
-        return delivery(service, &Value::Null, Explained::All, cluster);
+        return delivery_problem(service, &Value::Null, Explained::All, cluster);
     }
     let named = service.list("/spec/ports").filter(|port| port["targetPort"].is_string());
     let causes = named.filter_map(|port| target_ports::undeclared(port, &pods));
@@ -396,7 +397,7 @@ pub(crate) fn backend(
     };
     let matching = port_of(&service, port);
     if matching.is_some() || port.is_null() || service.text("/spec/type") == "ExternalName" {
-        return delivery(&service, matching.unwrap_or(&Value::Null), explained, cluster);
+        return delivery_problem(&service, matching.unwrap_or(&Value::Null), explained, cluster);
     }
 
     let service_ports: Vec<&Value> = service.list("/spec/ports").collect();

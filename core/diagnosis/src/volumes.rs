@@ -12,7 +12,7 @@ use knarr_pod_api_core::storage::{
     volume_claim,
 };
 
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::object::strings;
 use crate::references::{dangling, missing};
 use crate::{
@@ -168,7 +168,7 @@ fn consumer(claim: &Object<'_>, cluster: &Snapshot) -> Finding {
         return Finding::detail(summary).because(message).remedy(format!(
             "knarr why {}{}",
             pod.id(),
-            pod.flag()
+            pod.namespace_flag()
         ));
     }
 
@@ -227,7 +227,7 @@ fn mismatch(claim: &Object<'_>, volume: &Object<'_>) -> Option<Finding> {
     };
 
     let terms = |object: &Object<'_>, size: &str| {
-        let modes = some(strings(object.tree, "/spec/accessModes"));
+        let modes = abbreviated_list(strings(object.tree, "/spec/accessModes"));
         let size = object.text(size);
         let class = object.text("/spec/storageClassName");
         format!("{size}, accessModes {modes}, storageClassName {class:?}")

@@ -18,7 +18,7 @@ mod zone;
 pub use health::UpstreamHealth;
 pub use host_names::{HostName, address_reply, host_reply, is_host_address};
 pub use knarr_corefile_core as custom;
-pub use lookup::{Found, Record};
+pub use lookup::{LookupResult, Record};
 pub use node_names::NodeName;
 pub use wire::{Code, Malformed, Query, Reply, addresses_in, least_ttl, renamed, set_ttls};
 pub use zone::Zone;

@@ -84,7 +84,7 @@ impl fmt::Display for Record {
 
 /// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum LookupResult {
     /// The name exists. Holds its records of all types (none for an empty non-terminal), and the
     /// addresses of the hosts that they name.
     Name {
@@ -99,7 +99,7 @@ pub enum Found {
     Elsewhere,
 }
 
-impl Found {
+impl LookupResult {
     pub(crate) fn place() -> Self {
         Self::of(Vec::new())
     }

@@ -13,7 +13,7 @@ use knarr_corefile_core::reverse_address;
 use knarr_kube_proxy_core::{Endpoint, Key, Service, ServiceType, Services};
 use knarr_reconcile_core::Change;
 
-use crate::lookup::{Found, Record};
+use crate::lookup::{LookupResult, Record};
 use crate::namespaces::Namespaces;
 use crate::wire::{Code, Query, Reply};
 
@@ -152,13 +152,13 @@ impl Zone {
     }
 
     /// Looks up a name, given in lower case without the trailing dot.
-    pub fn find(&self, name: &str) -> Found {
+    pub fn find(&self, name: &str) -> LookupResult {
         if let Some(address) = reverse_address(name) {
             return self.pointer(address);
         }
 
         let relative = match name.strip_suffix(self.domain.as_str()) {
-            Some("") => return Found::of(self.apex()),
+            Some("") => return LookupResult::of(self.apex()),
             Some(relative) => relative.strip_suffix('.'),
             None => None,
         };
@@ -166,12 +166,12 @@ impl Zone {
 
         let labels: Vec<&str> = relative.split('.').collect();
         match labels[..] {
-            ["dns-version"] => Found::of([Record::Text(SCHEMA.into())].into()),
-            ["svc" | "pod"] => Found::place(),
+            ["dns-version"] => LookupResult::of([Record::Text(SCHEMA.into())].into()),
+            ["svc" | "pod"] => LookupResult::place(),
             [namespace, "svc" | "pod"] => {
                 let has_services = self.namespaces.contains_key(namespace);
                 match has_services || self.all_namespaces.exists(namespace) == Some(true) {
-                    true => Found::place(),
+                    true => LookupResult::place(),
                     false => Found::Nothing,
                 }
             }
@@ -179,7 +179,7 @@ impl Zone {
                 Found::Nothing
             }
             [dashed, _, "pod"] => match undashed(dashed) {
-                Some(address) => Found::of([Record::Address(address)].into()),
+                Some(address) => LookupResult::of([Record::Address(address)].into()),
                 None => Found::Nothing,
             },
             [ref rest @ .., name, namespace, "svc"] => {
@@ -197,24 +197,24 @@ impl Zone {
         Record::Authority { domain: self.domain.clone(), serial: 1, least: TTL }
     }
 
-    fn pointer(&self, address: IpAddr) -> Found {
+    fn pointer(&self, address: IpAddr) -> LookupResult {
         let names = self.reverse_names(address);
         match names.is_empty() {
-            false => Found::of(names.into_iter().map(Record::Pointer).collect()),
+            false => LookupResult::of(names.into_iter().map(Record::Pointer).collect()),
             true if self.ranges.iter().any(|range| range.contains(address)) => Found::Nothing,
             true => Found::Elsewhere,
         }
     }
 
     /// Looks up a Service's name, or a name below it.
-    fn service(&self, key: &Key, below: &[&str]) -> Found {
+    fn service(&self, key: &Key, below: &[&str]) -> LookupResult {
         let Some(service) = self.services.get(key) else { return Found::Nothing };
         if service.kind == ServiceType::ExternalName {
             let alias = service.external_name.trim_end_matches('.').to_ascii_lowercase();
             // As in CoreDNS, an `externalName` that is an IP address gets no record.
             let is_address = service.external_name.parse::<IpAddr>().is_ok();
             return match below {
-                [] if !is_address => Found::of([Record::Alias(alias)].into()),
+                [] if !is_address => LookupResult::of([Record::Alias(alias)].into()),
                 _ => Found::Nothing,
             };
         }
@@ -223,42 +223,43 @@ impl Zone {
             [] if service.headless => self.headless(key, service),
             [] => {
                 let addresses = service.cluster_ips.iter().copied().map(Record::Address);
-                let (srv_records, _) = self.ports(key, service, |_, _| true);
-                Found::of(addresses.chain(srv_records).collect())
+                let (srv_records, _) = self.srv_records(key, service, |_, _| true);
+                LookupResult::of(addresses.chain(srv_records).collect())
             }
             [port, protocol] => self.named_port(key, service, port, protocol),
-            ["_tcp" | "_udp" | "_sctp"] => Found::place(),
+            ["_tcp" | "_udp" | "_sctp"] => LookupResult::place(),
             [host] => self.host(key, host),
             _ => Found::Nothing,
         }
     }
 
-    fn headless(&self, key: &Key, service: &Service) -> Found {
+    fn headless(&self, key: &Key, service: &Service) -> LookupResult {
         let addresses: BTreeSet<IpAddr> =
             self.endpoints(key).map(|endpoint| endpoint.address).collect();
         if addresses.is_empty() {
             return Found::Nothing;
         }
-        let (ports, hosts) = self.ports(key, service, |_, _| true);
+        let (ports, hosts) = self.srv_records(key, service, |_, _| true);
         let records = addresses.into_iter().map(Record::Address).chain(ports).collect();
         Found::Name { records, hosts }
     }
 
-    fn host(&self, key: &Key, host: &str) -> Found {
+    fn host(&self, key: &Key, host: &str) -> LookupResult {
         let of_host = self.endpoints(key).filter(|endpoint| host_of(endpoint) == host);
         let addresses: BTreeSet<IpAddr> = of_host.map(|endpoint| endpoint.address).collect();
         match addresses.is_empty() {
             true => Found::Nothing,
-            false => Found::of(addresses.into_iter().map(Record::Address).collect()),
+            false => LookupResult::of(addresses.into_iter().map(Record::Address).collect()),
         }
     }
 
-    fn named_port(&self, key: &Key, service: &Service, port: &str, protocol: &str) -> Found {
+    fn named_port(&self, key: &Key, service: &Service, port: &str, protocol: &str) -> LookupResult {
         let (Some(port), Some(protocol)) = (port.strip_prefix('_'), protocol.strip_prefix('_'))
         else {
             return Found::Nothing;
         };
-        let (records, hosts) = self.ports(key, service, |name, of| name == port && of == protocol);
+        let (records, hosts) =
+            self.srv_records(key, service, |name, of| name == port && of == protocol);
         match records.is_empty() {
             true => Found::Nothing,
             false => Found::Name { records, hosts },
@@ -267,7 +268,7 @@ impl Zone {
 
     /// The SRV records of the ports that `wanted` selects by name and protocol, and their targets'
     /// addresses.
-    fn ports(
+    fn srv_records(
         &self,
         key: &Key,
         service: &Service,
@@ -314,7 +315,7 @@ impl Zone {
 
     /// Encodes the response to a query in at most `limit` bytes. Addresses are rotated by `turn`,
     /// to balance clients that use the first.
-    pub fn reply(&self, query: &Query, found: &Found, limit: usize, turn: usize) -> Vec<u8> {
+    pub fn reply(&self, query: &Query, found: &LookupResult, limit: usize, turn: usize) -> Vec<u8> {
         let Found::Name { records, hosts } = found else {
             return self.negative(query, Code::NxDomain, limit);
         };

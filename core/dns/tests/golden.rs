@@ -4,7 +4,9 @@ use std::fmt::Write;
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use knarr_dns_core::{Code, Found, Query, Reply, Zone, addresses_in, kind, least_ttl, set_ttls};
+use knarr_dns_core::{
+    Code, LookupResult, Query, Reply, Zone, addresses_in, kind, least_ttl, set_ttls,
+};
 use knarr_json_core::Value;
 use knarr_kube_proxy_core::Services;
 use knarr_reconcile_core::Change;

@@ -12,7 +12,7 @@ use crate::allocated::AllocatedState;
 use crate::claim::{DeviceClass, Request, ResourceClaim};
 use crate::constraint::Constraint;
 use crate::device::{Device, Node, NodeSelection, ResourceSlice};
-use crate::pool::{Pool, PoolState, gather};
+use crate::pool::{Pool, PoolState, gather_pools};
 use crate::result::allocation;
 use crate::search::{Search, Steps};
 use crate::slices::ResourceSlices;
@@ -66,7 +66,7 @@ pub(crate) struct RequestData<'a> {
     pub(crate) class: &'a DeviceClass,
     pub(crate) num_devices: usize,
     /// With `allocationMode: All`, the devices that must be allocated.
-    pub(crate) all: Option<Vec<Candidate<'a>>>,
+    pub(crate) all_devices: Option<Vec<Candidate<'a>>>,
 }
 
 /// A claim, with the alternatives of each of its requests.
@@ -89,9 +89,9 @@ impl<'a> Allocator<'a> {
         steps: &mut u64,
         share_id: &mut dyn FnMut() -> String,
     ) -> Result<Vec<Value>, AllocationError> {
-        let pools = gather(self.slices, node, self.allocated);
+        let pools = gather_pools(self.slices, node, self.allocated);
         let mut steps = Steps(steps);
-        let data = claims.iter().map(|claim| self.claim(claim, &pools, node, &mut steps));
+        let data = claims.iter().map(|claim| self.prepare_claim(claim, &pools, node, &mut steps));
         let mut data = data.collect::<Result<Vec<ClaimData<'a>>, AllocationError>>()?;
 
         let has_invalid = pools.iter().any(|pool| pool.state == PoolState::Invalid);
@@ -109,7 +109,7 @@ impl<'a> Allocator<'a> {
         Ok(results.map(|(claim, chosen)| allocation(claim, chosen, node, share_id)).collect())
     }
 
-    fn claim(
+    fn prepare_claim(
         &self,
         claim: &'a ResourceClaim,
         pools: &[Pool<'a>],
@@ -125,7 +125,12 @@ impl<'a> Allocator<'a> {
             }
             let mut alternatives = Vec::new();
             for alternative in &request.alternatives {
-                alternatives.push(self.request((claim, alternative), pools, node, steps)?);
+                alternatives.push(self.prepare_request(
+                    (claim, alternative),
+                    pools,
+                    node,
+                    steps,
+                )?);
             }
             requests.push(alternatives);
         }
@@ -156,7 +161,7 @@ impl<'a> Allocator<'a> {
         Ok(ClaimData { claim, requests, constraints })
     }
 
-    fn request(
+    fn prepare_request(
         &self,
         (claim, request): (&ResourceClaim, &'a Request),
         pools: &[Pool<'a>],
@@ -189,7 +194,7 @@ impl<'a> Allocator<'a> {
             }
         };
 
-        let mut data = RequestData { request, class, num_devices: 0, all: None };
+        let mut data = RequestData { request, class, num_devices: 0, all_devices: None };
         match &*request.allocation_mode {
             "ExactCount" => data.num_devices = usize::try_from(request.count).unwrap_or_default(),
             "All" => {
@@ -209,7 +214,7 @@ impl<'a> Allocator<'a> {
 
                 let devices = self.all_devices((claim, &data), pools, node, steps)?;
                 data.num_devices = devices.len();
-                data.all = Some(devices);
+                data.all_devices = Some(devices);
             }
             mode => return Err(format!("{}: unsupported count mode {mode}", context()).into()),
         }

@@ -71,8 +71,8 @@ impl HealthInfo {
         }
 
         // A device that is no longer reported becomes unknown after its timeout.
-        let expired =
-            reports.extract_if(.., |_, (device, reported_at)| is_old(device, *reported_at, now));
+        let expired = reports
+            .extract_if(.., |_, (device, reported_at)| is_expired(device, *reported_at, now));
         changed.extend(expired.map(|(key, _)| key));
         changed
     }
@@ -85,7 +85,7 @@ impl HealthInfo {
     fn get(&self, device: &PreparedDevice, now: Duration) -> DeviceHealth {
         let key = (device.pool.clone(), device.device.clone());
         let report = self.0.get(&device.driver).and_then(|reports| reports.get(&key));
-        let fresh = report.filter(|(device, reported_at)| !is_old(device, *reported_at, now));
+        let fresh = report.filter(|(device, reported_at)| !is_expired(device, *reported_at, now));
         fresh.map(|(device, _)| device.clone()).unwrap_or_default()
     }
 
@@ -103,7 +103,7 @@ impl HealthInfo {
             let base = request.split('/').next().unwrap_or_default();
             let devices = devices.iter().filter(|device| device.is_for(base));
             let by_id: BTreeMap<String, Value> =
-                devices.map(|device| self.shown(device, now)).collect();
+                devices.map(|device| self.resource_health(device, now)).collect();
             if by_id.is_empty() {
                 continue;
             }
@@ -118,7 +118,7 @@ impl HealthInfo {
         statuses
     }
 
-    fn shown(&self, device: &PreparedDevice, now: Duration) -> (String, Value) {
+    fn resource_health(&self, device: &PreparedDevice, now: Duration) -> (String, Value) {
         let PreparedDevice { driver, pool, device: name, cdi_devices, .. } = device;
         let id = cdi_devices.first().cloned();
         let id = id.unwrap_or_else(|| format!("{driver}/{pool}/{name}"));
@@ -131,7 +131,7 @@ impl HealthInfo {
     }
 }
 
-fn is_old(device: &DeviceHealth, reported_at: Duration, now: Duration) -> bool {
+fn is_expired(device: &DeviceHealth, reported_at: Duration, now: Duration) -> bool {
     now.saturating_sub(reported_at) > device.timeout.unwrap_or(DEFAULT_TIMEOUT)
 }
 

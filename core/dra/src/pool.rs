@@ -53,7 +53,7 @@ fn is_relevant(slice: &ResourceSlice, node: &Node<'_>) -> bool {
 
 /// The pools that a node can use, in the order in which they are tried: those whose devices take
 /// time to be bound come last.
-pub(crate) fn gather<'a>(
+pub(crate) fn gather_pools<'a>(
     slices: &'a ResourceSlices,
     node: &Node<'_>,
     allocated: &AllocatedState,

@@ -10,12 +10,12 @@ use knarr_json_core::{Map, Value, json};
 use crate::allocator::ClaimData;
 use crate::claim::DeviceConfig;
 use crate::device::{Node, NodeSelection};
-use crate::search::Chosen;
+use crate::search::ChosenDevice;
 
 /// The allocation of a claim.
 pub(crate) fn allocation(
     claim: &ClaimData<'_>,
-    chosen: &[Chosen<'_>],
+    chosen: &[ChosenDevice<'_>],
     node: &Node<'_>,
     share_id: &mut dyn FnMut() -> String,
 ) -> Value {
@@ -36,7 +36,7 @@ pub(crate) fn allocation(
 
 fn result(
     claim: &ClaimData<'_>,
-    chosen: &Chosen<'_>,
+    chosen: &ChosenDevice<'_>,
     share_id: &mut dyn FnMut() -> String,
 ) -> Value {
     let request = claim.requests[chosen.request][chosen.alternative].request;
@@ -80,7 +80,7 @@ fn configuration(source: &str, requests: &[impl AsRef<str>], config: &DeviceConf
 
 /// The drivers' configuration: first that of the classes, each once for all its requests, and then
 /// the claim's.
-fn config(claim: &ClaimData<'_>, chosen: &[Chosen<'_>]) -> Vec<Value> {
+fn config(claim: &ClaimData<'_>, chosen: &[ChosenDevice<'_>]) -> Vec<Value> {
     let mut classes: Vec<(&[DeviceConfig], Vec<&str>)> = Vec::new();
     let mut class_indexes: BTreeMap<&str, usize> = BTreeMap::new();
     let mut request_names = Vec::new();
@@ -126,7 +126,7 @@ fn config_repetitions(config: &DeviceConfig, request_names: &[(&str, &str)]) -> 
 }
 
 /// The selector of the nodes that can access all the devices; `None` means all nodes.
-fn node_selector(chosen: &[Chosen<'_>], node: &Node<'_>) -> Option<Value> {
+fn node_selector(chosen: &[ChosenDevice<'_>], node: &Node<'_>) -> Option<Value> {
     let mut term = json!({});
     for chosen in chosen {
         let device = chosen.candidate.device;

@@ -77,7 +77,7 @@ enum Choice {
 }
 
 /// A device that was chosen for a request.
-pub(crate) struct Chosen<'a> {
+pub(crate) struct ChosenDevice<'a> {
     pub(crate) candidate: Candidate<'a>,
     pub(crate) request: usize,
     pub(crate) alternative: usize,
@@ -91,7 +91,7 @@ pub(crate) struct Search<'s, 'n, 'a> {
     node: &'s Node<'n>,
     pools: Vec<Pool<'a>>,
     claims: &'s mut [ClaimData<'a>],
-    chosen: Vec<Vec<Chosen<'a>>>,
+    chosen: Vec<Vec<ChosenDevice<'a>>>,
     /// The claims for which each device was chosen exclusively.
     taken: BTreeMap<&'a DeviceId, BTreeSet<usize>>,
     selectable: BTreeMap<(usize, usize, usize, Location), bool>,
@@ -120,7 +120,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     pub(crate) fn run(
         mut self,
         steps: &mut Steps<'_>,
-    ) -> Result<Option<Vec<Vec<Chosen<'a>>>>, AllocationError> {
+    ) -> Result<Option<Vec<Vec<ChosenDevice<'a>>>>, AllocationError> {
         let mut choices = Vec::new();
         let mut step = Step::Forward(Position::default());
 
@@ -152,10 +152,10 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             }));
         };
         let Some(alternative) = position.alternative else {
-            return Ok(self.alternative(position, 0, true, choices));
+            return Ok(self.try_alternative(position, 0, true, choices));
         };
 
-        let RequestData { num_devices, all: all_devices, .. } = &alternatives[alternative];
+        let RequestData { num_devices, all_devices, .. } = &alternatives[alternative];
         if all_devices.as_ref().is_some_and(Vec::is_empty) {
             return Ok(Step::Back(Failure::NoDevice));
         }
@@ -194,7 +194,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             Choice::Claim => Ok(Step::Back(Failure::NoDevice)),
             Choice::Alternative { at: position, tried, all_too_many } => {
                 let all_too_many = all_too_many && failure == Failure::TooMany;
-                Ok(self.alternative(position, tried + 1, all_too_many, choices))
+                Ok(self.try_alternative(position, tried + 1, all_too_many, choices))
             }
             Choice::Device(position, next) => {
                 self.undo_choice(position.claim);
@@ -207,7 +207,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     }
 
     /// Starts a request's next subrequest, if there is one.
-    fn alternative(
+    fn try_alternative(
         &self,
         at: Position,
         next: usize,
@@ -230,7 +230,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         choices: &mut Vec<Choice>,
         steps: &mut Steps<'_>,
     ) -> Result<Step, AllocationError> {
-        while let Some((location, candidate)) = self.candidate(&mut next) {
+        while let Some((location, candidate)) = self.next_candidate(&mut next) {
             steps.spend(0)?;
             if self.is_free(&position, &candidate)
                 && self.is_selectable(&position, location, &candidate, steps)?
@@ -244,7 +244,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
     }
 
     /// The next device across all pools. Advances the cursor.
-    fn candidate(&self, next: &mut Location) -> Option<(Location, Candidate<'a>)> {
+    fn next_candidate(&self, next: &mut Location) -> Option<(Location, Candidate<'a>)> {
         loop {
             let pool = self.pools.get(next.pool)?;
             let Some(slice) = pool.slices.get(next.slice) else {
@@ -342,7 +342,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
                 self.release_counters(&candidate);
             }
             let claim = &self.claims[position.claim];
-            return match self.request(position).all {
+            return match self.request(position).all_devices {
                 None => Ok(false),
                 Some(_) => Err(format!(
                     "claim {}, request {}: cannot add device {} because a claim constraint would \
@@ -361,7 +361,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
 
         let request = position.request;
         let alternative = position.alternative.unwrap_or_default();
-        let chosen = Chosen { candidate, request, alternative, consumed, takes_counters };
+        let chosen = ChosenDevice { candidate, request, alternative, consumed, takes_counters };
         self.chosen[position.claim].push(chosen);
         Ok(true)
     }

@@ -8,7 +8,7 @@ use crate::device::{NodeSelection, PoolId, ResourceSlice};
 /// The ResourceSlices of a cluster.
 #[derive(Debug, Default)]
 pub struct ResourceSlices {
-    all: BTreeMap<Box<str>, ResourceSlice>,
+    by_name: BTreeMap<Box<str>, ResourceSlice>,
     /// Slice names by node. Slices that are not for a single node are under the empty name.
     by_node: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
     by_pool: BTreeMap<PoolId, BTreeSet<Box<str>>>,
@@ -38,12 +38,12 @@ impl ResourceSlices {
         let name = &slice.name;
         self.by_node.entry(node_of(&slice).into()).or_default().insert(name.clone());
         self.by_pool.entry(slice.pool.clone()).or_default().insert(name.clone());
-        self.all.insert(name.clone(), slice);
+        self.by_name.insert(name.clone(), slice);
     }
 
     /// Removes a slice.
     pub fn remove(&mut self, name: &str) {
-        if let Some(slice) = self.all.remove(name) {
+        if let Some(slice) = self.by_name.remove(name) {
             remove(&mut self.by_node, &node_of(&slice).into(), name);
             remove(&mut self.by_pool, &slice.pool, name);
         }
@@ -51,14 +51,14 @@ impl ResourceSlices {
 
     /// Their names.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.all.keys().map(|name| &**name)
+        self.by_name.keys().map(|name| &**name)
     }
 
     fn named<'a>(
         &'a self,
         names: Option<&'a BTreeSet<Box<str>>>,
     ) -> impl Iterator<Item = &'a ResourceSlice> {
-        names.into_iter().flatten().filter_map(|name| self.all.get(name))
+        names.into_iter().flatten().filter_map(|name| self.by_name.get(name))
     }
 
     /// The slices that may be accessible from a node.

@@ -294,7 +294,7 @@ impl Auth {
             .map(|permission| range(permission.key.clone(), permission.range_end.clone()))
             .collect();
         ranges.sort_by(|a, b| a.start.cmp(&b.start));
-        covered(&ranges, &need.range)
+        covers_range(&ranges, &need.range)
     }
 
     /// The settings change for an edit; `None` if it changes nothing.
@@ -499,7 +499,7 @@ pub fn range(start: Bytes, end: Bytes) -> KeyRange {
 }
 
 /// Whether ranges, sorted by their starts, cover a range without a gap.
-fn covered(ranges: &[KeyRange], wanted: &KeyRange) -> bool {
+fn covers_range(ranges: &[KeyRange], wanted: &KeyRange) -> bool {
     let mut covered_to = wanted.start.to_vec();
     let end = end_of(wanted);
 

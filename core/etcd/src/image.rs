@@ -86,14 +86,14 @@ impl Image {
         let mut base = BTreeMap::new();
         for item in items {
             match item {
-                Item::Meta(meta) => image.numbers(meta),
+                Item::Meta(meta) => image.put_meta(meta),
                 Item::Lease { id, ttl_secs } => {
                     let lease = Lease { id: id.0, ttl_secs }.encode_to_vec();
                     image.put(LEASE.into(), Bytes::copy_from_slice(&id.0.to_be_bytes()), lease);
                 }
                 // Items of knarr and its archives that have no equivalent in etcd.
                 Item::Settings { .. } | Item::Mark(_) | Item::Past(_) | Item::Omitted(_) => {}
-                Item::Setting { key, value } => image.setting(&key, &value),
+                Item::Setting { key, value } => image.put_setting(&key, &value),
                 Item::Base(version) => {
                     let kv = version.kv();
                     base.insert(kv.key.clone(), kv);
@@ -160,7 +160,7 @@ impl Image {
         self.buckets.entry(bucket).or_default().insert(key, value.into());
     }
 
-    fn numbers(&mut self, meta: Meta) {
+    fn put_meta(&mut self, meta: Meta) {
         self.compacted = meta.compacted.max(meta.floor);
         self.put(META.into(), INDEX.into(), meta.index.to_be_bytes().to_vec());
         self.put(META.into(), TERM.into(), 1_u64.to_be_bytes().to_vec());
@@ -173,7 +173,7 @@ impl Image {
     }
 
     /// A setting without a bucket prefix has no equivalent in etcd.
-    fn setting(&mut self, key: &Bytes, value: &Bytes) {
+    fn put_setting(&mut self, key: &Bytes, value: &Bytes) {
         let Some(at) = key.iter().position(|byte| *byte == b'/') else { return };
         let bucket = key.slice(..at);
         if read::is_setting(&bucket) {

@@ -141,8 +141,10 @@ impl FieldManager<'_> {
         let mut fields = self.typed(self.api_version, |ty| fields_of(ty, config));
         self.reset.filter(&mut fields);
         let mut applier = Entry { applied: true, ..self.entry(manager, Node::new(), None) };
-        let previous =
-            others.iter().position(|entry| entry.is(&applier)).map(|index| others.remove(index));
+        let previous = others
+            .iter()
+            .position(|entry| entry.has_same_manager(&applier))
+            .map(|index| others.remove(index));
         applier.fields = fields;
 
         let mut new = self.typed(self.api_version, |ty| merge::merge(ty, live, config));

@@ -159,7 +159,7 @@ impl FieldManager<'_> {
 
         let entry = self.entry(manager, comparison.changed, Some(self.now.to_owned()));
         if !entry.fields.is_empty() {
-            match entries.iter_mut().find(|earlier| earlier.is(&entry)) {
+            match entries.iter_mut().find(|earlier| earlier.has_same_manager(&entry)) {
                 Some(earlier) => {
                     set::union(&mut earlier.fields, &entry.fields);
                     earlier.time = entry.time;

@@ -31,7 +31,7 @@ pub(crate) struct Entry {
 impl Entry {
     /// Whether both entries belong to the same manager. `Apply` entries match across API versions;
     /// `Update` entries do not.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_manager(&self, other: &Self) -> bool {
         (self.applied, &self.manager, &self.subresource)
             == (other.applied, &other.manager, &other.subresource)
             && (self.applied || self.api_version == other.api_version)
@@ -129,7 +129,7 @@ pub(crate) fn decode(list: &Value) -> Result<Vec<Entry>, String> {
         let fields = fields.map_err(|error| format!("error decoding set: {error}"))?;
         let Some(parsed) = Entry::trusted(entry.clone()) else { continue };
 
-        entries.retain(|earlier| !earlier.is(&parsed));
+        entries.retain(|earlier| !earlier.has_same_manager(&parsed));
         entries.push(Entry { fields, ..parsed });
     }
     Ok(entries)

@@ -38,7 +38,7 @@ impl Scale<'_> {
                 continue;
             }
             let as_scale = Entry { api_version: SCALE.to_owned(), ..entry.clone() };
-            match scale.iter().position(|entry| entry.is(&as_scale)) {
+            match scale.iter().position(|entry| entry.has_same_manager(&as_scale)) {
                 Some(index) => drop(scale.remove(index)),
                 None => set::subtract(&mut entry.fields, &replicas()),
             }

@@ -231,7 +231,7 @@ fn has(list: &[String], word: &str) -> bool {
 
 impl Rule {
     fn matches(&self, request: &RequestAttributes<'_>) -> bool {
-        self.subjects.iter().any(|subject| subject.is(request.user))
+        self.subjects.iter().any(|subject| subject.matches(request.user))
             && match request.path {
                 Some(path) => {
                     let mut rules = self.non_resource_rules.iter();
@@ -243,7 +243,7 @@ impl Rule {
 }
 
 impl Subject {
-    fn is(&self, user: &User) -> bool {
+    fn matches(&self, user: &User) -> bool {
         match self {
             Self::User { user: Reference { name } } => name == "*" || *name == user.name,
             Self::Group { group: Reference { name } } => name == "*" || user.in_group(name),

@@ -57,7 +57,7 @@ struct Occupant {
     work: Work,
     queue: Option<usize>,
     /// When it started executing.
-    since: Option<f64>,
+    started_at: Option<f64>,
     /// It has been answered, but keeps its seats while its watch events are sent.
     lingers: bool,
 }
@@ -72,10 +72,10 @@ pub(crate) struct Level {
     /// Its nominal seats.
     pub(crate) nominal: u32,
     /// The seats in use.
-    pub(crate) taken: u32,
+    pub(crate) seats_in_use: u32,
     pub(crate) waiting: usize,
     queues: Vec<Queue>,
-    guests: BTreeMap<Ticket, Occupant>,
+    occupants: BTreeMap<Ticket, Occupant>,
     /// The virtual time, and the real time of its last update.
     virtual_time: f64,
     at: f64,
@@ -121,13 +121,13 @@ impl Level {
             schema: flow.schema.clone(),
             work,
             queue: None,
-            since: None,
+            started_at: None,
             lingers: false,
         };
 
         match self.limited.as_ref().map(Limited::queuing) {
-            None => occupant.since = Some(now),
-            Some(None) if self.has_room(seats, limit) => occupant.since = Some(now),
+            None => occupant.started_at = Some(now),
+            Some(None) if self.has_room(seats, limit) => occupant.started_at = Some(now),
             Some(None) => return Err(Refusal::ConcurrencyLimit),
             Some(Some(queuing)) => {
                 self.advance_time(now, limit);
@@ -144,15 +144,15 @@ impl Level {
             }
         }
 
-        let is_executing = occupant.since.is_some();
-        self.taken += if is_executing { seats } else { 0 };
-        self.guests.insert(ticket, occupant);
+        let is_executing = occupant.started_at.is_some();
+        self.seats_in_use += if is_executing { seats } else { 0 };
+        self.occupants.insert(ticket, occupant);
         Ok(is_executing)
     }
 
     /// The shortest of the flow's queues that is not full.
     fn queue_of(&self, flow: &Flow, queuing: Queuing) -> Option<usize> {
-        let hand = hand(flow, queuing.queues, queuing.hand_size);
+        let hand = deal_hand(flow, queuing.queues, queuing.hand_size);
         let work = |at: &usize| self.queues[*at].waiting_seats + self.queues[*at].seats;
         let shortest = hand.into_iter().min_by_key(work)?;
         let has_place = self.queues[shortest].waiting.len() < queuing.queue_length_limit.max(1);
@@ -161,7 +161,7 @@ impl Level {
 
     /// A request for more seats than the limit runs alone.
     fn has_room(&self, seats: u32, limit: u32) -> bool {
-        self.taken == 0 || self.taken + seats <= limit
+        self.seats_in_use == 0 || self.seats_in_use + seats <= limit
     }
 
     /// Dispatches the next request, if it fits.
@@ -183,13 +183,13 @@ impl Level {
         queue.waiting_seats -= seats;
         queue.running += 1;
         queue.seats += seats;
-        self.taken += seats;
+        self.seats_in_use += seats;
         self.waiting -= 1;
 
-        if let Some(occupant) = self.guests.get_mut(&ticket) {
+        if let Some(occupant) = self.occupants.get_mut(&ticket) {
             let Work { initial, last, lingers } = occupant.work;
             queue.next += GUESS * f64::from(initial) + lingers * f64::from(last);
-            occupant.since = Some(now);
+            occupant.started_at = Some(now);
         }
         Some(ticket)
     }
@@ -198,12 +198,12 @@ impl Level {
     /// this again.
     pub(crate) fn leave(&mut self, ticket: Ticket, (now, limit): (f64, u32)) -> Option<f64> {
         self.advance_time(now, limit);
-        let occupant = self.guests.get_mut(&ticket)?;
+        let occupant = self.occupants.get_mut(&ticket)?;
         let mut queue = occupant.queue.map(|index| &mut self.queues[index]);
         let Work { initial, lingers, .. } = occupant.work;
         let seats = occupant.work.seats();
 
-        match occupant.since {
+        match occupant.started_at {
             Some(started_at) => {
                 if !occupant.lingers {
                     let estimate_error = (now - started_at - GUESS) * f64::from(initial);
@@ -214,7 +214,7 @@ impl Level {
                     }
                 }
 
-                self.taken -= seats;
+                self.seats_in_use -= seats;
                 if let Some(queue) = queue {
                     queue.running -= 1;
                     queue.seats -= seats;
@@ -229,19 +229,19 @@ impl Level {
             }
         }
 
-        self.guests.remove(&ticket);
+        self.occupants.remove(&ticket);
         None
     }
 
     /// Reports the FlowSchema and the seats of each executing and waiting request.
     pub(crate) fn count(&self, mut see: impl FnMut(&str, bool, u32)) {
-        self.guests
+        self.occupants
             .values()
-            .for_each(|guest| see(&guest.schema, guest.since.is_some(), guest.work.seats()));
+            .for_each(|guest| see(&guest.schema, guest.started_at.is_some(), guest.work.seats()));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.guests.is_empty()
+        self.occupants.is_empty()
     }
 }
 
@@ -253,7 +253,7 @@ impl Queue {
 
 /// Shuffle sharding: the queues that a flow may use, drawn by its hash so that two flows rarely
 /// share all.
-pub(crate) fn hand(flow: &Flow, queues: usize, size: usize) -> Vec<usize> {
+pub(crate) fn deal_hand(flow: &Flow, queues: usize, size: usize) -> Vec<usize> {
     let parts = [flow.schema.as_bytes(), b"\0", flow.distinguisher.as_bytes()];
     let mut hash = fnv64a(parts.into_iter().flatten());
     // Mix the hash, because its low bits depend on little of the name.

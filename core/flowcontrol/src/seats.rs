@@ -83,8 +83,8 @@ impl Seats {
         let mut borrowed = 0;
         for (_, other) in self.levels.iter().filter(|(other, _)| *other != name) {
             let lendable = percent(other.nominal, other.lendable_percent);
-            lent += lendable.min(other.nominal.saturating_sub(other.taken));
-            borrowed += other.taken.saturating_sub(other.nominal);
+            lent += lendable.min(other.nominal.saturating_sub(other.seats_in_use));
+            borrowed += other.seats_in_use.saturating_sub(other.nominal);
         }
         let most = level.limited.as_ref().and_then(|limited| limited.borrowing_limit_percent);
         let most = most.map_or(u32::MAX, |most| percent(level.nominal, most));

@@ -23,7 +23,7 @@ pub(crate) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 const MAX_TOKEN: usize = 128;
 
 /// A Secret's name and the hosts of its certificate.
-pub(crate) type Wanted<'a> = (&'a str, Vec<&'a str>);
+pub(crate) type DesiredCertificate<'a> = (&'a str, Vec<&'a str>);
 
 /// The responses to challenges.
 #[derive(Debug, Default, PartialEq)]
@@ -61,10 +61,10 @@ impl Challenges {
 }
 
 /// The certificates that an object asks for; `None` unless it opts in.
-pub(crate) fn wanted<'a, C>(
+pub(crate) fn wanted_certificates<'a, C>(
     cluster: &'a Cluster<C>,
     (kind, key): &Id,
-) -> Option<(&'a Metadata, Vec<Wanted<'a>>)> {
+) -> Option<(&'a Metadata, Vec<DesiredCertificate<'a>>)> {
     let (metadata, listeners) = match kind {
         Kind::Ingress => {
             let ingress = cluster.ingresses.get(key)?;
@@ -83,7 +83,7 @@ pub(crate) fn wanted<'a, C>(
     (!certificates.is_empty()).then_some((metadata, certificates))
 }
 
-fn of_listener<'a>(listener: &'a ListenerSpec, namespace: &str) -> Option<Wanted<'a>> {
+fn of_listener<'a>(listener: &'a ListenerSpec, namespace: &str) -> Option<DesiredCertificate<'a>> {
     let tls = listener.tls.as_ref()?;
     tls.options.get(OPT_IN).filter(|value| *value == "true")?;
     let secret = tls.certificate_refs.first().filter(|reference| {
@@ -109,7 +109,7 @@ pub(crate) fn requests<C: Clone + PartialEq>(
     if !is_served {
         return Vec::new();
     }
-    let Some((metadata, certificates)) = wanted(cluster, id) else {
+    let Some((metadata, certificates)) = wanted_certificates(cluster, id) else {
         return Vec::new();
     };
 
@@ -127,7 +127,7 @@ pub(crate) fn requests<C: Clone + PartialEq>(
         Some(_) => Ownership::Pending,
     };
 
-    let request = |(secret, hosts): Wanted<'_>| {
+    let request = |(secret, hosts): DesiredCertificate<'_>| {
         let stored_secret = cluster.secrets.get(&Key::new(&key.namespace, secret));
         Request {
             requester: requester.clone(),

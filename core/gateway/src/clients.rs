@@ -29,7 +29,7 @@ pub(crate) struct ResolvedClientTls {
 }
 
 /// A Gateway's client validation at a port. A per-port setting replaces the default.
-fn wanted(gateway: &Gateway, port: u16) -> Option<&ClientValidation> {
+fn client_validation(gateway: &Gateway, port: u16) -> Option<&ClientValidation> {
     let frontend = &gateway.spec.tls.frontend;
     let port_tls = frontend.per_port.iter().find(|it| it.port == port).map(|it| &it.tls);
     port_tls.unwrap_or(&frontend.default).validation.as_ref()
@@ -54,18 +54,20 @@ fn is_required(validation: &ClientValidation) -> bool {
 }
 
 /// Resolves the CA certificates for a port.
-pub(crate) fn find<C: Clone + PartialEq>(
+pub(crate) fn resolve<C: Clone + PartialEq>(
     gateway: &Gateway,
     port: u16,
     cluster: &Cluster<C>,
     references: &mut BTreeSet<Id>,
 ) -> ResolvedClientTls {
-    let Some(validation) = wanted(gateway, port) else { return ResolvedClientTls::default() };
+    let Some(validation) = client_validation(gateway, port) else {
+        return ResolvedClientTls::default();
+    };
 
     let mut authorities = String::new();
     let mut problem = None;
     for reference in &validation.ca_certificate_refs {
-        match authority(gateway, reference, cluster, references) {
+        match resolve_authority(gateway, reference, cluster, references) {
             Ok(pem) => authorities.push_str(pem),
             Err(error) => problem = Some(error),
         }
@@ -82,7 +84,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
     }
 }
 
-fn authority<'a, C: Clone + PartialEq>(
+fn resolve_authority<'a, C: Clone + PartialEq>(
     gateway: &Gateway,
     reference: &ObjectReference,
     cluster: &'a Cluster<C>,

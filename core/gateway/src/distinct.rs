@@ -9,17 +9,17 @@ use crate::router::Protocol;
 
 /// An index of listeners for conflict checks, whose cost does not grow with their number.
 #[derive(Default)]
-pub(crate) struct Listeners<'a>(BTreeMap<Place, BTreeMap<Wanted<'a>, usize>>);
+pub(crate) struct Listeners<'a>(BTreeMap<Place, BTreeMap<ListenerClaim<'a>, usize>>);
 
 /// A port, and whether it is UDP.
 type Place = (u16, bool);
 /// A listener's protocol and hostname.
-type Wanted<'a> = (Protocol, &'a str);
+type ListenerClaim<'a> = (Protocol, &'a str);
 
 impl<'a> Listeners<'a> {
     /// A listener's port, protocol and hostname; `None` for an unknown protocol. UDP ports are
     /// separate from TCP ones.
-    fn place(spec: &ListenerSpec) -> Option<(Place, Wanted<'_>)> {
+    fn place(spec: &ListenerSpec) -> Option<(Place, ListenerClaim<'_>)> {
         let protocol = supported_protocol(spec)?.protocol;
         let host = spec.hostname.as_deref().unwrap_or_default();
         let host = host.strip_prefix('*').unwrap_or(host);

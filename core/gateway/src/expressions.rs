@@ -112,7 +112,7 @@ impl Expression {
         let regex = regex.map_err(|error| format!("{text}: {error}"))?;
 
         let mut prefix = String::new();
-        let folds = folds(&tree);
+        let folds = folds_case(&tree);
         add_prefix(&tree, &mut prefix);
         if folds && !prefix.is_ascii() {
             prefix.clear();
@@ -300,7 +300,7 @@ pub(crate) fn of_method(method: &GrpcMethod) -> Option<String> {
 
 /// An upper bound of a compiled expression's memory in bytes, which also bounds its compile time.
 fn weight(tree: &Ast) -> usize {
-    Scale { folds: folds(tree) }.weigh(tree).saturating_add(WHOLE)
+    Scale { folds: folds_case(tree) }.weigh(tree).saturating_add(WHOLE)
 }
 
 fn parse(text: &str) -> Result<Ast, String> {
@@ -308,7 +308,7 @@ fn parse(text: &str) -> Result<Ast, String> {
 }
 
 /// Whether any part of an expression is case-insensitive.
-fn folds(tree: &Ast) -> bool {
+fn folds_case(tree: &Ast) -> bool {
     let has_flag = |flags: &regex_syntax::ast::Flags| {
         let mut items = flags.items.iter();
         items.any(|item| item.kind == FlagsItemKind::Flag(Flag::CaseInsensitive))
@@ -316,8 +316,8 @@ fn folds(tree: &Ast) -> bool {
 
     match tree {
         Ast::Flags(flags) => has_flag(&flags.flags),
-        Ast::Group(group) => group.flags().is_some_and(has_flag) || folds(&group.ast),
-        Ast::Repetition(repetition) => folds(&repetition.ast),
+        Ast::Group(group) => group.flags().is_some_and(has_flag) || folds_case(&group.ast),
+        Ast::Repetition(repetition) => folds_case(&repetition.ast),
         Ast::Alternation(parts) => parts.asts.iter().any(folds),
         Ast::Concat(parts) => parts.asts.iter().any(folds),
         _ => false,

@@ -186,7 +186,7 @@ impl Cors {
         let labels = |text: &str| text.matches('.').count();
         self.origins.iter().any(|allowed| {
             let is_too_deep = allowed.contains("*.") && labels(allowed) != labels(origin);
-            is_origin(allowed, origin) && !(self.has_narrow_wildcards && is_too_deep)
+            matches_origin(allowed, origin) && !(self.has_narrow_wildcards && is_too_deep)
         })
     }
 
@@ -215,7 +215,7 @@ impl Cors {
 
 /// Whether an origin (`https://a.example:8443`) matches an allowed one. A leading `*` in the host
 /// matches any prefix.
-fn is_origin(allowed: &str, origin: &str) -> bool {
+fn matches_origin(allowed: &str, origin: &str) -> bool {
     if allowed == "*" || allowed == origin {
         return true;
     }
@@ -282,12 +282,12 @@ mod tests {
 
     #[test]
     fn cors_origins_match_by_scheme_host_and_port() {
-        assert!(is_origin("https://*.example", "https://a.b.example"));
-        assert!(is_origin("http://a.example", "http://a.example:80"));
-        assert!(is_origin("*", "null"));
-        assert!(!is_origin("https://*.example", "https://.example"));
-        assert!(!is_origin("https://a.example", "http://a.example"));
-        assert!(!is_origin("https://a.example", "https://a.example:8443"));
-        assert!(!is_origin("https://*.example", "https://evil.example.invalid"));
+        assert!(matches_origin("https://*.example", "https://a.b.example"));
+        assert!(matches_origin("http://a.example", "http://a.example:80"));
+        assert!(matches_origin("*", "null"));
+        assert!(!matches_origin("https://*.example", "https://.example"));
+        assert!(!matches_origin("https://a.example", "http://a.example"));
+        assert!(!matches_origin("https://a.example", "https://a.example:8443"));
+        assert!(!matches_origin("https://*.example", "https://evil.example.invalid"));
     }
 }

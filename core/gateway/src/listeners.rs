@@ -138,7 +138,7 @@ pub(crate) struct ResolvedGateway<C> {
 }
 
 /// Resolves a Gateway of this controller's class.
-pub(crate) fn find<C: Clone + PartialEq>(
+pub(crate) fn resolve_gateway<C: Clone + PartialEq>(
     gateway: &Gateway,
     cluster: &Cluster<C>,
     config: &Config,
@@ -149,12 +149,12 @@ pub(crate) fn find<C: Clone + PartialEq>(
     let owner = Owner { kind: Kind::Gateway, namespace: &gateway.metadata.namespace, gateway };
     let conflicts = Listeners::default().conflicts(specs);
     let listeners = specs.iter().zip(conflicts).map(|(spec, conflict)| {
-        listener(owner, spec, conflict, (cluster, config), &mut references)
+        resolve_listener(owner, spec, conflict, (cluster, config), &mut references)
     });
     let mut listeners: Vec<_> = listeners.collect();
 
     let (addresses, unusable) = addresses(gateway, cluster, config, dedicated_ip);
-    let accepted = accepted(gateway, &listeners, cluster);
+    let accepted = accepted_condition(gateway, &listeners, cluster);
     // Listeners stay served when their port is in use, so that binding it is retried.
     let is_refused = !matches!(accepted.reason, "Accepted" | "ListenersNotValid");
     for listener in &mut listeners {
@@ -190,7 +190,7 @@ pub(crate) struct ResolvedListenerSet<C> {
 
 /// Resolves a ListenerSet of one of this controller's Gateways. Its listeners rank after the
 /// Gateway's own, and after those of older ListenerSets.
-pub(crate) fn find_set<C: Clone + PartialEq>(
+pub(crate) fn resolve_listener_set<C: Clone + PartialEq>(
     set: &ListenerSet,
     gateway: &Gateway,
     cluster: &Cluster<C>,
@@ -217,7 +217,7 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
     }
 
     let of_gateway = cluster.listeners.get(&(Kind::Gateway, key.clone()));
-    if !accepted(gateway, of_gateway.map_or(&[][..], Vec::as_slice), cluster).is_true {
+    if !accepted_condition(gateway, of_gateway.map_or(&[][..], Vec::as_slice), cluster).is_true {
         let message = "the Gateway is not accepted";
         return refused("ParentNotAccepted", "ParentNotProgrammed", message, references);
     }
@@ -242,7 +242,7 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
     let specs = &set.spec.listeners;
     let owner = Owner { kind: Kind::ListenerSet, namespace, gateway };
     let listeners = specs.iter().zip(earlier.conflicts(specs)).map(|(spec, conflict)| {
-        let resolved = listener(owner, spec, conflict, (cluster, config), &mut references);
+        let resolved = resolve_listener(owner, spec, conflict, (cluster, config), &mut references);
         Listener { address: dedicated_ip, ..resolved }
     });
     let listeners: Vec<_> = listeners.collect();
@@ -267,7 +267,7 @@ fn conditions_of_set<C>(listeners: &[Listener<C>]) -> Vec<Condition> {
     vec![accepted, Condition::good("Programmed")]
 }
 
-fn accepted<C: Clone + PartialEq>(
+fn accepted_condition<C: Clone + PartialEq>(
     gateway: &Gateway,
     listeners: &[Listener<C>],
     cluster: &Cluster<C>,
@@ -334,7 +334,7 @@ pub(crate) fn supported_protocol(spec: &ListenerSpec) -> Option<&'static Support
     PROTOCOLS.iter().find(|spoken| spoken.name == spec.protocol && spoken.mode == mode)
 }
 
-fn listener<C: Clone + PartialEq>(
+fn resolve_listener<C: Clone + PartialEq>(
     owner: Owner<'_>,
     spec: &ListenerSpec,
     conflict: Option<&'static str>,
@@ -360,7 +360,7 @@ fn listener<C: Clone + PartialEq>(
     }
 
     let clients = match &*spec.protocol {
-        "HTTPS" => clients::find(owner.gateway, spec.port, cluster, references),
+        "HTTPS" => clients::resolve(owner.gateway, spec.port, cluster, references),
         _ => clients::ResolvedClientTls::default(),
     };
     let refuses_all = clients.problem.is_some() && clients.clients.is_none();

@@ -13,7 +13,7 @@ use crate::table::{HostTable, Terms};
 /// Builds a hostname's routing table from one namespace, and those that share the hostname with it:
 /// that of its first primary claim, or else of its first follower. `all_claims` also has the claims
 /// that the owner does not admit.
-pub(crate) fn table<C: Clone>(
+pub(crate) fn build_table<C: Clone>(
     claims: &[&Claim<C>],
     all_claims: &[&Claim<C>],
     owner: Option<&Owner>,

@@ -118,7 +118,7 @@ impl Middleware {
     pub(crate) fn new(RawTraefik { metadata, spec }: RawTraefik) -> Self {
         let mut types = spec.as_object().into_iter().flatten().filter(|(_, it)| !it.is_null());
         let action = match (types.next(), types.next()) {
-            (Some((name, options)), None) => action(name, options, &metadata.namespace),
+            (Some((name, options)), None) => parse_action(name, options, &metadata.namespace),
             _ => Err("it must have exactly one type".into()),
         };
         let key = metadata.key();
@@ -126,7 +126,7 @@ impl Middleware {
     }
 }
 
-fn action(name: &str, options: &Value, namespace: &str) -> Result<Action, String> {
+fn parse_action(name: &str, options: &Value, namespace: &str) -> Result<Action, String> {
     match name {
         "redirectScheme" => redirect_scheme(options),
         "redirectRegex" => redirect_regex(options),

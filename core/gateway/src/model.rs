@@ -221,19 +221,19 @@ impl<C: Clone + PartialEq> Model<C> {
     /// If the object cannot be decoded. Nothing changes then.
     pub fn apply(&mut self, kind: Kind, change: &Change) -> Result<(), serde_json::Error> {
         for key in self.cluster.apply(kind, change)? {
-            self.note_settings(kind, &key);
+            self.track_settings(kind, &key);
             match kind {
                 Kind::EndpointSlice => self.resolve(&key),
                 Kind::Service => {
                     self.resolve(&key);
-                    self.note_https_service(&key);
+                    self.track_https_service(&key);
                     self.touch(&(kind, key));
                 }
                 // Referrers depend on all grants of a namespace, under an empty name.
                 Kind::ReferenceGrant => self.touch(&(kind, Key::new(&key.namespace, ""))),
-                Kind::Middleware | Kind::LegacyMiddleware => self.note_middleware(key),
+                Kind::Middleware | Kind::LegacyMiddleware => self.track_middleware(key),
                 _ => {
-                    self.note_needs(&(kind, key.clone()));
+                    self.track_needs(&(kind, key.clone()));
                     self.touch(&(kind, key.clone()));
                     if kind.has_status() {
                         self.changed.insert((kind, key));
@@ -404,7 +404,7 @@ impl<C: Clone + PartialEq> Model<C> {
                 let status = classes::status(class, &cluster.definitions);
                 (Offer { references, ..Offer::default() }, status)
             }
-            Kind::Gateway => self.gateway(key),
+            Kind::Gateway => self.evaluate_gateway(key),
             Kind::ListenerSet => self.listener_set(key),
             Kind::BackendTlsPolicy => {
                 let Some(policy) = cluster.policies.get(key) else { return Default::default() };
@@ -420,10 +420,10 @@ impl<C: Clone + PartialEq> Model<C> {
     }
 
     /// Resolves a Gateway's listeners, and queues its routes.
-    fn gateway(&mut self, key: &Key) -> (Offer<C>, Option<Value>) {
+    fn evaluate_gateway(&mut self, key: &Key) -> (Offer<C>, Option<Value>) {
         self.cluster.listeners.remove(&(Kind::Gateway, key.clone()));
         self.touch(&(Kind::Gateway, key.clone()));
-        match self.own_address(key) {
+        match self.dedicated_address(key) {
             Some(dedicated_ip) => drop(self.assigned.insert(key.clone(), dedicated_ip)),
             None => drop(self.assigned.remove(key)),
         }
@@ -437,7 +437,8 @@ impl<C: Clone + PartialEq> Model<C> {
         }
 
         let dedicated_ip = self.assigned.get(key).copied();
-        let resolved = listeners::find(gateway, &self.cluster, &self.config, dedicated_ip);
+        let resolved =
+            listeners::resolve_gateway(gateway, &self.cluster, &self.config, dedicated_ip);
         offer.references.extend(resolved.references);
         self.claim(&mut offer, &resolved.listeners, &gateway.metadata, key);
         self.cluster.listeners.insert((Kind::Gateway, key.clone()), resolved.listeners);
@@ -507,7 +508,13 @@ impl<C: Clone + PartialEq> Model<C> {
         let Some(gateway) = gateway.filter(|_| is_ours) else { return (offer, None) };
 
         let dedicated_ip = self.assigned.get(&gateway_key).copied();
-        let resolved = listeners::find_set(set, gateway, &self.cluster, &self.config, dedicated_ip);
+        let resolved = listeners::resolve_listener_set(
+            set,
+            gateway,
+            &self.cluster,
+            &self.config,
+            dedicated_ip,
+        );
         offer.references.extend(resolved.references);
         self.claim(&mut offer, &resolved.listeners, &set.metadata, &gateway_key);
 
@@ -527,7 +534,13 @@ impl<C: Clone + PartialEq> Model<C> {
         let generation = set.metadata.generation;
         let dedicated_ip = self.assigned.get(&gateway).copied();
         let gateway = self.cluster.gateways.get(&gateway)?;
-        let resolved = listeners::find_set(set, gateway, &self.cluster, &self.config, dedicated_ip);
+        let resolved = listeners::resolve_listener_set(
+            set,
+            gateway,
+            &self.cluster,
+            &self.config,
+            dedicated_ip,
+        );
 
         Some(json!({"listeners": self.listener_statuses(&id, &resolved.listeners, generation),
             "conditions": conditions(&resolved.conditions, generation)}))
@@ -561,7 +574,7 @@ impl<C: Clone + PartialEq> Model<C> {
     }
 
     /// A Gateway's dedicated address: the requested one, its previous one, or the next free one.
-    fn own_address(&self, key: &Key) -> Option<IpAddr> {
+    fn dedicated_address(&self, key: &Key) -> Option<IpAddr> {
         if self.is_replica {
             return self.assigned.get(key).copied();
         }
@@ -599,7 +612,8 @@ impl<C: Clone + PartialEq> Model<C> {
         let generation = gateway.metadata.generation;
 
         let dedicated_ip = self.assigned.get(key).copied();
-        let resolved = listeners::find(gateway, &self.cluster, &self.config, dedicated_ip);
+        let resolved =
+            listeners::resolve_gateway(gateway, &self.cluster, &self.config, dedicated_ip);
 
         let addresses = resolved.addresses.iter();
         let addresses: Value =
@@ -791,7 +805,7 @@ impl<C: Clone + PartialEq> Model<C> {
             (!claim.has_rules(), self.owners.seniority(&claim.claimant), &claim.origin)
         });
 
-        let table = merge::table(&claims, &all_claims, owner);
+        let table = merge::build_table(&claims, &all_claims, owner);
         let hosts = self.router.ports.entry(port).or_default();
         let old = hosts.get(host).map(|table| ingress::outcome(table));
         if old != table.as_ref().map(ingress::outcome) {

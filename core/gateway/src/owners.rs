@@ -251,7 +251,7 @@ impl Owners {
 
     /// The request that writes the record; `None` if it is up to date.
     pub(crate) fn request(&mut self) -> Option<ApiRequest> {
-        let text = self.text(MAX_RECORD);
+        let text = self.serialize_record(MAX_RECORD);
         self.is_unrecorded = text != self.record().map_or("", |record| &record.text);
         if !self.is_unrecorded {
             return None;
@@ -271,7 +271,7 @@ impl Owners {
 
     /// Serializes the record in at most `max_bytes`. If it does not fit, the namespaces with the
     /// most claims lose their last ones.
-    fn text(&self, max_bytes: usize) -> String {
+    fn serialize_record(&self, max_bytes: usize) -> String {
         let mut lines = Vec::new();
         let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
         for (name, by_namespace) in &self.claims {
@@ -337,6 +337,6 @@ mod tests {
             let claimant = Claimant::new(host, (80, Protocol::Http), namespace, None);
             owners.claim(&claimant, &Arc::default());
         }
-        assert_eq!(owners.text(12), "a x\nb x\nd y\n");
+        assert_eq!(owners.serialize_record(12), "a x\nb x\nd y\n");
     }
 }

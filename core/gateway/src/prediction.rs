@@ -105,7 +105,7 @@ pub fn predict<C: Clone + PartialEq>(
     settings: &PredictionSettings<C>,
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut model = model(objects, settings, &mut problems);
+    let mut model = build_model(objects, settings, &mut problems);
     model.router();
 
     let statuses = model.statuses().into_iter();
@@ -129,7 +129,7 @@ pub fn predict<C: Clone + PartialEq>(
     problems
 }
 
-fn model<C: Clone + PartialEq>(
+fn build_model<C: Clone + PartialEq>(
     objects: &[&Value],
     settings: &PredictionSettings<C>,
     problems: &mut Vec<Problem>,

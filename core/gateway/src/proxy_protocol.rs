@@ -24,7 +24,7 @@ pub fn proxy_header(bytes: &[u8]) -> ProxyHeader {
     let may_start_with =
         |prefix: &[u8]| bytes.iter().zip(prefix).all(|(byte, expected)| byte == expected);
     if may_start_with(SIGNATURE) {
-        return second(bytes);
+        return parse_v2(bytes);
     }
     if !may_start_with(b"PROXY ") {
         return ProxyHeader::Invalid;
@@ -32,14 +32,14 @@ pub fn proxy_header(bytes: &[u8]) -> ProxyHeader {
 
     let line = &bytes[..bytes.len().min(MAX_LINE)];
     match line.iter().position(|byte| *byte == b'\n') {
-        Some(end) => first(&bytes[..=end]).unwrap_or(ProxyHeader::Invalid),
+        Some(end) => parse_v1(&bytes[..=end]).unwrap_or(ProxyHeader::Invalid),
         None if bytes.len() >= MAX_LINE => ProxyHeader::Invalid,
         None => ProxyHeader::Incomplete,
     }
 }
 
 /// Parses a version 1 header: `PROXY TCP4 192.0.2.1 192.0.2.2 4000 80`.
-fn first(line: &[u8]) -> Option<ProxyHeader> {
+fn parse_v1(line: &[u8]) -> Option<ProxyHeader> {
     let text = core::str::from_utf8(line).ok()?.strip_suffix("\r\n")?;
     let mut words = text.split(' ').skip(1);
     if words.next()? == "UNKNOWN" {
@@ -50,7 +50,7 @@ fn first(line: &[u8]) -> Option<ProxyHeader> {
     Some(ProxyHeader::Complete(line.len(), Some((address, port).into())))
 }
 
-fn second(bytes: &[u8]) -> ProxyHeader {
+fn parse_v2(bytes: &[u8]) -> ProxyHeader {
     let [command, family, high, low, rest @ ..] = &bytes[SIGNATURE.len().min(bytes.len())..] else {
         return ProxyHeader::Incomplete;
     };

@@ -114,7 +114,8 @@ impl Rules {
 
         let everything = [RouteMatch::default()];
         let matches = if spec.matches.is_empty() { &everything } else { &spec.matches[..] };
-        let matches: Vec<_> = matches.iter().map(|wanted| matched(wanted, expressions)).collect();
+        let matches: Vec<_> =
+            matches.iter().map(|wanted| compile_match(wanted, expressions)).collect();
         let match_error = matches.iter().find_map(|it| it.as_ref().err().cloned());
         let rule = match_error.map_or(rule, Err);
 
@@ -157,13 +158,13 @@ impl Rules {
         context: &Context<'_, C>,
         reference: &BackendRef,
     ) -> Result<WeightedBackend, Unsupported> {
-        let name = self.backend(context, &reference.object);
+        let name = self.resolve_backend(context, &reference.object);
         let filters = self.filters(context, &reference.filters)?;
         Ok(WeightedBackend { name, weight: reference.weight.unwrap_or(1), filters, external: None })
     }
 
     /// A backend's name; empty if the reference cannot be resolved.
-    fn backend<C: Clone + PartialEq>(
+    fn resolve_backend<C: Clone + PartialEq>(
         &mut self,
         context: &Context<'_, C>,
         reference: &ObjectReference,
@@ -220,7 +221,7 @@ impl Rules {
                     filters.response = header_edit(edit)?;
                 }
                 RouteFilter { request_mirror: Some(mirror), .. } => {
-                    let backend = self.backend(context, &mirror.backend_ref);
+                    let backend = self.resolve_backend(context, &mirror.backend_ref);
                     if !backend.is_empty() {
                         filters.mirrors.push(Mirror { backend, share: share(mirror) });
                     }
@@ -243,7 +244,7 @@ impl Rules {
     }
 }
 
-fn matched(
+fn compile_match(
     spec: &RouteMatch,
     expressions: &mut Expressions,
 ) -> Result<(PathMatch, Conditions), Unsupported> {

@@ -65,8 +65,10 @@ impl<C: Clone + PartialEq> Context<'_, C> {
             let mut parent_conditions = Vec::from([accepted, rules.resolved.clone()]);
             parent_conditions.extend(dropped);
             let parent_conditions = conditions(&parent_conditions, self.generation());
-            parents.push(json!({"parentRef": written(parent), "conditions": parent_conditions,
-                "controllerName": GATEWAY_CONTROLLER}));
+            parents.push(
+                json!({"parentRef": parent_ref_json(parent), "conditions": parent_conditions,
+                "controllerName": GATEWAY_CONTROLLER}),
+            );
         }
 
         if !offer.claims.is_empty() {
@@ -187,7 +189,7 @@ impl<C: Clone + PartialEq> Context<'_, C> {
 }
 
 /// A parent reference as written in the route.
-fn written(parent: &ObjectReference) -> Value {
+fn parent_ref_json(parent: &ObjectReference) -> Value {
     let ObjectReference { group, kind, namespace, name, section_name, port } = parent;
     let mut fields = Map::new();
     for (key, value) in [

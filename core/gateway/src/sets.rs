@@ -12,13 +12,13 @@ use crate::rule::Origin;
 pub(crate) const MAX_SETS: usize = 100;
 
 /// The Gateway that accepted a set, and the set's origin.
-pub(crate) type Taken = (Key, Arc<Origin>);
+pub(crate) type AcceptedSet = (Key, Arc<Origin>);
 
 /// The ListenerSets that Gateways have accepted.
 #[derive(Debug, Default)]
 pub(crate) struct TakenSets {
     of_gateways: BTreeMap<Key, BTreeSet<Arc<Origin>>>,
-    by_set: BTreeMap<Key, Taken>,
+    by_set: BTreeMap<Key, AcceptedSet>,
 }
 
 impl TakenSets {
@@ -44,7 +44,7 @@ impl TakenSets {
     }
 
     /// The Gateway that accepted a set.
-    pub(crate) fn get(&self, set: &Key) -> Option<&Taken> {
+    pub(crate) fn get(&self, set: &Key) -> Option<&AcceptedSet> {
         self.by_set.get(set)
     }
 
@@ -54,7 +54,7 @@ impl TakenSets {
         self.by_set.insert(origin.object.clone(), (gateway, origin));
     }
 
-    pub(crate) fn remove(&mut self, set: &Key) -> Option<Taken> {
+    pub(crate) fn remove(&mut self, set: &Key) -> Option<AcceptedSet> {
         let taken = self.by_set.remove(set)?;
         if let Some(sets) = self.of_gateways.get_mut(&taken.0) {
             sets.remove(&taken.1);

@@ -84,7 +84,7 @@ impl StatusUpdate {
     /// others is kept.
     pub fn request(&self, live: &Value, now: &str) -> Option<ApiRequest> {
         let old = live.get("status").unwrap_or(&Value::Null);
-        let status = merged(old, &self.status, now);
+        let status = merge_status(old, &self.status, now);
         let same = status.as_object()?.iter().all(|(key, value)| old.get(key) == Some(value));
         if same {
             return None;
@@ -105,12 +105,12 @@ fn identity<'a>(list: &str, entry: &'a Value) -> &'a Value {
     }
 }
 
-fn merged(old: &Value, new: &Value, now: &str) -> Value {
+fn merge_status(old: &Value, new: &Value, now: &str) -> Value {
     let Some(fields) = new.as_object() else { return new.clone() };
     let merged = fields.iter().map(|(key, new)| {
         let old = old.get(key).unwrap_or(&Value::Null);
         let value = match key.as_str() {
-            "conditions" | "parents" | "ancestors" | "listeners" => list(key, old, new, now),
+            "conditions" | "parents" | "ancestors" | "listeners" => merge_list(key, old, new, now),
             _ => new.clone(),
         };
         (key.clone(), value)
@@ -127,7 +127,7 @@ fn merged(old: &Value, new: &Value, now: &str) -> Value {
 }
 
 /// Merges new entries over the old ones with the same key, and keeps other controllers' entries.
-fn list(name: &str, old: &Value, new: &Value, now: &str) -> Value {
+fn merge_list(name: &str, old: &Value, new: &Value, now: &str) -> Value {
     let none = Vec::new();
     let is_same = |one: &Value, other: &Value| identity(name, one) == identity(name, other);
     let old = old.as_array().unwrap_or(&none);
@@ -145,7 +145,7 @@ fn list(name: &str, old: &Value, new: &Value, now: &str) -> Value {
     let mut entries: Vec<Value> = old.iter().filter(is_foreign).cloned().collect();
     for entry in new {
         let previous = old.iter().find(|it| is_same(it, entry) && !is_foreign(it));
-        entries.push(merged(previous.unwrap_or(&Value::Null), entry, now));
+        entries.push(merge_status(previous.unwrap_or(&Value::Null), entry, now));
     }
     Value::Array(entries)
 }

@@ -27,7 +27,7 @@ pub use config_map::{CONFIG_MAP, unhonoured_settings};
 use knarr_api_core::Resource;
 use knarr_api_core::ip::{Cidr, Family};
 pub use settings::{BackendProtocol, NGINX, Settings, VerifyClient};
-use table::Meaning;
+use table::AccessEffect;
 pub use template::{Template, Variable};
 pub use traefik::{MAX_MIDDLEWARES, TRAEFIK, TraefikRouter};
 pub use values::{AuthUrl, Reference, Replacement, RewriteTarget, is_plain_path, is_token, ranges};

@@ -4,7 +4,7 @@
 
 /// An annotation's effect on access to the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(super) enum AccessEffect {
     /// A source allow list.
     Allow,
     /// A source deny list.
@@ -36,9 +36,9 @@ const OTHER_KEYS: &str = "traefik.frontend.* io.cilium/* kubernetes.io/ingress.a
 #[derive(Clone, Copy)]
 enum Rule {
     /// The value does not matter.
-    Always(Meaning),
+    Always(AccessEffect),
     /// Has this meaning unless the value disables it.
-    Switch(Meaning),
+    Switch(AccessEffect),
     /// Restricts access unless the value is true.
     Permission,
     /// Restricts access unless it has only blank lines and comments.
@@ -113,7 +113,7 @@ const NAMES: &[(Rule, &str)] = &[
 ];
 
 /// `None` for an annotation that is not a known controller's.
-pub(super) fn meaning(key: &str, value: &str) -> Option<Meaning> {
+pub(super) fn meaning(key: &str, value: &str) -> Option<AccessEffect> {
     let (domain, name) = key.split_once('/').unwrap_or(("", key));
     let is_controller_domain = DOMAINS.split(' ').any(|parent| is_within_domain(domain, parent));
     if !is_controller_domain && !is_listed(OTHER_KEYS, key) {

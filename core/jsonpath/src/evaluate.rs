@@ -116,7 +116,7 @@ impl<'v> Evaluator<'v> {
             Step::Slice(slice) => self.slice(*slice, &input),
             Step::Exists(path) => self.filter(&input, |this, element| this.exists(path, element)),
             Step::Compare(comparison) => {
-                self.filter(&input, |this, element| this.holds(comparison, element))
+                self.filter(&input, |this, element| this.evaluate_comparison(comparison, element))
             }
             Step::Union(members) => {
                 let mut out = Vec::new();
@@ -230,7 +230,11 @@ impl<'v> Evaluator<'v> {
         }
     }
 
-    fn holds(&mut self, comparison: &'v Comparison, element: &'v Value) -> Result<bool, Error> {
+    fn evaluate_comparison(
+        &mut self,
+        comparison: &'v Comparison,
+        element: &'v Value,
+    ) -> Result<bool, Error> {
         let Some(left) = self.operand(&comparison.left, element)? else { return Ok(false) };
         let Some(right) = self.operand(&comparison.right, element)? else { return Ok(false) };
         self.spend(left.as_str().map_or(0, str::len) / BYTES_PER_VALUE)?;

@@ -88,7 +88,7 @@ impl JsonPath {
     /// # Errors
     /// The template is malformed or nests too deeply.
     pub fn parse(template: &str) -> Result<Self, Error> {
-        let actions = parse::template(template, 0)?;
+        let actions = parse::parse_template(template, 0)?;
         let mut bytes = Vec::new();
         if template.contains('*') {
             bytes.extend((0..=u8::MAX).map(Value::from));

@@ -56,7 +56,7 @@ pub(crate) struct Comparison {
 const TERMINATORS: &str = " \t\r\n.,[]$@{}";
 const OPERATOR_CHARACTERS: [char; 4] = ['!', '<', '>', '='];
 
-pub(crate) fn template(text: &str, depth: usize) -> Result<Vec<Vec<Step>>, Error> {
+pub(crate) fn parse_template(text: &str, depth: usize) -> Result<Vec<Vec<Step>>, Error> {
     if depth > MAX_DEPTH {
         return Err(Error::TooDeep);
     }
@@ -66,7 +66,7 @@ pub(crate) fn template(text: &str, depth: usize) -> Result<Vec<Vec<Step>>, Error
     while !rest.is_empty() {
         if let Some(inside) = rest.strip_prefix('{') {
             let mut parser = Parser { rest: inside, depth, steps: Vec::new() };
-            parser.action()?;
+            parser.parse_action()?;
             rest = parser.rest;
             actions.push(parser.steps);
         } else {
@@ -96,18 +96,18 @@ struct Parser<'t> {
 
 impl<'t> Parser<'t> {
     /// Reads up to and including the closing brace.
-    fn action(&mut self) -> Result<(), Error> {
+    fn parse_action(&mut self) -> Result<(), Error> {
         while !self.skip("}") {
             if self.skip("[?(") {
-                self.filter()?;
+                self.parse_filter()?;
             } else if self.skip("..") {
                 self.descent()?;
             } else if self.skip(".") {
                 self.field();
             } else if self.skip("[") {
-                self.brackets()?;
+                self.parse_brackets()?;
             } else {
-                self.operand()?;
+                self.parse_operand()?;
             }
         }
         Ok(())
@@ -132,15 +132,15 @@ impl<'t> Parser<'t> {
 
     /// Parses a part of a union, a key or a filter as an action of its own.
     fn nested(&self, text: &str) -> Result<Vec<Step>, Error> {
-        let actions = template(&format!("{{{text}}}"), self.depth + 1)?;
+        let actions = parse_template(&format!("{{{text}}}"), self.depth + 1)?;
         Ok(actions.into_iter().next().unwrap_or_default())
     }
 
-    fn operand(&mut self) -> Result<(), Error> {
+    fn parse_operand(&mut self) -> Result<(), Error> {
         match self.rest.chars().next() {
             None | Some('\r' | '\n') => return Err(syntax("unclosed action")),
             Some(' ' | '@' | '$') => self.rest = &self.rest[1..],
-            Some(quote @ ('"' | '\'')) => self.quoted(quote)?,
+            Some(quote @ ('"' | '\'')) => self.parse_quoted(quote)?,
             Some('+' | '-' | '0'..='9') => self.number()?,
             Some(c) if is_word(c) => self.identifier(),
             Some(c) => {
@@ -176,7 +176,7 @@ impl<'t> Parser<'t> {
     }
 
     /// A quote after a backslash never ends the string, even if the backslash is escaped.
-    fn quoted(&mut self, quote: char) -> Result<(), Error> {
+    fn parse_quoted(&mut self, quote: char) -> Result<(), Error> {
         let mut previous = quote;
         let end = self.offset(1, |c| {
             let is_escaped = core::mem::replace(&mut previous, c) == '\\';
@@ -219,7 +219,7 @@ impl<'t> Parser<'t> {
     }
 
     /// `*`, an index, a slice, a quoted key, or several of them.
-    fn brackets(&mut self) -> Result<(), Error> {
+    fn parse_brackets(&mut self) -> Result<(), Error> {
         let end = self.offset(0, |c| c == ']' || c == '\n');
         let text = self.take(end);
         if !self.skip("]") {
@@ -234,14 +234,14 @@ impl<'t> Parser<'t> {
             // The key is a path: its dots separate fields unless they are escaped.
             self.nested(&format!(".{key}"))?
         } else {
-            vec![Step::Slice(slice(if text == "*" { ":" } else { text })?)]
+            vec![Step::Slice(parse_slice(if text == "*" { ":" } else { text })?)]
         };
 
         self.steps.extend(steps);
         Ok(())
     }
 
-    fn filter(&mut self) -> Result<(), Error> {
+    fn parse_filter(&mut self) -> Result<(), Error> {
         let end = filter_length(self.rest).ok_or_else(|| syntax("unterminated filter"))?;
         let text = self.take(end);
         if !self.skip(")]") {
@@ -288,7 +288,7 @@ fn split_comparison(text: &str) -> Option<(&str, &str, &str)> {
     (!left.is_empty() && !operator.is_empty()).then_some((left, operator, right))
 }
 
-fn slice(text: &str) -> Result<Slice, Error> {
+fn parse_slice(text: &str) -> Result<Slice, Error> {
     let parts: Vec<&str> = text.split(':').collect();
     let is_numeric = |part: &&str| {
         part.strip_prefix('-').unwrap_or(part).bytes().all(|byte| byte.is_ascii_digit())

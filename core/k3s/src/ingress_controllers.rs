@@ -43,7 +43,7 @@ pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Repo
 
     let replaced_traefik = replaced("traefik", "traefik", ["web", "websecure"]);
     if !replaced_traefik.classes.is_empty() {
-        traefik(&replaced_traefik, report);
+        translate_traefik(&replaced_traefik, report);
         replaced_traefik.report_services(report);
     }
 
@@ -54,7 +54,7 @@ pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Repo
 
     for controller in controllers(objects, "ingress-nginx") {
         let name = describe(controller);
-        let settings = nginx(objects, controller);
+        let settings = nginx_flags(objects, controller);
 
         let note = if replaced_nginx.classes.is_empty() {
             let flags: String =
@@ -65,7 +65,7 @@ pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Repo
             )
         } else {
             for (flag, value) in &settings {
-                set(report, flag, value);
+                add_flag_values(report, flag, value);
             }
             format!("{name}: uninstall ingress-nginx, which competes for ports 80 and 443")
         };
@@ -74,7 +74,7 @@ pub(crate) fn translate(objects: &Objects, classes: &[String], report: &mut Repo
 }
 
 /// Adds a value of a flag. Bare addresses become CIDRs.
-fn set(report: &mut Report, flag: &'static str, value: &str) {
+fn add_flag_values(report: &mut Report, flag: &'static str, value: &str) {
     let values = report.settings.entry(flag).or_default();
     for value in value.split(',').map(str::trim).filter(|value| !value.is_empty()) {
         let value = if value.contains('/') {
@@ -108,7 +108,7 @@ fn arguments(workload: &Value) -> impl Iterator<Item = &str> {
 }
 
 /// The gateway's flags for an ingress-nginx.
-fn nginx(objects: &Objects, controller: &Value) -> Vec<(&'static str, String)> {
+fn nginx_flags(objects: &Objects, controller: &Value) -> Vec<(&'static str, String)> {
     let argument = |name: &str| {
         let value = arguments(controller).find_map(|argument| argument.strip_prefix(name))?;
         Some(value.replace("$(POD_NAMESPACE)", text(controller, "/metadata/namespace")))
@@ -160,7 +160,7 @@ fn flatten(key: String, value: &Value, out: &mut BTreeSet<String>) {
     }
 }
 
-fn traefik(traefik: &Replaced<'_>, report: &mut Report) {
+fn translate_traefik(traefik: &Replaced<'_>, report: &mut Report) {
     let objects = traefik.objects;
     let values = objects.get(TRAEFIK_VALUES).map_or("", |it| text(it, "/spec/valuesContent"));
     let values = knarr_yaml_core::to_json(values.as_bytes()).unwrap_or_default();
@@ -174,7 +174,7 @@ fn traefik(traefik: &Replaced<'_>, report: &mut Report) {
     let stores = stores.map(|it| (text(it, "/metadata/namespace"), &it["spec"]));
     for (namespace, store) in stores.chain([("kube-system", &values["tlsStore"]["default"])]) {
         if let Some(secret) = store["defaultCertificate"]["secretName"].as_str() {
-            set(report, CERTIFICATE, &format!("{namespace}/{secret}"));
+            add_flag_values(report, CERTIFICATE, &format!("{namespace}/{secret}"));
         }
     }
 
@@ -182,17 +182,22 @@ fn traefik(traefik: &Replaced<'_>, report: &mut Report) {
         let (key, value) = argument.split_once('=').unwrap_or((&argument, "true"));
         // The chart's values lack the level `http`.
         let key = key.trim_start_matches('-').to_lowercase().replace(".http.", ".");
-        traefik_option(traefik, &key.split('.').collect::<Vec<_>>(), value, report);
+        translate_traefik_option(traefik, &key.split('.').collect::<Vec<_>>(), value, report);
     }
 
     if report.had_traefik
         && let Some(service) = objects.get(TRAEFIK_SERVICE)
     {
-        traefik_service(objects, service, report);
+        report_traefik_service(objects, service, report);
     }
 }
 
-fn traefik_option(traefik: &Replaced<'_>, key: &[&str], value: &str, report: &mut Report) {
+fn translate_traefik_option(
+    traefik: &Replaced<'_>,
+    key: &[&str],
+    value: &str,
+    report: &mut Report,
+) {
     let mut report_lost = |entry_point, what: &str| traefik.unprotect(entry_point, what, report);
 
     match key {
@@ -220,7 +225,7 @@ fn traefik_option(traefik: &Replaced<'_>, key: &[&str], value: &str, report: &mu
                     "the optional PROXY protocol header from {value}: the gateway requires it on \
                      all ports, so list only your load balancers in `{flag}`"
                 )]),
-                ("trustedips", _) => set(report, flag, value),
+                ("trustedips", _) => add_flag_values(report, flag, value),
                 ("insecure", "true") => report.unsupported.extend([format!(
                     "Traefik takes every client for a proxy: list your proxies in `{flag}`"
                 )]),
@@ -309,7 +314,7 @@ impl Replaced<'_> {
 }
 
 /// Reports the name and addresses that are lost with the Service of k3s's Traefik.
-fn traefik_service(objects: &Objects, service: &Value, report: &mut Report) {
+fn report_traefik_service(objects: &Objects, service: &Value, report: &mut Report) {
     report.unsupported.extend([
         "the name traefik.kube-system.svc: point tunnels and proxies to gateway.kube-system.svc"
             .to_owned(),

@@ -145,18 +145,18 @@ pub fn adapt(objects: &mut Objects, options: &Options<'_>) -> Report {
 }
 
 /// Drops the objects that only k3s needs, and then their dependents.
-fn drop_k3s_objects(objects: &mut Objects, add_ons: AddOns, report: &mut Report) -> Gone {
+fn drop_k3s_objects(objects: &mut Objects, add_ons: AddOns, report: &mut Report) -> DroppedObjects {
     let chart_secrets: BTreeSet<String> = objects
         .keys()
         .filter_map(|key| key.strip_prefix(CHARTS)?.split_once('/'))
         .map(|(namespace, name)| format!("{SECRETS}{namespace}/chart-values-{name}"))
         .collect();
 
-    let mut gone = Gone::default();
+    let mut gone = DroppedObjects::default();
     drop_matching(objects, &mut gone, report, |key, _, _| {
         chart_secrets.contains(key).then_some(INSTALLERS)
     });
-    drop_matching(objects, &mut gone, report, |key, object, _| reason(key, object, add_ons));
+    drop_matching(objects, &mut gone, report, |key, object, _| drop_reason(key, object, add_ons));
 
     // Dependents may have dependents in turn.
     while drop_matching(objects, &mut gone, report, |_, object, gone| gone.dependent(object)) {}
@@ -166,9 +166,9 @@ fn drop_k3s_objects(objects: &mut Objects, add_ons: AddOns, report: &mut Report)
 /// Drops each object for which `reason_for` gives a reason. Returns whether there was one.
 fn drop_matching(
     objects: &mut Objects,
-    gone: &mut Gone,
+    gone: &mut DroppedObjects,
     report: &mut Report,
-    reason_for: impl Fn(&str, &Value, &Gone) -> Reason,
+    reason_for: impl Fn(&str, &Value, &DroppedObjects) -> Reason,
 ) -> bool {
     let count_before = objects.len();
     objects.retain(|key, object| {
@@ -223,13 +223,13 @@ const INSTALLERS: &str = "installer Jobs of HelmCharts, with their accounts and 
 
 /// The dropped objects.
 #[derive(Default)]
-struct Gone {
+struct DroppedObjects {
     uids: BTreeSet<String>,
     /// Namespace and name.
     services: BTreeSet<(String, String)>,
 }
 
-impl Gone {
+impl DroppedObjects {
     fn add(&mut self, object: &Value) {
         self.uids.extend(object["metadata"]["uid"].as_str().map(str::to_owned));
         if object["kind"] == "Service" {
@@ -279,7 +279,7 @@ fn is_service_lb(object: &Value) -> bool {
 }
 
 /// Why an object is dropped. Secrets are judged by their key, as they may be encrypted.
-fn reason(key: &str, object: &Value, add_ons: AddOns) -> Reason {
+fn drop_reason(key: &str, object: &Value, add_ons: AddOns) -> Reason {
     let kind = text(object, "/kind");
     let crd_group =
         if kind == "CustomResourceDefinition" { text(object, "/spec/group") } else { "" };

@@ -47,10 +47,10 @@ impl Service {
     pub fn add_unit(&mut self, text: &str) {
         for line in lines(text) {
             if let Some(command) = line.strip_prefix("ExecStart=") {
-                let words = words(command);
+                let words = split_words(command);
                 self.flags = server_flags(words.get(1..).unwrap_or_default()).unwrap_or_default();
             } else if let Some(assignments) = line.strip_prefix("Environment=") {
-                words(assignments).iter().for_each(|assignment| self.assign(assignment));
+                split_words(assignments).iter().for_each(|assignment| self.assign(assignment));
             } else if let Some(path) = line.strip_prefix("EnvironmentFile=") {
                 self.environment_files.push(path.trim_start_matches('-').to_owned());
             }
@@ -60,7 +60,7 @@ impl Service {
     /// Adds an environment file of systemd or OpenRC.
     pub fn add_environment_file(&mut self, text: &str) {
         for line in lines(text) {
-            self.assign(&words(line.strip_prefix("export ").unwrap_or(&line)).join(" "));
+            self.assign(&split_words(line.strip_prefix("export ").unwrap_or(&line)).join(" "));
         }
     }
 
@@ -113,7 +113,7 @@ fn lines(text: &str) -> Vec<String> {
 }
 
 /// Splits a line at blanks outside quotes, and removes quotes and escapes.
-fn words(line: &str) -> Vec<String> {
+fn split_words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = None::<String>;
     let mut quote = None;

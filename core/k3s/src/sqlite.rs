@@ -135,11 +135,12 @@ impl<'a> Database<'a> {
                 LEAF_TABLE_PAGE => {
                     let mut room = page.len();
                     for index in 0..cell_count {
-                        let (id, payload) = self.row(cell(8, index)?, &mut room, &mut visited)?;
+                        let (id, payload) =
+                            self.read_row(cell(8, index)?, &mut room, &mut visited)?;
                         if last_id.replace(id) >= Some(id) {
                             return Err(Error("the rows are out of order"));
                         }
-                        each(id, &columns(&payload)?)?;
+                        each(id, &decode_record(&payload)?)?;
                     }
                 }
                 _ => return Err(Error("a page does not belong to a table")),
@@ -150,7 +151,7 @@ impl<'a> Database<'a> {
 
     /// The row ID and the payload of a leaf cell, including its overflow pages. `room` is the space
     /// that earlier cells have left in the page.
-    fn row(
+    fn read_row(
         &self,
         mut cell: &'a [u8],
         room: &mut usize,
@@ -232,7 +233,7 @@ fn wal_checksum(magic: u32, (mut first, mut second): (u32, u32), bytes: &[u8]) -
 }
 
 /// Decodes a record: a header with each column's serial type, and then the values.
-fn columns(record: &[u8]) -> Result<Vec<Column<'_>>, Error> {
+fn decode_record(record: &[u8]) -> Result<Vec<Column<'_>>, Error> {
     let mut rest = record;
     let header_size = length(&mut rest)?;
     let mut types = record.get(record.len() - rest.len()..header_size).ok_or(TRUNCATED)?;

@@ -19,7 +19,7 @@ pub struct Flow {
     /// The original destination.
     pub destination: (IpAddr, u16),
     /// The source of replies: the destination after NAT.
-    pub answers: (IpAddr, u16),
+    pub reply_source: (IpAddr, u16),
 }
 
 type Frontends = BTreeMap<(Option<IpAddr>, u16), BTreeSet<(IpAddr, u16)>>;
@@ -68,7 +68,7 @@ pub fn stale<'a>(
     let is_stale = |flow: &Flow| {
         let (ip, port) = flow.destination;
         let backends = frontends.get(&(Some(ip), port)).or_else(|| frontends.get(&(None, port)));
-        backends.is_some_and(|backends| !backends.contains(&flow.answers))
+        backends.is_some_and(|backends| !backends.contains(&flow.reply_source))
     };
     flows.into_iter().filter(is_stale).collect()
 }
@@ -82,7 +82,7 @@ pub fn captured(
 ) -> Vec<Flow> {
     let is_captured = |flow: &Flow| {
         let (address, port) = flow.destination;
-        flow.answers != flow.destination && reserved.contains("UDP", port) && is_node(address)
+        flow.reply_source != flow.destination && reserved.contains("UDP", port) && is_node(address)
     };
     flows.into_iter().filter(is_captured).collect()
 }
@@ -94,7 +94,8 @@ mod tests {
     #[test]
     fn only_dnat_flows_to_a_reserved_node_port_count_as_captured() {
         let [node, pool, pod] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
-        let flow = |destination, answers| Flow { source: (pool, 9), destination, answers };
+        let flow =
+            |destination, answers| Flow { source: (pool, 9), destination, reply_source: answers };
         let flows = [
             flow((node, 4790), (pod, 4790)),
             flow((node, 4790), (node, 4790)),

@@ -29,7 +29,7 @@ pub(crate) struct Choice {
     /// With policy Local.
     pub local: Vec<Backend>,
     /// Whether the Service has a usable endpoint on any node.
-    pub anybody: bool,
+    pub has_endpoints: bool,
 }
 
 /// Whether a port is reachable by more than its cluster address.
@@ -86,10 +86,10 @@ pub(crate) fn choose(
         if choice.local.is_empty() {
             choice.local = filter(endpoints, |e| is_last_resort(e) && is_local(e));
         }
-        choice.anybody = endpoints.values().any(|e| e.ready || is_last_resort(e));
+        choice.has_endpoints = endpoints.values().any(|e| e.ready || is_last_resort(e));
     }
 
-    choice.anybody |= !choice.cluster.is_empty();
+    choice.has_endpoints |= !choice.cluster.is_empty();
     choice
 }
 

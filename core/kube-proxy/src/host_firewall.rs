@@ -57,7 +57,7 @@ pub enum Presence {
 
 impl FilterRule {
     /// Identifies it as one of this instance's rules.
-    pub fn own(self) -> Option<Accept> {
+    pub fn managed_accept(self) -> Option<Accept> {
         if let Self::Own(accept) = self { Some(accept) } else { None }
     }
 
@@ -93,7 +93,8 @@ impl FilterChain {
             Presence::Absent => 0,
         };
 
-        let unwanted = (end..rules.len()).rev().filter(|index| rules[*index].own().is_some());
+        let unwanted =
+            (end..rules.len()).rev().filter(|index| rules[*index].managed_accept().is_some());
         let mut edits: Vec<FilterEdit> = unwanted.map(FilterEdit::Delete).collect();
 
         if presence == Presence::Present && (drops || catch_all.is_some()) {

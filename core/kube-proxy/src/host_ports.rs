@@ -94,7 +94,7 @@ impl HostPorts {
 
     /// The complete table, for an initial load. Pods' link names begin with `links`.
     pub fn everything(&self, links: &str) -> Delta {
-        let add = self.counting().into_iter().collect();
+        let add = self.effective_elements().into_iter().collect();
         Delta { remove: Vec::new(), chains: frame(links), add }
     }
 
@@ -118,9 +118,9 @@ impl HostPorts {
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Vec<(String, Vec<Element>)>)) -> Delta {
-        let before = self.counting();
+        let before = self.effective_elements();
         change(&mut self.sandboxes);
-        let after = self.counting();
+        let after = self.effective_elements();
 
         let difference = |elements: &BTreeMap<ElementKey, Value>,
                           other: &BTreeMap<ElementKey, Value>| {
@@ -132,7 +132,7 @@ impl HostPorts {
         Delta { remove, chains: Vec::new(), add }
     }
 
-    fn counting(&self) -> BTreeMap<ElementKey, Value> {
+    fn effective_elements(&self) -> BTreeMap<ElementKey, Value> {
         let newest_first = self.sandboxes.iter().rev();
         newest_first.flat_map(|(_, elements)| elements.iter().cloned()).collect()
     }
@@ -158,7 +158,7 @@ fn bypasses_pod(flow: &Flow, port: &HostPort, addresses: &[IpAddr]) -> bool {
         && port.has(Family::of(destination_ip))
         && host_ip.is_none_or(|ip| ip == destination_ip);
 
-    let (reply_ip, reply_port) = flow.answers;
+    let (reply_ip, reply_port) = flow.reply_source;
     let is_forwarded = addresses.contains(&reply_ip) && reply_port == port.to;
     is_for_port && !is_forwarded
 }
@@ -182,7 +182,7 @@ fn name(what: &str, family: Family) -> String {
 fn frame(links: &str) -> Vec<Chain> {
     let mut chains = Vec::new();
     for family in Family::ALL {
-        chains.push(family_chain("host-ports", family, lead_to_pods(family)));
+        chains.push(family_chain("host-ports", family, dnat_rules(family)));
         chains.push(family_chain("masquerade", family, masquerade(family)));
     }
 
@@ -214,7 +214,7 @@ fn family_chain(prefix: &str, family: Family, mut rules: Vec<Rule>) -> Chain {
 }
 
 /// DNAT for host ports: first those bound to the destination address, then the wildcard ones.
-fn lead_to_pods(family: Family) -> Vec<Rule> {
+fn dnat_rules(family: Family) -> Vec<Rule> {
     let to_node = Statement::LocalAddress(family, Side::Destination);
     let set = Set { role: Role::HostPorts, family };
     let dnat =

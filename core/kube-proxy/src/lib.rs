@@ -49,7 +49,7 @@ pub use policies::{
     Access, Connection, DROP_RETENTION, Direction, DropRecording, GATEWAY_MARK, LocalPod,
     NamedPort, Policies, TooLarge,
 };
-pub use routes::{LINKS, POD_ROUTERS, PodRoute, RoutePlan, Way};
+pub use routes::{LINKS, POD_ROUTERS, PodRoute, RouteKind, RoutePlan};
 pub use rules::{Config, Delta, Nodes, Rules};
 pub use sources::source_rules;
 pub use tunnel::{TUNNEL_PORT, tunnel_rules};

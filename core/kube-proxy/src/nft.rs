@@ -485,7 +485,7 @@ pub type Element = (ElementKey, Value);
 
 /// An element as `nft` writes it.
 pub fn show_element((ElementKey { set, key }, value): &Element) -> String {
-    let schema = set.row();
+    let schema = set.schema();
     let key = show(&schema.key, key);
 
     let text = match value {

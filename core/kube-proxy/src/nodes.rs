@@ -201,9 +201,13 @@ impl NodeTable {
         let local_node = self.nodes.get(name);
         let zone = local_node.map(|node| node.zone.clone()).unwrap_or_default();
         Nodes {
-            place: NodeTopology { node: name.to_string(), zone },
-            own: local_node.map(|node| node.addresses.clone()).unwrap_or_default(),
-            all: self.nodes.values().flat_map(|node| node.addresses.iter().copied()).collect(),
+            topology: NodeTopology { node: name.to_string(), zone },
+            local_addresses: local_node.map(|node| node.addresses.clone()).unwrap_or_default(),
+            cluster_addresses: self
+                .nodes
+                .values()
+                .flat_map(|node| node.addresses.iter().copied())
+                .collect(),
             kubelet_ports: self.nodes.values().map(|node| node.kubelet_port).collect(),
         }
     }

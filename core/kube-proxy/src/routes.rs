@@ -31,12 +31,12 @@ pub struct PodRoute {
     /// The Pods' addresses.
     pub pods: Cidr,
     /// How packets reach the node.
-    pub way: Way,
+    pub way: RouteKind,
 }
 
 /// How packets reach the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
+pub enum RouteKind {
     /// Directly, via the node or a router at this on-link address of the Pods' family.
     Gateway(IpAddr),
     /// Through a tunnel to this address, of either family.
@@ -67,7 +67,7 @@ pub struct RoutePlan {
     /// The node's own Pods.
     pub own_pods: Vec<Cidr>,
     /// Its own addresses.
-    pub own: Vec<IpAddr>,
+    pub local_addresses: Vec<IpAddr>,
     /// The only destinations that tunnel packets may have. Empty if they are unknown.
     pub tunnel_destinations: Vec<IpAddr>,
     /// All addresses of the nodes that tunnels lead to, encrypted or not.
@@ -120,7 +120,7 @@ impl RoutePlan {
     }
 
     /// Adds a path to a node, and returns its route.
-    fn add_path(&mut self, path: Path, node: &Node, selection: &Selection) -> Way {
+    fn add_path(&mut self, path: Path, node: &Node, selection: &Selection) -> RouteKind {
         let way = match path.routing.transport(selection.transport(path.pods)) {
             Transport::Direct => Way::Gateway(path.next_hop),
             Transport::Tunnel => Way::Tunnel(path.next_hop),
@@ -150,7 +150,7 @@ impl NodeTable {
     ) -> RoutePlan {
         let mut plan = RoutePlan::default();
         if let Some((_, node)) = self.iter().find(|(name, _)| *name == node_name) {
-            (plan.own_pods, plan.own) = (node.pod_cidrs.clone(), node.internal.clone());
+            (plan.own_pods, plan.local_addresses) = (node.pod_cidrs.clone(), node.internal.clone());
             plan.peers = node.key.map(|_| Vec::new());
 
             // An InternalIP on none of the links may be translated to an unlisted address.
@@ -175,12 +175,12 @@ impl NodeTable {
 
                 let way = match &mut plan.peers {
                     Some(peers) => {
-                        let site = Site { internal: &plan.own, external, links };
+                        let site = Site { internal: &plan.local_addresses, external, links };
                         Some(wireguard::way(node, *pods, &site, peers))
                     }
                     None => gateway(node, pods.family(), links, routers)
                         .map(Way::Gateway)
-                        .or_else(|| endpoint(node, &plan.own).map(Way::Tunnel)),
+                        .or_else(|| endpoint(node, &plan.local_addresses).map(Way::Tunnel)),
                 };
                 // The node has not reported its addresses yet.
                 let Some(mut way) = way else { continue };

@@ -40,11 +40,11 @@ impl Config {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nodes {
     /// This one.
-    pub place: NodeTopology,
+    pub topology: NodeTopology,
     /// Its addresses.
-    pub own: BTreeSet<IpAddr>,
+    pub local_addresses: BTreeSet<IpAddr>,
     /// Addresses of all.
-    pub all: BTreeSet<IpAddr>,
+    pub cluster_addresses: BTreeSet<IpAddr>,
     /// The kubelet ports of all nodes.
     pub kubelet_ports: BTreeSet<u16>,
 }
@@ -120,10 +120,12 @@ impl Rules {
         services: &Services,
         touch: &mut impl FnMut(ElementKey, Option<Value>),
     ) -> BTreeSet<Key> {
-        let must_replan_all = self.nodes.place != nodes.place || self.nodes.own != nodes.own;
-        let wanted: Vec<Element> = nodes.all.iter().map(node_ip).collect();
-        let old: Vec<ElementKey> = self.nodes.all.iter().map(|ip| node_ip(ip).0).collect();
-        let addresses_changed = self.nodes.all != nodes.all;
+        let must_replan_all = self.nodes.topology != nodes.topology
+            || self.nodes.local_addresses != nodes.local_addresses;
+        let wanted: Vec<Element> = nodes.cluster_addresses.iter().map(node_ip).collect();
+        let old: Vec<ElementKey> =
+            self.nodes.cluster_addresses.iter().map(|ip| node_ip(ip).0).collect();
+        let addresses_changed = self.nodes.cluster_addresses != nodes.cluster_addresses;
 
         self.nodes = nodes;
         self.claim(FRAME, &old, wanted, touch);
@@ -143,7 +145,7 @@ impl Rules {
 
     /// Whether a node has this address.
     pub fn is_node(&self, address: IpAddr) -> bool {
-        self.nodes.all.contains(&address)
+        self.nodes.cluster_addresses.contains(&address)
     }
 
     /// Updates the reserved ports. Returns the Services that a change of them affects.
@@ -184,7 +186,7 @@ impl Rules {
     ) -> Delta {
         let needed =
             self.replan_services(services, changed, &mut |key, before| touched.push((key, before)));
-        let mut delta = self.settle(touched);
+        let mut delta = self.diff_touched(touched);
         let new = chains::with_targets(needed).into_iter().filter(|one| self.chains.insert(*one));
         delta.chains = new.map(|shared| shared.chain(&self.config)).collect();
         delta
@@ -263,7 +265,7 @@ impl Rules {
     }
 
     /// Compares the previous values of the touched elements with the current ones.
-    fn settle(&self, mut touched: Vec<(ElementKey, Option<Value>)>) -> Delta {
+    fn diff_touched(&self, mut touched: Vec<(ElementKey, Option<Value>)>) -> Delta {
         touched.sort_by_key(|(key, _)| *key);
         touched.dedup_by(|(later, _), (first, _)| later == first);
 
@@ -309,7 +311,7 @@ impl ServicePlan {
             return plan;
         };
 
-        let node_name = nodes.place.node.as_str();
+        let node_name = nodes.topology.node.as_str();
         let ports = if services.is_too_large(key) { &[][..] } else { &service.ports };
         for family in Family::ALL {
             let Some(cluster_ip) = service.cluster_ip(family) else { continue };
@@ -322,7 +324,7 @@ impl ServicePlan {
 
             for port in ports {
                 let endpoints = services.endpoints(key, (&port.name, port.protocol), family);
-                let choice = choose(service, port, &endpoints, &nodes.place);
+                let choice = choose(service, port, &endpoints, &nodes.topology);
                 let is_chosen = |backend: &Backend| {
                     choice.cluster.binary_search(backend).is_ok()
                         || choice.local.binary_search(backend).is_ok()
@@ -381,20 +383,20 @@ impl PortPlan<'_> {
             plan.put(self.family, Role::Hairpin, key, Value::Member);
         }
 
-        self.internal(cluster_ip, plan);
+        self.plan_internal(cluster_ip, plan);
         if is_external(self.service, self.port) {
             let protocol = self.port.protocol.name();
             let is_free = !self.reserved.contains_everywhere(protocol, self.port.port);
             let external = self.service.external_ips.iter().filter(|_| is_free);
             for ip in external.chain(&self.service.ingress_ips).filter(|ip| self.may_use(**ip)) {
-                self.external(Frontend::Address, *ip, self.port.port, plan);
+                self.plan_external(Frontend::Address, *ip, self.port.port, plan);
             }
 
             if self.port.node_port != 0 && !self.reserved.contains(protocol, self.port.node_port) {
                 let any = chains::any_address(self.family);
-                self.external(Frontend::Node, any, self.port.node_port, plan);
+                self.plan_external(Frontend::Node, any, self.port.node_port, plan);
             }
-            self.guard(plan);
+            self.plan_source_ranges(plan);
         }
     }
 
@@ -402,7 +404,8 @@ impl PortPlan<'_> {
     /// not served on node addresses.
     fn may_use(&self, address: IpAddr) -> bool {
         let is_reserved = self.reserved.contains(self.port.protocol.name(), self.port.port);
-        Family::of(address) == self.family && !(is_reserved && self.nodes.all.contains(&address))
+        Family::of(address) == self.family
+            && !(is_reserved && self.nodes.cluster_addresses.contains(&address))
     }
 
     fn key(&self, address: IpAddr, port: u16) -> Bytes {
@@ -426,7 +429,7 @@ impl PortPlan<'_> {
 
     /// The verdict for a traffic policy without usable endpoints; `None` if it has some.
     fn no_endpoints_verdict(&self, policy: Policy) -> Option<Value> {
-        if !self.choice.anybody {
+        if !self.choice.has_endpoints {
             Some(chains::refused())
         } else if self.backends(policy).is_empty() {
             Some(Value::Verdict(Verdict::Drop))
@@ -435,7 +438,7 @@ impl PortPlan<'_> {
         }
     }
 
-    fn internal(&self, cluster_ip: IpAddr, plan: &mut ServicePlan) {
+    fn plan_internal(&self, cluster_ip: IpAddr, plan: &mut ServicePlan) {
         let policy = self.service.internal_policy;
         let port = self.port.port;
         let key = self.key(cluster_ip, port);
@@ -444,17 +447,23 @@ impl PortPlan<'_> {
         }
         let to = plan.send(Shared::Pick(self.pick(Frontend::Address, policy)));
         plan.put(self.family, Role::Services, key, to);
-        self.numbers(cluster_ip, port, policy, plan);
+        self.plan_endpoints(cluster_ip, port, policy, plan);
     }
 
     /// Plans external traffic. With policy Local and no local endpoints, clients inside the cluster
     /// are still served.
-    fn external(&self, frontend: Frontend, address: IpAddr, port: u16, plan: &mut ServicePlan) {
+    fn plan_external(
+        &self,
+        frontend: Frontend,
+        address: IpAddr,
+        port: u16,
+        plan: &mut ServicePlan,
+    ) {
         let policy = self.service.external_policy;
         if let Some(value) = self.no_endpoints_verdict(policy) {
             plan.put(self.family, Role::NoEndpoints, self.key(address, port), value);
         }
-        if !self.choice.anybody {
+        if !self.choice.has_endpoints {
             return;
         }
 
@@ -466,14 +475,14 @@ impl PortPlan<'_> {
         let verdict = plan.send(shared);
         plan.put(self.family, Role::Services, self.key(address, port), verdict);
 
-        self.numbers(address, port, Policy::Cluster, plan);
+        self.plan_endpoints(address, port, Policy::Cluster, plan);
         if policy == Policy::Local {
-            self.numbers(address, port, Policy::Local, plan);
+            self.plan_endpoints(address, port, Policy::Local, plan);
         }
     }
 
     /// Plans the endpoint map elements for an address and port, numbered for random selection.
-    fn numbers(&self, address: IpAddr, port: u16, policy: Policy, plan: &mut ServicePlan) {
+    fn plan_endpoints(&self, address: IpAddr, port: u16, policy: Policy, plan: &mut ServicePlan) {
         let (base, eligible) = match policy {
             Policy::Cluster => (0, Role::Kept),
             Policy::Local => (LOCAL_BASE, Role::KeptLocal),
@@ -496,7 +505,7 @@ impl PortPlan<'_> {
 
     /// Plans `loadBalancerSourceRanges`. If they allow this node, they also allow the load
     /// balancer's own addresses, which the node uses as the source when it connects to them.
-    fn guard(&self, plan: &mut ServicePlan) {
+    fn plan_source_ranges(&self, plan: &mut ServicePlan) {
         let is_same_family = |cidr: &&Cidr| cidr.family() == self.family;
         let mut sources: Vec<Cidr> =
             self.service.source_ranges.iter().filter(is_same_family).copied().collect();
@@ -505,7 +514,8 @@ impl PortPlan<'_> {
         }
 
         let ips = self.service.ingress_ips.iter().filter(|ip| self.may_use(**ip));
-        if sources.iter().any(|cidr| self.nodes.own.iter().any(|ip| cidr.contains(*ip))) {
+        if sources.iter().any(|cidr| self.nodes.local_addresses.iter().any(|ip| cidr.contains(*ip)))
+        {
             let prefix = self.family.bits();
             sources.extend(ips.clone().filter_map(|ip| Cidr::new(*ip, prefix)));
         }

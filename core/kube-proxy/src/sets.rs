@@ -63,7 +63,7 @@ pub enum Role {
     /// The peer lists that match every address.
     AllowedEverybody,
     /// Hairpin traffic of isolated Pods.
-    Itself,
+    SelfTraffic,
     /// The local Pods that ClusterNetworkPolicies apply to.
     Subjects,
     /// Maps a Pod or node address to its class of ClusterNetworkPolicy rules.
@@ -120,7 +120,7 @@ pub enum Shape {
 
 /// The kernel's definition of a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct SetSchema {
     /// Fields of the key.
     pub key: Vec<Field>,
     /// Fields of the data, if it has some.
@@ -156,7 +156,7 @@ const ROLES: [(Role, &str); 39] = [
     (Role::AllowedPods, "allowed-pods"),
     (Role::AllowedBlocks, "allowed-blocks"),
     (Role::AllowedEverybody, "allowed-everybody"),
-    (Role::Itself, "itself"),
+    (Role::SelfTraffic, "itself"),
     (Role::Subjects, "subjects"),
     (Role::PeerClasses, "peer-classes"),
     (Role::NetworkClasses, "network-classes"),
@@ -213,7 +213,7 @@ impl TableKind {
 
 impl Set {
     /// The kernel's definition of a set.
-    pub fn row(self) -> Row {
+    pub fn schema(self) -> SetSchema {
         use Field::{Index, Port, Protocol};
         let address = Field::Address(self.family);
 
@@ -253,7 +253,7 @@ impl Set {
             Role::AllowedPods => (&[Index, address], &[], Shape::Set),
             Role::AllowedBlocks => (&[Index, address], &[], Shape::Ranges),
             Role::AllowedEverybody => (&[Index], &[], Shape::Set),
-            Role::Itself => (&[address, address], &[], Shape::Set),
+            Role::SelfTraffic => (&[address, address], &[], Shape::Set),
             Role::Hairpin => (&[address, address, Protocol, Port], &[], Shape::Set),
             Role::DroppedEgress | Role::DroppedIngress => {
                 (&[address, address, Protocol, Port], &[], Shape::Dynamic)
@@ -261,7 +261,7 @@ impl Set {
             Role::DropsBySource | Role::DropsByDestination => (&[address], &[], Shape::Dynamic),
             Role::Clients => (&[address, address, Protocol, Port], &[Index], Shape::Dynamic),
         };
-        Row { key: key.to_vec(), data: data.to_vec(), shape }
+        SetSchema { key: key.to_vec(), data: data.to_vec(), shape }
     }
 }
 

@@ -15,7 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::ip::Cidr;
 
 use crate::nodes::Node;
-use crate::routes::{Way, endpoint};
+use crate::routes::{RouteKind, endpoint};
 
 /// The annotation with a Node's public key. A node that has one encrypts.
 pub const WIREGUARD_KEY: &str = "network.knarr.io/wireguard-public-key";
@@ -88,7 +88,7 @@ impl Site<'_> {
 
 /// The route to a node's Pod range, which also adds the node to `peers`. If two nodes have the same
 /// key, the first wins.
-pub(crate) fn way(node: &Node, pods: Cidr, site: &Site<'_>, peers: &mut Vec<Peer>) -> Way {
+pub(crate) fn way(node: &Node, pods: Cidr, site: &Site<'_>, peers: &mut Vec<Peer>) -> RouteKind {
     let is_across_nat = !site.includes(node);
     let has_family =
         |ip: &&IpAddr| site.internal.iter().any(|local| local.is_ipv4() == ip.is_ipv4());

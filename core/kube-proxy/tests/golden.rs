@@ -92,8 +92,12 @@ impl Fixture {
         let zone = words.next().unwrap().replace('-', "");
         let addresses: BTreeSet<_> = words.map(|word| word.parse().unwrap()).collect();
         let place = NodeTopology { node: name.to_owned(), zone };
-        let nodes =
-            Nodes { place, all: addresses.clone(), own: addresses, kubelet_ports: [10_250].into() };
+        let nodes = Nodes {
+            topology: place,
+            cluster_addresses: addresses.clone(),
+            local_addresses: addresses,
+            kubelet_ports: [10_250].into(),
+        };
         self.learned.learn(Some(nodes.clone()), &self.services, &BTreeSet::new());
         let delta = self.rules.set_nodes(nodes, &self.services);
         self.publish(&delta);

@@ -84,7 +84,7 @@ fn stale_udp_conntrack_entries_of_a_host_port_are_found() {
     let flow = |to: &str, port: u16, answers: &str| Flow {
         source: (ips(&["192.0.2.9"])[0], 4000),
         destination: (ips(&[to])[0], port),
-        answers: (ips(&[answers])[0], 1),
+        reply_source: (ips(&[answers])[0], 1),
     };
     let led = flow("192.0.2.1", 53, "10.0.0.1");
     let lost = flow("192.0.2.1", 53, "10.0.0.7");

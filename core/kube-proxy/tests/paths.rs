@@ -9,7 +9,7 @@ use knarr_kube_proxy_core::paths::Transport::{self, Direct, Tunnel};
 use knarr_kube_proxy_core::paths::{
     POD_ROUTING, Path, PathReport, PathState, Probe, ProbeKind, Prober, Selection,
 };
-use knarr_kube_proxy_core::{Cidr, NodeTable, RoutePlan, Way, tunnel_rules};
+use knarr_kube_proxy_core::{Cidr, NodeTable, RouteKind, RoutePlan, tunnel_rules};
 use knarr_reconcile_core::Change;
 
 const TICK: Duration = Duration::from_millis(10);

@@ -127,7 +127,7 @@ pub fn resolve(
         Ok(resolved) if !is_default(&resolved.server) || !is_in_cluster(host) => Ok(resolved),
         Err(error) if error != Error::Empty || !is_in_cluster(host) => Err(error),
         // Unlike upstream, which uses localhost:8080, stay in-cluster even with --as or a timeout.
-        _ => ClientConfig::of_pod(host, selection.context, overrides),
+        _ => ClientConfig::for_pod(host, selection.context, overrides),
     }
 }
 
@@ -179,7 +179,7 @@ impl ClientConfig {
         Ok(config)
     }
 
-    fn of_pod(host: &dyn Host, context: Context, overrides: &Overrides) -> Result<Self, Error> {
+    fn for_pod(host: &dyn Host, context: Context, overrides: &Overrides) -> Result<Self, Error> {
         let mut cluster = overrides.cluster.clone();
         let mut user = overrides.user.clone();
         cluster.server = service_url(host).unwrap_or_default();

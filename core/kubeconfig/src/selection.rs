@@ -65,8 +65,8 @@ impl Selection {
 
         Self {
             missing_context: is_missing.then(|| name.to_string()),
-            cluster: cluster(entry(&config.clusters, &context.cluster), overrides),
-            user: user(entry(&config.users, &context.user), &overrides.user),
+            cluster: override_cluster(entry(&config.clusters, &context.cluster), overrides),
+            user: override_user(entry(&config.users, &context.user), &overrides.user),
             context,
         }
     }
@@ -76,7 +76,7 @@ fn entry<T: Clone + Default>(entries: &BTreeMap<String, T>, name: &str) -> T {
     entries.get(name).cloned().unwrap_or_default()
 }
 
-fn cluster(mut cluster: Cluster, overrides: &Overrides) -> Cluster {
+fn override_cluster(mut cluster: Cluster, overrides: &Overrides) -> Cluster {
     let flags = &overrides.cluster;
     if cluster.server.is_empty() {
         cluster.server.clone_from(&overrides.default_server);
@@ -97,7 +97,7 @@ fn cluster(mut cluster: Cluster, overrides: &Overrides) -> Cluster {
     cluster
 }
 
-fn user(mut user: User, flags: &User) -> User {
+fn override_user(mut user: User, flags: &User) -> User {
     if flags.has_key() {
         user.client_key.clear();
         user.client_key_data.clear();

@@ -11,16 +11,16 @@ use crate::selection::Selection;
 
 pub(crate) fn validate(host: &dyn Host, selection: &Selection) -> Result<(), Error> {
     let Selection { missing_context, context, cluster, user } = selection;
-    let mut validator = Check { host, name: &context.user, problems: Vec::new() };
+    let mut validator = Validator { host, name: &context.user, problems: Vec::new() };
     if let Some(name) = missing_context {
         validator.problems.push(format!("context was not found for specified context: {name}"));
     }
 
-    validator.user(user);
+    validator.check_user(user);
 
     validator.name = &context.cluster;
     if *cluster != Cluster::default() {
-        validator.cluster(cluster);
+        validator.check_cluster(cluster);
     } else if validator.problems.is_empty() {
         return Err(Error::Empty);
     } else {
@@ -30,23 +30,23 @@ pub(crate) fn validate(host: &dyn Host, selection: &Selection) -> Result<(), Err
     if validator.problems.is_empty() { Ok(()) } else { Err(Error::Invalid(validator.problems)) }
 }
 
-struct Check<'a> {
+struct Validator<'a> {
     host: &'a dyn Host,
     /// The name of the entry that is being checked.
     name: &'a str,
     problems: Vec<String>,
 }
 
-impl Check<'_> {
+impl Validator<'_> {
     /// Records `problem` if `is_broken`. `{}` in it stands for the entry's name.
-    fn refuse(&mut self, is_broken: bool, problem: &str) {
+    fn report_if(&mut self, is_broken: bool, problem: &str) {
         if is_broken {
             self.problems.push(problem.replace("{}", self.name));
         }
     }
 
     /// Checks that a file exists without reading it: it may be a pipe, which can be read only once.
-    fn exists(&mut self, what: &str, file: &str) {
+    fn check_file_exists(&mut self, what: &str, file: &str) {
         if !file.is_empty()
             && let Err(error) = self.host.kind(file)
         {
@@ -56,12 +56,12 @@ impl Check<'_> {
         }
     }
 
-    fn cluster(&mut self, cluster: &Cluster) {
+    fn check_cluster(&mut self, cluster: &Cluster) {
         let no_server = match self.name {
             "" => "default cluster has no server defined",
             _ => "no server found for cluster \"{}\"",
         };
-        self.refuse(cluster.server.is_empty(), no_server);
+        self.report_if(cluster.server.is_empty(), no_server);
 
         let url = &cluster.proxy_url;
         let name = self.name;
@@ -73,59 +73,59 @@ impl Check<'_> {
             ));
         }
 
-        self.refuse(
-            both(&cluster.certificate_authority, &cluster.certificate_authority_data),
+        self.report_if(
+            has_file_and_data(&cluster.certificate_authority, &cluster.certificate_authority_data),
             "certificate-authority-data and certificate-authority are both specified for {}. \
              certificate-authority-data will override.",
         );
-        self.exists("certificate-authority", &cluster.certificate_authority);
+        self.check_file_exists("certificate-authority", &cluster.certificate_authority);
     }
 
-    fn user(&mut self, user: &User) {
+    fn check_user(&mut self, user: &User) {
         if user.has_certificate() {
-            self.certificate(user);
+            self.check_certificate(user);
         }
         if let Some(exec) = &user.exec {
-            self.refuse(
+            self.report_if(
                 user.auth_provider.is_some(),
                 "authProvider cannot be provided in combination with an exec plugin for {}",
             );
-            self.exec(exec);
+            self.check_exec(exec);
         }
 
-        self.refuse(
+        self.report_if(
             !user.token.is_empty() && user.has_basic_auth(),
             "more than one authentication method found for {}; found [token basicAuth], only one \
              is allowed",
         );
-        self.refuse(
+        self.report_if(
             user.impersonates_nobody(),
             "requesting uid, groups or user-extra for {} without impersonating a user",
         );
     }
 
-    fn certificate(&mut self, user: &User) {
-        self.refuse(
-            both(&user.client_certificate, &user.client_certificate_data),
+    fn check_certificate(&mut self, user: &User) {
+        self.report_if(
+            has_file_and_data(&user.client_certificate, &user.client_certificate_data),
             "client-cert-data and client-cert are both specified for {}. client-cert-data will \
              override.",
         );
-        self.refuse(
-            both(&user.client_key, &user.client_key_data),
+        self.report_if(
+            has_file_and_data(&user.client_key, &user.client_key_data),
             "client-key-data and client-key are both specified for {}; client-key-data will \
              override",
         );
-        self.refuse(
+        self.report_if(
             !user.has_key(),
             "client-key-data or client-key must be specified for {} to use the clientCert \
              authentication method.",
         );
 
-        self.exists("client-cert", &user.client_certificate);
-        self.exists("client-key", &user.client_key);
+        self.check_file_exists("client-cert", &user.client_certificate);
+        self.check_file_exists("client-key", &user.client_key);
     }
 
-    fn exec(&mut self, exec: &Exec) {
+    fn check_exec(&mut self, exec: &Exec) {
         let has_unnamed_variable = exec.env.iter().flatten().any(|(name, _)| name.is_empty());
         for (is_missing, field) in [
             (exec.command.is_empty(), "command"),
@@ -134,7 +134,7 @@ impl Check<'_> {
             (exec.interactive_mode.is_empty(), "interactiveMode"),
         ] {
             let problem = "must be specified for {} to use exec authentication plugin";
-            self.refuse(is_missing, &format!("{field} {problem}"));
+            self.report_if(is_missing, &format!("{field} {problem}"));
         }
 
         let mode = exec.interactive_mode.as_str();
@@ -144,7 +144,7 @@ impl Check<'_> {
     }
 }
 
-fn both(file: &str, data: &[u8]) -> bool {
+fn has_file_and_data(file: &str, data: &[u8]) -> bool {
     !file.is_empty() && !data.is_empty()
 }
 

@@ -146,7 +146,7 @@ pub(crate) fn port(text: &str) -> Result<i32> {
 }
 
 /// Checks the name of an environment variable by upstream's strict rule.
-pub(crate) fn env_name(name: &str) -> Result<()> {
+pub(crate) fn validate_env_name(name: &str) -> Result<()> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let problem = match name {
         _ if !name.chars().all(is_allowed) || !name.starts_with(|c: char| !c.is_ascii_digit()) => {

@@ -17,14 +17,14 @@ use knarr_kubelet_core::probes::{Outcome, ProbeKind};
 use knarr_kubelet_core::sysctls::Allowlist;
 use knarr_kubelet_core::volumes::image_volumes;
 use knarr_kubelet_core::{
-    Action, Decision, DriverMounts, Failure, FailureReason, ImageState, Memory, Observed, PodEvent,
-    Pull, PullOutcome, Rejection, containers, decide, target_id,
+    Action, Decision, DriverMounts, Failure, FailureReason, ImageState, Observed, PodEvent,
+    PodSyncState, Pull, PullOutcome, Rejection, containers, decide, target_id,
 };
 use knarr_oci_core::cri::{
     ContainerConfig, ContainerState, ContainerStatus, LinuxContainerUser, PodSandboxMetadata,
     PodSandboxState, PodSandboxStatus,
 };
-use knarr_oci_core::generate::updated;
+use knarr_oci_core::generate::merge_resources;
 use knarr_test_runner::{golden, test_path};
 use knarr_typed_core::Pod;
 
@@ -66,10 +66,10 @@ struct Fixture {
     pod: Value,
     now: i64,
     observed: Observed,
-    memory: Memory,
-    heard: Vec<PodEvent>,
+    memory: PodSyncState,
+    probe_events: Vec<PodEvent>,
     last: Decision,
-    told: Vec<String>,
+    reported_lines: Vec<String>,
 }
 
 impl Fixture {
@@ -84,10 +84,10 @@ impl Fixture {
             pod,
             now: 0,
             observed,
-            memory: Memory::default(),
-            heard: Vec::new(),
+            memory: PodSyncState::default(),
+            probe_events: Vec::new(),
             last: Decision::default(),
-            told: Vec::new(),
+            reported_lines: Vec::new(),
         }
     }
 
@@ -184,7 +184,7 @@ impl Fixture {
 
     fn restart_agent(&mut self) {
         self.observed.prepared = false;
-        self.memory = Memory::default();
+        self.memory = PodSyncState::default();
         // A terminal Pod is not admitted again.
         if self.pod["status"]["phase"] == "Failed" {
             self.observed.rejection = None;
@@ -254,7 +254,11 @@ impl Fixture {
 
         let pod = knarr_json_core::from_value(self.pod.clone()).unwrap();
         let name = id.rsplit_once('.').unwrap().0;
-        self.heard.extend(self.memory.probes.handle_outcome(&pod, (name, kind, id), &outcome));
+        self.probe_events.extend(self.memory.probes.handle_outcome(
+            &pod,
+            (name, kind, id),
+            &outcome,
+        ));
     }
 
     /// Changes the state of images and pulls.
@@ -365,7 +369,7 @@ impl Fixture {
             }
             Action::UpdateContainerResources { id, resources } => {
                 let container = self.container(&id);
-                container.resources = updated(&container.resources, &resources);
+                container.resources = merge_resources(&container.resources, &resources);
             }
             Action::RemoveContainer { id } | Action::ResetContainer { id } => {
                 self.observed.containers.retain(|c| c.id != id)
@@ -392,7 +396,7 @@ impl Fixture {
 
         let mut out = String::new();
         decision.actions.iter().for_each(|action| writeln!(out, "{action:?}").unwrap());
-        for event in self.heard.drain(..).chain(decision.events.iter().cloned()) {
+        for event in self.probe_events.drain(..).chain(decision.events.iter().cloned()) {
             let kind = if event.warning { "Warning" } else { "Normal" };
             writeln!(out, "{kind} {}: {}", event.reason, event.message).unwrap();
         }
@@ -404,7 +408,7 @@ impl Fixture {
         }
 
         let lines = compact(&decision.status);
-        for line in lines.iter().filter(|line| !self.told.contains(line)) {
+        for line in lines.iter().filter(|line| !self.reported_lines.contains(line)) {
             writeln!(out, "{line}").unwrap();
         }
 
@@ -420,7 +424,7 @@ impl Fixture {
         }
 
         self.pod["status"] = status;
-        (self.last, self.told) = (decision, lines);
+        (self.last, self.reported_lines) = (decision, lines);
         out
     }
 }
@@ -590,7 +594,7 @@ fn rejected_pod_has_an_observed_generation() {
     let rejection = Rejection { reason: "OutOfcpu".into(), message: "no room".into() };
     let observed = Observed { rejection: Some(rejection), ..Observed::default() };
     let pod = knarr_json_core::from_value(pod).unwrap();
-    let status = decide(&pod, &observed, &mut Memory::default(), time(0)).unwrap().status;
+    let status = decide(&pod, &observed, &mut PodSyncState::default(), time(0)).unwrap().status;
     assert_eq!(status["reason"], "OutOfcpu");
     assert_eq!(status["observedGeneration"], 3);
 }

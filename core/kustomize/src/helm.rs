@@ -152,7 +152,7 @@ fn generate(
         run_helm(pull_arguments(chart, &home))?;
     }
 
-    let values = values(cx, loader, chart, &directory)?;
+    let values = load_values(cx, loader, chart, &directory)?;
     let name = format!("{}-kustomize-values.yaml", go::base(&chart.name));
     let values_path = cx.host.write_temporary(&name, &values).map_err(Error::new)?;
     let output = run_helm(template_arguments(chart, &directory, &values_path))?;
@@ -175,7 +175,12 @@ fn check_version(output: &str) -> Result<()> {
 }
 
 /// The content of the values file. With `merge` the file wins over `valuesInline`.
-fn values(cx: &Context, loader: &Loader, chart: &HelmChart, directory: &str) -> Result<Vec<u8>> {
+fn load_values(
+    cx: &Context,
+    loader: &Loader,
+    chart: &HelmChart,
+    directory: &str,
+) -> Result<Vec<u8>> {
     let default_path = go::join(directory, "values.yaml");
     let path = or(&chart.values_file, &default_path);
     if chart.values_inline.is_empty() {

@@ -17,7 +17,7 @@ use crate::yaml::{Kind, Node};
 /// Applies a patch. The object becomes null if the patch deletes it.
 pub(crate) fn merge(openapi: &OpenApi, object: &mut Node, mut patch: Node) -> Result<()> {
     let walk = Walk { openapi, schema: None, is_new: false };
-    match walk.node(Some(&mut *object), Some(&mut patch))? {
+    match walk.merge_node(Some(&mut *object), Some(&mut patch))? {
         Outcome::InPlace => {}
         Outcome::Replace(node) => *object = node,
         Outcome::Remove => *object = Node::null(),
@@ -47,7 +47,11 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    fn node(mut self, target: Option<&mut Node>, mut patch: Option<&mut Node>) -> Result<Outcome> {
+    fn merge_node(
+        mut self,
+        target: Option<&mut Node>,
+        mut patch: Option<&mut Node>,
+    ) -> Result<Outcome> {
         let sources = [target.as_deref(), patch.as_deref()];
         let sources = Vec::from_iter(sources.into_iter().flatten().filter(|node| !node.is_null()));
         let Some(kind) = sources.first().map(|node| node.kind()) else {
@@ -82,16 +86,18 @@ impl Walk<'_> {
 
         match (target, patch) {
             _ if directive == Directive::Delete => Ok(Outcome::Remove),
-            (Some(target), None) => self.children(target, None),
+            (Some(target), None) => self.merge_children(target, None),
             (Some(target), Some(patch)) if self.is_new => {
                 target.clone_from(patch);
-                self.children(target, Some(patch))
+                self.merge_children(target, Some(patch))
             }
-            (Some(target), patch) if directive == Directive::Merge => self.children(target, patch),
+            (Some(target), patch) if directive == Directive::Merge => {
+                self.merge_children(target, patch)
+            }
             (_, Some(patch)) => {
                 let mut new = patch.clone();
                 let walk = Self { is_new: true, ..self };
-                match walk.children(&mut new, Some(patch))? {
+                match walk.merge_children(&mut new, Some(patch))? {
                     Outcome::InPlace => Ok(Outcome::Replace(new)),
                     other => Ok(other),
                 }
@@ -100,18 +106,18 @@ impl Walk<'_> {
         }
     }
 
-    fn children(self, target: &mut Node, patch: Option<&mut Node>) -> Result<Outcome> {
-        let Node::List(items, layout) = target else { return self.fields(target, patch) };
+    fn merge_children(self, target: &mut Node, patch: Option<&mut Node>) -> Result<Outcome> {
+        let Node::List(items, layout) = target else { return self.merge_fields(target, patch) };
         let mut no_items = Vec::new();
         let patch = if let Some(Node::List(items, _)) = patch { items } else { &mut no_items };
         let merged = match self.schema.and_then(Type::merge_keys).unwrap_or_default() {
             [] => merge_scalars(items, patch)?,
-            keys => self.items(items, patch, keys)?,
+            keys => self.merge_items(items, patch, keys)?,
         };
         Ok(Outcome::Replace(Node::List(merged, *layout)))
     }
 
-    fn fields(self, target: &mut Node, mut patch: Option<&mut Node>) -> Result<Outcome> {
+    fn merge_fields(self, target: &mut Node, mut patch: Option<&mut Node>) -> Result<Outcome> {
         // The first position of each key, in the target and in the patch.
         let mut positions: BTreeMap<String, [Option<usize>; 2]> = BTreeMap::new();
         for (side, node) in [&*target].into_iter().chain(patch.as_deref()).enumerate() {
@@ -124,7 +130,7 @@ impl Walk<'_> {
         for (key, [in_target, in_patch]) in positions {
             let walk = Self { schema: self.schema.and_then(|schema| schema.field(&key)), ..self };
             let patch_field = patch.as_deref_mut().and_then(|patch| patch.entry_mut(in_patch));
-            match walk.node(target.entry_mut(in_target), patch_field)? {
+            match walk.merge_node(target.entry_mut(in_target), patch_field)? {
                 Outcome::Remove => removed.extend(in_target),
                 Outcome::Replace(node) => target.set_entry(in_target, &key, node),
                 Outcome::InPlace => {
@@ -143,7 +149,7 @@ impl Walk<'_> {
     }
 
     /// Merges a list whose items are identified by the values of some keys.
-    fn items(
+    fn merge_items(
         self,
         target: &mut Vec<Node>,
         patch_items: &mut Vec<Node>,
@@ -160,8 +166,8 @@ impl Walk<'_> {
             let in_target = target.position(&identity);
             let in_patch = patch.position(&identity);
 
-            let outcome =
-                target.edit(in_target, |item| patch.edit(in_patch, |patch| walk.node(item, patch)));
+            let outcome = target
+                .edit(in_target, |item| patch.edit(in_patch, |patch| walk.merge_node(item, patch)));
             let item = match outcome? {
                 Outcome::InPlace => target.edit(in_target, |item| item.cloned()),
                 Outcome::Replace(item) => Some(item),

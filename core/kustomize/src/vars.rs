@@ -132,7 +132,7 @@ impl Vars {
         for resource in resources {
             let gvk = resource.gvk();
             for spec in specs.iter().filter(|spec| spec.applies_to(&gvk)) {
-                spec.visit(resource, None, &mut |node| expander.field(node))?;
+                spec.visit(resource, None, &mut |node| expander.expand_field(node))?;
                 resource.sync_links();
             }
         }
@@ -188,18 +188,18 @@ struct Expander<'a> {
 }
 
 impl Expander<'_> {
-    fn field(&mut self, node: &mut Node) -> Result<()> {
+    fn expand_field(&mut self, node: &mut Node) -> Result<()> {
         match node {
-            Node::Scalar(scalar) => self.scalar(scalar),
+            Node::Scalar(scalar) => self.expand_scalar(scalar),
             Node::List(items, _) => items.iter_mut().try_for_each(|item| match item {
-                Node::Scalar(scalar) if scalar.is_string() => self.scalar(scalar),
+                Node::Scalar(scalar) if scalar.is_string() => self.expand_scalar(scalar),
                 _ => fail!("invalid value type expect a string"),
             }),
             Node::Map(entries, _) => entries.iter_mut().try_for_each(|(key, value)| match value {
                 _ if !key.is_string() => {
                     fail!("invalid map key: value='{}', tag='{}'", key.text, key.tag.name())
                 }
-                Node::Scalar(scalar) => self.scalar(scalar),
+                Node::Scalar(scalar) => self.expand_scalar(scalar),
                 _ => Ok(()),
             }),
         }
@@ -207,7 +207,7 @@ impl Expander<'_> {
 
     /// Expands the vars in a scalar. If it is exactly one reference, it takes the type of the
     /// value.
-    fn scalar(&mut self, scalar: &mut Scalar) -> Result<()> {
+    fn expand_scalar(&mut self, scalar: &mut Scalar) -> Result<()> {
         if !scalar.is_string() {
             return Ok(());
         }

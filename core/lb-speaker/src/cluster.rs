@@ -70,7 +70,7 @@ impl Entries<'_> {
 /// One node's view of the addresses and nodes in the API.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    own: String,
+    node_name: String,
     services: Services,
     nodes: Table<Node>,
     pools: Table<IpPool>,
@@ -85,7 +85,7 @@ impl Cluster {
     /// The empty state of the node `node_name`.
     pub fn new(node_name: &str) -> Self {
         Self {
-            own: node_name.to_owned(),
+            node_name: node_name.to_owned(),
             services: Services::default(),
             nodes: Table::default(),
             pools: Table::default(),
@@ -165,7 +165,7 @@ impl Cluster {
 
     /// Additional routes for a router: this node's Pod CIDRs, if the BGPPeer enables that.
     pub fn pod_routes(&self, router: &BgpPeer) -> Routes {
-        let node = self.nodes.get(&self.own).filter(|_| router.advertise_pod_cidrs);
+        let node = self.nodes.get(&self.node_name).filter(|_| router.advertise_pod_cidrs);
         let pods = node.into_iter().flat_map(|node| &node.pod_cidrs);
         pods.map(|pods| (*pods, BgpPath::default())).collect()
     }
@@ -173,7 +173,7 @@ impl Cluster {
     /// This node's BGP peers, by name.
     pub fn routers(&self) -> impl Iterator<Item = (&str, &BgpPeer)> {
         let has_pools = self.pools.iter().any(|(_, pool)| pool.announcement == Announcement::Bgp);
-        let node = self.nodes.get(&self.own).into_iter();
+        let node = self.nodes.get(&self.node_name).into_iter();
         node.flat_map(move |node| {
             let selects = move |router: &BgpPeer| {
                 (has_pools || router.advertise_pod_cidrs)
@@ -189,8 +189,8 @@ impl Cluster {
     }
 
     /// The name of this node.
-    pub fn own(&self) -> &str {
-        &self.own
+    pub fn node_name(&self) -> &str {
+        &self.node_name
     }
 
     /// A node's heartbeat address.
@@ -200,7 +200,7 @@ impl Cluster {
 
     /// The addresses of this node.
     pub fn addresses(&self) -> &[IpAddr] {
-        self.nodes.get(&self.own).map_or(&[], |node| &node.addresses)
+        self.nodes.get(&self.node_name).map_or(&[], |node| &node.addresses)
     }
 
     /// Updates a Service's load balancer addresses. Returns its old and new ones.
@@ -258,7 +258,7 @@ impl Cluster {
         };
 
         if pool.announcement == Announcement::Bgp {
-            let local_node = (self.own.as_str(), self.nodes.get(&self.own)?);
+            let local_node = (self.node_name.as_str(), self.nodes.get(&self.node_name)?);
             return may_announce(&local_node).then(|| Announced::Bgp(pool.path.clone()));
         }
 

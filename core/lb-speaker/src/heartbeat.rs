@@ -60,28 +60,28 @@ impl Heartbeat {
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
     /// The time and content of each peer's last heartbeat.
-    heard: BTreeMap<IpAddr, (Time, Heartbeat)>,
+    last_heartbeats: BTreeMap<IpAddr, (Time, Heartbeat)>,
 }
 
 impl Peers {
     /// Records a heartbeat.
     pub fn receive_heartbeat(&mut self, from: IpAddr, heartbeat: Heartbeat, now: Time) {
-        self.heard.insert(from, (now, heartbeat));
+        self.last_heartbeats.insert(from, (now, heartbeat));
     }
 
     /// Drops peers that are no longer expected, so that they do not count as dead later.
     pub fn retain(&mut self, is_expected: impl Fn(IpAddr) -> bool) {
-        self.heard.retain(|address, _| is_expected(*address));
+        self.last_heartbeats.retain(|address, _| is_expected(*address));
     }
 
     /// Whether a node is alive according to its heartbeats.
     pub fn is_alive(&self, address: IpAddr, now: Time) -> bool {
-        !self.heard.contains_key(&address) || self.is_heard(address, now)
+        !self.last_heartbeats.contains_key(&address) || self.has_recent_heartbeat(address, now)
     }
 
     /// Whether a node sent a heartbeat recently.
-    pub fn is_heard(&self, address: IpAddr, now: Time) -> bool {
-        self.heard.get(&address).is_some_and(|(at, said)| {
+    pub fn has_recent_heartbeat(&self, address: IpAddr, now: Time) -> bool {
+        self.last_heartbeats.get(&address).is_some_and(|(at, said)| {
             *said == Heartbeat::Alive && now.saturating_sub(*at) < SILENCE
         })
     }
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn peer_is_dead_after_missed_heartbeats_but_not_before_the_first() {
         let mut peers = Peers::default();
-        assert!(peers.is_alive(ONE, at(100_000)) && !peers.is_heard(ONE, at(100_000)));
+        assert!(peers.is_alive(ONE, at(100_000)) && !peers.has_recent_heartbeat(ONE, at(100_000)));
         peers.receive_heartbeat(ONE, Heartbeat::Alive, at(100_000));
         assert!(peers.is_alive(ONE, at(100_699)) && !peers.is_alive(ONE, at(100_700)));
         peers.receive_heartbeat(ONE, Heartbeat::Alive, at(100_800));

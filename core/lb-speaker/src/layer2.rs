@@ -37,12 +37,12 @@ impl Duties {
     /// it then keeps sending heartbeats and receives those of higher-ranked nodes.
     pub fn of(cluster: &Cluster, peers: &Peers, now: Time) -> Self {
         let mut duties = Self::default();
-        if !cluster.is_ready(cluster.own()) {
+        if !cluster.is_ready(cluster.node_name()) {
             return duties;
         }
 
         for (address, candidates) in cluster.layer2() {
-            let rank = candidates.iter().position(|name| name == cluster.own());
+            let rank = candidates.iter().position(|name| name == cluster.node_name());
             let Some(rank) = rank else { continue };
 
             let before = &candidates[..rank];
@@ -60,7 +60,11 @@ impl Duties {
 
 fn is_candidate_answering(cluster: &Cluster, peers: &Peers, name: &str, now: Time) -> bool {
     let Some(Peer { address, .. }) = cluster.peer(name) else { return false };
-    if cluster.is_ready(name) { peers.is_alive(address, now) } else { peers.is_heard(address, now) }
+    if cluster.is_ready(name) {
+        peers.is_alive(address, now)
+    } else {
+        peers.has_recent_heartbeat(address, now)
+    }
 }
 
 /// The reaction to a received frame.

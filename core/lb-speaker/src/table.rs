@@ -11,14 +11,14 @@ use serde::de::DeserializeOwned;
 /// The parsed objects of a cluster-scoped kind.
 #[derive(Clone, Debug)]
 pub(crate) struct Table<T> {
-    rows: BTreeMap<String, T>,
+    objects: BTreeMap<String, T>,
     stale: BTreeSet<String>,
     synced: bool,
 }
 
 impl<T> Default for Table<T> {
     fn default() -> Self {
-        Self { rows: BTreeMap::new(), stale: BTreeSet::new(), synced: false }
+        Self { objects: BTreeMap::new(), stale: BTreeSet::new(), synced: false }
     }
 }
 
@@ -34,23 +34,23 @@ impl<T: DeserializeOwned + PartialEq> Table<T> {
 
         Ok(match change {
             Change::Restarted(_) => {
-                self.stale = self.rows.keys().cloned().collect();
+                self.stale = self.objects.keys().cloned().collect();
                 false
             }
             Change::Put(bytes, _) => {
                 let name: String = name(bytes)?;
                 let new: T = serde_json::from_slice(bytes)?;
                 self.stale.remove(&name);
-                let differs = self.rows.get(&name) != Some(&new);
-                self.rows.insert(name, new);
+                let differs = self.objects.get(&name) != Some(&new);
+                self.objects.insert(name, new);
                 differs
             }
-            Change::Deleted(bytes, _) => self.rows.remove(&name(bytes)?).is_some(),
+            Change::Deleted(bytes, _) => self.objects.remove(&name(bytes)?).is_some(),
             Change::Synced(_) => {
                 let is_first_sync = !core::mem::replace(&mut self.synced, true);
                 let stale = core::mem::take(&mut self.stale);
                 stale.iter().fold(is_first_sync, |has_changed, name| {
-                    self.rows.remove(name).is_some() | has_changed
+                    self.objects.remove(name).is_some() | has_changed
                 })
             }
         })
@@ -63,10 +63,10 @@ impl<T> Table<T> {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&T> {
-        self.rows.get(name)
+        self.objects.get(name)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &T)> {
-        self.rows.iter().map(|(name, object)| (name.as_str(), object))
+        self.objects.iter().map(|(name, object)| (name.as_str(), object))
     }
 }

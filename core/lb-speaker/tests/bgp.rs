@@ -26,7 +26,7 @@ pub fn message(hex: &str) -> Vec<u8> {
 }
 
 /// The messages in a session's output, as hex without their markers.
-pub fn told(session: &mut Session) -> Vec<String> {
+pub fn sent_messages(session: &mut Session) -> Vec<String> {
     let output = session.take_output();
     let mut rest = &output[..];
     let mut messages = Vec::new();
@@ -66,12 +66,12 @@ fn routes_are_announced_and_withdrawn() {
     let mut session = Session::new(speaker(), Time::ZERO);
     let own_open = "0033 01 04 5ba0 0009 c0000201 16 02 14 0104 0001 0001 0104 0002 0001 0200 \
                     4104 fa56ea01";
-    assert_eq!(told(&mut session), [hex(own_open)]);
+    assert_eq!(sent_messages(&mut session), [hex(own_open)]);
 
     session.set_routes(&routes(&["198.51.100.10/32", "2001:db8:1::10/128"]));
-    assert_eq!(told(&mut session), [""; 0], "nothing before the other side has agreed");
+    assert_eq!(sent_messages(&mut session), [""; 0], "nothing before the other side has agreed");
     session.receive(&open(), Time::ZERO).unwrap();
-    assert_eq!(told(&mut session), [hex(KEEPALIVE)]);
+    assert_eq!(sent_messages(&mut session), [hex(KEEPALIVE)]);
 
     session.receive(&message(KEEPALIVE), Time::ZERO).unwrap();
     let v4 = "003b 02 0000 001f 50010001 00 50020006 0201 fa56ea01 50030004 c0000201 \
@@ -79,12 +79,12 @@ fn routes_are_announced_and_withdrawn() {
     let v6 = "0058 02 0000 0041 50010001 00 50020006 0201 fa56ea01 d0080004 fde80007 \
               900e0026 0002 01 10 20010db8000000000000000000000001 00 \
               80 20010db8000100000000000000000010";
-    assert_eq!(told(&mut session), [hex(v4), hex(v6)]);
+    assert_eq!(sent_messages(&mut session), [hex(v4), hex(v6)]);
 
     session.set_routes(&Routes::new());
     let gone_v4 = "001c 02 0005 20 c633640a 0000";
     let gone_v6 = "002f 02 0000 0018 900f0014 0002 01 80 20010db8000100000000000000000010";
-    assert_eq!(told(&mut session), [hex(gone_v4), hex(gone_v6)]);
+    assert_eq!(sent_messages(&mut session), [hex(gone_v4), hex(gone_v6)]);
 }
 
 /// RFC 4271, 4.3 and 5.1.5: a prefix has only its significant octets, and LOCAL_PREF is for iBGP
@@ -99,7 +99,7 @@ fn ibgp_updates_carry_local_pref() {
     session.set_routes(&[("10.42.16.0/20".parse().unwrap(), pool.path)].into());
     let update = "0034 02 0000 0019 50010001 00 50020000 50030004 c0000201 50050004 0000012c \
                   14 0a2a10";
-    assert_eq!(told(&mut session), [hex(update)]);
+    assert_eq!(sent_messages(&mut session), [hex(update)]);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn keepalives_are_sent_and_the_hold_timer_expires() {
     let second = Time::from_secs(1);
     assert_eq!(session.deadline(), Some(second * 3));
     session.handle_timeout(second * 3).unwrap();
-    assert_eq!(told(&mut session), [hex(KEEPALIVE)]);
+    assert_eq!(sent_messages(&mut session), [hex(KEEPALIVE)]);
     session.receive(&message(KEEPALIVE), second * 4).unwrap();
     session.handle_timeout(second * 12).unwrap();
     let ended = session.handle_timeout(second * 13).unwrap_err();
@@ -127,21 +127,25 @@ pub fn open_that_keeps_routes() -> Vec<u8> {
 fn graceful_restart_keeps_routes_only_if_both_sides_support_it() {
     let graceful = Speaker { restart_seconds: Some(120), ..speaker() };
     let mut session = Session::new(graceful.clone(), Time::ZERO);
-    let open_message = told(&mut session).remove(0);
+    let open_message = sent_messages(&mut session).remove(0);
     assert!(open_message.ends_with(&hex("40 0a 8078 0001 01 80 0002 01 80")), "{open_message}");
 
     session.receive(&open_that_keeps_routes(), Time::ZERO).unwrap();
     session.receive(&message(KEEPALIVE), Time::ZERO).unwrap();
-    assert_eq!(told(&mut session), [hex(KEEPALIVE)], "not all is told before anything is known");
+    assert_eq!(
+        sent_messages(&mut session),
+        [hex(KEEPALIVE)],
+        "not all is told before anything is known"
+    );
 
     session.set_routes(&routes(&["198.51.100.10/32"]));
     let ends = ["0017 02 0000 0000", "001e 02 0000 0007 900f0003 0002 01"].map(hex);
-    assert_eq!(told(&mut session)[1..], ends);
+    assert_eq!(sent_messages(&mut session)[1..], ends);
 
     session.set_routes(&Routes::new());
-    assert_eq!(told(&mut session).len(), 1, "that is said once");
+    assert_eq!(sent_messages(&mut session).len(), 1, "that is said once");
     session.leave();
-    assert_eq!(told(&mut session), [""; 0]);
+    assert_eq!(sent_messages(&mut session), [""; 0]);
 
     // A NOTIFICATION is sent if either side lacks graceful restart.
     let farewell = [hex("0015 03 06 02")];
@@ -152,7 +156,7 @@ fn graceful_restart_keeps_routes_only_if_both_sides_support_it() {
         session.set_routes(&Routes::new());
         session.take_output();
         session.leave();
-        assert_eq!(told(&mut session), farewell);
+        assert_eq!(sent_messages(&mut session), farewell);
     }
 }
 
@@ -162,7 +166,7 @@ fn unexpected_peer_asn_is_rejected() {
     session.take_output();
     let ended = session.receive(&open(), Time::ZERO).unwrap_err();
     assert_eq!(ended, Ended::ByUs(Problem(2, 2)));
-    assert_eq!(told(&mut session), [hex("0015 03 02 02")]);
+    assert_eq!(sent_messages(&mut session), [hex("0015 03 02 02")]);
 }
 
 proptest! {

@@ -4,7 +4,9 @@ use knarr_fuzz::{Element, Framing, with_memory_limit};
 use knarr_lb_speaker_core::Time;
 use knarr_lb_speaker_core::bgp::Session;
 
-use crate::bgp::{KEEPALIVE, established, message, open_that_keeps_routes, routes, speaker, told};
+use crate::bgp::{
+    KEEPALIVE, established, message, open_that_keeps_routes, routes, sent_messages, speaker,
+};
 
 const HEADER: usize = 19;
 const ROUTE_REFRESH: &str = "0017 05 0001 0001";
@@ -26,7 +28,7 @@ fn check(fresh: &Session, input: &[u8]) -> bool {
     assert_eq!(input.chunks(7).try_for_each(|piece| pieces.receive(piece, Time::ZERO)), result);
     assert_eq!(whole.deadline(), pieces.deadline());
     // OPEN, KEEPALIVE, the routes of two families at most twice, and a NOTIFICATION.
-    assert!(told(&mut whole).len() <= 7);
+    assert!(sent_messages(&mut whole).len() <= 7);
     result.is_ok() && whole.is_established()
 }
 
@@ -49,9 +51,9 @@ fn bgp_session_survives_mutated_messages() {
 fn route_refreshes_that_arrive_together_are_answered_once() {
     let mut session = established();
     session.set_routes(&routes(&["198.51.100.10/32"]));
-    let update = told(&mut session);
+    let update = sent_messages(&mut session);
     session.receive(&message(ROUTE_REFRESH).repeat(100), Time::ZERO).unwrap();
-    assert_eq!(told(&mut session), update);
+    assert_eq!(sent_messages(&mut session), update);
 }
 
 mod long {

@@ -110,14 +110,14 @@ impl Keyspace {
         if after.0 + 1 < self.compacted.0 {
             return Err(self.gone());
         }
-        self.held(range, after, upto, budget)
+        self.retained_events(range, after, upto, budget)
     }
 
     /// Like [`Keyspace::events`], but ignores compaction and returns all that is still in memory.
     ///
     /// # Errors
     /// [`Compacted`] when changes after `after` were forgotten.
-    pub fn held(
+    pub fn retained_events(
         &self,
         range: &KeyRange,
         after: Revision,

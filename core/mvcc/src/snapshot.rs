@@ -190,7 +190,8 @@ impl Keyspace {
             Stage::Changes(after) if *after >= walk.meta.revision => None,
             Stage::Changes(after) => {
                 let every_key = KeyRange::prefix(Bytes::new());
-                let batch = self.held(&every_key, *after, walk.meta.revision, PIECE_BYTES);
+                let batch =
+                    self.retained_events(&every_key, *after, walk.meta.revision, PIECE_BYTES);
                 let batch = batch.expect("the history is held");
                 *after = batch.next;
 

@@ -120,7 +120,7 @@ fn restart(keyspace: &mut Keyspace, budget: usize) -> Keyspace {
     restore.finish().unwrap()
 }
 
-fn same(keyspace: &Keyspace, model: &Model) {
+fn assert_matches_model(keyspace: &Keyspace, model: &Model) {
     let every_key = KeyRange::prefix("");
     let (newest, _) = model.now();
     assert_eq!(keyspace.revision(), newest);
@@ -202,7 +202,7 @@ proptest! {
                     keyspace = restarted;
                 }
             }
-            same(&keyspace, &model);
+            assert_matches_model(&keyspace, &model);
         }
     }
 

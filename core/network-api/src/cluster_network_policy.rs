@@ -160,7 +160,7 @@ struct RawRule {
 
 impl From<Object> for ClusterNetworkPolicy {
     fn from(Object { spec }: Object) -> Self {
-        let subject = match peers(&spec.subject).as_deref() {
+        let subject = match parse_peers(&spec.subject).as_deref() {
             Some([Peer::Pods(pods)]) => Some(pods.clone()),
             _ => None,
         };
@@ -208,10 +208,10 @@ impl RawRule {
     fn read(&self) -> Option<Rule> {
         let mut rule_peers = Vec::new();
         for raw in &self.peers {
-            rule_peers.extend(peers(raw)?);
+            rule_peers.extend(parse_peers(raw)?);
         }
 
-        let ports: Option<Vec<Vec<Port>>> = self.protocols.iter().map(ports).collect();
+        let ports: Option<Vec<Vec<Port>>> = self.protocols.iter().map(parse_ports).collect();
         let ports: Vec<Port> = ports?.into_iter().flatten().collect();
 
         // Named ports exist only on Pods.
@@ -229,7 +229,7 @@ fn chosen(choice: &Choice) -> Option<(&str, &Value)> {
 }
 
 /// Parses one peer entry.
-fn peers(raw: &Choice) -> Option<Vec<Peer>> {
+fn parse_peers(raw: &Choice) -> Option<Vec<Peer>> {
     let everything = json!({});
     let peer = match chosen(raw)? {
         ("namespaces", namespaces) => parse_pod_peer(namespaces, &everything)?,
@@ -260,7 +260,7 @@ fn parse_pod_peer(namespaces: &Value, pods: &Value) -> Option<Peer> {
 }
 
 /// Parses one port entry. A named port expands to every protocol.
-fn ports(raw: &Choice) -> Option<Vec<Port>> {
+fn parse_ports(raw: &Choice) -> Option<Vec<Port>> {
     let (protocol, value) = match chosen(raw)? {
         ("destinationNamedPort", name) => {
             let name = name.as_str()?;

@@ -178,7 +178,7 @@ impl ContainerEdits {
         }
 
         for edit in &other.mounts {
-            mount(edit).map_err(|error| format!("CDI device {device}: {error}"))?;
+            mount_spec(edit).map_err(|error| format!("CDI device {device}: {error}"))?;
         }
 
         self.env.extend_from_slice(&other.env);
@@ -214,13 +214,13 @@ impl ContainerEdits {
             });
         }
 
-        spec.mounts.extend(self.mounts.iter().filter_map(|edit| mount(edit).ok()));
+        spec.mounts.extend(self.mounts.iter().filter_map(|edit| mount_spec(edit).ok()));
         spec.process.user.additional_gids.extend_from_slice(&self.additional_gids);
         spec.hooks.extend(self.hooks.iter().map(|edit| edit.hook.clone()));
     }
 }
 
-fn mount(edit: &MountEdit) -> Result<MountSpec, String> {
+fn mount_spec(edit: &MountEdit) -> Result<MountSpec, String> {
     if !matches!(&*edit.kind, "" | "bind") {
         return Err(format!("mounts of type {:?} are not supported", edit.kind));
     }

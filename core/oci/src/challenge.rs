@@ -35,11 +35,11 @@ impl Challenge {
             let (words, value) = part.split_once('=').unwrap_or((part, ""));
             let mut name = words.trim();
             if let Some((next_scheme, first_name)) = name.split_once(' ') {
-                challenges.extend(made(&scheme, &parameters));
+                challenges.extend(build_challenge(&scheme, &parameters));
                 (scheme, name) = (next_scheme.to_ascii_lowercase(), first_name.trim());
                 parameters.clear();
             } else if !part.contains('=') {
-                challenges.extend(made(&scheme, &parameters));
+                challenges.extend(build_challenge(&scheme, &parameters));
                 scheme = name.to_ascii_lowercase();
                 parameters.clear();
                 continue;
@@ -48,12 +48,12 @@ impl Challenge {
             parameters.insert(name.to_ascii_lowercase(), unquoted(value.trim()));
         }
 
-        challenges.extend(made(&scheme, &parameters));
+        challenges.extend(build_challenge(&scheme, &parameters));
         challenges
     }
 }
 
-fn made(scheme: &str, parameters: &BTreeMap<String, String>) -> Option<Challenge> {
+fn build_challenge(scheme: &str, parameters: &BTreeMap<String, String>) -> Option<Challenge> {
     let get = |name: &str| parameters.get(name).cloned().unwrap_or_default();
     match scheme {
         "basic" => Some(Challenge::Basic),

@@ -52,7 +52,7 @@ pub fn program(rules: &[DeviceRule]) -> Vec<u64> {
     // The kernel refuses unreachable code, so nothing follows a rule that always matches.
     let catch_all = rules.iter().rposition(always_matches);
     for rule in rules[catch_all.unwrap_or(0)..].iter().rev() {
-        code.extend(lay_out(rule));
+        code.extend(compile_rule(rule));
     }
     if catch_all.is_none() {
         code.extend(answer(false));
@@ -72,7 +72,7 @@ fn answer(allow: bool) -> [u64; 2] {
 }
 
 /// Compiles a rule, which matches if it covers every requested access.
-fn lay_out(rule: &DeviceRule) -> Vec<u64> {
+fn compile_rule(rule: &DeviceRule) -> Vec<u64> {
     let mut conditions: Vec<(u8, u8, u8, i32)> = Vec::new();
     let mut code = Vec::new();
 

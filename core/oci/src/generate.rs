@@ -10,8 +10,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use crate::cri::{
-    ContainerConfig, LinuxContainerSecurityContext, Mount, MountPropagation,
-    PodSandboxConfig, SecurityProfile,
+    ContainerConfig, LinuxContainerSecurityContext, Mount, MountPropagation, PodSandboxConfig,
+    SecurityProfile,
 };
 use crate::image::ImageConfig;
 use crate::seccomp::Profile;
@@ -597,7 +597,7 @@ pub fn exec_process(container: &ContainerSpec, command: &[String], stdio: Stdio)
 
 /// Merges an update into the current resources. Unset fields keep their value.
 #[must_use]
-pub fn updated(
+pub fn merge_resources(
     current: &crate::cri::LinuxContainerResources,
     change: &crate::cri::LinuxContainerResources,
 ) -> crate::cri::LinuxContainerResources {

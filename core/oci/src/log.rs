@@ -29,7 +29,7 @@ impl LogStream {
 
             match window.iter().position(|byte| *byte == b'\n') {
                 Some(end) => {
-                    self.line(&window[..end], 'F', time, out);
+                    self.write_line(&window[..end], 'F', time, out);
                     bytes = &bytes[end + 1..];
                 }
                 // A line of the maximum length is not partial if a newline follows, so wait for the
@@ -40,7 +40,7 @@ impl LogStream {
                 }
                 None => {
                     let tag = if bytes[room] == b'\n' { 'F' } else { 'P' };
-                    self.line(window, tag, time, out);
+                    self.write_line(window, tag, time, out);
                     bytes = &bytes[room + usize::from(tag == 'F')..];
                 }
             }
@@ -50,11 +50,11 @@ impl LogStream {
     /// Flushes an unterminated last line at the end of the stream.
     pub fn finish(&mut self, time: &str, out: &mut Vec<u8>) {
         if !self.pending.is_empty() {
-            self.line(&[], 'P', time, out);
+            self.write_line(&[], 'P', time, out);
         }
     }
 
-    fn line(&mut self, rest: &[u8], tag: char, time: &str, out: &mut Vec<u8>) {
+    fn write_line(&mut self, rest: &[u8], tag: char, time: &str, out: &mut Vec<u8>) {
         let mut head = String::new();
         write!(head, "{time} {} {tag} ", self.name).expect("a String takes every text");
         out.extend_from_slice(head.as_bytes());

@@ -195,10 +195,10 @@ const OTHER_CLASS: &str = "storageClassName does not match";
 impl PersistentVolumeClaim {
     /// Why a volume does not match, with upstream's message.
     pub fn objection(&self, volume: &PersistentVolume) -> Option<&'static str> {
-        self.objections(volume).next()
+        self.mismatches(volume).next()
     }
 
-    fn objections(&self, volume: &PersistentVolume) -> impl Iterator<Item = &'static str> {
+    fn mismatches(&self, volume: &PersistentVolume) -> impl Iterator<Item = &'static str> {
         let requested = &self.terms;
         let offered = &volume.terms;
         let has_mode = |mode| offered.access_modes.contains(mode);
@@ -226,7 +226,7 @@ impl PersistentVolumeClaim {
 
     /// Whether a volume pre-bound to this claim can be bound. Its class and labels are ignored.
     pub fn takes_own(&self, volume: &PersistentVolume) -> bool {
-        !volume.is_deleting && self.objections(volume).all(|why| why == OTHER_CLASS)
+        !volume.is_deleting && self.mismatches(volume).all(|why| why == OTHER_CLASS)
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{items, text};
 /// The owners of addresses, as far as a node can see them.
 #[derive(Debug, Default)]
 pub struct Owners {
-    own: BTreeSet<IpAddr>,
+    local: BTreeSet<IpAddr>,
     foreign: BTreeSet<IpAddr>,
 }
 
@@ -22,7 +22,7 @@ impl Owners {
         let spec = &object["spec"];
         let status = &object["status"];
 
-        let set = if is_local { &mut self.own } else { &mut self.foreign };
+        let set = if is_local { &mut self.local } else { &mut self.foreign };
         let mut add = |address: &Value| set.extend(text(address).parse::<IpAddr>().ok());
 
         items(&spec["clusterIPs"]).for_each(&mut add);
@@ -51,7 +51,8 @@ impl Owners {
     /// A peer's address, or an empty string if it may be another namespace's. `is_external` says
     /// that it is known to lie outside the cluster's Pod and Service ranges.
     pub fn disclosed(&self, peer: IpAddr, is_external: bool) -> String {
-        let is_visible = !self.foreign.contains(&peer) && (is_external || self.own.contains(&peer));
+        let is_visible =
+            !self.foreign.contains(&peer) && (is_external || self.local.contains(&peer));
         if is_visible { peer.to_string() } else { String::new() }
     }
 }

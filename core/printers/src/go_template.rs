@@ -93,7 +93,7 @@ impl GoTemplate {
     /// object.
     pub(crate) fn print(&self, object: &Value, out: &mut Vec<u8>) -> Result<(), Error> {
         let mut output = Bounded { text: String::new(), limit: self.limit };
-        let result = self.template.execute_fmt(&mut output, &data(object));
+        let result = self.template.execute_fmt(&mut output, &to_template_data(object));
         write_bytes(out, &output.text);
         let Err(error) = result else { return Ok(()) };
 
@@ -139,7 +139,7 @@ fn cause(error: &TemplateError) -> String {
     format!("template: output: {text}")
 }
 
-fn data(value: &Value) -> Data {
+fn to_template_data(value: &Value) -> Data {
     match value {
         Value::Null => Data::Nil,
         Value::Bool(flag) => Data::Bool(*flag),
@@ -151,8 +151,9 @@ fn data(value: &Value) -> Data {
         Value::String(text) => string(text.as_bytes()),
         Value::Array(elements) => Data::List(elements.iter().map(data).collect()),
         Value::Object(members) => {
-            let members =
-                members.iter().map(|(key, value)| (carried(key.as_bytes()).into(), data(value)));
+            let members = members
+                .iter()
+                .map(|(key, value)| (carried(key.as_bytes()).into(), to_template_data(value)));
             Data::Map(Arc::new(members.collect()))
         }
     }

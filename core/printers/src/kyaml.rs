@@ -16,22 +16,22 @@ const KEYWORDS: [&str; 14] = [
 /// Appends a value that starts on a line of this indentation level.
 pub(crate) fn write(out: &mut String, value: &Value, level: usize) {
     match value {
-        Value::String(text) if text.contains('\n') => multiline_string(out, text, level + 1),
+        Value::String(text) if text.contains('\n') => write_multiline_string(out, text, level + 1),
         Value::String(text) => {
             out.push('"');
-            text.chars().for_each(|c| value_character(out, c));
+            text.chars().for_each(|c| write_value_character(out, c));
             out.push('"');
         }
-        Value::Array(elements) => sequence(out, elements, level),
+        Value::Array(elements) => write_sequence(out, elements, level),
         Value::Object(members) if !members.is_empty() => {
-            mapping(out, members.iter().map(|(key, value)| (key.as_str(), value)), level);
+            write_mapping(out, members.iter().map(|(key, value)| (key.as_str(), value)), level);
         }
         _ => go_format::write_json(out, value, Layout::Compact),
     }
 }
 
 /// Appends a mapping that has at least one member.
-pub(crate) fn mapping<'a>(
+pub(crate) fn write_mapping<'a>(
     out: &mut String,
     members: impl IntoIterator<Item = (&'a str, &'a Value)>,
     level: usize,
@@ -67,7 +67,7 @@ fn is_plain_key(key: &str) -> bool {
 }
 
 /// Appends a sequence. If all elements are collections, their brackets share lines.
-fn sequence(out: &mut String, elements: &[Value], level: usize) {
+fn write_sequence(out: &mut String, elements: &[Value], level: usize) {
     out.push('[');
     if elements.iter().all(|element| element.is_array() || element.is_object()) {
         for (index, element) in elements.iter().enumerate() {
@@ -91,21 +91,21 @@ fn break_line(out: &mut String, level: usize) {
 }
 
 /// Appends a string with one output line per line of text, joined by escaped line breaks.
-fn multiline_string(out: &mut String, text: &str, level: usize) {
+fn write_multiline_string(out: &mut String, text: &str, level: usize) {
     out.push_str("\"\\");
     for line in text.split_inclusive('\n') {
         break_line(out, level);
         // A parser drops leading blanks unless the first is escaped. Upstream also puts a backslash
         // before white space that has an escape of its own, which changes the string.
         out.push(if line.starts_with([' ', '\t']) { '\\' } else { ' ' });
-        line.chars().for_each(|c| value_character(out, c));
+        line.chars().for_each(|c| write_value_character(out, c));
         out.push('\\');
     }
     break_line(out, level);
     out.push('"');
 }
 
-fn value_character(out: &mut String, c: char) {
+fn write_value_character(out: &mut String, c: char) {
     if c == '\t' { out.push(c) } else { character(out, c) }
 }
 

@@ -92,7 +92,7 @@ impl Encoding {
     }
 
     /// Encodes a watch event. JSON takes one line, and only YAML sorts `type` after `object`.
-    fn event(self, event: &Value) -> String {
+    fn encode_event(self, event: &Value) -> String {
         let event_type = &event["type"];
         let object = &event["object"];
 
@@ -105,7 +105,7 @@ impl Encoding {
             Self::Yaml => yaml::to_string(event),
             Self::Kyaml => {
                 let mut out = String::new();
-                kyaml::mapping(&mut out, [("type", event_type), ("object", object)], 0);
+                kyaml::write_mapping(&mut out, [("type", event_type), ("object", object)], 0);
                 out + "\n"
             }
         }
@@ -231,7 +231,7 @@ impl Printer {
             Format::Name { .. } => self.print(object, out),
             Format::Encoded { encoding, .. } => {
                 self.start_document(encoding, out);
-                append(out, &encoding.event(&event(object)));
+                append(out, &encoding.encode_event(&event(object)));
                 Ok(())
             }
             _ => self.print(event(object), out),

@@ -74,19 +74,23 @@ impl TablePrinter {
         if object["kind"] == "Table" && text(object, "/apiVersion").starts_with("meta.k8s.io/") {
             self.learn_columns(object);
             for row in elements(&object["rows"]) {
-                self.row(elements(&row["cells"]).map(cell).collect(), &row["object"], event_type);
+                self.write_row(
+                    elements(&row["cells"]).map(cell).collect(),
+                    &row["object"],
+                    event_type,
+                );
             }
         } else if object["kind"] == "Status" && object["apiVersion"] == "v1" {
             self.set_columns(["Status", "Reason", "Message"].map(Column::new).into());
             let row = ["status", "reason", "message"].map(|field| cell(&object[field]));
-            self.row(row.into(), &Value::Null, event_type);
+            self.write_row(row.into(), &Value::Null, event_type);
         } else {
             let name = Column { is_name: true, ..Column::new("Name") };
             self.set_columns(vec![name, Column::new("Age")]);
             for item in printer::items(object) {
                 let metadata = &item["metadata"];
                 let age = cells::age(&metadata["creationTimestamp"], now);
-                self.row(vec![cell(&metadata["name"]), age], item, event_type);
+                self.write_row(vec![cell(&metadata["name"]), age], item, event_type);
             }
         }
     }
@@ -116,7 +120,7 @@ impl TablePrinter {
         names.map(|name| printable(&name.to_uppercase())).collect()
     }
 
-    fn row(&mut self, mut row: Vec<String>, object: &Value, event_type: Option<&str>) {
+    fn write_row(&mut self, mut row: Vec<String>, object: &Value, event_type: Option<&str>) {
         if !self.options.no_headers && !self.has_headers {
             self.has_headers = true;
             let event = event_type.map(|_| "EVENT".to_owned());

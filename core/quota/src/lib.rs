@@ -167,7 +167,7 @@ impl<'a> Evaluator<'a> {
 
         let mut requested = self.usage(object, now);
         if let Some(old) = old.filter(|old| self.matches(quota, old)) {
-            requested = beyond(&requested, &self.usage(old, now));
+            requested = excess(&requested, &self.usage(old, now));
         }
         requested.retain(|resource, amount| !amount.is_zero() && hard.contains_key(resource));
         if requested.is_empty() {
@@ -203,7 +203,7 @@ fn format_amounts(list: &ResourceList, names: &[&String]) -> String {
 }
 
 /// The increase in usage, at least zero.
-fn beyond(now: &ResourceList, before: &ResourceList) -> ResourceList {
+fn excess(now: &ResourceList, before: &ResourceList) -> ResourceList {
     let more = now.iter().map(|(name, amount)| {
         let more = before.get(name).map_or_else(|| amount.clone(), |before| amount - before);
         (name.clone(), if more.signum() < 0 { Quantity::default() } else { more })

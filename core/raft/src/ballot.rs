@@ -17,8 +17,8 @@ pub(crate) struct Ballot {
     /// The leader of this term, if known.
     pub(crate) leader: Option<MemberId>,
     /// The time of the last message from a leader, and that leader.
-    pub(crate) heard_at: Millis,
-    pub(crate) heard_from: Option<MemberId>,
+    pub(crate) last_contact_at: Millis,
+    pub(crate) last_contact_from: Option<MemberId>,
     /// The term of the last leader heard from, and its number of abandoned leadership transfers.
     heard_of: (Term, u64),
     election_timeout: Millis,
@@ -39,8 +39,8 @@ impl Ballot {
             term,
             vote,
             leader: None,
-            heard_at: now,
-            heard_from: None,
+            last_contact_at: now,
+            last_contact_from: None,
             heard_of,
             election_timeout,
         }
@@ -54,8 +54,8 @@ impl Ballot {
 
     /// Records a message from this term's leader.
     pub(crate) fn record_leader(&mut self, now: Millis, leader: MemberId, transfers: Option<u64>) {
-        (self.leader, self.heard_from) = (Some(leader), Some(leader));
-        self.heard_at = now;
+        (self.leader, self.last_contact_from) = (Some(leader), Some(leader));
+        self.last_contact_at = now;
         let before = if self.heard_of.0 == self.term { self.heard_of.1 } else { 0 };
         self.heard_of = (self.term, transfers.unwrap_or(before));
     }
@@ -66,7 +66,7 @@ impl Ballot {
         let is_released = transfer.is_some_and(|given_up| {
             term > led.next() || term == led.next() && given_up >= transfers
         });
-        now < self.heard_at + self.election_timeout && !is_released
+        now < self.last_contact_at + self.election_timeout && !is_released
     }
 
     /// Answers a vote request. `last` is the end of the voter's log. A granted vote must be durable

@@ -72,29 +72,30 @@ impl Raft {
     /// Whether a member is in sync. Time is measured up to the last contact with a quorum, so that
     /// a partitioned leader considers no member lost.
     pub(crate) fn is_synced(&self, id: MemberId) -> bool {
-        let limit = self.heard_by_majority().saturating_sub(self.config.election_timeout);
+        let limit = self.last_quorum_contact().saturating_sub(self.config.election_timeout);
         self.lead.progress.get(&id).is_some_and(|progress| {
-            let is_whole = progress.match_index == self.log.last().index && self.is_heard(id);
+            let is_whole =
+                progress.match_index == self.log.last().index && self.has_recent_contact(id);
             is_whole || progress.synced_at.is_some_and(|at| at > limit)
         })
     }
 
     /// The time of the last contact with a quorum.
-    pub(crate) fn heard_by_majority(&self) -> Millis {
-        self.agreed(|progress| progress.heard_at)
+    pub(crate) fn last_quorum_contact(&self) -> Millis {
+        self.quorum_value(|progress| progress.last_contact_at)
     }
 
-    pub(crate) fn is_heard(&self, id: MemberId) -> bool {
+    pub(crate) fn has_recent_contact(&self, id: MemberId) -> bool {
         let timeout = self.config.election_timeout;
-        let is_heard = |peer: &Progress| peer.heard_at + timeout > self.now;
+        let is_heard = |peer: &Progress| peer.last_contact_at + timeout > self.now;
         id == self.config.id || self.lead.progress.get(&id).is_some_and(is_heard)
     }
 
     /// Whether a member has recently responded to this leader.
-    pub(crate) fn answers(&self, id: MemberId) -> bool {
+    pub(crate) fn is_responsive(&self, id: MemberId) -> bool {
         let has_answered = |peer: &Progress| peer.beat.round > 0;
         let answered = self.lead.progress.get(&id).is_some_and(has_answered);
-        id == self.config.id || answered && self.is_heard(id)
+        id == self.config.id || answered && self.has_recent_contact(id)
     }
 
     /// The highest value that at least `count` of the given members have reached.
@@ -111,14 +112,14 @@ impl Raft {
     }
 
     /// The highest value that a quorum has reached.
-    fn agreed(&self, value: impl Fn(&Progress) -> u64) -> u64 {
+    fn quorum_value(&self, value: impl Fn(&Progress) -> u64) -> u64 {
         let agreed = |half| self.reached(voters(half), quorum(half), &value);
         self.membership().halves().map(agreed).min().unwrap_or(0)
     }
 
     /// The highest index that enough data voters have persisted. The leader always counts as in
     /// sync: an entry that it lacks may be on a single member, whose loss could go unnoticed.
-    pub(crate) fn copied(&self) -> u64 {
+    pub(crate) fn replicated_index(&self) -> u64 {
         let copied = |half: &Members| {
             let is_synced = |id: &MemberId| *id == self.config.id || self.is_synced(*id);
             let synced = || data_voters(half).filter(is_synced);
@@ -130,7 +131,7 @@ impl Raft {
 
     /// Advances the commit index, and runs the work that waited for it.
     pub(crate) fn advance_commit(&mut self) {
-        let index = self.agreed(|progress| progress.match_index).min(self.copied());
+        let index = self.quorum_value(|progress| progress.match_index).min(self.replicated_index());
         // An entry of an earlier term may still be overwritten, even if a quorum has it (§3.6.2).
         if index > self.commit && self.log.term(index) == Some(self.term()) {
             let committed = self.log.slice(self.commit + 1, index, usize::MAX);
@@ -183,7 +184,8 @@ impl Raft {
     /// Whether the responsive members other than `lost` could elect a leader.
     fn can_elect_without(&self, lost: &[MemberId]) -> bool {
         let membership = self.membership();
-        let responsive = || membership.ids().filter(|id| !lost.contains(id) && self.answers(*id));
+        let responsive =
+            || membership.ids().filter(|id| !lost.contains(id) && self.is_responsive(*id));
         let candidates = responsive().filter(|id| membership.may_lead(*id));
         let best_index = candidates.map(|id| self.matched(id)).max().unwrap_or(0);
 
@@ -217,7 +219,7 @@ impl Raft {
         let progress = self.lead.progress.get(&id)?;
 
         let is_caught_up = role == Role::Witness || progress.match_index == self.log.last().index;
-        let lag = if is_caught_up && self.is_heard(id) {
+        let lag = if is_caught_up && self.has_recent_contact(id) {
             Some(0)
         } else {
             progress.synced_at.map(|at| self.now.saturating_sub(at))

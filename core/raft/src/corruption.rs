@@ -44,7 +44,7 @@ pub struct CheckStatus {
 /// The reports that one member has received, and the alarms that follow from them.
 #[derive(Clone, Debug)]
 pub struct CorruptionCheck {
-    own: MemberId,
+    local_id: MemberId,
     rounds: BTreeMap<Position, BTreeMap<MemberId, HashReport>>,
     alarms: BTreeMap<MemberId, Alarm>,
     /// The members at the last evaluation. The rounds may hold reports of removed ones.
@@ -55,7 +55,7 @@ impl CorruptionCheck {
     /// Starts without reports. `alarm` is this member's own alarm from before its restart.
     pub fn new(local_id: MemberId, alarm: Option<Alarm>) -> Self {
         let alarms = alarm.map(|alarm| (local_id, alarm)).into_iter().collect();
-        Self { own: local_id, rounds: BTreeMap::new(), alarms, members: Members::new() }
+        Self { local_id, rounds: BTreeMap::new(), alarms, members: Members::new() }
     }
 
     /// Records a report; [`CorruptionCheck::evaluate`] draws the conclusions.
@@ -69,7 +69,7 @@ impl CorruptionCheck {
     /// Updates the alarms for the current members.
     pub fn evaluate(&mut self, members: &Members) {
         self.members.clone_from(members);
-        self.alarms.retain(|id, _| *id == self.own || members.contains_key(id));
+        self.alarms.retain(|id, _| *id == self.local_id || members.contains_key(id));
         for round in self.rounds.values() {
             evaluate_round(round, members, &mut self.alarms);
         }
@@ -94,8 +94,8 @@ impl CorruptionCheck {
     /// This member's newest report, and how many members have the same hash, itself included.
     pub fn latest(&self) -> Option<(HashReport, usize)> {
         self.rounds.values().rev().find_map(|round| {
-            let local_report = *round.get(&self.own)?;
-            let is_member = |id: &MemberId| *id == self.own || self.members.contains_key(id);
+            let local_report = *round.get(&self.local_id)?;
+            let is_member = |id: &MemberId| *id == self.local_id || self.members.contains_key(id);
             let agreeing =
                 round.iter().filter(|(id, it)| is_member(id) && it.hash == local_report.hash);
             Some((local_report, agreeing.count()))

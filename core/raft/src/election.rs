@@ -48,7 +48,7 @@ impl Raft {
         }
 
         match campaign {
-            Campaign::PreVote => self.count(self.config.id, campaign, true),
+            Campaign::PreVote => self.count_vote(self.config.id, campaign, true),
             Campaign::Vote => self.reply(self.config.id, Body::Vote { campaign, granted: true }),
         }
     }
@@ -74,7 +74,7 @@ impl Raft {
         }
     }
 
-    pub(crate) fn count(&mut self, from: MemberId, campaign: Campaign, granted: bool) {
+    pub(crate) fn count_vote(&mut self, from: MemberId, campaign: Campaign, granted: bool) {
         let current_campaign = match self.state {
             State::PreCandidate => Campaign::PreVote,
             State::Candidate => Campaign::Vote,
@@ -107,7 +107,7 @@ impl Raft {
     /// Becomes the leader and appends an entry at once: entries of earlier terms commit only
     /// through one of the current term.
     pub(crate) fn become_leader(&mut self, first: Payload) {
-        let previous = (self.ballot.heard_from, self.ballot.heard_at);
+        let previous = (self.ballot.last_contact_from, self.ballot.last_contact_at);
         self.state = State::Leader;
         self.ballot.record_leader(self.now, self.config.id, Some(0));
         self.lead = Leadership::default();

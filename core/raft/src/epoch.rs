@@ -153,7 +153,7 @@ impl Raft {
         if self.membership().role(id).is_none() || self.is_fenced() {
             return Err(PromoteError::NotMember);
         }
-        let is_led = self.now < self.ballot.heard_at + self.config.election_timeout;
+        let is_led = self.now < self.ballot.last_contact_at + self.config.election_timeout;
         if is_led || self.state == State::Leader {
             return Err(PromoteError::LeaderLives);
         }

@@ -39,7 +39,7 @@ impl Raft {
                 self.commit_to(commit);
                 self.reply(from, Body::HeartbeatResponse { beat });
             }
-            Body::Snapshot(piece) => self.receive(from, piece),
+            Body::Snapshot(piece) => self.receive_snapshot_chunk(from, piece),
             _ => {}
         }
     }
@@ -67,7 +67,7 @@ impl Raft {
     }
 
     /// Accepts a snapshot chunk if it is the next one, and replies with the offset to send next.
-    fn receive(&mut self, from: MemberId, piece: SnapshotPiece) {
+    fn receive_snapshot_chunk(&mut self, from: MemberId, piece: SnapshotPiece) {
         let position = piece.snapshot.position;
         if position.index <= self.commit {
             return self.reply(from, Body::Matched { index: self.commit });
@@ -112,7 +112,7 @@ impl Raft {
     }
 
     /// Answers a leader of an earlier term with the current term, so that it steps down.
-    pub(crate) fn answer_late(&mut self, message: &Message) {
+    pub(crate) fn reject_stale_message(&mut self, message: &Message) {
         if matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_))
         {
             self.reply(message.from, Body::HeartbeatResponse { beat: Beat::default() });

@@ -103,7 +103,7 @@ impl Raft {
 
     /// Advances the witnesses to the last position that enough data members have persisted.
     pub(crate) fn advance_witnesses(&mut self) {
-        let index = self.copied();
+        let index = self.replicated_index();
         let last = Position { term: self.term(), index };
         if !self.log.holds(last) {
             return;
@@ -161,11 +161,11 @@ impl Raft {
         let now = self.now;
         let last = self.log.last().index;
         if let Some(local_progress) = self.lead.progress.get_mut(&self.config.id) {
-            local_progress.heard_at = now;
+            local_progress.last_contact_at = now;
             local_progress.observe(last, now);
         }
 
-        if self.heard_by_majority() + self.config.election_timeout <= now {
+        if self.last_quorum_contact() + self.config.election_timeout <= now {
             self.ballot.leader = None;
             return self.step_down();
         }
@@ -177,11 +177,11 @@ impl Raft {
 
         self.advance_commit();
         self.hand_over();
-        self.beat();
+        self.send_heartbeats();
     }
 
     /// Sends a round of heartbeats.
-    pub(crate) fn beat(&mut self) {
+    pub(crate) fn send_heartbeats(&mut self) {
         self.lead.heartbeat_at = self.now + self.config.heartbeat_interval;
         self.lead.round += 1;
 
@@ -202,7 +202,7 @@ impl Raft {
     }
 
     /// Handles a follower's message as the leader.
-    pub(crate) fn lead(&mut self, message: Message) {
+    pub(crate) fn handle_follower_message(&mut self, message: Message) {
         let from = message.from;
         let now = self.now;
         let last = self.log.last().index;
@@ -210,12 +210,12 @@ impl Raft {
 
         // A member that cannot hear the leader may still send ReadIndex, so that proves no contact.
         if !matches!(message.body, Body::ReadIndex { .. }) {
-            progress.heard_at = now;
+            progress.last_contact_at = now;
         }
 
         match message.body {
             Body::Matched { index } => {
-                let has_advanced = progress.matched(index);
+                let has_advanced = progress.record_match(index);
                 progress.observe(last, now);
                 if has_advanced {
                     self.advance_commit();

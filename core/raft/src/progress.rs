@@ -52,7 +52,7 @@ pub(crate) struct Progress {
     inflight: VecDeque<(u64, usize)>,
     inflight_bytes: usize,
     /// The time of the member's last response.
-    pub(crate) heard_at: Millis,
+    pub(crate) last_contact_at: Millis,
     /// The latest heartbeat that the member answered.
     pub(crate) beat: Beat,
     /// A sample of the leader's last index and its time. A member that reaches the index was in
@@ -75,7 +75,7 @@ impl Progress {
             state,
             inflight: VecDeque::new(),
             inflight_bytes: 0,
-            heard_at,
+            last_contact_at: heard_at,
             beat: Beat::default(),
             mark,
             synced_at,
@@ -130,7 +130,7 @@ impl Progress {
     }
 
     /// Records an acknowledged index. Returns whether the match index advanced.
-    pub(crate) fn matched(&mut self, index: u64) -> bool {
+    pub(crate) fn record_match(&mut self, index: u64) -> bool {
         let has_advanced = index > self.match_index;
         self.match_index = self.match_index.max(index);
         self.next_index = self.next_index.max(index + 1);

@@ -101,11 +101,11 @@ impl Raft {
         }
 
         let can_lead =
-            |(id, member): (&_, &Member)| member.role == Role::Voter && self.answers(*id);
+            |(id, member): (&_, &Member)| member.role == Role::Voter && self.is_responsive(*id);
         if !members.iter().any(can_lead) {
             return Err(ProposeError::NoVoter);
         }
-        if !Membership::new(members.clone()).has_quorum(|id| self.answers(id)) {
+        if !Membership::new(members.clone()).has_quorum(|id| self.is_responsive(id)) {
             return Err(ProposeError::Unhealthy);
         }
 

@@ -164,7 +164,7 @@ impl Raft {
         }
         if is_pre_vote(&message) {
             if message.term == self.term().next() {
-                self.count(message.from, Campaign::PreVote, true);
+                self.count_vote(message.from, Campaign::PreVote, true);
             }
             return;
         }
@@ -172,7 +172,7 @@ impl Raft {
         if message.term > self.term() {
             self.follow(message.term);
         } else if message.term < self.term() {
-            return self.answer_late(&message);
+            return self.reject_stale_message(&message);
         }
 
         match &message.body {
@@ -180,9 +180,9 @@ impl Raft {
                 self.handle_leader_message(message)
             }
             Body::TimeoutNow { transfers } => self.take_over(*transfers),
-            Body::Vote { campaign, granted } => self.count(message.from, *campaign, *granted),
+            Body::Vote { campaign, granted } => self.count_vote(message.from, *campaign, *granted),
             Body::ReadIndexResponse { context, index } => self.read_from_leader(*context, *index),
-            _ if self.state == State::Leader => self.lead(message),
+            _ if self.state == State::Leader => self.handle_follower_message(message),
             _ => {}
         }
     }

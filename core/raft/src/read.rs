@@ -35,7 +35,7 @@ impl Raft {
             self.begin_reads();
         } else if is_first {
             // Reads that arrive during this round share the next one.
-            self.beat();
+            self.send_heartbeats();
         }
     }
 
@@ -68,7 +68,7 @@ impl Raft {
         }
 
         if !done.is_empty() && !self.lead.reads.is_empty() {
-            self.beat();
+            self.send_heartbeats();
         }
     }
 

@@ -49,7 +49,7 @@ impl Raft {
                 ProgressState::Snapshot { .. } => SNAPSHOT_SILENT_TIMEOUTS,
                 _ => SILENT_TIMEOUTS,
             };
-            self.now < progress.heard_at + timeouts * self.config.election_timeout
+            self.now < progress.last_contact_at + timeouts * self.config.election_timeout
         })
     }
 }

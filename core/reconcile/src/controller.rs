@@ -50,7 +50,7 @@ impl Wake {
             Self::Itself => [Key::new(delta.resource, delta.latest().key.clone())].into(),
             Self::Controller(resource, kind) => {
                 let mut keys = Vec::new();
-                for cached in delta.rows() {
+                for cached in delta.versions() {
                     if let Some(owner) =
                         cached.meta.controller().filter(|owner| *owner.kind == **kind)
                     {
@@ -125,7 +125,7 @@ impl Controller {
 
 /// A kind that is handled generically, by the garbage collector and the namespace controller.
 #[derive(Clone, Debug)]
-pub struct KindRow {
+pub struct KindInfo {
     /// `Pod`.
     pub kind: String,
     /// The resource that serves the kind.
@@ -143,7 +143,7 @@ pub struct Config {
     pub cluster_cidrs: Vec<String>,
     /// Every kind that can be watched and deleted, each at one version; the engine adds and removes
     /// custom ones.
-    pub kinds: Vec<KindRow>,
+    pub kinds: Vec<KindInfo>,
     /// The enabled controllers, as in upstream's `--controllers`: `*`, `NAME`, `-NAME`. Empty
     /// enables all.
     pub controllers: Vec<String>,

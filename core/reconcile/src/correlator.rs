@@ -155,7 +155,7 @@ impl EventCorrelator {
         let spam_key = format!("{} {} {object} {:?}", source.component, source.host, event.kind);
         let aggregate_key = format!("{spam_key} {}", event.reason);
 
-        let (key, message) = if self.is_one_of_many(&aggregate_key, &event.message, now) {
+        let (key, message) = if self.should_aggregate(&aggregate_key, &event.message, now) {
             (aggregate_key, format!("(combined from similar events): {}", event.message))
         } else {
             let event_key = format!("{aggregate_key} {} {}", text_of("fieldPath"), event.message);
@@ -199,7 +199,7 @@ impl EventCorrelator {
 
     /// Whether to aggregate an event: it is at least the tenth of a series that differs only in its
     /// message.
-    fn is_one_of_many(&mut self, aggregate_key: &str, message: &str, now: Timestamp) -> bool {
+    fn should_aggregate(&mut self, aggregate_key: &str, message: &str, now: Timestamp) -> bool {
         let new = || Aggregate { messages: Vec::new(), last: now };
         let aggregate = self.aggregates.get(aggregate_key, new);
         if now.duration_since(aggregate.last) > AGGREGATE_WITHIN {

@@ -11,7 +11,7 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_json_core::Value;
 
 use crate::aggregated::resources_with;
-use crate::controller::KindRow;
+use crate::controller::KindInfo;
 use crate::object::CachedObject;
 
 /// The CustomResourceDefinition resource.
@@ -24,9 +24,9 @@ pub const CUSTOM_KINDS: Resource = Resource::new("*", "*");
 /// The kinds of all CRDs.
 #[derive(Default)]
 pub(crate) struct Definitions {
-    kinds: BTreeMap<ObjectKey, KindRow>,
+    kinds: BTreeMap<ObjectKey, KindInfo>,
     /// The kinds of aggregated APIs that are watched.
-    pub(crate) aggregated: Vec<KindRow>,
+    pub(crate) aggregated: Vec<KindInfo>,
     /// Interned names: each is leaked once to make it static.
     names: BTreeMap<String, &'static str>,
 }
@@ -37,7 +37,7 @@ impl Definitions {
         &mut self,
         object: &ObjectKey,
         definition: Option<&CachedObject>,
-    ) -> (Option<KindRow>, Option<KindRow>) {
+    ) -> (Option<KindInfo>, Option<KindInfo>) {
         let new = definition.and_then(|crd| self.kind(&crd.tree()));
         let old = match &new {
             Some(kind) => self.kinds.insert(object.clone(), kind.clone()),
@@ -48,7 +48,7 @@ impl Definitions {
 
     /// A CRD's kind at its storage version, or else its first served one; `None` until the CRD is
     /// established.
-    fn kind(&mut self, definition: &Value) -> Option<KindRow> {
+    fn kind(&mut self, definition: &Value) -> Option<KindInfo> {
         let conditions = definition["status"]["conditions"].as_array()?;
         if !conditions.iter().any(|it| it["type"] == "Established" && it["status"] == "True") {
             return None;
@@ -64,7 +64,7 @@ impl Definitions {
         let version = version["name"].as_str()?;
         let api_version = self.name(alloc::format!("{group}/{version}"));
         let plural = self.name(spec["names"]["plural"].as_str()?.to_owned());
-        Some(KindRow {
+        Some(KindInfo {
             kind: spec["names"]["kind"].as_str()?.to_owned(),
             resource: Resource { api_version, plural },
             namespaced: spec["scope"] == "Namespaced",
@@ -72,8 +72,8 @@ impl Definitions {
     }
 
     /// The kinds in the APIResourceList of a `group/version` that can be watched and deleted.
-    pub(crate) fn discovered(&mut self, version: &str, list: &Value) -> Vec<KindRow> {
-        let to_kind = |resource: &Value| KindRow {
+    pub(crate) fn discovered(&mut self, version: &str, list: &Value) -> Vec<KindInfo> {
+        let to_kind = |resource: &Value| KindInfo {
             kind: text(resource, "/kind").to_owned(),
             resource: Resource {
                 api_version: self.name(version.to_owned()),

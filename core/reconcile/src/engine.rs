@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::Resource;
 use knarr_json_core::Value;
 
-use crate::controller::{Config, Controller, Ctx, Key, KindRow, Wake};
+use crate::controller::{Config, Controller, Ctx, Key, KindInfo, Wake};
 use crate::definitions::{CUSTOM_KINDS, DEFINITIONS, Definitions};
 use crate::gate::{Gate, Written};
 use crate::plan::{Event, EventKind, Plan};
@@ -91,7 +91,7 @@ pub struct Engine {
     wakes: BTreeMap<Resource, Vec<(usize, Wake)>>,
     /// For each controller, whether all resources that it watches have synced.
     synced: Vec<bool>,
-    view: InformerCache,
+    cache: InformerCache,
     config: Config,
     definitions: Definitions,
     /// The indexes of watches of custom kinds.
@@ -135,7 +135,7 @@ impl Engine {
             controllers,
             queues,
             wakes,
-            view: cache,
+            cache,
             config,
             definitions: Definitions::default(),
             custom_indexes,
@@ -167,12 +167,12 @@ impl Engine {
 
     /// The resources to watch. The set changes with [`DEFINITIONS`].
     pub fn resources(&self) -> BTreeSet<Resource> {
-        self.view.resources().collect()
+        self.cache.resources().collect()
     }
 
     /// The informer cache.
-    pub fn view(&self) -> &InformerCache {
-        &self.view
+    pub fn cache(&self) -> &InformerCache {
+        &self.cache
     }
 
     /// The registered controllers.
@@ -182,11 +182,11 @@ impl Engine {
 
     /// Applies a watch event.
     pub fn handle(&mut self, resource: Resource, change: &Change) {
-        if !self.view.watches(resource) {
+        if !self.cache.watches(resource) {
             return;
         }
 
-        for (old, new) in self.view.apply(resource, change) {
+        for (old, new) in self.cache.apply(resource, change) {
             let delta = Delta { resource, old: old.as_deref(), new: new.as_deref() };
             if resource == DEFINITIONS {
                 self.define(&delta);
@@ -197,7 +197,7 @@ impl Engine {
         if matches!(change, Change::Restarted(_) | Change::Synced(_)) {
             self.update_synced();
         }
-        self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
+        self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.cache));
     }
 
     /// The keys that a change enqueues, each with the index of its controller.
@@ -208,7 +208,9 @@ impl Engine {
         for (controller, wake) in wakes.into_iter().flatten() {
             // The panic hook logs a panic here; the next change tries again.
             (self.guard)(&mut || {
-                keys.extend(wake.keys(&self.view, delta).into_iter().map(|key| (*controller, key)));
+                keys.extend(
+                    wake.keys(&self.cache, delta).into_iter().map(|key| (*controller, key)),
+                );
             });
         }
         keys
@@ -217,7 +219,7 @@ impl Engine {
     fn wake(&mut self, delta: &Delta<'_>) {
         let keys = self.keys_of(delta);
         if let Some(observe) = self.observer {
-            observe(&self.controllers, &self.view, Activity::Changed { delta, keys: &keys });
+            observe(&self.controllers, &self.cache, Activity::Changed { delta, keys: &keys });
         }
 
         for (controller, key) in keys {
@@ -225,20 +227,20 @@ impl Engine {
             if queue.state(&key).phase == Phase::BackingOff && changes_spec(delta, &key) {
                 queue.state(&key).phase = Phase::Idle;
             }
-            queue.wake(key, &self.view);
+            queue.wake(key, &self.cache);
         }
     }
 
     /// Enqueues every key of every controller at once. In a quiet cluster this must plan no write.
     pub fn resync_all(&mut self) {
-        let objects = self.view.objects_after(None);
+        let objects = self.cache.objects_after(None);
         let objects = objects.map(|(resource, object)| Key::new(resource, object.key.clone()));
         self.replay(&objects.collect::<Vec<_>>(), &mut Resync::default());
     }
 
     fn resync_due_objects(&mut self, now: Timestamp) {
         let Some(mut resync) = self.resync.take() else { return };
-        let batch = resync.next_batch(&self.view, now);
+        let batch = resync.next_batch(&self.cache, now);
         self.replay(&batch, &mut resync);
         self.resync = Some(resync);
     }
@@ -246,11 +248,11 @@ impl Engine {
     /// Enqueues the keys that these objects would enqueue if they were new.
     fn replay(&mut self, objects: &[Key], resync: &mut Resync) {
         for source in objects {
-            let Some(object) = self.view.get(source.resource, &source.object) else { continue };
+            let Some(object) = self.cache.get(source.resource, &source.object) else { continue };
             let delta = Delta { resource: source.resource, old: None, new: Some(object) };
             for (controller, key) in self.keys_of(&delta) {
                 if resync.admits(controller, &key, source) {
-                    self.queues[controller].resync(key, &self.view);
+                    self.queues[controller].resync(key, &self.cache);
                 }
             }
         }
@@ -263,7 +265,7 @@ impl Engine {
                 CUSTOM_KINDS => DEFINITIONS,
                 resource => resource,
             });
-            *synced = watched.into_iter().all(|resource| self.view.synced(resource));
+            *synced = watched.into_iter().all(|resource| self.cache.synced(resource));
         }
     }
 
@@ -280,11 +282,11 @@ impl Engine {
         if before != after {
             // Drop the cached objects of the previous kind.
             if let Some(resource) = before {
-                self.view.unwatch(resource);
-                self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
+                self.cache.unwatch(resource);
+                self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.cache));
             }
             if let Some(resource) = after {
-                self.view.watch(resource, &self.custom_indexes);
+                self.cache.watch(resource, &self.custom_indexes);
             }
         }
 
@@ -308,7 +310,7 @@ impl Engine {
         let definitions = &mut self.definitions;
         kinds.retain(|kind| !old_kinds.iter().any(|old| old.resource == kind.resource));
 
-        let name = |kind: &KindRow| (kind.resource.group(), kind.resource.plural);
+        let name = |kind: &KindInfo| (kind.resource.group(), kind.resource.plural);
         // The first version of a resource wins, and a CRD wins over all.
         for (version, list) in apis {
             for discovered in definitions.discovered(version, list) {
@@ -319,16 +321,16 @@ impl Engine {
             }
         }
 
-        for KindRow { resource, .. } in old_kinds {
+        for KindInfo { resource, .. } in old_kinds {
             if !kinds.iter().any(|kind| kind.resource == resource) {
-                self.view.unwatch(resource);
-                self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
+                self.cache.unwatch(resource);
+                self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.cache));
             }
         }
 
-        for KindRow { resource, .. } in &definitions.aggregated {
-            if !self.view.watches(*resource) {
-                self.view.watch(*resource, &self.custom_indexes);
+        for KindInfo { resource, .. } in &definitions.aggregated {
+            if !self.cache.watches(*resource) {
+                self.cache.watch(*resource, &self.custom_indexes);
             }
         }
     }
@@ -336,13 +338,13 @@ impl Engine {
     /// Marks a resource stale after a write with an unknown outcome. Its cache is trusted again
     /// once relist number `asked` has completed.
     pub fn distrust(&mut self, resource: Resource, asked: u64) {
-        self.view.distrust(resource, asked);
+        self.cache.distrust(resource, asked);
         self.update_synced();
     }
 
     /// The next plan to carry out, if a key is ready.
     pub fn poll(&mut self, now: Timestamp, seed: u64) -> Option<WorkItem> {
-        self.queues.iter_mut().for_each(|queue| queue.wake_due(now, &self.view));
+        self.queues.iter_mut().for_each(|queue| queue.wake_due(now, &self.cache));
         self.resync_due_objects(now);
         for _ in 0..self.controllers.len() {
             self.turn = (self.turn + 1) % self.controllers.len();
@@ -377,7 +379,8 @@ impl Engine {
                 soft_state: state.soft_state.as_ref(),
             };
             let mut plan = Plan::none();
-            let ended = (self.guard)(&mut || plan = (controller.reconcile)(&self.view, &key, &ctx));
+            let ended =
+                (self.guard)(&mut || plan = (controller.reconcile)(&self.cache, &key, &ctx));
             state.soft_state = plan.soft_state.take();
 
             // A resync that finds nothing to do does not repeat the key's Events.
@@ -387,7 +390,7 @@ impl Engine {
             }
 
             if !ended {
-                plan = panicked(controller.name, &self.view, &key);
+                plan = panic_report(controller.name, &self.cache, &key);
                 state.failures = (state.failures + 1).max(PANIC_FAILURES);
                 let failures = state.failures;
                 back_off(queue, &key, failures, now);
@@ -395,17 +398,17 @@ impl Engine {
                 state.phase = Phase::Running;
             } else if let Some(first) = plan.back_off {
                 let at = later(now, set_back(state, first));
-                queue.retry(&key, at, &self.view);
+                queue.retry(&key, at, &self.cache);
             } else {
                 queue.make_idle(&key, plan.retry_after.map(|wait| later(now, wait)));
                 if has_stale_answers {
-                    queue.wake(key.clone(), &self.view);
+                    queue.wake(key.clone(), &self.cache);
                 }
             }
 
             if let Some(observe) = self.observer {
                 let activity = Activity::Planned { controller: at, key: &key, plan: &plan };
-                observe(&self.controllers, &self.view, activity);
+                observe(&self.controllers, &self.cache, activity);
             }
             if plan.has_requests() || !plan.events.is_empty() {
                 return Some(WorkItem { controller: at, key, plan });
@@ -427,7 +430,7 @@ impl Engine {
                 state.rounds += 1;
                 // Back off a key that keeps making queries.
                 return match state.rounds.checked_sub(FREE_ROUNDS) {
-                    None | Some(0) => queue.run_when_seen(job.key.clone(), &self.view),
+                    None | Some(0) => queue.run_when_seen(job.key.clone(), &self.cache),
                     Some(more) => back_off(queue, &job.key, more, now),
                 };
             }
@@ -438,7 +441,7 @@ impl Engine {
         };
         for write in &written {
             if let Written::At(resource, revision) = write {
-                self.view.note_write(*resource, *revision);
+                self.cache.note_write(*resource, *revision);
             }
         }
         state.refused = refused;
@@ -461,15 +464,15 @@ impl Engine {
         state.failures = 0;
         if let Some(first) = job.plan.back_off {
             let at = later(now, set_back(state, first));
-            return queue.retry(&job.key, at, &self.view);
+            return queue.retry(&job.key, at, &self.cache);
         }
         if is_futile {
             let wait =
                 set_back(state, FUTILE_WRITE).min(job.plan.retry_after.unwrap_or(LAST_RETRY));
-            return queue.retry(&job.key, later(now, wait), &self.view);
+            return queue.retry(&job.key, later(now, wait), &self.cache);
         }
         // Reconcile again once the cache shows the writes: plans proceed in steps.
-        queue.run_when_seen(job.key.clone(), &self.view);
+        queue.run_when_seen(job.key.clone(), &self.cache);
         queue.set_timer(&job.key, job.plan.retry_after.map(|wait| later(now, wait)));
     }
 
@@ -493,7 +496,7 @@ fn changes_spec(delta: &Delta<'_>, key: &Key) -> bool {
 }
 
 /// An Event that reports a panic. It omits the panic message, which may hold secrets.
-fn panicked(controller: &str, cache: &InformerCache, key: &Key) -> Plan {
+fn panic_report(controller: &str, cache: &InformerCache, key: &Key) -> Plan {
     let Some(object) = cache.get(key.resource, &key.object) else { return Plan::none() };
     let tree = object.tree();
     let word = |name: &str| tree[name].as_str().unwrap_or_default();

@@ -36,7 +36,7 @@ pub enum Verdict {
 }
 
 /// Judges a failed write.
-pub fn judge(write: &Write, error: &ClientError) -> Verdict {
+pub fn classify_failure(write: &Write, error: &ClientError) -> Verdict {
     let ClientError::Refused(status) = error else { return Verdict::Unknown };
 
     if let Write::Delete { options, .. } = write {
@@ -151,7 +151,7 @@ impl Execution {
                 }
                 Err(error) => error,
             };
-            match judge(write, &error) {
+            match classify_failure(write, &error) {
                 Verdict::Done => {}
                 Verdict::Late => failed = true,
                 Verdict::Refused => refused = Some(refusal_message(write, &error)),

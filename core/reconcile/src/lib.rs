@@ -36,12 +36,12 @@ mod shared_cache;
 mod view;
 
 pub use aggregated::{API_SERVICES, aggregated_version, resources_with};
-pub use controller::{Config, Controller, Ctx, HelmConfig, Key, KindRow, Wake, Watch};
+pub use controller::{Config, Controller, Ctx, HelmConfig, Key, KindInfo, Wake, Watch};
 pub use correlator::{EventCorrelator, EventSource, Recording};
 pub use cursor::{Cursor, WatchItem};
 pub use definitions::{CUSTOM_KINDS, DEFINITIONS};
 pub use engine::{Activity, Engine, Guard, Observer, Outcome, WorkItem};
-pub use execution::{Execution, Finished, Step, Verdict, judge};
+pub use execution::{Execution, Finished, Step, Verdict, classify_failure};
 pub use gate::Written;
 pub use object::{CachedObject, Facts, Labels, ObjectMeta, Owner, or_default, timestamp};
 pub use plan::{Ask, Event, EventKind, Plan, Usage, Write, WriteEvent, error_message};

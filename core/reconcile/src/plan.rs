@@ -18,7 +18,7 @@ const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 /// The maximum `expirationSeconds` of a TokenRequest.
 const LONGEST_LIFE: u64 = 1 << 32;
 /// The retry delay after a live read showed that the cache is stale.
-const VIEW_IS_BEHIND: Duration = Duration::from_secs(1);
+const STALE_CACHE_DELAY: Duration = Duration::from_secs(1);
 
 /// A query for something that the informer cache cannot answer.
 #[derive(Clone, Debug, PartialEq)]
@@ -470,8 +470,8 @@ impl Plan {
     }
 
     /// An empty plan, for when a live read showed that the cache is stale.
-    pub fn view_is_behind() -> Self {
-        Self::none().again_after(VIEW_IS_BEHIND)
+    pub fn cache_is_stale() -> Self {
+        Self::none().again_after(STALE_CACHE_DELAY)
     }
 
     /// Writes that may run together.

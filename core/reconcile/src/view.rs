@@ -53,7 +53,7 @@ pub struct Delta<'a> {
 
 impl<'a> Delta<'a> {
     /// The old and the new version, where present.
-    pub fn rows(&self) -> impl Iterator<Item = &'a CachedObject> + use<'a> {
+    pub fn versions(&self) -> impl Iterator<Item = &'a CachedObject> + use<'a> {
         self.old.into_iter().chain(self.new)
     }
 
@@ -105,7 +105,7 @@ pub(crate) type Versions = (Option<Arc<CachedObject>>, Option<Arc<CachedObject>>
 
 #[derive(Clone, Debug, Default)]
 struct Table {
-    rows: BTreeSet<Entry>,
+    objects: BTreeSet<Entry>,
     indexes: Vec<(Index, BTreeMap<String, Keys>)>,
     revision: u64,
     /// See [`InformerCache::last_written`].
@@ -121,13 +121,13 @@ impl Table {
     fn put(&mut self, object: Arc<CachedObject>) -> Option<Arc<CachedObject>> {
         self.stale.remove(&object.key);
         self.revision = self.revision.max(object.revision);
-        let old = self.rows.replace(Entry(object.clone())).map(|Entry(old)| old);
+        let old = self.objects.replace(Entry(object.clone())).map(|Entry(old)| old);
         self.reindex(old.as_deref(), Some(&object));
         old
     }
 
     fn remove(&mut self, key: &ObjectKey) -> Option<Arc<CachedObject>> {
-        let Entry(old) = self.rows.take(key)?;
+        let Entry(old) = self.objects.take(key)?;
         self.reindex(Some(&old), None);
         Some(old)
     }
@@ -157,7 +157,7 @@ impl Table {
     fn add_index(&mut self, index: Index) {
         if !self.indexes.iter().any(|(known, _)| known.name == index.name) {
             let mut keys_by_value = BTreeMap::<String, Keys>::new();
-            for Entry(object) in &self.rows {
+            for Entry(object) in &self.objects {
                 for value in (index.values)(object) {
                     keys_by_value.entry(value).or_default().insert(object.key.clone());
                 }
@@ -173,7 +173,7 @@ impl Table {
     }
 
     fn get(&self, key: &ObjectKey) -> Option<&CachedObject> {
-        self.rows.get(key).map(|Entry(object)| &**object)
+        self.objects.get(key).map(|Entry(object)| &**object)
     }
 }
 
@@ -225,7 +225,7 @@ impl InformerCache {
 
     /// The objects of a resource, in order of namespace and name.
     pub fn all(&self, resource: Resource) -> impl Iterator<Item = &CachedObject> {
-        let objects = self.tables.get(&resource).into_iter().flat_map(|table| &table.rows);
+        let objects = self.tables.get(&resource).into_iter().flat_map(|table| &table.objects);
         objects.map(|Entry(object)| &**object).inspect(|_| self.visit())
     }
 
@@ -238,7 +238,7 @@ impl InformerCache {
         self.tables.range((first_table, Unbounded)).flat_map(move |(resource, table)| {
             let position = position.as_ref().filter(|key| key.resource == *resource);
             let start = position.map_or(Unbounded, |key| Excluded(&*key.object));
-            let entries = table.rows.range::<ObjectKey, _>((start, Unbounded));
+            let entries = table.objects.range::<ObjectKey, _>((start, Unbounded));
             entries.map(|Entry(object)| (*resource, &**object))
         })
     }
@@ -251,7 +251,7 @@ impl InformerCache {
     ) -> impl Iterator<Item = &'a CachedObject> {
         let first = ObjectKey::new(namespace, "");
         let table = self.tables.get(&resource).into_iter();
-        let objects = table.flat_map(move |table| table.rows.range::<ObjectKey, _>(&first..));
+        let objects = table.flat_map(move |table| table.objects.range::<ObjectKey, _>(&first..));
         let objects = objects.map(|Entry(object)| &**object).inspect(|_| self.visit());
         objects.take_while(move |object| object.key.namespace == namespace)
     }
@@ -354,12 +354,13 @@ impl InformerCache {
         match change {
             Change::Restarted(began) => {
                 table.began = *began;
-                table.stale = table.rows.iter().map(|Entry(object)| object.key.clone()).collect();
+                table.stale =
+                    table.objects.iter().map(|Entry(object)| object.key.clone()).collect();
                 table.synced = false;
                 Vec::new()
             }
             Change::Put(bytes, revision) => {
-                let cached_key = |key: &ObjectKey| Some(table.rows.get(key)?.0.key.clone());
+                let cached_key = |key: &ObjectKey| Some(table.objects.get(key)?.0.key.clone());
                 let Some(object) = self.reader.read(bytes, *revision, cached_key) else {
                     return Vec::new();
                 };

@@ -104,7 +104,7 @@ fn unknown_write_outcome_requires_a_later_relist() {
     let later = engine.deadline().unwrap();
     engine.handle(THINGS, &Change::Synced(8));
     assert!(engine.poll(later, 0).is_none(), "that list began before the write");
-    assert_eq!(engine.view().all(THINGS).count(), 1);
+    assert_eq!(engine.cache().all(THINGS).count(), 1);
 
     engine.handle(THINGS, &Change::Restarted(1));
     engine.handle(THINGS, &thing(1, 9));
@@ -143,9 +143,9 @@ fn awaiting_many_deletions_takes_linear_work() {
         |index: usize| Written::Gone(THINGS, ObjectKey::new("x", index.to_string()), "o".into());
     engine.finish(&job, Outcome::Done((0..MANY).map(gone).collect()), now());
 
-    let before = engine.view().visited();
+    let before = engine.cache().visited();
     (0..MANY).for_each(|index| engine.handle(THINGS, &Change::Deleted(object(index), 7)));
-    assert!(engine.view().visited() - before <= 3 * MANY as u64);
+    assert!(engine.cache().visited() - before <= 3 * MANY as u64);
     assert!(next(&mut engine).is_some());
 }
 
@@ -203,9 +203,9 @@ fn indexes_are_updated_with_their_objects() {
     let watches = vec![Watch::new(THINGS, Wake::Nobody).with_indexes(&[BY_OWNER])];
     let mut engine = Engine::new(vec![Controller { watches, ..counter() }], Config::default());
     let found = |engine: &Engine, owner: &str| {
-        let found = engine.view().by_index(THINGS, &BY_OWNER, owner);
+        let found = engine.cache().by_index(THINGS, &BY_OWNER, owner);
         let names: Vec<String> = found.map(|cached| cached.key.name.clone()).collect();
-        assert_eq!(engine.view().count(THINGS, &BY_OWNER, owner), names.len());
+        assert_eq!(engine.cache().count(THINGS, &BY_OWNER, owner), names.len());
         names.join(" ")
     };
 
@@ -220,7 +220,7 @@ fn indexes_are_updated_with_their_objects() {
     engine.handle(THINGS, &put("r", &["s"], 3));
     engine.handle(THINGS, &Change::Synced(4));
     assert_eq!([found(&engine, "q"), found(&engine, "s")], ["", "r"]);
-    let between = |from, to| engine.view().by_index_range(THINGS, &BY_OWNER, from..=to).count();
+    let between = |from, to| engine.cache().by_index_range(THINGS, &BY_OWNER, from..=to).count();
     assert_eq!([between("o", "r"), between("o", "s"), between("t", "z")], [0, 1, 0]);
 }
 

@@ -110,7 +110,7 @@ impl NodeAdmission {
         }
         self.check(&pod.key, &pod.info, self.cache.node(node))?;
 
-        let victims = self.victims(&pod.info, node, &lacking)?;
+        let victims = self.select_victims(&pod.info, node, &lacking)?;
         for (key, uid) in &victims {
             self.remove_pod(key, uid);
         }
@@ -125,7 +125,7 @@ impl NodeAdmission {
         }
     }
 
-    fn victims(
+    fn select_victims(
         &self,
         pod: &PodInfo,
         node: NodeIndex,

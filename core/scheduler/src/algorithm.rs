@@ -168,7 +168,7 @@ impl SchedulingAlgorithm {
             Some(failure) => Err(failure.error.clone()),
             None => {
                 let mut state = CycleState::new(key, pod, cache);
-                state.conversation =
+                state.extender_responses =
                     Some(extender_responses).filter(|_| !cache.extenders.is_empty());
                 self.search(&state, &mut shared)
             }
@@ -296,7 +296,7 @@ impl SchedulingAlgorithm {
                 *total += weight * score;
             }
         });
-        if let Some(responses) = state.conversation {
+        if let Some(responses) = state.extender_responses {
             let extender_scores = responses.prioritize(state, feasible);
             for (total, score) in totals.iter_mut().zip(extender_scores) {
                 *total += score;
@@ -438,7 +438,7 @@ impl<'a> Search<'a> {
 
     /// Filters the nodes through the extenders.
     fn pass_extenders(&mut self, nodes: Vec<NodeIndex>, is_nominated: bool) -> Vec<NodeIndex> {
-        let Some(conversation) = self.state.conversation else { return nodes };
+        let Some(conversation) = self.state.extender_responses else { return nodes };
         let statuses = conversation.filter(self.state, &nodes, is_nominated);
         let left = nodes.into_iter().zip(statuses).filter_map(|(at, status)| {
             let Some(status) = status else { return Some(at) };

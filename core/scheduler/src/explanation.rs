@@ -86,11 +86,14 @@ fn objections(
         plugin: PLUGINS[named.plugin].name,
         reason: "node(s) didn't match Pod's node affinity/selector".into(),
     });
-    unnamed.into_iter().chain(PLUGINS.iter().flat_map(|hooks| plugin(state, node, hooks))).collect()
+    unnamed
+        .into_iter()
+        .chain(PLUGINS.iter().flat_map(|hooks| plugin_objections(state, node, hooks)))
+        .collect()
 }
 
 /// One plugin's objections to a node.
-fn plugin(state: &CycleState<'_>, node: &NodeInfo, hooks: &Plugin) -> Vec<Objection> {
+fn plugin_objections(state: &CycleState<'_>, node: &NodeInfo, hooks: &Plugin) -> Vec<Objection> {
     match hooks.name {
         "NodeResourcesFit" => {
             let lacking = lacking(state, node).into_iter();

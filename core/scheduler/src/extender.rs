@@ -260,7 +260,7 @@ impl ExtenderResponses {
 
     /// Runs the interested extenders in order. `take` turns each response into the next extender's
     /// input. Stops if a response is still missing, or if a non-ignorable extender failed.
-    fn ask(
+    fn run_extenders(
         &self,
         state: &CycleState<'_>,
         topic: Topic,
@@ -322,7 +322,7 @@ impl ExtenderResponses {
         let topic = if is_nominated { Topic::Nominated } else { Topic::Filter };
         let subject = Subject::Nodes(nodes.iter().map(name).collect());
 
-        self.ask(state, topic, subject, |_, answer, subject| {
+        self.run_extenders(state, topic, subject, |_, answer, subject| {
             let error = field(answer, "Error").as_str().unwrap_or_default();
             let Subject::Nodes(offered) = subject else { return Ok(subject) };
             if !error.is_empty() {
@@ -349,7 +349,7 @@ impl ExtenderResponses {
         let mut totals = alloc::vec![0; nodes.len()];
         let subject = Subject::Nodes(names.clone());
 
-        self.ask(state, Topic::Prioritize, subject, |extender, answer, subject| {
+        self.run_extenders(state, Topic::Prioritize, subject, |extender, answer, subject| {
             for entry in answer.as_array().into_iter().flatten() {
                 let host = field(entry, "Host").as_str();
                 let index = names.iter().position(|name| Some(&**name) == host);
@@ -371,28 +371,33 @@ impl ExtenderResponses {
         candidates: BTreeMap<String, NodeVictims>,
     ) -> BTreeMap<String, NodeVictims> {
         let mut remaining = candidates.clone();
-        self.ask(state, Topic::Preempt, Subject::Victims(candidates), |extender, answer, _| {
-            let nodes = field(answer, "NodeNameToMetaVictims").as_object();
-            let mut next = BTreeMap::new();
-            for (node, victims) in nodes.into_iter().flatten() {
-                let pods = field(victims, "Pods").as_array().into_iter().flatten();
-                let pods = pods.map(|pod| field(pod, "UID").as_str().unwrap_or_default());
-                let pods =
-                    pods.map(|uid| on_node(state, node, uid)).collect::<Result<Vec<_>, _>>()?;
+        self.run_extenders(
+            state,
+            Topic::Preempt,
+            Subject::Victims(candidates),
+            |extender, answer, _| {
+                let nodes = field(answer, "NodeNameToMetaVictims").as_object();
+                let mut next = BTreeMap::new();
+                for (node, victims) in nodes.into_iter().flatten() {
+                    let pods = field(victims, "Pods").as_array().into_iter().flatten();
+                    let pods = pods.map(|pod| field(pod, "UID").as_str().unwrap_or_default());
+                    let pods =
+                        pods.map(|uid| on_node(state, node, uid)).collect::<Result<Vec<_>, _>>()?;
 
-                if pods.is_empty() && extender.ignorable {
-                    continue;
+                    if pods.is_empty() && extender.ignorable {
+                        continue;
+                    }
+                    if pods.is_empty() {
+                        return Err(format!("expected at least one victim pod on node {node:?}"));
+                    }
+                    let violations = field(victims, "NumPDBViolations").as_i64().unwrap_or(0);
+                    next.insert(node.to_string(), NodeVictims { pods, violations });
                 }
-                if pods.is_empty() {
-                    return Err(format!("expected at least one victim pod on node {node:?}"));
-                }
-                let violations = field(victims, "NumPDBViolations").as_i64().unwrap_or(0);
-                next.insert(node.to_string(), NodeVictims { pods, violations });
-            }
 
-            remaining = next.clone();
-            Ok(Subject::Victims(next))
-        });
+                remaining = next.clone();
+                Ok(Subject::Victims(next))
+            },
+        );
         remaining
     }
 }

@@ -69,7 +69,7 @@ pub(crate) struct CycleState<'a> {
     /// Whether a node was rejected because the Pod's devices are allocated elsewhere.
     pub(crate) has_misplaced_claim: Cell<bool>,
     /// The extenders' responses, if there are extenders.
-    pub(crate) conversation: Option<&'a ExtenderResponses>,
+    pub(crate) extender_responses: Option<&'a ExtenderResponses>,
 }
 
 impl<'a> CycleState<'a> {
@@ -89,7 +89,7 @@ impl<'a> CycleState<'a> {
             volumes,
             device_steps,
             has_misplaced_claim,
-            conversation: None,
+            extender_responses: None,
         }
     }
 

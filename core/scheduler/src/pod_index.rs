@@ -15,18 +15,18 @@ use crate::pod_info::{PodInfo, Termination};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PodCount {
-    pub(crate) all: i64,
+    pub(crate) total: i64,
     /// The Pods that are not terminating.
     pub(crate) staying: i64,
 }
 
 impl PodCount {
     pub(crate) fn one(termination: Termination) -> Self {
-        Self { all: 1, staying: i64::from(termination == Termination::None) }
+        Self { total: 1, staying: i64::from(termination == Termination::None) }
     }
 
     pub(crate) fn negated(self) -> Self {
-        Self { all: -self.all, staying: -self.staying }
+        Self { total: -self.total, staying: -self.staying }
     }
 }
 
@@ -76,8 +76,9 @@ impl PodIndex {
         });
 
         let count = group.nodes.entry(node).or_default();
-        *count = PodCount { all: count.all + change.all, staying: count.staying + change.staying };
-        if count.all == 0 {
+        *count =
+            PodCount { total: count.total + change.total, staying: count.staying + change.staying };
+        if count.total == 0 {
             group.nodes.remove(&node);
         }
 

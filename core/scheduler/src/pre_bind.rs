@@ -160,7 +160,7 @@ impl Scheduler {
         );
         let (claims, claim_requests) = match reserved {
             Ok(reserved) => reserved,
-            Err(why) => return self.refused(binding, (DYNAMIC_RESOURCES, why), now),
+            Err(why) => return self.handle_binding_failure(binding, (DYNAMIC_RESOURCES, why), now),
         };
         let (volumes, mut requests) =
             volume_binding::reserve(&mut self.cache.listers, &info, &node);
@@ -299,7 +299,7 @@ impl Scheduler {
             self.actions.push_back(Action::PreBind(pod.reference(), requests));
         }
 
-        self.refused(binding, failure, now);
+        self.handle_binding_failure(binding, failure, now);
     }
 
     /// Whether a Pod is queued or waits in PreBind.

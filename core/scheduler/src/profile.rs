@@ -195,7 +195,7 @@ impl Profile {
             "NodeResourcesFit" => {
                 self.ignored_resources = strings(&args["ignoredResources"]);
                 self.ignored_groups = strings(&args["ignoredResourceGroups"]);
-                self.score_by(&args["scoringStrategy"], &format!("{path}.scoringStrategy"))
+                self.configure_scoring(&args["scoringStrategy"], &format!("{path}.scoringStrategy"))
             }
             "PodTopologySpread" => {
                 let list = TopologySpreadConstraint::read_defaults(&args["defaultConstraints"]);
@@ -219,7 +219,7 @@ impl Profile {
                 }
                 Ok(())
             }
-            "DynamicResources" => self.allocate_by(args, path),
+            "DynamicResources" => self.configure_dra(args, path),
             "NodeAffinity" => {
                 let added = &args["addedAffinity"];
                 let added = added.is_object().then(|| NodeConstraints::read(&Value::Null, added));
@@ -247,7 +247,7 @@ impl Profile {
         }
     }
 
-    fn score_by(&mut self, strategy: &Value, path: &str) -> Result<(), String> {
+    fn configure_scoring(&mut self, strategy: &Value, path: &str) -> Result<(), String> {
         self.strategy = match strategy["type"].as_str() {
             None | Some("LeastAllocated") => ScoringStrategy::LeastAllocated,
             Some("MostAllocated") => ScoringStrategy::MostAllocated,
@@ -280,7 +280,7 @@ impl Profile {
 
     /// Converts `filterTimeout` to a number of steps, so that allocation gives the same result on
     /// every machine.
-    fn allocate_by(&mut self, args: &Value, path: &str) -> Result<(), String> {
+    fn configure_dra(&mut self, args: &Value, path: &str) -> Result<(), String> {
         let duration = |name: &str, shortest: i64| {
             let Some(text) = args[name].as_str() else { return Ok(None) };
             let duration = parse_lenient(text).ok().map(|parsed| parsed.as_secs_f64());

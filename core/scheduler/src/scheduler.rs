@@ -403,7 +403,7 @@ impl Scheduler {
         match outcome {
             BindingOutcome::Bound => self.bound(binding),
             BindingOutcome::Refused(message) if !binding.uncertain => {
-                self.refused(binding, (BIND, message), now)
+                self.handle_binding_failure(binding, (BIND, message), now)
             }
             BindingOutcome::Refused(message) => {
                 binding.refusal = Some(message);
@@ -441,7 +441,7 @@ impl Scheduler {
         match (live.map(|live| live.state), binding.refusal.take()) {
             (None | Some(SchedulingState::Ignored), _) => self.forget(&pod.key),
             (Some(SchedulingState::Unscheduled), Some(message)) => {
-                self.refused(binding, (BIND, message), now)
+                self.handle_binding_failure(binding, (BIND, message), now)
             }
             (Some(SchedulingState::Unscheduled), None) => self.bind(binding),
             (Some(SchedulingState::Assigned(node)), _) if node == binding.node => {
@@ -463,7 +463,7 @@ impl Scheduler {
     }
 
     /// Forgets an assumed Pod after a failed binding, and requeues it with the plugin's error.
-    pub(crate) fn refused(
+    pub(crate) fn handle_binding_failure(
         &mut self,
         binding: BindingCycle,
         (plugin, message): (&str, String),

@@ -198,7 +198,7 @@ impl Script {
     }
 
     fn show(&mut self) {
-        for (key, pod) in self.cluster.all(Kind::Pod) {
+        for (key, pod) in self.cluster.list(Kind::Pod) {
             writeln!(self.log, "{key} {}", pod["spec"]["nodeName"]).unwrap();
         }
         let pending = self.cluster.scheduler.pending();

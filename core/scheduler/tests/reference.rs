@@ -36,7 +36,7 @@ fn compare(seed: u64) {
         let mut pod = random.pod(number);
         pod["spec"]["preemptionPolicy"] = "Never".into();
         if random.0.one_in(5) {
-            let mut node = cluster.all(Kind::Node).next().unwrap().1.clone();
+            let mut node = cluster.list(Kind::Node).next().unwrap().1.clone();
             node["status"]["images"] = random.images();
             cluster.put(node);
         }
@@ -70,7 +70,7 @@ fn compare(seed: u64) {
         cluster.deliver_all();
         settle(&mut cluster, &mut random);
 
-        let waiting = cluster.all(Kind::Pod).filter(|(_, pod)| pod["spec"]["nodeName"].is_null());
+        let waiting = cluster.list(Kind::Pod).filter(|(_, pod)| pod["spec"]["nodeName"].is_null());
         let waiting: Vec<ObjectKey> = waiting.map(|(key, _)| key.clone()).collect();
         waiting.iter().for_each(|key| cluster.remove(Kind::Pod, key));
         cluster.deliver_all();

@@ -58,18 +58,18 @@ impl Simulation {
     }
 
     fn any_pod(&mut self) -> Option<ObjectKey> {
-        let pods: Vec<&ObjectKey> = self.cluster.all(Kind::Pod).map(|(key, _)| key).collect();
+        let pods: Vec<&ObjectKey> = self.cluster.list(Kind::Pod).map(|(key, _)| key).collect();
         (!pods.is_empty()).then(|| self.random.0.pick(&pods).clone())
     }
 
     fn any_node(&mut self) -> Value {
-        let nodes: Vec<&Value> = self.cluster.all(Kind::Node).map(|(_, node)| node).collect();
+        let nodes: Vec<&Value> = self.cluster.list(Kind::Node).map(|(_, node)| node).collect();
         self.random.0.pick(&nodes).clone()
     }
 
     /// Removes the terminating Pods, as their kubelets would.
     fn finish_terminating(&mut self) {
-        let pods = self.cluster.all(Kind::Pod);
+        let pods = self.cluster.list(Kind::Pod);
         let ended = pods.filter(|(_, pod)| pod["metadata"]["deletionTimestamp"].is_string());
         let ended: Vec<ObjectKey> = ended.map(|(key, _)| key.clone()).collect();
         ended.iter().for_each(|key| self.cluster.remove(Kind::Pod, key));
@@ -103,7 +103,7 @@ impl Simulation {
                 node["spec"]["unschedulable"] = (!cordoned).into();
                 self.cluster.put(node);
             }
-            18 if self.cluster.all(Kind::Node).count() > 1 => {
+            18 if self.cluster.list(Kind::Node).count() > 1 => {
                 let node = self.any_node();
                 self.cluster.remove(Kind::Node, &cluster::key_of(&node));
                 self.away.push(node);
@@ -235,7 +235,7 @@ impl Simulation {
         simulation.settle();
 
         let nodes = simulation.cluster.by_node();
-        let pods = simulation.cluster.all(Kind::Pod).map(|(_, pod)| pod);
+        let pods = simulation.cluster.list(Kind::Pod).map(|(_, pod)| pod);
         for pod in pods.filter(|pod| pod["spec"]["nodeName"].is_null()) {
             let fits = |at: &usize| {
                 naive::fits(pod, *at, &nodes)

@@ -34,7 +34,7 @@ pub fn to_cbor(value: &Value) -> Vec<u8> {
 #[must_use]
 pub fn event_to_cbor(event: &Value) -> Vec<u8> {
     let mut out = SELF_DESCRIBED.to_vec();
-    head(&mut out, MAP, 2);
+    put_head(&mut out, MAP, 2);
     put_text(&mut out, "type");
     put(&mut out, &event["type"]);
     put_text(&mut out, "object");
@@ -49,11 +49,11 @@ fn put(out: &mut Vec<u8>, value: &Value) {
         Value::Number(number) => put_number(out, number),
         Value::String(text) => put_text(out, text),
         Value::Array(items) => {
-            head(out, ARRAY, items.len() as u64);
+            put_head(out, ARRAY, items.len() as u64);
             items.iter().for_each(|item| put(out, item));
         }
         Value::Object(fields) => {
-            head(out, MAP, fields.len() as u64);
+            put_head(out, MAP, fields.len() as u64);
             let mut fields: Vec<_> = fields.iter().collect();
             // Sorted by encoded key, which starts with its length.
             fields.sort_by_key(|(key, _)| (key.len(), key.as_str()));
@@ -66,14 +66,14 @@ fn put(out: &mut Vec<u8>, value: &Value) {
 }
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
-    head(out, BYTES, text.len() as u64);
+    put_head(out, BYTES, text.len() as u64);
     out.extend(text.as_bytes());
 }
 
 fn put_number(out: &mut Vec<u8>, number: &Number) {
     match (number.as_u64(), number.as_i64()) {
-        (Some(number), _) => head(out, 0, number),
-        (_, Some(number)) => head(out, 1, !number as u64),
+        (Some(number), _) => put_head(out, 0, number),
+        (_, Some(number)) => put_head(out, 1, !number as u64),
         _ => put_float(out, number.as_f64().unwrap_or_default()),
     }
 }
@@ -86,7 +86,7 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
         return out.extend(value.to_be_bytes());
     }
 
-    match half(single) {
+    match to_half_precision(single) {
         Some(half) => {
             out.push(0xf9);
             out.extend(half.to_be_bytes());
@@ -99,7 +99,7 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
 }
 
 /// The half-precision form of a float, if it is exact.
-fn half(value: f32) -> Option<u16> {
+fn to_half_precision(value: f32) -> Option<u16> {
     let bits = value.to_bits();
     let sign = ((bits >> 16) & 0x8000) as u16;
     let exponent = ((bits >> 23) & 0xff) as i32 - 127;
@@ -121,7 +121,7 @@ fn half(value: f32) -> Option<u16> {
     (lost_bits == 0).then_some(sign | half_bits as u16)
 }
 
-fn head(out: &mut Vec<u8>, major: u8, value: u64) {
+fn put_head(out: &mut Vec<u8>, major: u8, value: u64) {
     let major = major << 5;
     let bytes = value.to_be_bytes();
 
@@ -149,7 +149,7 @@ fn head(out: &mut Vec<u8>, major: u8, value: u64) {
 /// If it is not CBOR, has no JSON equivalent, or has a duplicate key.
 pub fn from_cbor(bytes: &[u8]) -> Result<Value, String> {
     let mut reader = Reader { rest: bytes, depth: 0 };
-    let value = reader.value(ExpectedEncoding::None)?;
+    let value = reader.read_value(ExpectedEncoding::None)?;
     match reader.rest {
         [] => Ok(value),
         rest => Err(format!("cbor: {} bytes of extraneous data", rest.len())),
@@ -197,7 +197,7 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    fn head(&mut self) -> Result<Head, String> {
+    fn read_head(&mut self) -> Result<Head, String> {
         let first = self.take(1)?[0];
         let major = first >> 5;
         let info = first & 31;
@@ -215,26 +215,26 @@ impl<'a> Reader<'a> {
     }
 
     /// Consumes the break code that ends an indefinite-length item, if it is next.
-    fn ends(&mut self) -> bool {
+    fn take_break(&mut self) -> bool {
         let ends = self.rest.first() == Some(&0xff);
         self.rest = if ends { &self.rest[1..] } else { self.rest };
         ends
     }
 
-    fn value(&mut self, encoding: ExpectedEncoding) -> Result<Value, String> {
+    fn read_value(&mut self, encoding: ExpectedEncoding) -> Result<Value, String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err(format!("cbor: exceeded max nested level {MAX_DEPTH}"));
         }
 
-        let head = self.head()?;
+        let head = self.read_head()?;
         let value = match (head.major, head.argument) {
             (0, Some(number)) => i64::try_from(number).ok().map(Value::from).ok_or("overflow"),
             (1, Some(number)) => i64::try_from(number).ok().map(|n| (!n).into()).ok_or("overflow"),
-            (2 | 3, length) => Ok(self.text(head.major, length, encoding)?.into()),
-            (4, length) => return self.array(length, encoding),
-            (5, length) => return self.map(length, encoding),
-            (6, Some(tag)) => return self.tagged(tag, encoding),
+            (2 | 3, length) => Ok(self.read_text(head.major, length, encoding)?.into()),
+            (4, length) => return self.read_array(length, encoding),
+            (5, length) => return self.read_map(length, encoding),
+            (6, Some(tag)) => return self.read_tagged(tag, encoding),
             (7, Some(argument)) => simple(head.info, argument),
             _ => Err("unexpected \"break\" code"),
         };
@@ -243,7 +243,7 @@ impl<'a> Reader<'a> {
         value.map_err(|error| format!("cbor: {error}"))
     }
 
-    fn text(
+    fn read_text(
         &mut self,
         major: u8,
         length: Option<u64>,
@@ -256,8 +256,8 @@ impl<'a> Reader<'a> {
 
         // An indefinite-length string is a sequence of chunks of the same major type.
         let mut bytes = Vec::new();
-        while !self.ends() {
-            let chunk = self.head()?;
+        while !self.take_break() {
+            let chunk = self.read_head()?;
             match chunk.argument {
                 Some(length) if chunk.major == major => bytes.extend(self.take(length)?),
                 _ => return Err("cbor: wrong element type in a string in pieces".to_owned()),
@@ -266,27 +266,35 @@ impl<'a> Reader<'a> {
         encoding.text(bytes)
     }
 
-    fn array(&mut self, length: Option<u64>, later: ExpectedEncoding) -> Result<Value, String> {
+    fn read_array(
+        &mut self,
+        length: Option<u64>,
+        later: ExpectedEncoding,
+    ) -> Result<Value, String> {
         let mut items = Vec::new();
         // No preallocation, because the length is untrusted.
-        while length.map_or_else(|| !self.ends(), |length| (items.len() as u64) < length) {
-            items.push(self.value(later)?);
+        while length.map_or_else(|| !self.take_break(), |length| (items.len() as u64) < length) {
+            items.push(self.read_value(later)?);
         }
         self.depth -= 1;
         Ok(items.into())
     }
 
-    fn map(&mut self, length: Option<u64>, encoding: ExpectedEncoding) -> Result<Value, String> {
+    fn read_map(
+        &mut self,
+        length: Option<u64>,
+        encoding: ExpectedEncoding,
+    ) -> Result<Value, String> {
         let mut fields = Map::new();
-        while length.map_or_else(|| !self.ends(), |length| (fields.len() as u64) < length) {
-            let key = match self.head()? {
+        while length.map_or_else(|| !self.take_break(), |length| (fields.len() as u64) < length) {
+            let key = match self.read_head()? {
                 Head { major: major @ (2 | 3), argument, .. } => {
-                    self.text(major, argument, ExpectedEncoding::None)?
+                    self.read_text(major, argument, ExpectedEncoding::None)?
                 }
                 _ => return Err("cbor: a map key is not a string".to_owned()),
             };
 
-            let value = self.value(encoding)?;
+            let value = self.read_value(encoding)?;
             if fields.insert(key.clone(), value).is_some() {
                 return Err(format!("cbor: found duplicate map key {key:?}"));
             }
@@ -296,7 +304,7 @@ impl<'a> Reader<'a> {
         Ok(fields.into())
     }
 
-    fn tagged(&mut self, tag: u64, encoding: ExpectedEncoding) -> Result<Value, String> {
+    fn read_tagged(&mut self, tag: u64, encoding: ExpectedEncoding) -> Result<Value, String> {
         let encoding = match tag {
             2 | 3 => return Err("cbor: big numbers are not supported".to_owned()),
             21 => ExpectedEncoding::Base64Url,
@@ -305,7 +313,7 @@ impl<'a> Reader<'a> {
             _ => encoding,
         };
 
-        let value = self.value(encoding)?;
+        let value = self.read_value(encoding)?;
         self.depth -= 1;
 
         let invalid_time = || "cbor: invalid time".to_owned();

@@ -149,7 +149,7 @@ impl Builder {
 
             let nullable = inner["nullable"] == true;
             let presence = if nullable { Presence::Given } else { Presence::Pointer };
-            let extra = merging(inner).map(Box::new);
+            let extra = merge_semantics(inner).map(Box::new);
             def.fields.push(Field { presence, extra, ..field(property.to_string(), shape) });
         }
 
@@ -200,7 +200,7 @@ impl Builder {
 }
 
 /// A schema's merge semantics for server-side apply.
-fn merging(schema: &Value) -> Option<Extra> {
+fn merge_semantics(schema: &Value) -> Option<Extra> {
     let text = |key: &str| schema[key].as_str().map(|text| Text::from(text.to_owned()));
     let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
     let keys = keys.filter_map(|key| Some(Text::from(key.as_str()?.to_owned())));

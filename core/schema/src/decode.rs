@@ -115,7 +115,7 @@ const SYNTAX: [(&str, &str); 7] = [
 ];
 
 /// Go's message for a syntax error.
-fn syntax(error: &serde_json::Error, json: &[u8]) -> DecodeError {
+fn syntax_error(error: &serde_json::Error, json: &[u8]) -> DecodeError {
     let serde_message = error.to_string();
     if error.is_eof() {
         return DecodeError::Syntax("unexpected end of JSON input".to_string());
@@ -186,7 +186,7 @@ impl<'s> Cx<'s> {
     ) -> Result<Decoded, DecodeError> {
         let issues = self.issues.into_iter().map(|(_, issue)| issue).collect();
         match (self.error, tree) {
-            (_, Err(error)) => Err(syntax(&error, json)),
+            (_, Err(error)) => Err(syntax_error(&error, json)),
             (Some(error), _) => Err(DecodeError::Type(error.text)),
             (None, Ok(Value::Null)) => Ok(Decoded { tree: json!({}), issues }),
             (None, Ok(tree)) => Ok(Decoded { tree, issues }),
@@ -298,7 +298,7 @@ impl Seed<'_, '_, '_> {
     }
 
     /// Whether a value of the wrong type is kept for validation to report.
-    fn keeps(&self) -> bool {
+    fn keeps_any_value(&self) -> bool {
         self.cx.custom
             && match self.shape {
                 Shape::Ref(id) => self.cx.schema.get(*id).custom,
@@ -307,7 +307,7 @@ impl Seed<'_, '_, '_> {
     }
 
     fn number(self, number: knarr_json_core::Number) -> Value {
-        if self.keeps() {
+        if self.keeps_any_value() {
             return whole(number);
         }
 
@@ -319,14 +319,14 @@ impl Seed<'_, '_, '_> {
             Shape::Float64 | Shape::Json(JsonKind::Free) => return whole(number),
             Shape::Json(_) => true,
             Shape::Quantity => return self.scalar(scalar::quantity(&number.to_string())),
-            _ => return self.misfit("number"),
+            _ => return self.report_wrong_type("number"),
         };
-        if fits { number.into() } else { self.misfit(&format!("number {number}")) }
+        if fits { number.into() } else { self.report_wrong_type(&format!("number {number}")) }
     }
 
     /// Handles a value of the wrong type; `value` is Go's name for its kind. A type with its own Go
     /// decoder reports its inner type, and stops decoding.
-    fn misfit(self, value: &str) -> Value {
+    fn report_wrong_type(self, value: &str) -> Value {
         let inner_type = match self.shape {
             Shape::IntOrString => "int32",
             Shape::Time | Shape::MicroTime => "string",
@@ -364,8 +364,8 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
     fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
         Ok(match self.shape {
             Shape::Bool | Shape::Json(_) | Shape::SchemaOrBool(_) => Value::Bool(value),
-            _ if self.keeps() => Value::Bool(value),
-            _ => self.misfit("bool"),
+            _ if self.keeps_any_value() => Value::Bool(value),
+            _ => self.report_wrong_type("bool"),
         })
     }
 
@@ -389,8 +389,8 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
             Shape::Time => self.scalar(scalar::time(text)),
             Shape::MicroTime => self.scalar(scalar::micro_time(text)),
             Shape::Bytes => self.scalar(scalar::bytes(text)),
-            _ if self.keeps() => Value::from(text),
-            _ => self.misfit("string"),
+            _ if self.keeps_any_value() => Value::from(text),
+            _ => self.report_wrong_type("string"),
         })
     }
 
@@ -398,44 +398,44 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
         match self.shape {
             Shape::List(element) => {
                 let go = self.go.and_then(|go| go.strip_prefix("[]"));
-                list(self.cx, element, go, seq)
+                decode_list(self.cx, element, go, seq)
             }
-            Shape::Json(JsonKind::Free) => list(self.cx, &FREE, None, seq),
+            Shape::Json(JsonKind::Free) => decode_list(self.cx, &FREE, None, seq),
             Shape::Json(_) => any_seq(seq),
             Shape::SchemaOrArray(id) => {
-                schema_or(self.cx, |cx| list(cx, &Shape::Ref(*id), None, seq))
+                schema_or(self.cx, |cx| decode_list(cx, &Shape::Ref(*id), None, seq))
             }
-            Shape::SchemaOrStrings(_) => list(self.cx, &Shape::String, None, seq),
-            _ if self.keeps() => list(self.cx, &FREE, None, seq),
+            Shape::SchemaOrStrings(_) => decode_list(self.cx, &Shape::String, None, seq),
+            _ if self.keeps_any_value() => decode_list(self.cx, &FREE, None, seq),
             _ => {
                 while seq.next_element::<IgnoredAny>()?.is_some() {}
-                Ok(self.misfit("array"))
+                Ok(self.report_wrong_type("array"))
             }
         }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         match self.shape {
-            Shape::Ref(id) => object(self.cx, *id, map),
+            Shape::Ref(id) => decode_object(self.cx, *id, map),
             Shape::Map(element) => {
                 let go = self.go.and_then(|go| go.strip_prefix("map[")?.split_once(']'));
-                string_map(self.cx, element, go.map(|(_, value)| value), map)
+                decode_string_map(self.cx, element, go.map(|(_, value)| value), map)
             }
-            Shape::Json(JsonKind::Free) => string_map(self.cx, &FREE, None, map),
+            Shape::Json(JsonKind::Free) => decode_string_map(self.cx, &FREE, None, map),
             Shape::Json(_) => any_map(map),
             Shape::SchemaOrArray(id) | Shape::SchemaOrBool(id) | Shape::SchemaOrStrings(id) => {
-                schema_or(self.cx, |cx| object(cx, *id, map))
+                schema_or(self.cx, |cx| decode_object(cx, *id, map))
             }
-            _ if self.keeps() => string_map(self.cx, &FREE, None, map),
+            _ if self.keeps_any_value() => decode_string_map(self.cx, &FREE, None, map),
             _ => {
                 while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
-                Ok(self.misfit("object"))
+                Ok(self.report_wrong_type("object"))
             }
         }
     }
 }
 
-fn list<'de, A: SeqAccess<'de>>(
+fn decode_list<'de, A: SeqAccess<'de>>(
     cx: &mut Cx<'_>,
     shape: &Shape,
     go: Option<&str>,
@@ -453,7 +453,7 @@ fn list<'de, A: SeqAccess<'de>>(
     }
 }
 
-fn string_map<'de, A: MapAccess<'de>>(
+fn decode_string_map<'de, A: MapAccess<'de>>(
     cx: &mut Cx<'_>,
     shape: &Shape,
     go: Option<&str>,
@@ -486,7 +486,7 @@ fn filled(item: Value, shape: &Shape) -> Value {
     }
 }
 
-fn object<'de, A: MapAccess<'de>>(
+fn decode_object<'de, A: MapAccess<'de>>(
     cx: &mut Cx<'_>,
     id: TypeId,
     mut map: A,

@@ -13,7 +13,7 @@ pub(crate) fn validate(schema: &Value, value: &Value, path: &str, out: &mut Vec<
     match value {
         Value::Object(entries) => {
             if schema["x-kubernetes-embedded-resource"] == true {
-                resource(value, path, out);
+                validate_resource(value, path, out);
             }
 
             for (name, value) in entries {
@@ -35,7 +35,7 @@ pub(crate) fn validate(schema: &Value, value: &Value, path: &str, out: &mut Vec<
     }
 }
 
-fn resource(value: &Value, path: &str, out: &mut Vec<Cause>) {
+fn validate_resource(value: &Value, path: &str, out: &mut Vec<Cause>) {
     for name in ["apiVersion", "kind"] {
         let field = format!("{path}.{name}");
         let text = value[name].as_str();
@@ -51,7 +51,7 @@ fn resource(value: &Value, path: &str, out: &mut Vec<Cause>) {
         }
     }
 
-    metadata(&value["metadata"], &format!("{path}.metadata"), out);
+    validate_metadata(&value["metadata"], &format!("{path}.metadata"), out);
 }
 
 fn check_kind(kind: &str) -> Result<(), String> {
@@ -68,7 +68,7 @@ fn check_version(version: &str) -> Result<(), String> {
 
 type Rule = fn(&str) -> names::Verdict;
 
-fn metadata(metadata: &Value, path: &str, out: &mut Vec<Cause>) {
+fn validate_metadata(metadata: &Value, path: &str, out: &mut Vec<Cause>) {
     let mut check = |field: String, text: &str, rule: Rule| {
         if let Err(problem) = rule(text) {
             out.push(Cause::invalid(field, &text.into(), &problem));

@@ -30,7 +30,7 @@ impl Schema {
         let def = self.get(id);
         entries.retain(|name, value| {
             let Some(field) = def.field(name) else { return def.open };
-            let Some(normalized) = self.written(stage, field, Some(value.take())) else {
+            let Some(normalized) = self.normalize_field(stage, field, Some(value.take())) else {
                 return false;
             };
             *value = normalized;
@@ -39,7 +39,7 @@ impl Schema {
 
         for field in def.fields.iter().filter(|field| !is_optional(field)) {
             if !entries.contains_key(&field.name)
-                && let Some(value) = self.written(Stage::Normalized, field, None)
+                && let Some(value) = self.normalize_field(Stage::Normalized, field, None)
             {
                 entries.insert(field.key(), value);
             }
@@ -48,7 +48,7 @@ impl Schema {
     }
 
     /// The value to serialize for a field, if any.
-    fn written(&self, stage: Stage, field: &Field, value: Option<Value>) -> Option<Value> {
+    fn normalize_field(&self, stage: Stage, field: &Field, value: Option<Value>) -> Option<Value> {
         if field.presence == Presence::Given && value.as_ref().is_none_or(Value::is_null) {
             return value;
         }

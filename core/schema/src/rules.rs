@@ -31,13 +31,13 @@ enum Rule {
 #[derive(Clone, Debug)]
 struct Assign {
     target: Path,
-    how: How,
+    operation: Operation,
     conditions: Vec<Condition>,
     zero: Zero,
 }
 
 #[derive(Clone, Debug)]
-enum How {
+enum Operation {
     Set(Source),
     Force(Source),
     Fill(Path),
@@ -112,7 +112,7 @@ impl Rules {
             }
         }
 
-        let reach = reach(schema, &by_type);
+        let reach = types_reaching_defaults(schema, &by_type);
         Rules { by_type, reach }
     }
 
@@ -148,7 +148,7 @@ impl Rules {
     }
 }
 
-fn reach(schema: &Schema, by_type: &BTreeMap<TypeId, Vec<Rule>>) -> Vec<bool> {
+fn types_reaching_defaults(schema: &Schema, by_type: &BTreeMap<TypeId, Vec<Rule>>) -> Vec<bool> {
     let mut reach: Vec<bool> = schema.type_ids().map(|id| by_type.contains_key(&id)).collect();
     loop {
         let mut changed = false;
@@ -226,7 +226,7 @@ fn parse_rule(line: &'static str, schema: &Schema, id: TypeId) -> Rule {
     let target = parse_path(target);
     let zero = if if_absent { Zero::IsValue } else { schema.zero_at(id, &target) };
     let conditions = conditions.map(parse_condition).collect();
-    Rule::Assign(Assign { target, how: operation, conditions, zero })
+    Rule::Assign(Assign { target, operation, conditions, zero })
 }
 
 fn parse_source(text: &'static str) -> Source {
@@ -316,7 +316,7 @@ impl Assign {
     }
 
     fn source(&self, root: &Map, element: &Map) -> Option<Value> {
-        match &self.how {
+        match &self.operation {
             How::Set(Source::Json(value)) | How::Force(Source::Json(value)) => Some(value.clone()),
             How::Set(Source::Copy(path)) | How::Force(Source::Copy(path)) | How::Fill(path) => {
                 path.get(root, element).cloned()
@@ -329,7 +329,7 @@ impl Assign {
         let Some(source) = source else { return };
         let Some((parent, key)) = parent(steps, object) else { return };
 
-        match (&self.how, source) {
+        match (&self.operation, source) {
             (How::Delete, _) => {
                 parent.remove(key);
             }

@@ -151,7 +151,7 @@ impl<'s> Merger<'s> {
         }
 
         let original_length = old.len();
-        let (old, new) = list_directives(old, new, meta.merge_key)?;
+        let (old, new) = apply_list_directives(old, new, meta.merge_key)?;
         let remaining = old.clone();
         let merged = self.merge_elements(old, &new, meta)?;
 
@@ -316,7 +316,7 @@ fn unknown_directive(directive: &Value, patch: Object) -> PatchError {
 
 /// Applies `$patch` directives in a list's elements: deletes matching elements, or replaces the
 /// list.
-fn list_directives(
+fn apply_list_directives(
     mut old: Vec<Value>,
     new: Vec<Value>,
     merge_key: &str,

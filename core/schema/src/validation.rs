@@ -95,7 +95,7 @@ impl Validator {
     fn patterns(&self) -> &BTreeMap<String, Once<Option<Regex>>> {
         self.patterns.call_once(|| {
             let mut patterns = BTreeMap::new();
-            collect(self.schema(), &mut patterns);
+            collect_patterns(self.schema(), &mut patterns);
             patterns
         })
     }
@@ -157,7 +157,7 @@ impl Validator {
         let mut causes = self.validate_value(schema, place).causes;
         let repeats = |value| {
             let mut out = Vec::new();
-            repeated(schema, value, "", &mut out);
+            report_duplicates(schema, value, "", &mut out);
             out
         };
         if place.old.is_none_or(|old| repeats(old).is_empty()) {
@@ -443,7 +443,7 @@ fn has_unknown(schema: &Value, value: &Value, keeps: bool) -> bool {
 }
 
 /// Collects the patterns of a schema and of its nested schemas.
-fn collect(schema: &Value, patterns: &mut BTreeMap<String, Once<Option<Regex>>>) {
+fn collect_patterns(schema: &Value, patterns: &mut BTreeMap<String, Once<Option<Regex>>>) {
     let format = schema.get("format").and_then(Value::as_str).and_then(format_of);
     let of_format = match format {
         Some(Format::Pattern(pattern)) => Some(pattern),
@@ -455,8 +455,10 @@ fn collect(schema: &Value, patterns: &mut BTreeMap<String, Once<Option<Regex>>>)
     }
 
     match schema {
-        Value::Object(entries) => entries.values().for_each(|inner| collect(inner, patterns)),
-        Value::Array(items) => items.iter().for_each(|inner| collect(inner, patterns)),
+        Value::Object(entries) => {
+            entries.values().for_each(|inner| collect_patterns(inner, patterns))
+        }
+        Value::Array(items) => items.iter().for_each(|inner| collect_patterns(inner, patterns)),
         _ => {}
     }
 }
@@ -538,7 +540,7 @@ pub(crate) fn entries_by_key(schema: &Value, list: &Value) -> BTreeMap<String, u
 }
 
 /// Reports duplicate entries in lists of type `set` and `map`.
-fn repeated(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
+fn report_duplicates(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
     match value {
         Value::Array(items) => {
             let identity = |item: &Value| match schema["x-kubernetes-list-type"].as_str() {
@@ -559,7 +561,7 @@ fn repeated(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
             }
 
             for (index, item) in items.iter().enumerate() {
-                repeated(&schema["items"], item, &format!("{path}[{index}]"), out);
+                report_duplicates(&schema["items"], item, &format!("{path}[{index}]"), out);
             }
         }
         Value::Object(entries) => {
@@ -567,7 +569,7 @@ fn repeated(schema: &Value, value: &Value, path: &str, out: &mut Vec<Cause>) {
                 let inner =
                     schema["properties"].get(name).unwrap_or(&schema["additionalProperties"]);
                 if inner.is_object() {
-                    repeated(inner, value, &format!("{path}.{name}"), out);
+                    report_duplicates(inner, value, &format!("{path}.{name}"), out);
                 }
             }
         }

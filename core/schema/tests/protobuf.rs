@@ -18,23 +18,23 @@ fn there_and_back(id: TypeId, tree: &Value) -> Value {
 
 /// Normalizes what protobuf cannot represent: empty lists and maps, `kind` and `apiVersion`.
 fn blurred(id: TypeId, mut tree: Value) -> Value {
-    lose(&Shape::Ref(id), &mut tree);
+    remove_unencodable(&Shape::Ref(id), &mut tree);
     blur(&mut tree);
     tree
 }
 
-fn lose(shape: &Shape, tree: &mut Value) {
+fn remove_unencodable(shape: &Shape, tree: &mut Value) {
     match (shape, tree) {
         (Shape::Ref(id), Value::Object(entries)) => {
             let def = SCHEMA.get(*id);
             entries.retain(|key, _| def.field(key).unwrap().proto[0] != 0);
             for (key, value) in entries {
-                lose(&def.field(key).unwrap().shape, value);
+                remove_unencodable(&def.field(key).unwrap().shape, value);
             }
         }
         (Shape::Map(_), tree) if tree.as_object().is_some_and(Map::is_empty) => *tree = Value::Null,
         (Shape::List(element), Value::Array(items)) => {
-            items.iter_mut().for_each(|item| lose(element, item));
+            items.iter_mut().for_each(|item| remove_unencodable(element, item));
         }
         _ => {}
     }

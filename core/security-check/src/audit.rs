@@ -102,7 +102,7 @@ fn policy(server: &Server) -> Readable<Outcome> {
     let mut gaps = BTreeSet::new();
     for request @ (verb, _, resource) in SENSITIVE.into_iter().chain(IMPORTANT) {
         for user in &users {
-            let gap = match logged(policy, user, request) {
+            let gap = match logged_level(policy, user, request) {
                 Level::None => "is not logged",
                 Level::Metadata => continue,
                 _ if SENSITIVE.contains(&request) => "is logged with its body",
@@ -119,7 +119,11 @@ fn policy(server: &Server) -> Readable<Outcome> {
 }
 
 /// `None`, `Metadata`, or `Request` for any level with a body.
-fn logged(policy: &Arc<Policy>, user: &User, (verb, group, resource): (&str, &str, &str)) -> Level {
+fn logged_level(
+    policy: &Arc<Policy>,
+    user: &User,
+    (verb, group, resource): (&str, &str, &str),
+) -> Level {
     let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
     let namespace = if resource == "tokenreviews" { "" } else { "default" };
 

@@ -11,9 +11,9 @@ use crate::part::Part;
 
 const HIGHEST: i64 = 1_000_000_000;
 
-pub(crate) fn role(tree: &Value, namespaced: bool, out: &mut Vec<Cause>) {
+pub(crate) fn validate_role(tree: &Value, namespaced: bool, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
-    root.get("rules").items().for_each(|rule| policy_rule(&rule, namespaced, out));
+    root.get("rules").items().for_each(|rule| validate_policy_rule(&rule, namespaced, out));
 
     let aggregation = root.get("aggregationRule");
     let selectors = aggregation.get("clusterRoleSelectors");
@@ -31,7 +31,7 @@ pub(crate) fn role(tree: &Value, namespaced: bool, out: &mut Vec<Cause>) {
     }
 }
 
-fn policy_rule(rule: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
+fn validate_policy_rule(rule: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
     let [verbs, urls, groups, resources] =
         ["verbs", "nonResourceURLs", "apiGroups", "resources"].map(|name| rule.get(name));
     if verbs.is_empty() {
@@ -57,7 +57,12 @@ fn policy_rule(rule: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn binding(tree: &Value, live: Option<&Value>, namespaced: bool, out: &mut Vec<Cause>) {
+pub(crate) fn validate_binding(
+    tree: &Value,
+    live: Option<&Value>,
+    namespaced: bool,
+    out: &mut Vec<Cause>,
+) {
     let root = Part::root(tree);
     let role = root.get("roleRef");
     let kinds: &[&str] = if namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
@@ -67,28 +72,28 @@ pub(crate) fn binding(tree: &Value, live: Option<&Value>, namespaced: bool, out:
     if !kinds.contains(&role.get("kind").text()) {
         role.get("kind").not_supported(kinds, out);
     }
-    role.get("name").must_follow(names::path_segment, out);
+    role.get("name").require_valid(names::path_segment, out);
 
-    root.get("subjects").items().for_each(|entry| subject(&entry, namespaced, out));
+    root.get("subjects").items().for_each(|entry| validate_subject(&entry, namespaced, out));
     if live.is_some_and(|live| live["roleRef"] != *role.value) {
         let shown = role.go_struct(&[("APIGroup", "apiGroup"), ("Kind", "kind"), ("Name", "name")]);
         role.invalid_struct(&shown, "cannot change roleRef", out);
     }
 }
 
-fn subject(subject: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
+fn validate_subject(subject: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
     let [name, group, namespace] =
         ["name", "apiGroup", "namespace"].map(|field| subject.get(field));
-    name.must_be(out);
+    name.require(out);
 
     match subject.get("kind").text() {
         "ServiceAccount" => {
-            name.if_set_follows(names::dns1123_subdomain, out);
+            name.validate_unless_empty(names::dns1123_subdomain, out);
             if !group.is_empty() {
                 group.not_supported(&[""], out);
             }
             if !namespaced {
-                namespace.must_be(out);
+                namespace.require(out);
             }
         }
         "User" | "Group" if group.text() == GROUP => {}
@@ -97,7 +102,7 @@ fn subject(subject: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn priority_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_priority_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let value = root.get("value");
     let policy = root.get("preemptionPolicy");

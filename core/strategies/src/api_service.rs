@@ -38,8 +38,8 @@ pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
     if group.is_empty() && version.text() != "v1" {
         group.required("only v1 may have an empty group and it better be legacy kube", out);
     }
-    group.if_set_follows(names::dns1123_subdomain, out);
-    version.follows(names::dns1035_label, out);
+    group.validate_unless_empty(names::dns1123_subdomain, out);
+    version.validate_with(names::dns1035_label, out);
 
     for (field, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
         let priority = spec.get(field);
@@ -67,8 +67,8 @@ pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
         return;
     }
 
-    service.get("namespace").must_be(out);
-    service.get("name").must_be(out);
+    service.get("namespace").require(out);
+    service.get("name").require(out);
     let port = service.get("port");
     if port.int().is_some_and(|port| !(1..=65_535).contains(&port)) {
         port.invalid("port is not valid: must be between 1 and 65535, inclusive", out);

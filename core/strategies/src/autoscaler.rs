@@ -45,14 +45,14 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     }
 
     let target = spec.get("scaleTargetRef");
-    reference(&target, out);
+    validate_reference(&target, out);
     if !live.is_some_and(|live| has_same_target_type(live, tree)) {
         let in_core = target.get("kind").text() == "ReplicationController";
-        version(&target.get("apiVersion"), in_core, out);
+        validate_version(&target.get("apiVersion"), in_core, out);
     }
 
     let metrics = spec.get("metrics");
-    metrics.items().for_each(|entry| metric(&entry, out));
+    metrics.items().for_each(|entry| validate_metric(&entry, out));
     let scales_from_zero =
         |entry: Part<'_>| ["Object", "External"].contains(&entry.get("type").text());
     if min.int() == Some(0) && !metrics.items().any(scales_from_zero) {
@@ -62,7 +62,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     }
 
     for direction in ["scaleUp", "scaleDown"] {
-        rules(&spec.get("behavior").get(direction), out);
+        validate_scaling_rules(&spec.get("behavior").get(direction), out);
     }
 }
 
@@ -73,13 +73,13 @@ fn has_same_target_type(old: &Value, new: &Value) -> bool {
 }
 
 /// Validates a CrossVersionObjectReference, except for its version.
-fn reference(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_reference(part: &Part<'_>, out: &mut Vec<Cause>) {
     for field in ["kind", "name"] {
-        part.get(field).must_follow(names::path_segment, out);
+        part.get(field).require_valid(names::path_segment, out);
     }
 }
 
-fn version(part: &Part<'_>, may_be_core: bool, out: &mut Vec<Cause>) {
+fn validate_version(part: &Part<'_>, may_be_core: bool, out: &mut Vec<Cause>) {
     match part.text().split('/').count() {
         count @ (1 | 2) if !may_be_core && (count == 1 || part.text().starts_with('/')) => {
             part.invalid("apiVersion must specify API group", out)
@@ -92,7 +92,7 @@ fn version(part: &Part<'_>, may_be_core: bool, out: &mut Vec<Cause>) {
     }
 }
 
-fn metric(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_metric(part: &Part<'_>, out: &mut Vec<Cause>) {
     let kind = part.get("type");
     let field = SOURCES.iter().find(|(name, _)| *name == kind.text()).map(|(_, field)| *field);
     if kind.is_empty() {
@@ -126,11 +126,11 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
         ["value", "averageValue", "averageUtilization"].map(|name| target.get(name));
 
     if field == "object" {
-        reference(&source.get("describedObject"), out);
-        version(&source.get("describedObject").get("apiVersion"), true, out);
+        validate_reference(&source.get("describedObject"), out);
+        validate_version(&source.get("describedObject").get("apiVersion"), true, out);
     }
     if field == "containerResource" {
-        source.get("container").must_follow(names::dns1123_label, out);
+        source.get("container").require_valid(names::dns1123_label, out);
     }
 
     if ["resource", "containerResource"].contains(&field) {
@@ -138,13 +138,13 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
         if name.is_empty() {
             name.required("must specify a resource name", out);
         } else if field == "containerResource" {
-            formats::resource_name(&name, name.text(), out);
+            formats::validate_resource_name(&name, name.text(), out);
         }
     } else {
         let name = source.get("metric").get("name");
         match name.is_empty() {
             true => name.required("must specify a metric name", out),
-            false => name.follows(names::path_segment, out),
+            false => name.validate_with(names::path_segment, out),
         }
     }
 
@@ -202,7 +202,7 @@ fn check_target(target: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates HPAScalingRules.
-fn rules(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_scaling_rules(part: &Part<'_>, out: &mut Vec<Cause>) {
     if !part.is_set() {
         return;
     }

@@ -14,7 +14,7 @@ use knarr_json_core::{Map, Value};
 
 use crate::formats;
 use crate::part::Part;
-use crate::workload::pod_template;
+use crate::workload::validate_pod_template;
 
 /// The warning for deleting a Job without a propagation policy.
 pub(crate) const ORPHANS_PODS: &str = "child pods are preserved by default when jobs are deleted; \
@@ -48,7 +48,7 @@ pub(crate) fn prepare_create(tree: &mut Value) {
     }
 }
 
-pub(crate) fn job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
 
@@ -57,8 +57,8 @@ pub(crate) fn job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         let labels = &live["spec"]["template"]["metadata"]["labels"];
         [JOB_UID[0], JOB_NAME[0]].iter().all(|key| labels[key].is_string())
     };
-    generated_selector(&root, live.is_none_or(had_prefixed_labels), out);
-    selecting_spec(&spec, out);
+    validate_generated_selector(&root, live.is_none_or(had_prefixed_labels), out);
+    validate_selecting_spec(&spec, out);
 
     let name = root.get("metadata").get("name");
     let completions = spec.get("completions").int();
@@ -74,13 +74,13 @@ pub(crate) fn job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 
     if let Some(live) = live {
         // Upstream reports spec errors twice.
-        selecting_spec(&spec, out);
-        updated(&spec, live, out);
+        validate_selecting_spec(&spec, out);
+        validate_job_update(&spec, live, out);
     }
 }
 
 /// Checks that the generated selector and labels are unchanged.
-fn generated_selector(root: &Part<'_>, prefixed: bool, out: &mut Vec<Cause>) {
+fn validate_generated_selector(root: &Part<'_>, prefixed: bool, out: &mut Vec<Cause>) {
     let spec = root.get("spec");
     let metadata = root.get("metadata");
     let selector = spec.get("selector");
@@ -111,8 +111,8 @@ fn generated_selector(root: &Part<'_>, prefixed: bool, out: &mut Vec<Cause>) {
 }
 
 /// Validates a Job's spec, and that its selector matches its template.
-fn selecting_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    job_spec(spec, out);
+fn validate_selecting_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_job_spec(spec, out);
     let labels = spec.get("template").get("metadata").get("labels");
     let selector = spec.get("selector");
     match selector.is_set() {
@@ -137,7 +137,7 @@ fn is_at_rest(job: &Value) -> bool {
 
 /// Checks immutable fields. The template's scheduling fields and resources may change while the Job
 /// has no Pods.
-fn updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
+fn validate_job_update(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     let live = &job["spec"];
     let completions = spec.get("completions");
     let parallelism = spec.get("parallelism");
@@ -148,7 +148,7 @@ fn updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     }
 
     spec.get("selector").immutable(&live["selector"], out);
-    template_updated(spec, job, out);
+    validate_template_update(spec, job, out);
     for field in
         ["completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy"]
     {
@@ -156,7 +156,7 @@ fn updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-fn template_updated(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
+fn validate_template_update(spec: &Part<'_>, job: &Value, out: &mut Vec<Cause>) {
     let template = spec.get("template");
     if !is_at_rest(job) {
         return template.immutable(&job["spec"]["template"], out);
@@ -203,7 +203,7 @@ fn copy_container_resources(from: &Part<'_>, to: &mut Value) {
     }
 }
 
-fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     for field in [
         "parallelism",
         "completions",
@@ -224,15 +224,15 @@ fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
 
     let managed_by = spec.get("managedBy");
     if managed_by.is_set() {
-        formats::domain_prefixed_path(&managed_by, out);
+        formats::validate_domain_prefixed_path(&managed_by, out);
         if managed_by.text().len() > MAX_MANAGED_BY {
             managed_by.too_long(MAX_MANAGED_BY, out);
         }
     }
 
-    completion_mode(spec, out);
-    failure_policy(spec, out);
-    success_policy(spec, out);
+    validate_completion_mode(spec, out);
+    validate_failure_policy(spec, out);
+    validate_success_policy(spec, out);
 
     let replacement = spec.get("podReplacementPolicy");
     if replacement.is_set() {
@@ -242,7 +242,7 @@ fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 
     let template = spec.get("template");
-    pod_template(&template, out);
+    validate_pod_template(&template, out);
     let restart = template.get("spec").get("restartPolicy");
     match restart.text() {
         "Never" => {}
@@ -256,10 +256,10 @@ fn job_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn completion_mode(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_completion_mode(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let mode = spec.get("completionMode");
     match mode.text() {
-        "Indexed" => indexed(spec, out),
+        "Indexed" => validate_indexed(spec, out),
         word if word == "NonIndexed" || !mode.is_set() => {
             for field in ["backoffLimitPerIndex", "maxFailedIndexes"] {
                 if spec.get(field).is_set() {
@@ -271,7 +271,7 @@ fn completion_mode(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn indexed(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_indexed(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let completions = spec.get("completions");
     let parallelism = spec.get("parallelism");
     let failed = spec.get("maxFailedIndexes");
@@ -305,7 +305,7 @@ fn at_most(field: &Part<'_>, limit: i64, when: &str, out: &mut Vec<Cause>) {
     }
 }
 
-fn success_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_success_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let policy = spec.get("successPolicy");
     let rules = policy.get("rules");
     if !policy.is_set() {
@@ -324,19 +324,19 @@ fn success_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
         let detail = "at least one rules must be specified when the successPolicy is specified";
         rules.required(detail, out);
     }
-    max_items(&rules, MAX_RULES, out);
+    validate_max_items(&rules, MAX_RULES, out);
     let completions = spec.get("completions").int().unwrap_or(0);
-    rules.items().for_each(|rule| success_rule(&rule, completions, out));
+    rules.items().for_each(|rule| validate_success_rule(&rule, completions, out));
 }
 
-fn max_items(list: &Part<'_>, most: usize, out: &mut Vec<Cause>) {
+fn validate_max_items(list: &Part<'_>, most: usize, out: &mut Vec<Cause>) {
     let count = list.items().count();
     if count > most {
         list.too_many(count, most, out);
     }
 }
 
-fn success_rule(rule: &Part<'_>, completions: i64, out: &mut Vec<Cause>) {
+fn validate_success_rule(rule: &Part<'_>, completions: i64, out: &mut Vec<Cause>) {
     let count = rule.get("succeededCount");
     let indexes = rule.get("succeededIndexes");
     if !count.is_set() && !indexes.is_set() {
@@ -407,19 +407,19 @@ pub(crate) fn index_interval(interval: &str, completions: i64) -> Result<(i64, i
     }
 }
 
-fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let pod = spec.get("template").get("spec");
     let names = ["containers", "initContainers"].map(|list| {
         pod.get(list).items().map(|container| container.get("name").text()).collect::<Vec<_>>()
     });
     let names = names.concat();
 
-    max_items(&spec.get("podFailurePolicy").get("rules"), MAX_RULES, out);
+    validate_max_items(&spec.get("podFailurePolicy").get("rules"), MAX_RULES, out);
     for rule in spec.get("podFailurePolicy").get("rules").items() {
         let action = rule.get("action");
         let actions = ["Count", "FailIndex", "FailJob", "Ignore"];
         match action.text() {
-            "" => valid_value(&action, &actions, out),
+            "" => validate_enum_value(&action, &actions, out),
             "FailIndex" if !spec.get("backoffLimitPerIndex").is_set() => {
                 action.invalid("requires the backoffLimitPerIndex to be set", out);
             }
@@ -430,12 +430,12 @@ fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
         let codes = rule.get("onExitCodes");
         let conditions = rule.get("onPodConditions");
         if codes.is_set() {
-            exit_codes(&codes, &names, out);
+            validate_exit_codes(&codes, &names, out);
         }
-        max_items(&conditions, MAX_RULES, out);
+        validate_max_items(&conditions, MAX_RULES, out);
         for condition in conditions.items() {
-            condition.get("type").follows(names::qualified_name, out);
-            valid_value(&condition.get("status"), &["False", "True", "Unknown"], out);
+            condition.get("type").validate_with(names::qualified_name, out);
+            validate_enum_value(&condition.get("status"), &["False", "True", "Unknown"], out);
         }
 
         match (codes.is_set(), conditions.is_empty()) {
@@ -453,7 +453,7 @@ fn failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Requires one of `allowed`; the error for an empty value lists them.
-fn valid_value(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>) {
+fn validate_enum_value(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>) {
     match part.is_empty() {
         true => {
             let words: Vec<String> = allowed.iter().map(|word| format!("{word:?}")).collect();
@@ -463,12 +463,12 @@ fn valid_value(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>) {
     }
 }
 
-fn exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
+fn validate_exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
     let operator = codes.get("operator");
     let name = codes.get("containerName");
     let values = codes.get("values");
 
-    valid_value(&operator, &["In", "NotIn"], out);
+    validate_enum_value(&operator, &["In", "NotIn"], out);
     if name.is_set() && !containers.contains(&name.text()) {
         let detail = "must be one of the container or initContainer names in the pod template";
         name.invalid(detail, out);
@@ -477,7 +477,7 @@ fn exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
     if values.is_empty() {
         values.invalid("at least one value is required", out);
     }
-    max_items(&values, MAX_EXIT_CODES, out);
+    validate_max_items(&values, MAX_EXIT_CODES, out);
     let mut seen = BTreeSet::new();
     for value in values.items() {
         if operator.text() == "In" && value.int() == Some(0) {
@@ -494,19 +494,19 @@ fn exit_codes(codes: &Part<'_>, containers: &[&str], out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn cron_job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_cron_job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
     validate_schedule(&spec, live, out);
 
     spec.get("startingDeadlineSeconds").nonnegative(out);
     if live.is_none_or(|live| &live["spec"]["timeZone"] != spec.get("timeZone").value) {
-        zone(&spec.get("timeZone"), out);
+        validate_time_zone(&spec.get("timeZone"), out);
     }
     spec.get("concurrencyPolicy").one_of(&["Allow", "Forbid", "Replace"], out);
 
     let job = spec.get("jobTemplate").get("spec");
-    job_spec(&job, out);
+    validate_job_spec(&job, out);
     let selector = job.get("selector");
     if selector.is_set() {
         selector.invalid_struct(&selector.go_selector(), "`selector` will be auto-generated", out);
@@ -525,7 +525,7 @@ pub(crate) fn cron_job(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
 
 fn validate_schedule(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     let schedule = spec.get("schedule");
-    if !schedule.must_be(out) {
+    if !schedule.require(out) {
         return;
     }
 
@@ -544,7 +544,7 @@ fn validate_schedule(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>
     }
 }
 
-fn zone(zone: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_time_zone(zone: &Part<'_>, out: &mut Vec<Cause>) {
     let name = zone.text();
     match name {
         _ if !zone.is_set() => {}

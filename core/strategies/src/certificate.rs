@@ -86,19 +86,21 @@ pub(crate) fn prepare(attributes: &Attributes<'_>, request: &mut Value, now: Tim
 pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     match attributes.old {
-        None => spec(&root.get("spec"), out),
-        Some(old) => answer(attributes.subresource, &root.get("status"), &old["status"], out),
+        None => validate_spec(&root.get("spec"), out),
+        Some(old) => {
+            validate_status(attributes.subresource, &root.get("status"), &old["status"], out)
+        }
     }
 }
 
-fn spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let [request, usages, signer, seconds] =
         ["request", "usages", "signerName", "expirationSeconds"].map(|name| spec.get(name));
     if certificate_request(request.text()).is_none() {
         request.invalid("PEM block type must be CERTIFICATE REQUEST", out);
     }
 
-    usages.must_be(out);
+    usages.require(out);
     usages.items().for_each(|usage| usage.one_of(&USAGES, out));
     let mut seen = BTreeSet::new();
     for usage in usages.items().filter(|usage| !seen.insert(usage.text())) {
@@ -107,15 +109,15 @@ fn spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
 
     match signer.text() {
         LEGACY => signer.invalid("the legacy signerName is not allowed via this API version", out),
-        _ => signer_name(&signer, out),
+        _ => validate_signer_name(&signer, out),
     }
     if seconds.int().is_some_and(|seconds| seconds < 600) {
         seconds.invalid("may not specify a duration less than 600 seconds (10 minutes)", out);
     }
 }
 
-pub(crate) fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
-    if !signer.must_be(out) {
+pub(crate) fn validate_signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
+    if !signer.require(out) {
         return;
     }
     let Some((domain, path)) =
@@ -147,7 +149,7 @@ pub(crate) fn signer_name(signer: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates conditions and certificate: each changes only through its subresource, and cannot be
 /// removed.
-fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
+fn validate_status(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
     let conditions = status.get("conditions");
     let is_approved_and_denied =
         ANSWERS.iter().all(|kind| !conditions_of_type(status.value, kind).is_empty());
@@ -159,7 +161,7 @@ fn answer(subresource: &str, status: &Part<'_>, old: &Value, out: &mut Vec<Cause
     let mut seen = BTreeSet::new();
     for condition in conditions.items() {
         let kind = condition.get("type");
-        kind.must_be(out);
+        kind.require(out);
         let must_be_true = ["Approved", "Denied", "Failed"].contains(&kind.text());
         let values: &[&str] = if must_be_true { &["True"] } else { &["False", "True", "Unknown"] };
         condition.get("status").one_of(values, out);

@@ -6,11 +6,11 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
 
-use crate::certificate::signer_name;
+use crate::certificate::validate_signer_name;
 use crate::cluster_trust_bundle;
 use crate::part::Part;
-use crate::pod_certificate_request::{MIN_SECONDS, max_seconds, user_annotations};
-use crate::volume::local_name;
+use crate::pod_certificate_request::{MIN_SECONDS, max_seconds, validate_user_annotations};
+use crate::volume::validate_local_name;
 
 const KEY_TYPES: [&str; 6] =
     ["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
@@ -24,7 +24,7 @@ pub(crate) fn validate<'v>(
     out: &mut Vec<Cause>,
 ) {
     let mut claim_path = |path: &Part<'v>, out: &mut Vec<Cause>| {
-        local_name(path, out);
+        validate_local_name(path, out);
         if !taken.insert(path.text()) {
             volume.invalid_as(&path.text().into(), "conflicting duplicate paths", out);
         }
@@ -32,14 +32,14 @@ pub(crate) fn validate<'v>(
 
     let bundle = source.get("clusterTrustBundle");
     if bundle.is_set() {
-        selection(&bundle, out);
-        bundle.get("path").must_be(out);
+        validate_selection(&bundle, out);
+        bundle.get("path").require(out);
         claim_path(&bundle.get("path"), out);
     }
 
     let certificate = source.get("podCertificate");
     if certificate.is_set() {
-        request(&certificate, out);
+        validate_request(&certificate, out);
         let paths = CERTIFICATE_PATHS.map(|name| certificate.get(name));
         paths.iter().filter(|path| !path.is_empty()).for_each(|path| claim_path(path, out));
         if paths.iter().all(Part::is_empty) {
@@ -50,7 +50,7 @@ pub(crate) fn validate<'v>(
     }
 }
 
-fn selection(bundle: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_selection(bundle: &Part<'_>, out: &mut Vec<Cause>) {
     let [name, signer, selector] = ["name", "signerName", "labelSelector"].map(|it| bundle.get(it));
     match (name.is_set(), signer.is_set()) {
         (true, true) => bundle.invalid("only one of name and signerName may be used", out),
@@ -76,18 +76,18 @@ fn selection(bundle: &Part<'_>, out: &mut Vec<Cause>) {
             if signer.is_empty() {
                 signer.required("must be a valid signer name", out);
             }
-            signer_name(&signer, out);
+            validate_signer_name(&signer, out);
             selector.label_selector(out);
         }
         (false, false) => bundle.required("either name or signerName must be specified", out),
     }
 }
 
-fn request(certificate: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_request(certificate: &Part<'_>, out: &mut Vec<Cause>) {
     let [signer, key_type, seconds] =
         ["signerName", "keyType", "maxExpirationSeconds"].map(|name| certificate.get(name));
-    signer_name(&signer, out);
-    user_annotations(&certificate.get("userAnnotations"), out);
+    validate_signer_name(&signer, out);
+    validate_user_annotations(&certificate.get("userAnnotations"), out);
     if !KEY_TYPES.contains(&key_type.text()) {
         key_type.not_supported(&KEY_TYPES, out);
     }

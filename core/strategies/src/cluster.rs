@@ -16,11 +16,11 @@ const FEATURE_RULE: &str = "must start with an UpperCamelCase segment, with subs
 separated by '/' (e.g., MyFeature or MyFeature/mySubFeature), and contain only alphanumeric \
 characters and slashes";
 
-pub(crate) fn node(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
-    super::networking::pod_ranges(&Part::root(tree).get("spec"), live, out);
+pub(crate) fn validate_node(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    super::networking::validate_pod_cidrs(&Part::root(tree).get("spec"), live, out);
     match live {
-        Some(live) => identity_stays(&Part::root(tree).get("spec"), &live["spec"], out),
-        None => reported(&Part::root(tree).get("status"), out),
+        Some(live) => validate_identity_update(&Part::root(tree).get("spec"), &live["spec"], out),
+        None => validate_reported_status(&Part::root(tree).get("status"), out),
     }
 
     let mut seen = BTreeSet::new();
@@ -28,8 +28,8 @@ pub(crate) fn node(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let taints = Part::root(tree).get("spec").get("taints").shown_at("metadata.taints".into());
     for taint in taints.items() {
         let [key, value, effect] = ["key", "value", "effect"].map(|name| taint.get(name));
-        key.follows(names::qualified_name, out);
-        value.if_set_follows(names::label_value, out);
+        key.validate_with(names::qualified_name, out);
+        value.validate_unless_empty(names::label_value, out);
         effect.one_of(&EFFECTS, out);
 
         if !seen.insert((effect.text(), key.text())) {
@@ -43,7 +43,7 @@ pub(crate) fn node(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-fn identity_stays(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_identity_update(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let provider = spec.get("providerID");
     let external = spec.get("externalID");
     if !live["providerID"].is_null() && *provider.value != live["providerID"] {
@@ -55,8 +55,8 @@ fn identity_stays(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn node_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
-    reported(status, out);
+pub(crate) fn validate_node_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    validate_reported_status(status, out);
     let mut seen = BTreeSet::new();
     for address in status.get("addresses").items() {
         let shown = address.go_struct(&[("Type", "type"), ("Address", "address")]);
@@ -67,7 +67,7 @@ pub(crate) fn node_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
 }
 
 /// Validates the parts of a Node's status that are also checked on create.
-fn reported(status: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_reported_status(status: &Part<'_>, out: &mut Vec<Cause>) {
     for list in ["capacity", "allocatable"].map(|name| status.get(name)) {
         for (name, amount) in list.entries() {
             let Some(number) = formats::quantity(amount.value) else { continue };
@@ -90,7 +90,7 @@ fn reported(status: &Part<'_>, out: &mut Vec<Cause>) {
             }
             _ => {}
         }
-        feature.follows(feature_name, out);
+        feature.validate_with(feature_name, out);
     }
 }
 

@@ -9,7 +9,7 @@ use knarr_api_core::{Cause, names, pem};
 use knarr_json_core::Value;
 use knarr_x509_core::x509::Certificate;
 
-use crate::certificate::signer_name;
+use crate::certificate::validate_signer_name;
 use crate::part::Part;
 
 const MAX_BYTES: usize = 1 << 20;
@@ -30,7 +30,7 @@ pub(crate) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
     }
 
     if !signer.is_empty() {
-        signer_name(&signer, out);
+        validate_signer_name(&signer, out);
     }
     if bundle.text().len() > MAX_BYTES {
         bundle.too_long(MAX_BYTES, out);

@@ -12,9 +12,9 @@ use crate::part::Part;
 const MAX_BYTES: usize = 1 << 20;
 const IMMUTABLE: &str = "field is immutable when `immutable` is set";
 
-pub(crate) fn config_map(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_config_map(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
-    frozen(&root, live, &["data", "binaryData"], out);
+    validate_immutable_data(&root, live, &["data", "binaryData"], out);
 
     let data = root.get("data");
     let binary = root.get("binaryData");
@@ -37,12 +37,12 @@ pub(crate) fn config_map(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
     }
 }
 
-pub(crate) fn secret(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_secret(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     if let Some(live) = live {
         root.get("type").immutable(&live["type"], out);
     }
-    frozen(&root, live, &["data"], out);
+    validate_immutable_data(&root, live, &["data"], out);
 
     let data = root.get("data");
     let mut size = 0;
@@ -54,11 +54,11 @@ pub(crate) fn secret(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         data.too_long(MAX_BYTES, out);
     }
 
-    secret_type(&root, &data, out);
+    validate_secret_type(&root, &data, out);
 }
 
 /// Requires the keys of a Secret's type.
-fn secret_type(root: &Part<'_>, data: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_secret_type(root: &Part<'_>, data: &Part<'_>, out: &mut Vec<Cause>) {
     let has = |key: &str| data.key(key).is_set();
     let mut require = |keys: &[&str]| {
         let missing = keys.iter().filter(|key| !has(key));
@@ -73,8 +73,10 @@ fn secret_type(root: &Part<'_>, data: &Part<'_>, out: &mut Vec<Cause>) {
                 name.required("", out);
             }
         }
-        "kubernetes.io/dockercfg" => docker(&data.key(".dockercfg"), out),
-        "kubernetes.io/dockerconfigjson" => docker(&data.key(".dockerconfigjson"), out),
+        "kubernetes.io/dockercfg" => validate_docker_config(&data.key(".dockercfg"), out),
+        "kubernetes.io/dockerconfigjson" => {
+            validate_docker_config(&data.key(".dockerconfigjson"), out)
+        }
         "kubernetes.io/basic-auth" if !has("username") && !has("password") => {
             require(&["username", "password"]);
         }
@@ -87,7 +89,7 @@ fn secret_type(root: &Part<'_>, data: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Registry credentials must be a JSON object.
-fn docker(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_docker_config(part: &Part<'_>, out: &mut Vec<Cause>) {
     use base64::Engine;
     if !part.is_set() {
         return part.required("", out);
@@ -108,7 +110,12 @@ fn docker(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Rejects changes to an immutable object.
-fn frozen(root: &Part<'_>, live: Option<&Value>, fields: &[&str], out: &mut Vec<Cause>) {
+fn validate_immutable_data(
+    root: &Part<'_>,
+    live: Option<&Value>,
+    fields: &[&str],
+    out: &mut Vec<Cause>,
+) {
     let Some(live) = live.filter(|live| live["immutable"] == true) else { return };
     if root.get("immutable").value != true {
         root.get("immutable").forbidden(IMMUTABLE, out);

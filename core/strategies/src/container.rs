@@ -11,7 +11,7 @@ use knarr_json_core::Value;
 use crate::formats;
 use crate::part::Part;
 use crate::security::{self, Users};
-use crate::volume::{Volumes, resource_ref};
+use crate::volume::{Volumes, validate_resource_ref};
 
 const MORE_THAN_ONE: &str = "may not have more than one field specified at a time";
 const MAX_RULES: usize = 20;
@@ -19,26 +19,31 @@ const MAX_EXIT_CODES: usize = 255;
 const ONLY_ALWAYS: &str = "may not be set for init containers without restartPolicy=Always";
 
 /// Validates the fields of any container. `volumes` are the Pod's valid volumes.
-pub(crate) fn common(part: &Part<'_>, volumes: &Volumes<'_>, users: Users, out: &mut Vec<Cause>) {
-    part.get("name").must_follow(names::dns1123_label, out);
-    part.get("image").must_be(out);
+pub(crate) fn validate_common(
+    part: &Part<'_>,
+    volumes: &Volumes<'_>,
+    users: Users,
+    out: &mut Vec<Cause>,
+) {
+    part.get("name").require_valid(names::dns1123_label, out);
+    part.get("image").require(out);
     part.get("terminationMessagePolicy").one_of(&["File", "FallbackToLogsOnError"], out);
-    ports(&part.get("ports"), out);
-    part.get("env").items().for_each(|variable| env(&variable, out));
-    env_from(&part.get("envFrom"), out);
-    mounts(part, volumes, out);
-    devices(part, volumes, out);
+    validate_ports(&part.get("ports"), out);
+    part.get("env").items().for_each(|variable| validate_env(&variable, out));
+    validate_env_from(&part.get("envFrom"), out);
+    validate_mounts(part, volumes, out);
+    validate_devices(part, volumes, out);
     part.get("imagePullPolicy").one_of(&["Always", "IfNotPresent", "Never"], out);
-    resources(&part.get("resources"), out);
-    security::container(&part.get("securityContext"), users, out);
+    validate_resources(&part.get("resources"), out);
+    security::validate_container(&part.get("securityContext"), users, out);
 }
 
 /// Validates the hooks and probes of a long-running container.
-pub(crate) fn lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
     let hooks = part.get("lifecycle");
     for hook in ["postStart", "preStop"].map(|name| hooks.get(name)) {
         if hook.is_set() {
-            handler(&hook, out);
+            validate_handler(&hook, out);
         }
     }
 
@@ -47,7 +52,7 @@ pub(crate) fn lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
         if !checked.is_set() {
             continue;
         }
-        probe(&checked, out);
+        validate_probe(&checked, out);
 
         let grace = checked.get("terminationGracePeriodSeconds");
         if name == "readinessProbe" && grace.is_set() {
@@ -61,7 +66,7 @@ pub(crate) fn lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a container's restart policy, and the rules that require one.
-pub(crate) fn restarts(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_restart_policy(part: &Part<'_>, out: &mut Vec<Cause>) {
     let policy = part.get("restartPolicy");
     let rules = part.get("restartPolicyRules");
     let count = rules.items().count();
@@ -98,7 +103,7 @@ pub(crate) fn forbid_hooks_and_probes(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Forbids the fields that an ephemeral container may not have.
-pub(crate) fn ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
     const WHY: &str = "cannot be set for an Ephemeral Container";
     let fields = [
         "ports",
@@ -127,7 +132,7 @@ pub(crate) fn ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates the resize policy. With `restartPolicy: Never`, a resize may not restart the
 /// container.
-pub(crate) fn resize_policy(part: &Part<'_>, restart_policy: &str, out: &mut Vec<Cause>) {
+pub(crate) fn validate_resize_policy(part: &Part<'_>, restart_policy: &str, out: &mut Vec<Cause>) {
     let list = part.get("resizePolicy");
     let mut seen = BTreeSet::new();
     for policy in list.items() {
@@ -146,11 +151,11 @@ pub(crate) fn resize_policy(part: &Part<'_>, restart_policy: &str, out: &mut Vec
     }
 }
 
-fn ports(list: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_ports(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for port in list.items() {
         let name = port.get("name");
-        let has_valid_name = !name.is_empty() && formats::port_name(&name, out);
+        let has_valid_name = !name.is_empty() && formats::validate_port_name(&name, out);
         if has_valid_name && !seen.insert(name.text()) {
             name.duplicate(name.value, out);
         }
@@ -167,7 +172,10 @@ fn ports(list: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Rejects duplicate host ports among these containers.
-pub(crate) fn host_ports<'v>(containers: impl Iterator<Item = Part<'v>>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_host_ports<'v>(
+    containers: impl Iterator<Item = Part<'v>>,
+    out: &mut Vec<Cause>,
+) {
     let mut taken = BTreeSet::new();
     for port in containers.flat_map(|c| c.get("ports").items().collect::<Vec<_>>()) {
         let number = port.get("hostPort").int().unwrap_or_default();
@@ -180,8 +188,8 @@ pub(crate) fn host_ports<'v>(containers: impl Iterator<Item = Part<'v>>, out: &m
     }
 }
 
-fn env(variable: &Part<'_>, out: &mut Vec<Cause>) {
-    variable.get("name").must_follow(formats::variable, out);
+fn validate_env(variable: &Part<'_>, out: &mut Vec<Cause>) {
+    variable.get("name").require_valid(formats::variable, out);
     let from = variable.get("valueFrom");
     if !from.is_set() {
         return;
@@ -190,20 +198,20 @@ fn env(variable: &Part<'_>, out: &mut Vec<Cause>) {
     let names = ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"];
     let sources: Vec<Part<'_>> =
         names.map(|n| from.get(n)).into_iter().filter(Part::is_set).collect();
-    field_ref(&from.get("fieldRef"), &FIELDS, out);
+    validate_field_ref(&from.get("fieldRef"), &FIELDS, out);
     if from.get("resourceFieldRef").is_set() {
-        resource_ref(&from.get("resourceFieldRef"), out);
+        validate_resource_ref(&from.get("resourceFieldRef"), out);
     }
     for name in ["configMapKeyRef", "secretKeyRef"] {
-        key_ref(&from.get(name), out);
+        validate_key_ref(&from.get(name), out);
     }
 
     let file = from.get("fileKeyRef");
     if file.is_set() {
-        file.get("key").must_follow(formats::variable, out);
-        file.get("volumeName").must_follow(names::dns1123_label, out);
-        file.get("path").must_be(out);
-        formats::no_backsteps(&file.get("path"), out);
+        file.get("key").require_valid(formats::variable, out);
+        file.get("volumeName").require_valid(names::dns1123_label, out);
+        file.get("path").require(out);
+        formats::validate_no_backsteps(&file.get("path"), out);
     }
 
     let mut report = |detail: &str| from.invalid_as(&"".into(), detail, out);
@@ -236,9 +244,9 @@ const FIELDS: [&str; 9] = [
 const KNOWN: [&str; 4] = ["metadata.labels", "metadata.annotations", "spec.host", "status.phase"];
 
 /// Validates a `fieldRef`: one of `allowed`, or a label or annotation.
-pub(crate) fn field_ref(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>) {
+pub(crate) fn validate_field_ref(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>) {
     let path = part.get("fieldPath");
-    if !part.is_set() || !part.get("apiVersion").must_be(out) || !path.must_be(out) {
+    if !part.is_set() || !part.get("apiVersion").require(out) || !path.require(out) {
         return;
     }
 
@@ -272,19 +280,19 @@ pub(crate) fn field_ref(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>)
     }
 }
 
-fn key_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_key_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.is_set() {
-        part.get("name").follows(names::dns1123_subdomain, out);
-        part.get("key").must_follow(names::config_key, out);
+        part.get("name").validate_with(names::dns1123_subdomain, out);
+        part.get("key").require_valid(names::config_key, out);
     }
 }
 
-fn env_from(list: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_env_from(list: &Part<'_>, out: &mut Vec<Cause>) {
     for source in list.items() {
-        source.get("prefix").if_set_follows(formats::variable, out);
+        source.get("prefix").validate_unless_empty(formats::variable, out);
         let refs = ["configMapRef", "secretRef"].map(|name| source.get(name));
         let set: Vec<&Part<'_>> = refs.iter().filter(|part| part.is_set()).collect();
-        set.iter().for_each(|part| part.get("name").must_follow(names::dns1123_subdomain, out));
+        set.iter().for_each(|part| part.get("name").require_valid(names::dns1123_subdomain, out));
 
         match set.len() {
             0 => list.invalid_as(
@@ -298,7 +306,7 @@ fn env_from(list: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
+fn validate_mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     let list = container.get("volumeMounts");
     let [device_names, device_paths] =
         texts(&container.get("volumeDevices"), ["name", "devicePath"]);
@@ -307,12 +315,12 @@ fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     for mount in list.items() {
         let name = mount.get("name");
         let path = mount.get("mountPath");
-        name.must_be(out);
+        name.require(out);
         if !volumes.contains_key(name.text()) {
             name.not_found(out);
         }
 
-        path.must_be(out);
+        path.require(out);
         if !seen_paths.insert(path.text()) {
             path.invalid("must be unique", out);
         }
@@ -333,14 +341,14 @@ fn mounts(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
         }
         validate_sub_path(&expression, &list, "subPathExpr", out);
 
-        propagation(container, &mount, out);
-        recursive_read_only(container, &mount, out);
+        validate_propagation(container, &mount, out);
+        validate_recursive_read_only(container, &mount, out);
     }
 }
 
 fn validate_sub_path(field: &Part<'_>, list: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     let first_new = out.len();
-    formats::local_path(field, out);
+    formats::validate_local_path(field, out);
     for cause in &mut out[first_new..] {
         cause.field = list.get(name).path();
     }
@@ -351,7 +359,7 @@ fn texts<'v>(list: &Part<'v>, fields: [&str; 2]) -> [BTreeSet<&'v str>; 2] {
     fields.map(|field| list.items().map(|item| item.get(field).text()).collect())
 }
 
-fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
+fn validate_devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     let mut names = BTreeSet::new();
     let mut paths = BTreeSet::new();
     let [mount_names, mount_paths] = texts(&container.get("volumeMounts"), ["name", "mountPath"]);
@@ -359,7 +367,7 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     for device in container.get("volumeDevices").items() {
         let name = device.get("name");
         let path = device.get("devicePath");
-        name.must_be(out);
+        name.require(out);
         if names.contains(name.text()) {
             name.invalid("must be unique", out);
         }
@@ -374,7 +382,7 @@ fn devices(container: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
             }
         }
 
-        path.must_be(out);
+        path.require(out);
         if paths.contains(path.text()) {
             path.invalid("must be unique", out);
         }
@@ -400,7 +408,7 @@ fn is_claim(volume: &Value) -> bool {
     volume["persistentVolumeClaim"].is_object() || volume["ephemeral"].is_object()
 }
 
-fn propagation(container: &Part<'_>, mount: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_propagation(container: &Part<'_>, mount: &Part<'_>, out: &mut Vec<Cause>) {
     let part = of_list(container, mount, "mountPropagation");
     if !part.is_set() {
         return;
@@ -418,7 +426,7 @@ fn of_list<'v>(container: &Part<'_>, mount: &Part<'v>, field: &str) -> Part<'v> 
     mount.get(field).shown_at(format!("{}.{field}", container.get("volumeMounts").path()))
 }
 
-fn recursive_read_only(container: &Part<'_>, mount: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_recursive_read_only(container: &Part<'_>, mount: &Part<'_>, out: &mut Vec<Cause>) {
     let part = of_list(container, mount, "recursiveReadOnly");
     if !part.is_set() {
         return;
@@ -439,29 +447,33 @@ fn recursive_read_only(container: &Part<'_>, mount: &Part<'_>, out: &mut Vec<Cau
 }
 
 /// Requests and limits of a container.
-pub(crate) fn resources(part: &Part<'_>, out: &mut Vec<Cause>) {
-    requirements(part, formats::resource_name, out);
+pub(crate) fn validate_resources(part: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_requirements(part, formats::validate_resource_name, out);
 }
 
 /// Validates a resource name.
 type NameRule = fn(&Part<'_>, &str, &mut Vec<Cause>);
 
 /// Validates requests and limits.
-pub(crate) fn requirements(part: &Part<'_>, resource_name: NameRule, out: &mut Vec<Cause>) {
+pub(crate) fn validate_requirements(
+    part: &Part<'_>,
+    resource_name: NameRule,
+    out: &mut Vec<Cause>,
+) {
     let limits = part.get("limits");
     let requests = part.get("requests");
     let read = |part: &Part<'_>| part.text().parse::<Quantity>().unwrap_or_default();
 
     for (name, amount) in limits.entries() {
         resource_name(&amount, name, out);
-        quantity(&amount, name, &read(&amount), out);
-        whole_pages(&amount, name, out);
+        validate_quantity(&amount, name, &read(&amount), out);
+        validate_whole_pages(&amount, name, out);
     }
 
     for (name, amount) in requests.entries() {
         let requested = read(&amount);
         resource_name(&amount, name, out);
-        quantity(&amount, name, &requested, out);
+        validate_quantity(&amount, name, &requested, out);
 
         let limit = limits.key(name);
         let overcommits = formats::is_overcommitted(name);
@@ -476,14 +488,14 @@ pub(crate) fn requirements(part: &Part<'_>, resource_name: NameRule, out: &mut V
             let detail = format!("must be less than or equal to {name} limit of {}", limit.text());
             requests.invalid_as(amount.value, &detail, out);
         }
-        whole_pages(&amount, name, out);
+        validate_whole_pages(&amount, name, out);
     }
 
-    beside_huge_pages(part, out);
+    validate_beside_huge_pages(part, out);
 }
 
 /// The amount must be a multiple of the page size.
-fn whole_pages(amount: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+fn validate_whole_pages(amount: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     let Some(size) = name.strip_prefix("hugepages-") else { return };
     let size = size.parse::<Quantity>().ok().filter(|size| size.milli_value() % 1000 == 0);
     let size = size.map(|size| size.value()).filter(|size| *size > 0);
@@ -495,7 +507,7 @@ fn whole_pages(amount: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
 }
 
 /// Huge pages require a CPU or memory amount too.
-fn beside_huge_pages(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_beside_huge_pages(part: &Part<'_>, out: &mut Vec<Cause>) {
     let lists = ["limits", "requests"].map(|list| part.get(list));
     let has = |wanted: fn(&str) -> bool| {
         lists.iter().flat_map(Part::entries).any(|(name, _)| wanted(name))
@@ -506,7 +518,7 @@ fn beside_huge_pages(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn quantity(part: &Part<'_>, name: &str, value: &Quantity, out: &mut Vec<Cause>) {
+fn validate_quantity(part: &Part<'_>, name: &str, value: &Quantity, out: &mut Vec<Cause>) {
     if value.signum() < 0 {
         part.invalid("must be greater than or equal to 0", out);
     }
@@ -515,8 +527,8 @@ fn quantity(part: &Part<'_>, name: &str, value: &Quantity, out: &mut Vec<Cause>)
     }
 }
 
-fn probe(part: &Part<'_>, out: &mut Vec<Cause>) {
-    handler(part, out);
+fn validate_probe(part: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_handler(part, out);
     for name in [
         "initialDelaySeconds",
         "timeoutSeconds",
@@ -534,7 +546,7 @@ fn probe(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// A probe or hook must have exactly one action.
-fn handler(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_handler(part: &Part<'_>, out: &mut Vec<Cause>) {
     let kinds =
         ["exec", "httpGet", "tcpSocket", "grpc", "sleep"].map(|name| (name, part.get(name)));
     let mut actions = kinds.into_iter().filter(|(_, action)| action.is_set());
@@ -544,8 +556,8 @@ fn handler(part: &Part<'_>, out: &mut Vec<Cause>) {
         Some(("exec", action)) if action.get("command").is_empty() => {
             action.get("command").required("", out);
         }
-        Some(("httpGet", action)) => http_get(&action, out),
-        Some(("tcpSocket" | "grpc", action)) => formats::port(&action.get("port"), out),
+        Some(("httpGet", action)) => validate_http_get(&action, out),
+        Some(("tcpSocket" | "grpc", action)) => formats::validate_port(&action.get("port"), out),
         Some(_) => {}
     }
 
@@ -553,9 +565,9 @@ fn handler(part: &Part<'_>, out: &mut Vec<Cause>) {
         .for_each(|(_, action)| action.forbidden("may not specify more than 1 handler type", out));
 }
 
-fn http_get(action: &Part<'_>, out: &mut Vec<Cause>) {
-    action.get("path").must_be(out);
-    formats::port(&action.get("port"), out);
+fn validate_http_get(action: &Part<'_>, out: &mut Vec<Cause>) {
+    action.get("path").require(out);
+    formats::validate_port(&action.get("port"), out);
     if !matches!(action.get("scheme").text(), "HTTP" | "HTTPS") {
         action.get("scheme").not_supported(&["HTTP", "HTTPS"], out);
     }

@@ -25,7 +25,7 @@ pub(crate) fn prepare(ctx: &Context, attributes: &Attributes<'_>, crd: &mut Valu
     if attributes.subresource == "status" {
         // Invalid names stay, for validation to refuse them.
         let mut causes = Vec::new();
-        definition::accepted_names(&Part::root(crd).get("status"), &mut causes);
+        definition::validate_accepted_names(&Part::root(crd).get("status"), &mut causes);
         if !causes.is_empty() {
             return;
         }

@@ -30,9 +30,9 @@ pub(crate) fn authorize(
 pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     if let Some(scale) = &attributes.kind.definition.scale {
         if attributes.subresource != "status" {
-            replicas(tree, &scale.spec_replicas, out);
+            validate_replicas(tree, &scale.spec_replicas, out);
         }
-        replicas(tree, &scale.status_replicas, out);
+        validate_replicas(tree, &scale.status_replicas, out);
 
         let path = &scale.label_selector;
         let selector = value_at(tree, &scale.label_selector);
@@ -61,7 +61,7 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
     }
 }
 
-fn replicas(tree: &Value, path: &[String], out: &mut Vec<Cause>) {
+fn validate_replicas(tree: &Value, path: &[String], out: &mut Vec<Cause>) {
     let Some(value) = value_at(tree, path) else { return };
     let detail = match value.as_i64() {
         Some(count) if count < 0 => "should be a non-negative integer".into(),

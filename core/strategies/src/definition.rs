@@ -13,7 +13,7 @@ use knarr_schema_core::unknown_formats;
 
 use crate::open_api;
 use crate::part::Part;
-use crate::webhook::{client_config, review_versions};
+use crate::webhook::{validate_client_config, validate_review_versions};
 
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] =
@@ -28,11 +28,11 @@ const APPROVAL: &str = "api-approved.kubernetes.io";
 pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     if !attributes.is_bootstrap {
         warn(attributes, tree);
-        definition(tree, attributes.old, out);
+        validate_definition(tree, attributes.old, out);
     }
 }
 
-fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+fn validate_definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let name = root.get("metadata").get("name");
     let spec = root.get("spec");
@@ -42,7 +42,7 @@ fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     if name.text() != format!("{}.{}", plural.text(), group.text()) {
         name.invalid("must be spec.names.plural+\".\"+spec.group", out);
     }
-    group.must_follow(names::dns1123_subdomain, out);
+    group.require_valid(names::dns1123_subdomain, out);
     if !group.is_empty() && !group.text().contains('.') {
         group.invalid("should be a domain with at least one dot", out);
     }
@@ -58,12 +58,12 @@ fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let versions = spec.get("versions");
     let mut seen = BTreeSet::new();
     for version in versions.items() {
-        version.get("name").follows(names::dns1035_label, out);
+        version.get("name").validate_with(names::dns1035_label, out);
         let schema = version.get("schema").get("openAPIV3Schema");
         if !schema.is_set() {
             schema.required("", out);
         }
-        deprecation(&version, out);
+        validate_deprecation(&version, out);
         if !seen.insert(version.get("name").text()) {
             versions.invalid("must contain unique version names", out);
         }
@@ -84,9 +84,9 @@ fn definition(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         }
     }
 
-    conversion(&spec.get("conversion"), out);
-    stored_versions(&root, out);
-    approval(&root, live, out);
+    validate_conversion(&spec.get("conversion"), out);
+    validate_stored_versions(&root, out);
+    validate_approval(&root, live, out);
 }
 
 /// Warns of unknown formats that the write adds to a CRD.
@@ -102,18 +102,18 @@ fn warn(attributes: &Attributes<'_>, tree: &Value) {
 }
 
 fn check_names(crd_names: &Part<'_>, out: &mut Vec<Cause>) {
-    crd_names.get("plural").must_be(out);
-    crd_names.get("kind").must_be(out);
-    name_formats(crd_names, out);
+    crd_names.get("plural").require(out);
+    crd_names.get("kind").require(out);
+    validate_name_formats(crd_names, out);
 }
 
-pub(crate) fn accepted_names(status: &Part<'_>, out: &mut Vec<Cause>) {
-    name_formats(&status.get("acceptedNames"), out);
+pub(crate) fn validate_accepted_names(status: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_name_formats(&status.get("acceptedNames"), out);
 }
 
-fn name_formats(crd_names: &Part<'_>, out: &mut Vec<Cause>) {
-    crd_names.get("plural").if_set_follows(names::dns1035_label, out);
-    crd_names.get("singular").if_set_follows(names::dns1035_label, out);
+fn validate_name_formats(crd_names: &Part<'_>, out: &mut Vec<Cause>) {
+    crd_names.get("plural").validate_unless_empty(names::dns1035_label, out);
+    crd_names.get("singular").validate_unless_empty(names::dns1035_label, out);
 
     for kind in
         [crd_names.get("kind"), crd_names.get("listKind")].iter().filter(|kind| !kind.is_empty())
@@ -125,7 +125,7 @@ fn name_formats(crd_names: &Part<'_>, out: &mut Vec<Cause>) {
     }
 
     for list in ["shortNames", "categories"] {
-        crd_names.get(list).items().for_each(|name| name.follows(names::dns1035_label, out));
+        crd_names.get(list).items().for_each(|name| name.validate_with(names::dns1035_label, out));
     }
 
     let list_kind = crd_names.get("listKind");
@@ -151,13 +151,13 @@ fn validate_per_version(versions: &Part<'_>, live: Option<&Value>, out: &mut Vec
     }
 
     for (_, subresources) in changed("subresources") {
-        scale(&subresources.get("scale"), out);
+        validate_scale(&subresources.get("scale"), out);
     }
     for (_, columns) in changed("additionalPrinterColumns") {
         columns.items().for_each(|column| check_column(&column, out));
     }
     for (version, fields) in changed("selectableFields") {
-        selectable(&fields, &version.value["schema"]["openAPIV3Schema"], out);
+        validate_selectable_fields(&fields, &version.value["schema"]["openAPIV3Schema"], out);
     }
 }
 
@@ -183,7 +183,7 @@ fn per_version<'v>(versions: &Part<'v>, name: &str) -> Vec<(Part<'v>, Part<'v>)>
     pairs
 }
 
-fn scale(scale: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_scale(scale: &Part<'_>, out: &mut Vec<Cause>) {
     if !scale.is_set() {
         return;
     }
@@ -219,7 +219,7 @@ fn is_path(path: &Part<'_>, out: &mut Vec<Cause>) -> bool {
 }
 
 fn check_column(column: &Part<'_>, out: &mut Vec<Cause>) {
-    column.get("name").must_be(out);
+    column.get("name").require(out);
 
     let ty = column.get("type");
     let format = column.get("format");
@@ -234,18 +234,18 @@ fn check_column(column: &Part<'_>, out: &mut Vec<Cause>) {
     }
 
     let path = column.get("jsonPath").shown_at(format!("{}.JSONPath", column.path()));
-    if path.must_be(out) {
+    if path.require(out) {
         is_path(&path, out);
     }
 }
 
 /// Validates `selectableFields`.
-fn selectable(fields: &Part<'_>, schema: &Value, out: &mut Vec<Cause>) {
+fn validate_selectable_fields(fields: &Part<'_>, schema: &Value, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for path in fields.items().map(|field| field.get("jsonPath")) {
         let names = path.text().strip_prefix('.').unwrap_or_default().split('.');
         let field_schema = names.clone().fold(schema, |schema, name| &schema["properties"][name]);
-        if !path.must_be(out) {
+        if !path.require(out) {
             continue;
         }
         if !field_schema.is_object() {
@@ -307,7 +307,7 @@ pub(crate) fn approval_state(crd: &Value) -> Option<(Approval, String)> {
     })
 }
 
-fn approval(root: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
+fn validate_approval(root: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     let Some((state, why)) = approval_state(root.value) else { return };
     if live.and_then(approval_state).is_some_and(|(old, _)| old == state) {
         return;
@@ -321,7 +321,7 @@ fn approval(root: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
 }
 
 /// A version in `storedVersions` must stay in `spec.versions`.
-fn stored_versions(root: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_stored_versions(root: &Part<'_>, out: &mut Vec<Cause>) {
     let versions = root.get("spec").get("versions");
     let stored_versions = root.get("status").get("storedVersions");
     if stored_versions.is_empty() {
@@ -341,7 +341,7 @@ fn stored_versions(root: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn conversion(conversion: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_conversion(conversion: &Part<'_>, out: &mut Vec<Cause>) {
     let strategy = conversion.get("strategy");
     strategy.one_of(&["None", "Webhook"], out);
 
@@ -354,12 +354,12 @@ fn conversion(conversion: &Part<'_>, out: &mut Vec<Cause>) {
 
     if strategy.text() == "Webhook" {
         match config.is_set() {
-            true => client_config(&config, out),
+            true => validate_client_config(&config, out),
             false => config.required("required when strategy is set to Webhook", out),
         }
         return match versions.is_empty() {
             true => versions.required("", out),
-            false => review_versions(&versions, out),
+            false => validate_review_versions(&versions, out),
         };
     }
 
@@ -372,7 +372,7 @@ fn conversion(conversion: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn deprecation(version: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_deprecation(version: &Part<'_>, out: &mut Vec<Cause>) {
     let warning = version.get("deprecationWarning");
     let text = warning.text();
     let control = text.char_indices().find(|(_, c)| c.is_control());

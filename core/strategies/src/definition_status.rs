@@ -41,7 +41,7 @@ pub(crate) fn set_condition(crd: &mut Value, mut new: Value, now: Timestamp) {
 /// Accepts the names that are free, and updates the conditions.
 pub(crate) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>, now: Timestamp) {
     if crd["spec"]["names"] != crd["status"]["acceptedNames"] || !is_true(crd, "NamesAccepted") {
-        let taken = Taken::beside(crd, others);
+        let taken = UsedNames::beside(crd, others);
         let accepted = crd["status"]["acceptedNames"].clone();
         let (names, conflict) = accept(&crd["spec"]["names"], accepted, &taken);
         set(crd, &["status", "acceptedNames"], names);
@@ -108,12 +108,12 @@ fn approval(crd: &mut Value, now: Timestamp) {
 
 /// The resource names and kinds used by a group's CRDs.
 #[derive(Default)]
-struct Taken {
+struct UsedNames {
     resources: BTreeSet<String>,
     kinds: BTreeSet<String>,
 }
 
-impl Taken {
+impl UsedNames {
     /// The names in use by the CRD's group. Its own stored names are skipped if its `acceptedNames`
     /// were overwritten, so that it does not conflict with them.
     fn beside(subject: &Value, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
@@ -139,7 +139,7 @@ impl Taken {
 fn accept(
     wanted: &Value,
     accepted: Value,
-    taken: &Taken,
+    taken: &UsedNames,
 ) -> (Value, Option<(&'static str, String)>) {
     let check = |field: &str, taken: &BTreeSet<String>| {
         name_conflict(&wanted[field], &accepted[field], taken)
@@ -172,7 +172,7 @@ fn name_conflict(wanted: &Value, accepted: &Value, taken: &BTreeSet<String>) -> 
     is_taken.then(|| in_use_message(wanted))
 }
 
-fn short_names_conflict(wanted: &Value, accepted: &Value, taken: &Taken) -> Option<String> {
+fn short_names_conflict(wanted: &Value, accepted: &Value, taken: &UsedNames) -> Option<String> {
     let accepted_names = strings(accepted, "/shortNames");
     let mut conflicts = Vec::new();
     for name in strings(wanted, "/shortNames") {

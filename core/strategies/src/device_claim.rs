@@ -32,7 +32,7 @@ const C_IDENTIFIER: &str = "a valid C identifier must start with alphabetic char
 type Rule<'r, 'v> = &'r mut dyn FnMut(&Part<'v>, &mut Vec<Cause>);
 
 /// Validates each entry of a list. Returns false if there are too many.
-pub(crate) fn list<'v>(
+pub(crate) fn validate_list<'v>(
     part: &Part<'v>,
     max: usize,
     out: &mut Vec<Cause>,
@@ -47,15 +47,15 @@ pub(crate) fn list<'v>(
     true
 }
 
-/// Like [`list`], and keys must be unique.
-pub(crate) fn set<'v>(
+/// Like [`validate_list`], and keys must be unique.
+pub(crate) fn validate_set<'v>(
     part: &Part<'v>,
     max: usize,
     key: fn(&Part<'v>) -> Value,
     out: &mut Vec<Cause>,
     rule: Rule<'_, 'v>,
 ) {
-    if !list(part, max, out, rule) {
+    if !validate_list(part, max, out, rule) {
         return;
     }
 
@@ -79,10 +79,10 @@ pub(crate) fn itself(part: &Part<'_>) -> Value {
 }
 
 /// Validates a DeviceClass.
-pub(crate) fn class(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_class(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    selectors(&spec.get("selectors"), out);
-    list(&spec.get("config"), MAX_ENTRIES, out, &mut configuration);
+    validate_selectors(&spec.get("selectors"), out);
+    validate_list(&spec.get("config"), MAX_ENTRIES, out, &mut validate_configuration);
     let resource = spec.get("extendedResourceName");
     if resource.is_set() && !formats::is_extended(resource.text()) {
         resource.invalid("must be a valid extended resource name", out);
@@ -90,19 +90,19 @@ pub(crate) fn class(tree: &Value, out: &mut Vec<Cause>) {
 }
 
 /// Validates a ResourceClaim, except for its status.
-pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     match live {
         Some(live) => spec.immutable(&live["spec"], out),
-        None => devices(&spec.get("devices"), out),
+        None => validate_devices(&spec.get("devices"), out),
     }
 }
 
 /// Validates a ResourceClaimTemplate.
-pub(crate) fn template(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_template(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     spec.get("metadata").template_metadata(out);
-    devices(&spec.get("spec").get("devices"), out);
+    validate_devices(&spec.get("spec").get("devices"), out);
     if let Some(live) = live {
         spec.immutable(&live["spec"], out);
     }
@@ -143,21 +143,21 @@ impl<'v> RequestNames<'v> {
 
     /// Validates a list of request references.
     pub(crate) fn check_all(&self, part: &Part<'_>, out: &mut Vec<Cause>) {
-        set(part, MAX_ENTRIES, itself, out, &mut |name, out| self.check(name, out));
+        validate_set(part, MAX_ENTRIES, itself, out, &mut |name, out| self.check(name, out));
     }
 }
 
-fn devices(devices: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_devices(devices: &Part<'_>, out: &mut Vec<Cause>) {
     let names = RequestNames::of(devices);
-    set(&devices.get("requests"), MAX_ENTRIES, name_of, out, &mut request);
+    validate_set(&devices.get("requests"), MAX_ENTRIES, name_of, out, &mut validate_request);
 
-    list(&devices.get("constraints"), MAX_ENTRIES, out, &mut |constraint, out| {
+    validate_list(&devices.get("constraints"), MAX_ENTRIES, out, &mut |constraint, out| {
         names.check_all(&constraint.get("requests"), out);
         let [matching, distinct] =
             ["matchAttribute", "distinctAttribute"].map(|field| constraint.get(field));
         match (matching.is_set(), distinct.is_set()) {
-            (true, _) => full_name(&matching, out),
-            (_, true) => full_name(&distinct, out),
+            (true, _) => validate_full_name(&matching, out),
+            (_, true) => validate_full_name(&distinct, out),
             _ => constraint.required(
                 "exactly one of \"matchAttribute\" or \"distinctAttribute\" is required, but \
                  multiple fields are set",
@@ -166,14 +166,14 @@ fn devices(devices: &Part<'_>, out: &mut Vec<Cause>) {
         }
     });
 
-    list(&devices.get("config"), MAX_ENTRIES, out, &mut |config, out| {
+    validate_list(&devices.get("config"), MAX_ENTRIES, out, &mut |config, out| {
         names.check_all(&config.get("requests"), out);
-        configuration(config, out);
+        validate_configuration(config, out);
     });
 }
 
-fn request(request: &Part<'_>, out: &mut Vec<Cause>) {
-    request.get("name").follows(names::dns1123_label, out);
+fn validate_request(request: &Part<'_>, out: &mut Vec<Cause>) {
+    request.get("name").validate_with(names::dns1123_label, out);
 
     let exactly = request.get("exactly");
     let alternatives = request.get("firstAvailable");
@@ -184,19 +184,19 @@ fn request(request: &Part<'_>, out: &mut Vec<Cause>) {
             let detail = format!("{detail}, but multiple fields are set");
             request.invalid_as(&Value::Null, &detail, out);
         }
-        (true, false) => exact_request(&exactly, out),
+        (true, false) => validate_exact_request(&exactly, out),
         (false, true) => {
-            set(&alternatives, MAX_ALTERNATIVES, name_of, out, &mut |alternative, out| {
-                alternative.get("name").follows(names::dns1123_label, out);
-                exact_request(alternative, out);
+            validate_set(&alternatives, MAX_ALTERNATIVES, name_of, out, &mut |alternative, out| {
+                alternative.get("name").validate_with(names::dns1123_label, out);
+                validate_exact_request(alternative, out);
             })
         }
     }
 }
 
-fn exact_request(request: &Part<'_>, out: &mut Vec<Cause>) {
-    request.get("deviceClassName").must_follow(names::dns1123_subdomain, out);
-    selectors(&request.get("selectors"), out);
+fn validate_exact_request(request: &Part<'_>, out: &mut Vec<Cause>) {
+    request.get("deviceClassName").require_valid(names::dns1123_subdomain, out);
+    validate_selectors(&request.get("selectors"), out);
 
     let mode = request.get("allocationMode");
     let count = request.get("count");
@@ -212,11 +212,11 @@ fn exact_request(request: &Part<'_>, out: &mut Vec<Cause>) {
         _ => mode.not_supported(&["All", "ExactCount"], out),
     }
 
-    request.get("tolerations").items().for_each(|entry| toleration(&entry, out));
+    request.get("tolerations").items().for_each(|entry| validate_toleration(&entry, out));
 }
 
-fn selectors(part: &Part<'_>, out: &mut Vec<Cause>) {
-    list(part, MAX_ENTRIES, out, &mut |selector, out| {
+fn validate_selectors(part: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_list(part, MAX_ENTRIES, out, &mut |selector, out| {
         let cel = selector.get("cel");
         if !cel.is_set() {
             return cel.required("", out);
@@ -241,21 +241,21 @@ fn selectors(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates opaque driver configuration.
-pub(crate) fn configuration(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_configuration(part: &Part<'_>, out: &mut Vec<Cause>) {
     let opaque = part.get("opaque");
     if !opaque.is_set() {
         return opaque.required("", out);
     }
-    driver_name(&opaque.get("driver"), out);
+    validate_driver_name(&opaque.get("driver"), out);
     let parameters = opaque.get("parameters");
     if !parameters.is_set() {
         parameters.required("", out);
     }
-    json_object(&parameters, out);
+    validate_json_object(&parameters, out);
 }
 
 /// Validates an optional opaque JSON object.
-pub(crate) fn json_object(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_json_object(part: &Part<'_>, out: &mut Vec<Cause>) {
     match part.value {
         Value::Null => {}
         value if value.to_string().len() > MAX_PARAMETERS => part.too_long(MAX_PARAMETERS, out),
@@ -265,9 +265,9 @@ pub(crate) fn json_object(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a driver name; upper case is allowed.
-pub(crate) fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
     let name = part.text();
-    if !part.must_be(out) {
+    if !part.require(out) {
         return;
     }
     if name.len() > MAX_DRIVER_NAME {
@@ -279,8 +279,8 @@ pub(crate) fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a pool name: DNS subdomains separated by slashes.
-pub(crate) fn pool_name(part: &Part<'_>, out: &mut Vec<Cause>) {
-    if !part.must_be(out) {
+pub(crate) fn validate_pool_name(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if !part.require(out) {
         return;
     }
     if part.text().len() > MAX_POOL_NAME {
@@ -294,17 +294,17 @@ pub(crate) fn pool_name(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates the name of an attribute or a capacity: `DOMAIN/ID` or `ID`.
-pub(crate) fn qualified_name(part: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+pub(crate) fn validate_qualified_name(part: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     match name.split('/').collect::<Vec<_>>()[..] {
-        [id] => identifier(part, id, out),
+        [id] => validate_identifier(part, id, out),
         [domain, id] => {
             match domain {
                 "" => part.invalid_as(&"".into(), "the domain must not be empty", out),
-                _ => driver_name(&Part::root(&domain.into()).shown_at(part.path()), out),
+                _ => validate_driver_name(&Part::root(&domain.into()).shown_at(part.path()), out),
             }
             match id {
                 "" => part.invalid_as(&"".into(), "the name must not be empty", out),
-                _ => identifier(part, id, out),
+                _ => validate_identifier(part, id, out),
             }
         }
         // Upstream accepts names with more slashes.
@@ -312,15 +312,15 @@ pub(crate) fn qualified_name(part: &Part<'_>, name: &str, out: &mut Vec<Cause>) 
     }
 }
 
-fn full_name(part: &Part<'_>, out: &mut Vec<Cause>) {
-    qualified_name(part, part.text(), out);
+fn validate_full_name(part: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_qualified_name(part, part.text(), out);
     if !part.text().contains('/') {
         let why = "a fully qualified name must be a domain and a name separated by a slash";
         part.invalid(why, out);
     }
 }
 
-fn identifier(at: &Part<'_>, id: &str, out: &mut Vec<Cause>) {
+fn validate_identifier(at: &Part<'_>, id: &str, out: &mut Vec<Cause>) {
     if id.len() > MAX_ID {
         at.too_long(MAX_ID, out);
     }
@@ -330,23 +330,23 @@ fn identifier(at: &Part<'_>, id: &str, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn taint(taint: &Part<'_>, out: &mut Vec<Cause>) {
-    taint.get("key").follows(names::qualified_name, out);
-    taint.get("value").if_set_follows(names::label_value, out);
+pub(crate) fn validate_taint(taint: &Part<'_>, out: &mut Vec<Cause>) {
+    taint.get("key").validate_with(names::qualified_name, out);
+    taint.get("value").validate_unless_empty(names::label_value, out);
     taint.get("effect").one_of(&TAINT_EFFECTS, out);
 }
 
-fn toleration(toleration: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_toleration(toleration: &Part<'_>, out: &mut Vec<Cause>) {
     let [key, operator, value, effect] =
         ["key", "operator", "value", "effect"].map(|field| toleration.get(field));
-    key.if_set_follows(names::qualified_name, out);
+    key.validate_unless_empty(names::qualified_name, out);
 
     match operator.text() {
         "Exists" if !value.is_empty() => {
             value.invalid("must be empty for operator `Exists`", out);
         }
         "Exists" => {}
-        "Equal" => value.follows(names::label_value, out),
+        "Equal" => value.validate_with(names::label_value, out),
         _ => operator.one_of(&["Equal", "Exists"], out),
     }
 

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use knarr_api_core::Cause;
 use knarr_json_core::Value;
 
-use crate::formats::{count_or_percent, percent};
+use crate::formats::{percent, validate_count_or_percent};
 use crate::part::Part;
 
 pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
@@ -28,7 +28,7 @@ pub(crate) fn validate(tree: &Value, out: &mut Vec<Cause>) {
     }
 
     for amount in amounts.iter().filter(|amount| amount.is_set()) {
-        count_or_percent(amount, out);
+        validate_count_or_percent(amount, out);
         if percent(amount.text()).is_some_and(|share| share > 100) {
             amount.invalid("must not be greater than 100%", out);
         }

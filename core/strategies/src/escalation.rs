@@ -33,8 +33,8 @@ pub(crate) fn check(
     }
 
     let refusal = match attributes.resource.resource {
-        "roles" | "clusterroles" => role(ctx, attributes, object),
-        _ => binding(ctx, attributes, object)?,
+        "roles" | "clusterroles" => role_refusal(ctx, attributes, object),
+        _ => binding_refusal(ctx, attributes, object)?,
     };
     refusal.map_or(Ok(()), |refusal| Err(attributes.forbidden(object, &refusal)))
 }
@@ -49,7 +49,7 @@ fn only_collected(new: &Value, old: &Value) -> bool {
     rest(new) == rest(old)
 }
 
-fn role(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Option<String> {
+fn role_refusal(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Option<String> {
     let Attributes { operation, resource, namespace, user, .. } = attributes;
     // The name of a new role is not known yet.
     let name = if *operation == Operation::Create { "" } else { attributes.name };
@@ -76,7 +76,7 @@ fn has_aggregation_rule(role: &Value) -> bool {
     selectors.and_then(Value::as_array).is_some_and(|list| !list.is_empty())
 }
 
-fn binding(
+fn binding_refusal(
     ctx: &Context,
     attributes: &Attributes<'_>,
     object: &Value,

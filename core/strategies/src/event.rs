@@ -34,13 +34,13 @@ const IMMUTABLE: [&str; 7] = [
 const MAX_NOTE: usize = 1024;
 
 /// Validates a core/v1 Event.
-pub(crate) fn older(tree: &Value, out: &mut Vec<Cause>) {
-    both(tree, ["involvedObject", "reportingComponent", "message"], out);
+pub(crate) fn validate_core_v1(tree: &Value, out: &mut Vec<Cause>) {
+    validate_shared_fields(tree, ["involvedObject", "reportingComponent", "message"], out);
 }
 
 /// Validates an events.k8s.io/v1 Event.
-pub(crate) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
-    both(tree, ["regarding", "reportingController", "note"], out);
+pub(crate) fn validate_events_v1(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    validate_shared_fields(tree, ["regarding", "reportingController", "note"], out);
 
     let root = Part::root(tree);
     let series = root.get("series");
@@ -48,14 +48,14 @@ pub(crate) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         if series.get("count").int().unwrap_or_default() < 2 {
             series.get("count").invalid_as(&"".into(), "should be at least 2", out);
         }
-        series.get("lastObservedTime").must_be(out);
+        series.get("lastObservedTime").require(out);
     }
 
     if let Some(live) = live {
-        return unchanged(&root, live, out);
+        return validate_update(&root, live, out);
     }
 
-    root.get("eventTime").must_be(out);
+    root.get("eventTime").require(out);
     let kind = root.get("type");
     if !["Normal", "Warning"].contains(&kind.text()) {
         kind.invalid_as(&"".into(), &format!("has invalid value: {}", kind.text()), out);
@@ -70,7 +70,7 @@ pub(crate) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 }
 
 /// Validates an Event update, in which only the series and the metadata may change.
-fn unchanged(root: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_update(root: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let fields = RENAMED.into_iter().chain(DEPRECATED).chain(IMMUTABLE.map(|name| (name, name)));
     for (field, shown) in fields {
         let part = root.get(field).shown_at(shown.into());
@@ -97,7 +97,11 @@ fn go_reference(part: &Part<'_>) -> String {
     format!("{{{}}}", fields.join(","))
 }
 
-fn both(tree: &Value, [object, controller, note]: [&str; 3], out: &mut Vec<Cause>) {
+fn validate_shared_fields(
+    tree: &Value,
+    [object, controller, note]: [&str; 3],
+    out: &mut Vec<Cause>,
+) {
     let root = Part::root(tree);
     let event_namespace = root.get("metadata").get("namespace").text();
     let path = "involvedObject.namespace".into();
@@ -115,11 +119,11 @@ fn both(tree: &Value, [object, controller, note]: [&str; 3], out: &mut Vec<Cause
     if !has_event_time {
         return;
     }
-    root.get(controller).must_be(out);
-    root.get(controller).follows(names::qualified_name, out);
+    root.get(controller).require(out);
+    root.get(controller).validate_with(names::qualified_name, out);
     for (field, max) in TEXTS {
         let part = root.get(field);
-        part.must_be(out);
+        part.require(out);
         if part.text().len() > max {
             part.invalid_as(&"".into(), &format!("can have at most {max} characters"), out);
         }

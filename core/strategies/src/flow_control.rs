@@ -20,7 +20,7 @@ const MAX_QUEUES: i64 = 10_000_000;
 /// The hash bits available for shuffle sharding.
 const MAX_HASH_BITS: u32 = 60;
 
-pub(crate) fn schema(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_flow_schema(tree: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
     let precedence = spec.get("matchingPrecedence");
@@ -44,17 +44,17 @@ pub(crate) fn schema(tree: &Value, out: &mut Vec<Cause>) {
     let level = spec.get("priorityLevelConfiguration").get("name");
     match level.is_empty() {
         true => level.required("must reference a priority level", out),
-        false => level.follows(names::dns1123_subdomain, out),
+        false => level.validate_with(names::dns1123_subdomain, out),
     }
-    spec.get("rules").items().for_each(|rule| with_subjects(&rule, out));
+    spec.get("rules").items().for_each(|rule| validate_rule_with_subjects(&rule, out));
 }
 
-fn with_subjects(rule: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_rule_with_subjects(rule: &Part<'_>, out: &mut Vec<Cause>) {
     let subjects = rule.get("subjects");
     if subjects.is_empty() {
         subjects.required("subjects must contain at least one value", out);
     }
-    subjects.items().for_each(|entry| subject(&entry, out));
+    subjects.items().for_each(|entry| validate_subject(&entry, out));
 
     let resources = rule.get("resourceRules");
     let non_resources = rule.get("nonResourceRules");
@@ -64,32 +64,40 @@ fn with_subjects(rule: &Part<'_>, out: &mut Vec<Cause>) {
     }
 
     for rule in resources.items() {
-        verbs(&rule.get("verbs"), out);
-        some(&rule.get("apiGroups"), "resource rules must supply at least one api group", out);
-        alone(&rule.get("apiGroups"), "api groups", out);
-        some(&rule.get("resources"), "resource rules must supply at least one resource", out);
-        alone(&rule.get("resources"), "resources", out);
-        namespaces(&rule, out);
+        validate_verbs(&rule.get("verbs"), out);
+        require_entries(
+            &rule.get("apiGroups"),
+            "resource rules must supply at least one api group",
+            out,
+        );
+        check_wildcard_is_alone(&rule.get("apiGroups"), "api groups", out);
+        require_entries(
+            &rule.get("resources"),
+            "resource rules must supply at least one resource",
+            out,
+        );
+        check_wildcard_is_alone(&rule.get("resources"), "resources", out);
+        validate_namespaces(&rule, out);
     }
 
     for rule in non_resources.items() {
-        verbs(&rule.get("verbs"), out);
+        validate_verbs(&rule.get("verbs"), out);
         let urls = rule.get("nonResourceURLs");
-        some(&urls, "nonResourceURLs must contain at least one value", out);
-        if !alone(&urls, "non-resource URLs", out) {
-            urls.items().for_each(|url| path(&url, out));
+        require_entries(&urls, "nonResourceURLs must contain at least one value", out);
+        if !check_wildcard_is_alone(&urls, "non-resource URLs", out) {
+            urls.items().for_each(|url| validate_path(&url, out));
         }
     }
 }
 
-fn some(list: &Part<'_>, why: &str, out: &mut Vec<Cause>) {
+fn require_entries(list: &Part<'_>, why: &str, out: &mut Vec<Cause>) {
     if list.is_empty() {
         list.required(why, out);
     }
 }
 
 /// Requires that a wildcard is the only entry. Returns whether there is one.
-fn alone(list: &Part<'_>, others: &str, out: &mut Vec<Cause>) -> bool {
+fn check_wildcard_is_alone(list: &Part<'_>, others: &str, out: &mut Vec<Cause>) -> bool {
     let has_all = list.items().any(|item| item.text() == ALL);
     if has_all && list.items().count() > 1 {
         list.invalid(&format!("if '*' is present, must not specify other {others}"), out);
@@ -97,21 +105,23 @@ fn alone(list: &Part<'_>, others: &str, out: &mut Vec<Cause>) -> bool {
     has_all
 }
 
-fn verbs(list: &Part<'_>, out: &mut Vec<Cause>) {
-    some(list, "verbs must contain at least one value", out);
-    if !alone(list, "verbs", out) && list.items().any(|verb| !VERBS.contains(&verb.text())) {
+fn validate_verbs(list: &Part<'_>, out: &mut Vec<Cause>) {
+    require_entries(list, "verbs must contain at least one value", out);
+    if !check_wildcard_is_alone(list, "verbs", out)
+        && list.items().any(|verb| !VERBS.contains(&verb.text()))
+    {
         list.not_supported(&VERBS, out);
     }
 }
 
-fn namespaces(rule: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_namespaces(rule: &Part<'_>, out: &mut Vec<Cause>) {
     let list = rule.get("namespaces");
     if *rule.get("clusterScope").value != true {
         let detail =
             "resource rules that are not cluster scoped must supply at least one namespace";
-        some(&list, detail, out);
+        require_entries(&list, detail, out);
     }
-    if alone(&list, "namespaces", out) {
+    if check_wildcard_is_alone(&list, "namespaces", out) {
         return;
     }
 
@@ -124,7 +134,7 @@ fn namespaces(rule: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn path(url: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_path(url: &Part<'_>, out: &mut Vec<Cause>) {
     let text = url.text();
     let detail = match text {
         "/" => return,
@@ -141,7 +151,7 @@ fn path(url: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a subject, which must set only the field that its `kind` names.
-fn subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
     let kind = subject.get("kind");
     let Some((kind, field)) = SUBJECTS.iter().find(|(name, _)| *name == kind.text()) else {
         return kind.not_supported(&SUBJECTS.map(|(name, _)| name), out);
@@ -151,15 +161,15 @@ fn subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
     let name = member.get("name");
     if !member.is_set() {
         member.required(&format!("{field} is required when subject kind is '{kind}'"), out);
-    } else if name.must_be(out) && *kind == "ServiceAccount" && name.text() != ALL {
-        name.follows(names::dns1123_subdomain, out);
+    } else if name.require(out) && *kind == "ServiceAccount" && name.text() != ALL {
+        name.validate_with(names::dns1123_subdomain, out);
     }
 
     if member.is_set() && *kind == "ServiceAccount" {
         let namespace = member.get("namespace");
         match namespace.is_empty() {
             true => namespace.required("must specify namespace for service account", out),
-            false => namespace.follows(names::dns1123_label, out),
+            false => namespace.validate_with(names::dns1123_label, out),
         }
     }
 
@@ -172,7 +182,7 @@ fn subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn priority_level(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_priority_level(tree: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
     let [kind, limited, exempt] = ["type", "limited", "exempt"].map(|name| spec.get(name));
@@ -186,15 +196,15 @@ pub(crate) fn priority_level(tree: &Value, out: &mut Vec<Cause>) {
             if limited.is_set() {
                 limited.forbidden("must be nil if the type is not Limited", out);
             }
-            shares(&exempt, out);
-            percent(&exempt, out);
+            validate_shares(&exempt, out);
+            validate_percent(&exempt, out);
         }
         "Limited" => {
             if exempt.is_set() {
                 exempt.forbidden("must be nil if the type is Limited", out);
             }
             match limited.is_set() {
-                true => limits(&limited, out),
+                true => validate_limits(&limited, out),
                 false => limited.required("must not be empty when type is Limited", out),
             }
         }
@@ -202,22 +212,22 @@ pub(crate) fn priority_level(tree: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-fn shares(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_shares(part: &Part<'_>, out: &mut Vec<Cause>) {
     let shares = part.get("nominalConcurrencyShares");
     if shares.int().is_some_and(|shares| shares < 0) {
         shares.invalid("must be a non-negative integer", out);
     }
 }
 
-fn percent(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_percent(part: &Part<'_>, out: &mut Vec<Cause>) {
     let lendable = part.get("lendablePercent");
     if lendable.is_set() {
         lendable.within(0, 100, out);
     }
 }
 
-fn limits(limited: &Part<'_>, out: &mut Vec<Cause>) {
-    shares(limited, out);
+fn validate_limits(limited: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_shares(limited, out);
 
     let response = limited.get("limitResponse");
     let kind = response.get("type");
@@ -229,19 +239,19 @@ fn limits(limited: &Part<'_>, out: &mut Vec<Cause>) {
         ("Queue", false) => {
             queuing.required("must not be empty if limited.limitResponse.type is Limited", out);
         }
-        ("Queue", true) => queues(&queuing, out),
+        ("Queue", true) => validate_queuing(&queuing, out),
         ("Reject", false) => {}
         _ => kind.not_supported(&["Queue", "Reject"], out),
     }
 
-    percent(limited, out);
+    validate_percent(limited, out);
     let borrowing = limited.get("borrowingLimitPercent");
     if borrowing.int().is_some_and(|percent| percent < 0) {
         borrowing.invalid("if specified, must be a non-negative integer", out);
     }
 }
 
-fn queues(queuing: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_queuing(queuing: &Part<'_>, out: &mut Vec<Cause>) {
     let length = queuing.get("queueLengthLimit");
     if length.int().unwrap_or_default() <= 0 {
         length.invalid("must be positive", out);

@@ -22,36 +22,36 @@ pub(crate) fn variable(name: &str) -> Verdict {
 }
 
 /// Validates a relative path inside a volume.
-pub(crate) fn local_path(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_local_path(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.text().starts_with('/') {
         part.invalid("must be a relative path", out);
     }
-    no_backsteps(part, out);
+    validate_no_backsteps(part, out);
 }
 
 /// Rejects a path that contains `..`.
-pub(crate) fn no_backsteps(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_no_backsteps(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.text().split('/').any(|step| step == "..") {
         part.invalid("must not contain '..'", out);
     }
 }
 
-pub(crate) fn file_mode(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_file_mode(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.int().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
         part.invalid("must be a number between 0 and 0777 (octal), both inclusive", out);
     }
 }
 
 /// Validates a port number or name.
-pub(crate) fn port(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_port(part: &Part<'_>, out: &mut Vec<Cause>) {
     match part.value {
-        Value::String(_) => drop(port_name(part, out)),
+        Value::String(_) => drop(validate_port_name(part, out)),
         _ => part.within(1, 65_535, out),
     }
 }
 
 /// Validates a port name (RFC 6335). Returns whether it is valid.
-pub(crate) fn port_name(part: &Part<'_>, out: &mut Vec<Cause>) -> bool {
+pub(crate) fn validate_port_name(part: &Part<'_>, out: &mut Vec<Cause>) -> bool {
     let before = out.len();
     for why in names::port_name_problems(part.text()) {
         part.invalid(why, out);
@@ -60,7 +60,7 @@ pub(crate) fn port_name(part: &Part<'_>, out: &mut Vec<Cause>) -> bool {
 }
 
 /// Validates a non-negative integer or percentage (`25%`).
-pub(crate) fn count_or_percent(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_count_or_percent(part: &Part<'_>, out: &mut Vec<Cause>) {
     match part.value {
         Value::String(text) if percent(text).is_none() => part.invalid(
             "a valid percent string must be a numeric string followed by an ending '%' (e.g. \
@@ -99,7 +99,7 @@ pub(crate) fn is_quota_resource_name(name: &str) -> bool {
 }
 
 /// Validates any resource name.
-pub(crate) fn standard_resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+pub(crate) fn validate_standard_resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     let is_known =
         name.contains('/') || is_huge_page(name) || STANDARD.contains(&format!(" {name} "));
     let why = match names::qualified_name(name) {
@@ -111,8 +111,8 @@ pub(crate) fn standard_resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Ca
 }
 
 /// Validates the name of a resource that a container may request.
-pub(crate) fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
-    standard_resource_name(at, name, out);
+pub(crate) fn validate_resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    validate_standard_resource_name(at, name, out);
     let mut fault = |why: &str| at.invalid_as(&name.into(), why, out);
     let plain = !name.contains('/');
     let huge = name.starts_with("hugepages-");
@@ -140,8 +140,8 @@ pub fn is_extended(name: &str) -> bool {
 }
 
 /// Validates a domain-prefixed path such as `acme.io/foo`.
-pub(crate) fn domain_prefixed_path(part: &Part<'_>, out: &mut Vec<Cause>) {
-    if !part.must_be(out) {
+pub(crate) fn validate_domain_prefixed_path(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if !part.require(out) {
         return;
     }
 

@@ -19,7 +19,7 @@ DNS subdomain, which must consist of lower case alphanumeric characters, '-' or 
 an alphanumeric character (e.g. '*.example.com', regex used for validation is \
 '\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
 
-pub(crate) fn ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
     let default = spec.get("defaultBackend");
@@ -29,28 +29,28 @@ pub(crate) fn ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
         spec.invalid_as(rules.value, detail, out);
     }
     if default.is_set() {
-        backend(&default, out);
+        validate_backend(&default, out);
     }
 
     for rule in rules.items() {
         let name = rule.get("host");
-        networking::no_address(&name, out);
-        name.if_set_follows(host, out);
+        networking::validate_no_address(&name, out);
+        name.validate_unless_empty(host, out);
         let http = rule.get("http");
         if http.is_set() {
-            http.get("paths").must_be(out);
+            http.get("paths").require(out);
         }
-        http.get("paths").items().for_each(|entry| path(&entry, out));
+        http.get("paths").items().for_each(|entry| validate_path(&entry, out));
     }
 
     for tls in spec.get("tls").items() {
-        tls.get("hosts").items().for_each(|name| name.follows(host, out));
-        tls.get("secretName").if_set_follows(names::dns1123_subdomain, out);
+        tls.get("hosts").items().for_each(|name| name.validate_with(host, out));
+        tls.get("secretName").validate_unless_empty(names::dns1123_subdomain, out);
     }
 
     let class = spec.get("ingressClassName");
     if class.is_set() {
-        class.follows(names::dns1123_subdomain, out);
+        class.validate_with(names::dns1123_subdomain, out);
     }
     let annotation = root.get("metadata").get("annotations").get(CLASS_ANNOTATION);
     if live.is_none() && annotation.is_set() && class.is_set() && annotation.text() != class.text()
@@ -69,7 +69,7 @@ fn host(name: &str) -> names::Verdict {
     }
 }
 
-fn path(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_path(part: &Part<'_>, out: &mut Vec<Cause>) {
     let kind = part.get("pathType");
     let path = part.get("path");
     let text = path.text();
@@ -92,10 +92,10 @@ fn path(part: &Part<'_>, out: &mut Vec<Cause>) {
         path.invalid_as(shown, &format!("cannot end with '{suffix}'"), out);
     }
 
-    backend(&part.get("backend"), out);
+    validate_backend(&part.get("backend"), out);
 }
 
-fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
     let empty = &Value::from("");
     let service = backend.get("service");
     let resource = backend.get("resource");
@@ -107,15 +107,15 @@ fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
         (false, false) => {
             backend.invalid_as(empty, "resource or service backend is required", out);
         }
-        (false, true) => reference(&resource, out),
+        (false, true) => validate_reference(&resource, out),
         (true, false) => {
-            service.get("name").must_follow(names::dns1123_label, out);
+            service.get("name").require_valid(names::dns1123_label, out);
             let name = service.get("port").get("name");
             let number = service.get("port").get("number");
             match (name.is_empty(), number.int().unwrap_or_default()) {
                 (true, 0) => backend.required("port name or number is required", out),
                 (true, _) => number.within(1, 65_535, out),
-                (false, 0) => formats::port(&name, out),
+                (false, 0) => formats::validate_port(&name, out),
                 (false, _) => {
                     backend.invalid_as(empty, "cannot set both port name & port number", out);
                 }
@@ -125,15 +125,15 @@ fn backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a TypedLocalObjectReference.
-fn reference(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_reference(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.get("apiGroup").is_set() {
-        part.get("apiGroup").follows(names::dns1123_subdomain, out);
+        part.get("apiGroup").validate_with(names::dns1123_subdomain, out);
     }
-    part.get("kind").must_follow(names::path_segment, out);
-    part.get("name").must_follow(names::path_segment, out);
+    part.get("kind").require_valid(names::path_segment, out);
+    part.get("name").require_valid(names::path_segment, out);
 }
 
-pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let controller = spec.get("controller");
     if let Some(live) = live {
@@ -142,13 +142,13 @@ pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     if controller.text().len() > MAX_CONTROLLER {
         controller.too_long(MAX_CONTROLLER, out);
     }
-    formats::domain_prefixed_path(&controller, out);
+    formats::validate_domain_prefixed_path(&controller, out);
 
     let parameters = spec.get("parameters");
     if !parameters.is_set() {
         return;
     }
-    reference(&parameters, out);
+    validate_reference(&parameters, out);
 
     let scope = parameters.get("scope");
     let namespace = parameters.get("namespace");
@@ -156,7 +156,7 @@ pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         ("Namespace", false) => {
             namespace.required("`parameters.scope` is set to 'Namespace'", out);
         }
-        ("Namespace", true) => namespace.follows(names::dns1123_label, out),
+        ("Namespace", true) => namespace.validate_with(names::dns1123_label, out),
         ("Cluster", true) => namespace.forbidden("`parameters.scope` is set to 'Cluster'", out),
         ("Cluster", false) => {}
         ("", _) => scope.required("", out),

@@ -14,7 +14,7 @@ use knarr_mvcc_core::{Compare, CompareOp, CompareTarget, KeyRange, LeaseId, Op, 
 
 /// An allocated key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Taken {
+pub struct AllocatedKey {
     pub(crate) key: String,
     pub(crate) value: Bytes,
 }
@@ -46,9 +46,9 @@ impl Charge {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claims {
     /// Allocated in an earlier transaction.
-    pub before: Vec<Taken>,
+    pub before: Vec<AllocatedKey>,
     /// Allocated in the object's transaction.
-    pub take: Vec<Taken>,
+    pub take: Vec<AllocatedKey>,
     /// Released in the object's transaction, if still at this revision.
     pub free: Vec<(String, Revision)>,
     /// Quota charges: the last is in the object's transaction, the others before it. If the write
@@ -64,7 +64,7 @@ fn guard(key: &str, target: CompareTarget) -> Compare {
     Compare { range: single(key), op: CompareOp::Equal, target }
 }
 
-fn put(taken: &Taken) -> Op {
+fn put(taken: &AllocatedKey) -> Op {
     let key = Bytes::copy_from_slice(taken.key.as_bytes());
     Op::Put { key, value: taken.value.clone(), lease: LeaseId(0) }
 }

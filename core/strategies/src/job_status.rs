@@ -20,14 +20,14 @@ struct Update<'v> {
 pub(crate) fn validate(job: &Value, live: &Value, out: &mut Vec<Cause>) {
     let status = Part::root(job).get("status");
     let update = Update { new: job, old: live };
-    counters(&status, out);
-    uncounted(&status.get("uncountedTerminatedPods"), out);
+    validate_counters(&status, out);
+    validate_uncounted(&status.get("uncountedTerminatedPods"), out);
     update.ends(&status, out);
-    update.times(&status, out);
-    update.pods_of_finished(&status, out);
-    update.indexes(&status, out);
-    update.success(&status, out);
-    update.transitions(&status, out);
+    update.validate_times(&status, out);
+    update.validate_pods_of_finished(&status, out);
+    update.validate_indexes(&status, out);
+    update.validate_success(&status, out);
+    update.validate_transitions(&status, out);
 }
 
 fn is_true(job: &Value, kind: &str) -> bool {
@@ -52,13 +52,13 @@ fn wrong(part: &Part<'_>, why: &str, out: &mut Vec<Cause>) {
     part.invalid_struct("", why, out);
 }
 
-fn counters(status: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_counters(status: &Part<'_>, out: &mut Vec<Cause>) {
     for counter in ["active", "succeeded", "failed", "ready", "terminating"] {
         status.get(counter).nonnegative(out);
     }
 }
 
-fn uncounted(pods: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_uncounted(pods: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = Vec::new();
     for uid in ["succeeded", "failed"].into_iter().flat_map(|list| pods.get(list).items()) {
         match uid.text() {
@@ -96,7 +96,7 @@ impl Update<'_> {
         }
     }
 
-    fn times(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
+    fn validate_times(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let [start, end] = ["startTime", "completionTime"].map(|field| status.get(field));
         let is_complete = is_true(self.new, "Complete");
 
@@ -137,7 +137,7 @@ impl Update<'_> {
         }
     }
 
-    fn pods_of_finished(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
+    fn validate_pods_of_finished(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         if !is_finished(self.new) {
             return;
         }
@@ -162,7 +162,7 @@ impl Update<'_> {
         }
     }
 
-    fn indexes(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
+    fn validate_indexes(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let spec = &self.new["spec"];
         let [completed, failed] =
             ["completedIndexes", "failedIndexes"].map(|field| status.get(field));
@@ -218,7 +218,7 @@ impl Update<'_> {
         }
     }
 
-    fn success(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
+    fn validate_success(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let conditions = status.get("conditions");
         let has_condition = |kind: &str| is_true(self.new, kind);
         let is_met = has_condition("SuccessCriteriaMet");
@@ -239,7 +239,7 @@ impl Update<'_> {
     }
 
     /// Validates that terminal conditions stay and counters do not decrease.
-    fn transitions(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
+    fn validate_transitions(&self, status: &Part<'_>, out: &mut Vec<Cause>) {
         let conditions = status.get("conditions");
         let was = |kind: &str| is_true(self.old, kind);
         let is = |kind: &str| is_true(self.new, kind);

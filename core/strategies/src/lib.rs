@@ -123,7 +123,7 @@ pub struct Strategy {
     /// Validation that needs the clock or the server's configuration. It is not ratcheted.
     validate_in_context: fn(&Context, &Attributes<'_>, &Value, &mut Causes),
     /// Whether `validate` also runs on status updates.
-    judges_status: bool,
+    validates_unchanged_spec: bool,
     /// Validates the status that is written to the status subresource of a live object.
     validate_status: fn(&Part<'_>, &Value, &mut Causes),
     /// Allocates from a shared pool, such as cluster IPs.
@@ -176,7 +176,7 @@ const fn row(group: &'static str, resource: &'static str) -> Strategy {
         authorize: |_, _, _| Ok(()),
         validate: |_, _, _| {},
         validate_in_context: |_, _, _, _| {},
-        judges_status: false,
+        validates_unchanged_spec: false,
         validate_status: |_, _, _| {},
         pool: None,
         grace: |_, _| 0,
@@ -197,9 +197,9 @@ const fn extension(group: &'static str, resource: &'static str) -> Strategy {
 const fn workload(group: &'static str, resource: &'static str) -> Strategy {
     Strategy {
         validate: |_, tree, out| {
-            workload::pod_template(&Part::root(tree).get("spec").get("template"), out);
+            workload::validate_pod_template(&Part::root(tree).get("spec").get("template"), out);
         },
-        validate_status: status::replicas,
+        validate_status: status::validate_replicas,
         ..counted(group, resource)
     }
 }
@@ -217,7 +217,7 @@ const fn rbac_resource(resource: &'static str) -> Strategy {
 /// A strategy for a webhook configuration.
 const fn webhooks(resource: &'static str) -> Strategy {
     Strategy {
-        validate: |_, tree, out| webhook::configuration(tree, out),
+        validate: |_, tree, out| webhook::validate_configuration(tree, out),
         ..extension(ADMISSION, resource)
     }
 }
@@ -225,7 +225,7 @@ const fn webhooks(resource: &'static str) -> Strategy {
 const CUSTOM: Strategy = Strategy {
     authorize: custom::authorize,
     validate: custom::validate,
-    judges_status: true,
+    validates_unchanged_spec: true,
     ..extension("", "")
 };
 const PLAIN: Strategy = row("", "");
@@ -238,34 +238,34 @@ const STORAGE: &str = "storage.k8s.io";
 static STRATEGIES: &[Strategy] = &[
     Strategy {
         returns_deleted: true,
-        judges_status: true,
+        validates_unchanged_spec: true,
         prepare: |ctx, attributes, tree| pod::prepare(attributes, tree, ctx.now),
         validate: pod::validate,
         validate_status: pod_status::validate,
-        grace: pod::grace,
+        grace: pod::grace_period,
         ..counted("", "pods")
     },
     Strategy {
         created_with_status: true,
-        validate: |attributes, tree, out| cluster::node(tree, attributes.old, out),
-        validate_status: cluster::node_status,
+        validate: |attributes, tree, out| cluster::validate_node(tree, attributes.old, out),
+        validate_status: cluster::validate_node_status,
         ..row("", "nodes")
     },
     Strategy {
         name: names::dns1123_label,
         prepare: |_, attributes, tree| namespace(tree, attributes.old),
-        validate: |_, tree, out| namespace_finalizers(tree, out),
-        validate_status: status::namespace,
+        validate: |_, tree, out| validate_namespace_finalizers(tree, out),
+        validate_status: status::validate_namespace,
         terminating_phase: Some("Terminating"),
         ..row("", "namespaces")
     },
     Strategy {
-        validate: |attributes, tree, out| config::config_map(tree, attributes.old, out),
+        validate: |attributes, tree, out| config::validate_config_map(tree, attributes.old, out),
         ..row("", "configmaps")
     },
     Strategy {
         prepare: |_, _, tree| secret(tree),
-        validate: |attributes, tree, out| config::secret(tree, attributes.old, out),
+        validate: |attributes, tree, out| config::validate_secret(tree, attributes.old, out),
         ..row("", "secrets")
     },
     Strategy {
@@ -277,8 +277,8 @@ static STRATEGIES: &[Strategy] = &[
                 service::prepare(tree, attributes.old);
             }
         },
-        validate: |attributes, tree, out| service::service(tree, attributes.old, out),
-        validate_status: status::service,
+        validate: |attributes, tree, out| service::validate_service(tree, attributes.old, out),
+        validate_status: status::validate_service,
         pool: Some(Pool {
             allocate: service::allocate,
             release: service::release,
@@ -289,26 +289,26 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         creates_on_update: true,
-        validate: |_, tree, out| networking::endpoints(tree, out),
+        validate: |_, tree, out| networking::validate_endpoints(tree, out),
         ..row("", "endpoints")
     },
     Strategy {
         creates_on_update: true,
         name: names::path_segment,
         allows_bare_finalizers: true,
-        validate: |_, tree, out| event::older(tree, out),
+        validate: |_, tree, out| event::validate_core_v1(tree, out),
         ..row("", "events")
     },
     Strategy {
         creates_on_update: true,
         prepare: |_, _, tree| limit_range::prepare(tree),
-        validate: |_, tree, out| limit_range::limit_range(tree, out),
+        validate: |_, tree, out| limit_range::validate_limit_range(tree, out),
         ..row("", "limitranges")
     },
     Strategy {
         returns_deleted: true,
-        validate: |attributes, tree, out| resource_quota::quota(tree, attributes.old, out),
-        judges_status: true,
+        validate: |attributes, tree, out| resource_quota::validate_quota(tree, attributes.old, out),
+        validates_unchanged_spec: true,
         ..row("", "resourcequotas")
     },
     Strategy {
@@ -322,7 +322,9 @@ static STRATEGIES: &[Strategy] = &[
             pending(ctx, attributes, tree);
             persistent_volume::note_transition(tree, attributes.old, ctx.now);
         },
-        validate: |attributes, tree, out| persistent_volume::volume(tree, attributes.old, out),
+        validate: |attributes, tree, out| {
+            persistent_volume::validate_volume(tree, attributes.old, out)
+        },
         ..row("", "persistentvolumes")
     },
     Strategy {
@@ -331,39 +333,43 @@ static STRATEGIES: &[Strategy] = &[
             pending(ctx, attributes, tree);
             persistent_volume::prepare_claim(tree, attributes.old);
         },
-        validate: |attributes, tree, out| persistent_volume::claim(tree, attributes.old, out),
-        validate_status: persistent_volume::claim_status,
+        validate: |attributes, tree, out| {
+            persistent_volume::validate_claim(tree, attributes.old, out)
+        },
+        validate_status: persistent_volume::validate_claim_status,
         ..row("", "persistentvolumeclaims")
     },
     Strategy {
         returns_deleted: true,
-        validate: |_, tree, out| workload::pod_template(&Part::root(tree).get("template"), out),
+        validate: |_, tree, out| {
+            workload::validate_pod_template(&Part::root(tree).get("template"), out)
+        },
         ..counted("", "podtemplates")
     },
     Strategy {
         orphans: Some(""),
-        validate: |_, tree, out| workload::replication_controller(tree, out),
+        validate: |_, tree, out| workload::validate_replication_controller(tree, out),
         ..workload("", "replicationcontrollers")
     },
     Strategy {
-        validate: |attributes, tree, out| workload::deployment(tree, attributes.old, out),
+        validate: |attributes, tree, out| workload::validate_deployment(tree, attributes.old, out),
         generation: Generation::CountedWith("annotations"),
         ..workload("apps", "deployments")
     },
     Strategy {
-        validate: |attributes, tree, out| workload::replica_set(tree, attributes.old, out),
+        validate: |attributes, tree, out| workload::validate_replica_set(tree, attributes.old, out),
         ..workload("apps", "replicasets")
     },
     Strategy {
         name: names::dns1123_label,
-        validate: workload::stateful_set,
-        validate_status: status::stateful_set,
+        validate: workload::validate_stateful_set,
+        validate_status: status::validate_stateful_set,
         ..workload("apps", "statefulsets")
     },
     Strategy {
         prepare: |_, attributes, tree| workload::count_templates(tree, attributes.old),
-        validate: |attributes, tree, out| workload::daemon_set(tree, attributes.old, out),
-        validate_status: status::daemon_set,
+        validate: |attributes, tree, out| workload::validate_daemon_set(tree, attributes.old, out),
+        validate_status: status::validate_daemon_set,
         ..workload("apps", "daemonsets")
     },
     Strategy {
@@ -373,69 +379,75 @@ static STRATEGIES: &[Strategy] = &[
                 batch::prepare_create(tree);
             }
         },
-        judges_status: true,
+        validates_unchanged_spec: true,
         validate: |attributes, tree, out| match attributes.old {
             Some(live) if attributes.subresource == "status" => {
                 job_status::validate(tree, live, out);
             }
-            live => batch::job(tree, live, out),
+            live => batch::validate_job(tree, live, out),
         },
         ..counted("batch", "jobs")
     },
     Strategy {
-        validate: |attributes, tree, out| batch::cron_job(tree, attributes.old, out),
+        validate: |attributes, tree, out| batch::validate_cron_job(tree, attributes.old, out),
         ..counted("batch", "cronjobs")
     },
     Strategy {
         validate: autoscaler::validate,
-        validate_status: status::autoscaler,
+        validate_status: status::validate_autoscaler,
         ..row("autoscaling", "horizontalpodautoscalers")
     },
     Strategy {
         validate: |attributes, tree, out| {
-            workload::controller_revision(tree, attributes.old, out);
+            workload::validate_controller_revision(tree, attributes.old, out);
         },
         ..row("apps", "controllerrevisions")
     },
     Strategy {
         validate: |_, tree, out| disruption_budget::validate(tree, out),
-        validate_status: status::disruption_budget,
+        validate_status: status::validate_disruption_budget,
         name: names::path_segment,
         allows_bare_finalizers: true,
         ..counted("policy", "poddisruptionbudgets")
     },
     Strategy {
-        validate: |attributes, tree, out| networking::endpoint_slice(tree, attributes.old, out),
+        validate: |attributes, tree, out| {
+            networking::validate_endpoint_slice(tree, attributes.old, out)
+        },
         generation: Generation::CountedWith("labels"),
         ..row("discovery.k8s.io", "endpointslices")
     },
     Strategy {
-        validate: |attributes, tree, out| ingress::ingress(tree, attributes.old, out),
-        validate_status: status::ingress,
+        validate: |attributes, tree, out| ingress::validate_ingress(tree, attributes.old, out),
+        validate_status: status::validate_ingress,
         ..counted(NETWORKING, "ingresses")
     },
     Strategy {
-        validate: |attributes, tree, out| ingress::class(tree, attributes.old, out),
+        validate: |attributes, tree, out| ingress::validate_class(tree, attributes.old, out),
         ..counted(NETWORKING, "ingressclasses")
     },
     Strategy {
-        validate: |_, tree, out| networking::network_policy(tree, out),
+        validate: |_, tree, out| networking::validate_network_policy(tree, out),
         ..counted(NETWORKING, "networkpolicies")
     },
     Strategy {
-        validate: |attributes, tree, out| networking::service_cidr(tree, attributes.old, out),
+        validate: |attributes, tree, out| {
+            networking::validate_service_cidr(tree, attributes.old, out)
+        },
         ..row(NETWORKING, "servicecidrs")
     },
     Strategy {
         name: |name| knarr_api_core::ip::parse(name).map(|_| ()),
-        validate: |attributes, tree, out| networking::ip_address(tree, attributes.old, out),
+        validate: |attributes, tree, out| {
+            networking::validate_ip_address(tree, attributes.old, out)
+        },
         ..row(NETWORKING, "ipaddresses")
     },
     Strategy {
         mark_deleted: Some(crd::mark_deleted),
         prepare: crd::prepare,
         validate: definition::validate,
-        validate_status: |status, _, out| definition::accepted_names(status, out),
+        validate_status: |status, _, out| definition::validate_accepted_names(status, out),
         ..extension("apiextensions.k8s.io", "customresourcedefinitions")
     },
     Strategy {
@@ -446,7 +458,7 @@ static STRATEGIES: &[Strategy] = &[
             }
         },
         validate: |_, tree, out| api_service::validate(tree, out),
-        validate_status: status::api_service,
+        validate_status: status::validate_api_service,
         allows_bare_finalizers: true,
         ..row("apiregistration.k8s.io", "apiservices")
     },
@@ -454,7 +466,7 @@ static STRATEGIES: &[Strategy] = &[
         prepare: |ctx, attributes, tree| certificate::prepare(attributes, tree, ctx.now),
         name: names::path_segment,
         validate: certificate::validate,
-        judges_status: true,
+        validates_unchanged_spec: true,
         ..row("certificates.k8s.io", "certificatesigningrequests")
     },
     Strategy {
@@ -470,14 +482,14 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         creates_on_update: true,
-        validate: |_, tree, out| service::lease(tree, out),
+        validate: |_, tree, out| service::validate_lease(tree, out),
         allows_bare_finalizers: true,
         ..row("coordination.k8s.io", "leases")
     },
     Strategy { creates_on_update: true, ..row("coordination.k8s.io", "leasecandidates") },
     Strategy {
         creates_on_update: true,
-        validate: |attributes, tree, out| event::newer(tree, attributes.old, out),
+        validate: |attributes, tree, out| event::validate_events_v1(tree, attributes.old, out),
         ..row("events.k8s.io", "events")
     },
     Strategy {
@@ -486,100 +498,111 @@ static STRATEGIES: &[Strategy] = &[
         allows_bare_finalizers: true,
         ..row("node.k8s.io", "runtimeclasses")
     },
-    Strategy { validate: |_, tree, out| access::role(tree, true, out), ..rbac_resource("roles") },
     Strategy {
-        validate: |_, tree, out| access::role(tree, false, out),
+        validate: |_, tree, out| access::validate_role(tree, true, out),
+        ..rbac_resource("roles")
+    },
+    Strategy {
+        validate: |_, tree, out| access::validate_role(tree, false, out),
         ..rbac_resource("clusterroles")
     },
     Strategy {
-        validate: |attributes, tree, out| access::binding(tree, attributes.old, true, out),
+        validate: |attributes, tree, out| access::validate_binding(tree, attributes.old, true, out),
         ..rbac_resource("rolebindings")
     },
     Strategy {
-        validate: |attributes, tree, out| access::binding(tree, attributes.old, false, out),
+        validate: |attributes, tree, out| {
+            access::validate_binding(tree, attributes.old, false, out)
+        },
         ..rbac_resource("clusterrolebindings")
     },
     Strategy {
-        validate: |attributes, tree, out| access::priority_class(tree, attributes.old, out),
+        validate: |attributes, tree, out| {
+            access::validate_priority_class(tree, attributes.old, out)
+        },
         generation: Generation::CreateOnly,
         ..row("scheduling.k8s.io", "priorityclasses")
     },
     Strategy {
-        validate: |_, tree, out| device_claim::class(tree, out),
+        validate: |_, tree, out| device_claim::validate_class(tree, out),
         ..counted(RESOURCE, "deviceclasses")
     },
     Strategy {
         prepare: |_, attributes, tree| resource_claim_status::prepare(tree, attributes.old),
         authorize: resource_claim_status::authorize,
-        validate: resource_claim_status::claim,
-        judges_status: true,
+        validate: resource_claim_status::validate_claim,
+        validates_unchanged_spec: true,
         ..row(RESOURCE, "resourceclaims")
     },
     Strategy {
         authorize: resource_claim_status::authorize,
-        validate: |attributes, tree, out| device_claim::template(tree, attributes.old, out),
+        validate: |attributes, tree, out| {
+            device_claim::validate_template(tree, attributes.old, out)
+        },
         ..row(RESOURCE, "resourceclaimtemplates")
     },
     Strategy {
         prepare: |ctx, attributes, tree| resource_slice::prepare(tree, attributes.old, ctx.now),
         validate: |attributes, tree, out| {
             resource_slice::warn(attributes, tree);
-            resource_slice::slice(tree, attributes.old, out);
+            resource_slice::validate_slice(tree, attributes.old, out);
         },
         ..counted(RESOURCE, "resourceslices")
     },
     Strategy {
-        validate: |attributes, tree, out| storage::class(tree, attributes.old, out),
+        validate: |attributes, tree, out| storage::validate_class(tree, attributes.old, out),
         ..row(STORAGE, "storageclasses")
     },
     Strategy {
-        validate: |attributes, tree, out| storage::attributes_class(tree, attributes.old, out),
+        validate: |attributes, tree, out| {
+            storage::validate_attributes_class(tree, attributes.old, out)
+        },
         ..row(STORAGE, "volumeattributesclasses")
     },
     Strategy {
-        validate: |attributes, tree, out| storage::driver(tree, attributes.old, out),
+        validate: |attributes, tree, out| storage::validate_driver(tree, attributes.old, out),
         generation: Generation::UpdateOnly,
         ..row(STORAGE, "csidrivers")
     },
-    Strategy { validate: storage::node, ..row(STORAGE, "csinodes") },
+    Strategy { validate: storage::validate_node, ..row(STORAGE, "csinodes") },
     Strategy {
-        validate: |attributes, tree, out| storage::attachment(tree, attributes.old, out),
-        validate_status: status::attachment,
+        validate: |attributes, tree, out| storage::validate_attachment(tree, attributes.old, out),
+        validate_status: status::validate_attachment,
         ..row(STORAGE, "volumeattachments")
     },
     Strategy {
-        validate: |attributes, tree, out| storage::capacity(tree, attributes.old, out),
+        validate: |attributes, tree, out| storage::validate_capacity(tree, attributes.old, out),
         ..row(STORAGE, "csistoragecapacities")
     },
     Strategy {
-        validate: |_, tree, out| flow_control::schema(tree, out),
-        validate_status: status::flow_control,
+        validate: |_, tree, out| flow_control::validate_flow_schema(tree, out),
+        validate_status: status::validate_flow_control,
         ..counted(FLOW_CONTROL, "flowschemas")
     },
     Strategy {
-        validate: |_, tree, out| flow_control::priority_level(tree, out),
-        validate_status: status::flow_control,
+        validate: |_, tree, out| flow_control::validate_priority_level(tree, out),
+        validate_status: status::validate_flow_control,
         ..counted(FLOW_CONTROL, "prioritylevelconfigurations")
     },
     Strategy {
-        authorize: param_access::policy,
-        validate: |_, tree, out| policy::mutating(tree, out),
+        authorize: param_access::authorize_policy,
+        validate: |_, tree, out| policy::validate_mutating_policy(tree, out),
         ..extension(ADMISSION, "mutatingadmissionpolicies")
     },
     Strategy {
-        authorize: param_access::binding,
-        validate: |_, tree, out| policy::mutating_binding(tree, out),
+        authorize: param_access::authorize_binding,
+        validate: |_, tree, out| policy::validate_mutating_binding(tree, out),
         ..extension(ADMISSION, "mutatingadmissionpolicybindings")
     },
     Strategy {
-        authorize: param_access::policy,
-        validate: |_, tree, out| policy::validating(tree, out),
-        validate_status: status::admission_policy,
+        authorize: param_access::authorize_policy,
+        validate: |_, tree, out| policy::validate_validating_policy(tree, out),
+        validate_status: status::validate_admission_policy,
         ..extension(ADMISSION, "validatingadmissionpolicies")
     },
     Strategy {
-        authorize: param_access::binding,
-        validate: |_, tree, out| policy::validating_binding(tree, out),
+        authorize: param_access::authorize_binding,
+        validate: |_, tree, out| policy::validate_validating_binding(tree, out),
         ..extension(ADMISSION, "validatingadmissionpolicybindings")
     },
     webhooks("mutatingwebhookconfigurations"),
@@ -638,7 +661,7 @@ impl Strategy {
             |live| tree.get("spec").is_some() && for_validation(live)["spec"] == tree["spec"];
 
         // An unchanged spec is not validated again.
-        if self.judges_status || !attributes.old.is_some_and(has_same_spec) {
+        if self.validates_unchanged_spec || !attributes.old.is_some_and(has_same_spec) {
             (self.validate)(attributes, &tree, &mut causes);
         }
         if let (Some(live), "status") = (attributes.old, attributes.subresource) {
@@ -667,10 +690,10 @@ fn namespace(tree: &mut Value, live: Option<&Value>) {
     }
 }
 
-fn namespace_finalizers(tree: &Value, out: &mut Causes) {
+fn validate_namespace_finalizers(tree: &Value, out: &mut Causes) {
     let list = Part::root(tree).get("spec").get("finalizers");
     for name in list.items().map(|name| name.shown_at(list.path())) {
-        name.follows(names::qualified_name, out);
+        name.validate_with(names::qualified_name, out);
         if !name.text().contains('/') && !STANDARD_FINALIZERS.contains(&name.text()) {
             name.invalid(BARE_FINALIZER, out);
         }

@@ -11,7 +11,7 @@ use knarr_api_core::resources::resource_list;
 use knarr_api_core::{Cause, names};
 use knarr_json_core::Value;
 
-use crate::formats::{is_overcommitted, resource_name, standard_resource_name};
+use crate::formats::{is_overcommitted, validate_resource_name, validate_standard_resource_name};
 use crate::part::Part;
 
 const AMOUNTS: [&str; 5] = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
@@ -42,7 +42,7 @@ pub(crate) fn prepare(tree: &mut Value) {
     }
 }
 
-pub(crate) fn limit_range(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_limit_range(tree: &Value, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for limit in Part::root(tree).get("spec").get("limits").items() {
         let kind = limit.get("type");
@@ -57,12 +57,12 @@ pub(crate) fn limit_range(tree: &Value, out: &mut Vec<Cause>) {
             kind.duplicate(kind.value, out);
         }
 
-        resource_names(&limit, out);
-        amounts(&limit, out);
+        validate_resource_names(&limit, out);
+        validate_amounts(&limit, out);
     }
 }
 
-fn resource_names(limit: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_resource_names(limit: &Part<'_>, out: &mut Vec<Cause>) {
     let kind = limit.get("type").text();
     for field in AMOUNTS {
         let part = limit.get(field);
@@ -75,8 +75,8 @@ fn resource_names(limit: &Part<'_>, out: &mut Vec<Cause>) {
 
         for (name, amount) in part.entries() {
             match kind {
-                "Pod" | "Container" => resource_name(&amount, name, out),
-                _ => standard_resource_name(&amount, name, out),
+                "Pod" | "Container" => validate_resource_name(&amount, name, out),
+                _ => validate_standard_resource_name(&amount, name, out),
             }
         }
     }
@@ -90,7 +90,7 @@ fn resource_names(limit: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Requires min ≤ defaultRequest ≤ default ≤ max.
-fn amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
     let lists = AMOUNTS.map(|field| resource_list(limit.get(field).value));
     let names: BTreeSet<String> = lists.iter().flat_map(|list| list.keys().cloned()).collect();
 

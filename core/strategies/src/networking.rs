@@ -26,7 +26,7 @@ characters, '_', '-' or '.', and must start and end with an alphanumeric charact
 const BITS: &str = "must not have bits set beyond the prefix length";
 
 /// Validates that an endpoint address is one that traffic can be sent to.
-pub(crate) fn endpoint_address(address: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_endpoint_address(address: &Part<'_>, out: &mut Vec<Cause>) {
     match ip::parse(address.text()) {
         Err(why) => address.invalid(&why, out),
         Ok(parsed) if parsed.is_unspecified() => {
@@ -39,7 +39,7 @@ pub(crate) fn endpoint_address(address: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_endpoints(tree: &Value, out: &mut Vec<Cause>) {
     for subset in Part::root(tree).get("subsets").items() {
         let ready = subset.get("addresses");
         let not_ready = subset.get("notReadyAddresses");
@@ -48,12 +48,12 @@ pub(crate) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
         }
 
         for address in ready.items().chain(not_ready.items()) {
-            endpoint_address(&address.get("ip"), out);
+            validate_endpoint_address(&address.get("ip"), out);
             if ip::parse(address.get("ip").text()).is_err() {
                 address.get("ip").invalid("must be a valid IP address", out);
             }
-            address.get("hostname").if_set_follows(names::dns1123_label, out);
-            address.get("nodeName").if_given_follows(names::dns1123_subdomain, out);
+            address.get("hostname").validate_unless_empty(names::dns1123_label, out);
+            address.get("nodeName").validate_if_set(names::dns1123_subdomain, out);
         }
 
         let ports = subset.get("ports");
@@ -61,17 +61,17 @@ pub(crate) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
         for port in ports.items() {
             let name = port.get("name");
             if has_several || !name.is_empty() {
-                name.must_follow(names::dns1123_label, out);
+                name.require_valid(names::dns1123_label, out);
             }
             port.get("port").within(1, 65_535, out);
             port.get("protocol").one_of(&PROTOCOLS, out);
-            port.get("appProtocol").if_given_follows(names::qualified_name, out);
+            port.get("appProtocol").validate_if_set(names::qualified_name, out);
         }
     }
 }
 
 /// Limits a list to `max` items. Returns whether it is within the limit.
-fn max_items(list: &Part<'_>, max: usize, out: &mut Vec<Cause>) -> bool {
+fn validate_max_items(list: &Part<'_>, max: usize, out: &mut Vec<Cause>) -> bool {
     let count = list.items().count();
     if count > max {
         list.too_many(count, max, out);
@@ -79,44 +79,44 @@ fn max_items(list: &Part<'_>, max: usize, out: &mut Vec<Cause>) -> bool {
     count <= max
 }
 
-pub(crate) fn endpoint_slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_endpoint_slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let kind = root.get("addressType");
     kind.one_of(&["FQDN", "IPv4", "IPv6"], out);
     if let Some(live) = live {
         kind.immutable(&live["addressType"], out);
     }
-    slice_ports(&root.get("ports"), out);
+    validate_slice_ports(&root.get("ports"), out);
     let endpoints = root.get("endpoints");
     let unchanged = live.is_some_and(|live| live["endpoints"] == *endpoints.value);
-    if !unchanged && max_items(&endpoints, MAX_ENDPOINTS, out) {
-        endpoints.items().for_each(|endpoint| slice_endpoint(&endpoint, kind.text(), out));
+    if !unchanged && validate_max_items(&endpoints, MAX_ENDPOINTS, out) {
+        endpoints.items().for_each(|endpoint| validate_slice_endpoint(&endpoint, kind.text(), out));
     }
 }
 
-fn slice_ports(ports: &Part<'_>, out: &mut Vec<Cause>) {
-    if !max_items(ports, MAX_PORTS, out) {
+fn validate_slice_ports(ports: &Part<'_>, out: &mut Vec<Cause>) {
+    if !validate_max_items(ports, MAX_PORTS, out) {
         return;
     }
 
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.get("name");
-        name.if_set_follows(names::dns1123_label, out);
+        name.validate_unless_empty(names::dns1123_label, out);
         if !seen.insert(name.text()) {
             name.duplicate(name.value, out);
         }
         port.get("protocol").one_of(&PROTOCOLS, out);
-        port.get("appProtocol").if_given_follows(names::qualified_name, out);
+        port.get("appProtocol").validate_if_set(names::qualified_name, out);
     }
 }
 
-fn slice_endpoint(endpoint: &Part<'_>, kind: &str, out: &mut Vec<Cause>) {
+fn validate_slice_endpoint(endpoint: &Part<'_>, kind: &str, out: &mut Vec<Cause>) {
     let addresses = endpoint.get("addresses");
     if addresses.is_empty() {
         addresses.required("must contain at least 1 address", out);
     }
-    max_items(&addresses, MAX_ADDRESSES, out);
+    validate_max_items(&addresses, MAX_ADDRESSES, out);
 
     for address in addresses.items() {
         match Family::parse(kind) {
@@ -126,40 +126,40 @@ fn slice_endpoint(endpoint: &Part<'_>, kind: &str, out: &mut Vec<Cause>) {
                     let address = address.shown_at(addresses.path());
                     address.invalid(&format!("must be an {kind} address"), out);
                 }
-                endpoint_address(&address, out);
+                validate_endpoint_address(&address, out);
             }
-            None if kind == "FQDN" => address.follows(names::dns1123_subdomain, out),
+            None if kind == "FQDN" => address.validate_with(names::dns1123_subdomain, out),
             None => {}
         }
     }
 
-    endpoint.get("nodeName").if_given_follows(names::dns1123_subdomain, out);
-    endpoint.get("hostname").if_given_follows(names::dns1123_label, out);
+    endpoint.get("nodeName").validate_if_set(names::dns1123_subdomain, out);
+    endpoint.get("hostname").validate_if_set(names::dns1123_label, out);
     let hints = endpoint.get("hints");
-    hint_names(&hints.get("forZones"), names::label_value, out);
-    hint_names(&hints.get("forNodes"), names::dns1123_subdomain, out);
+    validate_hint_names(&hints.get("forZones"), names::label_value, out);
+    validate_hint_names(&hints.get("forNodes"), names::dns1123_subdomain, out);
 }
 
-fn hint_names(list: &Part<'_>, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
+fn validate_hint_names(list: &Part<'_>, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
-    if max_items(list, MAX_HINTS, out) {
+    if validate_max_items(list, MAX_HINTS, out) {
         for name in list.items().map(|item| item.get("name")) {
             if !seen.insert(name.text()) {
                 name.duplicate(name.value, out);
             }
-            name.follows(rule, out);
+            name.validate_with(rule, out);
         }
     }
 }
 
 /// Validates a NetworkPolicy's peers, ports and IP blocks.
-pub(crate) fn network_policy(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_network_policy(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     spec.get("podSelector").label_selector(out);
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
-            rule.get("ports").items().for_each(|port| policy_port(&port, out));
-            rule.get(peers).items().for_each(|peer| policy_peer(&peer, out));
+            rule.get("ports").items().for_each(|port| validate_policy_port(&port, out));
+            rule.get(peers).items().for_each(|peer| validate_policy_peer(&peer, out));
         }
     }
 
@@ -172,7 +172,7 @@ pub(crate) fn network_policy(tree: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-fn policy_port(port: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_policy_port(port: &Part<'_>, out: &mut Vec<Cause>) {
     let protocol = port.get("protocol");
     let number = port.get("port");
     let end = port.get("endPort");
@@ -182,7 +182,7 @@ fn policy_port(port: &Part<'_>, out: &mut Vec<Cause>) {
 
     match number.int() {
         Some(first) => {
-            formats::port(&number, out);
+            formats::validate_port(&number, out);
             if end.int().is_some_and(|last| last < first) {
                 end.invalid_as(number.value, "must be greater than or equal to `port`", out);
             }
@@ -194,7 +194,7 @@ fn policy_port(port: &Part<'_>, out: &mut Vec<Cause>) {
             if end.is_set() {
                 end.invalid("may not be specified when `port` is non-numeric", out);
             }
-            formats::port(&number, out);
+            formats::validate_port(&number, out);
         }
         None if end.is_set() => {
             end.invalid("may not be specified when `port` is not specified", out);
@@ -203,7 +203,7 @@ fn policy_port(port: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn policy_peer(peer: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_policy_peer(peer: &Part<'_>, out: &mut Vec<Cause>) {
     let selectors = [peer.get("podSelector"), peer.get("namespaceSelector")];
     let block = peer.get("ipBlock");
     let chosen = selectors.iter().filter(|selector| selector.is_set()).count();
@@ -214,18 +214,18 @@ fn policy_peer(peer: &Part<'_>, out: &mut Vec<Cause>) {
         _ => {}
     }
     if block.is_set() {
-        ip_block(&block, out);
+        validate_ip_block(&block, out);
     }
 }
 
-fn ip_block(block: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_ip_block(block: &Part<'_>, out: &mut Vec<Cause>) {
     let cidr = block.get("cidr");
-    if !cidr.must_be(out) {
+    if !cidr.require(out) {
         return;
     }
-    let Some(whole) = network(&cidr, out) else { return };
+    let Some(whole) = validate_network(&cidr, out) else { return };
     for except in block.get("except").items() {
-        let Some(part) = network(&except, out) else { continue };
+        let Some(part) = validate_network(&except, out) else { continue };
         if !whole.contains(part.network()) || whole.prefix() >= part.prefix() {
             except.invalid("must be a strict subset of `cidr`", out);
         }
@@ -233,7 +233,7 @@ fn ip_block(block: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a CIDR, which must have no host bits set.
-pub(crate) fn network(part: &Part<'_>, out: &mut Vec<Cause>) -> Option<Cidr> {
+pub(crate) fn validate_network(part: &Part<'_>, out: &mut Vec<Cause>) -> Option<Cidr> {
     let text = part.text();
     let range = text.parse::<Cidr>().map_err(|why| part.invalid(&format!("{why}"), out)).ok()?;
     if text.split('/').next().and_then(|address| ip::parse(address).ok()) != Some(range.network()) {
@@ -243,11 +243,11 @@ pub(crate) fn network(part: &Part<'_>, out: &mut Vec<Cause>) -> Option<Cidr> {
 }
 
 /// Validates a Pod's host aliases and DNS settings.
-pub(crate) fn host_aliases_and_dns(spec: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_host_aliases_and_dns(spec: &Part<'_>, out: &mut Vec<Cause>) {
     for alias in spec.get("hostAliases").items() {
-        address(&alias.get("ip"), out);
+        validate_address(&alias.get("ip"), out);
         let names = alias.get("hostnames");
-        names.items().for_each(|name| name.follows(names::dns1123_subdomain, out));
+        names.items().for_each(|name| name.validate_with(names::dns1123_subdomain, out));
     }
 
     let config = spec.get("dnsConfig");
@@ -265,7 +265,7 @@ pub(crate) fn host_aliases_and_dns(spec: &Part<'_>, out: &mut Vec<Cause>) {
     if servers.items().count() > MAX_NAMESERVERS {
         servers.invalid(&format!("must not have more than {MAX_NAMESERVERS} nameservers"), out);
     }
-    servers.items().for_each(|server| address(&server, out));
+    servers.items().for_each(|server| validate_address(&server, out));
 
     let search = config.get("searches");
     if search.items().count() > MAX_SEARCH {
@@ -278,7 +278,7 @@ pub(crate) fn host_aliases_and_dns(spec: &Part<'_>, out: &mut Vec<Cause>) {
         );
         search.invalid(&detail, out);
     }
-    search.items().for_each(|path| path.follows(search_path, out));
+    search.items().for_each(|path| path.validate_with(search_path, out));
 
     for option in config.get("options").items().filter(|option| option.get("name").is_empty()) {
         option.required("must not be empty", out);
@@ -298,7 +298,7 @@ fn search_path(path: &str) -> names::Verdict {
 }
 
 /// Rejects a host name that can be read as an IP address, even with leading zeros.
-pub(crate) fn no_address(name: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_no_address(name: &Part<'_>, out: &mut Vec<Cause>) {
     let is_octet = |part: &str| !part.starts_with('+') && part.parse::<u8>().is_ok();
     let parts = name.text().split('.');
     if parts.clone().count() == 4 && parts.clone().all(is_octet) || ip::parse(name.text()).is_ok() {
@@ -307,14 +307,14 @@ pub(crate) fn no_address(name: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates the syntax of an IP address of any class.
-pub(crate) fn address(address: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_address(address: &Part<'_>, out: &mut Vec<Cause>) {
     if let Err(why) = ip::parse(address.text()) {
         address.invalid(&why, out);
     }
 }
 
 /// Validates a node's Pod CIDRs: at most one per family, and each usable for Pods.
-pub(crate) fn pod_ranges(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_pod_cidrs(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     let list = spec.get("podCIDRs");
     let before =
         live.map(|live| knarr_apiserver_context_core::object::strings(live, "/spec/podCIDRs"));
@@ -325,7 +325,7 @@ pub(crate) fn pod_ranges(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Ca
 
     let mut families = BTreeSet::new();
     for item in list.items() {
-        let Some(range) = network(&item, out) else { continue };
+        let Some(range) = validate_network(&item, out) else { continue };
         range.unusable().into_iter().for_each(|detail| item.invalid(&detail, out));
         if !families.insert(range.family()) {
             list.invalid("may specify no more than one CIDR for each IP family", out);
@@ -333,7 +333,7 @@ pub(crate) fn pod_ranges(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Ca
     }
 }
 
-pub(crate) fn service_cidr(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_service_cidr(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let list = Part::root(tree).get("spec").get("cidrs");
     let before =
         live.map(|live| knarr_apiserver_context_core::object::strings(live, "/spec/cidrs"));
@@ -380,7 +380,7 @@ pub(crate) fn service_cidr(tree: &Value, live: Option<&Value>, out: &mut Vec<Cau
     }
 }
 
-pub(crate) fn ip_address(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_ip_address(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let parent = Part::root(tree).get("spec").get("parentRef");
     if let Some(live) = live {
         parent.immutable(&live["spec"]["parentRef"], out);
@@ -388,9 +388,9 @@ pub(crate) fn ip_address(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
     if !parent.is_set() {
         return parent.required("", out);
     }
-    parent.get("group").if_set_follows(names::dns1123_subdomain, out);
+    parent.get("group").validate_unless_empty(names::dns1123_subdomain, out);
     for field in ["resource", "name"] {
-        parent.get(field).must_follow(names::path_segment, out);
+        parent.get(field).require_valid(names::path_segment, out);
     }
-    parent.get("namespace").if_set_follows(names::path_segment, out);
+    parent.get("namespace").validate_unless_empty(names::path_segment, out);
 }

@@ -54,7 +54,7 @@ struct Position {
 pub(crate) fn validate(schema: &Part<'_>, has_status: bool, out: &mut Vec<Cause>) {
     let causes_before = out.len();
     if has_status {
-        root(schema, out);
+        validate_root(schema, out);
     }
     if schema.value["nullable"] == true {
         schema.get("nullable").forbidden("nullable cannot be true at the root", out);
@@ -71,7 +71,7 @@ pub(crate) fn validate(schema: &Part<'_>, has_status: bool, out: &mut Vec<Cause>
     }
 }
 
-fn root(schema: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_root(schema: &Part<'_>, out: &mut Vec<Cause>) {
     let ty = schema.get("type");
     if !ty.is_empty() && ty.text() != "object" {
         let detail = "only \"object\" is allowed as the type at the root of the schema if the \
@@ -94,7 +94,7 @@ fn root(schema: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn visit(schema: &Part<'_>, is_root: bool, context: &Position, out: &mut Vec<Cause>) {
-    keywords(schema, context, out);
+    validate_keywords(schema, context, out);
 
     let additional = schema.get("additionalProperties");
     let properties = schema.get("properties");
@@ -133,12 +133,12 @@ fn visit(schema: &Part<'_>, is_root: bool, context: &Position, out: &mut Vec<Cau
         }
     }
 
-    kinds_of_collections(schema, out);
-    rules(schema, out);
+    validate_collection_types(schema, out);
+    validate_rule_fields(schema, out);
 }
 
 /// Validates each keyword on its own.
-fn keywords(schema: &Part<'_>, context: &Position, out: &mut Vec<Cause>) {
+fn validate_keywords(schema: &Part<'_>, context: &Position, out: &mut Vec<Cause>) {
     let ty = schema.get("type");
     let default = schema.get("default");
     if !ty.is_empty() && !TYPES.contains(&ty.text()) {
@@ -182,7 +182,7 @@ fn keywords(schema: &Part<'_>, context: &Position, out: &mut Vec<Cause>) {
 }
 
 /// Validates `x-kubernetes-map-type` and `x-kubernetes-list-type`.
-fn kinds_of_collections(schema: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_collection_types(schema: &Part<'_>, out: &mut Vec<Cause>) {
     for (name, wanted, allowed) in [
         ("x-kubernetes-map-type", "object", &["atomic", "granular"][..]),
         ("x-kubernetes-list-type", "array", &["atomic", "set", "map"]),
@@ -217,14 +217,14 @@ fn kinds_of_collections(schema: &Part<'_>, out: &mut Vec<Cause>) {
         items.get("nullable").forbidden(&detail, out);
     }
     match kind.text() {
-        "set" => set(&items, out),
-        "map" => map(&schema.get(keys), &items, out),
+        "set" => validate_set(&items, out),
+        "map" => validate_map_list(&schema.get(keys), &items, out),
         _ => {}
     }
 }
 
 /// Requires the items of a `set` list to be atomic.
-fn set(items: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_set(items: &Part<'_>, out: &mut Vec<Cause>) {
     let why = "must be atomic as item of a list with x-kubernetes-list-type=set";
     let [list, map] = ["x-kubernetes-list-type", "x-kubernetes-map-type"].map(|n| items.get(n));
     match items.get("type").text() {
@@ -235,7 +235,7 @@ fn set(items: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Requires the items of a `map` list to be objects with all the key fields.
-fn map(keys: &Part<'_>, items: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_map_list(keys: &Part<'_>, items: &Part<'_>, out: &mut Vec<Cause>) {
     if keys.is_empty() {
         keys.required("must not be empty if x-kubernetes-list-type is map", out);
     }
@@ -276,7 +276,7 @@ fn map(keys: &Part<'_>, items: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates the fields of CEL rules, other than compiling them.
-fn rules(schema: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_rule_fields(schema: &Part<'_>, out: &mut Vec<Cause>) {
     let has_lines = |text: &str| text.contains(['\n', '\r']);
     for entry in schema.get("x-kubernetes-validations").items() {
         let [rule, message, message_expression, reason, path] =

@@ -15,7 +15,7 @@ use crate::ADMISSION;
 const ALL: &str = "*";
 
 /// Checks that the user may read the policy's `paramKind`.
-pub(crate) fn policy(
+pub(crate) fn authorize_policy(
     ctx: &Context,
     attributes: &Attributes<'_>,
     tree: &Value,
@@ -42,7 +42,7 @@ pub(crate) fn policy(
 }
 
 /// Checks that the user may read the binding's parameters.
-pub(crate) fn binding(
+pub(crate) fn authorize_binding(
     ctx: &Context,
     attributes: &Attributes<'_>,
     tree: &Value,

@@ -164,7 +164,7 @@ impl<'v> Part<'v> {
     }
 
     /// Validates the string with `rule`.
-    pub(crate) fn follows(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
+    pub(crate) fn validate_with(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
         if let Err(why) = rule(self.text()) {
             let shown = if self.is_set() { self.value } else { &Value::from("") };
             self.invalid_as(shown, &why, out);
@@ -172,16 +172,20 @@ impl<'v> Part<'v> {
     }
 
     /// Validates the string with `rule`, unless it is empty.
-    pub(crate) fn if_set_follows(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
+    pub(crate) fn validate_unless_empty(
+        &self,
+        rule: fn(&str) -> names::Verdict,
+        out: &mut Vec<Cause>,
+    ) {
         if !self.is_empty() {
-            self.follows(rule, out);
+            self.validate_with(rule, out);
         }
     }
 
     /// Validates the string with `rule` if it is present, even if empty.
-    pub(crate) fn if_given_follows(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
+    pub(crate) fn validate_if_set(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
         if self.is_set() {
-            self.follows(rule, out);
+            self.validate_with(rule, out);
         }
     }
 
@@ -200,15 +204,15 @@ impl<'v> Part<'v> {
     }
 
     /// Requires the field and validates it with `rule`.
-    pub(crate) fn must_follow(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
+    pub(crate) fn require_valid(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
         match self.is_empty() {
             true => self.required("", out),
-            false => self.follows(rule, out),
+            false => self.validate_with(rule, out),
         }
     }
 
     /// Requires the field. Returns whether it is set.
-    pub(crate) fn must_be(&self, out: &mut Vec<Cause>) -> bool {
+    pub(crate) fn require(&self, out: &mut Vec<Cause>) -> bool {
         if self.is_empty() {
             self.required("", out);
         }
@@ -266,8 +270,10 @@ impl<'v> Part<'v> {
             if !["In", "NotIn", "Exists", "DoesNotExist"].contains(&term.get("operator").text()) {
                 term.get("operator").invalid("not a valid selector operator", out);
             }
-            term.get("key").follows(names::qualified_name, out);
-            term.get("values").items().for_each(|value| value.follows(names::label_value, out));
+            term.get("key").validate_with(names::qualified_name, out);
+            term.get("values")
+                .items()
+                .for_each(|value| value.validate_with(names::label_value, out));
         }
     }
 

@@ -33,18 +33,18 @@ const SOURCES: &str = "hostPath gcePersistentDisk awsElasticBlockStore glusterfs
 quobyte cephfs iscsi cinder fc flexVolume azureFile vsphereVolume photonPersistentDisk \
 portworxVolume azureDisk scaleIO local storageos csi";
 
-pub(crate) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let modes = spec.get("accessModes");
-    modes.must_be(out);
-    access_modes(&modes, out);
+    modes.require(out);
+    validate_access_modes(&modes, out);
 
     let capacity = spec.get("capacity");
-    capacity.must_be(out);
+    capacity.require(out);
     if capacity.get("storage").is_empty() || capacity.entries().count() > 1 {
         out.push(Cause::not_supported(capacity.path(), capacity.value, &["storage"]));
     }
-    capacity.entries().for_each(|(_, amount)| positive(&amount, out));
+    capacity.entries().for_each(|(_, amount)| validate_positive(&amount, out));
 
     let policy = spec.get("persistentVolumeReclaimPolicy");
     if !policy.is_empty() && !RECLAIM_POLICIES.contains(&policy.text()) {
@@ -53,19 +53,19 @@ pub(crate) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 
     let affinity = spec.get("nodeAffinity");
     match affinity.get("required") {
-        required if required.is_set() => pod_spec::node_selector(&required, out),
+        required if required.is_set() => pod_spec::validate_node_selector(&required, out),
         required if affinity.is_set() => {
             required.required("must specify required node constraints", out);
         }
         _ => {}
     }
 
-    source(&spec, text(tree, "/metadata/name"), out);
+    validate_source(&spec, text(tree, "/metadata/name"), out);
     if spec.get("hostPath").get("path").text() == "/" && policy.text() == "Recycle" {
         policy.forbidden("may not be 'recycle' for a hostPath mount of '/'", out);
     }
-    classes(&spec, out);
-    attributes_class(&spec, live, out);
+    validate_classes(&spec, out);
+    validate_attributes_class(&spec, live, out);
 
     if let Some(live) = live {
         // The expansion Secret may be added later.
@@ -88,7 +88,7 @@ pub(crate) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-fn attributes_class(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
+fn validate_attributes_class(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     let class = spec.get("volumeAttributesClassName");
     if class.is_set() && class.is_empty() {
         class.required("an empty string is disallowed", out);
@@ -103,7 +103,7 @@ fn attributes_class(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>)
 }
 
 /// Validates the `inlineVolumeSpec` of a VolumeAttachment.
-pub(crate) fn inline_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_inline_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     const CONTEXT: &str = "in the context of inline volumes";
     for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"] {
         if spec.get(field).is_set() {
@@ -114,15 +114,15 @@ pub(crate) fn inline_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
         spec.get("csi").required(&format!("has to be specified {CONTEXT}"), out);
     }
 
-    spec.get("accessModes").must_be(out);
-    access_modes(&spec.get("accessModes"), out);
+    spec.get("accessModes").require(out);
+    validate_access_modes(&spec.get("accessModes"), out);
 
     let policy = spec.get("persistentVolumeReclaimPolicy");
     let mode = spec.get("volumeMode");
     if !policy.is_empty() && policy.text() != "Retain" {
         policy.forbidden(&format!("may only be Retain {CONTEXT}"), out);
     }
-    source(spec, "", out);
+    validate_source(spec, "", out);
     if mode.is_set() && mode.text() != "Filesystem" {
         mode.forbidden(&format!("may not specify volumeMode other than Filesystem {CONTEXT}"), out);
     }
@@ -140,7 +140,7 @@ pub(crate) fn note_transition(tree: &mut Value, live: Option<&Value>, now: Times
     }
 }
 
-fn source(spec: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+fn validate_source(spec: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     let sources = SOURCES.split(' ').map(|name| (name, spec.get(name)));
     let mut given = sources.filter(|(_, part)| part.is_set());
     match given.next() {
@@ -153,13 +153,13 @@ fn source(spec: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     given.for_each(|(_, part)| part.forbidden("may not specify more than 1 volume type", out));
 }
 
-fn positive(amount: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_positive(amount: &Part<'_>, out: &mut Vec<Cause>) {
     if formats::quantity(amount.value).is_none_or(|amount| amount <= Quantity::default()) {
         amount.invalid("must be greater than zero", out);
     }
 }
 
-fn access_modes(modes: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_access_modes(modes: &Part<'_>, out: &mut Vec<Cause>) {
     let texts = modes.texts();
     for mode in texts.iter().filter(|mode| !ACCESS_MODES.contains(&&***mode)) {
         out.push(Cause::not_supported(modes.path(), &mode.as_str().into(), &ACCESS_MODES));
@@ -171,9 +171,9 @@ fn access_modes(modes: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn classes(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_classes(spec: &Part<'_>, out: &mut Vec<Cause>) {
     for class in ["storageClassName", "volumeAttributesClassName"] {
-        spec.get(class).if_set_follows(names::dns1123_subdomain, out);
+        spec.get(class).validate_unless_empty(names::dns1123_subdomain, out);
     }
     let mode = spec.get("volumeMode");
     if mode.is_set() && !VOLUME_MODES.contains(&mode.text()) {
@@ -181,9 +181,9 @@ fn classes(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
-    claim_spec(&root.get("spec"), out);
+    validate_claim_spec(&root.get("spec"), out);
     let Some(live) = live else { return };
 
     // A claim stored by an earlier server may have only one of the two data source fields.
@@ -225,7 +225,7 @@ fn spec_without(claim: &Value, omitted: &[&str]) -> knarr_json_core::Map {
     fields.into_iter().filter(|(name, _)| !omitted.contains(&name.as_str())).collect()
 }
 
-pub(crate) fn claim_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_claim_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     let check_amounts = |list: &Part<'_>, out: &mut Vec<Cause>| {
         for (_, amount) in list.entries() {
             if let Some(number) = formats::quantity(amount.value).filter(|it| it.signum() < 0) {
@@ -238,17 +238,17 @@ pub(crate) fn claim_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     let states = status.get("allocatedResourceStatuses");
     let allocated = status.get("allocatedResources");
     for (name, state) in states.entries() {
-        storage_resource(&states, name, out);
+        validate_storage_resource(&states, name, out);
         if !RESIZE_STATES.contains(&state.text()) {
             out.push(Cause::not_supported(states.path(), &name.into(), &RESIZE_STATES));
         }
     }
 
-    allocated.entries().for_each(|(name, _)| storage_resource(&allocated, name, out));
+    allocated.entries().for_each(|(name, _)| validate_storage_resource(&allocated, name, out));
     check_amounts(&allocated, out);
 }
 
-fn storage_resource(map: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+fn validate_storage_resource(map: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     if let Err(why) = names::qualified_name(name) {
         map.invalid_as(&name.into(), &why, out);
     } else if formats::is_native(name) && name != "storage" {
@@ -257,41 +257,41 @@ fn storage_resource(map: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
 }
 
 /// Validates a PersistentVolumeClaimSpec, in a claim or a template.
-pub(crate) fn claim_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_claim_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let modes = spec.get("accessModes");
     if modes.is_empty() {
         modes.required("at least 1 access mode is required", out);
     }
     spec.get("selector").label_selector(out);
-    access_modes(&modes, out);
+    validate_access_modes(&modes, out);
 
     let size = spec.get("resources").get("requests").get("storage");
     let shown = size.shown_at(format!("{}[storage]", spec.get("resources").path()));
-    if shown.must_be(out) {
-        positive(&shown, out);
+    if shown.require(out) {
+        validate_positive(&shown, out);
     }
 
-    classes(spec, out);
-    data_sources(spec, out);
+    validate_classes(spec, out);
+    validate_data_sources(spec, out);
 }
 
 /// Validates `dataSource` and `dataSourceRef`.
-fn data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let source = spec.get("dataSource");
     let reference = spec.get("dataSourceRef");
     for part in [&source, &reference].into_iter().filter(|part| part.is_set()) {
         let kind = part.get("kind");
         let group = part.get("apiGroup");
-        part.get("name").must_be(out);
-        kind.must_be(out);
+        part.get("name").require(out);
+        kind.require(out);
         if group.is_empty() && kind.text() != CLAIM {
             let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
             part.invalid_as(kind.value, detail, out);
         }
-        group.if_set_follows(names::dns1123_subdomain, out);
+        group.validate_unless_empty(names::dns1123_subdomain, out);
     }
 
-    reference.get("namespace").if_set_follows(names::dns1123_label, out);
+    reference.get("namespace").validate_unless_empty(names::dns1123_label, out);
     if source.is_set() && !reference.get("namespace").is_empty() {
         let detail = "may not be specified when dataSourceRef.namespace is specified";
         return spec.invalid_as(&knarr_json_core::json!({}), detail, out);

@@ -22,21 +22,21 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 
     for gate in spec.get("readinessGates").items() {
-        gate.get("conditionType").follows(names::qualified_name, out);
+        gate.get("conditionType").validate_with(names::qualified_name, out);
     }
-    gates(&spec.get("schedulingGates"), out);
+    validate_gates(&spec.get("schedulingGates"), out);
 
     let constraints: Vec<Part<'_>> = spec.get("topologySpreadConstraints").items().collect();
     for (index, constraint) in constraints.iter().enumerate() {
-        spread(constraint, &constraints[index + 1..], out);
+        validate_spread_constraint(constraint, &constraints[index + 1..], out);
     }
 }
 
-fn gates(list: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_gates(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for gate in list.items() {
         let name = gate.get("name").shown_at(gate.path());
-        name.follows(names::qualified_name, out);
+        name.validate_with(names::qualified_name, out);
         if !seen.insert(name.text()) {
             name.duplicate(name.value, out);
         }
@@ -44,7 +44,7 @@ fn gates(list: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a TopologySpreadConstraint; `others` are those after it.
-fn spread(part: &Part<'_>, others: &[Part<'_>], out: &mut Vec<Cause>) {
+fn validate_spread_constraint(part: &Part<'_>, others: &[Part<'_>], out: &mut Vec<Cause>) {
     let [skew, key, action, domains] =
         ["maxSkew", "topologyKey", "whenUnsatisfiable", "minDomains"].map(|name| part.get(name));
     if skew.int().unwrap_or_default() <= 0 {
@@ -83,18 +83,18 @@ fn spread(part: &Part<'_>, others: &[Part<'_>], out: &mut Vec<Cause>) {
             policy.not_supported(&["Honor", "Ignore"], out);
         }
     }
-    label_keys(part, out);
+    validate_label_keys(part, out);
     part.get("labelSelector").label_selector(out);
 }
 
 /// `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint. A Pod's
 /// selector already has a requirement for each key, so only a second one is an error.
-pub(crate) fn label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
     let [selector, matching, mismatching] =
         ["labelSelector", "matchLabelKeys", "mismatchLabelKeys"].map(|name| term.get(name));
     for keys in [&matching, &mismatching].into_iter().filter(|keys| !keys.is_empty()) {
         match selector.is_set() {
-            true => keys.items().for_each(|key| key.follows(names::qualified_name, out)),
+            true => keys.items().for_each(|key| key.validate_with(names::qualified_name, out)),
             false => keys.forbidden("must not be specified when labelSelector is not set", out),
         }
     }
@@ -116,7 +116,7 @@ pub(crate) fn label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates `spec.resourceClaims` and the containers' references to them.
-pub(crate) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let mut names = BTreeSet::new();
     for claim in spec.get("resourceClaims").items() {
         let [name, claim_name, template] =
@@ -125,10 +125,10 @@ pub(crate) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
         match name.text() {
             "" => name.required("", out),
             text if !names.insert(text) => name.duplicate(name.value, out),
-            _ => name.follows(names::dns1123_label, out),
+            _ => name.validate_with(names::dns1123_label, out),
         }
-        claim_name.if_given_follows(names::dns1123_subdomain, out);
-        template.if_given_follows(names::dns1123_subdomain, out);
+        claim_name.validate_if_set(names::dns1123_subdomain, out);
+        template.validate_if_set(names::dns1123_subdomain, out);
 
         let detail = match (claim_name.is_set(), template.is_set()) {
             (true, true) => {
@@ -156,7 +156,7 @@ pub(crate) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates a container's `resources.claims` against the names in the Pod's spec.
 fn validate_claim_references(references: &Part<'_>, names: &[&str], out: &mut Vec<Cause>) {
-    claim_requests(references, out);
+    validate_claim_requests(references, out);
 
     for claim in references.items().filter(|claim| !names.contains(&claim.get("name").text())) {
         claim.get("name").shown_at(claim.path()).not_found(out);
@@ -173,13 +173,13 @@ fn validate_claim_references(references: &Part<'_>, names: &[&str], out: &mut Ve
 
 /// Validates a container's claim references: a whole claim or single requests of it, without
 /// duplicates.
-fn claim_requests(list: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_claim_requests(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     let mut claims = BTreeSet::new();
     for claim in list.items() {
         let name = claim.get("name").text();
         let request = claim.get("request").text();
-        claim.get("request").if_set_follows(names::dns1123_label, out);
+        claim.get("request").validate_unless_empty(names::dns1123_label, out);
 
         let is_used = !claims.insert(name);
         if seen.contains(&(name, "")) || is_used && request.is_empty() {

@@ -61,7 +61,7 @@ fn begin(pod: &mut Value, now: Timestamp) {
 }
 
 /// A Pod's grace period in seconds; 0 if it is unscheduled or terminal.
-pub(crate) fn grace(pod: &Value, requested: Option<i64>) -> i64 {
+pub(crate) fn grace_period(pod: &Value, requested: Option<i64>) -> i64 {
     let is_terminal = matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
     if text(pod, "/spec/nodeName").is_empty() || is_terminal {
         return 0;
@@ -121,11 +121,11 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
 
     // As upstream, status and binding updates skip spec validation, except for `nodeName`.
     if let (Some(live), "binding" | "status") = (attributes.old, attributes.subresource) {
-        spec.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
-        return mirror(&root.get("metadata").get("annotations"), live, out);
+        spec.get("nodeName").validate_unless_empty(names::dns1123_subdomain, out);
+        return validate_mirror(&root.get("metadata").get("annotations"), live, out);
     }
 
-    annotations(&root.get("metadata").get("annotations"), &spec, out);
+    validate_annotations(&root.get("metadata").get("annotations"), &spec, out);
     pod_spec::validate(&spec, out);
 
     // Only templates may have whitespace around an image.
@@ -137,11 +137,11 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
         }
     }
     for volume in spec.get("volumes").items().filter(|volume| volume.get("image").is_set()) {
-        volume.get("image").get("reference").must_be(out);
+        volume.get("image").get("reference").require(out);
     }
 
     if let Some(live) = attributes.old {
-        mirror(&root.get("metadata").get("annotations"), live, out);
+        validate_mirror(&root.get("metadata").get("annotations"), live, out);
         if live["spec"] == pod["spec"] && !is_refused_resize(attributes, live) {
             // An unchanged spec is not validated again.
             return;
@@ -149,15 +149,15 @@ pub(crate) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
     }
 
     match (attributes.old, attributes.subresource) {
-        (None, _) => created(&spec, out),
-        (Some(live), "ephemeralcontainers") => ephemeral_containers(&spec, live, out),
+        (None, _) => validate_create(&spec, out),
+        (Some(live), "ephemeralcontainers") => validate_ephemeral_containers(&spec, live, out),
         (Some(live), "resize") => pod_resize::validate(pod, live, out),
         (Some(live), _) => pod_update::validate(&spec, &live["spec"], out),
     }
 }
 
 /// Validates the well-known annotations of a Pod or template.
-pub(crate) fn annotations(annotations: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_annotations(annotations: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     if annotations.key(MIRROR).is_set() && spec.get("nodeName").is_empty() {
         annotations
             .key(MIRROR)
@@ -178,7 +178,7 @@ fn is_refused_resize(attributes: &Attributes<'_>, live: &Value) -> bool {
 }
 
 /// The mirror annotation is immutable.
-fn mirror(annotations: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_mirror(annotations: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let new = annotations.key(MIRROR);
     let old = &live["metadata"]["annotations"][MIRROR];
     match old {
@@ -189,7 +189,7 @@ fn mirror(annotations: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 }
 
 /// Forbids what a Pod may not have at creation.
-fn created(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_create(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let inits = spec.get("initContainers").items();
     for init in inits.filter(|init| init.get("restartPolicy").text() != "Always") {
         for policy in init.get("resizePolicy").items().map(|it| it.get("restartPolicy")) {
@@ -210,7 +210,7 @@ fn created(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Ephemeral containers may be added, but not changed or removed.
-fn ephemeral_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_ephemeral_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     if !live["metadata"]["annotations"][MIRROR].is_null() {
         let detail = "static pods do not support ephemeral containers";
         *out = [Cause::forbidden("", detail)].into();

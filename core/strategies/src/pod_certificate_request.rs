@@ -12,7 +12,7 @@ use knarr_apiserver_context_core::{Attributes, Context};
 use knarr_json_core::Value;
 use knarr_x509_core::x509::{PublicKey, Scheme, Signed, VerifySignature};
 
-use crate::certificate::signer_name;
+use crate::certificate::validate_signer_name;
 use crate::part::Part;
 use crate::pod_certificate_status;
 
@@ -32,8 +32,8 @@ pub(crate) fn validate(
     let spec = Part::root(tree).get("spec");
     match (attributes.old, attributes.subresource) {
         (None, _) => {
-            identity(&spec, out);
-            proof(&spec, ctx.config.verify_signature, out);
+            validate_identity(&spec, out);
+            validate_proof(&spec, ctx.config.verify_signature, out);
         }
         (Some(live), "status") => {
             pod_certificate_status::validate(ctx, attributes, (tree, live), out);
@@ -49,7 +49,7 @@ pub(crate) fn max_seconds(signer: &str) -> i64 {
     86_400 * if is_builtin { 1 } else { 91 }
 }
 
-pub(crate) fn user_annotations(map: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_user_annotations(map: &Part<'_>, out: &mut Vec<Cause>) {
     for key in map.entries().map(|(key, _)| key.to_lowercase()) {
         if key.is_empty() {
             map.required("", out);
@@ -72,13 +72,13 @@ pub(crate) fn bytes(field: &Part<'_>) -> Vec<u8> {
     STANDARD.decode(field.text()).unwrap_or_default()
 }
 
-fn identity(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_identity(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let signer = spec.get("signerName");
-    signer_name(&signer, out);
-    user_annotations(&spec.get("unverifiedUserAnnotations"), out);
+    validate_signer_name(&signer, out);
+    validate_user_annotations(&spec.get("unverifiedUserAnnotations"), out);
 
     for object in ["pod", "serviceAccount", "node"] {
-        spec.get(&format!("{object}Name")).follows(names::dns1123_subdomain, out);
+        spec.get(&format!("{object}Name")).validate_with(names::dns1123_subdomain, out);
         let uid = spec.get(&format!("{object}UID"));
         if uid.is_empty() {
             uid.invalid_as(&"".into(), "must not be empty", out);
@@ -93,7 +93,7 @@ fn identity(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn proof(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
+fn validate_proof(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
     let fields = ["stubPKCS10Request", "pkixPublicKey", "proofOfPossession"].map(|it| spec.get(it));
     let is_given = fields.each_ref().map(|field| !field.is_empty());
     if !matches!(is_given, [true, false, false] | [false, true, true]) {
@@ -107,12 +107,12 @@ fn proof(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
     }
 
     match is_given[0] {
-        true => stub_request(&fields[0], verify, out),
-        false => signed_uid(spec, verify, out),
+        true => validate_stub_request(&fields[0], verify, out),
+        false => validate_signed_uid(spec, verify, out),
     }
 }
 
-fn stub_request(field: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
+fn validate_stub_request(field: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
     let der = bytes(field);
     let Some(signed) = Signed::of_request(&der) else {
         return field.invalid_struct("", "must be a valid PKCS#10 CSR", out);
@@ -127,7 +127,7 @@ fn stub_request(field: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>)
 }
 
 /// Validates the deprecated proof of possession: a public key, and its signature of the Pod's UID.
-fn signed_uid(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
+fn validate_signed_uid(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
     let field = spec.get("pkixPublicKey");
     let proof = spec.get("proofOfPossession");
     let der = bytes(&field);

@@ -43,9 +43,9 @@ pub(crate) fn validate(
         return;
     }
 
-    conditions(&status.get("conditions"), out);
+    validate_conditions(&status.get("conditions"), out);
     if out.is_empty() {
-        transition(&spec, &status, &old, ctx.now, out);
+        validate_transition(&spec, &status, &old, ctx.now, out);
     }
 
     let signer = spec.get("signerName");
@@ -58,7 +58,7 @@ pub(crate) fn validate(
     }
 }
 
-fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut has_outcome = false;
     for (index, condition) in list.items().enumerate() {
         let condition = condition.shown_at(format!("{}.[{index}]", list.path()));
@@ -79,11 +79,11 @@ fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
         }
     }
 
-    status::conditions(list, out);
+    status::validate_conditions(list, out);
 }
 
 /// Validates a changed status whose conditions are valid, so that it has at most one.
-fn transition(
+fn validate_transition(
     spec: &Part<'_>,
     status: &Part<'_>,
     old: &Part<'_>,
@@ -95,7 +95,7 @@ fn transition(
             "immutable after PodCertificateRequest is issued, denied, or failed"
         }
         "" => r#"status is immutable unless transitioning to "Issued", "Denied", or "Failed""#,
-        "Issued" => return issued(spec, status, now, out),
+        "Issued" => return validate_issued(spec, status, now, out),
         _ if status.entries().all(|(name, field)| name == "conditions" || field.is_empty()) => {
             return;
         }
@@ -107,7 +107,7 @@ fn transition(
     status.invalid_struct("", detail, out);
 }
 
-fn issued(spec: &Part<'_>, status: &Part<'_>, now: Timestamp, out: &mut Vec<Cause>) {
+fn validate_issued(spec: &Part<'_>, status: &Part<'_>, now: Timestamp, out: &mut Vec<Cause>) {
     let chain = status.get("certificateChain");
     let refuse =
         |detail: &str, out: &mut Vec<Cause>| chain.invalid_as(&chain.text().into(), detail, out);
@@ -127,7 +127,7 @@ fn issued(spec: &Part<'_>, status: &Part<'_>, now: Timestamp, out: &mut Vec<Caus
     let Some(leaf) = Certificate::from_der(&first.der) else {
         return refuse("leaf certificate does not parse as valid X.509", out);
     };
-    alternative_names(&leaf, &chain, out);
+    validate_alternative_names(&leaf, &chain, out);
 
     let stub = bytes(&spec.get("stubPKCS10Request"));
     let key = bytes(&spec.get("pkixPublicKey"));
@@ -136,14 +136,14 @@ fn issued(spec: &Part<'_>, status: &Part<'_>, now: Timestamp, out: &mut Vec<Caus
         return refuse("leaf certificate was not issued to the requested public key", out);
     }
 
-    validity(spec, status, (&leaf, now), out);
+    validate_validity(spec, status, (&leaf, now), out);
     let is_malformed = |block: &pem::Block<'_>| Certificate::from_der(&block.der).is_none();
     if out.is_empty() && intermediates.iter().any(is_malformed) {
         refuse("intermediate certificate does not parse as valid X.509", out);
     }
 }
 
-fn alternative_names(leaf: &Certificate<'_>, chain: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_alternative_names(leaf: &Certificate<'_>, chain: &Part<'_>, out: &mut Vec<Cause>) {
     for &name in &leaf.dns_names {
         let rules = [
             (name.is_empty(), "leaf certificate should not contain empty DNSName"),
@@ -174,7 +174,7 @@ fn is_email(address: &str) -> bool {
 }
 
 /// Checks that the times in the status agree with the certificate, the request and the clock.
-fn validity(
+fn validate_validity(
     spec: &Part<'_>,
     status: &Part<'_>,
     (leaf, now): (&Certificate<'_>, Timestamp),

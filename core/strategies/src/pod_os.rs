@@ -28,9 +28,9 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let options =
         contexts.iter().chain([&pod_context]).map(|context| context.get("windowsOptions"));
     let options: Vec<Part<'_>> = options.filter(Part::is_set).collect();
-    options.iter().for_each(|options| windows_options(options, out));
+    options.iter().for_each(|options| validate_windows_options(options, out));
     if !options.is_empty() {
-        host_processes(spec, &contexts, out);
+        validate_host_processes(spec, &contexts, out);
     }
 
     match spec.get("os").get("name").text() {
@@ -52,8 +52,8 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn windows_options(options: &Part<'_>, out: &mut Vec<Cause>) {
-    options.get("gmsaCredentialSpecName").if_given_follows(names::dns1123_subdomain, out);
+fn validate_windows_options(options: &Part<'_>, out: &mut Vec<Cause>) {
+    options.get("gmsaCredentialSpecName").validate_if_set(names::dns1123_subdomain, out);
 
     let credential = options.get("gmsaCredentialSpec");
     if credential.is_set() && credential.is_empty() {
@@ -112,7 +112,7 @@ fn is_domain(domain: &str) -> bool {
 }
 
 /// Either all containers are HostProcess containers, on the host's network, or none.
-fn host_processes(spec: &Part<'_>, contexts: &[Part<'_>], out: &mut Vec<Cause>) {
+fn validate_host_processes(spec: &Part<'_>, contexts: &[Part<'_>], out: &mut Vec<Cause>) {
     let pod_flag = spec.value["securityContext"]["windowsOptions"]["hostProcess"].as_bool();
     let mut count = 0;
     for flag in contexts.iter().map(|context| context.get("windowsOptions").get("hostProcess")) {

@@ -34,11 +34,11 @@ pub(crate) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
         spec.invalid_as(&class.into(), detail, out);
     }
 
-    if !node_resizes(live) {
+    if !node_supports_resize(live) {
         spec.forbidden("Pod running on node without support for resize", out);
     }
-    of_pod(&spec, &live["spec"], out);
-    if !same_containers(&spec, &live["spec"], out) {
+    validate_pod_level_resize(&spec, &live["spec"], out);
+    if !validate_same_containers(&spec, &live["spec"], out) {
         return;
     }
 
@@ -56,12 +56,12 @@ pub(crate) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
         }
     }
     for (new, old) in pairs("initContainers") {
-        init_container(&new, old, out);
+        validate_init_container(&new, old, out);
     }
 }
 
 /// Whether the Pod's kubelet supports resizing, as shown by resources in the container statuses.
-fn node_resizes(live: &Value) -> bool {
+fn node_supports_resize(live: &Value) -> bool {
     let statuses = live.pointer("/status/containerStatuses").and_then(Value::as_array);
     let mut running =
         statuses.into_iter().flatten().filter(|status| status["state"]["running"].is_object());
@@ -69,7 +69,7 @@ fn node_resizes(live: &Value) -> bool {
 }
 
 /// Validates a resize of Pod-level resources.
-fn of_pod(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_pod_level_resize(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let new = spec.get("resources");
     let old = &live["resources"];
     if old.is_object() && !new.is_set() {
@@ -85,7 +85,7 @@ fn of_pod(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 }
 
 /// Containers are neither added nor removed, and stay in their order.
-fn same_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
+fn validate_same_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
     let causes_before = out.len();
     for name in LISTS {
         let list = spec.get(name);
@@ -117,7 +117,7 @@ fn forbid_removal(new: &Part<'_>, old: &Value, what: &str, out: &mut Vec<Cause>)
     }
 }
 
-fn init_container(new: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
+fn validate_init_container(new: &Part<'_>, old: &Value, out: &mut Vec<Cause>) {
     if fixed(new.value) != fixed(old) {
         let why = "only cpu and memory resources for init or sidecar containers are mutable";
         new.forbidden(why, out);

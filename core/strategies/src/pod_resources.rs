@@ -26,20 +26,20 @@ pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     if part.get("claims").is_set() {
         part.get("claims").forbidden("claims may not be set for Resources at pod-level", out);
     }
-    container::requirements(&part, resource_name, out);
-    holds_containers(&part, spec.value, out);
+    container::validate_requirements(&part, validate_resource_name, out);
+    validate_containers_fit(&part, spec.value, out);
 }
 
-fn resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+fn validate_resource_name(at: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
     let before = out.len();
-    formats::standard_resource_name(at, name, out);
+    formats::validate_standard_resource_name(at, name, out);
     if out.len() == before && !is_pod_level(name) {
         out.push(Cause::not_supported(&*at.path(), &name.into(), &SUPPORTED));
     }
 }
 
 /// Requires the containers' resources to fit within the Pod-level ones.
-fn holds_containers(part: &Part<'_>, spec: &Value, out: &mut Vec<Cause>) {
+fn validate_containers_fit(part: &Part<'_>, spec: &Value, out: &mut Vec<Cause>) {
     validate_container_totals(part, spec, Requirement::Requests, out);
     validate_container_totals(part, spec, Requirement::Limits, out);
 

@@ -22,41 +22,44 @@ pub(crate) fn all_containers<'v>(spec: &Part<'v>) -> impl Iterator<Item = Part<'
 }
 
 pub(crate) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    super::networking::host_aliases_and_dns(spec, out);
-    let volumes = volume::all(&spec.get("volumes"), out);
-    containers(spec, &volumes, out);
+    super::networking::validate_host_aliases_and_dns(spec, out);
+    let volumes = volume::validate_volumes(&spec.get("volumes"), out);
+    validate_containers(spec, &volumes, out);
     pod_resources::validate(spec, out);
-    host_network(spec, out);
+    validate_host_network(spec, out);
 
     spec.get("restartPolicy").one_of(&["Always", "OnFailure", "Never"], out);
     let policies = ["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     spec.get("dnsPolicy").one_of(&policies, out);
     spec.get("nodeSelector").labels(out);
 
-    security::pod(spec, out);
-    affinity(&spec.get("affinity"), out);
+    security::validate_pod(spec, out);
+    validate_affinity(&spec.get("affinity"), out);
     placement::validate(spec, out);
-    placement::claims(spec, out);
+    placement::validate_claims(spec, out);
 
     // Overhead is validated as a container's limits.
     let overhead = knarr_json_core::json!({"limits": spec.get("overhead").value});
-    container::resources(&Part::root(&overhead).shown_at(spec.get("overhead").path()), out);
+    container::validate_resources(
+        &Part::root(&overhead).shown_at(spec.get("overhead").path()),
+        out,
+    );
 
-    security::host_users(spec, out);
+    security::validate_host_users(spec, out);
     words_of(spec, out);
-    spec.get("tolerations").items().for_each(|item| toleration(&item, out));
-    spec.get("priorityClassName").if_set_follows(names::dns1123_subdomain, out);
-    spec.get("runtimeClassName").if_given_follows(names::dns1123_subdomain, out);
+    spec.get("tolerations").items().for_each(|item| validate_toleration(&item, out));
+    spec.get("priorityClassName").validate_unless_empty(names::dns1123_subdomain, out);
+    spec.get("runtimeClassName").validate_if_set(names::dns1123_subdomain, out);
     if spec.get("preemptionPolicy").is_set() {
         spec.get("preemptionPolicy").one_of(&["PreemptLowerPriority", "Never"], out);
     }
 
-    hostname_override(spec, out);
+    validate_hostname_override(spec, out);
     pod_os::validate(spec, out);
-    env_file_volumes(spec, out);
+    validate_env_file_volumes(spec, out);
 }
 
-fn hostname_override(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_hostname_override(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let name = spec.get("hostnameOverride");
     for other in ["setHostnameAsFQDN", "hostNetwork"] {
         if name.is_set() && spec.value[other] == true {
@@ -64,11 +67,11 @@ fn hostname_override(spec: &Part<'_>, out: &mut Vec<Cause>) {
         }
     }
     name.at_most(MAX_HOSTNAME, out);
-    name.if_given_follows(names::dns1123_subdomain, out);
+    name.validate_if_set(names::dns1123_subdomain, out);
 }
 
 /// Variables are read only from files in emptyDir volumes.
-fn env_file_volumes(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_env_file_volumes(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let variables = all_containers(spec).flat_map(|container| container.get("env").items());
     let from_files = variables.filter(|one| one.value["valueFrom"]["fileKeyRef"].is_object());
     for name in from_files.map(|one| one.get("valueFrom").get("fileKeyRef").get("volumeName")) {
@@ -81,61 +84,61 @@ fn env_file_volumes(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn words_of(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    spec.get("serviceAccountName").if_set_follows(names::dns1123_subdomain, out);
-    spec.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
+    spec.get("serviceAccountName").validate_unless_empty(names::dns1123_subdomain, out);
+    spec.get("nodeName").validate_unless_empty(names::dns1123_subdomain, out);
     if spec.get("activeDeadlineSeconds").is_set() {
         spec.get("activeDeadlineSeconds").within(1, i64::from(i32::MAX), out);
     }
-    spec.get("hostname").if_set_follows(names::dns1123_label, out);
-    spec.get("subdomain").if_set_follows(names::dns1123_label, out);
+    spec.get("hostname").validate_unless_empty(names::dns1123_label, out);
+    spec.get("subdomain").validate_unless_empty(names::dns1123_label, out);
 }
 
-fn containers(spec: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
+fn validate_containers(spec: &Part<'_>, volumes: &Volumes<'_>, out: &mut Vec<Cause>) {
     let mut seen_names = BTreeSet::new();
     let users = Users::of(spec);
 
     let list = spec.get("containers");
-    list.must_be(out);
+    list.require(out);
     for part in list.items() {
-        container::common(&part, volumes, users, out);
-        unique(&part, &mut seen_names, out);
-        container::lifecycle_and_probes(&part, out);
-        sleeps(&part, spec, out);
-        container::restarts(&part, out);
+        container::validate_common(&part, volumes, users, out);
+        validate_unique(&part, &mut seen_names, out);
+        container::validate_lifecycle_and_probes(&part, out);
+        validate_sleeps(&part, spec, out);
+        container::validate_restart_policy(&part, out);
     }
-    container::host_ports(list.items(), out);
+    container::validate_host_ports(list.items(), out);
 
     for part in spec.get("initContainers").items() {
-        container::common(&part, volumes, users, out);
-        unique(&part, &mut seen_names, out);
-        container::host_ports(core::iter::once(part.clone()), out);
+        container::validate_common(&part, volumes, users, out);
+        validate_unique(&part, &mut seen_names, out);
+        container::validate_host_ports(core::iter::once(part.clone()), out);
         match part.get("restartPolicy").text() {
-            "Always" => container::lifecycle_and_probes(&part, out),
+            "Always" => container::validate_lifecycle_and_probes(&part, out),
             _ => container::forbid_hooks_and_probes(&part, out),
         }
-        container::restarts(&part, out);
+        container::validate_restart_policy(&part, out);
     }
 
     let target_names = seen_names.clone();
     for part in spec.get("ephemeralContainers").items() {
-        container::common(&part, volumes, users, out);
-        unique(&part, &mut seen_names, out);
+        container::validate_common(&part, volumes, users, out);
+        validate_unique(&part, &mut seen_names, out);
         let target = part.get("targetContainerName");
         if !target.is_empty() && !target_names.contains(target.text()) {
             target.not_found(out);
         }
-        container::ephemeral(&part, out);
+        container::validate_ephemeral(&part, out);
     }
 
     let policy = spec.get("restartPolicy").text();
     for part in ["initContainers", "containers"].into_iter().flat_map(|list| spec.get(list).items())
     {
-        container::resize_policy(&part, policy, out);
+        container::validate_resize_policy(&part, policy, out);
     }
 }
 
 /// A sleep hook may not exceed the grace period.
-fn sleeps(container: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_sleeps(container: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     let grace = spec.get("terminationGracePeriodSeconds").int().unwrap_or_default();
     for hook in ["postStart", "preStop"].map(|name| container.get("lifecycle").get(name)) {
         let sleep = hook.get("sleep");
@@ -149,7 +152,7 @@ fn sleeps(container: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn unique<'v>(part: &Part<'v>, taken: &mut BTreeSet<&'v str>, out: &mut Vec<Cause>) {
+fn validate_unique<'v>(part: &Part<'v>, taken: &mut BTreeSet<&'v str>, out: &mut Vec<Cause>) {
     let name = part.get("name");
     if !taken.insert(name.text()) {
         name.duplicate(&name.text().into(), out);
@@ -157,7 +160,7 @@ fn unique<'v>(part: &Part<'v>, taken: &mut BTreeSet<&'v str>, out: &mut Vec<Caus
 }
 
 /// With `hostNetwork`, each `hostPort` must equal its `containerPort`.
-fn host_network(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_host_network(spec: &Part<'_>, out: &mut Vec<Cause>) {
     if spec.get("hostNetwork").value != true {
         return;
     }
@@ -171,43 +174,43 @@ fn host_network(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn affinity(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_affinity(part: &Part<'_>, out: &mut Vec<Cause>) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
     let node = part.get("nodeAffinity");
     if node.get(REQUIRED).is_set() {
-        node_selector(&node.get(REQUIRED), out);
+        validate_node_selector(&node.get(REQUIRED), out);
     }
     for term in node.get(PREFERRED).items() {
-        weight(&term, out);
-        node_term(&term.get("preference"), out);
+        validate_weight(&term, out);
+        validate_node_term(&term.get("preference"), out);
     }
 
     for pods in ["podAffinity", "podAntiAffinity"].map(|name| part.get(name)) {
-        pods.get(REQUIRED).items().for_each(|term| pod_term(&term, out));
+        pods.get(REQUIRED).items().for_each(|term| validate_pod_term(&term, out));
         for term in pods.get(PREFERRED).items() {
-            weight(&term, out);
-            pod_term(&term.get("podAffinityTerm"), out);
+            validate_weight(&term, out);
+            validate_pod_term(&term.get("podAffinityTerm"), out);
         }
     }
 }
 
 /// Validates a required NodeSelector. Unlike in a preference, its values must be valid label
 /// values.
-pub(crate) fn node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
         terms.required("must have at least one node selector term", out);
     }
     for term in terms.items() {
-        node_term(&term, out);
+        validate_node_term(&term, out);
         let values = term.get("matchExpressions").items().flat_map(|r| r.get("values").items());
-        values.for_each(|value| value.follows(names::label_value, out));
+        values.for_each(|value| value.validate_with(names::label_value, out));
     }
 }
 
-fn weight(term: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_weight(term: &Part<'_>, out: &mut Vec<Cause>) {
     let weight = term.get("weight");
     if !(1..=100).contains(&weight.int().unwrap_or_default()) {
         let shown = weight.int().unwrap_or_default().into();
@@ -215,7 +218,7 @@ fn weight(term: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
     for rule in term.get("matchExpressions").items() {
         let values = rule.get("values");
         rule.selector_values(out);
@@ -227,7 +230,7 @@ fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
             _ => rule.get("operator").invalid("not a valid selector operator", out),
         }
-        rule.get("key").follows(names::qualified_name, out);
+        rule.get("key").validate_with(names::qualified_name, out);
     }
 
     for rule in term.get("matchFields").items() {
@@ -245,14 +248,14 @@ fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
 
         match key.text() {
             "metadata.name" => {
-                values.items().for_each(|name| name.follows(names::dns1123_subdomain, out));
+                values.items().for_each(|name| name.validate_with(names::dns1123_subdomain, out));
             }
             _ => key.invalid("not a valid field selector key", out),
         }
     }
 }
 
-fn pod_term(term: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_pod_term(term: &Part<'_>, out: &mut Vec<Cause>) {
     term.get("labelSelector").label_selector(out);
     term.get("namespaceSelector").label_selector(out);
 
@@ -261,19 +264,19 @@ fn pod_term(term: &Part<'_>, out: &mut Vec<Cause>) {
             term.get("namespace").invalid_as(name.value, &detail, out);
         }
     }
-    placement::label_keys(term, out);
+    placement::validate_label_keys(term, out);
 
     let key = term.get("topologyKey");
     if key.is_empty() {
         key.required("can not be empty", out);
     }
-    key.follows(names::qualified_name, out);
+    key.validate_with(names::qualified_name, out);
 }
 
-pub(crate) fn toleration(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_toleration(part: &Part<'_>, out: &mut Vec<Cause>) {
     let [key, operator, value, effect] =
         ["key", "operator", "value", "effect"].map(|name| part.get(name));
-    key.if_set_follows(names::qualified_name, out);
+    key.validate_unless_empty(names::qualified_name, out);
     if key.is_empty() && operator.text() != "Exists" {
         operator.invalid_as(
             &operator.text().into(),

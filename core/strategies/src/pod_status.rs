@@ -20,38 +20,38 @@ const MAX_HEALTH_MESSAGE: usize = 1024;
 pub(crate) fn validate(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(live).get("spec");
     for condition in status.get("conditions").items() {
-        generation(&condition, out);
+        validate_generation(&condition, out);
         let kind = condition.get("type").shown_at(condition.get("Type").path());
-        kind.follows(names::qualified_name, out);
+        kind.validate_with(names::qualified_name, out);
     }
 
     let nominated = status.get("nominatedNodeName");
     if !nominated.is_empty() && *nominated.value != live["status"]["nominatedNodeName"] {
-        nominated.follows(names::dns1123_subdomain, out);
+        nominated.validate_with(names::dns1123_subdomain, out);
         if !spec.get("nodeName").is_empty() {
             nominated.forbidden("may not be set on pods that are already bound to a node", out);
         }
     }
 
-    generation(status, out);
+    validate_generation(status, out);
     if !live["status"]["qosClass"].is_null() {
         status.get("qosClass").immutable(&live["status"]["qosClass"], out);
     }
 
-    claims(&status.get("resourceClaimStatuses"), &spec, out);
-    extended_claim(&status.get("extendedResourceClaimStatus"), &spec, out);
+    validate_claims(&status.get("resourceClaimStatuses"), &spec, out);
+    validate_extended_claim(&status.get("extendedResourceClaimStatus"), &spec, out);
 
-    addresses(&status.get("podIPs"), out);
+    validate_addresses(&status.get("podIPs"), out);
     let first = status.get("hostIPs").items().next().map(|first| first.get("ip"));
     if let Some(first) = first.filter(|first| first.text() != status.get("hostIP").text()) {
         first.invalid("must be equal to `hostIP`", out);
     }
-    addresses(&status.get("hostIPs"), out);
+    validate_addresses(&status.get("hostIPs"), out);
 
-    containers(status, &spec, out);
+    validate_containers(status, &spec, out);
 }
 
-fn generation(owner: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_generation(owner: &Part<'_>, out: &mut Vec<Cause>) {
     let generation = owner.get("observedGeneration");
     if generation.int().is_some_and(|number| number < 0) {
         generation.invalid("must be a non-negative integer", out);
@@ -59,11 +59,11 @@ fn generation(owner: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a list of IPs: at most one per family.
-fn addresses(list: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_addresses(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut families = BTreeSet::new();
     for entry in list.items() {
         let address = entry.get("ip").shown_at(entry.path());
-        networking::address(&address, out);
+        networking::validate_address(&address, out);
         families.extend(ip::parse(address.text()).map(Family::of));
     }
 
@@ -78,7 +78,7 @@ fn named<'v>(list: &Part<'v>, name: &str) -> Option<Part<'v>> {
     list.items().find(|item| item.get("name").text() == name)
 }
 
-fn claims(list: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_claims(list: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for claim in list.items() {
         let name = claim.get("name");
@@ -88,11 +88,11 @@ fn claims(list: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
         if !seen.insert(name.text()) {
             name.duplicate(name.value, out);
         }
-        claim.get("resourceClaimName").if_given_follows(names::dns1123_subdomain, out);
+        claim.get("resourceClaimName").validate_if_set(names::dns1123_subdomain, out);
     }
 }
 
-fn extended_claim(claim: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_extended_claim(claim: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     if !claim.is_set() {
         return;
     }
@@ -121,27 +121,27 @@ fn extended_claim(claim: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
             ),
         }
 
-        request.shown_at(claim.get("requestName").path()).follows(names::dns1123_label, out);
+        request.shown_at(claim.get("requestName").path()).validate_with(names::dns1123_label, out);
         if !seen.insert(fields.each_ref().map(Part::text)) {
             fields.iter().for_each(|field| field.duplicate(field.value, out));
         }
     }
 
-    claim.get("resourceClaimName").must_follow(names::dns1123_subdomain, out);
+    claim.get("resourceClaimName").require_valid(names::dns1123_subdomain, out);
 }
 
 fn requests(container: &Part<'_>, resource: &str) -> bool {
     container.value["resources"]["requests"].get(resource).is_some()
 }
 
-fn containers(status: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_containers(status: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     for (statuses, list) in [
         ("containerStatuses", "containers"),
         ("initContainerStatuses", "initContainers"),
         ("ephemeralContainerStatuses", "ephemeralContainers"),
     ] {
         for container_status in status.get(statuses).items() {
-            user(&container_status.get("user").get("linux"), spec, out);
+            validate_user(&container_status.get("user").get("linux"), spec, out);
             let allocated = container_status.get("allocatedResourcesStatus");
             if list == "ephemeralContainers" && !allocated.is_empty() {
                 allocated.forbidden("must not be specified in container status", out);
@@ -151,15 +151,15 @@ fn containers(status: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
             for resource in allocated.items() {
                 if let Some(container) = named(&spec.get(list), container_status.get("name").text())
                 {
-                    resource_name(&resource.get("name"), &container, out);
+                    validate_resource_name(&resource.get("name"), &container, out);
                 }
-                health(&resource.get("resources"), out);
+                validate_health(&resource.get("resources"), out);
             }
         }
     }
 }
 
-fn user(linux: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_user(linux: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     if !linux.is_set() {
         return;
     }
@@ -171,7 +171,7 @@ fn user(linux: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
     ids.for_each(|id| id.within(0, i32::MAX.into(), out));
 }
 
-fn resource_name(name: &Part<'_>, container: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_resource_name(name: &Part<'_>, container: &Part<'_>, out: &mut Vec<Cause>) {
     let full_name = |claim: Part<'_>| match claim.get("request").text() {
         "" => String::from(claim.get("name").text()),
         request => format!("{}/{request}", claim.get("name").text()),
@@ -190,7 +190,7 @@ fn resource_name(name: &Part<'_>, container: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn health(devices: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_health(devices: &Part<'_>, out: &mut Vec<Cause>) {
     const STATES: [&str; 3] = ["Healthy", "Unhealthy", "Unknown"];
 
     let mut seen = BTreeSet::new();

@@ -36,25 +36,25 @@ pub(crate) fn validate(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
         }
     }
 
-    if !deadline(&spec.get("activeDeadlineSeconds"), &live["activeDeadlineSeconds"], out) {
+    if !validate_deadline(&spec.get("activeDeadlineSeconds"), &live["activeDeadlineSeconds"], out) {
         return;
     }
-    tolerations(&spec.get("tolerations"), live, out);
-    scheduling_gates(&spec.get("schedulingGates"), live, out);
+    validate_tolerations(&spec.get("tolerations"), live, out);
+    validate_scheduling_gates(&spec.get("schedulingGates"), live, out);
 
     let is_gated = !list(live, "schedulingGates").is_empty();
     if is_gated {
-        node_selector(&spec.get("nodeSelector"), live, out);
-        node_affinity(&spec.get("affinity").get("nodeAffinity"), live, out);
+        validate_node_selector(&spec.get("nodeSelector"), live, out);
+        validate_node_affinity(&spec.get("affinity").get("nodeAffinity"), live, out);
     }
 
-    if fixed(spec.value, is_gated) != fixed(live, is_gated) {
+    if immutable_fields(spec.value, is_gated) != immutable_fields(live, is_gated) {
         spec.forbidden(MAY_CHANGE, out);
     }
 }
 
 /// `activeDeadlineSeconds` may only decrease. Returns whether to validate the rest.
-fn deadline(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
+fn validate_deadline(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
     match (new.int(), live.as_i64()) {
         (Some(new_seconds), Some(old)) if old < new_seconds => {
             new.invalid("must be less than or equal to previous value", out);
@@ -66,7 +66,7 @@ fn deadline(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool {
     true
 }
 
-fn tolerations(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_tolerations(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let bare = |toleration: &Value| {
         let mut bare = toleration.clone();
         bare.as_object_mut().map(|fields| fields.remove("tolerationSeconds"));
@@ -79,7 +79,7 @@ fn tolerations(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-fn scheduling_gates(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_scheduling_gates(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let old: BTreeSet<&str> =
         list(live, "schedulingGates").iter().map(|gate| text(gate, "/name")).collect();
     for name in new.items().map(|gate| gate.get("name")) {
@@ -94,7 +94,7 @@ fn scheduling_gates(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 }
 
 /// A gated Pod's node selector may only gain entries.
-fn node_selector(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_node_selector(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let mut old = live["nodeSelector"].as_object().into_iter().flatten();
     if old.any(|(key, value)| new.key(key).value != value) {
         let why = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
@@ -102,7 +102,7 @@ fn node_selector(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-fn node_affinity(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_node_affinity(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let old = list(&live["affinity"]["nodeAffinity"][REQUIRED], "nodeSelectorTerms");
     let terms = new.get(REQUIRED).get("nodeSelectorTerms");
     if !old.is_empty() && old.len() != terms.items().count() {
@@ -129,7 +129,7 @@ fn only_narrows_term(new: &Value, old: &Value) -> bool {
 }
 
 /// The spec without the mutable fields, which are validated separately.
-fn fixed(spec: &Value, is_gated: bool) -> Value {
+fn immutable_fields(spec: &Value, is_gated: bool) -> Value {
     let mut spec = spec.clone();
     for name in CONTAINERS {
         for container in spec.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten() {

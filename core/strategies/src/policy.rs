@@ -11,7 +11,7 @@ use knarr_cel_core::{Environment, PolicyEnvironment, Type};
 use knarr_json_core::Value;
 
 use crate::part::Part;
-use crate::webhook::{match_conditions, rule};
+use crate::webhook::{validate_match_conditions, validate_rule};
 
 const NOTHING: &str = "validations or auditAnnotations must contain at least one item";
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
@@ -24,7 +24,7 @@ const MAX_ANNOTATION_LEN: usize = 5 * 1024;
 
 /// Validates the fields that both policy kinds share, and returns the CEL environment of their
 /// expressions.
-fn definition(
+fn validate_definition(
     spec: &Part<'_>,
     validate_rules: fn(&Part<'_>, &mut Vec<Cause>),
     out: &mut Vec<Cause>,
@@ -37,15 +37,15 @@ fn definition(
 
     let constraints = spec.get("matchConstraints");
     if constraints.is_set() {
-        match_resources(&constraints, out);
-        constraints.get("resourceRules").must_be(out);
+        validate_match_resources(&constraints, out);
+        constraints.get("resourceRules").require(out);
         validate_rules(&constraints.get("resourceRules"), out);
     } else {
         constraints.required("", out);
     }
 
     let mut environment = PolicyEnvironment::new(param_kind.is_set());
-    match_conditions(&spec.get("matchConditions"), &environment.rules, out);
+    validate_match_conditions(&spec.get("matchConditions"), &environment.rules, out);
     for variable in spec.get("variables").items() {
         let name = variable.get("name");
         match name.text() {
@@ -53,39 +53,40 @@ fn definition(
             text if !is_identifier(text) => name.invalid("must be a valid CEL identifier", out),
             _ => {}
         }
-        let ty = expression(&variable.get("expression"), &environment.rules, &[], out);
+        let ty = validate_expression(&variable.get("expression"), &environment.rules, &[], out);
         environment.define(name.text(), &ty);
     }
     environment
 }
 
-pub(crate) fn validating(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_validating_policy(tree: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
-    let environment = definition(&spec, |_, _| {}, out);
+    let environment = validate_definition(&spec, |_, _| {}, out);
     let validations = spec.get("validations");
     let annotations = spec.get("auditAnnotations");
     if validations.is_empty() && annotations.is_empty() {
         validations.required(NOTHING, out);
         annotations.required(NOTHING, out);
     }
-    validations.items().for_each(|entry| validation(&entry, &environment, out));
+    validations.items().for_each(|entry| check_validation(&entry, &environment, out));
     let name = root.get("metadata").get("name");
-    audit_annotations(&annotations, name.text(), &environment.rules, out);
+    validate_audit_annotations(&annotations, name.text(), &environment.rules, out);
 }
 
-pub(crate) fn mutating(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_mutating_policy(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    let environment = definition(&spec, mutating_operations, out).rules.patch_types();
+    let environment =
+        validate_definition(&spec, validate_mutating_operations, out).rules.patch_types();
     let mutations = spec.get("mutations");
     if mutations.is_empty() {
         mutations.required("mutations must contain at least one item", out);
     }
-    mutations.items().for_each(|entry| mutation(&entry, &environment, out));
+    mutations.items().for_each(|entry| validate_mutation(&entry, &environment, out));
     spec.get("reinvocationPolicy").one_of(&["IfNeeded", "Never"], out);
 }
 
-fn mutating_operations(rules: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_mutating_operations(rules: &Part<'_>, out: &mut Vec<Cause>) {
     for operation in rules.items().flat_map(|rule| rule.get("operations").items()) {
         if !MUTATING_OPERATIONS.contains(&operation.text()) {
             let place = rules.get("operations").path();
@@ -95,7 +96,7 @@ fn mutating_operations(rules: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a mutation, which must set only the field that its `patchType` names.
-fn mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>) {
+fn validate_mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>) {
     let tag = mutation.get("patchType");
     tag.one_of(&PATCH_TYPES, out);
     let (field, other) = match tag.text() {
@@ -112,7 +113,7 @@ fn mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>
     } else if text.text().trim().is_empty() {
         text.required("", out);
     } else {
-        expression(&text, environment, patch_type(tag.text()).as_slice(), out);
+        validate_expression(&text, environment, patch_type(tag.text()).as_slice(), out);
     }
 
     if stray.is_set() {
@@ -122,7 +123,7 @@ fn mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>
 }
 
 /// Validates a required expression, and returns its type.
-fn expression(
+fn validate_expression(
     part: &Part<'_>,
     environment: &Environment,
     types: &[Type],
@@ -153,12 +154,12 @@ fn is_identifier(name: &str) -> bool {
 
 fn check_param_kind(param_kind: &Part<'_>, out: &mut Vec<Cause>) {
     let api_version = param_kind.get("apiVersion");
-    if api_version.must_be(out) {
+    if api_version.require(out) {
         check_group_version(&api_version, out);
     }
 
     let kind = param_kind.get("kind");
-    if kind.must_be(out)
+    if kind.require(out)
         && let Err(detail) = names::dns1035_label(&kind.text().to_ascii_lowercase())
     {
         kind.invalid(&format!("may have mixed case, but should otherwise match: {detail}"), out);
@@ -184,7 +185,7 @@ fn check_group_version(api_version: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn match_resources(matching: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_match_resources(matching: &Part<'_>, out: &mut Vec<Cause>) {
     matching.get("matchPolicy").one_of(&["Equivalent", "Exact"], out);
     matching.get("namespaceSelector").label_selector(out);
     matching.get("objectSelector").label_selector(out);
@@ -193,25 +194,25 @@ fn match_resources(matching: &Part<'_>, out: &mut Vec<Cause>) {
         for entry in matching.get(field).items() {
             let mut seen = BTreeSet::new();
             for name in entry.get("resourceNames").items() {
-                name.follows(names::path_segment, out);
+                name.validate_with(names::path_segment, out);
                 if !seen.insert(name.text()) {
                     name.duplicate(name.value, out);
                 }
             }
-            rule(&entry, out);
+            validate_rule(&entry, out);
         }
     }
 }
 
-fn validation(validation: &Part<'_>, environment: &PolicyEnvironment, out: &mut Vec<Cause>) {
-    expression(&validation.get("expression"), &environment.rules, &[Type::Bool], out);
+fn check_validation(validation: &Part<'_>, environment: &PolicyEnvironment, out: &mut Vec<Cause>) {
+    validate_expression(&validation.get("expression"), &environment.rules, &[Type::Bool], out);
 
     let is_blank = |part: &Part<'_>| !part.is_empty() && part.text().trim().is_empty();
     let message_expression = validation.get("messageExpression");
     if is_blank(&message_expression) {
         message_expression.invalid("must be non-empty if specified", out);
     } else if !message_expression.is_empty() {
-        expression(&message_expression, &environment.messages, &[Type::String], out);
+        validate_expression(&message_expression, &environment.messages, &[Type::String], out);
     }
 
     let message = validation.get("message");
@@ -227,7 +228,7 @@ fn validation(validation: &Part<'_>, environment: &PolicyEnvironment, out: &mut 
     }
 }
 
-fn audit_annotations(
+fn validate_audit_annotations(
     annotations: &Part<'_>,
     policy: &str,
     environment: &Environment,
@@ -252,7 +253,7 @@ fn audit_annotations(
         if value.text().trim().len() > MAX_ANNOTATION_LEN {
             value.required(&format!("must not exceed {MAX_ANNOTATION_LEN} bytes in length"), out);
         } else {
-            expression(&value, environment, &[Type::String, Type::Null], out);
+            validate_expression(&value, environment, &[Type::String, Type::Null], out);
         }
 
         if !keys.insert(key.text()) {
@@ -261,28 +262,28 @@ fn audit_annotations(
     }
 }
 
-pub(crate) fn mutating_binding(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_mutating_binding(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    binding(&spec, out);
-    mutating_operations(&spec.get("matchResources").get("resourceRules"), out);
+    validate_binding(&spec, out);
+    validate_mutating_operations(&spec.get("matchResources").get("resourceRules"), out);
 }
 
 /// Validates the fields that both binding kinds share.
-fn binding(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    spec.get("policyName").must_follow(names::dns1123_subdomain, out);
+fn validate_binding(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    spec.get("policyName").require_valid(names::dns1123_subdomain, out);
     let params = spec.get("paramRef");
     if params.is_set() {
         check_param_ref(&params, out);
     }
     let matching = spec.get("matchResources");
     if matching.is_set() {
-        match_resources(&matching, out);
+        validate_match_resources(&matching, out);
     }
 }
 
-pub(crate) fn validating_binding(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_validating_binding(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    binding(&spec, out);
+    validate_binding(&spec, out);
 
     let actions = spec.get("validationActions");
     let mut seen = BTreeSet::new();
@@ -308,7 +309,7 @@ pub(crate) fn validating_binding(tree: &Value, out: &mut Vec<Cause>) {
 fn check_param_ref(params: &Part<'_>, out: &mut Vec<Cause>) {
     let name = params.get("name");
     let selector = params.get("selector");
-    name.if_set_follows(names::path_segment, out);
+    name.validate_unless_empty(names::path_segment, out);
     selector.label_selector(out);
 
     match (name.is_empty(), selector.is_set()) {

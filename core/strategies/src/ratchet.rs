@@ -27,7 +27,7 @@ pub fn validate(ctx: &Context, attributes: &Attributes<'_>, tree: &Value) -> Vec
 fn new_causes(attributes: &Attributes<'_>, tree: &Value) -> Vec<Cause> {
     let mut causes = all_causes(attributes, tree);
     let Some(live) = attributes.old.filter(|_| !causes.is_empty()) else { return causes };
-    let mut tolerated = existing(attributes, live);
+    let mut tolerated = existing_errors(attributes, live);
     causes.retain(|cause| match tolerated.get_mut(&identity(cause)) {
         Some(count @ 1..) => {
             *count -= 1;
@@ -47,7 +47,7 @@ fn all_causes(attributes: &Attributes<'_>, tree: &Value) -> Vec<Cause> {
 
 /// How often the live object has each error. Some rules skip unchanged fields and others apply only
 /// to updates, so it is validated both as a new object and as an update of itself.
-fn existing(attributes: &Attributes<'_>, live: &Value) -> BTreeMap<Identity, usize> {
+fn existing_errors(attributes: &Attributes<'_>, live: &Value) -> BTreeMap<Identity, usize> {
     let key = ObjectKey::new(attributes.namespace, attributes.name);
     let status = if attributes.subresource == "status" { "status" } else { "" };
 

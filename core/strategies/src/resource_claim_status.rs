@@ -14,10 +14,11 @@ use knarr_apiserver_context_core::{Attributes, Context, authz, rbac};
 use knarr_json_core::Value;
 
 use crate::device_claim::{
-    self, RequestNames, configuration, driver_name, itself, json_object, list, pool_name, set,
+    self, RequestNames, itself, validate_configuration, validate_driver_name, validate_json_object,
+    validate_list, validate_pool_name, validate_set,
 };
 use crate::part::Part;
-use crate::resource_slice::{binding_conditions, node_selector};
+use crate::resource_slice::{validate_binding_conditions, validate_node_selector};
 
 const MAX_RESERVED_FOR: usize = 256;
 const MAX_RESULTS: usize = 32;
@@ -79,14 +80,14 @@ pub(crate) fn authorize(
 ) -> Result<(), Status> {
     let mut causes = Vec::new();
     match attributes.old {
-        None => admin_access(ctx, attributes, "spec", tree, &mut causes),
+        None => authorize_admin_access(ctx, attributes, "spec", tree, &mut causes),
         Some(live) if attributes.subresource == "status" => {
             if !allocated(live).any(|result| result["adminAccess"] == true) {
-                admin_access(ctx, attributes, "status", tree, &mut causes);
+                authorize_admin_access(ctx, attributes, "status", tree, &mut causes);
             }
-            binding(ctx, attributes, (tree, live), &mut causes);
+            authorize_binding(ctx, attributes, (tree, live), &mut causes);
             if tree["status"]["allocation"].is_object() {
-                device_status(ctx, attributes, (tree, live), &mut causes);
+                authorize_device_status(ctx, attributes, (tree, live), &mut causes);
             }
         }
         Some(_) => {}
@@ -99,7 +100,7 @@ pub(crate) fn authorize(
 }
 
 /// Admin access requires a namespace with the admin label.
-fn admin_access(
+fn authorize_admin_access(
     ctx: &Context,
     attributes: &Attributes<'_>,
     section: &str,
@@ -147,7 +148,7 @@ fn allows(
     authz::check(ctx, attributes.user, &wanted).map_err(|status| status.message)
 }
 
-fn binding(
+fn authorize_binding(
     ctx: &Context,
     attributes: &Attributes<'_>,
     (tree, live): (&Value, &Value),
@@ -170,7 +171,7 @@ fn binding(
 
 /// Writing a device's status needs a permission for its driver; there is a separate one for the
 /// claim's own node.
-fn device_status(
+fn authorize_device_status(
     ctx: &Context,
     attributes: &Attributes<'_>,
     (tree, live): (&Value, &Value),
@@ -233,12 +234,12 @@ pub(crate) fn validate(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
     let reserved = status.get("reservedFor");
 
     let uid = |part: &Part<'_>| part.get("uid").text().into();
-    set(&reserved, MAX_RESERVED_FOR, uid, out, &mut |consumer, out| {
+    validate_set(&reserved, MAX_RESERVED_FOR, uid, out, &mut |consumer, out| {
         for field in ["resource", "name", "uid"] {
-            consumer.get(field).must_be(out);
+            consumer.get(field).require(out);
         }
     });
-    devices(&status.get("devices"), tree, out);
+    validate_devices(&status.get("devices"), tree, out);
 
     if !reserved.is_empty() && !allocation.is_set() {
         reserved.forbidden("may not be specified when `allocated` is not set", out);
@@ -257,39 +258,43 @@ pub(crate) fn validate(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
         _ if !allocation.is_set() => {}
         Value::Null => {
             let names = RequestNames::of(&root.get("spec").get("devices"));
-            allocation_result(&allocation, &names, out);
+            validate_allocation_result(&allocation, &names, out);
         }
         old => allocation.immutable(old, out),
     }
 }
 
-fn allocation_result(allocation: &Part<'_>, names: &RequestNames<'_>, out: &mut Vec<Cause>) {
+fn validate_allocation_result(
+    allocation: &Part<'_>,
+    names: &RequestNames<'_>,
+    out: &mut Vec<Cause>,
+) {
     let devices = allocation.get("devices");
-    list(&devices.get("results"), MAX_RESULTS, out, &mut |result, out| {
+    validate_list(&devices.get("results"), MAX_RESULTS, out, &mut |result, out| {
         names.check(&result.get("request"), out);
-        device_names(result, out);
-        binding_conditions(result, out);
-        share_id(&result.get("shareID"), out);
+        validate_device_names(result, out);
+        validate_binding_conditions(result, out);
+        validate_share_id(&result.get("shareID"), out);
     });
 
-    list(&devices.get("config"), MAX_CONFIG, out, &mut |config, out| {
+    validate_list(&devices.get("config"), MAX_CONFIG, out, &mut |config, out| {
         config.get("source").one_of(&["FromClaim", "FromClass"], out);
         names.check_all(&config.get("requests"), out);
-        configuration(config, out);
+        validate_configuration(config, out);
     });
 
     if allocation.get("nodeSelector").is_set() {
-        node_selector(&allocation.get("nodeSelector"), out);
+        validate_node_selector(&allocation.get("nodeSelector"), out);
     }
 }
 
-fn device_names(part: &Part<'_>, out: &mut Vec<Cause>) {
-    driver_name(&part.get("driver"), out);
-    pool_name(&part.get("pool"), out);
-    part.get("device").follows(names::dns1123_label, out);
+fn validate_device_names(part: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_driver_name(&part.get("driver"), out);
+    validate_pool_name(&part.get("pool"), out);
+    part.get("device").validate_with(names::dns1123_label, out);
 }
 
-fn share_id(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_share_id(part: &Part<'_>, out: &mut Vec<Cause>) {
     if !part.is_set() {
         return;
     }
@@ -313,19 +318,19 @@ fn is_hyphenated_uuid(text: &str) -> bool {
     lengths.eq([8, 4, 4, 4, 12]) && text.bytes().all(|c| c == b'-' || c.is_ascii_hexdigit())
 }
 
-fn devices(part: &Part<'_>, claim: &Value, out: &mut Vec<Cause>) {
+fn validate_devices(part: &Part<'_>, claim: &Value, out: &mut Vec<Cause>) {
     let statuses: Vec<Part<'_>> = part.items().collect();
     for device in &statuses {
-        device_names(device, out);
-        share_id(&device.get("shareID"), out);
+        validate_device_names(device, out);
+        validate_share_id(&device.get("shareID"), out);
         let id = device_of(device.value);
         if !allocated(claim).any(|result| device_of(result) == id) {
             device.invalid_struct(&shown(id), "must be an allocated device in the claim", out);
         }
 
-        conditions(&device.get("conditions"), out);
-        json_object(&device.get("data"), out);
-        network(&device.get("networkData"), out);
+        validate_conditions(&device.get("conditions"), out);
+        validate_json_object(&device.get("data"), out);
+        validate_network(&device.get("networkData"), out);
     }
 
     for (index, device) in statuses.iter().enumerate() {
@@ -336,7 +341,7 @@ fn devices(part: &Part<'_>, claim: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-fn conditions(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_conditions(part: &Part<'_>, out: &mut Vec<Cause>) {
     let entries: Vec<Part<'_>> = part.items().collect();
     if entries.len() > MAX_CONDITIONS {
         part.too_many(entries.len(), MAX_CONDITIONS, out);
@@ -348,7 +353,7 @@ fn conditions(part: &Part<'_>, out: &mut Vec<Cause>) {
         if entries[..index].iter().any(|other| other.get("type").text() == kind.text()) {
             kind.duplicate(&kind.text().into(), out);
         }
-        kind.follows(names::qualified_name, out);
+        kind.validate_with(names::qualified_name, out);
 
         if !["False", "True", "Unknown"].contains(&status.text()) {
             status.not_supported(&["False", "True", "Unknown"], out);
@@ -357,9 +362,9 @@ fn conditions(part: &Part<'_>, out: &mut Vec<Cause>) {
             let detail = "must be greater than or equal to zero";
             condition.get("observedGeneration").invalid(detail, out);
         }
-        condition.get("lastTransitionTime").must_be(out);
+        condition.get("lastTransitionTime").require(out);
 
-        if reason.must_be(out) {
+        if reason.require(out) {
             if !is_reason(reason.text()) {
                 reason.invalid(REASON, out);
             }
@@ -380,7 +385,7 @@ fn is_reason(text: &str) -> bool {
         && !text.ends_with([',', ':'])
 }
 
-fn network(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_network(part: &Part<'_>, out: &mut Vec<Cause>) {
     for (field, max) in
         [("interfaceName", MAX_INTERFACE_NAME), ("hardwareAddress", MAX_HARDWARE_ADDRESS)]
     {
@@ -389,7 +394,7 @@ fn network(part: &Part<'_>, out: &mut Vec<Cause>) {
         }
     }
 
-    set(&part.get("ips"), MAX_IPS, itself, out, &mut validate_interface_address);
+    validate_set(&part.get("ips"), MAX_IPS, itself, out, &mut validate_interface_address);
 }
 
 fn validate_interface_address(address: &Part<'_>, out: &mut Vec<Cause>) {
@@ -434,9 +439,9 @@ fn trim_leading_zeros(number: &str) -> &str {
 }
 
 /// Validates a claim or its status.
-pub(crate) fn claim(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_claim(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     match attributes.old {
         Some(live) if attributes.subresource == "status" => validate(tree, live, out),
-        live => device_claim::claim(tree, live, out),
+        live => device_claim::validate_claim(tree, live, out),
     }
 }

@@ -10,7 +10,9 @@ use knarr_apiserver_context_core::object::strings;
 use knarr_json_core::Value;
 use knarr_quota_core::Evaluator;
 
-use crate::formats::{is_extended, is_quota_resource_name, quantity, standard_resource_name};
+use crate::formats::{
+    is_extended, is_quota_resource_name, quantity, validate_standard_resource_name,
+};
 use crate::part::Part;
 
 const SCOPES: [&str; 7] = [
@@ -32,20 +34,20 @@ const MEASURED: [&str; 4] = ["cpu", "memory", "storage", "hugepages-"];
 const PODS: GroupResource<'_> = GroupResource { group: "", resource: "pods" };
 const CLAIMS: GroupResource<'_> = GroupResource { group: "", resource: "persistentvolumeclaims" };
 
-pub(crate) fn quota(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_quota(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     let spec = root.get("spec");
     let status = root.get("status");
     for list in [spec.get("hard"), status.get("hard"), status.get("used")] {
         for (name, amount) in list.entries() {
-            limit(name, &amount, out);
+            validate_limit(name, &amount, out);
         }
     }
 
     let scopes = spec.get("scopes");
     let scope_names: Vec<&str> = scopes.items().map(|scope| scope.text()).collect();
     check_scopes(&spec, &scopes, &scope_names, out);
-    scope_selector(&spec, out);
+    validate_scope_selector(&spec, out);
 
     if let Some(live) = live {
         let live: BTreeSet<String> = strings(live, "/spec/scopes").into_iter().collect();
@@ -55,8 +57,8 @@ pub(crate) fn quota(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-fn limit(name: &str, amount: &Part<'_>, out: &mut Vec<Cause>) {
-    standard_resource_name(amount, name, out);
+fn validate_limit(name: &str, amount: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_standard_resource_name(amount, name, out);
     if !name.contains('/') && !is_quota_resource_name(name) {
         amount.invalid_as(&name.into(), "must be a standard resource for quota", out);
     }
@@ -98,7 +100,7 @@ fn check_scopes(spec: &Part<'_>, part: &Part<'_>, scopes: &[&str], out: &mut Vec
     }
 }
 
-fn scope_selector(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_scope_selector(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let terms = spec.get("scopeSelector").get("matchExpressions");
     let scopes: Vec<&str> = terms.items().map(|term| term.get("scopeName").text()).collect();
     check_scopes(spec, &terms, &scopes, out);

@@ -12,7 +12,10 @@ use knarr_apiserver_context_core::metadata::seconds;
 use knarr_apiserver_context_core::object::{set as put, text};
 use knarr_json_core::Value;
 
-use crate::device_claim::{driver_name, list, name_of, pool_name, qualified_name, set, taint};
+use crate::device_claim::{
+    name_of, validate_driver_name, validate_list, validate_pool_name, validate_qualified_name,
+    validate_set, validate_taint,
+};
 use crate::formats::quantity;
 use crate::part::Part;
 
@@ -30,11 +33,11 @@ const MAX_CONDITIONS: usize = 4;
 const MAX_VALUES: usize = 10;
 const SELECTIONS: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
 
-pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let pool = spec.get("pool");
-    driver_name(&spec.get("driver"), out);
-    pool_name(&pool.get("name"), out);
+    validate_driver_name(&spec.get("driver"), out);
+    validate_pool_name(&pool.get("name"), out);
 
     let count = pool.get("resourceSliceCount");
     let generation = pool.get("generation");
@@ -52,7 +55,7 @@ pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         spec.get("nodeName").immutable(&live["nodeName"], out);
     }
 
-    slice_nodes(&spec, out);
+    validate_slice_nodes(&spec, out);
     let counters = spec.get("sharedCounters");
     let devices = spec.get("devices");
     if counters.is_set() && devices.is_set() {
@@ -65,10 +68,12 @@ pub(crate) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     });
     let max = if is_advanced { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
     let is_per_device = spec.get("perDeviceNodeSelection").value == &Value::Bool(true);
-    set(&devices, max, name_of, out, &mut |entry, out| device(entry, is_per_device, out));
-    set(&counters, MAX_COUNTER_SETS, name_of, out, &mut |set, out| {
-        set.get("name").must_follow(names::dns1123_label, out);
-        amounts(&set.get("counters"), out);
+    validate_set(&devices, max, name_of, out, &mut |entry, out| {
+        validate_device(entry, is_per_device, out)
+    });
+    validate_set(&counters, MAX_COUNTER_SETS, name_of, out, &mut |set, out| {
+        set.get("name").require_valid(names::dns1123_label, out);
+        validate_amounts(&set.get("counters"), out);
     });
 }
 
@@ -129,8 +134,8 @@ fn selections(
                 value.invalid(empty_name, out);
                 continue;
             }
-            Value::String(_) => value.follows(names::dns1123_subdomain, out),
-            Value::Object(_) => node_selector(&value, out),
+            Value::String(_) => value.validate_with(names::dns1123_subdomain, out),
+            Value::Object(_) => validate_node_selector(&value, out),
             _ => {}
         }
         used.push(format!("`{field}`"));
@@ -138,7 +143,7 @@ fn selections(
     used
 }
 
-fn slice_nodes(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_slice_nodes(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let empty = "must be either unset or set to a non-empty string";
     let used = selections(spec, &SELECTIONS, empty, out);
     let detail = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` \
@@ -159,18 +164,18 @@ fn slice_nodes(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a core/v1 NodeSelector.
-pub(crate) fn node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
         terms.required("must have at least one node selector term", out);
     }
     for term in terms.items() {
-        term.get("matchExpressions").items().for_each(|one| node_labels(&one, out));
-        term.get("matchFields").items().for_each(|one| node_field(&one, out));
+        term.get("matchExpressions").items().for_each(|one| validate_node_labels(&one, out));
+        term.get("matchFields").items().for_each(|one| validate_node_field(&one, out));
     }
 }
 
-fn node_labels(requirement: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_node_labels(requirement: &Part<'_>, out: &mut Vec<Cause>) {
     let operator = requirement.get("operator");
     let values = requirement.get("values");
     match operator.text() {
@@ -189,11 +194,11 @@ fn node_labels(requirement: &Part<'_>, out: &mut Vec<Cause>) {
         _ => operator.invalid("not a valid selector operator", out),
     }
 
-    requirement.get("key").follows(names::qualified_name, out);
-    values.items().for_each(|value| value.follows(names::label_value, out));
+    requirement.get("key").validate_with(names::qualified_name, out);
+    values.items().for_each(|value| value.validate_with(names::label_value, out));
 }
 
-fn node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
     let operator = requirement.get("operator");
     let values = requirement.get("values");
     match operator.text() {
@@ -207,14 +212,14 @@ fn node_field(requirement: &Part<'_>, out: &mut Vec<Cause>) {
 
     match requirement.get("key").text() {
         "metadata.name" => {
-            values.items().for_each(|value| value.follows(names::dns1123_subdomain, out));
+            values.items().for_each(|value| value.validate_with(names::dns1123_subdomain, out));
         }
         _ => requirement.get("key").invalid("not a valid field selector key", out),
     }
 }
 
-fn device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
-    device.get("name").follows(names::dns1123_label, out);
+fn validate_device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
+    device.get("name").validate_with(names::dns1123_label, out);
 
     let attributes = device.get("attributes");
     let capacity = device.get("capacity");
@@ -231,34 +236,34 @@ fn device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
     }
 
     for (name, value) in attributes.entries() {
-        qualified_name(&attributes, name, out);
-        attribute(&value, out);
+        validate_qualified_name(&attributes, name, out);
+        validate_attribute(&value, out);
     }
 
     let is_shared = device.get("allowMultipleAllocations").value == &Value::Bool(true);
     for (name, amount) in capacity.entries() {
-        qualified_name(&capacity, name, out);
+        validate_qualified_name(&capacity, name, out);
         let policy = amount.get("requestPolicy");
         match policy.is_set() {
-            true if is_shared => request_policy(&amount.get("value"), &policy, out),
+            true if is_shared => validate_request_policy(&amount.get("value"), &policy, out),
             true => policy.forbidden("allowMultipleAllocations must be true", out),
             false => {}
         }
     }
 
-    list(&device.get("taints"), MAX_TAINTS, out, &mut taint);
+    validate_list(&device.get("taints"), MAX_TAINTS, out, &mut validate_taint);
     let set_name = |part: &Part<'_>| part.get("counterSet").text().into();
     let consumed = device.get("consumesCounters");
-    set(&consumed, MAX_CONSUMPTIONS, set_name, out, &mut |consumption, out| {
-        consumption.get("counterSet").must_follow(names::dns1123_label, out);
-        amounts(&consumption.get("counters"), out);
+    validate_set(&consumed, MAX_CONSUMPTIONS, set_name, out, &mut |consumption, out| {
+        consumption.get("counterSet").require_valid(names::dns1123_label, out);
+        validate_amounts(&consumption.get("counters"), out);
     });
 
-    device_nodes(device, is_per_device, out);
-    binding_conditions(device, out);
+    validate_device_nodes(device, is_per_device, out);
+    validate_binding_conditions(device, out);
 }
 
-fn device_nodes(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
+fn validate_device_nodes(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
     let fields = &SELECTIONS[..3];
     if !is_per_device {
         if fields.iter().any(|field| device.get(field).is_set()) {
@@ -279,7 +284,7 @@ fn device_nodes(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>) {
 }
 
 /// Validates the counters of a counter set.
-fn amounts(counters: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_amounts(counters: &Part<'_>, out: &mut Vec<Cause>) {
     let count = counters.entries().count();
     match count {
         0 => counters.required("", out),
@@ -294,7 +299,7 @@ fn amounts(counters: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn attribute(attribute: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_attribute(attribute: &Part<'_>, out: &mut Vec<Cause>) {
     let [text, version] = ["string", "version"].map(|field| attribute.get(field));
     if text.text().len() > MAX_ATTRIBUTE {
         text.too_long(MAX_ATTRIBUTE, out);
@@ -316,7 +321,7 @@ fn attribute(attribute: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn request_policy(capacity: &Part<'_>, policy: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_request_policy(capacity: &Part<'_>, policy: &Part<'_>, out: &mut Vec<Cause>) {
     let [default, values, range] =
         ["default", "validValues", "validRange"].map(|field| policy.get(field));
     let capacity = quantity(capacity.value).unwrap_or_default();
@@ -331,13 +336,18 @@ fn request_policy(capacity: &Part<'_>, policy: &Part<'_>, out: &mut Vec<Cause>) 
         ),
         None if has_values => default.required("required when validValues is defined", out),
         None if has_range => default.required("required when validRange is defined", out),
-        Some(default) if has_values => valid_values(&values, &default, &capacity, out),
-        Some(default) if has_range => valid_range(&range, &default, &capacity, out),
+        Some(default) if has_values => validate_valid_values(&values, &default, &capacity, out),
+        Some(default) if has_range => validate_valid_range(&range, &default, &capacity, out),
         _ => {}
     }
 }
 
-fn valid_values(values: &Part<'_>, default: &Quantity, capacity: &Quantity, out: &mut Vec<Cause>) {
+fn validate_valid_values(
+    values: &Part<'_>,
+    default: &Quantity,
+    capacity: &Quantity,
+    out: &mut Vec<Cause>,
+) {
     let amount = |part: &Part<'_>| quantity(part.value).unwrap_or_default();
     let items: Vec<Part<'_>> = values.items().collect();
     for pair in items.windows(2).filter(|pair| amount(&pair[0]) > amount(&pair[1])) {
@@ -345,7 +355,7 @@ fn valid_values(values: &Part<'_>, default: &Quantity, capacity: &Quantity, out:
     }
 
     let key = |part: &Part<'_>| quantity(part.value).unwrap_or_default().value().to_string().into();
-    set(values, MAX_VALUES, key, out, &mut |value, out| {
+    validate_set(values, MAX_VALUES, key, out, &mut |value, out| {
         if amount(value) > *capacity {
             value.invalid(&format!("option is larger than capacity value: {capacity}"), out);
         }
@@ -357,7 +367,12 @@ fn valid_values(values: &Part<'_>, default: &Quantity, capacity: &Quantity, out:
     }
 }
 
-fn valid_range(range: &Part<'_>, default: &Quantity, capacity: &Quantity, out: &mut Vec<Cause>) {
+fn validate_valid_range(
+    range: &Part<'_>,
+    default: &Quantity,
+    capacity: &Quantity,
+    out: &mut Vec<Cause>,
+) {
     let min_field = range.get("min");
     let Some(min) = quantity(min_field.value) else {
         return min_field.required("required when validRange is defined", out);
@@ -404,11 +419,13 @@ fn valid_range(range: &Part<'_>, default: &Quantity, capacity: &Quantity, out: &
 }
 
 /// Validates `bindingConditions` and `bindingFailureConditions`.
-pub(crate) fn binding_conditions(device: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_binding_conditions(device: &Part<'_>, out: &mut Vec<Cause>) {
     let [conditions, failures] =
         ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
     for part in [&conditions, &failures] {
-        list(part, MAX_CONDITIONS, out, &mut |it, out| it.follows(names::qualified_name, out));
+        validate_list(part, MAX_CONDITIONS, out, &mut |it, out| {
+            it.validate_with(names::qualified_name, out)
+        });
     }
     for (part, is_failure) in [(&conditions, false), (&failures, true)] {
         let items: Vec<Part<'_>> = part.items().collect();

@@ -25,8 +25,8 @@ pub fn validate(review: &Value, out: &mut Vec<Cause>) {
 
     for term in attributes.get("labelSelector").get("requirements").items() {
         term.selector_values(out);
-        term.get("key").follows(names::qualified_name, out);
-        term.get("values").items().for_each(|value| value.follows(names::label_value, out));
+        term.get("key").validate_with(names::qualified_name, out);
+        term.get("values").items().for_each(|value| value.validate_with(names::label_value, out));
     }
 
     let metadata = root.get("metadata");

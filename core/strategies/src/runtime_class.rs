@@ -16,17 +16,17 @@ pub(crate) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
     if let Some(live) = live {
         return handler.immutable(&live["handler"], out);
     }
-    handler.must_follow(names::dns1123_label, out);
+    handler.require_valid(names::dns1123_label, out);
 
     // Overhead is validated as a container's limits.
     let limits = json!({"overhead": {"limits": tree["overhead"]["podFixed"]}});
-    container::resources(&Part::root(&limits).get("overhead"), out);
+    container::validate_resources(&Part::root(&limits).get("overhead"), out);
 
     let scheduling = root.get("scheduling");
     scheduling.get("nodeSelector").labels(out);
     let mut seen = BTreeSet::new();
     for toleration in scheduling.get("tolerations").items() {
-        pod_spec::toleration(&toleration, out);
+        pod_spec::validate_toleration(&toleration, out);
         let fields = ["key", "operator", "value", "effect"].map(|name| toleration.get(name).text());
         if !seen.insert(fields) {
             let [key, operator, value, effect] = fields;

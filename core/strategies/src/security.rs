@@ -47,8 +47,8 @@ impl Users {
 }
 
 /// Validates a container's `securityContext`.
-pub(crate) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
-    ids(part, &["runAsUser", "runAsGroup"], out);
+pub(crate) fn validate_container(part: &Part<'_>, users: Users, out: &mut Causes) {
+    validate_ids(part, &["runAsUser", "runAsGroup"], out);
 
     let proc_mount = part.get("procMount");
     if proc_mount.is_set() {
@@ -57,7 +57,7 @@ pub(crate) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
             proc_mount.invalid("`hostUsers` must be false to use `Unmasked`", out);
         }
     }
-    seccomp(&part.get("seccompProfile"), out);
+    validate_seccomp(&part.get("seccompProfile"), out);
 
     let denies_escalation = part.get("allowPrivilegeEscalation").value == false;
     if denies_escalation && part.get("privileged").value == true {
@@ -71,14 +71,14 @@ pub(crate) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
         part.invalid_struct(&part.go_struct(&CONTEXT), detail, out);
     }
 
-    app_armor(&part.get("appArmorProfile"), out);
+    validate_app_armor(&part.get("appArmorProfile"), out);
 }
 
 /// Validates a PodSpec's `securityContext`.
-pub(crate) fn pod(spec: &Part<'_>, out: &mut Causes) {
+pub(crate) fn validate_pod(spec: &Part<'_>, out: &mut Causes) {
     let part = spec.get("securityContext");
-    ids(&part, &["fsGroup", "runAsUser", "runAsGroup"], out);
-    part.get("supplementalGroups").items().for_each(|group| id(&group, out));
+    validate_ids(&part, &["fsGroup", "runAsUser", "runAsGroup"], out);
+    part.get("supplementalGroups").items().for_each(|group| validate_id(&group, out));
 
     let shared = spec.get("shareProcessNamespace");
     if shared.value == true && spec.get("hostPID").value == true {
@@ -86,16 +86,16 @@ pub(crate) fn pod(spec: &Part<'_>, out: &mut Causes) {
         shared.shown_at(part.get("shareProcessNamespace").path()).invalid(detail, out);
     }
 
-    sysctls(spec, &part.get("sysctls"), out);
+    validate_sysctls(spec, &part.get("sysctls"), out);
     part.get("fsGroupChangePolicy").if_given_one_of(&["Always", "OnRootMismatch"], out);
-    seccomp(&part.get("seccompProfile"), out);
-    app_armor(&part.get("appArmorProfile"), out);
+    validate_seccomp(&part.get("seccompProfile"), out);
+    validate_app_armor(&part.get("appArmorProfile"), out);
     part.get("supplementalGroupsPolicy").if_given_one_of(&["Merge", "Strict"], out);
     part.get("seLinuxChangePolicy").if_given_one_of(&["Recursive"], out);
 }
 
 /// Forbids the host namespaces that a Pod with its own user namespace may not share.
-pub(crate) fn host_users(spec: &Part<'_>, out: &mut Causes) {
+pub(crate) fn validate_host_users(spec: &Part<'_>, out: &mut Causes) {
     if Users::of(spec) == Users::Host {
         return;
     }
@@ -120,23 +120,23 @@ pub(crate) fn host_users(spec: &Part<'_>, out: &mut Causes) {
     }
 }
 
-fn ids(part: &Part<'_>, names: &[&str], out: &mut Causes) {
+fn validate_ids(part: &Part<'_>, names: &[&str], out: &mut Causes) {
     let set = names.iter().map(|name| part.get(name)).filter(Part::is_set);
-    set.for_each(|number| id(&number, out));
+    set.for_each(|number| validate_id(&number, out));
 }
 
 /// Validates a user or group id.
-fn id(part: &Part<'_>, out: &mut Causes) {
+fn validate_id(part: &Part<'_>, out: &mut Causes) {
     part.within(0, i64::from(i32::MAX), out);
 }
 
 /// Validates a Pod's sysctls. Names must be well-formed, and may not belong to a namespace that the
 /// Pod shares with the node.
-fn sysctls(spec: &Part<'_>, list: &Part<'_>, out: &mut Causes) {
+fn validate_sysctls(spec: &Part<'_>, list: &Part<'_>, out: &mut Causes) {
     let mut seen = BTreeSet::new();
     for sysctl in list.items() {
         let name = sysctl.get("name");
-        if name.must_be(out) && !is_name(name.text()) {
+        if name.require(out) && !is_name(name.text()) {
             name.invalid(SYSCTL_RULE, out);
         } else if !name.is_empty() && seen.contains(name.text()) {
             name.duplicate(name.value, out);
@@ -156,7 +156,7 @@ fn sysctls(spec: &Part<'_>, list: &Part<'_>, out: &mut Causes) {
     }
 }
 
-fn seccomp(part: &Part<'_>, out: &mut Causes) {
+fn validate_seccomp(part: &Part<'_>, out: &mut Causes) {
     if !part.is_set() {
         return;
     }
@@ -170,7 +170,7 @@ fn seccomp(part: &Part<'_>, out: &mut Causes) {
 
     match (kind.text(), path.is_set()) {
         ("Localhost", false) => path.required("must be set when seccomp type is Localhost", out),
-        ("Localhost", true) => formats::local_path(&path, out),
+        ("Localhost", true) => formats::validate_local_path(&path, out),
         (_, true) => {
             let shown =
                 part.go_struct(&[("Type", "type"), ("LocalhostProfile", "localhostProfile")]);
@@ -181,7 +181,7 @@ fn seccomp(part: &Part<'_>, out: &mut Causes) {
     }
 }
 
-fn app_armor(part: &Part<'_>, out: &mut Causes) {
+fn validate_app_armor(part: &Part<'_>, out: &mut Causes) {
     const NEEDED: &str = "must be set when AppArmor type is Localhost";
     if !part.is_set() {
         return;

@@ -22,29 +22,29 @@ const MAX_MESSAGE: usize = 32 * 1024;
 const MAX_ATTACHMENT_METADATA: usize = 256 * 1024;
 
 /// Validates the status of Deployments, ReplicaSets and ReplicationControllers.
-pub(crate) fn replicas(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
-    replica_counts(status, "readyReplicas", out);
-    collisions(status, live, out);
+pub(crate) fn validate_replicas(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    validate_replica_counts(status, "readyReplicas", out);
+    validate_collisions(status, live, out);
 }
 
-pub(crate) fn stateful_set(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
-    replica_counts(status, "status.readyReplicas", out);
-    collisions(status, live, out);
+pub(crate) fn validate_stateful_set(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    validate_replica_counts(status, "status.readyReplicas", out);
+    validate_collisions(status, live, out);
 }
 
-pub(crate) fn daemon_set(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
-    counts(status, live, out);
-    collisions(status, live, out);
+pub(crate) fn validate_daemon_set(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    validate_counts(status, live, out);
+    validate_collisions(status, live, out);
 }
 
 /// Rejects negative numbers at the top level of a status.
-pub(crate) fn counts(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_counts(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     status.entries().for_each(|(name, _)| status.get(name).nonnegative(out));
 }
 
 /// `ready` is the name of `readyReplicas` in upstream's message.
-fn replica_counts(status: &Part<'_>, ready: &str, out: &mut Vec<Cause>) {
-    counts(status, &Value::Null, out);
+fn validate_replica_counts(status: &Part<'_>, ready: &str, out: &mut Vec<Cause>) {
+    validate_counts(status, &Value::Null, out);
 
     let count = |name: &str| status.get(name).int().unwrap_or_default();
     let mut at_most = |name: &str, limit: &str, shown: &str| {
@@ -65,27 +65,27 @@ fn replica_counts(status: &Part<'_>, ready: &str, out: &mut Vec<Cause>) {
     at_most("availableReplicas", "readyReplicas", ready);
 }
 
-fn collisions(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_collisions(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let count = status.get("collisionCount");
     if count.int() < live["status"]["collisionCount"].as_i64() {
         count.invalid_as(&count.int().unwrap_or_default().into(), "cannot be decremented", out);
     }
 }
 
-pub(crate) fn autoscaler(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_autoscaler(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     ["currentReplicas", "desiredReplicas"]
         .iter()
         .for_each(|name| status.get(name).nonnegative(out));
 }
 
-pub(crate) fn disruption_budget(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
-    conditions(&status.get("conditions"), out);
+pub(crate) fn validate_disruption_budget(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    validate_conditions(&status.get("conditions"), out);
     for name in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {
         status.get(name).nonnegative(out);
     }
 }
 
-pub(crate) fn namespace(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_namespace(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let (wanted, why) = match live["metadata"]["deletionTimestamp"] {
         Value::Null => ("Active", "may only be 'Active' if `deletionTimestamp` is empty"),
         _ => ("Terminating", "may only be 'Terminating' if `deletionTimestamp` is not empty"),
@@ -95,12 +95,12 @@ pub(crate) fn namespace(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn service(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_service(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let list = status.get("loadBalancer").get("ingress");
     if live["spec"]["type"] != "LoadBalancer" && !list.is_empty() {
         return list.forbidden("may only be used when `spec.type` is 'LoadBalancer'", out);
     }
-    ingress(status, live, out);
+    validate_ingress(status, live, out);
     for entry in list.items() {
         let mode = entry.get("ipMode");
         match entry.get("ip").is_empty() && mode.is_set() {
@@ -110,36 +110,36 @@ pub(crate) fn service(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn ingress(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_ingress(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     for entry in status.get("loadBalancer").get("ingress").items() {
         if !entry.get("ip").is_empty() {
-            networking::address(&entry.get("ip"), out);
+            networking::validate_address(&entry.get("ip"), out);
         }
-        entry.get("hostname").if_set_follows(names::dns1123_subdomain, out);
-        networking::no_address(&entry.get("hostname"), out);
+        entry.get("hostname").validate_unless_empty(names::dns1123_subdomain, out);
+        networking::validate_no_address(&entry.get("hostname"), out);
     }
 }
 
 /// Validates the status of FlowSchemas and PriorityLevelConfigurations.
-pub(crate) fn flow_control(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_flow_control(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for kind in status.get("conditions").items().map(|condition| condition.get("type")) {
         if !seen.insert(kind.text()) {
             kind.duplicate(&kind.text().into(), out);
         }
-        kind.must_be(out);
+        kind.require(out);
     }
 }
 
-pub(crate) fn api_service(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_api_service(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     for condition in status.get("conditions").items() {
         condition.get("status").if_given_one_of(&["True", "False", "Unknown"], out);
     }
 }
 
-pub(crate) fn admission_policy(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_admission_policy(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     for warning in status.get("typeChecking").get("expressionWarnings").items() {
-        warning.get("warning").must_be(out);
+        warning.get("warning").require(out);
         let field = warning.get("fieldRef");
         let path = field.text().trim();
         if path.is_empty() {
@@ -148,12 +148,12 @@ pub(crate) fn admission_policy(status: &Part<'_>, _: &Value, out: &mut Vec<Cause
             field.invalid_as(&path.into(), &format!("invalid JSONPath: {why}"), out);
         }
     }
-    conditions(&status.get("conditions"), out);
+    validate_conditions(&status.get("conditions"), out);
 }
 
 /// Validates a VolumeAttachment's status. Error messages have no length limit, because they come
 /// unchanged from CSI drivers.
-pub(crate) fn attachment(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_attachment(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
     let metadata = status.get("attachmentMetadata");
     let size: usize = metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum();
     if size > MAX_ATTACHMENT_METADATA {
@@ -165,7 +165,7 @@ pub(crate) fn attachment(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
 }
 
 /// Validates a list of `metav1.Condition`.
-pub(crate) fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for condition in list.items() {
         let [kind, generation, reason, message] =
@@ -173,15 +173,15 @@ pub(crate) fn conditions(list: &Part<'_>, out: &mut Vec<Cause>) {
         if !seen.insert(kind.text()) {
             kind.duplicate(kind.value, out);
         }
-        kind.follows(names::qualified_name, out);
+        kind.validate_with(names::qualified_name, out);
 
         condition.get("status").if_given_one_of(&CONDITION_STATUSES, out);
         if generation.int().is_some_and(|number| number < 0) {
             generation.invalid("must be greater than or equal to zero", out);
         }
-        condition.get("lastTransitionTime").must_be(out);
+        condition.get("lastTransitionTime").require(out);
 
-        if reason.must_be(out) && !is_reason(reason.text()) {
+        if reason.require(out) && !is_reason(reason.text()) {
             reason.invalid(REASON_RULE, out);
         }
         reason.at_most(MAX_REASON, out);

@@ -9,7 +9,7 @@ use knarr_apiserver_context_core::{Attributes, authz};
 use knarr_json_core::Value;
 
 use crate::part::Part;
-use crate::volume_source::driver_name;
+use crate::volume_source::validate_driver_name;
 use crate::{formats, persistent_volume};
 
 const MAX_PARAMETERS: usize = 512;
@@ -18,7 +18,7 @@ const MAX_NODE_ID: usize = 256;
 const MIN_TOKEN_SECONDS: i64 = 600;
 const MAX_TOKEN_SECONDS: i64 = 1 << 32;
 
-pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     if let Some(live) = live {
         for field in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
@@ -27,8 +27,8 @@ pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         return;
     }
 
-    provisioner(&root.get("provisioner"), out);
-    parameters(&root.get("parameters"), out);
+    validate_provisioner(&root.get("provisioner"), out);
+    validate_parameters(&root.get("parameters"), out);
     for (field, allowed) in [
         ("reclaimPolicy", ["Delete", "Retain"]),
         ("volumeBindingMode", ["Immediate", "WaitForFirstConsumer"]),
@@ -41,7 +41,7 @@ pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 
     let mut seen = BTreeSet::new();
     for term in root.get("allowedTopologies").items() {
-        topology(&term, out);
+        validate_topology(&term, out);
         let expressions = term.get("matchLabelExpressions");
         let selected = expressions.items().map(|expression| {
             (expression.get("key").text(), BTreeSet::from_iter(expression.get("values").texts()))
@@ -53,15 +53,15 @@ pub(crate) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a provisioner name; upper case is allowed.
-fn provisioner(part: &Part<'_>, out: &mut Vec<Cause>) {
-    if part.must_be(out)
+fn validate_provisioner(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.require(out)
         && let Err(why) = names::qualified_name(&part.text().to_ascii_lowercase())
     {
         part.invalid(&why, out);
     }
 }
 
-fn parameters(part: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_parameters(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.entries().count() > MAX_PARAMETERS {
         return part.too_long(MAX_PARAMETERS, out);
     }
@@ -74,7 +74,7 @@ fn parameters(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn topology(term: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_topology(term: &Part<'_>, out: &mut Vec<Cause>) {
     let expressions = term.get("matchLabelExpressions");
     if expressions.is_empty() {
         expressions.duplicate(&"".into(), out);
@@ -85,34 +85,34 @@ fn topology(term: &Part<'_>, out: &mut Vec<Cause>) {
         let key = expression.get("key");
         let values = expression.get("values");
 
-        values.must_be(out);
+        values.require(out);
         let mut seen = BTreeSet::new();
         for value in values.items().filter(|value| !seen.insert(value.text())) {
             value.duplicate(value.value, out);
         }
 
-        key.follows(names::qualified_name, out);
+        key.validate_with(names::qualified_name, out);
         if !keys.insert(key.text()) {
             key.duplicate(key.value, out);
         }
     }
 }
 
-pub(crate) fn attributes_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_attributes_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     for field in ["driverName", "parameters"] {
         if live.is_some_and(|live| live[field] != tree[field]) {
             root.get(field).forbidden(&format!("updates to {field} are forbidden."), out);
         }
     }
-    provisioner(&root.get("driverName"), out);
-    parameters(&root.get("parameters"), out);
+    validate_provisioner(&root.get("driverName"), out);
+    validate_parameters(&root.get("parameters"), out);
     if root.get("parameters").is_empty() {
         root.get("parameters").required("must contain at least one key/value pair", out);
     }
 }
 
-pub(crate) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let policy = spec.get("fsGroupPolicy");
     let policies = ["File", "None", "ReadWriteOnceWithFSType"];
@@ -163,21 +163,21 @@ pub(crate) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
     let drivers = Part::root(tree).get("spec").get("drivers");
     // Nodes are exempt: when a driver registers again, knarr's kubelet replaces its entry in one
     // write.
     if let Some(live) = attributes.old.filter(|_| authz::node_of(attributes.user).is_none()) {
-        drivers_stay(&drivers, &live["spec"]["drivers"], out);
+        validate_driver_updates(&drivers, &live["spec"]["drivers"], out);
     }
 
     let mut names = BTreeSet::new();
     for driver in drivers.items() {
         let name = driver.get("name");
-        driver_name(&name, out);
+        validate_driver_name(&name, out);
 
         let id = driver.get("nodeID");
-        if id.must_be(out) && id.text().len() > MAX_NODE_ID {
+        if id.require(out) && id.text().len() > MAX_NODE_ID {
             id.invalid(&format!("must be {MAX_NODE_ID} characters or less"), out);
         }
         driver.get("allocatable").get("count").nonnegative(out);
@@ -190,13 +190,13 @@ pub(crate) fn node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Caus
             if !keys.insert(key.text()) {
                 key.duplicate(key.value, out);
             }
-            key.follows(names::qualified_name, out);
+            key.validate_with(names::qualified_name, out);
         }
     }
 }
 
 /// Allows only `allocatable` to change in a driver that stays registered.
-fn drivers_stay(drivers: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_driver_updates(drivers: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     for old in Part::root(live).items() {
         let new = drivers.items().find(|new| new.value["name"] == old.value["name"]);
         let identity = |driver: &Part<'_>| {
@@ -215,9 +215,9 @@ fn drivers_stay(drivers: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    driver_name(&spec.get("attacher"), out);
+    validate_driver_name(&spec.get("attacher"), out);
 
     let source = spec.get("source");
     let inline = source.get("inlineVolumeSpec");
@@ -229,11 +229,11 @@ pub(crate) fn attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
         (false, true) if volume.is_empty() => {
             volume.required("must specify non empty persistentVolumeName", out);
         }
-        (false, true) => volume.follows(names::dns1123_subdomain, out),
-        (true, false) => persistent_volume::inline_spec(&inline, out),
+        (false, true) => volume.validate_with(names::dns1123_subdomain, out),
+        (true, false) => persistent_volume::validate_inline_spec(&inline, out),
     }
 
-    spec.get("nodeName").follows(names::dns1123_subdomain, out);
+    spec.get("nodeName").validate_with(names::dns1123_subdomain, out);
     if live.is_some_and(|live| live["spec"] != *spec.value) {
         let source = source.go_struct(&[
             ("PersistentVolumeName", "persistentVolumeName"),
@@ -245,7 +245,7 @@ pub(crate) fn attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
     }
 }
 
-pub(crate) fn capacity(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_capacity(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let root = Part::root(tree);
     if let Some(live) = live {
         for field in ["nodeTopology", "storageClassName"] {
@@ -255,7 +255,7 @@ pub(crate) fn capacity(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
     }
 
     root.get("nodeTopology").label_selector(out);
-    root.get("storageClassName").follows(names::dns1123_subdomain, out);
+    root.get("storageClassName").validate_with(names::dns1123_subdomain, out);
     let capacity = root.get("capacity");
     if formats::quantity(capacity.value).is_some_and(|amount| amount.signum() < 0) {
         capacity.invalid("must be greater than or equal to 0", out);

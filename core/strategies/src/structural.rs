@@ -47,28 +47,30 @@ pub(crate) fn is_given(value: &Value) -> bool {
 
 pub(crate) fn validate(schema: &Part<'_>, out: &mut Vec<Cause>) {
     let mut found = Vec::new();
-    invariants(schema, Level::Root, &mut found);
-    complete(schema, schema, &mut found);
+    validate_invariants(schema, Level::Root, &mut found);
+    validate_complete(schema, schema, &mut found);
     found.sort_by_cached_key(ToString::to_string);
     out.extend(found);
 }
 
-fn invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
+fn validate_invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     let items = schema.get("items");
     let additional = schema.get("additionalProperties");
     if items.is_set() {
-        invariants(&items, Level::Item, out);
+        validate_invariants(&items, Level::Item, out);
     } else if schema.get("type").text() == "array" {
         items.required("must be specified", out);
     }
 
     let properties = schema.get("properties");
-    properties.entries().for_each(|(_, property)| invariants(&property, Level::Field, out));
+    properties
+        .entries()
+        .for_each(|(_, property)| validate_invariants(&property, Level::Field, out));
     if additional.is_set() && level == Level::Root {
         additional.forbidden("must not be used at the root", out);
     }
     if additional.value.is_object() {
-        invariants(&additional, Level::Field, out);
+        validate_invariants(&additional, Level::Field, out);
     }
 
     if schema.value["x-kubernetes-int-or-string"] == true {
@@ -85,10 +87,10 @@ fn invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     let is_first_int_or_string = schema.value["allOf"]
         .get(0)
         .is_some_and(|is_first_int_or_string| is_int_or_string(&is_first_int_or_string["anyOf"]));
-    values(schema, is_int_or_string(&schema.value["anyOf"]), is_first_int_or_string, out);
+    validate_values(schema, is_int_or_string(&schema.value["anyOf"]), is_first_int_or_string, out);
 
     check_type(schema, level, out);
-    metadata(schema, level, out);
+    validate_metadata(schema, level, out);
 }
 
 fn check_type(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
@@ -133,7 +135,7 @@ fn check_type(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
 
 /// Validates the schema of `apiVersion`, `kind` and `metadata`. At the root, only names can be
 /// restricted.
-fn metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
+fn validate_metadata(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
     let is_resource =
         level == Level::Root || schema.value["x-kubernetes-embedded-resource"] == true;
     let properties = schema.get("properties");
@@ -166,14 +168,14 @@ fn restricts_only_names(metadata_schema: &Value) -> bool {
 
 /// Validates the junctors and the pattern. `any` and `first` allow types in `anyOf` and in the
 /// first schema of `allOf`.
-fn values(schema: &Part<'_>, any: bool, first: bool, out: &mut Vec<Cause>) {
+fn validate_values(schema: &Part<'_>, any: bool, first: bool, out: &mut Vec<Cause>) {
     for name in JUNCTORS.into_iter().filter(|name| !(any && *name == "anyOf")) {
         for (index, inner) in schema.get(name).items().enumerate() {
-            nested(&inner, first && name == "allOf" && index == 0, out);
+            validate_nested(&inner, first && name == "allOf" && index == 0, out);
         }
     }
     if schema.get("not").is_set() {
-        nested(&schema.get("not"), false, out);
+        validate_nested(&schema.get("not"), false, out);
     }
 
     let pattern = schema.get("pattern");
@@ -184,13 +186,13 @@ fn values(schema: &Part<'_>, any: bool, first: bool, out: &mut Vec<Cause>) {
     }
 }
 
-fn nested(schema: &Part<'_>, any: bool, out: &mut Vec<Cause>) {
-    values(schema, any, false, out);
+fn validate_nested(schema: &Part<'_>, any: bool, out: &mut Vec<Cause>) {
+    validate_values(schema, any, false, out);
     if schema.get("items").is_set() {
-        nested(&schema.get("items"), false, out);
+        validate_nested(&schema.get("items"), false, out);
     }
     let properties = schema.get("properties");
-    properties.entries().for_each(|(_, property)| nested(&property, false, out));
+    properties.entries().for_each(|(_, property)| validate_nested(&property, false, out));
 
     for (name, detail) in NOT_NESTED {
         let keyword = schema.get(name);
@@ -206,24 +208,24 @@ fn nested(schema: &Part<'_>, any: bool, out: &mut Vec<Cause>) {
 }
 
 /// A field used inside a junctor must be declared outside of it.
-fn complete(nested: &Part<'_>, schema: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_complete(nested: &Part<'_>, schema: &Part<'_>, out: &mut Vec<Cause>) {
     if !schema.is_set() {
         return schema.required(&format!("because it is defined in {}", nested.path()), out);
     }
     for name in JUNCTORS {
-        nested.get(name).items().for_each(|inner| complete_inside(&inner, schema, out));
+        nested.get(name).items().for_each(|inner| validate_complete_inside(&inner, schema, out));
     }
     if nested.get("not").is_set() {
-        complete_inside(&nested.get("not"), schema, out);
+        validate_complete_inside(&nested.get("not"), schema, out);
     }
 }
 
-fn complete_inside(nested: &Part<'_>, schema: &Part<'_>, out: &mut Vec<Cause>) {
-    complete(nested, schema, out);
+fn validate_complete_inside(nested: &Part<'_>, schema: &Part<'_>, out: &mut Vec<Cause>) {
+    validate_complete(nested, schema, out);
     if nested.get("items").is_set() && schema.is_set() {
-        complete_inside(&nested.get("items"), &schema.get("items"), out);
+        validate_complete_inside(&nested.get("items"), &schema.get("items"), out);
     }
     for (name, property) in nested.get("properties").entries().filter(|_| schema.is_set()) {
-        complete_inside(&property, &schema.get("properties").key(name), out);
+        validate_complete_inside(&property, &schema.get("properties").key(name), out);
     }
 }

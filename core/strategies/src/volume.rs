@@ -9,7 +9,7 @@ use knarr_api_core::{Cause, names};
 use knarr_json_core::Value;
 
 use crate::part::Part;
-use crate::persistent_volume::claim_spec;
+use crate::persistent_volume::validate_claim_spec;
 use crate::volume_source::{self, Owner};
 use crate::{certificate_projection, container, formats};
 
@@ -22,13 +22,13 @@ storageos projected csi ephemeral image";
 pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
 
 /// Validates all volumes, and returns the valid ones.
-pub(crate) fn all<'v>(list: &Part<'v>, out: &mut Vec<Cause>) -> Volumes<'v> {
+pub(crate) fn validate_volumes<'v>(list: &Part<'v>, out: &mut Vec<Cause>) -> Volumes<'v> {
     let mut valid = Volumes::new();
     for volume in list.items() {
         let causes_before = out.len();
-        source(&volume, out);
+        validate_source(&volume, out);
         let name = volume.get("name");
-        name.must_follow(names::dns1123_label, out);
+        name.require_valid(names::dns1123_label, out);
         if valid.contains_key(name.text()) {
             name.duplicate(name.value, out);
         }
@@ -40,7 +40,7 @@ pub(crate) fn all<'v>(list: &Part<'v>, out: &mut Vec<Cause>) -> Volumes<'v> {
     valid
 }
 
-fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_source(volume: &Part<'_>, out: &mut Vec<Cause>) {
     let sources = SOURCES.split(' ').map(|name| (name, volume.get(name)));
     let mut given = sources.filter(|(_, part)| part.is_set());
 
@@ -53,20 +53,20 @@ fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
                 part.get("sizeLimit").forbidden(detail, out);
             }
         }
-        Some(("secret", part)) => files(&part, "secretName", out),
-        Some(("configMap", part)) => files(&part, "name", out),
+        Some(("secret", part)) => validate_files(&part, "secretName", out),
+        Some(("configMap", part)) => validate_files(&part, "name", out),
         Some(("downwardAPI", part)) => {
-            formats::file_mode(&part.get("defaultMode"), out);
-            part.get("items").items().for_each(|item| downward(&item, &part, out));
+            formats::validate_file_mode(&part.get("defaultMode"), out);
+            part.get("items").items().for_each(|item| validate_downward_file(&item, &part, out));
         }
-        Some(("projected", part)) => projected(&part, out),
-        Some(("persistentVolumeClaim", part)) => drop(part.get("claimName").must_be(out)),
+        Some(("projected", part)) => validate_projected(&part, out),
+        Some(("persistentVolumeClaim", part)) => drop(part.get("claimName").require(out)),
         Some(("ephemeral", part)) => {
             let template = part.get("volumeClaimTemplate");
             match template.is_set() {
                 true => {
                     template.get("metadata").template_metadata(out);
-                    claim_spec(&template.get("spec"), out);
+                    validate_claim_spec(&template.get("spec"), out);
                 }
                 false => template.required("", out),
             }
@@ -81,23 +81,23 @@ fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a ConfigMap or Secret volume.
-fn files(part: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
-    part.get(name).must_be(out);
-    formats::file_mode(&part.get("defaultMode"), out);
-    part.get("items").items().for_each(|item| key_to_path(&item, out));
+fn validate_files(part: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    part.get(name).require(out);
+    formats::validate_file_mode(&part.get("defaultMode"), out);
+    part.get("items").items().for_each(|item| validate_key_to_path(&item, out));
 }
 
-fn key_to_path(item: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_key_to_path(item: &Part<'_>, out: &mut Vec<Cause>) {
     let path = item.get("path");
-    item.get("key").must_be(out);
-    path.must_be(out);
-    local_name(&path, out);
-    formats::file_mode(&item.get("mode"), out);
+    item.get("key").require(out);
+    path.require(out);
+    validate_local_name(&path, out);
+    formats::validate_file_mode(&item.get("mode"), out);
 }
 
 /// Validates a path inside a volume. Names that start with `..` are reserved.
-pub(crate) fn local_name(path: &Part<'_>, out: &mut Vec<Cause>) {
-    formats::local_path(path, out);
+pub(crate) fn validate_local_name(path: &Part<'_>, out: &mut Vec<Cause>) {
+    formats::validate_local_path(path, out);
     if path.text().starts_with("..") && !path.text().starts_with("../") {
         path.invalid("must not start with '..'", out);
     }
@@ -124,39 +124,39 @@ const CPU_UNITS: &str = "1m and 1";
 const UNITS: &str = "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei";
 
 /// Validates a downward API file. Upstream reports errors at the source's path, not the item's.
-fn downward(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_downward_file(item: &Part<'_>, source: &Part<'_>, out: &mut Vec<Cause>) {
     let item = item.shown_at(source.path());
     let path = item.get("path");
-    path.must_be(out);
-    local_name(&path, out);
+    path.require(out);
+    validate_local_name(&path, out);
 
     let field = item.get("fieldRef");
     let resource = item.get("resourceFieldRef");
     match (field.is_set(), resource.is_set()) {
         (true, has_both) => {
-            container::field_ref(&field, &FIELDS, out);
+            container::validate_field_ref(&field, &FIELDS, out);
             if has_both {
                 let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
                 item.invalid_as(&"resource".into(), detail, out);
             }
         }
         (false, true) => {
-            if resource.get("containerName").must_be(out) {
-                resource_ref(&resource, out);
+            if resource.get("containerName").require(out) {
+                validate_resource_ref(&resource, out);
             }
         }
         (false, false) => item.required("one of fieldRef and resourceFieldRef is required", out),
     }
 
-    formats::file_mode(&item.get("mode"), out);
+    formats::validate_file_mode(&item.get("mode"), out);
 }
 
 /// Validates a `resourceFieldRef` and its divisor.
-pub(crate) fn resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
     let name = part.get("resource");
     let divisor = part.get("divisor");
     let is_huge = |name: &str| HUGE.iter().any(|prefix| name.starts_with(prefix));
-    if name.must_be(out) && !is_huge(name.text()) && !RESOURCES.contains(&name.text()) {
+    if name.require(out) && !is_huge(name.text()) && !RESOURCES.contains(&name.text()) {
         name.not_supported(&RESOURCES, out);
     }
 
@@ -177,12 +177,12 @@ pub(crate) fn resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a projected volume; its sources' paths must not conflict.
-fn projected(part: &Part<'_>, out: &mut Vec<Cause>) {
-    formats::file_mode(&part.get("defaultMode"), out);
+fn validate_projected(part: &Part<'_>, out: &mut Vec<Cause>) {
+    formats::validate_file_mode(&part.get("defaultMode"), out);
 
     let mut seen_paths = BTreeSet::new();
     for source in part.get("sources").items() {
-        projection(&source, part, &mut seen_paths, out);
+        validate_projection(&source, part, &mut seen_paths, out);
         certificate_projection::validate(&source, part, &mut seen_paths, out);
 
         let kinds = source.value.as_object().into_iter().flatten();
@@ -193,7 +193,7 @@ fn projected(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn projection<'v>(
+fn validate_projection<'v>(
     source: &Part<'v>,
     volume: &Part<'_>,
     seen_paths: &mut BTreeSet<&'v str>,
@@ -203,14 +203,14 @@ fn projection<'v>(
         let part = source.get(kind);
         let is_named = kind != "downwardAPI";
         if part.is_set() && is_named {
-            part.get("name").must_be(out);
+            part.get("name").require(out);
         }
 
         for item in part.get("items").items() {
             if is_named {
-                key_to_path(&item, out);
+                validate_key_to_path(&item, out);
             } else {
-                downward(&item, &part, out);
+                validate_downward_file(&item, &part, out);
             }
             let path = item.get("path").text();
             if !path.is_empty() && !seen_paths.insert(path) {
@@ -232,8 +232,8 @@ fn projection<'v>(
         }
 
         let path = token.get("path").shown_at(volume.get("path").path());
-        if path.must_be(out) {
-            local_name(&path, out);
+        if path.require(out) {
+            validate_local_name(&path, out);
         }
     }
 }

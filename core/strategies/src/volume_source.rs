@@ -60,56 +60,58 @@ pub(crate) fn validate(volume: &Part<'_>, kind: &str, owner: Owner<'_>, out: &mu
     let source = volume.get(kind).shown_at(volume.get(shown).path());
     let required = REQUIRED.iter().filter(|(it, _)| *it == kind).flat_map(|(_, fields)| *fields);
     for field in required {
-        source.get(field).must_be(out);
+        source.get(field).require(out);
     }
 
     match kind {
-        "awsElasticBlockStore" | "gcePersistentDisk" => partition(&source.get("partition"), out),
-        "azureDisk" => azure_disk(&source, out),
-        "azureFile" if source.get("secretNamespace").is_set() => {
-            source.get("secretNamespace").must_be(out);
+        "awsElasticBlockStore" | "gcePersistentDisk" => {
+            validate_partition(&source.get("partition"), out)
         }
-        "cinder" => secret(&source.get("secretRef"), owner, out),
-        "csi" => csi(&source, owner, out),
-        "fc" => fibre_channel(&source, out),
-        "flexVolume" => flex_options(&source.get("options"), out),
-        "flocker" => flocker(&source, out),
-        "gitRepo" => formats::local_path(&source.get("directory"), out),
-        "glusterfs" => endpoints_namespace(&source.get("endpointsNamespace"), out),
-        "hostPath" | "local" if source.get("path").must_be(out) => {
-            formats::no_backsteps(&source.get("path"), out);
+        "azureDisk" => validate_azure_disk(&source, out),
+        "azureFile" if source.get("secretNamespace").is_set() => {
+            source.get("secretNamespace").require(out);
+        }
+        "cinder" => validate_secret(&source.get("secretRef"), owner, out),
+        "csi" => validate_csi(&source, owner, out),
+        "fc" => validate_fibre_channel(&source, out),
+        "flexVolume" => validate_flex_options(&source.get("options"), out),
+        "flocker" => validate_flocker(&source, out),
+        "gitRepo" => formats::validate_local_path(&source.get("directory"), out),
+        "glusterfs" => validate_endpoints_namespace(&source.get("endpointsNamespace"), out),
+        "hostPath" | "local" if source.get("path").require(out) => {
+            formats::validate_no_backsteps(&source.get("path"), out);
             source.get("type").if_given_one_of(&HOST_PATH_TYPES, out);
         }
-        "iscsi" => iscsi(volume, owner, out),
+        "iscsi" => validate_iscsi(volume, owner, out),
         "nfs" if !source.get("path").text().starts_with('/') => {
             source.get("path").invalid("must be an absolute path", out);
         }
-        "quobyte" => quobyte(&source, out),
+        "quobyte" => validate_quobyte(&source, out),
         "storageos" => {
-            source.get("volumeName").must_follow(names::dns1123_label, out);
-            source.get("volumeNamespace").if_set_follows(names::dns1123_label, out);
-            secret(&source.get("secretRef"), owner, out);
+            source.get("volumeName").require_valid(names::dns1123_label, out);
+            source.get("volumeNamespace").validate_unless_empty(names::dns1123_label, out);
+            validate_secret(&source.get("secretRef"), owner, out);
         }
         _ => {}
     }
 }
 
-fn partition(number: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_partition(number: &Part<'_>, out: &mut Vec<Cause>) {
     if number.int().is_some_and(|number| number != 0) {
         number.within(1, 255, out);
     }
 }
 
-fn secret(reference: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
+fn validate_secret(reference: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     if reference.is_set() {
-        reference.get("name").must_be(out);
+        reference.get("name").require(out);
         if let Owner::PersistentVolume(_) = owner {
-            reference.get("namespace").must_be(out);
+            reference.get("namespace").require(out);
         }
     }
 }
 
-fn azure_disk(source: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_azure_disk(source: &Part<'_>, out: &mut Vec<Cause>) {
     source.get("cachingMode").if_given_one_of(&["None", "ReadOnly", "ReadWrite"], out);
     let kind = source.get("kind");
     let uri = source.get("diskURI");
@@ -128,8 +130,8 @@ fn azure_disk(source: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates a CSI driver name; upper case is allowed.
-pub(crate) fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
-    if part.must_be(out) {
+pub(crate) fn validate_driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.require(out) {
         part.at_most(MAX_DRIVER_NAME, out);
         if let Err(why) = names::dns1123_subdomain(&part.text().to_ascii_lowercase()) {
             part.invalid(&why, out);
@@ -137,26 +139,26 @@ pub(crate) fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn csi(source: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
-    driver_name(&source.get("driver"), out);
+fn validate_csi(source: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
+    validate_driver_name(&source.get("driver"), out);
     if let Owner::Pod = owner {
         let reference = source.get("nodePublishSecretRef");
-        secret(&reference, owner, out);
+        validate_secret(&reference, owner, out);
         let name = reference.get("name").shown_at(source.get("name").path());
-        return name.if_set_follows(names::dns1123_subdomain, out);
+        return name.validate_unless_empty(names::dns1123_subdomain, out);
     }
 
-    source.get("volumeHandle").must_be(out);
+    source.get("volumeHandle").require(out);
     for call in ["controllerPublish", "controllerExpand", "nodePublish", "nodeExpand"] {
         let reference = source.get(&format!("{call}SecretRef"));
         if reference.is_set() {
-            reference.get("name").must_follow(names::dns1123_subdomain, out);
-            reference.get("namespace").must_follow(names::dns1123_label, out);
+            reference.get("name").require_valid(names::dns1123_subdomain, out);
+            reference.get("namespace").require_valid(names::dns1123_label, out);
         }
     }
 }
 
-fn fibre_channel(source: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_fibre_channel(source: &Part<'_>, out: &mut Vec<Cause>) {
     let [targets, ids, lun] = ["targetWWNs", "wwids", "lun"].map(|name| source.get(name));
     if targets.is_empty() {
         if ids.is_empty() {
@@ -174,7 +176,7 @@ fn fibre_channel(source: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn flex_options(options: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_flex_options(options: &Part<'_>, out: &mut Vec<Cause>) {
     for (key, option) in options.entries() {
         let domain = format!(".{}", key.split('/').next().unwrap_or_default().to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
@@ -184,7 +186,7 @@ fn flex_options(options: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn flocker(source: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_flocker(source: &Part<'_>, out: &mut Vec<Cause>) {
     let name = source.get("datasetName");
     match (name.is_empty(), source.get("datasetUUID").is_empty()) {
         (true, true) => source.required("one of datasetName and datasetUUID is required", out),
@@ -199,15 +201,15 @@ fn flocker(source: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn endpoints_namespace(namespace: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_endpoints_namespace(namespace: &Part<'_>, out: &mut Vec<Cause>) {
     if namespace.is_set() && namespace.is_empty() {
         let why = "if the endpointnamespace is set, it must be a valid namespace name";
         namespace.invalid(why, out);
     }
-    namespace.if_set_follows(names::dns1123_label, out);
+    namespace.validate_unless_empty(names::dns1123_label, out);
 }
 
-fn iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
+fn validate_iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     let source = volume.get("iscsi");
     let [portal, target, reference] =
         ["targetPortal", "iqn", "secretRef"].map(|name| source.get(name));
@@ -222,7 +224,7 @@ fn iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     }
 
     if !target.is_empty() {
-        iscsi_name(&target, owner, out);
+        validate_iscsi_name(&target, owner, out);
     }
     source.get("lun").within(0, 255, out);
 
@@ -231,16 +233,16 @@ fn iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
         reference.required("", out);
     }
     if reference.is_set() && matches!(owner, Owner::PersistentVolume(_)) {
-        reference.get("name").must_be(out);
+        reference.get("name").require(out);
     }
 
     if initiator.is_set() {
-        iscsi_name(&initiator, owner, out);
+        validate_iscsi_name(&initiator, owner, out);
     }
 }
 
 /// Validates an iSCSI name, in one of the three formats of RFC 3720 and RFC 3980.
-fn iscsi_name(name: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
+fn validate_iscsi_name(name: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     let text = name.text();
     let has_digits = |count: usize| {
         let digits = text.get(4..).unwrap_or_default();
@@ -277,7 +279,7 @@ fn is_iqn(text: &str) -> bool {
         && consists_of(name, |c| !c.is_ascii_whitespace() && !",;*&$|".contains(c))
 }
 
-fn quobyte(source: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_quobyte(source: &Part<'_>, out: &mut Vec<Cause>) {
     const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
     let registry = source.get("registry");
     let tenant = source.get("tenant");
@@ -295,5 +297,5 @@ fn quobyte(source: &Part<'_>, out: &mut Vec<Cause>) {
         let invalid_pairs = registry.text().split(',').filter(|pair| !is_pair(pair));
         invalid_pairs.for_each(|_| registry.invalid(PAIRS, out));
     }
-    source.get("volume").must_be(out);
+    source.get("volume").require(out);
 }

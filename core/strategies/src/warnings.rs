@@ -104,11 +104,11 @@ pub fn warn(attributes: &Attributes<'_>, object: &Value) {
     let root = Part::root(object);
     let resource = attributes.resource.resource;
     if is_new {
-        name(resource, &root, &mut out);
+        warn_of_name(resource, &root, &mut out);
     }
 
     match (resource, pod_template(attributes, object)) {
-        ("pods", _) if is_new => pod(&root, &mut out),
+        ("pods", _) if is_new => warn_of_pod(&root, &mut out),
         // Template warnings are given on create and on any change of the spec.
         (_, Some((template_path, template)))
             if attributes.old.is_none_or(|old| old["spec"] != object["spec"]) =>
@@ -116,15 +116,17 @@ pub fn warn(attributes: &Attributes<'_>, object: &Value) {
             if let ("jobs" | "cronjobs", Some(path)) =
                 (resource, template_path.strip_suffix(".template"))
             {
-                indexes(&root, path, &mut out);
+                warn_of_indexes(&root, path, &mut out);
             }
             let template = Part::root(template).shown_at(template_path.to_owned());
-            pod(&template, &mut out);
-            grace(&template.get("spec"), &mut out);
+            warn_of_pod(&template, &mut out);
+            warn_of_grace(&template.get("spec"), &mut out);
         }
-        ("services", _) => service(&root, &mut out),
-        ("ingresses", _) if is_new => ingress(&root, &mut out),
-        ("persistentvolumeclaims", _) => fractions(&root.get("spec").get("resources"), &mut out),
+        ("services", _) => warn_of_service(&root, &mut out),
+        ("ingresses", _) if is_new => warn_of_ingress(&root, &mut out),
+        ("persistentvolumeclaims", _) => {
+            warn_of_fractions(&root.get("spec").get("resources"), &mut out)
+        }
         _ => {}
     }
 
@@ -136,13 +138,13 @@ pub fn warn(attributes: &Attributes<'_>, object: &Value) {
         );
     }
     if resource != "pods" {
-        annotations(resource, &root, &mut out);
+        warn_of_annotations(resource, &root, &mut out);
     }
 
     out.into_iter().for_each(|text| attributes.warn(text));
 }
 
-fn name(resource: &str, object: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_name(resource: &str, object: &Part<'_>, out: &mut Vec<String>) {
     let used = NAMES_OF_PODS.iter().find(|(of, _)| *of == resource);
     let name = object.get("metadata").get("name");
     if let (Some((_, used)), Err(why)) = (used, names::dns1123_label(name.text())) {
@@ -155,7 +157,7 @@ fn name(resource: &str, object: &Part<'_>, out: &mut Vec<String>) {
 }
 
 /// Warns if `completedIndexes` of an Indexed Job could outgrow its status.
-fn indexes(object: &Part<'_>, path: &str, out: &mut Vec<String>) {
+fn warn_of_indexes(object: &Part<'_>, path: &str, out: &mut Vec<String>) {
     let spec = path.split('.').fold(object.clone(), |part, field| part.get(field));
     let above = |field: &str, most: i64| spec.get(field).int().is_some_and(|count| count > most);
     let indexed = spec.get("completionMode").text() == "Indexed";
@@ -168,7 +170,7 @@ fn indexes(object: &Part<'_>, path: &str, out: &mut Vec<String>) {
     }
 }
 
-fn annotations(resource: &str, object: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_annotations(resource: &str, object: &Part<'_>, out: &mut Vec<String>) {
     let there = object.get("metadata").get("annotations");
     for (_, key, text) in ANNOTATIONS.iter().filter(|(of, ..)| *of == resource) {
         let annotation = there.key(key);
@@ -183,24 +185,24 @@ fn node_label(key: &str) -> Option<&'static str> {
 }
 
 /// Warnings for a Pod or a Pod template.
-fn pod(pod: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_pod(pod: &Part<'_>, out: &mut Vec<String>) {
     let spec = pod.get("spec");
     for (key, value) in spec.get("nodeSelector").entries() {
         out.extend(node_label(key).map(|text| format!("{}: {text}", value.path())));
     }
-    node_affinity(&spec.get("affinity").get("nodeAffinity"), out);
+    warn_of_node_affinity(&spec.get("affinity").get("nodeAffinity"), out);
 
     for constraint in spec.get("topologySpreadConstraints").items() {
         let key = constraint.get("topologyKey");
         let text = node_label(key.text());
         out.extend(text.map(|text| format!("{}: {} is {text}", key.path(), key.text())));
-        no_selector(&constraint, out);
+        warn_of_no_selector(&constraint, out);
     }
 
-    annotations("pods", pod, out);
-    overlapping_paths(&spec.get("volumes"), out);
-    repeated(&spec.get("hostAliases"), "ip", out);
-    repeated(&spec.get("imagePullSecrets"), "name", out);
+    warn_of_annotations("pods", pod, out);
+    warn_of_overlapping_paths(&spec.get("volumes"), out);
+    warn_of_repeated(&spec.get("hostAliases"), "ip", out);
+    warn_of_repeated(&spec.get("imagePullSecrets"), "name", out);
     for secret in
         spec.get("imagePullSecrets").items().filter(|secret| secret.get("name").is_empty())
     {
@@ -210,16 +212,16 @@ fn pod(pod: &Part<'_>, out: &mut Vec<String>) {
     let lists = ["initContainers", "containers"];
     let containers: Vec<Part<'_>> = lists.iter().flat_map(|list| spec.get(list).items()).collect();
     for container in &containers {
-        fractions(&container.get("resources"), out);
-        hidden_variables(&container.get("env"), out);
+        warn_of_fractions(&container.get("resources"), out);
+        warn_of_hidden_variables(&container.get("env"), out);
     }
 
-    ports(&containers, out);
-    pod_affinity(&spec.get("affinity"), out);
+    warn_of_ports(&containers, out);
+    warn_of_pod_affinity(&spec.get("affinity"), out);
 }
 
 /// Warns of a negative grace period in a template. In a Pod it has already been changed to 1.
-fn grace(spec: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_grace(spec: &Part<'_>, out: &mut Vec<String>) {
     let grace = spec.get("terminationGracePeriodSeconds");
     if grace.int().is_some_and(|seconds| seconds < 0) {
         let why = "must be >= 0; negative values are invalid and will be treated as 1";
@@ -230,7 +232,7 @@ fn grace(spec: &Part<'_>, out: &mut Vec<String>) {
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-fn node_affinity(affinity: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_node_affinity(affinity: &Part<'_>, out: &mut Vec<String>) {
     let terms = affinity.get(REQUIRED).get("nodeSelectorTerms").items();
     let terms = terms.chain(affinity.get(PREFERRED).items().map(|term| term.get("preference")));
     for key in terms.flat_map(|term| term.get("matchExpressions").items()).map(|it| it.get("key")) {
@@ -239,15 +241,15 @@ fn node_affinity(affinity: &Part<'_>, out: &mut Vec<String>) {
     }
 }
 
-fn pod_affinity(affinity: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_pod_affinity(affinity: &Part<'_>, out: &mut Vec<String>) {
     for kind in ["podAffinity", "podAntiAffinity"].map(|kind| affinity.get(kind)) {
-        kind.get(REQUIRED).items().for_each(|term| no_selector(&term, out));
+        kind.get(REQUIRED).items().for_each(|term| warn_of_no_selector(&term, out));
         let preferred = kind.get(PREFERRED).items();
-        preferred.for_each(|term| no_selector(&term.get("podAffinityTerm"), out));
+        preferred.for_each(|term| warn_of_no_selector(&term.get("podAffinityTerm"), out));
     }
 }
 
-fn no_selector(of: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_no_selector(of: &Part<'_>, out: &mut Vec<String>) {
     let selector = of.get("labelSelector");
     if !selector.is_set() {
         out.push(format!("{}: a null labelSelector results in matching no pod", selector.path()));
@@ -255,7 +257,7 @@ fn no_selector(of: &Part<'_>, out: &mut Vec<String>) {
 }
 
 /// Warns of duplicate keys in a list.
-fn repeated(list: &Part<'_>, key: &str, out: &mut Vec<String>) {
+fn warn_of_repeated(list: &Part<'_>, key: &str, out: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for item in list.items().map(|item| item.get(key)) {
         if !seen.insert(item.text()) {
@@ -265,7 +267,7 @@ fn repeated(list: &Part<'_>, key: &str, out: &mut Vec<String>) {
 }
 
 /// Warns of fractional byte values.
-fn fractions(resources: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_fractions(resources: &Part<'_>, out: &mut Vec<String>) {
     for name in ["memory", "ephemeral-storage", "storage"] {
         for amount in ["limits", "requests"].map(|list| resources.get(list).key(name)) {
             let quantity = amount.text().parse::<Quantity>();
@@ -280,7 +282,7 @@ fn fractions(resources: &Part<'_>, out: &mut Vec<String>) {
 }
 
 /// Warns of a repeated variable, unless it refers to its earlier value.
-fn hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
     for variable in variables.items() {
         let name = variable.get("name").text();
@@ -299,7 +301,7 @@ fn hidden_variables(variables: &Part<'_>, out: &mut Vec<String>) {
     }
 }
 
-fn ports(containers: &[Part<'_>], out: &mut Vec<String>) {
+fn warn_of_ports(containers: &[Part<'_>], out: &mut Vec<String>) {
     let container_ports: Vec<Part<'_>> =
         containers.iter().flat_map(|container| container.get("ports").items()).collect();
 
@@ -353,7 +355,7 @@ fn host_port_conflict(port: &Part<'_>, other: &Part<'_>) -> Option<&'static str>
 /// A path in a volume, and its source.
 type VolumePath = (String, String);
 
-fn overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
     for volume in volumes.items() {
         let name = volume.get("name").text();
         let describe = |source: &Part<'_>, key: &str, kind: &str| {
@@ -438,7 +440,7 @@ fn overlapping_indexes(earlier: &BTreeMap<String, Vec<usize>>, directory: &str) 
     ancestors.chain(descendants).flatten().take(ENOUGH).copied().collect()
 }
 
-fn service(service: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_service(service: &Part<'_>, out: &mut Vec<String>) {
     let spec = service.get("spec");
     let annotations = service.get("metadata").get("annotations");
     if annotations.key("service.kubernetes.io/topology-aware-hints").is_set() {
@@ -483,7 +485,7 @@ fn service(service: &Part<'_>, out: &mut Vec<String>) {
     }
 }
 
-fn ingress(ingress: &Part<'_>, out: &mut Vec<String>) {
+fn warn_of_ingress(ingress: &Part<'_>, out: &mut Vec<String>) {
     let annotation = "kubernetes.io/ingress.class";
     let is_annotated = ingress.get("metadata").get("annotations").key(annotation).is_set();
     if is_annotated && !ingress.get("spec").get("ingressClassName").is_set() {

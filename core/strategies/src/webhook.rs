@@ -17,7 +17,7 @@ const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 const FORM: &str = "; desired format: https://host[/path]";
 
-pub(crate) fn configuration(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_configuration(tree: &Value, out: &mut Vec<Cause>) {
     let mut names = BTreeSet::new();
     for webhook in Part::root(tree).get("webhooks").items() {
         validate_webhook(&webhook, out);
@@ -29,8 +29,8 @@ pub(crate) fn configuration(tree: &Value, out: &mut Vec<Cause>) {
 }
 
 fn validate_webhook(webhook: &Part<'_>, out: &mut Vec<Cause>) {
-    qualified(&webhook.get("name"), out);
-    webhook.get("rules").items().for_each(|entry| rule(&entry, out));
+    validate_qualified(&webhook.get("name"), out);
+    webhook.get("rules").items().for_each(|entry| validate_rule(&entry, out));
 
     for (field, allowed) in [
         ("failurePolicy", ["Fail", "Ignore"]),
@@ -55,15 +55,15 @@ fn validate_webhook(webhook: &Part<'_>, out: &mut Vec<Cause>) {
 
     webhook.get("namespaceSelector").label_selector(out);
     webhook.get("objectSelector").label_selector(out);
-    match_conditions(&webhook.get("matchConditions"), admission_environment(), out);
-    client_config(&webhook.get("clientConfig"), out);
-    review_versions(&webhook.get("admissionReviewVersions"), out);
+    validate_match_conditions(&webhook.get("matchConditions"), admission_environment(), out);
+    validate_client_config(&webhook.get("clientConfig"), out);
+    validate_review_versions(&webhook.get("admissionReviewVersions"), out);
 }
 
 const MAX_CONDITIONS: usize = 64;
 
 /// Validates a list of MatchConditions.
-pub(crate) fn match_conditions(
+pub(crate) fn validate_match_conditions(
     conditions: &Part<'_>,
     environment: &Environment,
     out: &mut Vec<Cause>,
@@ -84,7 +84,7 @@ pub(crate) fn match_conditions(
             expression.invalid(&error, out);
         }
 
-        name.must_follow(names::qualified_name, out);
+        name.require_valid(names::qualified_name, out);
         if !name.is_empty() && !names.insert(name.text()) {
             name.duplicate(name.value, out);
         }
@@ -92,8 +92,8 @@ pub(crate) fn match_conditions(
 }
 
 /// Requires a fully qualified name: a domain with at least three segments.
-fn qualified(name: &Part<'_>, out: &mut Vec<Cause>) {
-    if !name.must_be(out) {
+fn validate_qualified(name: &Part<'_>, out: &mut Vec<Cause>) {
+    if !name.require(out) {
         return;
     }
     match names::dns1123_subdomain(name.text()) {
@@ -106,13 +106,13 @@ fn qualified(name: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
     for (field, others) in
         [("operations", "operations"), ("apiGroups", "API groups"), ("apiVersions", "API versions")]
     {
         let list = rule.get(field);
         let texts = list.texts();
-        if list.must_be(out) && texts.len() > 1 && texts.iter().any(|text| text == "*") {
+        if list.require(out) && texts.len() > 1 && texts.iter().any(|text| text == "*") {
             list.invalid(&format!("if '*' is present, must not specify other {others}"), out);
         }
     }
@@ -123,9 +123,9 @@ pub(crate) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
         }
     }
     for version in rule.get("apiVersions").items() {
-        version.must_be(out);
+        version.require(out);
     }
-    resources(&rule.get("resources"), out);
+    validate_resources(&rule.get("resources"), out);
 
     let scope = rule.get("scope");
     let scopes = ["*", "Cluster", "Namespaced"];
@@ -135,15 +135,15 @@ pub(crate) fn rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates `RESOURCE[/SUBRESOURCE]` entries, where either part may be `*`. Overlaps are refused.
-fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
-    list.must_be(out);
+fn validate_resources(list: &Part<'_>, out: &mut Vec<Cause>) {
+    list.require(out);
 
     let mut all_subresources = BTreeSet::new();
     let mut all_resources = BTreeSet::new();
     let mut is_named = false;
     for entry in list.items() {
         let text = entry.text();
-        if !entry.must_be(out) {
+        if !entry.require(out) {
             continue;
         }
         let Some((resource, sub)) = text.split_once('/') else {
@@ -178,7 +178,7 @@ fn resources(list: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn client_config(config: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_client_config(config: &Part<'_>, out: &mut Vec<Cause>) {
     let url = config.get("url");
     let service = config.get("service");
     match (url.is_set(), service.is_set()) {
@@ -210,8 +210,8 @@ fn check_url(url: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn check_service(service: &Part<'_>, out: &mut Vec<Cause>) {
-    service.get("name").must_be(out);
-    service.get("namespace").must_be(out);
+    service.get("name").require(out);
+    service.get("namespace").require(out);
     let port = service.get("port");
     if port.int().is_some_and(|port| !(1..=65_535).contains(&port)) {
         port.invalid("port is not valid: must be between 1 and 65535, inclusive", out);
@@ -241,7 +241,7 @@ fn check_service(service: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates the review versions that a webhook accepts.
-pub(crate) fn review_versions(versions: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_review_versions(versions: &Part<'_>, out: &mut Vec<Cause>) {
     let supported = REVIEW_VERSIONS.join(", ");
     if versions.is_empty() {
         return versions.required(&format!("must specify one of {supported}"), out);
@@ -250,7 +250,7 @@ pub(crate) fn review_versions(versions: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen = BTreeSet::new();
     for version in versions.items() {
         match seen.insert(version.text()) {
-            true => version.follows(names::dns1035_label, out),
+            true => version.validate_with(names::dns1035_label, out),
             false => version.invalid("duplicate version", out),
         }
     }

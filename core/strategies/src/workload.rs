@@ -11,19 +11,19 @@ use knarr_apiserver_context_core::metadata::validate_labels_and_annotations;
 use knarr_apiserver_context_core::object::set;
 use knarr_json_core::{Value, json};
 
-use crate::formats::{count_or_percent, percent};
+use crate::formats::{percent, validate_count_or_percent};
 use crate::part::Part;
-use crate::persistent_volume::claim_spec;
+use crate::persistent_volume::validate_claim_spec;
 use crate::{pod, pod_spec};
 
 /// The annotation with a DaemonSet's template generation.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
-pub(crate) fn deployment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_deployment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     spec.get("replicas").nonnegative(out);
-    selector_and_template(&spec, "ReplicaSet", out);
-    strategy(&spec.get("strategy"), out);
+    validate_selector_and_template(&spec, "ReplicaSet", out);
+    validate_strategy(&spec.get("strategy"), out);
 
     let ready = spec.get("minReadySeconds");
     ready.nonnegative(out);
@@ -35,25 +35,25 @@ pub(crate) fn deployment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
         deadline.invalid("must be greater than minReadySeconds", out);
     }
 
-    selector_stays(&spec, live, out);
+    validate_selector_update(&spec, live, out);
 }
 
-pub(crate) fn replica_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_replica_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     spec.get("replicas").nonnegative(out);
     spec.get("minReadySeconds").nonnegative(out);
-    selector_and_template(&spec, "ReplicaSet", out);
-    selector_stays(&spec, live, out);
+    validate_selector_and_template(&spec, "ReplicaSet", out);
+    validate_selector_update(&spec, live, out);
 }
 
-fn selector_stays(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
+fn validate_selector_update(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
     if let Some(live) = live {
         spec.get("selector").immutable(&live["spec"]["selector"], out);
     }
 }
 
 /// Validates a workload's selector and Pod template.
-fn selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mut Vec<Cause>) {
+fn validate_selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mut Vec<Cause>) {
     let selector = spec.get("selector");
     let template = spec.get("template");
     let is_daemon = workload_kind == "DaemonSet";
@@ -88,16 +88,16 @@ fn selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mut Vec<Cau
         let detail = if workload_kind == "ReplicaSet" { "invalid label selector" } else { "" };
         selector.invalid_struct(&selector.go_selector(), detail, out);
     } else {
-        pod_template(&template, out);
+        validate_pod_template(&template, out);
     }
 
     if is_selector_valid || workload_kind != "ReplicaSet" {
-        long_running_pod(&template.get("spec"), workload_kind, out);
+        validate_long_running_pod(&template.get("spec"), workload_kind, out);
     }
 }
 
 /// Requires `restartPolicy: Always` and forbids `activeDeadlineSeconds` in a workload's Pods.
-fn long_running_pod(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
+fn validate_long_running_pod(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     if pod.get("restartPolicy").text() != "Always" {
         pod.get("restartPolicy").not_supported(&["Always"], out);
     }
@@ -107,13 +107,13 @@ fn long_running_pod(pod: &Part<'_>, maker: &str, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn replication_controller(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_replication_controller(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let selector = spec.get("selector");
     let template = spec.get("template");
 
     spec.get("minReadySeconds").nonnegative(out);
-    selector.must_be(out);
+    selector.require(out);
     spec.get("replicas").nonnegative(out);
     if !template.is_set() {
         return template.required("", out);
@@ -124,11 +124,15 @@ pub(crate) fn replication_controller(tree: &Value, out: &mut Vec<Cause>) {
         labels.invalid("`selector` does not match template `labels`", out);
     }
 
-    pod_template(&template, out);
-    long_running_pod(&template.get("spec"), "ReplicationController", out);
+    validate_pod_template(&template, out);
+    validate_long_running_pod(&template.get("spec"), "ReplicationController", out);
 }
 
-pub(crate) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_controller_revision(
+    tree: &Value,
+    live: Option<&Value>,
+    out: &mut Vec<Cause>,
+) {
     let root = Part::root(tree);
     let data = root.get("data");
     match data.value {
@@ -142,11 +146,15 @@ pub(crate) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut 
     }
 }
 
-pub(crate) fn pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
     validate_labels_and_annotations(template.get("metadata").value, &template.path(), out);
     let spec = template.get("spec");
     let annotations = template.get("metadata").get("annotations");
-    pod::annotations(&annotations.shown_at(template.get("annotations").path()), &spec, out);
+    pod::validate_annotations(
+        &annotations.shown_at(template.get("annotations").path()),
+        &spec,
+        out,
+    );
     pod_spec::validate(&spec, out);
     if !spec.get("ephemeralContainers").is_empty() {
         let why = "ephemeral containers not allowed in pod template";
@@ -154,7 +162,7 @@ pub(crate) fn pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-fn strategy(strategy: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_strategy(strategy: &Part<'_>, out: &mut Vec<Cause>) {
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
         "Recreate" if rolling.is_set() => {
@@ -164,12 +172,12 @@ fn strategy(strategy: &Part<'_>, out: &mut Vec<Cause>) {
         "RollingUpdate" if !rolling.is_set() => {
             rolling.required("this should be defaulted and never be nil", out);
         }
-        "RollingUpdate" => rolling_update(&rolling, out),
-        _ => unknown_strategy(strategy, &["Recreate", "RollingUpdate"], out),
+        "RollingUpdate" => validate_rolling_update(&rolling, out),
+        _ => report_unknown_strategy(strategy, &["Recreate", "RollingUpdate"], out),
     }
 }
 
-fn unknown_strategy(strategy: &Part<'_>, known: &[&str], out: &mut Vec<Cause>) {
+fn report_unknown_strategy(strategy: &Part<'_>, known: &[&str], out: &mut Vec<Cause>) {
     strategy.unsupported_struct(&go_strategy(strategy), known, out);
 }
 
@@ -178,11 +186,11 @@ fn go_strategy(strategy: &Part<'_>) -> String {
     format!("{{\"Type\":{:?},\"RollingUpdate\":null}}", strategy.get("type").text())
 }
 
-fn rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
     let unavailable = rolling.get("maxUnavailable");
     let surge = rolling.get("maxSurge");
-    count_or_percent(&unavailable, out);
-    count_or_percent(&surge, out);
+    validate_count_or_percent(&unavailable, out);
+    validate_count_or_percent(&surge, out);
     if amount(&unavailable) == 0 && amount(&surge) == 0 {
         unavailable.invalid("may not be 0 when `maxSurge` is 0", out);
     }
@@ -211,26 +219,26 @@ pub(crate) fn count_templates(tree: &mut Value, live: Option<&Value>) {
     set(tree, &["metadata", "annotations", TEMPLATE_GENERATION], number.to_string().into());
 }
 
-pub(crate) fn daemon_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_daemon_set(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    selector_and_template(&spec, "DaemonSet", out);
+    validate_selector_and_template(&spec, "DaemonSet", out);
     spec.get("minReadySeconds").nonnegative(out);
     spec.get("revisionHistoryLimit").nonnegative(out);
     let strategy = spec.get("updateStrategy");
     match strategy.get("type").text() {
         "OnDelete" => {}
-        "RollingUpdate" => surge_or_unavailable(&strategy.get("rollingUpdate"), out),
-        _ => unknown_strategy(&strategy, &["RollingUpdate", "OnDelete"], out),
+        "RollingUpdate" => validate_surge_or_unavailable(&strategy.get("rollingUpdate"), out),
+        _ => report_unknown_strategy(&strategy, &["RollingUpdate", "OnDelete"], out),
     }
-    selector_stays(&spec, live, out);
+    validate_selector_update(&spec, live, out);
 }
 
 /// Exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
-fn surge_or_unavailable(rolling: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_surge_or_unavailable(rolling: &Part<'_>, out: &mut Vec<Cause>) {
     let unavailable = rolling.get("maxUnavailable");
     let surge = rolling.get("maxSurge");
     for part in [&unavailable, &surge] {
-        count_or_percent(part, out);
+        validate_count_or_percent(part, out);
         if percent(part.text()).is_some_and(|share| share > 100) {
             part.invalid("must not be greater than 100%", out);
         }
@@ -243,7 +251,11 @@ fn surge_or_unavailable(rolling: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_stateful_set(
+    attributes: &Attributes<'_>,
+    tree: &Value,
+    out: &mut Vec<Cause>,
+) {
     let spec = Part::root(tree).get("spec");
     let live = attributes.old;
     if spec.get("revisionHistoryLimit").int().is_some_and(|limit| limit < 0) {
@@ -268,7 +280,7 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
             rolling.invalid_struct(&shown, detail, out);
         }
         "OnDelete" => {}
-        "RollingUpdate" => stateful_set_rolling_update(&rolling, out),
+        "RollingUpdate" => validate_stateful_set_rolling_update(&rolling, out),
         _ => {
             let detail = "must be 'RollingUpdate' or 'OnDelete'";
             strategy.invalid_struct(&go_strategy(&strategy), detail, out);
@@ -282,7 +294,7 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
         }
     }
     for claim in spec.get("volumeClaimTemplates").items() {
-        claim_spec(&claim.get("spec"), out);
+        validate_claim_spec(&claim.get("spec"), out);
     }
 
     for number in ["replicas", "minReadySeconds"] {
@@ -290,23 +302,23 @@ pub(crate) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
     }
     spec.get("ordinals").get("start").nonnegative(out);
     if live.is_none() {
-        spec.get("serviceName").if_set_follows(names::dns1123_label, out);
+        spec.get("serviceName").validate_unless_empty(names::dns1123_label, out);
     }
 
     let per_pod = with_per_pod_fields(tree);
-    selector_and_template(&Part::root(&per_pod).get("spec"), "StatefulSet", out);
+    validate_selector_and_template(&Part::root(&per_pod).get("spec"), "StatefulSet", out);
     if let Some(live) = live {
-        stateful_set_stays(&spec, &live["spec"], out);
+        validate_stateful_set_update(&spec, &live["spec"], out);
     }
 }
 
-fn stateful_set_rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_stateful_set_rolling_update(rolling: &Part<'_>, out: &mut Vec<Cause>) {
     rolling.get("partition").nonnegative(out);
     let unavailable = rolling.get("maxUnavailable");
     if unavailable.value.is_null() {
         return;
     }
-    count_or_percent(&unavailable, out);
+    validate_count_or_percent(&unavailable, out);
     if amount(&unavailable) == 0 {
         unavailable.invalid("cannot be 0", out);
     }
@@ -345,7 +357,7 @@ fn with_per_pod_fields(tree: &Value) -> Value {
     tree
 }
 
-fn stateful_set_stays(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+fn validate_stateful_set_update(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     const CHANGEABLE: [&str; 7] = [
         "replicas",
         "ordinals",

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use knarr_apiserver_context_core::object::{strings, text};
 use knarr_json_core::Value;
 
-use crate::{field, human, items, joined, names, number, pairs, since};
+use crate::{field, human_duration, items, joined, names, number, pairs, since};
 
 /// The cell of a column whose function does not exist; a test checks for it.
 pub(crate) const UNKNOWN_FUNCTION: &str = "<no such function>";
@@ -22,9 +22,9 @@ pub(crate) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
         "none" => "<none>".to_owned(),
         "health" if text(object, "/conditions/0/status") == "True" => "Healthy".to_owned(),
         "health" => "Unhealthy".to_owned(),
-        "pod_ready" => pod(object, now).ready,
-        "pod_status" => pod(object, now).status,
-        "pod_restarts" => pod(object, now).restarts,
+        "pod_ready" => pod_cells(object, now).ready,
+        "pod_status" => pod_cells(object, now).status,
+        "pod_restarts" => pod_cells(object, now).restarts,
         "pod_gates" => pod_gates(object),
         "containers" => names(object, "/spec/template/spec/containers", "/name"),
         "images" => names(object, "/spec/template/spec/containers", "/image"),
@@ -76,14 +76,15 @@ pub(crate) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
         "certificate_state" => certificate_state(object).to_owned(),
         "event_count" => return event_count(object).into(),
         function => {
-            let content = networking(function, object).or_else(|| storage(function, object));
-            return content.map_or_else(|| grouped(function, object, now), Value::from);
+            let content =
+                networking_cell(function, object).or_else(|| storage_cell(function, object));
+            return content.map_or_else(|| prefixed_cell(function, object, now), Value::from);
         }
     };
     content.into()
 }
 
-fn networking(function: &str, object: &Value) -> Option<String> {
+fn networking_cell(function: &str, object: &Value) -> Option<String> {
     Some(match function {
         "endpoints" => endpoints(object),
         "slice_ports" => more(items(object, "/ports").map(slice_port).collect()),
@@ -108,7 +109,7 @@ fn networking(function: &str, object: &Value) -> Option<String> {
     })
 }
 
-fn storage(function: &str, object: &Value) -> Option<String> {
+fn storage_cell(function: &str, object: &Value) -> Option<String> {
     let is_bound = || !text(object, "/spec/volumeName").is_empty();
     Some(match function {
         "volume_status" if object["metadata"]["deletionTimestamp"].is_string() => {
@@ -206,13 +207,13 @@ fn claim_state(claim: &Value) -> String {
 }
 
 /// Dispatches the cell functions whose names start with a kind.
-fn grouped(function: &str, object: &Value, now: Timestamp) -> Value {
+fn prefixed_cell(function: &str, object: &Value, now: Timestamp) -> Value {
     let content = match function.split_once('_') {
-        Some(("job", rest)) => job(rest, object, now),
-        Some(("node", rest)) => node(rest, object),
-        Some(("event", rest)) => event(rest, object, now),
+        Some(("job", rest)) => job_cell(rest, object, now),
+        Some(("node", rest)) => node_cell(rest, object),
+        Some(("event", rest)) => event_cell(rest, object, now),
         Some(("csr", "duration")) => match object["spec"]["expirationSeconds"].as_i64() {
-            Some(seconds) => human(seconds),
+            Some(seconds) => human_duration(seconds),
             None => "<none>".to_owned(),
         },
         Some(("csr", _)) => csr_condition(object),
@@ -276,7 +277,7 @@ fn terminated(state: &Value, prefix: &str) -> String {
     }
 }
 
-fn pod(pod: &Value, now: Timestamp) -> PodCells {
+fn pod_cells(pod: &Value, now: Timestamp) -> PodCells {
     let mut status = match text(pod, "/status/reason") {
         "" => text(pod, "/status/phase").to_owned(),
         reason => reason.to_owned(),
@@ -290,14 +291,14 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
         .count();
     let total = items(pod, "/spec/containers").count() + sidecars;
 
-    let (mut tally, sidecar_tally, initializing) = init_containers(pod);
+    let (mut tally, sidecar_tally, initializing) = tally_init_containers(pod);
     if let Some(reason) = &initializing {
         status = reason.clone();
     }
     if initializing.is_none() || condition(pod, "Initialized") == Some("True") {
         let ready = tally.ready;
         tally = Tally { ready, ..sidecar_tally };
-        app_containers(pod, &mut tally, &mut status);
+        tally_app_containers(pod, &mut tally, &mut status);
     }
 
     if !text(pod, "/metadata/deletionTimestamp").is_empty() {
@@ -317,7 +318,7 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
 }
 
 /// Tallies of all init containers and of the sidecars, and the status of the first unfinished one.
-fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
+fn tally_init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
     let mut total = Tally::default();
     let mut sidecars = Tally::default();
     let count = items(pod, "/spec/initContainers").count();
@@ -351,7 +352,7 @@ fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
     (total, sidecars, None)
 }
 
-fn app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
+fn tally_app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
     let mut is_running = false;
     let mut error = String::new();
 
@@ -581,7 +582,7 @@ fn access_modes(part: &Value) -> String {
     listed.map(|(_, short)| *short).collect::<Vec<_>>().join(",")
 }
 
-fn job(column: &str, job: &Value, now: Timestamp) -> String {
+fn job_cell(column: &str, job: &Value, now: Timestamp) -> String {
     let has_condition = |kind: &str| condition(job, kind) == Some("True");
     match column {
         "completions" => match job["spec"]["completions"].as_i64() {
@@ -595,7 +596,7 @@ fn job(column: &str, job: &Value, now: Timestamp) -> String {
             let time_at = |pointer: &str| text(job, pointer).parse::<Timestamp>().ok();
             let end = time_at("/status/completionTime").unwrap_or(now);
             let start = time_at("/status/startTime");
-            start.map_or(String::new(), |start| human(end.as_second() - start.as_second()))
+            start.map_or(String::new(), |start| human_duration(end.as_second() - start.as_second()))
         }
         _ if has_condition("Complete") => "Complete".to_owned(),
         _ if has_condition("Failed") => "Failed".to_owned(),
@@ -607,7 +608,7 @@ fn job(column: &str, job: &Value, now: Timestamp) -> String {
     }
 }
 
-fn node(column: &str, node: &Value) -> String {
+fn node_cell(column: &str, node: &Value) -> String {
     let address = |kind: &str| {
         let entry = items(node, "/status/addresses").find(|a| text(a, "/type") == kind);
         entry.map_or("<none>", |a| text(a, "/address")).to_owned()
@@ -653,7 +654,7 @@ fn node_role_list(node: &Value) -> String {
     joined(roles.into_iter().map(str::to_owned))
 }
 
-fn event(column: &str, event: &Value, now: Timestamp) -> String {
+fn event_cell(column: &str, event: &Value, now: Timestamp) -> String {
     let first = first_non_empty(event, &["/firstTimestamp", "/eventTime"]);
     let last = match first_non_empty(event, &["/series/lastObservedTime", "/lastTimestamp"]) {
         "" => first,

@@ -231,11 +231,11 @@ fn columns_and_cells(
 /// How long ago something was, as kubectl words it: `5s`, `3m20s`, `4h`, `2d`.
 pub(crate) fn since(at: &str, now: Timestamp) -> String {
     let Ok(at) = at.parse::<Timestamp>() else { return "<unknown>".to_owned() };
-    human(now.as_second() - at.as_second())
+    human_duration(now.as_second() - at.as_second())
 }
 
 /// A duration in seconds, as kubectl words it.
-pub(crate) fn human(seconds: i64) -> String {
+pub(crate) fn human_duration(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = seconds / 3600;
     let days = hours / 24;
@@ -303,7 +303,7 @@ mod tests {
             (400 * 86400, "400d"),
             (800 * 86400, "2y70d"),
         ] {
-            assert_eq!(human(seconds), expected, "{seconds}");
+            assert_eq!(human_duration(seconds), expected, "{seconds}");
         }
     }
 

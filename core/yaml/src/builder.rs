@@ -76,7 +76,7 @@ pub(crate) fn next_document(
             (Event::List(_, anchor), position) => builder.open(false, anchor, position)?,
             (Event::Map(_, anchor), position) => builder.open(true, anchor, position)?,
             (Event::End, _) => builder.close()?,
-            (Event::Alias(anchor), position) => builder.alias(anchor, position)?,
+            (Event::Alias(anchor), position) => builder.expand_alias(anchor, position)?,
         }
     }
 
@@ -122,7 +122,7 @@ impl Builder {
         Ok(())
     }
 
-    fn alias(&mut self, anchor: usize, at: Position) -> Result<(), Error> {
+    fn expand_alias(&mut self, anchor: usize, at: Position) -> Result<(), Error> {
         let Some((node, size)) = self.anchors.get(&anchor) else {
             return Err(Error::new(at, "an anchor's value contains itself"));
         };

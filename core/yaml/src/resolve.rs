@@ -35,7 +35,7 @@ pub fn resolve(text: &str) -> Resolved {
         _ if text.starts_with('.') => float(text).unwrap_or(Resolved::Str),
         _ if text.starts_with(|c: char| c.is_ascii_digit() || c == '+' || c == '-') => {
             let number = text.replace('_', "");
-            let resolved = timestamp(text).or_else(|| integer(&number));
+            let resolved = parse_timestamp(text).or_else(|| parse_integer(&number));
             resolved.or_else(|| float(&number)).unwrap_or(Resolved::Str)
         }
         _ => Resolved::Str,
@@ -70,7 +70,7 @@ pub fn is_ambiguous(text: &str) -> bool {
 
 /// Whether go-yaml writes the string in double quotes to keep it a string.
 pub(crate) fn needs_quotes(text: &str) -> bool {
-    is_ambiguous(text) || timestamp(text).is_some() || is_sexagesimal(text)
+    is_ambiguous(text) || parse_timestamp(text).is_some() || is_sexagesimal(text)
 }
 
 fn is_sexagesimal(text: &str) -> bool {
@@ -86,7 +86,7 @@ fn is_sexagesimal(text: &str) -> bool {
         && rest.split(':').all(is_base_60)
 }
 
-fn integer(text: &str) -> Option<Resolved> {
+fn parse_integer(text: &str) -> Option<Resolved> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (radix, digits) = match unsigned.as_bytes() {
         [b'0', b'x' | b'X', ..] => (16, &unsigned[2..]),
@@ -108,7 +108,7 @@ fn float(text: &str) -> Option<Resolved> {
     text.parse::<f64>().ok().filter(|number| number.is_finite()).map(Resolved::Float)
 }
 
-fn timestamp(text: &str) -> Option<Resolved> {
+fn parse_timestamp(text: &str) -> Option<Resolved> {
     let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "0:0:0Z"));
     let [year, month, day] = three_numbers(date, '-', 4)?;
     let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));

@@ -18,7 +18,7 @@ pub fn to_unwrapped_string(tree: &impl Tree) -> String {
 pub(crate) fn document<T: Tree>(root: View<'_, T>, width: usize) -> String {
     let mut writer =
         Writer { out: String::new(), width, column: 0, after_space: true, in_indentation: true };
-    writer.node(root, None, Place::Item);
+    writer.write_node(root, None, Place::Item);
     writer.indent(0);
     writer.out
 }
@@ -53,30 +53,30 @@ struct Writer {
 
 impl Writer {
     /// `parent` is the indentation of the enclosing collection.
-    fn node<T: Tree>(&mut self, node: View<'_, T>, parent: Option<usize>, place: Place) {
+    fn write_node<T: Tree>(&mut self, node: View<'_, T>, parent: Option<usize>, place: Place) {
         let indent = parent.map_or(0, |parent| parent + 2);
         let is_flow = |layout, count| layout == Layout::Flow || place.is_flow() || count == 0;
 
         match node {
-            View::Scalar(scalar) => self.scalar(&scalar, indent.max(2), place),
+            View::Scalar(scalar) => self.write_scalar(&scalar, indent.max(2), place),
             View::List(items, layout) if is_flow(layout, items.len()) => {
-                self.flow(['[', ']'], items.iter().map(|item| (None, item)), indent);
+                self.write_flow(['[', ']'], items.iter().map(|item| (None, item)), indent);
             }
             View::Map(entries, layout) if is_flow(layout, entries.len()) => {
-                self.flow(['{', '}'], entries.iter().map(|(k, v)| (Some(k), *v)), indent);
+                self.write_flow(['{', '}'], entries.iter().map(|(k, v)| (Some(k), *v)), indent);
             }
             View::List(items, _) => {
                 let is_compact = place == Place::Value && !self.in_indentation;
                 let indent = parent.filter(|_| is_compact).unwrap_or(indent);
                 for item in items {
                     self.block_indicator('-', indent);
-                    self.node(item.view(), Some(indent), Place::Item);
+                    self.write_node(item.view(), Some(indent), Place::Item);
                 }
             }
             View::Map(entries, _) => {
                 for (key, value) in entries {
                     self.key(&key, indent);
-                    self.node(value.view(), Some(indent), Place::Value);
+                    self.write_node(value.view(), Some(indent), Place::Value);
                 }
             }
         }
@@ -85,16 +85,16 @@ impl Writer {
     fn key(&mut self, key: &Scalar, indent: usize) {
         if key.text.len() <= MAX_SIMPLE_KEY && !key.text.contains(is_break) {
             self.indent(indent);
-            self.scalar(key, indent + 2, Place::Key);
+            self.write_scalar(key, indent + 2, Place::Key);
             self.put(':');
         } else {
             self.block_indicator('?', indent);
-            self.scalar(key, indent + 2, Place::Value);
+            self.write_scalar(key, indent + 2, Place::Value);
             self.block_indicator(':', indent);
         }
     }
 
-    fn flow<'a, T: Tree + 'a>(
+    fn write_flow<'a, T: Tree + 'a>(
         &mut self,
         [open, close]: [char; 2],
         entries: impl Iterator<Item = (Option<&'a Scalar<'a>>, &'a T)>,
@@ -109,16 +109,16 @@ impl Writer {
                 self.put(',');
             }
             if let Some(key) = key {
-                self.scalar(key, indent, Place::FlowKey);
+                self.write_scalar(key, indent, Place::FlowKey);
                 self.put(':');
             }
-            self.node(value.view(), Some(indent), Place::FlowValue);
+            self.write_node(value.view(), Some(indent), Place::FlowValue);
         }
 
         self.put(close);
     }
 
-    fn scalar(&mut self, scalar: &Scalar, indent: usize, place: Place) {
+    fn write_scalar(&mut self, scalar: &Scalar, indent: usize, place: Place) {
         if let Some(tag) = &scalar.tag {
             self.separate();
             self.write(tag);
@@ -128,14 +128,16 @@ impl Writer {
         let text = &*scalar.text;
         match select_style(scalar, place) {
             Style::Plain if text.is_empty() => {}
-            Style::Plain => self.unescaped(text, "", indent, width),
-            Style::SingleQuoted => self.unescaped(&text.replace('\'', "''"), "'", indent, width),
-            Style::DoubleQuoted => self.double_quoted(text, indent, width),
-            Style::Literal | Style::Folded => self.literal(text, indent),
+            Style::Plain => self.write_unescaped(text, "", indent, width),
+            Style::SingleQuoted => {
+                self.write_unescaped(&text.replace('\'', "''"), "'", indent, width)
+            }
+            Style::DoubleQuoted => self.write_double_quoted(text, indent, width),
+            Style::Literal | Style::Folded => self.write_literal(text, indent),
         }
     }
 
-    fn unescaped(&mut self, text: &str, quote: &str, indent: usize, width: usize) {
+    fn write_unescaped(&mut self, text: &str, quote: &str, indent: usize, width: usize) {
         self.separate();
         self.write(quote);
 
@@ -163,7 +165,7 @@ impl Writer {
         self.write(quote);
     }
 
-    fn double_quoted(&mut self, text: &str, indent: usize, width: usize) {
+    fn write_double_quoted(&mut self, text: &str, indent: usize, width: usize) {
         self.separate();
         self.put('"');
 
@@ -185,7 +187,7 @@ impl Writer {
         self.put('"');
     }
 
-    fn literal(&mut self, text: &str, indent: usize) {
+    fn write_literal(&mut self, text: &str, indent: usize) {
         self.separate();
         self.put('|');
 

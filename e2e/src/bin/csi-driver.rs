@@ -101,7 +101,7 @@ impl Node for Driver {
         request: Request<NodeStageVolumeRequest>,
     ) -> Answer<NodeStageVolumeResponse> {
         let request = request.into_inner();
-        self.0.called("NodeStageVolume", &request.volume_id).await?;
+        self.0.record_call("NodeStageVolume", &request.volume_id).await?;
         println!("publish context {:?}", request.publish_context);
         let folder = self.0.dir.join("volumes").join(&request.volume_id);
         if !is_mounted(&request.staging_target_path) {
@@ -115,7 +115,7 @@ impl Node for Driver {
         request: Request<NodeUnstageVolumeRequest>,
     ) -> Answer<NodeUnstageVolumeResponse> {
         let request = request.into_inner();
-        self.0.called("NodeUnstageVolume", &request.volume_id).await?;
+        self.0.record_call("NodeUnstageVolume", &request.volume_id).await?;
         undo(&request.staging_target_path)?;
         Ok(Response::new(NodeUnstageVolumeResponse {}))
     }
@@ -125,7 +125,7 @@ impl Node for Driver {
         request: Request<NodePublishVolumeRequest>,
     ) -> Answer<NodePublishVolumeResponse> {
         let request = request.into_inner();
-        self.0.called("NodePublishVolume", &request.volume_id).await?;
+        self.0.record_call("NodePublishVolume", &request.volume_id).await?;
 
         let staging = &*request.staging_target_path;
         let target = &*request.target_path;
@@ -164,7 +164,7 @@ impl Node for Driver {
         request: Request<NodeUnpublishVolumeRequest>,
     ) -> Answer<NodeUnpublishVolumeResponse> {
         let request = request.into_inner();
-        self.0.called("NodeUnpublishVolume", &request.volume_id).await?;
+        self.0.record_call("NodeUnpublishVolume", &request.volume_id).await?;
         undo(&request.target_path)?;
         Ok(Response::new(NodeUnpublishVolumeResponse {}))
     }
@@ -182,7 +182,7 @@ impl Node for Driver {
     ) -> Answer<NodeExpandVolumeResponse> {
         let request = request.into_inner();
         let size = request.capacity_range.unwrap_or_default().required_bytes;
-        self.0.called("NodeExpandVolume", &format!("{} {size}", request.volume_id)).await?;
+        self.0.record_call("NodeExpandVolume", &format!("{} {size}", request.volume_id)).await?;
         if !is_mounted(&request.volume_path) || !is_mounted(&request.staging_target_path) {
             return Err(Status::not_found("the volume is not mounted there"));
         }
@@ -238,7 +238,7 @@ impl Controller for Driver {
         let folder = self.0.dir.join("volumes").join(&request.name);
         fs::create_dir_all(folder).map_err(failed)?;
         println!("parameters {:?} secrets {:?}", request.parameters, request.secrets);
-        self.0.called("CreateVolume", &request.name).await?;
+        self.0.record_call("CreateVolume", &request.name).await?;
 
         Ok(Response::new(CreateVolumeResponse {
             volume: Some(Volume {
@@ -260,7 +260,7 @@ impl Controller for Driver {
             fs::remove_dir_all(folder).map_err(failed)?;
         }
         println!("secrets {secrets:?}");
-        self.0.called("DeleteVolume", &volume_id).await?;
+        self.0.record_call("DeleteVolume", &volume_id).await?;
         Ok(Response::new(DeleteVolumeResponse {}))
     }
 
@@ -269,7 +269,7 @@ impl Controller for Driver {
         request: Request<ControllerPublishVolumeRequest>,
     ) -> Answer<ControllerPublishVolumeResponse> {
         let ControllerPublishVolumeRequest { volume_id, node_id, .. } = request.into_inner();
-        self.0.called("ControllerPublishVolume", &format!("{volume_id} {node_id}")).await?;
+        self.0.record_call("ControllerPublishVolume", &format!("{volume_id} {node_id}")).await?;
         let publish_context = [("disk".to_owned(), "sdb".to_owned())].into();
         Ok(Response::new(ControllerPublishVolumeResponse { publish_context }))
     }
@@ -279,7 +279,7 @@ impl Controller for Driver {
         request: Request<ControllerUnpublishVolumeRequest>,
     ) -> Answer<ControllerUnpublishVolumeResponse> {
         let ControllerUnpublishVolumeRequest { volume_id, node_id, .. } = request.into_inner();
-        self.0.called("ControllerUnpublishVolume", &format!("{volume_id} {node_id}")).await?;
+        self.0.record_call("ControllerUnpublishVolume", &format!("{volume_id} {node_id}")).await?;
         Ok(Response::new(ControllerUnpublishVolumeResponse {}))
     }
 
@@ -294,7 +294,7 @@ impl Controller for Driver {
         }
 
         let details = format!("{} {capacity_bytes}", request.volume_id);
-        self.0.called("ControllerExpandVolume", &details).await?;
+        self.0.record_call("ControllerExpandVolume", &details).await?;
         let node_expansion_required = true;
         Ok(Response::new(ControllerExpandVolumeResponse {
             capacity_bytes,
@@ -308,7 +308,7 @@ impl Controller for Driver {
     ) -> Answer<ControllerModifyVolumeResponse> {
         let request = request.into_inner();
         let what = format!("{} {:?}", request.volume_id, request.mutable_parameters);
-        self.0.called("ControllerModifyVolume", &what).await?;
+        self.0.record_call("ControllerModifyVolume", &what).await?;
         Ok(Response::new(ControllerModifyVolumeResponse {}))
     }
 

@@ -96,7 +96,7 @@ impl DraPlugin for Driver {
     ) -> Result<Response<NodePrepareResourcesResponse>, Status> {
         let mut answer = NodePrepareResourcesResponse::default();
         for claim in request.into_inner().claims {
-            self.0.called("NodePrepareResources", &claim.name).await?;
+            self.0.record_call("NodePrepareResources", &claim.name).await?;
             let devices = self.prepare(&claim);
             let prepared = NodePrepareResourceResponse { devices, error: String::new() };
             answer.claims.insert(claim.uid, prepared);
@@ -110,7 +110,7 @@ impl DraPlugin for Driver {
     ) -> Result<Response<NodeUnprepareResourcesResponse>, Status> {
         let mut answer = NodeUnprepareResourcesResponse::default();
         for claim in request.into_inner().claims {
-            self.0.called("NodeUnprepareResources", &claim.name).await?;
+            self.0.record_call("NodeUnprepareResources", &claim.name).await?;
             fs::remove_file(self.specification(&claim)).ok();
             answer.claims.insert(claim.uid, NodeUnprepareResourceResponse::default());
         }

@@ -69,7 +69,7 @@ fn why_names_the_causes_of_realistic_breakages() {
             }
         };
 
-        machine.note_cgroups();
+        machine.record_cgroups();
         eprintln!("{report}named {named} of {}", cases.len());
         assert!(named >= REQUIRED, "named only {named} of {}", cases.len());
     });

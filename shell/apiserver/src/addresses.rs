@@ -29,7 +29,7 @@ impl Server {
     /// Renews this server's endpoint lease and reconciles the `kubernetes` Service's endpoints
     /// until shutdown.
     pub async fn stay_announced(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
-        let Some(address) = self.reachable() else { return };
+        let Some(address) = self.reachable_address() else { return };
 
         let mut lease = None;
         while !*drain.borrow() {
@@ -50,7 +50,7 @@ impl Server {
     }
 
     /// This server's address, if Pods can reach it.
-    fn reachable(&self) -> Option<IpAddr> {
+    fn reachable_address(&self) -> Option<IpAddr> {
         let address = self.pipeline().advertise.parse::<SocketAddr>().ok()?.ip();
         let is_reachable =
             !api_server_endpoints(self.pipeline(), &BTreeSet::from([address])).is_empty();

@@ -151,7 +151,7 @@ impl Server {
         if let Ok((200, body)) = self.delegate(&target, OwnRequest::default()).await
             && let Ok(document) = serde_json::from_slice(&body)
         {
-            self.change_views(|views| views.described(name, document));
+            self.change_views(|views| views.record_openapi(name, document));
         }
     }
 

@@ -63,7 +63,7 @@ impl AuditFile {
             }
             *file = append(&self.log.path)?;
             self.size = 0;
-            self.log.forget()?;
+            self.log.delete_old_backups()?;
         }
 
         file.write_all(line.as_bytes())?;
@@ -92,7 +92,7 @@ impl AuditLog {
     }
 
     /// Deletes rotated files beyond the age or count limit.
-    fn forget(&self) -> io::Result<()> {
+    fn delete_old_backups(&self) -> io::Result<()> {
         let (prefix, suffix) = self.around();
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
         let mut backups: Vec<PathBuf> = fs::read_dir(dir.unwrap_or(Path::new(".")))?

@@ -78,7 +78,7 @@ struct Signer {
     keys: ArcSwap<Vec<Jwk>>,
     /// When the keys were last fetched. Held during a fetch; only requests that need new keys wait
     /// for it.
-    asked: Mutex<Option<Instant>>,
+    last_fetch: Mutex<Option<Instant>>,
 }
 
 impl Authentication {
@@ -119,7 +119,7 @@ impl Authentication {
         Ok(())
     }
 
-    pub(crate) async fn user(&self, token: &str) -> Option<User> {
+    pub(crate) async fn authenticate(&self, token: &str) -> Option<User> {
         if let Some(user) = self.users.get(token) {
             return user;
         }
@@ -127,7 +127,7 @@ impl Authentication {
         let claimed = unverified_issuer(token).unwrap_or_default();
         let mut issuers = self.issuers.iter();
         if let Some(issuer) = issuers.find(|it| it.authenticator.issuer.url == claimed) {
-            let user = issuer.user(token).await.map(authenticated);
+            let user = issuer.user(token).await.map(with_authenticated_group);
             let user =
                 user.inspect_err(|error| debug!(issuer = claimed, why = %error, "a token")).ok()?;
             self.users.put(token, Some(user.clone()), REMEMBERED);
@@ -149,7 +149,7 @@ impl Authentication {
 }
 
 /// Adds the group `system:authenticated`.
-fn authenticated(mut user: User) -> User {
+fn with_authenticated_group(mut user: User) -> User {
     let group = "system:authenticated";
     if !user.in_group(group) {
         user.groups.push(group.to_owned());
@@ -175,7 +175,7 @@ async fn review(webhook: &ConfiguredWebhook, token: &str) -> Result<Option<User>
         return Ok(None);
     }
 
-    Ok(Some(authenticated(parse_user_info(&status["user"]))))
+    Ok(Some(with_authenticated_group(parse_user_info(&status["user"]))))
 }
 
 fn parse_user_info(user: &Value) -> User {
@@ -254,7 +254,7 @@ impl Signer {
             algorithms,
             client: Webhooks::default(),
             keys,
-            asked: Mutex::default(),
+            last_fetch: Mutex::default(),
         })
     }
 
@@ -281,7 +281,7 @@ impl Signer {
     }
 
     async fn refresh(&self) -> Result<(), String> {
-        let mut last_fetch = self.asked.lock().await;
+        let mut last_fetch = self.last_fetch.lock().await;
         if last_fetch.is_some_and(|last_fetch| last_fetch.elapsed() < PAUSE) {
             let error = "the last attempt to fetch the issuer's keys failed";
             return if self.keys.load().is_empty() { Err(error.to_owned()) } else { Ok(()) };

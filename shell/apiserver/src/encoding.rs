@@ -43,10 +43,10 @@ impl Encoding {
         let kind = request.accept.contains(PROTOBUF).then(|| server.views().catalog.clone());
         let kind = kind.and_then(|catalog| RequestInfo::parse(request, &catalog).kind);
         let messages = kind.map_or(Messages::None, |kind| Messages::of(&kind));
-        Self::accepted(&mut request.accept, server.cbor, messages)
+        Self::choose_accepted(&mut request.accept, server.cbor, messages)
     }
 
-    fn accepted(accept: &mut String, cbor: bool, messages: Messages) -> Self {
+    fn choose_accepted(accept: &mut String, cbor: bool, messages: Messages) -> Self {
         let mut clauses: Vec<&str> = accept.split(',').collect();
         clauses.sort_by_key(|clause| Reverse(quality(clause)));
 
@@ -67,7 +67,7 @@ impl Encoding {
     }
 
     /// Transcodes a JSON response.
-    pub(crate) fn answer(self, schema: &Schema, mut response: Response) -> Response {
+    pub(crate) fn transcode(self, schema: &Schema, mut response: Response) -> Response {
         if self == Self::Json || response.content_type != JSON {
             return response;
         }
@@ -168,7 +168,7 @@ mod tests {
     fn first_supported_accept_type_is_chosen() {
         let accepted = |accept: &str, cbor, messages| {
             let mut passed = accept.to_owned();
-            (Encoding::accepted(&mut passed, cbor, messages), passed)
+            (Encoding::choose_accepted(&mut passed, cbor, messages), passed)
         };
 
         let metadata = "application/vnd.kubernetes.protobuf;as=PartialObjectMetadata";

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use knarr_api_core::{EventType, Kind};
-use knarr_apiserver_core::{Seen, Selectable, WatchSpec};
+use knarr_apiserver_core::{ObservedEvent, Selectable, WatchSpec};
 use knarr_mvcc_core::Revision;
 
 use crate::encoding::Encoding;
@@ -41,7 +41,7 @@ impl EventCache {
     /// The wire form of an event with a whole object.
     pub(crate) fn frame(
         &self,
-        seen: &Seen,
+        seen: &ObservedEvent,
         encoding: Encoding,
         encode: impl FnOnce() -> Bytes,
     ) -> Bytes {

@@ -217,7 +217,7 @@ impl FlowControl {
 
 impl Server {
     /// Maintains the bootstrap flow control objects until shutdown.
-    pub async fn keep_flow_control(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
+    pub async fn maintain_flow_control(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         let group_resource =
             |resource| GroupResource { group: "flowcontrol.apiserver.k8s.io", resource };
         let ranges = ["flowschemas", "prioritylevelconfigurations"].map(|resource| {
@@ -230,7 +230,7 @@ impl Server {
             let [mut schemas, mut levels] =
                 ranges.clone().map(|range| self.store().watch(range, revision));
             for upkeep in flow_upkeep(&self.context()) {
-                self.keep_up(upkeep).await;
+                self.apply_flow_upkeep(upkeep).await;
             }
 
             tokio::select! {
@@ -242,7 +242,7 @@ impl Server {
         }
     }
 
-    async fn keep_up(self: &Arc<Self>, upkeep: FlowUpkeep) {
+    async fn apply_flow_upkeep(self: &Arc<Self>, upkeep: FlowUpkeep) {
         let response = match &upkeep {
             FlowUpkeep::Object(object) => self.put(object).await,
             FlowUpkeep::Status(name, patch) => {

@@ -32,7 +32,7 @@ use tracing::{Instrument as _, debug, debug_span, warn};
 use crate::batch::Batch;
 use crate::credentials::ClientIdentity;
 use crate::encoding::{Encoding, cbor_as_json, is_cbor};
-use crate::nodes::{self, Arrived};
+use crate::nodes::{self, ForwardableParts};
 use crate::pretty;
 use crate::server::{Server, body_as_json, now};
 use crate::watch_stream::WatchStream;
@@ -96,7 +96,7 @@ impl StreamHead {
         target: PathAndQuery,
     ) -> Result<Request, Status> {
         self.1.uri = target.into();
-        head(server, &self.0, &self.1, None)
+        parse_head(server, &self.0, &self.1, None)
     }
 
     /// `None` if the connection has reached its limit.
@@ -128,7 +128,7 @@ pub async fn serve(
             Ok((stream, address)) => {
                 let acceptor = TlsAcceptor::from(tls.borrow().clone());
                 let connection =
-                    connection(server.clone(), stream, address, acceptor, drain.clone());
+                    serve_tls_connection(server.clone(), stream, address, acceptor, drain.clone());
                 tokio::spawn(connection);
             }
             Err(error) => {
@@ -145,7 +145,7 @@ pub(crate) async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-async fn connection(
+async fn serve_tls_connection(
     server: Arc<Server>,
     stream: TcpStream,
     address: SocketAddr,
@@ -221,7 +221,7 @@ async fn handle(
         && response.is_unauthenticated
         && server.pipeline().features.has(Feature::UnauthenticatedHttp2DosMitigation);
 
-    let mut response = encoding.answer(&server.views().schema, response);
+    let mut response = encoding.transcode(&server.views().schema, response);
     if is_pretty {
         pretty::indent(&mut response);
     }
@@ -265,7 +265,7 @@ fn receive(
     server: &Server,
     peer: &Peer,
     mut request: http::Request<LingeringBody>,
-) -> (Result<Request, Status>, Option<LingeringBody>, Arrived) {
+) -> (Result<Request, Status>, Option<LingeringBody>, ForwardableParts) {
     let upgrade = request.headers().contains_key(http::header::UPGRADE);
     let upgrade = upgrade.then(|| hyper::upgrade::on(&mut request));
     let (mut parts, body) = request.into_parts();
@@ -282,13 +282,13 @@ fn receive(
         false => (Some(body), None),
     };
 
-    let request = head(server, peer, &parts, token);
+    let request = parse_head(server, peer, &parts, token);
     let audit = request.as_ref().map(|request| request.audit.clone()).unwrap_or_default();
-    (request, api_body, Arrived { method, headers, body: streamed_body, upgrade, audit })
+    (request, api_body, ForwardableParts { method, headers, body: streamed_body, upgrade, audit })
 }
 
 /// Parses a request without its body.
-fn head(
+fn parse_head(
     server: &Server,
     peer: &Peer,
     parts: &http::request::Parts,
@@ -406,7 +406,7 @@ fn until_replaced(server: &Arc<Server>, node: Option<Credential>, body: OutBody)
 async fn send(
     server: &Arc<Server>,
     response: Response,
-    (peer, arrived): (&Peer, Arrived),
+    (peer, arrived): (&Peer, ForwardableParts),
     (drain, encoding, compress): (watch::Receiver<bool>, Encoding, bool),
 ) -> http::Response<OutBody> {
     let Response {

@@ -47,7 +47,7 @@ const MAX_PAGE: usize = 16 << 20;
 const REMOTE: &str = "x-remote-";
 
 /// The parts of a client's request that a proxy may forward.
-pub(crate) struct Arrived {
+pub(crate) struct ForwardableParts {
     pub(crate) method: Method,
     pub(crate) headers: HeaderMap,
     /// The unread body; `None` if the API has read it.
@@ -65,7 +65,7 @@ type Answer = http::Response<OutBody>;
 pub(crate) async fn dispatch(
     server: &Arc<Server>,
     target: ProxyTarget,
-    arrived: Arrived,
+    arrived: ForwardableParts,
 ) -> Answer {
     let trail = arrived.audit.clone();
     let is_long_running = !matches!(target.mode, ProxyMode::Delegate(_));
@@ -92,7 +92,7 @@ pub(crate) async fn dispatch(
     })
 }
 
-async fn answer(server: &Arc<Server>, target: ProxyTarget, arrived: Arrived) -> Answer {
+async fn answer(server: &Arc<Server>, target: ProxyTarget, arrived: ForwardableParts) -> Answer {
     if knarr_apiserver_core::pod_facts::is_target(&target) {
         return crate::pod_facts::fetch(server, &target).await;
     }
@@ -104,7 +104,7 @@ async fn answer(server: &Arc<Server>, target: ProxyTarget, arrived: Arrived) -> 
         return plain(503, "service unavailable\n".to_owned());
     }
 
-    match pass(server, &target, arrived).await {
+    match forward(server, &target, arrived).await {
         Ok(answer) => answer,
         Err(why) => {
             warn!(host = target.host, %why, "failed to proxy a request");
@@ -169,7 +169,8 @@ pub(crate) async fn open(
     OwnRequest { method, content }: OwnRequest,
 ) -> Result<http::Response<Incoming>, Failure> {
     let headers = content.iter().map(|(kind, _)| (CONTENT_TYPE, kind.clone())).collect();
-    let arrived = Arrived { method, headers, body: None, upgrade: None, audit: Trail::default() };
+    let arrived =
+        ForwardableParts { method, headers, body: None, upgrade: None, audit: Trail::default() };
     let mut request = request(target, arrived, false)?;
     if let Some((_, body)) = content {
         *request.body_mut() = Full::new(body).map_err(|never| match never {}).boxed();
@@ -177,10 +178,10 @@ pub(crate) async fn open(
     send(server, target, request).await
 }
 
-async fn pass(
+async fn forward(
     server: &Arc<Server>,
     target: &ProxyTarget,
-    mut arrived: Arrived,
+    mut arrived: ForwardableParts,
 ) -> Result<Answer, Failure> {
     let upgrade = arrived.upgrade.take();
     let trail = arrived.audit.clone();
@@ -190,7 +191,7 @@ async fn pass(
 
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let open = Open(server.clone(), trail);
-        return switch(
+        return splice_upgraded(
             response,
             upgrade.ok_or("the backend sent an unrequested protocol upgrade")?,
             open,
@@ -209,12 +210,12 @@ async fn pass(
     }
 
     let mut response = response;
-    strip(response.headers_mut(), Upgrading::No);
+    strip_hop_by_hop(response.headers_mut(), Upgrading::No);
     if target.mode == ProxyMode::Stream {
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     }
     if let Some(links) = links {
-        response = match through_proxy(&links, response).await? {
+        response = match rewrite_links(&links, response).await? {
             Rewritten::Page(page) => return Ok(page),
             Rewritten::HeadersOnly(response) => response,
         };
@@ -242,7 +243,7 @@ enum Rewritten {
 }
 
 /// Rewrites a response's links to go through the proxy.
-async fn through_proxy(
+async fn rewrite_links(
     links: &Links,
     mut response: http::Response<Incoming>,
 ) -> Result<Rewritten, Failure> {
@@ -263,13 +264,16 @@ async fn through_proxy(
     headers.remove(CONTENT_LENGTH);
     let (parts, body) = response.into_parts();
     let page = Limited::new(body, MAX_PAGE).collect().await?.to_bytes();
-    Ok(Rewritten::Page(http::Response::from_parts(parts, whole(vec![links.page(&page).into()]))))
+    Ok(Rewritten::Page(http::Response::from_parts(
+        parts,
+        whole(vec![links.rewrite_page(&page).into()]),
+    )))
 }
 
 /// Builds the request for the backend.
 fn request(
     target: &ProxyTarget,
-    arrived: Arrived,
+    arrived: ForwardableParts,
     upgrading: bool,
 ) -> Result<http::Request<BoxBody<Bytes, hyper::Error>>, Failure> {
     let empty = || Empty::new().map_err(|never| match never {}).boxed();
@@ -283,7 +287,7 @@ fn request(
         }
     };
 
-    strip(&mut headers, if upgrading { Upgrading::Yes } else { Upgrading::No });
+    strip_hop_by_hop(&mut headers, if upgrading { Upgrading::Yes } else { Upgrading::No });
     // The backend must not get the client's credentials or identity headers.
     remove_client_identity(&mut headers);
 
@@ -325,7 +329,7 @@ enum Upgrading {
 }
 
 /// Removes hop-by-hop headers.
-fn strip(headers: &mut HeaderMap, upgrading: Upgrading) {
+fn strip_hop_by_hop(headers: &mut HeaderMap, upgrading: Upgrading) {
     let listed: Vec<HeaderName> = headers
         .get_all(CONNECTION)
         .iter()
@@ -407,7 +411,7 @@ impl<S: AsyncBufRead + Unpin> ReadFilter<S> for Records {
 }
 
 /// Splices the client's upgraded connection with the backend's.
-fn switch(
+fn splice_upgraded(
     mut response: http::Response<Incoming>,
     client: OnUpgrade,
     open: Open,
@@ -482,7 +486,7 @@ mod tests {
         let headers =
             sent.map(|name| (HeaderName::from_static(name), HeaderValue::from_static("root")));
         let headers = HeaderMap::from_iter(headers);
-        let arrived = Arrived {
+        let arrived = ForwardableParts {
             method: Method::GET,
             headers,
             body: None,

@@ -22,12 +22,12 @@ const KEPT: usize = 12;
 
 /// The OpenAPI documents for one catalog and the aggregated servers' schemas.
 #[derive(Default)]
-pub(crate) struct Documents(Mutex<Made>);
+pub(crate) struct Documents(Mutex<DocumentCache>);
 
 #[derive(Default)]
-struct Made {
+struct DocumentCache {
     catalog: Weak<Catalog>,
-    elsewhere: Vec<Bytes>,
+    aggregated: Vec<Bytes>,
     /// Paths and compressed documents, most recently used last.
     packed: VecDeque<(String, Vec<u8>)>,
 }
@@ -39,14 +39,14 @@ impl Documents {
         let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The Weak keeps the allocation, so another catalog cannot reuse its address.
         let aggregated = views.aggregated_openapi();
-        if cache.catalog.as_ptr() != Arc::as_ptr(&views.catalog) || cache.elsewhere != aggregated {
+        if cache.catalog.as_ptr() != Arc::as_ptr(&views.catalog) || cache.aggregated != aggregated {
             let catalog = Arc::downgrade(&views.catalog);
-            *cache = Made { catalog, elsewhere: aggregated, packed: VecDeque::new() };
+            *cache = DocumentCache { catalog, aggregated, packed: VecDeque::new() };
         }
 
         let entry = match cache.packed.iter().position(|(cached_path, _)| cached_path == path) {
             Some(at) => cache.packed.remove(at).expect("at is its position"),
-            None => (path.to_owned(), make_apart(views, path)?),
+            None => (path.to_owned(), build_on_own_thread(views, path)?),
         };
         if cache.packed.len() == KEPT {
             cache.packed.pop_front();
@@ -61,13 +61,13 @@ impl Documents {
 /// Builds a document on a temporary thread and copies it out. The build takes about 10 MB; a
 /// thread's own heap is returned to the system, while allocations mixed with other threads' would
 /// stay resident.
-fn make_apart(views: &Views, path: &str) -> Option<Vec<u8>> {
-    let built = thread::scope(|scope| scope.spawn(|| make(views, path)).join());
+fn build_on_own_thread(views: &Views, path: &str) -> Option<Vec<u8>> {
+    let built = thread::scope(|scope| scope.spawn(|| build_document(views, path)).join());
     built.expect("making a document does not panic").map(|packed| packed.as_slice().to_vec())
 }
 
 /// Makes a document, compressed as it is written, so that it is never whole in memory twice.
-fn make(views: &Views, path: &str) -> Option<Vec<u8>> {
+fn build_document(views: &Views, path: &str) -> Option<Vec<u8>> {
     let mut document = openapi_document(views, path)?;
     let descriptions = Descriptions::unpack();
     knarr_schema_core::describe(&mut document, |name, field| descriptions.get(name, field));

@@ -19,7 +19,7 @@ pub(crate) async fn read(
     compacted: bool,
 ) -> Result<PastRange, PastRefusal> {
     let oldest = store.read(|keyspace, _| keyspace.compacted());
-    let result = store.aside(move |past| {
+    let result = store.read_blocking(move |past| {
         let revision = match moment {
             Moment::Revision(revision) => revision,
             Moment::Time(time) => past.revision_at(millis(time), millis(crate::server::now()))?,

@@ -72,7 +72,7 @@ impl Links {
     }
 
     /// Rewrites the links of an HTML page.
-    pub(crate) fn page(&self, page: &[u8]) -> Vec<u8> {
+    pub(crate) fn rewrite_page(&self, page: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(page.len() + page.len() / 8);
         let mut copied_up_to = 0;
 
@@ -164,6 +164,6 @@ mod tests {
         let wanted = page
             .replace("HREF='/a", &format!("HREF='{PREFIX}/a"))
             .replace("src=/i", &format!("src={PREFIX}/i"));
-        assert_eq!(String::from_utf8_lossy(&links().page(page.as_bytes())), wanted);
+        assert_eq!(String::from_utf8_lossy(&links().rewrite_page(page.as_bytes())), wanted);
     }
 }

@@ -53,12 +53,12 @@ mod tests {
         let status = format!("{NAMESPACES}/default/resourcequotas/q/status");
         assert_eq!(server.send(Method::Put, status, &quota).await.code, 200);
 
-        let before = server.store().measures().txns.get();
+        let before = server.store().metrics().txns.get();
         let pods: Vec<_> = (0..160).map(|index| pod("default", &format!("p{index}"), "")).collect();
         let responses = join_all(pods.iter().map(|pod| server.create(pod))).await;
 
         let count = |code| responses.iter().filter(|response| response.code == code).count();
         assert_eq!((count(201), count(403)), (150, 10));
-        assert_eq!(server.store().measures().txns.get() - before, 150);
+        assert_eq!(server.store().metrics().txns.get() - before, 150);
     }
 }

@@ -71,27 +71,27 @@ impl Meter {
             match last.take().filter(|(reading, _)| reading.at.elapsed() < MAX_READING_AGE) {
                 Some((reading, _)) => reading,
                 None => {
-                    let first = read(server, &nodes).await;
+                    let first = scrape(server, &nodes).await;
                     sleep(SHORTEST_WINDOW).await;
                     first
                 }
             };
 
-        let reading = read(server, &nodes).await;
+        let reading = scrape(server, &nodes).await;
         let metrics = Arc::new(rates(&previous, &reading));
         *last = Some((reading, metrics.clone()));
         metrics
     }
 }
 
-async fn read(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading {
+async fn scrape(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading {
     let at = Instant::now();
     let time = now();
 
     let pages = nodes.iter().map(async |(node, target)| {
         match timeout(PATIENCE, nodes::ask(server, target, <_>::default())).await {
             Ok(Ok((200, page))) => {
-                return Some((node.clone(), counters(&String::from_utf8_lossy(&page))));
+                return Some((node.clone(), parse_counters(&String::from_utf8_lossy(&page))));
             }
             Ok(Ok((code, _))) => debug!(node, code, "failed to scrape a node's resource metrics"),
             Ok(Err(error)) => debug!(node, error, "failed to scrape a node's resource metrics"),
@@ -104,7 +104,7 @@ async fn read(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading 
 }
 
 /// Reads a page in Prometheus' text format.
-fn counters(page: &str) -> Counters {
+fn parse_counters(page: &str) -> Counters {
     let mut counters = Counters::default();
     for line in page.lines().filter(|line| !line.starts_with('#')) {
         let (name, rest) = line.split_at(line.find(['{', ' ']).unwrap_or(line.len()));
@@ -195,7 +195,7 @@ node_memory_working_set_bytes 1e9 1700000000000
         let reading = |page: &str, seconds: u64| Reading {
             at: at + Duration::from_secs(seconds),
             time: Timestamp::UNIX_EPOCH,
-            nodes: [("n".to_owned(), counters(page))].into(),
+            nodes: [("n".to_owned(), parse_counters(page))].into(),
         };
         let later = PAGE.replace(" 1.5 ", " 2.5 ").replace(" 100 ", " 104 ").replace(" 9 ", " 1 ");
         let metrics = rates(&reading(PAGE, 0), &reading(&later, 2));

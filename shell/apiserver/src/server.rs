@@ -443,7 +443,7 @@ impl Server {
         }
 
         let accept = (!request.is_for_api()).then(|| request.accept.clone());
-        match self.pump(Call::new(request), body, is_remote, timer, batch).await {
+        match self.drive_call(Call::new(request), body, is_remote, timer, batch).await {
             Ok(Response { body: Body::Watch(_) | Body::WatchStream, .. })
                 if *self.is_cut_off.borrow() =>
             {
@@ -472,12 +472,13 @@ impl Server {
         let no_body = async { Err(Status::internal("the request has no body")) };
         let timer = &mut RequestTimer::start();
         let batch = &mut Batch::default();
-        let answer = self.pump(Call::served(kind, stored), no_body, false, timer, batch).await;
+        let answer =
+            self.drive_call(Call::served(kind, stored), no_body, false, timer, batch).await;
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
 
     /// Drives a call to completion, serving its IO requests.
-    async fn pump<T>(
+    async fn drive_call<T>(
         self: &Arc<Self>,
         mut call: Call<T>,
         body: impl Future<Output = Result<Content, Status>>,
@@ -585,7 +586,8 @@ impl Server {
         // Externally verified tokens are valid only for this server's audiences.
         let server_audiences = self.tokens.own_audiences(audiences);
         let external = &self.access.load_full().authentication;
-        let user = if server_audiences.is_empty() { None } else { external.user(token).await };
+        let user =
+            if server_audiences.is_empty() { None } else { external.authenticate(token).await };
         Some((Credential::Component(user?), server_audiences))
     }
 

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use tracing::debug;
 
 use crate::http::{OutBody, whole};
-use crate::nodes::{Arrived, failed};
+use crate::nodes::{ForwardableParts, failed};
 use crate::server::Server;
 
 /// The time in which a reachable kubelet completes a TLS handshake.
@@ -52,7 +52,7 @@ impl Drop for ProbeGuard<'_> {
 pub(crate) async fn answer(
     server: &Arc<Server>,
     offer: TunnelOffer,
-    arrived: Arrived,
+    arrived: ForwardableParts,
 ) -> http::Response<OutBody> {
     let header = |name| arrived.headers.get(name).and_then(|value| value.to_str().ok());
     let protocol = header(UPGRADE);

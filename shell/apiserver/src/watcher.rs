@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use knarr_api_core::Status;
-use knarr_apiserver_core::{Seen, WatchSpec, WatchStart, coalesce};
+use knarr_apiserver_core::{ObservedEvent, WatchSpec, WatchStart, coalesce};
 use knarr_flowcontrol_core::Flow;
 use knarr_mvcc_core::{Event, KeyValue, RangeEnd, Revision};
 use knarr_schema_core::Schema;
@@ -55,7 +55,7 @@ pub enum WatcherEnd {
 #[derive(Clone, Debug)]
 pub enum Next {
     /// A change to an object.
-    Seen(Seen),
+    Seen(ObservedEvent),
     /// All events up to this revision have been sent or superseded; `initial` marks the end of the
     /// initial objects.
     Bookmark(Revision, bool),

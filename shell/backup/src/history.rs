@@ -296,7 +296,7 @@ pub fn diff(
             Some(old) if old.mod_revision > from || new.mod_revision > to => continue,
             Some(old) => {
                 writeln!(out, "~ {}", lossy(key))?;
-                changes(&old, new, managed, out)?;
+                write_changes(&old, new, managed, out)?;
             }
         }
         mark_matches(&mut matched, &ranges, key);
@@ -309,7 +309,7 @@ pub fn diff(
     Ok(matched)
 }
 
-fn changes(
+fn write_changes(
     old: &KeyValue,
     new: &KeyValue,
     managed: ManagedFields,

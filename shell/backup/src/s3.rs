@@ -84,7 +84,7 @@ impl Object {
     /// Parses `s3://BUCKET/KEY`; `None` for any other scheme. `endpoint` overrides AWS's.
     ///
     /// Fails if the URL is invalid or the environment has no credentials.
-    pub fn named(url: &str, endpoint: Option<&str>) -> Result<Option<Self>, Error> {
+    pub fn from_url(url: &str, endpoint: Option<&str>) -> Result<Option<Self>, Error> {
         let Some(location) = url.strip_prefix("s3://") else { return Ok(None) };
         let parts =
             location.split_once('/').filter(|(bucket, key)| !bucket.is_empty() && !key.is_empty());

@@ -43,7 +43,7 @@ impl Series {
     }
 
     fn object(&self, url: &str) -> Result<Option<Object>, Error> {
-        Object::named(url, self.endpoint.as_deref())
+        Object::from_url(url, self.endpoint.as_deref())
     }
 
     /// The times of the existing backups, oldest first.

@@ -72,7 +72,7 @@ struct Saver<'a, 'b> {
     pending: Vec<PathBuf>,
     /// The archive paths of hard-linked files, by inode number and change time.
     links: BTreeMap<(u64, i64, i64), PathBuf>,
-    flaws: &'a mut Warnings,
+    warnings: &'a mut Warnings,
 }
 
 /// Adds a volume. Files that are deleted meanwhile are left out.
@@ -82,18 +82,18 @@ pub fn save(writer: &mut Writer<'_>, volume: &Volume, warnings: &mut Warnings) -
             "{:?} is missing: mount its disk, or remove its link in the node's volume directory",
             volume.path
         )),
-        _ => at(&volume.path, &error),
+        _ => with_path(&volume.path, &error),
     })?;
 
     let pending = vec![PathBuf::from(".")];
-    let mut saver = Saver { writer, volume, top, pending, links: BTreeMap::new(), flaws: warnings };
+    let mut saver = Saver { writer, volume, top, pending, links: BTreeMap::new(), warnings };
     while let Some(path) = saver.pending.pop() {
-        saver.add(&path).map_err(|error| at(&below(&volume.path, &path), &error))?;
+        saver.add(&path).map_err(|error| with_path(&below(&volume.path, &path), &error))?;
     }
     Ok(())
 }
 
-fn at(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{path:?}: {error}"))
 }
 
@@ -147,7 +147,7 @@ impl Saver<'_, '_> {
 
             let version = |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec());
             if version(&file.metadata()?) != version(&metadata) {
-                self.flaws.changed.push(below(&self.volume.path, path));
+                self.warnings.changed.push(below(&self.volume.path, path));
             }
             Ok(())
         }
@@ -173,7 +173,7 @@ impl Saver<'_, '_> {
     }
 
     fn skip(&mut self, path: &Path, why: &'static str) {
-        self.flaws.skipped.push((below(&self.volume.path, path), why));
+        self.warnings.skipped.push((below(&self.volume.path, path), why));
     }
 }
 
@@ -218,7 +218,8 @@ pub fn restore(
         volumes.iter().try_for_each(|volume| {
             let dir = &staging[OsStr::new(&volume.name)];
             let to = destination(volume, root);
-            move_durably(dir, &dir.join(VOLUMES).join(&volume.name), &to).map_err(|it| at(&to, &it))
+            move_durably(dir, &dir.join(VOLUMES).join(&volume.name), &to)
+                .map_err(|it| with_path(&to, &it))
         })
     });
 

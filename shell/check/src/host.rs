@@ -42,7 +42,7 @@ pub async fn node(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> Vec<Fi
     let written = paths.state.metadata().and_then(|state| state.modified()).ok();
     let paths = paths.clone();
     let others = tokio::task::spawn_blocking(move || cgroups_and_runtime(&paths, is_embedded));
-    let network = network(pods).await;
+    let network = check_network(pods).await;
     let mut findings = others.await.expect("the checks do not panic");
     findings.extend(network);
     findings.push(clock(since_epoch(SystemTime::now()), written.map(since_epoch)));
@@ -56,13 +56,15 @@ fn cgroups_and_runtime(paths: &NodePaths, is_embedded: bool) -> Vec<Finding> {
     }
     if is_embedded {
         findings.push(other_kubelet(paths));
-        findings
-            .extend([kernel(&rustix::system::uname().release().to_string_lossy()), overlay(paths)]);
+        findings.extend([
+            kernel(&rustix::system::uname().release().to_string_lossy()),
+            check_overlay(paths),
+        ]);
     }
     findings
 }
 
-async fn network(pods: &[Cidr]) -> Vec<Finding> {
+async fn check_network(pods: &[Cidr]) -> Vec<Finding> {
     let remedy = "enable namespaces in the kernel; in a container, run it privileged";
     match Scratch::new() {
         Ok(scratch) => vec![
@@ -110,7 +112,7 @@ fn cgroups(paths: &NodePaths) -> Finding {
     Finding::of("cgroups", tried.map(drop), remedy)
 }
 
-fn overlay(paths: &NodePaths) -> Finding {
+fn check_overlay(paths: &NodePaths) -> Finding {
     let dir = &paths.state;
     let result = knarr_sandbox::probe_overlay(dir);
 

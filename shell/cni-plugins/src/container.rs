@@ -169,7 +169,9 @@ pub(crate) fn remove(call: &Call) -> Result<(), Failure> {
         None => Ok(()),
     })?;
     match masquerades(call) {
-        true => Iptables::open()?.forget(&[masquerade_chain(&call.network, &call.container)]),
+        true => {
+            Iptables::open()?.remove_chains(&[masquerade_chain(&call.network, &call.container)])
+        }
         false => Ok(()),
     }
 }
@@ -187,7 +189,7 @@ pub(crate) fn collect_garbage(call: &Call) -> Result<(), Failure> {
         let known = rules.commented(&before, "\"")?;
         let gone = known.iter().filter(|id| valid.iter().all(|valid| valid.container != **id));
         let chains: Vec<_> = gone.map(|id| masquerade_chain(&call.network, id)).collect();
-        rules.forget(&chains)?;
+        rules.remove_chains(&chains)?;
     }
     Ipam::of(call).map_or(Ok(()), |ipam| ipam.act(Command::Gc))
 }

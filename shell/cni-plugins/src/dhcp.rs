@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use knarr_cni_plugins_core::{
-    Asking, Call, Command, DhcpConfig, Failure, Heard, Lease, PAUSES, Success, client_id, hash,
+    Call, Command, DhcpConfig, DhcpEvent, DhcpExchange, Failure, Lease, PAUSES, Success, client_id,
+    hash,
 };
 use knarr_net::DhcpSocket;
 use knarr_os::files::{Durability, replace_file};
@@ -28,11 +29,11 @@ use crate::{MAX_CONFIG, PLAIN, Plugin};
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "dhcp",
     about: "IPAM: leases addresses from a DHCP server; needs `knarr cni dhcp`",
-    add: |call| pass(call),
+    add: |call| forward_to_daemon(call),
     del,
-    check: |call| pass(call).map(drop),
-    gc: |call| pass(call).map(drop),
-    status: |call| pass(call).map(drop),
+    check: |call| forward_to_daemon(call).map(drop),
+    gc: |call| forward_to_daemon(call).map(drop),
+    status: |call| forward_to_daemon(call).map(drop),
     ..PLAIN
 };
 
@@ -45,7 +46,7 @@ const SHORTEST: Duration = Duration::from_secs(1);
 
 /// DEL never fails: the daemon notices a missing container at the next renewal.
 fn del(call: &Call) -> Result<(), Failure> {
-    if let Err(failure) = pass(call) {
+    if let Err(failure) = forward_to_daemon(call) {
         warn!(container = call.container, why = failure.msg, "failed to release a DHCP lease");
     }
     Ok(())
@@ -56,7 +57,7 @@ fn socket(config: &DhcpConfig) -> &str {
 }
 
 /// Forwards the call to the daemon.
-fn pass(call: &Call) -> Result<Success, Failure> {
+fn forward_to_daemon(call: &Call) -> Result<Success, Failure> {
     let config = DhcpConfig::read(call)?;
     let path = socket(&config);
     let stream = UnixStream::connect(path).map_err(|error| {
@@ -103,14 +104,14 @@ impl Record {
 }
 
 /// A lease that is renewed until the sender is dropped.
-struct Held {
+struct HeldLease {
     record: Record,
     _stop: Sender<()>,
 }
 
 struct LeaseDaemon {
     dir: PathBuf,
-    leases: Mutex<BTreeMap<String, Held>>,
+    leases: Mutex<BTreeMap<String, HeldLease>>,
 }
 
 /// The uptime, which includes time in suspend.
@@ -156,7 +157,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
 }
 
 impl LeaseDaemon {
-    fn leases(&self) -> MutexGuard<'_, BTreeMap<String, Held>> {
+    fn leases(&self) -> MutexGuard<'_, BTreeMap<String, HeldLease>> {
         lock(&self.leases)
     }
 
@@ -204,7 +205,8 @@ impl LeaseDaemon {
 
     fn acquire(self: &Arc<Self>, call: &Call) -> Result<Success, Failure> {
         let since = uptime();
-        let lease = ask(call, |asking| asking)?.ok_or("the DHCP server withdrew its offer")?;
+        let lease =
+            request_lease(call, |asking| asking)?.ok_or("the DHCP server withdrew its offer")?;
         info!(container = call.container, address = %lease.address, "acquired a DHCP lease");
         let answer = lease.success();
         self.track_lease(Record { call: call.clone(), lease, since });
@@ -213,7 +215,7 @@ impl LeaseDaemon {
 
     /// Releases the matching leases.
     fn release(&self, matches: impl Fn(&Call) -> bool) {
-        let released: Vec<Held> = {
+        let released: Vec<HeldLease> = {
             let mut leases = self.leases();
             leases
                 .extract_if(.., |_, held| matches(&held.record.call))
@@ -221,11 +223,11 @@ impl LeaseDaemon {
                 .collect()
         };
 
-        for Held { record: Record { call, lease, .. }, .. } in released {
+        for HeldLease { record: Record { call, lease, .. }, .. } in released {
             fs::remove_file(self.file(&call)).ok();
             // Without the link no DHCPRELEASE can be sent, and the lease expires by itself.
             let sent = open(&call).and_then(|(socket, exchange)| {
-                socket.send(&exchange.release(lease).say()).map_err(during("release"))
+                socket.send(&exchange.release(lease).next_frame()).map_err(during("release"))
             });
             let name = &call.container;
             info!(container = name, told = sent.is_ok(), "released a DHCP lease");
@@ -242,7 +244,7 @@ impl LeaseDaemon {
         let keeper = self.clone();
         let id = client_id(&record.call);
         self.write(&record);
-        self.leases().insert(id.clone(), Held { record, _stop: stop });
+        self.leases().insert(id.clone(), HeldLease { record, _stop: stop });
         std::thread::spawn(move || keeper.maintain_lease(&id, &stopped));
     }
 
@@ -266,7 +268,8 @@ impl LeaseDaemon {
             }
 
             let since = uptime();
-            let renewed = ask(&record.call, |exchange| exchange.renew(record.lease.clone()));
+            let renewed =
+                request_lease(&record.call, |exchange| exchange.renew(record.lease.clone()));
 
             let mut leases = self.leases();
             let Some(held) = leases.get_mut(id) else { return };
@@ -304,7 +307,7 @@ impl LeaseDaemon {
 }
 
 /// Opens a DHCP socket on the container's link, and builds the request.
-fn open(call: &Call) -> Result<(DhcpSocket, Asking), Failure> {
+fn open(call: &Call) -> Result<(DhcpSocket, DhcpExchange), Failure> {
     let config = DhcpConfig::read(call)?;
     let mut space = Netns::open(&call.netns)?;
     let dev = space.link(&call.interface)?;
@@ -313,23 +316,26 @@ fn open(call: &Call) -> Result<(DhcpSocket, Asking), Failure> {
     let socket = socket.map_err(during(format!("listen on {}", dev.name)))?;
     let mac = read_mac(&dev.mac_text())?.try_into().map_err(|_| "the link has no MAC address")?;
     let transaction = getrandom::u32().map_err(during("number a transaction"))?;
-    Ok((socket, Asking::new(config, mac, &client_id(call), transaction)))
+    Ok((socket, DhcpExchange::new(config, mac, &client_id(call), transaction)))
 }
 
 /// Retries a request until a server answers; `None` for a NAK.
-fn ask(call: &Call, prepare: impl FnOnce(Asking) -> Asking) -> Result<Option<Lease>, Failure> {
+fn request_lease(
+    call: &Call,
+    prepare: impl FnOnce(DhcpExchange) -> DhcpExchange,
+) -> Result<Option<Lease>, Failure> {
     let (socket, exchange) = open(call)?;
     let mut exchange = prepare(exchange);
     let failed = |error: io::Error| format!("failed to exchange DHCP messages: {error}");
 
     for pause in PAUSES {
-        socket.send(&exchange.say()).map_err(failed)?;
+        socket.send(&exchange.next_frame()).map_err(failed)?;
         let deadline = Instant::now() + pause;
         while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
             let frame = socket.receive(remaining).map_err(failed)?;
-            match frame.map_or(Heard::Nothing, |frame| exchange.hear(&frame)) {
+            match frame.map_or(Heard::Nothing, |frame| exchange.handle_frame(&frame)) {
                 Heard::Nothing => {}
-                Heard::Offer => socket.send(&exchange.say()).map_err(failed)?,
+                Heard::Offer => socket.send(&exchange.next_frame()).map_err(failed)?,
                 Heard::Lease(lease) => return Ok(Some(lease)),
                 Heard::Refusal => return Ok(None),
             }

@@ -55,7 +55,7 @@ impl Store {
     }
 
     /// All reserved addresses with their owners.
-    fn all(&self) -> Result<Vec<(IpAddr, String)>, Failure> {
+    fn reservations(&self) -> Result<Vec<(IpAddr, String)>, Failure> {
         let entries = fs::read_dir(&self.dir).map_err(during("list addresses"))?;
         let addresses = entries.flatten().filter_map(|entry| {
             let ip = entry.file_name().to_str()?.parse().ok()?;
@@ -65,8 +65,8 @@ impl Store {
     }
 
     /// The addresses reserved for a container's interface.
-    fn of(&self, call: &Call) -> Result<Vec<IpAddr>, Failure> {
-        let reservations = self.all()?;
+    fn reserved_for(&self, call: &Call) -> Result<Vec<IpAddr>, Failure> {
+        let reservations = self.reservations()?;
         for wanted in owner(&call.container, &call.interface) {
             let owned =
                 reservations.iter().filter(|(_, owner)| *owner == wanted).map(|(ip, _)| *ip);
@@ -150,11 +150,11 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let mut addresses = Addresses::read(call)?;
     let dns = match &*addresses.resolv_conf {
         "" => Dns::default(),
-        path => resolver(&fs::read_to_string(path).map_err(during(path))?),
+        path => parse_resolv_conf(&fs::read_to_string(path).map_err(during(path))?),
     };
 
     let store = Store::open(call, &addresses.data_dir)?;
-    if let Some(ip) = store.of(call)?.first() {
+    if let Some(ip) = store.reserved_for(call)?.first() {
         let id = &call.container;
         let reason =
             format!("{ip} has been allocated to {id}, duplicate allocation is not allowed");
@@ -191,7 +191,7 @@ fn allocate_all(
 }
 
 /// Parses a `resolv.conf`.
-fn resolver(text: &str) -> Dns {
+fn parse_resolv_conf(text: &str) -> Dns {
     let mut dns = Dns::default();
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     for line in lines {
@@ -215,11 +215,11 @@ fn store(call: &Call) -> Result<Store, Failure> {
 
 fn del(call: &Call) -> Result<(), Failure> {
     let store = store(call)?;
-    store.release(store.of(call)?)
+    store.release(store.reserved_for(call)?)
 }
 
 fn check(call: &Call) -> Result<(), Failure> {
-    match store(call)?.of(call)?.is_empty() {
+    match store(call)?.reserved_for(call)?.is_empty() {
         true => {
             let id = &call.container;
             Err(format!("host-local: Failed to find address added by container {id}").into())
@@ -234,6 +234,6 @@ fn gc(call: &Call) -> Result<(), Failure> {
     let is_valid = |text: &String| {
         valid.iter().any(|valid| owner(&valid.container, &valid.interface).contains(text))
     };
-    let gone = store.all()?.into_iter().filter(|(_, owner)| !is_valid(owner));
+    let gone = store.reservations()?.into_iter().filter(|(_, owner)| !is_valid(owner));
     store.release(gone.map(|(ip, _)| ip))
 }

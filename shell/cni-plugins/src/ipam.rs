@@ -38,7 +38,7 @@ impl<'a> Ipam<'a> {
     }
 
     /// The plugin, if it is built in. An interface plugin is refused, because it would call itself.
-    fn own(&self) -> Result<Option<&'static Plugin>, Failure> {
+    fn built_in(&self) -> Result<Option<&'static Plugin>, Failure> {
         let plugin = find(self.kind.as_ref());
         match plugin.is_some_and(|plugin| !["dhcp", "host-local", "static"].contains(&plugin.name))
         {
@@ -48,7 +48,7 @@ impl<'a> Ipam<'a> {
     }
 
     pub(crate) fn add(&self) -> Result<Success, Failure> {
-        let result = match self.own()? {
+        let result = match self.built_in()? {
             Some(plugin) => (plugin.add)(&self.call_for(Command::Add))?,
             None => self.run(Command::Add)?,
         };
@@ -60,7 +60,7 @@ impl<'a> Ipam<'a> {
 
     /// Runs a command other than ADD.
     pub(crate) fn act(&self, command: Command) -> Result<(), Failure> {
-        let Some(plugin) = self.own()? else { return self.run(command).map(drop) };
+        let Some(plugin) = self.built_in()? else { return self.run(command).map(drop) };
         let act = match command {
             Command::Del => plugin.del,
             Command::Check => plugin.check,

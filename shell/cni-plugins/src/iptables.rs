@@ -108,7 +108,7 @@ impl Iptables {
     pub(crate) fn ensure(&mut self, chains: &[Chain]) -> Result<(), Failure> {
         for (family, table, chains) in groups(chains) {
             self.transact((family, table), |present, batch| {
-                batch.make(&chains);
+                batch.create_chains(&chains);
                 for chain in &chains {
                     let missing = chain.rules.iter().filter(|rule| !has_rule(present, chain, rule));
                     missing.for_each(|rule| batch.add(chain, rule));
@@ -152,7 +152,7 @@ impl Iptables {
 
     /// Removes chains of the `nat` table, and the rules that jump to them. Missing chains are
     /// ignored.
-    pub(crate) fn forget(&mut self, names: &[String]) -> Result<(), Failure> {
+    pub(crate) fn remove_chains(&mut self, names: &[String]) -> Result<(), Failure> {
         for family in Family::ALL {
             self.transact((family, Table::Nat), |present, batch| {
                 for name in names {
@@ -360,7 +360,7 @@ impl Batch {
     }
 
     /// Creates the table, its base chains, and our missing chains.
-    fn make(&mut self, chains: &[Chain]) {
+    fn create_chains(&mut self, chains: &[Chain]) {
         let (_, purpose, hooks) = base(self.table);
         self.begin(NEW_TABLE, F_CREATE);
         self.out.end();

@@ -43,7 +43,7 @@ fn forget_flows(ports: &[u16]) -> Result<(), knarr_net::NetfilterError> {
 }
 
 fn del(call: &Call) -> Result<(), Failure> {
-    Iptables::open()?.forget(&port_map_chains(&call.network, &call.container))
+    Iptables::open()?.remove_chains(&port_map_chains(&call.network, &call.container))
 }
 
 fn check(call: &Call) -> Result<(), Failure> {
@@ -59,5 +59,5 @@ fn gc(call: &Call) -> Result<(), Failure> {
     let known = rules.commented(&format!("dnat name: {:?} id: \"", call.network), "\"")?;
     let gone = known.iter().filter(|id| valid.iter().all(|valid| valid.container != **id));
     let chains: Vec<_> = gone.flat_map(|id| port_map_chains(&call.network, id)).collect();
-    rules.forget(&chains)
+    rules.remove_chains(&chains)
 }

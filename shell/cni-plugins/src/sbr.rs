@@ -65,14 +65,14 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let mut free = (FIRST_TABLE..).filter(|table| !used_tables.contains(table));
     for ip in &ips {
         let table = free.next().ok_or("no routing table is free")?;
-        own_table(&mut netns, &dev, ip, &config, (table, &routes))?;
+        add_source_table(&mut netns, &dev, ip, &config, (table, &routes))?;
     }
-    tidy_main(&mut netns, &dev, &ips, &config, &routes)?;
+    clean_main_table(&mut netns, &dev, &ips, &config, &routes)?;
     Ok(result)
 }
 
 /// Adds the rule and the routing table for one source address.
-fn own_table(
+fn add_source_table(
     netns: &mut Netns,
     dev: &Link,
     ip: &Ip,
@@ -103,7 +103,7 @@ fn own_table(
 }
 
 /// Removes the link's routes from the main table.
-fn tidy_main(
+fn clean_main_table(
     netns: &mut Netns,
     dev: &Link,
     ips: &[&Ip],

@@ -93,7 +93,7 @@ fn add(call: &Call, kind: &str, put_data: PutData) -> Result<Success, Failure> {
     }
 
     let mut netns = Netns::open(&call.netns)?;
-    let dev = make(call, kind, &config, &mut netns, (&data, previous.as_ref()))?;
+    let dev = create_link(call, kind, &config, &mut netns, (&data, previous.as_ref()))?;
     let connected = match (&ipam, previous) {
         (Some(ipam), _) => ipam.add().and_then(|result| {
             let connected = connect(call, kind, &mut netns, &dev, result);
@@ -109,7 +109,7 @@ fn add(call: &Call, kind: &str, put_data: PutData) -> Result<Success, Failure> {
 }
 
 /// Creates the link in its parent's namespace, and moves it into the container.
-fn make(
+fn create_link(
     call: &Call,
     kind: &str,
     config: &UpperConfig,

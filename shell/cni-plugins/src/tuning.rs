@@ -5,7 +5,9 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use knarr_cni_plugins_core::{Call, Failure, Success, Tuning, Wanted, is_allowed, sysctl_path};
+use knarr_cni_plugins_core::{
+    Call, Failure, LinkSettings, Success, Tuning, is_allowed, sysctl_path,
+};
 
 use crate::netns::{Netns, during};
 use crate::route::{Link, link, read_mac};
@@ -50,7 +52,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         let path = sysctl_path(key, &call.interface)?;
         netns.run(|| fs::write(&path, value))?.map_err(during(path.clone()))?;
     }
-    if tuning.wanted == Wanted::default() {
+    if tuning.wanted == LinkSettings::default() {
         return Ok(result);
     }
 
@@ -73,8 +75,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
 }
 
 /// The link's current values of the settings that are to be changed.
-fn current_settings(dev: &Link, wanted: &Wanted) -> Wanted {
-    Wanted {
+fn current_settings(dev: &Link, wanted: &LinkSettings) -> LinkSettings {
+    LinkSettings {
         mac: wanted.mac.as_ref().map(|_| dev.mac_text()),
         promisc: wanted.promisc.map(|_| dev.flags & link::PROMISC != 0),
         mtu: wanted.mtu.map(|_| dev.mtu),
@@ -83,7 +85,7 @@ fn current_settings(dev: &Link, wanted: &Wanted) -> Wanted {
     }
 }
 
-fn change(netns: &mut Netns, dev: &Link, wanted: &Wanted) -> Result<(), Failure> {
+fn change(netns: &mut Netns, dev: &Link, wanted: &LinkSettings) -> Result<(), Failure> {
     let mac = wanted.mac.as_deref().map(read_mac).transpose()?;
     let mut on = 0;
     let mut off = 0;
@@ -108,7 +110,7 @@ fn del(call: &Call) -> Result<(), Failure> {
     let path = backup(call, &tuning);
     let Ok(text) = fs::read(&path) else { return Ok(()) };
     if let (Some(mut space), Ok(before)) =
-        (Netns::open_existing(&call.netns)?, serde_json::from_slice::<Wanted>(&text))
+        (Netns::open_existing(&call.netns)?, serde_json::from_slice::<LinkSettings>(&text))
         && let Some(dev) = space.find(&call.interface)?
     {
         change(&mut space, &dev, &before)?;
@@ -135,7 +137,7 @@ fn check(call: &Call) -> Result<(), Failure> {
     let dev = netns.link(&call.interface)?;
     let current = current_settings(&dev, &tuning.wanted);
     let mac = tuning.wanted.mac.as_ref().map(|mac| mac.to_lowercase());
-    if current == (Wanted { mac, ..tuning.wanted.clone() }) {
+    if current == (LinkSettings { mac, ..tuning.wanted.clone() }) {
         return Ok(());
     }
     let name = &dev.name;

@@ -25,13 +25,13 @@ use Whose::{Ours, Reference};
 /// A host with one container, each in a namespace that is gone afterwards.
 struct Host {
     dir: tempfile::TempDir,
-    own: Namespace,
+    netns: Namespace,
     container: Namespace,
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.own.remove().unwrap();
+        self.netns.remove().unwrap();
         self.container.remove().unwrap();
     }
 }
@@ -42,11 +42,11 @@ fn on_host<R: Send>(job: impl FnOnce(&Host) -> R + Send) -> R {
     let space = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
     let namespace = space("own");
     let container = space("netns");
-    let host = Host { dir, own: namespace, container };
+    let host = Host { dir, netns: namespace, container };
 
-    let file = File::open(host.own.path()).unwrap();
+    let file = File::open(host.netns.path()).unwrap();
     let done = knarr_net::inside(&file, || {
-        said("ip", "link set lo up");
+        output_of("ip", "link set lo up");
         use_addresses_at_once();
         let container = File::open(host.container.path()).unwrap();
         knarr_net::inside(&container, use_addresses_at_once).unwrap();
@@ -62,7 +62,7 @@ fn use_addresses_at_once() {
     }
 }
 
-fn said(program: &str, args: &str) -> String {
+fn output_of(program: &str, args: &str) -> String {
     let done = Command::new(program).args(args.split_whitespace()).output().unwrap();
     assert!(done.status.success(), "{program} {args}: {}", String::from_utf8_lossy(&done.stderr));
     String::from_utf8(done.stdout).unwrap()
@@ -138,29 +138,29 @@ impl Host {
     /// The state of the kernel and the disk, without random parts.
     fn state(&self) -> String {
         let inside = format!("--net={}", self.container.path().display());
-        let inside = |args: &str| said("nsenter", &format!("{inside} {args}"));
+        let inside = |args: &str| output_of("nsenter", &format!("{inside} {args}"));
         let ip = ["ip -o addr", "ip route show table all", "ip -6 route show table all", "ip rule"];
         let tc = ["tc qdisc", "ip -d -o link"];
 
         let mut state = String::new();
         for args in ip.iter().chain(&tc) {
             let (program, rest) = args.split_once(' ').unwrap();
-            state += &format!("host: {args}\n{}", said(program, rest));
+            state += &format!("host: {args}\n{}", output_of(program, rest));
             state += &format!("container: {args}\n{}", inside(args));
         }
 
         for link in fs::read_dir("/proc/sys/net/ipv4/conf").unwrap().flatten() {
             let name = link.file_name().into_string().unwrap();
             if name.starts_with("veth") {
-                let filters = said("tc", &format!("filter show dev {name} parent ffff:"));
+                let filters = output_of("tc", &format!("filter show dev {name} parent ffff:"));
                 // The reference plugin adds a second redirect action, which is never reached.
                 state += filters.split("action order 2").next().unwrap().trim_end();
                 state += "\n";
             }
         }
 
-        state += &(said("iptables-save", "") + &said("ip6tables-save", ""));
-        state += &(said("nft", "list ruleset bridge") + &said("bridge", "vlan show"));
+        state += &(output_of("iptables-save", "") + &output_of("ip6tables-save", ""));
+        state += &(output_of("nft", "list ruleset bridge") + &output_of("bridge", "vlan show"));
         for entry in fs::read_dir(self.path("addresses/test")).into_iter().flatten().flatten() {
             let name = entry.file_name();
             let text = fs::read_to_string(entry.path()).unwrap();
@@ -238,7 +238,7 @@ fn run(network: &Value, adds: Whose, undoes: Whose) -> [String; 3] {
     on_host(|host| {
         let plugins = plugins(host, network);
         let prepared = network["host"].as_array().into_iter().flatten();
-        prepared.for_each(|args| drop(said("ip", args.as_str().unwrap())));
+        prepared.for_each(|args| drop(output_of("ip", args.as_str().unwrap())));
 
         let results = host.add(adds, &plugins);
         let answers = serde_json::to_string_pretty(&results).unwrap().replace([',', '"'], " ");
@@ -280,7 +280,7 @@ fn bridge_port_is_only_in_its_configured_vlans() {
             let network = json!({"cniVersion": "1.0.0", "plugins": [plugin]});
             let port = host.add(Ours, &plugins(host, &network))[0]["interfaces"][1].clone();
             let name = port["name"].as_str().unwrap().to_owned();
-            let listing = said("bridge", &format!("vlan show dev {name}")).replace(&name, "");
+            let listing = output_of("bridge", &format!("vlan show dev {name}")).replace(&name, "");
             let lines = listing.lines().skip(1).map(str::trim).filter(|line| !line.is_empty());
             lines.map(str::to_owned).collect::<Vec<_>>()
         })
@@ -313,7 +313,7 @@ fn routes_move_into_the_vrf_with_their_link() {
         let network = json!({"cniVersion": "1.0.0", "plugins": [link, domain]});
         host.add(Ours, &plugins(host, &network));
         let inside = format!("--net={} ip route show table 1005", host.container.path().display());
-        let routes = said("nsenter", &inside);
+        let routes = output_of("nsenter", &inside);
         assert!(routes.contains("default via 10.98.0.1"), "{routes}");
     });
 }
@@ -378,7 +378,7 @@ fn gc_removes_addresses_and_rules_of_stale_attachments() {
         let known = || {
             let files = fs::read_dir(host.path("addresses/test")).unwrap().flatten();
             let addresses = files.filter(|file| file.file_name().as_encoded_bytes()[0] != b'l');
-            (addresses.count(), said("iptables-save", "-t nat").matches(":CNI-").count())
+            (addresses.count(), output_of("iptables-save", "-t nat").matches(":CNI-").count())
         };
 
         let before = known();
@@ -406,11 +406,11 @@ fn check_detects_missing_addresses_and_rules() {
         };
 
         let inside = format!("--net={}", host.container.path().display());
-        said("nsenter", &format!("{inside} ip addr del 10.88.0.2/24 dev eth0"));
+        output_of("nsenter", &format!("{inside} ip addr del 10.88.0.2/24 dev eth0"));
         assert!(check(0).unwrap_err().contains("Failed to match addr 10.88.0.2/24"));
-        said("iptables", "-t nat -D PREROUTING 1");
+        output_of("iptables", "-t nat -D PREROUTING 1");
         assert!(check(1).unwrap_err().contains("PREROUTING lacks the rule"));
-        said("iptables", "-D CNI-FORWARD 2");
+        output_of("iptables", "-D CNI-FORWARD 2");
         assert!(check(2).unwrap_err().contains("CNI-FORWARD lacks the rule"));
     });
 }
@@ -433,7 +433,7 @@ fn concurrent_plugins_neither_lose_nor_duplicate_rules() {
             }
         });
 
-        let rules = said("iptables-save", "-t nat");
+        let rules = output_of("iptables-save", "-t nat");
         let count = |text: &str| rules.matches(text).count();
         assert_eq!(count("-A PREROUTING"), 1, "{rules}");
         assert_eq!(count("-A CNI-HOSTPORT-MASQ"), 1, "{rules}");

@@ -28,7 +28,7 @@ impl Drop for Process {
 /// A host with a DHCP server on a bridge, and a container.
 struct Host {
     dir: tempfile::TempDir,
-    own: Namespace,
+    netns: Namespace,
     container: Namespace,
     server: Process,
     log: std::io::Lines<BufReader<std::process::ChildStderr>>,
@@ -38,7 +38,7 @@ struct Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.own.remove().unwrap();
+        self.netns.remove().unwrap();
         self.container.remove().unwrap();
     }
 }
@@ -62,7 +62,7 @@ fn on_host<R: Send>(job: impl FnOnce(&mut Host) -> R + Send) -> R {
         ip("link set test0 up");
         let mut server = serve(dir.path());
         let log = BufReader::new(server.0.stderr.take().unwrap()).lines();
-        job(&mut Host { dir, own: namespace, container, server, log, request: "58" })
+        job(&mut Host { dir, netns: namespace, container, server, log, request: "58" })
     });
     done.expect("the job ends well")
 }
@@ -88,7 +88,7 @@ impl Host {
     }
 
     /// Waits for a server log line with all these words.
-    fn hear(&mut self, words: &[&str]) -> String {
+    fn await_log_line(&mut self, words: &[&str]) -> String {
         let says = |line: &String| words.iter().all(|word| line.contains(word));
         let found = self.log.by_ref().map_while(Result::ok).find(says);
         found.unwrap_or_else(|| panic!("the server ended: {:?}", self.server.0.try_wait()))
@@ -176,18 +176,18 @@ fn dhcp_lease_is_acquired_renewed_after_a_restart_and_released() {
 
         let daemon = host.own_daemon();
         let answer = host.call("ADD", &Value::Null).unwrap();
-        let ack = host.hear(&["DHCPACK", " web"]);
+        let ack = host.await_log_line(&["DHCPACK", " web"]);
         let address = answer["ips"][0]["address"].as_str().unwrap().trim_end_matches("/24");
         assert!(ack.contains(address), "{ack}: {answer}");
-        host.hear(&["DHCPACK", address]);
+        host.await_log_line(&["DHCPACK", address]);
 
         drop(daemon);
         let _daemon = host.own_daemon();
-        host.hear(&["DHCPACK", address]);
+        host.await_log_line(&["DHCPACK", address]);
         assert_eq!(host.call("CHECK", &answer), Ok(Value::Null));
 
         assert_eq!(host.call("DEL", &answer), Ok(Value::Null));
-        host.hear(&["DHCPRELEASE", address]);
+        host.await_log_line(&["DHCPRELEASE", address]);
         assert_eq!(std::fs::read_dir(host.dir.path().join("dhcp.leases")).unwrap().count(), 0);
     });
 }

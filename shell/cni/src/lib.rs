@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+pub use knarr_cni_core::{AttachRequest, BUILT_IN, BuiltInLink, List, port_mappings, status};
 use knarr_cni_core::{Attachment, Plugin, Verb, addresses, result};
-pub use knarr_cni_core::{BUILT_IN, BuiltInLink, List, Wanted, port_mappings, status};
 use knarr_json_core::Value;
 use knarr_os::sync::lock;
 
@@ -191,7 +191,11 @@ impl Cni {
     ///
     /// # Errors
     /// The first plugin that failed.
-    pub async fn connect(&self, list: List, wanted: Wanted) -> Result<Vec<IpAddr>, CniError> {
+    pub async fn connect(
+        &self,
+        list: List,
+        wanted: AttachRequest,
+    ) -> Result<Vec<IpAddr>, CniError> {
         let begun = self.begin(list, wanted)?;
         self.complete(begun).await
     }
@@ -202,7 +206,7 @@ impl Cni {
     /// # Errors
     /// A plugin is missing, in which case there is nothing to undo; [`CniError::Stuck`];
     /// [`CniError::Record`].
-    pub fn begin(&self, list: List, wanted: Wanted) -> Result<Attachment, CniError> {
+    pub fn begin(&self, list: List, wanted: AttachRequest) -> Result<Attachment, CniError> {
         let bin_dirs: Vec<String> = self.bin_dirs().collect();
         for plugin in &list.plugins {
             let missing = |cause| CniError::Plugin(plugin.description(), Verb::Add, cause);
@@ -265,12 +269,12 @@ impl Cni {
     pub async fn disconnect(&self, sandbox: &str) -> Result<(), CniError> {
         let attachments: Vec<Attachment> = self.records().of(sandbox).cloned().collect();
         for attachment in attachments.into_iter().rev() {
-            self.undo(attachment).await?;
+            self.delete_attachment(attachment).await?;
         }
         Ok(())
     }
 
-    async fn undo(&self, mut attachment: Attachment) -> Result<(), CniError> {
+    async fn delete_attachment(&self, mut attachment: Attachment) -> Result<(), CniError> {
         if is_lost(&attachment) {
             attachment.wanted.netns.clear();
         }
@@ -337,7 +341,7 @@ impl Cni {
         }
 
         let statuses = records.of(sandbox).filter_map(|attachment| {
-            let Wanted { network, interface, .. } = &attachment.wanted;
+            let AttachRequest { network, interface, .. } = &attachment.wanted;
             let name = if network.is_empty() { &attachment.list.name } else { network };
             Some(status(name, interface, attachment.result.as_ref()?))
         });

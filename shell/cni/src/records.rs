@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use knarr_cni_core::{Attachment, Wanted};
+use knarr_cni_core::{AttachRequest, Attachment};
 use knarr_os::files::{Durability, replace_file};
 
 use crate::CniError;
@@ -21,7 +21,7 @@ pub(crate) struct Records {
 }
 
 /// An attachment's key: its sandbox, and for a secondary network also its interface.
-fn key(wanted: &Wanted) -> String {
+fn key(wanted: &AttachRequest) -> String {
     match &*wanted.network {
         "" => wanted.sandbox.clone(),
         _ => format!("{}-{}", wanted.sandbox, wanted.interface),
@@ -73,7 +73,7 @@ impl Records {
         Ok(())
     }
 
-    pub(crate) fn remove(&mut self, done: &Wanted) -> Result<(), CniError> {
+    pub(crate) fn remove(&mut self, done: &AttachRequest) -> Result<(), CniError> {
         let key = key(done);
         let path = self.path(&key);
         match fs::remove_file(&path) {

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use knarr_cni::{Cni, Config, List, Wanted};
+use knarr_cni::{AttachRequest, Cni, Config, List};
 use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::NetworkAttachment;
 
@@ -82,15 +82,15 @@ impl Place {
 const OK: &str = r#"echo '{"cniVersion": "1.0.0", "mark": "'${0##*/}'",
  "ips": [{"address": "10.9.0.2/24"}, {"address": "fd09::2/64"}]}'"#;
 
-fn wanted() -> Wanted {
-    Wanted {
+fn wanted() -> AttachRequest {
+    AttachRequest {
         sandbox: "box".into(),
         netns: "/proc/self/ns/net".into(),
         interface: "eth0".into(),
         namespace: "ns".into(),
         name: "pod".into(),
         uid: "u-1".into(),
-        ..Wanted::default()
+        ..AttachRequest::default()
     }
 }
 
@@ -173,7 +173,7 @@ async fn secondary_networks_are_recorded_before_add_and_reported() {
         config: r#"{"cniVersion": "1.0.0", "name": "net", "type": "second"}"#.into(),
         ..Default::default()
     };
-    let list = List::further(&network).unwrap();
+    let list = List::secondary(&network).unwrap();
     let begun = cni.begin(list.clone(), wanted().further(&network)).unwrap();
     connect(&cni).await.unwrap();
     assert_eq!(place.cni(60).unfinished(), ["box"], "an agent that dies now forgets a network");
@@ -214,8 +214,8 @@ fn failing_deletions_per_network_are_bounded() {
         };
         let sandbox = format!("box{at}");
         let netns = netns.display().to_string();
-        let wanted = Wanted { sandbox, netns, ..wanted() }.further(&network);
-        let begun = cni.begin(List::further(&network).unwrap(), wanted);
+        let wanted = AttachRequest { sandbox, netns, ..wanted() }.further(&network);
+        let begun = cni.begin(List::secondary(&network).unwrap(), wanted);
         begun.map(drop).map_err(|error| error.to_string())
     };
 

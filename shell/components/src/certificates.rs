@@ -71,7 +71,7 @@ pub struct Certificates {
 #[derive(Clone)]
 pub struct Urls {
     /// The API server address for the controller manager and the scheduler.
-    pub own: String,
+    pub server: String,
     /// The API server address for users: the virtual IP, if there is one.
     pub endpoint: String,
 }
@@ -150,7 +150,7 @@ impl Certificates {
             [("controller-manager", controller_manager::USER), ("scheduler", scheduler::USER)];
         for (file, user) in parts {
             let path = self.data_dir.join(format!("{file}.kubeconfig"));
-            write(&path, &self.urls.own, user, self.client(user)?)?;
+            write(&path, &self.urls.server, user, self.client(user)?)?;
         }
         let path = knarr_os::paths::kubeconfig(&self.data_dir);
         Ok(write(&path, &self.urls.endpoint, &self.name, self.admin()?)?)

@@ -147,7 +147,7 @@ impl ControlPlane {
         let url = url_of(advertise);
         let endpoint = url_of(config.virtual_ip.unwrap_or(advertise));
         let admin_url = config.host_address.map_or_else(|| endpoint.clone(), url_of);
-        let urls = Urls { own: url.clone(), endpoint: admin_url.clone() };
+        let urls = Urls { server: url.clone(), endpoint: admin_url.clone() };
 
         let certificates =
             authority.clone().map(|ca| Certificates::new(ca, config, urls, local_nodes, &ranges));
@@ -164,7 +164,7 @@ impl ControlPlane {
             reserved: server_ports(config, local_nodes, port, &joined.known_urls().concat()),
             discovery: (endpoint.clone(), authority.bundle()),
         });
-        create_objects(&server, settings, sources.own.clone(), restored.clone()).await?;
+        create_objects(&server, settings, sources.certificates.clone(), restored.clone()).await?;
         storage::record_etcd(&config.backend, data)?;
         let pool = config.load_balancer_ranges.clone();
         tokio::spawn(bootstrap::ensure_pool(Arc::downgrade(&server), pool).await?);
@@ -411,7 +411,7 @@ async fn issue_admin_access(
     sources: &CredentialSources,
     opened: &OpenStore,
 ) -> Result<(), Fatal> {
-    let Some((authority, certificates)) = authority.zip(sources.own.as_ref()) else {
+    let Some((authority, certificates)) = authority.zip(sources.certificates.as_ref()) else {
         return Ok(());
     };
 
@@ -443,7 +443,7 @@ fn start_reconcilers(
     }
     tasks.spawn(server.clone().check_api_services(shutdown.clone()));
     tasks.spawn(server.clone().register_api_services(shutdown.clone()));
-    tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
+    tasks.spawn(server.clone().maintain_flow_control(shutdown.clone()));
 }
 
 /// Refuses a data directory that this server must not start on. Changes nothing.

@@ -12,7 +12,7 @@ use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
 use knarr_controllers_core::selection::Origin;
 use knarr_pki::Signer;
 use knarr_process::process::ShutdownSignal;
-use knarr_reconcile_core::{Config, KindRow};
+use knarr_reconcile_core::{Config, KindInfo};
 
 use crate::connection::user;
 
@@ -59,7 +59,7 @@ pub async fn discover(client: &Client, mut config: Config) -> Result<Config, Cli
 }
 
 /// Every built-in kind that can be watched and deleted, each at one version.
-fn kinds(features: Features) -> Vec<KindRow> {
+fn kinds(features: Features) -> Vec<KindInfo> {
     let catalog = Catalog::enabled(features);
     let mut seen = BTreeSet::new();
     let mut rows = Vec::new();
@@ -69,7 +69,7 @@ fn kinds(features: Features) -> Vec<KindRow> {
         // Events are stored once and served under two groups.
         let is_duplicate = kind.group == "events.k8s.io";
         if is_usable && !is_duplicate && seen.insert(kind.group_resource().to_string()) {
-            rows.push(KindRow {
+            rows.push(KindInfo {
                 kind: kind.kind.clone(),
                 resource: Resource {
                     api_version: kind.api_version().leak(),
@@ -91,7 +91,7 @@ pub(crate) fn in_process(
 ) -> ControllerManager {
     let api_server = server.clone();
     ControllerManager {
-        controllers: knarr_controllers_core::all(&config),
+        controllers: knarr_controllers_core::enabled_controllers(&config),
         watcher: server.clone().client(user(USER)).named(LEASE),
         config,
         signer: Some(signer),
@@ -104,7 +104,7 @@ pub(crate) fn in_process(
 /// its own privileges.
 pub(crate) fn of_api_server(client: Client, config: Config) -> ControllerManager {
     let config = self::config("", &[], config);
-    let mut controllers = knarr_controllers_core::all(&config);
+    let mut controllers = knarr_controllers_core::enabled_controllers(&config);
     controllers.retain(|controller| Origin::of(controller.name) == Origin::ApiServer);
 
     ControllerManager {

@@ -24,16 +24,16 @@ pub struct CredentialSources {
     /// The contents of the files at the last attempt to load them.
     contents: Vec<Option<Vec<u8>>>,
     /// `None` in an existing cluster.
-    pub own: Option<Certificates>,
+    pub certificates: Option<Certificates>,
 }
 
 impl CredentialSources {
     pub fn new(files: PkiFiles, certificates: Option<Certificates>) -> Self {
-        Self { contents: contents(&files), files, own: certificates }
+        Self { contents: contents(&files), files, certificates }
     }
 
     pub fn load(&self) -> Result<(Credentials, Arc<ServerConfig>), Fatal> {
-        self.files.load(self.own.as_ref().map(Certificates::for_api_server).transpose()?)
+        self.files.load(self.certificates.as_ref().map(Certificates::for_api_server).transpose()?)
     }
 
     /// Checks the expiry of the cluster's own certificates at the interval `every`. Never returns.
@@ -50,7 +50,7 @@ impl CredentialSources {
         };
 
         let renew = async {
-            let Some(certificates) = &self.own else { return };
+            let Some(certificates) = &self.certificates else { return };
             // A failed attempt may have renewed the files without loading them.
             let mut has_failed = false;
             loop {

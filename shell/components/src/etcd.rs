@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use knarr_config::etcd::EtcdEndpoint;
-use knarr_etcd::{EtcdConfig, EtcdServer, Listener, TlsFiles, TlsKeeper, serve};
+use knarr_etcd::{EtcdConfig, EtcdServer, Listener, ReloadingTls, TlsFiles, serve};
 use knarr_membership::certificates;
 use knarr_membership::url::ListenUrl;
 use knarr_process::fatal::Fatal;
@@ -52,7 +52,7 @@ pub(crate) async fn serve_endpoint(
         ..EtcdConfig::default()
     };
     let server = EtcdServer::new(store.clone(), config)?;
-    listen_and_serve(server, urls, Some(Arc::new(TlsKeeper::open(files)?)), shutdown).await
+    listen_and_serve(server, urls, Some(Arc::new(ReloadingTls::open(files)?)), shutdown).await
 }
 
 pub fn list(urls: &[ListenUrl]) -> String {
@@ -63,7 +63,7 @@ pub fn list(urls: &[ListenUrl]) -> String {
 pub async fn listen_and_serve(
     server: Arc<EtcdServer>,
     urls: &[ListenUrl],
-    tls: Option<Arc<TlsKeeper>>,
+    tls: Option<Arc<ReloadingTls>>,
     shutdown: ShutdownSignal,
 ) -> Result<JoinSet<()>, Fatal> {
     let mut served = JoinSet::new();
@@ -76,7 +76,7 @@ pub async fn listen_and_serve(
 
 pub async fn listen(
     urls: &[ListenUrl],
-    tls: Option<&Arc<TlsKeeper>>,
+    tls: Option<&Arc<ReloadingTls>>,
 ) -> Result<Vec<Listener>, Fatal> {
     let mut listeners = Vec::new();
     for url in urls {
@@ -85,7 +85,10 @@ pub async fn listen(
     Ok(listeners)
 }
 
-async fn listen_on(url: &ListenUrl, tls: Option<&Arc<TlsKeeper>>) -> Result<Vec<Listener>, Fatal> {
+async fn listen_on(
+    url: &ListenUrl,
+    tls: Option<&Arc<ReloadingTls>>,
+) -> Result<Vec<Listener>, Fatal> {
     let failed = |error| Fatal(format!("failed to listen on {url}: {error}"));
     match url {
         ListenUrl::Unix(path) => Ok(vec![listen_unix(path).map_err(failed)?]),

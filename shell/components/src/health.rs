@@ -120,7 +120,7 @@ async fn serve(listener: Option<Listener>, server: Arc<Server>) {
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(connection(stream, server.clone()))),
+                Ok((stream, _)) => drop(connections.spawn(handle_connection(stream, server.clone()))),
                 Err(error) => {
                     debug!(%error, "failed to accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -131,7 +131,7 @@ async fn serve(listener: Option<Listener>, server: Arc<Server>) {
     }
 }
 
-async fn connection(stream: TcpStream, server: Arc<Server>) -> Option<()> {
+async fn handle_connection(stream: TcpStream, server: Arc<Server>) -> Option<()> {
     let mut first_byte = [0];
     timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await.ok()?.ok()?;
 

@@ -200,7 +200,7 @@ async fn open_log(
     };
 
     let mut group = membership.resolve(data, address, missing_keys).await?;
-    group.keep_site(data, owner);
+    group.persist_site(data, owner);
     let name = group.own_name()?;
     group.check(&name)?;
 

@@ -30,7 +30,7 @@ pub async fn run(
     let missing_keys = is_new.then_some(KeyScope::Peers);
 
     let mut group = membership.resolve(data, address, missing_keys).await?;
-    group.keep_site(data, owner);
+    group.persist_site(data, owner);
     let name = group.own_name()?;
     Ok(group.run_witness(&name, data, Some(&peer_pki), superseded, report_ready, shutdown).await?)
 }

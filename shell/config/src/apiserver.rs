@@ -150,6 +150,6 @@ impl ApiServerLoader {
 
     /// Reloads the authentication and authorization files when they change.
     pub fn follow(&self, server: Weak<Server>) -> impl Future<Output = ()> + use<> {
-        self.access.clone().follow(self.pki.token_policy().issuers, server)
+        self.access.clone().reload_on_change(self.pki.token_policy().issuers, server)
     }
 }

@@ -202,7 +202,7 @@ impl AuthFlags {
     }
 
     /// Reloads the two configuration files when they change. An invalid file changes nothing.
-    pub async fn follow(self, issuers: Vec<String>, server: Weak<Server>) {
+    pub async fn reload_on_change(self, issuers: Vec<String>, server: Weak<Server>) {
         let hash = |file: &Option<PathBuf>| Some(config_hash(&read_file(file.as_ref()?).ok()?));
         let mut last_error = String::new();
 

@@ -62,7 +62,7 @@ pub struct S3Flags {
 impl S3Flags {
     /// Returns `None` unless `file` is an `s3://` URL.
     pub fn object(&self, file: &Path) -> Result<Option<Object>, Fatal> {
-        Ok(Object::named(&file.to_string_lossy(), self.endpoint_url.as_deref())?)
+        Ok(Object::from_url(&file.to_string_lossy(), self.endpoint_url.as_deref())?)
     }
 }
 

@@ -91,9 +91,11 @@ fn proxy_variables() -> Vec<String> {
 /// Validates an entry of `--controllers`.
 fn controller(entry: &str) -> Result<String, String> {
     let name = entry.strip_prefix('-').unwrap_or(entry);
-    let controllers =
-        knarr_controllers_core::all(&Config { features: Features::ALL, ..Config::default() });
-    let is_known = controllers.iter().any(|it| selection::names(name, it.name));
+    let controllers = knarr_controllers_core::enabled_controllers(&Config {
+        features: Features::ALL,
+        ..Config::default()
+    });
+    let is_known = controllers.iter().any(|it| selection::is_name_of(name, it.name));
 
     let is_negated = name != entry;
     if entry == "*" || is_known || is_negated && selection::is_absent(name) {

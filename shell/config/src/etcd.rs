@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
-use knarr_etcd::{Keepalive, TlsFiles, TlsKeeper, TokenKind};
+use knarr_etcd::{Keepalive, ReloadingTls, TlsFiles, TokenKind};
 use knarr_membership::certificates;
 use knarr_membership::url::ListenUrl;
 use knarr_process::fatal::Fatal;
@@ -44,7 +44,7 @@ impl EtcdEndpointFlags {
 }
 
 impl EtcdTlsFlags {
-    pub fn keeper(&self, data: &Path) -> Result<Option<Arc<TlsKeeper>>, Fatal> {
+    pub fn keeper(&self, data: &Path) -> Result<Option<Arc<ReloadingTls>>, Fatal> {
         let files = match (&self.cert_file, &self.key_file) {
             (Some(certificate), Some(key)) => TlsFiles {
                 certificate: certificate.clone(),
@@ -54,7 +54,7 @@ impl EtcdTlsFlags {
             _ if self.auto_tls => certificates::issue(&data.join("fixtures/client"), "cert", [])?,
             _ => return Ok(None),
         };
-        Ok(Some(Arc::new(TlsKeeper::open(files)?)))
+        Ok(Some(Arc::new(ReloadingTls::open(files)?)))
     }
 }
 
@@ -65,7 +65,9 @@ impl EtcdLimits {
             Some("simple") => {
                 Ok(TokenKind::Simple { ttl: Duration::from_secs(self.auth_token_ttl) })
             }
-            Some("jwt") => jwt(words).map_err(|why| Fatal(format!("--auth-token: {why}"))),
+            Some("jwt") => {
+                parse_jwt_options(words).map_err(|why| Fatal(format!("--auth-token: {why}")))
+            }
             _ => Err(Fatal(format!(
                 "--auth-token: {:?} must start with simple or jwt",
                 self.auth_token
@@ -74,7 +76,7 @@ impl EtcdLimits {
     }
 }
 
-fn jwt<'a>(options: impl Iterator<Item = &'a str>) -> Result<TokenKind, String> {
+fn parse_jwt_options<'a>(options: impl Iterator<Item = &'a str>) -> Result<TokenKind, String> {
     let mut algorithm = None;
     let mut public = None;
     let mut private = None;

@@ -98,15 +98,15 @@ pub struct Translated<'a> {
 
 /// Translates k3s's keys. Messages do not repeat values that are refused: they may be secret.
 pub fn translate<'a>(root: &'a Command, keys: &Settings) -> Translated<'a> {
-    let mut translator = Translator { root, origin: String::new(), done: Translated::default() };
+    let mut translator = Translator { root, origin: String::new(), output: Translated::default() };
     for (key, setting) in keys {
         translator.origin.clone_from(&setting.origin);
-        setting.values.iter().for_each(|value| translator.key(key, value));
+        setting.values.iter().for_each(|value| translator.translate_key(key, value));
     }
-    translator.snapshots(keys);
-    translator.done.errors.dedup();
-    translator.done.unused.dedup();
-    translator.done
+    translator.translate_snapshots(keys);
+    translator.output.errors.dedup();
+    translator.output.unused.dedup();
+    translator.output
 }
 
 /// A value's text; `true` or `false` for any spelling of a switch.
@@ -119,7 +119,7 @@ struct Translator<'a> {
     root: &'a Command,
     /// The origin of the current key.
     origin: String,
-    done: Translated<'a>,
+    output: Translated<'a>,
 }
 
 impl<'a> Translator<'a> {
@@ -130,19 +130,19 @@ impl<'a> Translator<'a> {
     }
 
     fn refuse(&mut self, why: &str) {
-        self.done.errors.push(format!("{}: {why}", self.origin));
+        self.output.errors.push(format!("{}: {why}", self.origin));
     }
 
     fn set(&mut self, name: &str, value: impl Into<Scalar>) {
         let flag = self.flag("up", name).expect("it is a flag of `up`");
         let value = value.into();
         match check_value(flag, &value) {
-            Ok(()) => self.done.flags.push((flag, value, self.origin.clone())),
+            Ok(()) => self.output.flags.push((flag, value, self.origin.clone())),
             Err(why) => self.refuse(&format!("invalid setting for `{name}`: {why}")),
         }
     }
 
-    fn key(&mut self, key: &str, value: &Scalar) {
+    fn translate_key(&mut self, key: &str, value: &Scalar) {
         let text = normalized(value);
         let entry = rows()
             .find(|(name, for_value, _)| *name == key && for_value.is_none_or(|it| it == text));
@@ -158,7 +158,9 @@ impl<'a> Translator<'a> {
             },
             ("flags", component) => self.component_flag(key, component, &value.text),
             ("unused", reason) => {
-                self.done.unused.push(format!("{}: `{key}` has no effect: {reason}", self.origin));
+                self.output
+                    .unused
+                    .push(format!("{}: `{key}` has no effect: {reason}", self.origin));
             }
             ("refused", remedy) => self.refuse(&format!("`{key}` is not supported: {remedy}")),
             _ => {}
@@ -194,14 +196,14 @@ impl<'a> Translator<'a> {
 
         match verdict {
             Ok(note) => {
-                self.done.unused.extend(note.map(|it| format!("{}: `{key}`: {it}", self.origin)));
+                self.output.unused.extend(note.map(|it| format!("{}: `{key}`: {it}", self.origin)));
             }
             Err(reason) => self.refuse(&format!("`{key}`: {reason}")),
         }
     }
 
     /// k3s takes snapshots by default with embedded etcd, which any of their keys implies.
-    fn snapshots(&mut self, keys: &Settings) {
+    fn translate_snapshots(&mut self, keys: &Settings) {
         let last = |key: &str| keys.get(key)?.values.last();
         let text = |key: &str| last(key).map(|value| value.text.clone());
         let is_on = |key: &str| last(key).is_some_and(|value| normalized(value) == "true");
@@ -263,7 +265,7 @@ mod tests {
         assert_eq!(hides(&root), None);
 
         let translator =
-            Translator { root: &root, origin: String::new(), done: Default::default() };
+            Translator { root: &root, origin: String::new(), output: Default::default() };
         for (key, _, rule) in rows() {
             match rule.split([' ', '=']).collect::<Vec<_>>()[..] {
                 ["sets", flag, ..] => assert!(translator.flag("up", flag).is_some(), "{key}"),

@@ -152,7 +152,7 @@ pub struct Converted {
 
 impl Converted {
     fn add(&mut self, &(name, flag, form): &Field, key: &Node, value: &Node) {
-        match value.to_json().ok().and_then(|it| typed(form, &it)) {
+        match value.to_json().ok().and_then(|it| to_flag_value(form, &it)) {
             Some(typed) => self.flags.push((flag, key.position(), words(&typed))),
             None => self.refuse(|| {
                 Error::new(value.position(), format!("{name}: expected {}", form.expected()))
@@ -206,12 +206,12 @@ fn words(typed: &Value) -> Vec<String> {
 }
 
 /// Converts a field's value to flag syntax; null if the default applies.
-fn typed(form: Form, value: &Value) -> Option<Value> {
+fn to_flag_value(form: Form, value: &Value) -> Option<Value> {
     match form {
         _ if value.is_null() => Some(Value::Null),
         Form::Number => value.is_i64().then(|| value.clone()),
         Form::Count if *value == 0 => Some(Value::Null),
-        Form::Count => typed(Form::Number, value),
+        Form::Count => to_flag_value(Form::Number, value),
         Form::Text if *value == "" => Some(Value::Null),
         Form::TextOr(empty) if *value == "" => Some(empty.into()),
         Form::Text | Form::TextOr(_) => value.is_string().then(|| value.clone()),
@@ -246,7 +246,7 @@ fn format_items(list: &Value, format_item: fn(&Value) -> Option<String>) -> Opti
 }
 
 fn format_reserved_memory(reservation: &Value) -> Option<String> {
-    let limits = typed(Form::Pairs('='), &reservation["limits"])?;
+    let limits = to_flag_value(Form::Pairs('='), &reservation["limits"])?;
     Some(format!("{}:{}", reservation["numaNode"].as_u64()?, limits.as_str()?))
 }
 
@@ -289,7 +289,7 @@ impl FromArgMatches for KubeletConfiguration {
         for (path, flag, form) in FIELDS.iter() {
             let Ok(Some(values)) = matches.try_get_raw(&flag.replace('-', "_")) else { continue };
             let values: Vec<_> = values.map(|value| value.to_string_lossy().into_owned()).collect();
-            if let Some(value) = untyped(*form, &values) {
+            if let Some(value) = to_field_value(*form, &values) {
                 *path.split('.').fold(&mut fields, |parent, name| &mut parent[name]) = value;
             }
         }
@@ -307,8 +307,8 @@ impl FromArgMatches for KubeletConfiguration {
     }
 }
 
-/// The inverse of [`typed`].
-fn untyped(form: Form, values: &[String]) -> Option<Value> {
+/// The inverse of [`to_flag_value`].
+fn to_field_value(form: Form, values: &[String]) -> Option<Value> {
     let first = values.first()?;
     Some(match form {
         Form::Number | Form::Count => first.parse::<i64>().ok()?.into(),
@@ -335,7 +335,7 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
 
 fn parse_reserved_memory(text: &str) -> Option<Value> {
     let (node, limits) = text.split_once(':')?;
-    let limits = untyped(Form::Pairs('='), &[limits.to_owned()])?;
+    let limits = to_field_value(Form::Pairs('='), &[limits.to_owned()])?;
     Some(json!({"numaNode": node.parse::<u64>().ok()?, "limits": limits}))
 }
 

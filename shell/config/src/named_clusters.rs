@@ -40,9 +40,9 @@ pub struct Cluster {
 /// The user who runs a command, and the clusters that it could mean.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    pub own: Home,
+    pub home: Home,
     /// Root's clusters for an ordinary user, and for root those of the user who ran `sudo`.
-    pub other: Option<Home>,
+    pub other_home: Option<Home>,
     /// The default configuration file for an ordinary user's clusters.
     pub user_config: PathBuf,
     /// Whether the user may write a directory.
@@ -65,8 +65,8 @@ impl Caller {
         };
         let user_config = xdg_dir("XDG_CONFIG_HOME", ".config").join("knarr/config.yaml");
         Self {
-            own: home,
-            other: other_home,
+            home,
+            other_home,
             user_config,
             can_write,
             current_context: kubeconfig::current_context,
@@ -74,7 +74,7 @@ impl Caller {
     }
 
     pub fn is_root(&self) -> bool {
-        self.own.owner == Owner::Root
+        self.home.owner == Owner::Root
     }
 }
 

@@ -100,7 +100,7 @@ pub fn is_secret(name: &str, values: &[String]) -> bool {
 }
 
 /// The flags on a command line of `up`, with absolute paths. A usage error is reported later.
-pub fn given(root: &Command, args: &[String]) -> Flags {
+pub fn command_line_flags(root: &Command, args: &[String]) -> Flags {
     let Some(up) = root.find_subcommand("up") else { return Flags::new() };
 
     let subcommand = (1..args.len()).find(|index| root.find_subcommand(&args[*index]).is_some());

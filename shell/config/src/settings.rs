@@ -111,7 +111,7 @@ struct Line<'a> {
     top: &'a str,
     command: &'a Command,
     args: &'a [String],
-    own: GivenFlags,
+    given: GivenFlags,
     env: Settings,
 }
 
@@ -121,12 +121,12 @@ impl<'a> Line<'a> {
         let mut given = GivenFlags::read(command, &args[1..]);
         // `sites` has this flag before its subcommands.
         given.values.extend(GivenFlags::read(top, &args[1..]).values.remove_entry("name"));
-        Self { root, top: top.get_name(), command, args, own: given, env }
+        Self { root, top: top.get_name(), command, args, given, env }
     }
 
     /// A flag's value on the command line or in a variable.
     fn value(&self, name: &str) -> Option<String> {
-        self.own.values.get(name).cloned().or_else(|| last(&self.env, name))
+        self.given.values.get(name).cloned().or_else(|| last(&self.env, name))
     }
 
     fn takes(&self, name: &str) -> bool {
@@ -186,7 +186,7 @@ impl Completed {
 
         if let Some(note) = select::resolve_import_name(&mut completed.args, &line, &files, caller)?
         {
-            line.own.values.remove("name");
+            line.given.values.remove("name");
             completed.notes.push(note);
         }
 
@@ -227,7 +227,7 @@ impl Completed {
 
     /// Adds the variables, and puts all settings before the user's own flags.
     fn insert(&mut self, line: &Line<'_>, implied: Vec<(Scalar, String)>) {
-        let Line { command, own: given, .. } = line;
+        let Line { command, given, .. } = line;
         let added = &mut self.added;
         added.extend(line.env.clone());
 
@@ -438,8 +438,8 @@ mod tests {
         let user = Home { base: base.join("user"), owner: Owner::User };
         let (home, other) = if owner == Owner::Root { (root, user) } else { (user, root) };
         Caller {
-            own: home,
-            other: Some(other),
+            home,
+            other_home: Some(other),
             user_config: base.join("config.yaml"),
             can_write: |dir| dir.exists() && dir.iter().any(|part| part == "user"),
             current_context: || None,

@@ -10,7 +10,8 @@ use knarr_client::{Client, ClientError};
 use knarr_json_core::Value;
 use knarr_pki::Signer;
 use knarr_reconcile_core::{
-    Ask, EventSource, Execution, Finished, Outcome, Step, Usage, Verdict, WorkItem, Write, judge,
+    Ask, EventSource, Execution, Finished, Outcome, Step, Usage, Verdict, WorkItem, Write,
+    classify_failure,
 };
 use tracing::{debug, warn};
 
@@ -110,7 +111,7 @@ impl PlanExecutor {
         if let Err(error) = &answer {
             let controller = self.controller;
             let resource = write.resource();
-            match judge(write, error) {
+            match classify_failure(write, error) {
                 Verdict::Done | Verdict::Late => {
                     debug!(
                         controller,

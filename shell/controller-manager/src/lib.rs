@@ -92,7 +92,7 @@ pub async fn run(manager: ControllerManager, mut drain: watch::Receiver<bool>) {
         engine.discover(&apis.borrow());
     }
 
-    let mut reflectors = Reflectors { client: manager.watcher, send, all: BTreeMap::new() };
+    let mut reflectors = Reflectors { client: manager.watcher, send, by_resource: BTreeMap::new() };
     reflectors.follow(&engine);
 
     let (recorder, recording) = Recorder::start();
@@ -203,7 +203,7 @@ fn take_batch(
 struct Reflectors {
     client: Client,
     send: mpsc::Sender<(Resource, Change)>,
-    all: BTreeMap<Resource, (Arc<Restart>, JoinSet<()>)>,
+    by_resource: BTreeMap<Resource, (Arc<Restart>, JoinSet<()>)>,
 }
 
 impl Reflectors {
@@ -211,7 +211,7 @@ impl Reflectors {
     fn relist_after(&self, outcome: &Outcome, engine: &mut Engine) {
         let Outcome::Unknown(_, resources) = outcome else { return };
         for resource in resources {
-            if let Some((restart, _)) = self.all.get(resource) {
+            if let Some((restart, _)) = self.by_resource.get(resource) {
                 engine.distrust(*resource, restart.ask());
             }
         }
@@ -220,11 +220,11 @@ impl Reflectors {
     /// Starts and stops reflectors to match the engine's resources.
     fn follow(&mut self, engine: &Engine) {
         let wanted = engine.resources();
-        self.all.retain(|resource, _| wanted.contains(resource));
+        self.by_resource.retain(|resource, _| wanted.contains(resource));
         for resource in wanted {
             let client = self.client.clone();
             let send = self.send.clone();
-            self.all.entry(resource).or_insert_with(|| {
+            self.by_resource.entry(resource).or_insert_with(|| {
                 let restart = Arc::<Restart>::default();
                 let mut task = JoinSet::new();
                 task.spawn(reflect(client, Scope::all(resource), restart.clone(), send));

@@ -72,7 +72,7 @@ pub async fn run_scheduler(
         }
 
         let recorder = recorder.clone();
-        let pump = Pump {
+        let pump = SchedulerLoop {
             client: client.clone(),
             recorder,
             extenders: extenders.clone(),
@@ -100,14 +100,14 @@ pub async fn run_scheduler(
     recording.finish().await;
 }
 
-struct Pump {
+struct SchedulerLoop {
     client: Client,
     recorder: Recorder,
     extenders: Extenders,
     requests: JoinSet<Answer>,
 }
 
-impl Pump {
+impl SchedulerLoop {
     async fn run(
         mut self,
         mut scheduler: Scheduler,
@@ -130,9 +130,9 @@ impl Pump {
             tokio::select! {
                 () = drained(&mut drain) => return,
                 Some(answer) = self.requests.join_next() => {
-                    take_answer(&mut scheduler, answer.expect("a request does not panic"));
+                    handle_answer(&mut scheduler, answer.expect("a request does not panic"));
                     while let Some(answer) = self.requests.try_join_next() {
-                        take_answer(&mut scheduler, answer.expect("a request does not panic"));
+                        handle_answer(&mut scheduler, answer.expect("a request does not panic"));
                     }
                 }
                 item = items.recv() => {
@@ -258,7 +258,7 @@ async fn read(client: Client, pod: PodRef) -> Answer {
     }
 }
 
-fn take_answer(scheduler: &mut Scheduler, answer: Answer) {
+fn handle_answer(scheduler: &mut Scheduler, answer: Answer) {
     match answer {
         Answer::Binding(pod, outcome) => scheduler.handle_binding(&pod, outcome, now()),
         Answer::PreBind(_, Ok(())) => {}

@@ -21,14 +21,14 @@ const PERIOD: Duration = Duration::from_secs(1);
 const MAX_EVENTS: usize = 256;
 
 /// Whether each container or sandbox ran at the last relist, by ID.
-type Seen = BTreeMap<String, bool>;
+type RunningById = BTreeMap<String, bool>;
 
 /// Emits an event for each exit from now on, until the runtime fails to answer.
 pub(crate) async fn events(
     runtime: Arc<dyn RuntimeService>,
 ) -> Result<mpsc::Receiver<ContainerEventResponse>, CriError> {
     let (send, receive) = mpsc::channel(MAX_EVENTS);
-    let (mut seen, _) = compare(&Seen::new(), list(&*runtime).await?);
+    let (mut seen, _) = compare(&RunningById::new(), list(&*runtime).await?);
 
     tokio::spawn(async move {
         let mut began = Instant::now();
@@ -66,9 +66,9 @@ async fn list(runtime: &dyn RuntimeService) -> Result<(Vec<PodSandbox>, Vec<Cont
 
 /// The new state, and the exits since the last relist, including those never seen running.
 fn compare(
-    seen: &Seen,
+    seen: &RunningById,
     (sandboxes, containers): (Vec<PodSandbox>, Vec<Container>),
-) -> (Seen, Vec<ContainerEventResponse>) {
+) -> (RunningById, Vec<ContainerEventResponse>) {
     let ended = containers
         .iter()
         .map(|it| (&it.id, &it.pod_sandbox_id, it.state == ContainerState::Exited));
@@ -128,7 +128,7 @@ mod tests {
             events.into_iter().map(describe).collect::<Vec<_>>()
         };
 
-        let (seen, _) = compare(&Seen::new(), found(&[("old", Exited), ("runs", Running)]));
+        let (seen, _) = compare(&RunningById::new(), found(&[("old", Exited), ("runs", Running)]));
         let (seen, events) = compare(&seen, found(&[("old", Exited), ("runs", Running)]));
         assert_eq!(describe(events), [""; 0]);
 

@@ -145,25 +145,28 @@ fn ended() -> Status {
 }
 
 impl GrpcRuntime {
-    fn own(&self) -> Result<Arc<dyn RuntimeService>, Status> {
+    fn upgrade(&self) -> Result<Arc<dyn RuntimeService>, Status> {
         self.0.upgrade().ok_or_else(ended)
     }
 
     async fn sandbox(&self, prefix: &str) -> Result<String, Status> {
-        let sandboxes =
-            self.own()?.list_pod_sandbox(&PodSandboxFilter::default()).await.map_err(refused)?;
+        let sandboxes = self
+            .upgrade()?
+            .list_pod_sandbox(&PodSandboxFilter::default())
+            .await
+            .map_err(refused)?;
         expand_id(prefix, sandboxes.into_iter().map(|it| it.id))
     }
 
     async fn container(&self, prefix: &str) -> Result<String, Status> {
         let containers =
-            self.own()?.list_containers(&ContainerFilter::default()).await.map_err(refused)?;
+            self.upgrade()?.list_containers(&ContainerFilter::default()).await.map_err(refused)?;
         expand_id(prefix, containers.into_iter().map(|it| it.id))
     }
 
     /// The `info` of a verbose status.
     async fn info(&self, id: &str) -> Result<BTreeMap<String, String>, Status> {
-        let info = self.own()?.verbose_info(id).await;
+        let info = self.upgrade()?.verbose_info(id).await;
         Ok(info.into_iter().map(|json| ("info".to_owned(), json)).collect())
     }
 
@@ -204,7 +207,7 @@ fn pod_measured(mut stats: wire::PodSandboxStats) -> wire::PodSandboxStats {
 #[tonic::async_trait]
 impl runtime_service_server::RuntimeService for GrpcRuntime {
     async fn version(&self, _: Request<wire::VersionRequest>) -> Answer<wire::VersionResponse> {
-        answer(self.own()?.version().await, |version| wire::VersionResponse {
+        answer(self.upgrade()?.version().await, |version| wire::VersionResponse {
             version: "0.1.0".to_owned(),
             runtime_api_version: "v1".to_owned(),
             ..version.encode()
@@ -212,7 +215,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     }
 
     async fn status(&self, _: Request<wire::StatusRequest>) -> Answer<wire::StatusResponse> {
-        answer(self.own()?.status().await, |status| wire::StatusResponse {
+        answer(self.upgrade()?.status().await, |status| wire::StatusResponse {
             status: Some(wire::RuntimeStatus { conditions: status.conditions.encode() }),
             runtime_handlers: status.runtime_handlers.encode(),
             features: status.features.encode(),
@@ -244,7 +247,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         check_sandbox(&request)?;
         let config = Field::decode(request.config);
         let handler = &request.runtime_handler;
-        let created = self.own()?.run_pod_sandbox(&config, handler).await;
+        let created = self.upgrade()?.run_pod_sandbox(&config, handler).await;
         answer(created, |pod_sandbox_id| wire::RunPodSandboxResponse { pod_sandbox_id })
     }
 
@@ -254,7 +257,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::StopPodSandboxResponse> {
         idempotent(async {
             let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
-            self.own()?.stop_pod_sandbox(&id).await.map_err(refused)
+            self.upgrade()?.stop_pod_sandbox(&id).await.map_err(refused)
         })
         .await
     }
@@ -265,7 +268,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::RemovePodSandboxResponse> {
         idempotent(async {
             let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
-            self.own()?.remove_pod_sandbox(&id).await.map_err(refused)
+            self.upgrade()?.remove_pod_sandbox(&id).await.map_err(refused)
         })
         .await
     }
@@ -277,9 +280,9 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         let wire::PodSandboxStatusRequest { pod_sandbox_id, verbose } = request.into_inner();
         let id = self.sandbox(&pod_sandbox_id).await?;
         let info = if verbose { self.info(&id).await? } else { BTreeMap::new() };
-        let options = self.own()?.namespace_options(&id).encode();
+        let options = self.upgrade()?.namespace_options(&id).encode();
         let linux = wire::LinuxPodSandboxStatus { namespaces: Some(wire::Namespace { options }) };
-        answer(self.own()?.pod_sandbox_status(&id).await, |status| {
+        answer(self.upgrade()?.pod_sandbox_status(&id).await, |status| {
             let status = wire::PodSandboxStatus { linux: Some(linux), ..status.encode() };
             wire::PodSandboxStatusResponse { status: Some(status), info }
         })
@@ -291,7 +294,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::ListPodSandboxResponse> {
         let mut filter: PodSandboxFilter = Field::decode(request.into_inner().filter);
         filter.id = self.wanted(filter.id, Kind::Sandbox).await;
-        let listed = self.own()?.list_pod_sandbox(&filter).await;
+        let listed = self.upgrade()?.list_pod_sandbox(&filter).await;
         answer(listed, |items| wire::ListPodSandboxResponse { items: items.encode() })
     }
 
@@ -307,7 +310,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         let id = self.sandbox(&pod_sandbox_id).await?;
         let config = Field::decode(config);
         let sandbox = Field::decode(sandbox_config);
-        let created = self.own()?.create_container(&id, &config, &sandbox).await;
+        let created = self.upgrade()?.create_container(&id, &config, &sandbox).await;
         answer(created, |container_id| wire::CreateContainerResponse { container_id })
     }
 
@@ -316,7 +319,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         request: Request<wire::StartContainerRequest>,
     ) -> Answer<wire::StartContainerResponse> {
         let id = self.container(&request.into_inner().container_id).await?;
-        answer(self.own()?.start_container(&id).await, |()| wire::StartContainerResponse {})
+        answer(self.upgrade()?.start_container(&id).await, |()| wire::StartContainerResponse {})
     }
 
     async fn stop_container(
@@ -326,7 +329,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         let wire::StopContainerRequest { container_id, timeout } = request.into_inner();
         idempotent(async {
             let id = self.container(&container_id).await?;
-            self.own()?.stop_container(&id, duration(timeout)).await.map_err(refused)
+            self.upgrade()?.stop_container(&id, duration(timeout)).await.map_err(refused)
         })
         .await
     }
@@ -337,7 +340,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::RemoveContainerResponse> {
         idempotent(async {
             let id = self.container(&request.into_inner().container_id).await?;
-            self.own()?.remove_container(&id).await.map_err(refused)
+            self.upgrade()?.remove_container(&id).await.map_err(refused)
         })
         .await
     }
@@ -349,7 +352,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         let mut filter: ContainerFilter = Field::decode(request.into_inner().filter);
         filter.id = self.wanted(filter.id, Kind::Container).await;
         filter.pod_sandbox_id = self.wanted(filter.pod_sandbox_id, Kind::Sandbox).await;
-        let listed = self.own()?.list_containers(&filter).await;
+        let listed = self.upgrade()?.list_containers(&filter).await;
         answer(listed, |containers| wire::ListContainersResponse {
             containers: containers.encode(),
         })
@@ -362,9 +365,8 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         let wire::ContainerStatusRequest { container_id, verbose } = request.into_inner();
         let id = self.container(&container_id).await?;
         let info = if verbose { self.info(&id).await? } else { BTreeMap::new() };
-        answer(self.own()?.container_status(&id).await, |status| wire::ContainerStatusResponse {
-            status: status.encode(),
-            info,
+        answer(self.upgrade()?.container_status(&id).await, |status| {
+            wire::ContainerStatusResponse { status: status.encode(), info }
         })
     }
 
@@ -374,7 +376,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::UpdateContainerResourcesResponse> {
         let wire::UpdateContainerResourcesRequest { container_id, linux } = request.into_inner();
         let id = self.container(&container_id).await?;
-        let updated = self.own()?.update_container_resources(&id, &Field::decode(linux)).await;
+        let updated = self.upgrade()?.update_container_resources(&id, &Field::decode(linux)).await;
         answer(updated, |()| wire::UpdateContainerResourcesResponse {})
     }
 
@@ -385,7 +387,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         let asked = request.into_inner();
         let id = self.sandbox(&asked.pod_sandbox_id).await?;
         let resources = Field::decode(asked.resources);
-        let updated = self.own()?.update_pod_sandbox_resources(&id, &resources).await;
+        let updated = self.upgrade()?.update_pod_sandbox_resources(&id, &resources).await;
         answer(updated, |()| wire::UpdatePodSandboxResourcesResponse {})
     }
 
@@ -394,10 +396,9 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         request: Request<wire::ReopenContainerLogRequest>,
     ) -> Answer<wire::ReopenContainerLogResponse> {
         let id = self.container(&request.into_inner().container_id).await?;
-        answer(
-            self.own()?.reopen_container_log(&id).await,
-            |()| wire::ReopenContainerLogResponse {},
-        )
+        answer(self.upgrade()?.reopen_container_log(&id).await, |()| {
+            wire::ReopenContainerLogResponse {}
+        })
     }
 
     async fn exec_sync(
@@ -406,19 +407,21 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::ExecSyncResponse> {
         let wire::ExecSyncRequest { container_id, cmd, timeout } = request.into_inner();
         let id = self.container(&container_id).await?;
-        answer(self.own()?.exec_sync(&id, &cmd, duration(timeout)).await, Field::encode)
+        answer(self.upgrade()?.exec_sync(&id, &cmd, duration(timeout)).await, Field::encode)
     }
 
     async fn exec(&self, request: Request<wire::ExecRequest>) -> Answer<wire::ExecResponse> {
         let mut asked = request.into_inner();
         asked.container_id = self.container(&asked.container_id).await?;
-        answer(self.own()?.exec(&Field::decode(asked)).await, |url| wire::ExecResponse { url })
+        answer(self.upgrade()?.exec(&Field::decode(asked)).await, |url| wire::ExecResponse { url })
     }
 
     async fn attach(&self, request: Request<wire::AttachRequest>) -> Answer<wire::AttachResponse> {
         let mut asked = request.into_inner();
         asked.container_id = self.container(&asked.container_id).await?;
-        answer(self.own()?.attach(&Field::decode(asked)).await, |url| wire::AttachResponse { url })
+        answer(self.upgrade()?.attach(&Field::decode(asked)).await, |url| wire::AttachResponse {
+            url,
+        })
     }
 
     async fn port_forward(
@@ -427,7 +430,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::PortForwardResponse> {
         let mut asked = request.into_inner();
         asked.pod_sandbox_id = self.sandbox(&asked.pod_sandbox_id).await?;
-        let url = self.own()?.port_forward(&Field::decode(asked)).await;
+        let url = self.upgrade()?.port_forward(&Field::decode(asked)).await;
         answer(url, |url| wire::PortForwardResponse { url })
     }
 
@@ -436,7 +439,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         request: Request<wire::ContainerStatsRequest>,
     ) -> Answer<wire::ContainerStatsResponse> {
         let id = self.container(&request.into_inner().container_id).await?;
-        answer(self.own()?.container_stats(&id).await, |stats| {
+        answer(self.upgrade()?.container_stats(&id).await, |stats| {
             let mut stats: wire::ContainerStats = stats.encode();
             measured(&mut stats, now());
             wire::ContainerStatsResponse { stats: Some(stats) }
@@ -455,7 +458,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
             state: None,
         };
 
-        let runtime = self.own()?;
+        let runtime = self.upgrade()?;
         let mut listed = runtime.list_container_stats(&filter).await;
         for stats in listed.iter_mut().flatten() {
             // The list omits writable layers. A container may have been removed meanwhile.
@@ -478,7 +481,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
     ) -> Answer<wire::PodSandboxStatsResponse> {
         let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
         let filter = PodSandboxFilter { id: id.clone(), ..PodSandboxFilter::default() };
-        let stats = self.own()?.list_pod_sandbox_stats(&filter).await.map_err(refused)?.pop();
+        let stats = self.upgrade()?.list_pod_sandbox_stats(&filter).await.map_err(refused)?.pop();
         let stats =
             stats.ok_or_else(|| Status::not_found(format!("sandbox {id:?} has stopped")))?;
         let stats = Some(pod_measured(stats.encode()));
@@ -492,7 +495,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         let requested = request.into_inner().filter.unwrap_or_default();
         let id = self.wanted(requested.id, Kind::Sandbox).await;
         let filter = PodSandboxFilter { id, state: None, label_selector: requested.label_selector };
-        answer(self.own()?.list_pod_sandbox_stats(&filter).await, |stats| {
+        answer(self.upgrade()?.list_pod_sandbox_stats(&filter).await, |stats| {
             let stats = stats.into_iter().map(|it| pod_measured(it.encode())).collect();
             wire::ListPodSandboxStatsResponse { stats }
         })
@@ -505,7 +508,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
         &self,
         _: Request<wire::GetEventsRequest>,
     ) -> Answer<Self::GetContainerEventsStream> {
-        let events = self.own()?.get_container_events().await.map_err(refused)?;
+        let events = self.upgrade()?.get_container_events().await.map_err(refused)?;
         let events = ReceiverStream::new(events).map(|event| Ok(event.encode()));
         Ok(Response::new(Box::pin(events)))
     }
@@ -514,7 +517,7 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
 struct GrpcImages(Weak<dyn ImageService>);
 
 impl GrpcImages {
-    fn own(&self) -> Result<Arc<dyn ImageService>, Status> {
+    fn upgrade(&self) -> Result<Arc<dyn ImageService>, Status> {
         self.0.upgrade().ok_or_else(ended)
     }
 
@@ -523,11 +526,11 @@ impl GrpcImages {
     async fn resolve(&self, image: ImageSpec) -> Result<ImageSpec, Status> {
         let prefix = image.image.strip_prefix("sha256:").unwrap_or(&image.image);
         let is_hex = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_hex || matches!(self.own()?.image_status(&image).await, Ok(Some(_))) {
+        if !is_hex || matches!(self.upgrade()?.image_status(&image).await, Ok(Some(_))) {
             return Ok(image);
         }
 
-        let images = self.own()?.list_images().await.map_err(refused)?;
+        let images = self.upgrade()?.list_images().await.map_err(refused)?;
         match expand_id(&format!("sha256:{prefix}"), images.into_iter().map(|image| image.id)) {
             Err(status) if status.code() == tonic::Code::NotFound => Ok(image),
             id => Ok(id?.as_str().into()),
@@ -573,11 +576,11 @@ impl image_service_server::ImageService for GrpcImages {
         let wanted = request.into_inner().filter.and_then(|filter| filter.image);
         let images = match wanted.filter(|image| !image.image.is_empty()) {
             Some(image) => self
-                .own()?
+                .upgrade()?
                 .image_status(&self.resolve(Field::decode(image)).await?)
                 .await
                 .map(|image| image.into_iter().collect()),
-            None => self.own()?.list_images().await,
+            None => self.upgrade()?.list_images().await,
         };
         answer(images, |images: Vec<_>| wire::ListImagesResponse { images: images.encode() })
     }
@@ -587,7 +590,7 @@ impl image_service_server::ImageService for GrpcImages {
         request: Request<wire::ImageStatusRequest>,
     ) -> Answer<wire::ImageStatusResponse> {
         let image = self.resolve(Field::decode(request.into_inner().image)).await?;
-        let image = self.own()?.image_status(&image).await;
+        let image = self.upgrade()?.image_status(&image).await;
         answer(image, |image| wire::ImageStatusResponse {
             image: image.encode(),
             ..Default::default()
@@ -600,7 +603,7 @@ impl image_service_server::ImageService for GrpcImages {
     ) -> Answer<wire::PullImageResponse> {
         let asked = request.into_inner();
         let auth = credentials(asked.auth.unwrap_or_default())?;
-        let pulled = self.own()?.pull_image(&Field::decode(asked.image), auth.as_ref()).await;
+        let pulled = self.upgrade()?.pull_image(&Field::decode(asked.image), auth.as_ref()).await;
         answer(pulled, |image_ref| wire::PullImageResponse { image_ref })
     }
 
@@ -609,7 +612,7 @@ impl image_service_server::ImageService for GrpcImages {
         request: Request<wire::RemoveImageRequest>,
     ) -> Answer<wire::RemoveImageResponse> {
         let image = self.resolve(Field::decode(request.into_inner().image)).await?;
-        let removed = self.own()?.remove_image(&image).await;
+        let removed = self.upgrade()?.remove_image(&image).await;
         answer(removed, |()| wire::RemoveImageResponse {})
     }
 
@@ -617,7 +620,7 @@ impl image_service_server::ImageService for GrpcImages {
         &self,
         _: Request<wire::ImageFsInfoRequest>,
     ) -> Answer<wire::ImageFsInfoResponse> {
-        let mut usages = self.own()?.image_fs_info().await;
+        let mut usages = self.upgrade()?.image_fs_info().await;
         for usage in usages.iter_mut().flatten().filter(|usage| usage.used_bytes.is_none()) {
             measure(usage).await?;
         }

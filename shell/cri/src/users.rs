@@ -24,13 +24,13 @@ pub(crate) struct UserNamespaces {
 
 /// A reserved range. It is released on drop, when the sandbox exists.
 pub(crate) struct Reserved<'a> {
-    all: &'a UserNamespaces,
+    ranges: &'a UserNamespaces,
     pub(crate) range: IdRange,
 }
 
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
-        self.all.making().retain(|range| *range != self.range);
+        self.ranges.making().retain(|range| *range != self.range);
     }
 }
 
@@ -54,7 +54,7 @@ impl UserNamespaces {
         reserved.extend(sandboxes.iter().filter_map(|sandbox| range(&sandbox.annotations)));
         let range = IdRange::unused(0, &reserved)?;
         self.making().push(range);
-        Some(Reserved { all: self, range })
+        Some(Reserved { ranges: self, range })
     }
 }
 

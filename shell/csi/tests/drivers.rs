@@ -172,7 +172,7 @@ impl Fixture {
     }
 
     /// The next announcement: whether the driver is registered.
-    async fn told(&mut self) -> bool {
+    async fn next_announcement(&mut self) -> bool {
         loop {
             let Announcement { driver, info, done } = self.cluster.recv().await.unwrap();
             assert_eq!(driver, "d");
@@ -237,7 +237,7 @@ impl Fixture {
 async fn with_driver() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.fake.serve(&fixture.socket());
-    assert!(fixture.told().await, "the cluster hears of it first");
+    assert!(fixture.next_announcement().await, "the cluster hears of it first");
     while fixture.fake.calls() != ["registered true"] {
         tokio::task::yield_now().await;
     }
@@ -251,10 +251,10 @@ async fn driver_is_registered_while_its_socket_exists() {
     // The driver restarts at the same path before the watcher notices.
     fs::remove_file(fixture.socket()).unwrap();
     fixture.fake.serve(&fixture.socket());
-    assert!(!fixture.told().await, "the old one goes first");
-    assert!(fixture.told().await, "and the new one is registered");
+    assert!(!fixture.next_announcement().await, "the old one goes first");
+    assert!(fixture.next_announcement().await, "and the new one is registered");
     fs::remove_file(fixture.socket()).unwrap();
-    assert!(!fixture.told().await);
+    assert!(!fixture.next_announcement().await);
     assert!(fixture.drivers.get("d").is_err());
 }
 

@@ -58,7 +58,7 @@ impl Cluster {
         let moment = self.moment.as_ref().filter(|_| path.starts_with("/api"));
         let target = moment.map_or(path.into(), |it| format!("/at/{}{path}", encoded(&it.at)));
 
-        Ok(match self.bounded(&target, accept, projection).await? {
+        Ok(match self.read_bounded(&target, accept, projection).await? {
             Ok((tree, _)) => Answer::Found(tree),
             Err(status) if status.code == 404 => Answer::Absent,
             Err(status) if status.code == 410 && moment.is_some() => {
@@ -96,7 +96,7 @@ impl Cluster {
     }
 
     /// Applies `max_items`. Servers ignore a limit on anything but a list.
-    async fn bounded(
+    async fn read_bounded(
         &self,
         target: &str,
         accept: &str,

@@ -281,7 +281,7 @@ impl Cluster {
         connection: Connection<'_>,
     ) -> Result<(Outcome, Snapshot, Option<jiff::Timestamp>), Error> {
         let past = self.at(&revision.to_string(), connection.namespace).await?;
-        let (trace, known) = past.ask_keeping(|known| connection.trace(known)).await?;
+        let (trace, known) = past.ask_with_snapshot(|known| connection.trace(known)).await?;
         if let Err(why @ (DiagnosisError::Forbidden(_) | DiagnosisError::Request(_))) = &trace {
             return Err(Error::Refused(why.clone()));
         }

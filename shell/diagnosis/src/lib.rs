@@ -108,11 +108,11 @@ impl Cluster {
     /// # Errors
     /// [`Error`]. A refusal of a single path is an answer, not an error.
     pub async fn ask<T>(&self, question: impl Fn(&Snapshot) -> T) -> Result<T, Error> {
-        Ok(self.ask_keeping(question).await?.0)
+        Ok(self.ask_with_snapshot(question).await?.0)
     }
 
     /// As [`Self::ask`], with the responses that were read.
-    async fn ask_keeping<T>(
+    async fn ask_with_snapshot<T>(
         &self,
         question: impl Fn(&Snapshot) -> T,
     ) -> Result<(T, Snapshot), Error> {

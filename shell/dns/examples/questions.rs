@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
-use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Threads};
+use knarr_dns::{Answerer, ClusterState, DnsConfig, Forwarder, Resolvers, Threads};
 use knarr_dns_core::{Query, Zone, addresses_in, kind};
 use knarr_kube_proxy_core::Services;
 use knarr_pki::Trust;
@@ -52,7 +52,7 @@ fn ours(threads: &Threads) {
         zone.apply(Services::SERVICES, &change).expect("a Service");
     }
 
-    let known = Arc::new(RwLock::new(Known::new(zone)));
+    let known = Arc::new(RwLock::new(ClusterState::new(zone)));
     let resolvers = Resolvers::new(&DnsConfig {
         addresses: Vec::new(),
         port: 0,

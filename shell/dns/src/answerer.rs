@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use knarr_dns_core::custom::{self, Action, Decision, Question, Rcode};
 use knarr_dns_core::{
-    Code, Found, HostName, Malformed, NodeName, Query, Record, Reply, address_reply, addresses_in,
-    host_reply, kind, renamed,
+    Code, HostName, LookupResult, Malformed, NodeName, Query, Record, Reply, address_reply,
+    addresses_in, host_reply, kind, renamed,
 };
 use knarr_pool::Pool;
 use tokio::time::timeout;
 
 use crate::forward::{Forwarder, Servers};
-use crate::{Known, LookupLog};
+use crate::{ClusterState, LookupLog};
 
 /// The maximum length of a chain of CNAMEs and rewrites.
 const MAX_ALIASES: usize = 8;
@@ -40,7 +40,7 @@ pub struct Counters {
 
 /// Answers DNS queries.
 pub struct Answerer {
-    known: Arc<RwLock<Known>>,
+    cluster: Arc<RwLock<ClusterState>>,
     forwarder: Arc<Forwarder>,
     turn: AtomicUsize,
     pub(crate) waiting: Pool<IpAddr>,
@@ -51,7 +51,7 @@ pub struct Answerer {
 }
 
 /// The result of looking up a query in the zone.
-pub(crate) enum First {
+pub(crate) enum FirstStep {
     Reply(Vec<u8>),
     /// The query must be forwarded.
     Forward,
@@ -76,9 +76,9 @@ impl Origin {
 
 impl Answerer {
     /// Answers from `known`, and forwards other queries.
-    pub fn new(known: Arc<RwLock<Known>>, forwarder: Forwarder) -> Self {
+    pub fn new(known: Arc<RwLock<ClusterState>>, forwarder: Forwarder) -> Self {
         Self {
-            known,
+            cluster: known,
             forwarder: Arc::new(forwarder),
             turn: AtomicUsize::new(0),
             connections: crate::tcp::pool(),
@@ -92,8 +92,8 @@ impl Answerer {
         }
     }
 
-    fn known<R>(&self, read: impl FnOnce(&Known) -> R) -> R {
-        read(&self.known.read().unwrap_or_else(PoisonError::into_inner))
+    fn known<R>(&self, read: impl FnOnce(&ClusterState) -> R) -> R {
+        read(&self.cluster.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Answers a message; `limit` is the response size in bytes if the client advertises none.
@@ -110,7 +110,7 @@ impl Answerer {
         };
 
         let limit = limit.unwrap_or(query.udp_limit);
-        let first_step = self.first(&query, client, limit);
+        let first_step = self.begin_answer(&query, client, limit);
         let reply = self.finish(&query, first_step, Origin::new(client), limit).await;
         self.record(&query, client, &reply);
         Some(reply)
@@ -137,7 +137,7 @@ impl Answerer {
     }
 
     /// Answers a query as far as possible without forwarding.
-    pub(crate) fn first(&self, query: &Query, client: IpAddr, limit: usize) -> First {
+    pub(crate) fn begin_answer(&self, query: &Query, client: IpAddr, limit: usize) -> FirstStep {
         let first = self.known(|known| match decide(known, query, client) {
             Some(decision) => First::Custom(decision),
             None => self.in_zone(known, query, limit),
@@ -146,7 +146,7 @@ impl Answerer {
     }
 
     /// The cached response to a query that would be forwarded as it is.
-    fn cached(&self, query: &Query, first: &First) -> Option<Vec<u8>> {
+    fn cached(&self, query: &Query, first: &FirstStep) -> Option<Vec<u8>> {
         let servers = match first {
             First::Forward => None,
             First::Custom(Decision { rewritten: None, action: Action::Forward(servers) }) => {
@@ -167,7 +167,7 @@ impl Answerer {
     }
 
     /// Looks a query up in the cluster zone.
-    fn in_zone(&self, known: &Known, query: &Query, limit: usize) -> First {
+    fn in_zone(&self, known: &ClusterState, query: &Query, limit: usize) -> FirstStep {
         let found = known.zone.find(&query.name);
         match &found {
             Found::Elsewhere => return First::Forward,
@@ -187,7 +187,7 @@ impl Answerer {
     pub(crate) async fn finish(
         &self,
         query: &Query,
-        first: First,
+        first: FirstStep,
         origin: Origin,
         limit: usize,
     ) -> Vec<u8> {
@@ -214,7 +214,7 @@ impl Answerer {
     fn follow<'a>(
         &'a self,
         query: &'a Query,
-        first: First,
+        first: FirstStep,
         origin: Origin,
     ) -> Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send + 'a>> {
         let origin = Origin { aliases: origin.aliases + 1, ..origin };
@@ -334,7 +334,7 @@ impl Answerer {
         origin: Origin,
     ) -> Option<Option<Vec<IpAddr>>> {
         let query = Query::new(0, name, kind);
-        let first = self.first(&query, origin.client, UNLIMITED);
+        let first = self.begin_answer(&query, origin.client, UNLIMITED);
         let reply = self.follow(&query, first, origin).await?;
         match reply[3] & 15 {
             code if code == Code::NoError as u8 => Some(Some(addresses_in(&reply))),
@@ -343,7 +343,7 @@ impl Answerer {
     }
 }
 
-fn decide(known: &Known, query: &Query, client: IpAddr) -> Option<Decision> {
+fn decide(known: &ClusterState, query: &Query, client: IpAddr) -> Option<Decision> {
     let question = Question { name: &query.name, kind: query.kind, client };
     known.custom.decide(question, &|name| known.zone.find(name) != Found::Elsewhere)
 }

@@ -48,13 +48,13 @@ type Message = Arc<Vec<u8>>;
 struct Cached {
     message: Message,
     /// When upstream gave this answer.
-    said: Instant,
+    fetched_at: Instant,
     /// The start of its current TTL.
-    at: Instant,
-    life: u32,
-    asked: Frequency,
+    ttl_started_at: Instant,
+    ttl: u32,
+    frequency: Frequency,
     /// Whether a prefetch is in progress.
-    is_renewed: bool,
+    is_prefetching: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -90,25 +90,25 @@ struct Cache {
 impl Cache {
     fn get(&mut self, key: &QuestionKey, now: Instant) -> Option<Known> {
         let cached = self.answers.get_mut(key)?;
-        cached.asked.count(now);
-        let age = seconds(now, cached.at);
-        let left = cached.life.checked_sub(age).filter(|left| *left > 0)?;
-        let is_ending = left <= (cached.life / RENEWED_AT).max(1);
-        let is_due = is_ending && cached.asked.times >= POPULAR && !cached.is_renewed;
-        cached.is_renewed |= is_due;
+        cached.frequency.count(now);
+        let age = seconds(now, cached.ttl_started_at);
+        let left = cached.ttl.checked_sub(age).filter(|left| *left > 0)?;
+        let is_ending = left <= (cached.ttl / RENEWED_AT).max(1);
+        let is_due = is_ending && cached.frequency.times >= POPULAR && !cached.is_prefetching;
+        cached.is_prefetching |= is_due;
         Some(Known { message: cached.message.clone(), age, is_due })
     }
 
     /// An expired answer, if it is recent enough to serve.
     fn stale(&self, key: &QuestionKey, now: Instant) -> Option<Cached> {
         let cached = self.answers.get(key)?;
-        (seconds(now, cached.said) < MAX_STALE).then(|| cached.clone())
+        (seconds(now, cached.fetched_at) < MAX_STALE).then(|| cached.clone())
     }
 
     fn put(&mut self, key: QuestionKey, mut answer: Cached) {
         match self.answers.get_mut(&key) {
             Some(old) => {
-                answer.asked = old.asked;
+                answer.frequency = old.frequency;
                 *old = answer;
             }
             None => {
@@ -225,8 +225,9 @@ impl Forwarder {
         let mut message = old.message.to_vec();
         let more = least_ttl(&message).unwrap_or(0).saturating_sub(STALE_LIFE);
         set_ttls(&mut message, more);
-        (old.message, old.at, old.life) = (Arc::new(message), Instant::now(), STALE_LIFE);
-        old.is_renewed = false;
+        (old.message, old.ttl_started_at, old.ttl) =
+            (Arc::new(message), Instant::now(), STALE_LIFE);
+        old.is_prefetching = false;
         lock(&self.cache).put(key.clone(), old.clone());
         Some(old.message)
     }
@@ -258,11 +259,11 @@ impl Forwarder {
                 let frequency = Frequency { times: 1, last: now };
                 let answer = Cached {
                     message,
-                    said: now,
-                    at: now,
-                    life: ttl,
-                    asked: frequency,
-                    is_renewed: false,
+                    fetched_at: now,
+                    ttl_started_at: now,
+                    ttl,
+                    frequency,
+                    is_prefetching: false,
                 };
                 lock(&self.cache).put(key.clone(), answer);
             }
@@ -317,7 +318,14 @@ mod tests {
             let (name, kind, flags) = query.key();
             let asked = Frequency { times: 0, last: at };
             let message = Arc::new(answer(query, old));
-            let cached = Cached { message, said: at, at, life: 6_000, asked, is_renewed: false };
+            let cached = Cached {
+                message,
+                fetched_at: at,
+                ttl_started_at: at,
+                ttl: 6_000,
+                frequency: asked,
+                is_prefetching: false,
+            };
             lock(&forwarder.cache).put((name.to_owned(), kind, flags, None), cached);
             for _ in 0..queries {
                 assert_eq!(addresses_in(&forwarder.ask(query).await.unwrap()), [old]);

@@ -102,7 +102,7 @@ pub enum DnsError {
 
 /// The cluster state shared by all serving threads.
 #[derive(Debug)]
-pub struct Known {
+pub struct ClusterState {
     /// The cluster's names.
     pub zone: Zone,
     /// All nodes, whose names resolve.
@@ -111,7 +111,7 @@ pub struct Known {
     pub custom: Custom,
 }
 
-impl Known {
+impl ClusterState {
     /// The state before any watch event but those of `zone`.
     pub fn new(zone: Zone) -> Self {
         Self { zone, nodes: NodeTable::default(), custom: Custom::default() }
@@ -141,7 +141,7 @@ pub async fn run(
     phase: watch::Receiver<Phase>,
 ) -> Result<(), DnsError> {
     let zone = Zone::new(&config.domain, config.ranges.clone());
-    let known = Arc::new(RwLock::new(Known::new(zone)));
+    let known = Arc::new(RwLock::new(ClusterState::new(zone)));
     let mut tasks = JoinSet::new();
     tokio::select! {
         // Serve only after the initial sync, so that no existing name gets NXDOMAIN.
@@ -185,7 +185,7 @@ pub async fn run(
 }
 
 /// Starts the watches, and waits for their initial lists.
-async fn sync(known: &Arc<RwLock<Known>>, informers: &Informers, tasks: &mut JoinSet<()>) {
+async fn sync(known: &Arc<RwLock<ClusterState>>, informers: &Informers, tasks: &mut JoinSet<()>) {
     let [of_zone @ .., of_custom] = scopes();
 
     let (send, items) = mpsc::channel(MAX_ITEMS);
@@ -193,7 +193,7 @@ async fn sync(known: &Arc<RwLock<Known>>, informers: &Informers, tasks: &mut Joi
         tasks.spawn(informers.subscribe(scope, send.clone()));
     }
     let (synced, mut is_zone_synced) = watch::channel(false);
-    tasks.spawn(learn(known.clone(), items, synced));
+    tasks.spawn(apply_changes(known.clone(), items, synced));
 
     let (send, items) = mpsc::channel(1);
     tasks.spawn(informers.subscribe(of_custom, send));
@@ -245,8 +245,8 @@ fn listen_beside_resolvers(
 }
 
 /// Applies watch events to the zone.
-async fn learn(
-    cluster: Arc<RwLock<Known>>,
+async fn apply_changes(
+    cluster: Arc<RwLock<ClusterState>>,
     mut items: mpsc::Receiver<(Resource, Change)>,
     synced: watch::Sender<bool>,
 ) {
@@ -268,7 +268,7 @@ async fn learn(
 
 /// Applies each change of `coredns-custom`.
 async fn follow_custom(
-    known: Arc<RwLock<Known>>,
+    known: Arc<RwLock<ClusterState>>,
     mut changes: mpsc::Receiver<(Resource, Change)>,
     synced: watch::Sender<bool>,
 ) {
@@ -290,7 +290,7 @@ async fn follow_custom(
     }
 }
 
-fn set_custom(known: &RwLock<Known>, config_map: &Value) {
+fn set_custom(known: &RwLock<ClusterState>, config_map: &Value) {
     let new = Custom::new(config_map);
     let mut known = known.write().unwrap_or_else(PoisonError::into_inner);
     if new.problems != known.custom.problems {

@@ -122,7 +122,7 @@ pub(crate) struct Host {
 #[derive(Debug)]
 pub struct Resolvers {
     path: PathBuf,
-    own: Vec<IpAddr>,
+    local_addresses: Vec<IpAddr>,
     stubs: Vec<StubDomain>,
     host: Mutex<Host>,
     /// See [`DnsConfig::host_addresses`].
@@ -137,7 +137,7 @@ impl Resolvers {
         stubs.sort_by_key(|stub| std::cmp::Reverse(stub.domain.len()));
         Self {
             path: config.resolv_conf.clone(),
-            own: config.addresses.clone(),
+            local_addresses: config.addresses.clone(),
             stubs,
             host: Mutex::default(),
             host_addresses: config.host_addresses.clone(),
@@ -175,7 +175,7 @@ impl Resolvers {
             match std::fs::read(&self.path) {
                 Ok(bytes) => {
                     let text = String::from_utf8_lossy(&bytes);
-                    *host = Host { read_at: modified_at, ..parse(&text, &self.own) };
+                    *host = Host { read_at: modified_at, ..parse(&text, &self.local_addresses) };
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => *host = Host::default(),
                 // The last servers stay, and the next query reads the file again.

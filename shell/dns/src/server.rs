@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
-use crate::answerer::{Answerer, First, Origin};
+use crate::answerer::{Answerer, FirstStep, Origin};
 use crate::batch::{self, Batch};
 use crate::tcp;
 
@@ -154,13 +154,13 @@ async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
 
         for (message, client) in batch.messages() {
             let reply = match answerer.read(message) {
-                Ok(query) => match answerer.first(&query, client.ip(), query.udp_limit) {
+                Ok(query) => match answerer.begin_answer(&query, client.ip(), query.udp_limit) {
                     First::Reply(reply) => {
                         answerer.record(&query, client.ip(), &reply);
                         Some(reply)
                     }
                     pending => {
-                        wait(&answerer, &socket, client, query, pending);
+                        reply_later(&answerer, &socket, client, query, pending);
                         None
                     }
                 },
@@ -175,12 +175,12 @@ async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
 }
 
 /// Replies in the background, once upstream has answered.
-fn wait(
+fn reply_later(
     answerer: &Arc<Answerer>,
     socket: &Arc<UdpSocket>,
     client: SocketAddr,
     query: Query,
-    pending: First,
+    pending: FirstStep,
 ) {
     let Some(slot) = answerer.waiting.acquire(client.ip(), MAX_WAITING_PER_CLIENT) else { return };
     let answerer = answerer.clone();

@@ -57,7 +57,7 @@ pub(crate) async fn serve(answerer: Arc<Answerer>, listener: Listener) {
                 let answerer = answerer.clone();
                 drop(tokio::spawn(async move {
                     // A client that disconnects is not an error.
-                    converse(&answerer, stream, client).await.ok();
+                    serve_connection(&answerer, stream, client).await.ok();
                     drop(slot);
                 }));
             }
@@ -67,7 +67,7 @@ pub(crate) async fn serve(answerer: Arc<Answerer>, listener: Listener) {
     }
 }
 
-async fn converse(
+async fn serve_connection(
     answerer: &Answerer,
     mut stream: TcpStream,
     client: SocketAddr,

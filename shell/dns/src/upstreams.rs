@@ -129,7 +129,7 @@ fn system_tls() -> Option<TlsServers> {
 
 /// Queries over UDP from a new port each time, and over TCP if the answer is truncated.
 async fn in_the_clear(query: &Query, server: SocketAddr, patience: Duration) -> Option<Vec<u8>> {
-    let answered = timeout(patience, by_udp(query, server)).await.ok()?.ok()?;
+    let answered = timeout(patience, exchange_udp(query, server)).await.ok()?.ok()?;
     if answered[2] & TRUNCATED == 0 {
         return Some(answered);
     }
@@ -137,7 +137,7 @@ async fn in_the_clear(query: &Query, server: SocketAddr, patience: Duration) -> 
     longer.filter(|message| query.is_answered_by(message)).or(Some(answered))
 }
 
-async fn by_udp(query: &Query, server: SocketAddr) -> std::io::Result<Vec<u8>> {
+async fn exchange_udp(query: &Query, server: SocketAddr) -> std::io::Result<Vec<u8>> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;

@@ -12,7 +12,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Server, StubDomain, Threads};
+use knarr_dns::{
+    Answerer, ClusterState, DnsConfig, Forwarder, Resolvers, Server, StubDomain, Threads,
+};
 use knarr_dns_core::{Code, Query, Record, Reply, Zone, addresses_in, kind};
 use knarr_kube_proxy_core::Services;
 use knarr_pki::{Authority, Clients as TlsClients, Identity, Trust, Usage, server_config};
@@ -124,7 +126,7 @@ fn config() -> DnsConfig {
 
 struct Served {
     address: SocketAddr,
-    known: Arc<RwLock<Known>>,
+    known: Arc<RwLock<ClusterState>>,
     _threads: Threads,
 }
 
@@ -139,7 +141,7 @@ impl Served {
     }
 
     async fn with_stub(domain: &str, servers: Vec<Server>, trust: Trust<'_>) -> Self {
-        let known = Arc::new(RwLock::new(Known::new(zone())));
+        let known = Arc::new(RwLock::new(ClusterState::new(zone())));
         let stub = StubDomain { domain: domain.into(), servers };
         let stub_domains = vec![StubDomain { domain: "internal".into(), ..stub.clone() }, stub];
         let config = DnsConfig { stub_domains, ..config() };

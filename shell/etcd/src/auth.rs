@@ -48,7 +48,7 @@ impl EtcdServer {
 
         let cost = self.config.bcrypt_cost;
         let verify = move || {
-            is_right(hash, cost, |hash| {
+            verify_hash(hash, cost, |hash| {
                 bcrypt::verify(password, hash).is_ok_and(|is_valid| is_valid)
             })
         };
@@ -62,13 +62,13 @@ impl EtcdServer {
 
     /// A role or user may be read by administrators, and by the user that it concerns.
     fn may_see(&self, caller: &Caller, theirs: bool) -> Result<(), Status> {
-        if theirs { Ok(()) } else { self.administrates(&self.auth(), caller) }
+        if theirs { Ok(()) } else { self.require_admin(&self.auth(), caller) }
     }
 }
 
 /// Verifies a password. Without a stored hash, a dummy is verified, so that timing does not reveal
 /// which users exist.
-fn is_right(hash: Option<String>, cost: u32, verify: impl FnOnce(&str) -> bool) -> bool {
+fn verify_hash(hash: Option<String>, cost: u32, verify: impl FnOnce(&str) -> bool) -> bool {
     let known = hash.is_some();
     let hash = hash.unwrap_or_else(|| format!("$2b${cost:02}${}", ".".repeat(53)));
     verify(&hash) && known
@@ -108,7 +108,7 @@ impl Auth for EtcdServer {
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
         let caller = self.caller(&request)?;
         let auth = self.auth();
-        self.administrates(&auth, &caller)?;
+        self.require_admin(&auth, &caller)?;
         let enabled = auth.enabled();
         let auth_revision = auth.revision();
         let header = self.header_now();
@@ -129,7 +129,7 @@ impl Auth for EtcdServer {
         request: Request<pb::AuthUserAddRequest>,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let caller = self.caller(&request)?;
-        self.administrates(&self.auth(), &caller)?;
+        self.require_admin(&self.auth(), &caller)?;
 
         let new = request.into_inner();
         let no_password = new.options.is_some_and(|options| options.no_password);
@@ -161,7 +161,7 @@ impl Auth for EtcdServer {
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
         let caller = self.caller(&request)?;
         let auth = self.auth();
-        self.administrates(&auth, &caller)?;
+        self.require_admin(&auth, &caller)?;
         let users = auth.users().map(|user| user.name.clone()).collect();
         Ok(Response::new(pb::AuthUserListResponse { header: self.header_now(), users }))
     }
@@ -181,7 +181,7 @@ impl Auth for EtcdServer {
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
         let caller = self.caller(&request)?;
-        self.administrates(&self.auth(), &caller)?;
+        self.require_admin(&self.auth(), &caller)?;
         let new = request.into_inner();
         let password = self.password(new.password, new.hashed_password).await?;
         self.edit(&caller, Edit::UserPassword(new.name.clone(), password)).await?;
@@ -241,7 +241,7 @@ impl Auth for EtcdServer {
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
         let caller = self.caller(&request)?;
         let auth = self.auth();
-        self.administrates(&auth, &caller)?;
+        self.require_admin(&auth, &caller)?;
         let roles = auth.roles().map(|role| role.name.clone()).collect();
         Ok(Response::new(pb::AuthRoleListResponse { header: self.header_now(), roles }))
     }
@@ -288,9 +288,9 @@ mod tests {
                 asked.push(hash.parse::<bcrypt::HashParts>().expect("a hash").get_cost());
                 bcrypt::verify("wrong", hash).expect("a hash")
             };
-            assert!(!is_right(hash, 5, verify));
+            assert!(!verify_hash(hash, 5, verify));
             assert_eq!(asked, [5], "the time is that of the cost");
         }
-        assert!(!is_right(None, 5, |_| true), "nobody has the password of nobody");
+        assert!(!verify_hash(None, 5, |_| true), "nobody has the password of nobody");
     }
 }

@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// A member's view of its group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct GroupNow {
+pub(crate) struct RaftStatus {
     pub(crate) leader: Option<u64>,
     pub(crate) commit: u64,
     pub(crate) applied: u64,
@@ -77,7 +77,7 @@ pub enum JoinError {
 
 /// A member and its site.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed {
+pub struct SiteMember {
     /// The member ID.
     pub id: u64,
     /// The member's name.
@@ -89,7 +89,7 @@ pub struct Placed {
 }
 
 /// The settings that record a member and its site, or that delete them for `None`.
-fn facts(id: u64, record: Option<(&pb::Member, &str)>) -> Vec<Fact> {
+fn member_settings(id: u64, record: Option<(&pb::Member, &str)>) -> Vec<SettingUpdate> {
     let member = record.map(|(member, _)| member.encode_to_vec().into());
     let site = record.map(|(_, site)| Bytes::copy_from_slice(site.as_bytes()));
     let site = site.filter(|site| !site.is_empty());
@@ -105,10 +105,10 @@ fn facts(id: u64, record: Option<(&pb::Member, &str)>) -> Vec<Fact> {
 }
 
 /// A setting's key and value; `None` deletes it.
-type Fact = (Bytes, Option<Bytes>);
+type SettingUpdate = (Bytes, Option<Bytes>);
 
 impl EtcdServer {
-    fn own(&self) -> pb::Member {
+    fn local_member(&self) -> pb::Member {
         pb::Member {
             id: self.store.identity().member,
             name: self.config.name.clone(),
@@ -120,7 +120,7 @@ impl EtcdServer {
 
     /// The members that have participated in the cluster. If one of them joins with empty state, it
     /// has lost its disk.
-    pub fn begun(&self) -> Vec<u64> {
+    pub fn started_members(&self) -> Vec<u64> {
         let has_begun = |member: &pb::Member| {
             published_member(&self.store, member.id).is_some_and(|record| !record.name.is_empty())
         };
@@ -133,11 +133,11 @@ impl EtcdServer {
     }
 
     /// The group's status. A standalone store is its own leader.
-    pub(crate) fn group_now(&self) -> GroupNow {
+    pub(crate) fn raft_status(&self) -> RaftStatus {
         let local_id = self.store.identity().member;
         let Some(group) = self.store.group() else {
             let index = self.store.read(|keyspace, _| keyspace.index());
-            return GroupNow {
+            return RaftStatus {
                 leader: Some(local_id),
                 commit: index,
                 applied: index,
@@ -147,7 +147,7 @@ impl EtcdServer {
 
         let GroupStatus { leader, commit, applied, members, .. } = group.borrow().clone();
         let is_learner = members.get(&local_id).is_some_and(|member| member.role == Role::Learner);
-        GroupNow { leader, commit, applied, is_learner }
+        RaftStatus { leader, commit, applied, is_learner }
     }
 
     /// The cluster ID.
@@ -157,7 +157,7 @@ impl EtcdServer {
 
     /// All members, sorted by ID.
     pub fn members(&self) -> Vec<pb::Member> {
-        let Some(group) = self.store.group() else { return vec![self.own()] };
+        let Some(group) = self.store.group() else { return vec![self.local_member()] };
         let members = group.borrow().members.clone();
 
         let member = |(id, member): (u64, Member)| {
@@ -193,7 +193,7 @@ impl EtcdServer {
     /// [`StoreError`].
     pub async fn publish(&self) -> Result<(), StoreError> {
         self.store.fresh().await?;
-        let local = self.own();
+        let local = self.local_member();
         let epoch = self.promoted_after();
 
         let mut departed = self.store.read(|keyspace, _| recorded_ids(keyspace, LEAVING));
@@ -203,10 +203,11 @@ impl EtcdServer {
                 // The membership may be uncommitted, so this waits for the removal or repeats it.
                 self.store.change_member(id, None).await?;
             }
-            self.write_settings_in(epoch, facts(id, None)).await?;
+            self.write_settings_in(epoch, member_settings(id, None)).await?;
         }
 
-        self.update_member(local.id, facts(local.id, Some((&local, &self.config.site)))).await
+        self.update_member(local.id, member_settings(local.id, Some((&local, &self.config.site))))
+            .await
     }
 
     fn is_member(&self, id: u64) -> bool {
@@ -214,7 +215,7 @@ impl EtcdServer {
     }
 
     /// Writes a member's settings; fails if it is removed first.
-    async fn update_member(&self, id: u64, facts: Vec<Fact>) -> Result<(), StoreError> {
+    async fn update_member(&self, id: u64, facts: Vec<SettingUpdate>) -> Result<(), StoreError> {
         self.write_settings_if(facts, || self.is_member(id), MEMBER_NOT_FOUND).await
     }
 
@@ -224,12 +225,16 @@ impl EtcdServer {
     }
 
     /// Writes settings, unless they already have these values.
-    async fn write_settings(&self, facts: Vec<Fact>) -> Result<(), StoreError> {
+    async fn write_settings(&self, facts: Vec<SettingUpdate>) -> Result<(), StoreError> {
         self.write_settings_if(facts, || true, "").await
     }
 
     /// The same; fails if [`Self::promoted_after`] is no longer `epoch`.
-    async fn write_settings_in(&self, epoch: u64, facts: Vec<Fact>) -> Result<(), StoreError> {
+    async fn write_settings_in(
+        &self,
+        epoch: u64,
+        facts: Vec<SettingUpdate>,
+    ) -> Result<(), StoreError> {
         let refusal = "a promotion interrupted the request; check the member list";
         self.write_settings_if(facts, || self.promoted_after() == epoch, refusal).await
     }
@@ -237,15 +242,17 @@ impl EtcdServer {
     /// The same; fails with `refusal` unless the condition holds, also after each conflict.
     async fn write_settings_if(
         &self,
-        updates: Vec<Fact>,
+        updates: Vec<SettingUpdate>,
         condition: impl Fn() -> bool,
         refusal: &str,
     ) -> Result<(), StoreError> {
         loop {
             let (expect, entries) = self.store.read(|keyspace, _| {
                 let settings = keyspace.settings();
-                let is_changed = |(key, value): &&Fact| settings.get(key) != value.as_ref();
-                let changed: Vec<Fact> = updates.iter().filter(is_changed).cloned().collect();
+                let is_changed =
+                    |(key, value): &&SettingUpdate| settings.get(key) != value.as_ref();
+                let changed: Vec<SettingUpdate> =
+                    updates.iter().filter(is_changed).cloned().collect();
                 (settings.version(), changed)
             });
 
@@ -328,7 +335,7 @@ impl EtcdServer {
     }
 
     /// All members with their sites.
-    pub fn placed(&self) -> Vec<Placed> {
+    pub fn members_with_sites(&self) -> Vec<SiteMember> {
         let Some(group) = self.store.group() else { return Vec::new() };
         let members = group.borrow().members.clone();
         let names = self.members().into_iter().map(|member| (member.id, member.name));
@@ -340,7 +347,7 @@ impl EtcdServer {
             });
             let name = names.remove(&id);
             let site = String::from_utf8_lossy(&site).into_owned();
-            Placed { id, name: name.unwrap_or_default(), site, member }
+            SiteMember { id, name: name.unwrap_or_default(), site, member }
         };
         members.into_iter().map(placed).collect()
     }
@@ -364,8 +371,8 @@ impl EtcdServer {
             true if has_joined && record.name.is_empty() => return Ok(()),
             // Record changes once there is a leader. Until then, the peers get them directly.
             true if has_joined => {
-                let facts = facts(id, Some((&record, &site)));
-                if self.group_now().leader.is_some() {
+                let facts = member_settings(id, Some((&record, &site)));
+                if self.raft_status().leader.is_some() {
                     self.update_member(id, facts).await?;
                 }
                 return Ok(());
@@ -376,21 +383,21 @@ impl EtcdServer {
             _ => {}
         }
 
-        self.make_room(&record).await?;
-        self.write_settings(facts(id, Some((&record, &site)))).await?;
+        self.remove_url_conflicts(&record).await?;
+        self.write_settings(member_settings(id, Some((&record, &site)))).await?;
         self.store.change_member(id, Some(member)).await?;
         tracing::info!(name = record.name, site, role = ?member.role, "member {id:x} has joined");
         Ok(())
     }
 
     /// Whether the leader considers a member in sync.
-    async fn answers(&self, id: u64) -> Result<bool, JoinError> {
+    async fn is_responsive(&self, id: u64) -> Result<bool, JoinError> {
         let standing = self.store.standing(Vec::new()).await?;
         Ok(standing.members.iter().any(|member| member.id == id && !member.is_late))
     }
 
     /// Removes the members that have a new member's URLs, unless they are responsive data voters.
-    async fn make_room(&self, new: &pb::Member) -> Result<(), JoinError> {
+    async fn remove_url_conflicts(&self, new: &pb::Member) -> Result<(), JoinError> {
         let Some(group) = self.store.group() else {
             return Err(JoinError::NotReplicated);
         };
@@ -402,7 +409,7 @@ impl EtcdServer {
             }
 
             let is_voter = members.get(&old.id).is_some_and(|member| member.role == Role::Voter);
-            if is_voter && self.answers(old.id).await? {
+            if is_voter && self.is_responsive(old.id).await? {
                 return Err(JoinError::UrlInUse {
                     urls: new.peer_ur_ls.join(","),
                     member: old.name,
@@ -428,7 +435,7 @@ impl EtcdServer {
         self.write_settings_in(epoch, vec![(setting_key(LEAVING, id), Some(Bytes::new()))]).await?;
         match self.store.change_member(id, None).await {
             Ok(()) if id == self.store.identity().member => Ok(()),
-            Ok(()) => self.write_settings_in(epoch, facts(id, None)).await,
+            Ok(()) => self.write_settings_in(epoch, member_settings(id, None)).await,
             Err(refusal @ StoreError::Group(_)) => {
                 self.write_settings(vec![(setting_key(LEAVING, id), None)]).await.and(Err(refusal))
             }
@@ -453,7 +460,7 @@ impl EtcdServer {
 
     fn administrator<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = self.caller(request)?;
-        self.administrates(&self.auth(), &caller)
+        self.require_admin(&self.auth(), &caller)
     }
 
     /// Refuses URLs that a member other than `but` already has.
@@ -465,7 +472,7 @@ impl EtcdServer {
         }
     }
 
-    fn known(&self, id: u64) -> Result<pb::Member, Status> {
+    fn find_member(&self, id: u64) -> Result<pb::Member, Status> {
         let known = self.members().into_iter().find(|member| member.id == id);
         known.ok_or_else(|| Status::not_found(format!("etcdserver: {MEMBER_NOT_FOUND}")))
     }
@@ -509,7 +516,7 @@ impl Cluster for EtcdServer {
         getrandom::fill(&mut id).map_err(|error| Status::internal(error.to_string()))?;
         let id = u64::from_le_bytes(id);
         let member = pb::Member { id, peer_ur_ls, is_learner, ..pb::Member::default() };
-        self.write_settings(facts(id, Some((&member, "")))).await.map_err(failed)?;
+        self.write_settings(member_settings(id, Some((&member, "")))).await.map_err(failed)?;
 
         // The member joins as a learner, and is promoted once it has caught up. As a voter it would
         // only weaken the quorum until then.
@@ -527,7 +534,7 @@ impl Cluster for EtcdServer {
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         self.administrator(&request)?;
         let id = request.get_ref().id;
-        self.known(id)?;
+        self.find_member(id)?;
         if self.store.group().is_none() {
             return Err(Status::failed_precondition(
                 "etcdserver: re-configuration failed due to not enough started members",
@@ -546,7 +553,7 @@ impl Cluster for EtcdServer {
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         self.administrator(&request)?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let member = self.known(id)?;
+        let member = self.find_member(id)?;
 
         if peer_ur_ls != member.peer_ur_ls {
             self.check_free(&peer_ur_ls, Some(id))?;
@@ -559,7 +566,7 @@ impl Cluster for EtcdServer {
             let moved = pb::Member { peer_ur_ls, ..member };
             let setting = (setting_key(MEMBERS, id), Some(moved.encode_to_vec().into()));
             let updated = self.update_member(id, vec![setting]).await;
-            updated.map_err(|error| self.known(id).err().unwrap_or_else(|| failed(error)))?;
+            updated.map_err(|error| self.find_member(id).err().unwrap_or_else(|| failed(error)))?;
         }
 
         let header = self.header_now();
@@ -587,7 +594,7 @@ impl Cluster for EtcdServer {
         self.administrator(&request)?;
         let id = request.get_ref().id;
         let not_learner = "etcdserver: can only promote a learner member";
-        if !self.known(id)?.is_learner {
+        if !self.find_member(id)?.is_learner {
             return Err(Status::failed_precondition(not_learner));
         }
 

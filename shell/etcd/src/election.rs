@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use crate::errors::unreadable;
 use crate::lock::Waiting;
 use crate::server::{Caller, EtcdServer};
-use crate::wire::{Asked, key_value, revision, signed};
+use crate::wire::{ParsedTxn, key_value, revision, signed};
 
 /// Holds an `Arc`, because streams outlive their call.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl EtcdServer {
         let txn = Txn { compare, success: vec![op(&leader)], failure: Vec::new() };
 
         let leases = vec![LeaseId(leader.lease)];
-        Ok(self.run(caller, Asked { txn, needs, leases }).await?.succeeded)
+        Ok(self.run(caller, ParsedTxn { txn, needs, leases }).await?.succeeded)
     }
 }
 
@@ -75,7 +75,7 @@ impl Election for Elections {
         let caller = server.caller(&request)?;
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
 
-        let (position, is_new) = server.queue_up(&caller, &name, lease, value.clone()).await?;
+        let (position, is_new) = server.enqueue(&caller, &name, lease, value.clone()).await?;
         let leader = pb::LeaderKey {
             name,
             key: position.key.clone(),
@@ -91,7 +91,7 @@ impl Election for Elections {
                 .await?;
         }
 
-        let revision = server.first_in_line(waiting.place()).await?;
+        let revision = server.wait_until_first(waiting.place()).await?;
         waiting.done();
         let header = Some(server.header(revision));
         Ok(Response::new(pb::CampaignResponse { header, leader: Some(leader) }))
@@ -133,7 +133,7 @@ impl Election for Elections {
         let name = request.into_inner().name;
         self.0.may_read(&caller, &name)?;
         let watch = self.0.store.watch(below(&name), self.0.store.durable());
-        let observer = Observer { server: self.0.clone(), name, watch, told: None };
+        let observer = Observer { server: self.0.clone(), name, watch, sent_revision: None };
         Ok(Response::new(stream::unfold(observer, Observer::next).boxed()))
     }
 
@@ -165,7 +165,7 @@ struct Observer {
     name: Bytes,
     watch: Watch,
     /// The revision of the last value sent.
-    told: Option<Revision>,
+    sent_revision: Option<Revision>,
 }
 
 impl Observer {
@@ -173,8 +173,8 @@ impl Observer {
         loop {
             match self.server.leader(&self.name) {
                 Err(status) => return Some((Err(status), self)),
-                Ok((revision, Some(kv))) if self.told != Some(kv.mod_revision) => {
-                    self.told = Some(kv.mod_revision);
+                Ok((revision, Some(kv))) if self.sent_revision != Some(kv.mod_revision) => {
+                    self.sent_revision = Some(kv.mod_revision);
                     let header = Some(self.server.header(revision));
                     let response = pb::LeaderResponse { header, kv: Some(key_value(kv)) };
                     return Some((Ok(response), self));

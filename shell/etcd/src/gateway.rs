@@ -204,7 +204,7 @@ fn frames(
     let state = (body, BytesMut::new(), input);
     stream::unfold(state, move |(mut body, mut buffer, input)| async move {
         let error = loop {
-            match first(&input, &mut buffer) {
+            match take_message(&input, &mut buffer) {
                 Err(status) => break status,
                 Ok(Some(message)) => {
                     return Some((framed(&message), (body, buffer, input)));
@@ -225,7 +225,7 @@ fn frames(
 }
 
 /// Takes the first complete JSON message from the buffer, if there is one.
-fn first(
+fn take_message(
     input: &MessageDescriptor,
     buffer: &mut BytesMut,
 ) -> Result<Option<DynamicMessage>, Status> {

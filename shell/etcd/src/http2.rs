@@ -25,7 +25,7 @@ use tokio::task::unconstrained;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::keepalive::{Pulse, PulseReader};
+use crate::keepalive::{ConnectionActivity, PulseReader};
 use crate::metrics::{Calls, Meter};
 use crate::serve::{Broken, Services};
 use crate::server::PeerName;
@@ -49,7 +49,7 @@ pub(crate) async fn serve(
     drained: impl Future<Output = ()>,
 ) -> Result<(), Broken> {
     let outbox = Outbox::default();
-    let pulse = Arc::<Pulse>::default();
+    let pulse = Arc::<ConnectionActivity>::default();
     let mut connection = Builder::new()
         .initial_window_size(WINDOWS.0)
         .initial_connection_window_size(WINDOWS.1)
@@ -68,7 +68,7 @@ pub(crate) async fn serve(
         let waker = Waker::from(task_waker.clone());
         let inner = &mut Context::from_waker(&waker);
         for _ in 0..ROUNDS {
-            task_waker.attend();
+            task_waker.mark_busy();
             let cx = &mut *inner;
             if !draining && drained.as_mut().poll(cx).is_ready() {
                 draining = true;
@@ -107,7 +107,7 @@ pub(crate) async fn serve(
         biased;
         served = served => served,
         // The peer is dead, so skip the final flush.
-        error = services.server.config.keepalive.silence(&pulse, pings) => return Err(error),
+        error = services.server.config.keepalive.wait_for_timeout(&pulse, pings) => return Err(error),
     };
     // Flush the remaining output; the client may be gone.
     let rest = mem::take(&mut *outbox.held());
@@ -130,7 +130,7 @@ const CALLED: u8 = 2;
 
 impl TaskWaker {
     /// Marks the task as running, and clears pending wake-ups.
-    fn attend(&self) {
+    fn mark_busy(&self) {
         self.state.store(AT_WORK, Ordering::SeqCst);
     }
 
@@ -223,8 +223,9 @@ async fn call(
     mut respond: SendResponse<Bytes>,
 ) -> Result<(), h2::Error> {
     if let Some(method) = services.quick_method(&request) {
-        let mut answer = pin!(services.quick(method, request));
-        let answer = poll_fn(|cx| unless_left(answer.as_mut().poll(cx), || respond.poll_reset(cx)));
+        let mut answer = pin!(services.call_fast_path(method, request));
+        let answer =
+            poll_fn(|cx| unless_reset(answer.as_mut().poll(cx), || respond.poll_reset(cx)));
         return match answer.await? {
             Ok(message) => {
                 let mut out = respond.send_response(unary::head(), false)?;
@@ -248,7 +249,7 @@ async fn call_slowly(
     let calls = services.server.metrics.calls(request.uri().path()).cloned();
     let counted = calls.clone().map(|calls| (calls, Meter::default()));
     let mut answer = pin!(services.answer(request.map(|body| Body::new(Received(body, counted)))));
-    let answer = poll_fn(|cx| unless_left(answer.as_mut().poll(cx), || respond.poll_reset(cx)));
+    let answer = poll_fn(|cx| unless_reset(answer.as_mut().poll(cx), || respond.poll_reset(cx)));
     let (head, body) = answer.await?.into_parts();
     let ends = body.is_end_stream();
     let out = respond.send_response(Response::from_parts(head, ()), ends)?;
@@ -264,7 +265,7 @@ async fn send(
     let mut meter = Meter::default();
     loop {
         let frame =
-            poll_fn(|cx| unless_left(poll_next(&mut body, &mut out, cx), || out.poll_reset(cx)));
+            poll_fn(|cx| unless_reset(poll_next(&mut body, &mut out, cx), || out.poll_reset(cx)));
         match frame.await??.map(Frame::into_data) {
             None => return out.send_data(Bytes::new(), true),
             Some(Ok(data)) => {
@@ -305,7 +306,7 @@ fn poll_next(
 }
 
 /// Returns the awaited result, or an error if the client has reset the stream.
-fn unless_left<T>(
+fn unless_reset<T>(
     waited: Poll<T>,
     left: impl FnOnce() -> Poll<Result<h2::Reason, h2::Error>>,
 ) -> Poll<Result<T, h2::Error>> {
@@ -367,11 +368,11 @@ mod tests {
         let times = || woken.0.load(Ordering::SeqCst);
         waker.task.register(&woken.clone().into());
 
-        waker.attend();
+        waker.mark_busy();
         waker.wake_by_ref();
         assert!(!waker.mark_idle(), "there is more to do");
 
-        waker.attend();
+        waker.mark_busy();
         assert!(waker.mark_idle());
         assert_eq!(times(), 0, "who is at work need not be woken");
 

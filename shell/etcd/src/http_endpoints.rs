@@ -33,7 +33,7 @@ const READYZ: &[Check] = &[
     WRITES,
     ("linearizable_read", EtcdServer::without_leader),
     ("non_learner", |server| {
-        server.group_now().is_learner.then(|| "this member is a learner".to_owned())
+        server.raft_status().is_learner.then(|| "this member is a learner".to_owned())
     }),
     LOCAL_READ,
 ];
@@ -52,8 +52,8 @@ impl EtcdServer {
                 json(versions.to_string())
             }
             ("health", "") => self.health(query),
-            ("livez", check) => self.checked(LIVEZ, check, query)?,
-            ("readyz", check) => self.checked(READYZ, check, query)?,
+            ("livez", check) => self.run_checks(LIVEZ, check, query)?,
+            ("readyz", check) => self.run_checks(READYZ, check, query)?,
             ("metrics", "") => {
                 (200, "text/plain; version=0.0.4; charset=utf-8", self.metrics_text())
             }
@@ -67,7 +67,7 @@ impl EtcdServer {
     }
 
     fn without_leader(&self) -> Option<String> {
-        self.group_now().leader.is_none().then(|| "RAFT NO LEADER".to_owned())
+        self.raft_status().leader.is_none().then(|| "RAFT NO LEADER".to_owned())
     }
 
     fn without_room(&self) -> Option<String> {
@@ -107,7 +107,7 @@ impl EtcdServer {
     }
 
     /// Runs all checks but the excluded ones, or only the named one. Failures are always listed.
-    fn checked(&self, checks: &[Check], named: &str, query: &str) -> Option<Page> {
+    fn run_checks(&self, checks: &[Check], named: &str, query: &str) -> Option<Page> {
         let is_excluded = |name: &str| match named {
             "" => values(query, "exclude").any(|value| value == name),
             named => named != name,

@@ -41,39 +41,43 @@ impl Default for Keepalive {
 /// The next keep-alive action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Due {
-    Ask,
-    End,
+    Ping,
+    Close,
 }
 
 impl Keepalive {
     /// The next action and its time, given the times of the last received data and the last ping.
     fn due(self, last: Duration, asked: Option<Duration>) -> (Duration, Due) {
         match asked.filter(|asked| *asked > last) {
-            None => (last + self.interval, Due::Ask),
-            Some(asked) => (asked + self.timeout, Due::End),
+            None => (last + self.interval, Due::Ping),
+            Some(asked) => (asked + self.timeout, Due::Close),
         }
     }
 
     /// Completes when the peer has missed a keep-alive ping.
-    pub(crate) async fn silence(self, pulse: &Pulse, mut pings: PingPong) -> Broken {
+    pub(crate) async fn wait_for_timeout(
+        self,
+        pulse: &ConnectionActivity,
+        mut pings: PingPong,
+    ) -> Broken {
         let mut pinged_at = None;
         loop {
             let (deadline, due) = self.due(pulse.last(), pinged_at);
             let is_early = pulse.now() < deadline;
 
             match due {
-                Due::Ask if is_early => sleep_until(pulse.began + deadline).await,
-                Due::Ask => {
+                Due::Ping if is_early => sleep_until(pulse.began + deadline).await,
+                Due::Ping => {
                     pinged_at = Some(pulse.now());
                     // This fails if a ping is still in flight, whose pong serves the same purpose.
                     let _ = pings.send_ping(Ping::opaque());
                 }
-                Due::End if is_early => {
+                Due::Close if is_early => {
                     let pong = poll_fn(|cx| pings.poll_pong(cx));
                     // A pong counts as received data.
                     let _ = timeout_at(pulse.began + deadline, pong).await;
                 }
-                Due::End => return "keepalive ping timed out".into(),
+                Due::Close => return "keepalive ping timed out".into(),
             }
         }
     }
@@ -81,19 +85,19 @@ impl Keepalive {
 
 /// A connection's start time, and the time of its last received data.
 #[derive(Debug)]
-pub(crate) struct Pulse {
+pub(crate) struct ConnectionActivity {
     began: Instant,
     /// The time of the last received data, in nanoseconds since `began`.
     last: AtomicU64,
 }
 
-impl Default for Pulse {
+impl Default for ConnectionActivity {
     fn default() -> Self {
         Self { began: Instant::now(), last: AtomicU64::new(0) }
     }
 }
 
-impl Pulse {
+impl ConnectionActivity {
     fn last(&self) -> Duration {
         Duration::from_nanos(self.last.load(Ordering::Relaxed))
     }
@@ -108,8 +112,8 @@ impl Pulse {
     }
 }
 
-/// A reader that records its activity in a [`Pulse`].
-pub(crate) struct PulseReader<R>(pub(crate) R, pub(crate) Arc<Pulse>);
+/// A reader that records its activity in a [`ConnectionActivity`].
+pub(crate) struct PulseReader<R>(pub(crate) R, pub(crate) Arc<ConnectionActivity>);
 
 impl<R: AsyncRead + Unpin> AsyncRead for PulseReader<R> {
     fn poll_read(
@@ -138,10 +142,10 @@ mod tests {
         let keepalive = Keepalive { interval: second(60), timeout: second(20) };
 
         for (last, pinged_at, deadline, due) in [
-            (0, None, 60, Due::Ask),
-            (50, None, 110, Due::Ask), // Received data delays the ping.
-            (50, Some(110), 130, Due::End),
-            (111, Some(110), 171, Due::Ask), // Any data counts as a pong.
+            (0, None, 60, Due::Ping),
+            (50, None, 110, Due::Ping), // Received data delays the ping.
+            (50, Some(110), 130, Due::Close),
+            (111, Some(110), 171, Due::Ping), // Any data counts as a pong.
         ] {
             let last = second(last);
             let pinged_at = pinged_at.map(second);

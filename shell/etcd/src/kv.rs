@@ -10,12 +10,16 @@ use tonic::{Request, Response, Status};
 
 use crate::errors::{past_read_failed, refused, unreadable};
 use crate::server::{Caller, EtcdServer};
-use crate::wire::{Asked, op_response, query, range_response, revision, txn_response};
+use crate::wire::{ParsedTxn, op_response, query, range_response, revision, txn_response};
 
 impl EtcdServer {
     /// Authorizes and runs a transaction. A read-only one bypasses the log.
-    pub(crate) async fn run(&self, caller: &Caller, request: Asked) -> Result<TxnResponse, Status> {
-        let Asked { txn, needs, leases } = request;
+    pub(crate) async fn run(
+        &self,
+        caller: &Caller,
+        request: ParsedTxn,
+    ) -> Result<TxnResponse, Status> {
+        let ParsedTxn { txn, needs, leases } = request;
         if txn.only_reads() {
             self.authorize(&self.auth(), caller, &needs)?;
             txn.check().map_err(refused)?;
@@ -37,7 +41,7 @@ impl EtcdServer {
 
     /// Runs one operation as a transaction of its own.
     async fn run_one(&self, caller: &Caller, operation: Operation) -> Result<Outcome, Status> {
-        let mut answer = self.run(caller, Asked::one(&operation)?).await?;
+        let mut answer = self.run(caller, ParsedTxn::one(&operation)?).await?;
         let outcome = answer.responses.pop().expect("one operation has one answer");
         Ok(op_response(self.header(answer.revision), &operation, outcome))
     }
@@ -98,7 +102,7 @@ impl Kv for EtcdServer {
     ) -> Result<Response<pb::TxnResponse>, Status> {
         let caller = self.caller(&request)?;
         let request = request.into_inner();
-        let answer = self.run(&caller, Asked::many(&request, self.config.max_txn_ops)?).await?;
+        let answer = self.run(&caller, ParsedTxn::many(&request, self.config.max_txn_ops)?).await?;
         let header = self.header(answer.revision);
         Ok(Response::new(txn_response(header, &request, answer)))
     }

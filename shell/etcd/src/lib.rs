@@ -35,10 +35,10 @@ mod unary;
 mod watch;
 mod wire;
 
-pub use cluster::{JoinError, Joiner, Placed};
+pub use cluster::{JoinError, Joiner, SiteMember};
 pub use http_endpoints::ETCD_VERSION;
 pub use keepalive::Keepalive;
 pub use serve::{Listener, serve, serve_pages};
 pub use server::{EtcdConfig, EtcdServer, Named};
-pub use tls::{TlsError, TlsFiles, TlsKeeper};
+pub use tls::{ReloadingTls, TlsError, TlsFiles};
 pub use tokens::{TokenError, TokenKind};

@@ -17,14 +17,14 @@ use tonic::{Request, Response, Status};
 
 use crate::errors::unreadable;
 use crate::server::{Caller, EtcdServer};
-use crate::wire::Asked;
+use crate::wire::ParsedTxn;
 
 /// The TTL of the lease granted to a caller without one, in seconds.
 const SESSION_TTL: i64 = 60;
 
 /// A key in the queue of a lock or an election.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct QueuePosition {
     pub(crate) prefix: Bytes,
     pub(crate) key: Bytes,
     pub(crate) created: Revision,
@@ -38,13 +38,13 @@ pub(crate) struct Locks(pub(crate) Arc<EtcdServer>);
 impl EtcdServer {
     /// Finds this lease's key under `name`, or creates it with `value` at the end of the queue.
     /// Also returns whether it was created.
-    pub(crate) async fn queue_up(
+    pub(crate) async fn enqueue(
         &self,
         caller: &Caller,
         name: &Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<(Place, bool), Status> {
+    ) -> Result<(QueuePosition, bool), Status> {
         let lease = match lease {
             0 => self.session(caller).await?,
             id => LeaseId(id),
@@ -64,7 +64,7 @@ impl EtcdServer {
         };
         let needs = [Right::Read, Right::Write]
             .map(|right| Need { right, range: KeyRange::prefix(prefix.clone()) });
-        let request = Asked { txn, needs: needs.into(), leases: vec![lease] };
+        let request = ParsedTxn { txn, needs: needs.into(), leases: vec![lease] };
 
         let response = self.run(caller, request).await?;
         let created = match response.responses.into_iter().next() {
@@ -73,7 +73,7 @@ impl EtcdServer {
             }
             _ => response.revision,
         };
-        Ok((Place { prefix, key, created, lease }, response.succeeded))
+        Ok((QueuePosition { prefix, key, created, lease }, response.succeeded))
     }
 
     /// Grants a lease for a caller without one.
@@ -91,7 +91,10 @@ impl EtcdServer {
     ///
     /// # Errors
     /// If the caller's own key is deleted meanwhile, because its lease has expired.
-    pub(crate) async fn first_in_line(&self, position: &Place) -> Result<Revision, Status> {
+    pub(crate) async fn wait_until_first(
+        &self,
+        position: &QueuePosition,
+    ) -> Result<Revision, Status> {
         loop {
             let (revision, entry, older) = self.store.read(|keyspace, revision| {
                 let entry = keyspace.get(&position.key, revision).ok().flatten();
@@ -102,12 +105,17 @@ impl EtcdServer {
             }
 
             let Some(ahead) = older.map_err(unreadable)?.kvs.pop() else { return Ok(revision) };
-            self.gone(&ahead, position, revision).await?;
+            self.wait_for_deletion(&ahead, position, revision).await?;
         }
     }
 
     /// Waits until the key ahead, or the caller's own key, is deleted.
-    async fn gone(&self, ahead: &KeyValue, position: &Place, now: Revision) -> Result<(), Status> {
+    async fn wait_for_deletion(
+        &self,
+        ahead: &KeyValue,
+        position: &QueuePosition,
+        now: Revision,
+    ) -> Result<(), Status> {
         let deleted = async |key: Bytes| {
             let mut watch = self.store.watch(KeyRange::single(key), now);
             loop {
@@ -129,7 +137,7 @@ impl EtcdServer {
 }
 
 /// The query for the key directly ahead in the queue.
-fn older_than(place: &Place) -> Query {
+fn older_than(place: &QueuePosition) -> Query {
     Query {
         created: (Revision(0), place.created.previous()),
         order: Some(Order { by: OrderBy::Create, descending: true }),
@@ -147,12 +155,12 @@ impl Lock for Locks {
         let server = &self.0;
         let caller = server.caller(&request)?;
         let pb::LockRequest { name, lease } = request.into_inner();
-        let (position, _) = server.queue_up(&caller, &name, lease, Bytes::new()).await?;
+        let (position, _) = server.enqueue(&caller, &name, lease, Bytes::new()).await?;
         let key = position.key.clone();
 
         // A cancelled call deletes its key.
         let mut waiting = Waiting::new(server.clone(), caller, position);
-        let revision = server.first_in_line(waiting.place()).await?;
+        let revision = server.wait_until_first(waiting.place()).await?;
         waiting.done();
         Ok(Response::new(pb::LockResponse { header: Some(server.header(revision)), key }))
     }
@@ -173,7 +181,7 @@ impl EtcdServer {
         let range = KeyRange::single(key);
         let needs = vec![Need { right: Right::Write, range: range.clone() }];
         let txn = Txn { success: vec![Op::Delete { range }], ..Txn::default() };
-        self.run(caller, Asked { txn, needs, leases: Vec::new() }).await.map(drop)
+        self.run(caller, ParsedTxn { txn, needs, leases: Vec::new() }).await.map(drop)
     }
 }
 
@@ -181,16 +189,16 @@ impl EtcdServer {
 pub(crate) struct Waiting {
     server: Arc<EtcdServer>,
     caller: Caller,
-    place: Option<Place>,
-    held: Place,
+    place: Option<QueuePosition>,
+    held: QueuePosition,
 }
 
 impl Waiting {
-    pub(crate) fn new(server: Arc<EtcdServer>, caller: Caller, place: Place) -> Self {
+    pub(crate) fn new(server: Arc<EtcdServer>, caller: Caller, place: QueuePosition) -> Self {
         Self { server, caller, held: place.clone(), place: Some(place) }
     }
 
-    pub(crate) fn place(&self) -> &Place {
+    pub(crate) fn place(&self) -> &QueuePosition {
         &self.held
     }
 

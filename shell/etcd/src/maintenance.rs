@@ -29,17 +29,17 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Holds an `Arc`, because streams outlive their call.
 #[derive(Clone, Debug)]
-pub(crate) struct Keeper(pub(crate) Arc<EtcdServer>);
+pub(crate) struct MaintenanceService(pub(crate) Arc<EtcdServer>);
 
-impl Keeper {
+impl MaintenanceService {
     fn administrator<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = self.0.caller(request)?;
-        self.0.administrates(&self.0.auth(), &caller)
+        self.0.require_admin(&self.0.auth(), &caller)
     }
 }
 
 #[tonic::async_trait]
-impl Maintenance for Keeper {
+impl Maintenance for MaintenanceService {
     async fn alarm(
         &self,
         request: Request<pb::AlarmRequest>,
@@ -187,7 +187,7 @@ impl EtcdServer {
     }
 
     fn status(&self) -> pb::StatusResponse {
-        let group = self.group_now();
+        let group = self.raft_status();
         let weights = self.store.weights();
         let bytes = |bytes: usize| i64::try_from(bytes).unwrap_or(i64::MAX);
         let errors = self.alarms().into_iter().map(|alarm| {

@@ -111,8 +111,8 @@ impl Metrics {
         }
 
         for (metric, counters) in [
-            (etcd::grpc_server_msg_received_total, Calls::came as CounterSelector),
-            (etcd::grpc_server_msg_sent_total, Calls::went as CounterSelector),
+            (etcd::grpc_server_msg_received_total, Calls::received_counters as CounterSelector),
+            (etcd::grpc_server_msg_sent_total, Calls::sent_counters as CounterSelector),
         ] {
             for (path, calls) in &self.calls {
                 page.sample(metric, &labels(path), read(&counters(calls)[0]));
@@ -120,8 +120,14 @@ impl Metrics {
         }
 
         for (metric, counters) in [
-            (etcd::etcd_network_client_grpc_received_bytes_total, Calls::came as CounterSelector),
-            (etcd::etcd_network_client_grpc_sent_bytes_total, Calls::went as CounterSelector),
+            (
+                etcd::etcd_network_client_grpc_received_bytes_total,
+                Calls::received_counters as CounterSelector,
+            ),
+            (
+                etcd::etcd_network_client_grpc_sent_bytes_total,
+                Calls::sent_counters as CounterSelector,
+            ),
         ] {
             let sum: u64 = self.calls.values().map(|calls| read(&counters(calls)[1])).sum();
             page.sample(metric, &[], sum);
@@ -177,11 +183,11 @@ fn add([messages, sum]: &[AtomicU64; 2], bytes: usize) {
 }
 
 impl Calls {
-    fn came(&self) -> &[AtomicU64; 2] {
+    fn received_counters(&self) -> &[AtomicU64; 2] {
         &self.received
     }
 
-    fn went(&self) -> &[AtomicU64; 2] {
+    fn sent_counters(&self) -> &[AtomicU64; 2] {
         &self.sent
     }
 
@@ -213,7 +219,7 @@ impl EtcdServer {
     pub(crate) fn metrics_text(&self) -> String {
         let mut page = Page::default();
         let standalone = if self.store.group().is_none() { ALONE } else { &[] };
-        for (metric, value) in standalone.iter().copied().chain(self.counted()) {
+        for (metric, value) in standalone.iter().copied().chain(self.samples()) {
             page.sample(metric, &[], value);
         }
 
@@ -236,7 +242,7 @@ impl EtcdServer {
         for (metric, value) in self.store.group_gauges() {
             page.sample(metric, &[], value);
         }
-        let measures = self.store.measures();
+        let measures = self.store.metrics();
         for (metric, syncs) in [
             (etcd::etcd_disk_wal_fsync_duration_seconds, &measures.log_syncs),
             (etcd::etcd_disk_backend_commit_duration_seconds, &measures.state_syncs),
@@ -251,7 +257,7 @@ impl EtcdServer {
         page.into_text() + &process_page()
     }
 
-    fn counted(&self) -> Vec<(&'static Metric, u64)> {
+    fn samples(&self) -> Vec<(&'static Metric, u64)> {
         let count = |n: usize| u64::try_from(n).unwrap_or(u64::MAX);
         let (live, history, keys, revision, compacted, leases) =
             self.store.read(|keyspace, revision| {
@@ -265,7 +271,7 @@ impl EtcdServer {
                 )
             });
 
-        let counters = self.store.measures();
+        let counters = self.store.metrics();
         let held = live + history;
         let quota = count(self.store.weights().budget);
         let watchers = count(self.store.watchers());
@@ -274,7 +280,7 @@ impl EtcdServer {
         let deletes = counters.deletes.get();
         let [healthy, unhealthy] = [0, 1].map(|index| read(&self.metrics.healthy[index]));
 
-        let group = self.group_now();
+        let group = self.raft_status();
         let is_leader = group.leader == Some(self.store.identity().member);
         let has_leader = group.leader.is_some().into();
 

@@ -42,11 +42,11 @@ use crate::http2;
 use crate::keepalive;
 use crate::lease::Leases;
 use crate::lock::Locks;
-use crate::maintenance::Keeper;
+use crate::maintenance::MaintenanceService;
 use crate::metrics::Calls;
 use crate::server::{EtcdServer, PeerName};
-use crate::tls::TlsKeeper;
-use crate::unary::{PREFIX, Quick};
+use crate::tls::ReloadingTls;
+use crate::unary::{KvMethod, PREFIX};
 use crate::watch::Watches;
 
 /// The timeout for the TLS handshake and for request headers.
@@ -65,7 +65,7 @@ pub(crate) type Broken = Box<dyn Error + Send + Sync>;
 #[derive(Debug)]
 pub enum Listener {
     /// TCP, with TLS where there are certificates.
-    Tcp(TcpListener, Option<Arc<TlsKeeper>>),
+    Tcp(TcpListener, Option<Arc<ReloadingTls>>),
     /// A Unix socket.
     Unix(UnixListener),
 }
@@ -94,13 +94,13 @@ async fn accept_all(services: Services, listener: Listener, mut drain: watch::Re
 
         match accepted {
             Ok(Accepted::Plain(stream)) => {
-                tokio::spawn(connection(services.clone(), stream, None, drain.clone()));
+                tokio::spawn(serve_connection(services.clone(), stream, None, drain.clone()));
             }
             Ok(Accepted::Tls(stream, tls)) => {
-                tokio::spawn(secured(services.clone(), stream, tls, drain.clone()));
+                tokio::spawn(serve_tls(services.clone(), stream, tls, drain.clone()));
             }
             Ok(Accepted::Unix(stream)) => {
-                tokio::spawn(connection(services.clone(), stream, None, drain.clone()));
+                tokio::spawn(serve_connection(services.clone(), stream, None, drain.clone()));
             }
             Err(error) => {
                 // Most likely out of file descriptors, so wait for connections to close.
@@ -113,7 +113,7 @@ async fn accept_all(services: Services, listener: Listener, mut drain: watch::Re
 
 enum Accepted {
     Plain(tokio::net::TcpStream),
-    Tls(tokio::net::TcpStream, Arc<TlsKeeper>),
+    Tls(tokio::net::TcpStream, Arc<ReloadingTls>),
     Unix(tokio::net::UnixStream),
 }
 
@@ -136,10 +136,10 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-async fn secured(
+async fn serve_tls(
     services: Arc<Services>,
     stream: tokio::net::TcpStream,
-    tls: Arc<TlsKeeper>,
+    tls: Arc<ReloadingTls>,
     drain: watch::Receiver<bool>,
 ) {
     let acceptor = TlsAcceptor::from(tls.config());
@@ -147,7 +147,7 @@ async fn secured(
         Ok(Ok(stream)) => {
             let peer = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
             let peer = peer.map(|(name, _)| PeerName(name.into()));
-            connection(services, stream, peer, drain).await;
+            serve_connection(services, stream, peer, drain).await;
         }
         Ok(Err(error)) => debug!(%error, "TLS handshake failed"),
         Err(_) => debug!("TLS handshake timed out"),
@@ -155,7 +155,7 @@ async fn secured(
 }
 
 /// Serves one connection, detecting the HTTP version from its first bytes.
-async fn connection<S>(
+async fn serve_connection<S>(
     services: Arc<Services>,
     mut stream: S,
     peer: Option<PeerName>,
@@ -163,7 +163,7 @@ async fn connection<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let first_bytes = match timeout(HANDSHAKE, begun(&mut stream)).await {
+    let first_bytes = match timeout(HANDSHAKE, read_first_bytes(&mut stream)).await {
         Ok(Ok(first_bytes)) => first_bytes,
         Ok(Err(error)) => return debug!(%error, "connection ended"),
         Err(_) => return debug!("timed out waiting for a connection's first bytes"),
@@ -188,7 +188,7 @@ async fn connection<S>(
 }
 
 /// Reads just enough of a connection to tell whether it starts with [`PREFACE`].
-async fn begun(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+async fn read_first_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut begun = Vec::with_capacity(PREFACE.len());
     while begun.len() < PREFACE.len() && PREFACE.starts_with(&begun) {
         let room = PREFACE.len() - begun.len();
@@ -237,7 +237,7 @@ pub(crate) struct Services {
     watch: WatchServer<Watches>,
     lease: LeaseServer<Leases>,
     cluster: ClusterServer<EtcdServer>,
-    maintenance: MaintenanceServer<Keeper>,
+    maintenance: MaintenanceServer<MaintenanceService>,
     auth: AuthServer<EtcdServer>,
     lock: LockServer<Locks>,
     election: ElectionServer<Elections>,
@@ -253,7 +253,7 @@ impl Services {
             watch: WatchServer::new(Watches(server.clone())),
             lease: LeaseServer::new(Leases(server.clone())),
             cluster: ClusterServer::from_arc(server.clone()),
-            maintenance: MaintenanceServer::new(Keeper(server.clone())),
+            maintenance: MaintenanceServer::new(MaintenanceService(server.clone())),
             auth: AuthServer::from_arc(server.clone()),
             lock: LockServer::new(Locks(server.clone())),
             election: ElectionServer::new(Elections(server.clone())),
@@ -284,14 +284,14 @@ impl Services {
     }
 
     /// The method of a request, if it has a fast path.
-    pub(crate) fn quick_method<T>(&self, request: &Request<T>) -> Option<Quick> {
-        Quick::of(request).filter(|_| !self.pages_only)
+    pub(crate) fn quick_method<T>(&self, request: &Request<T>) -> Option<KvMethod> {
+        KvMethod::of(request).filter(|_| !self.pages_only)
     }
 
     /// Handles a call on the fast path.
-    pub(crate) async fn quick(
+    pub(crate) async fn call_fast_path(
         &self,
-        method: Quick,
+        method: KvMethod,
         request: Request<RecvStream>,
     ) -> Result<Bytes, Status> {
         let calls = self.server.metrics.calls(request.uri().path());

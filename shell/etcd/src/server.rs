@@ -183,7 +183,7 @@ impl EtcdServer {
     }
 
     /// Checks that a caller is an administrator.
-    pub(crate) fn administrates(&self, auth: &Auth, caller: &Caller) -> Result<(), Status> {
+    pub(crate) fn require_admin(&self, auth: &Auth, caller: &Caller) -> Result<(), Status> {
         auth.administrates(caller.name(auth)?).map_err(denied)
     }
 
@@ -217,7 +217,7 @@ impl EtcdServer {
     pub(crate) async fn edit(&self, caller: &Caller, edit: Edit) -> Result<(), Status> {
         loop {
             let auth = self.auth();
-            self.administrates(&auth, caller)?;
+            self.require_admin(&auth, caller)?;
             let Some(change) = auth.edit(edit.clone()).map_err(denied)? else { return Ok(()) };
             match self.store.command(Command::Settings(change)).await {
                 Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {}

@@ -37,7 +37,7 @@ pub enum TlsError {
 
 /// The TLS configuration, reloaded when its files change.
 #[derive(Debug)]
-pub struct TlsKeeper {
+pub struct ReloadingTls {
     files: TlsFiles,
     current: Mutex<(Stamps, Arc<ServerConfig>)>,
 }
@@ -45,7 +45,7 @@ pub struct TlsKeeper {
 /// The identity of each file, to detect changes: device, inode, size and change time.
 type Stamps = Vec<(u64, u64, u64, i64, i64)>;
 
-impl TlsKeeper {
+impl ReloadingTls {
     /// Reads the files.
     ///
     /// # Errors

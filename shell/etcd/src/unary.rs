@@ -20,14 +20,14 @@ pub(crate) const PREFIX: usize = 5;
 
 /// A method of the KV service.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Quick {
+pub(crate) enum KvMethod {
     Range,
     Put,
     Txn,
     DeleteRange,
 }
 
-impl Quick {
+impl KvMethod {
     /// The method of a request, if it is one of these.
     pub(crate) fn of<T>(request: &Request<T>) -> Option<Self> {
         let method = request.uri().path().strip_prefix("/etcdserverpb.KV/")?;
@@ -49,7 +49,7 @@ impl Quick {
         limit: usize,
     ) -> Result<Bytes, Status> {
         let (head, mut body) = request.into_parts();
-        let message = whole(&mut body, limit).await?;
+        let message = read_message(&mut body, limit).await?;
         if let Some(calls) = server.metrics.calls(head.uri.path()) {
             calls.received(message.len());
         }
@@ -66,7 +66,7 @@ impl Quick {
 }
 
 /// Reads the one message of a call.
-async fn whole(body: &mut RecvStream, limit: usize) -> Result<Bytes, Status> {
+async fn read_message(body: &mut RecvStream, limit: usize) -> Result<Bytes, Status> {
     let mut buffer = BytesMut::new();
     while let Some(data) = body.data().await {
         let data = data.map_err(|error| Status::from_error(Box::new(error)))?;
@@ -74,14 +74,14 @@ async fn whole(body: &mut RecvStream, limit: usize) -> Result<Bytes, Status> {
         released.map_err(|error| Status::from_error(Box::new(error)))?;
 
         if buffer.is_empty()
-            && let Some(end) = end(&data, limit)?
+            && let Some(end) = message_end(&data, limit)?
         {
             // Fast path: the message almost always arrives in one frame.
             return Ok(data.slice(PREFIX..end));
         }
 
         buffer.extend_from_slice(&data);
-        if let Some(end) = end(&buffer, limit)? {
+        if let Some(end) = message_end(&buffer, limit)? {
             return Ok(buffer.split_to(end).freeze().slice(PREFIX..));
         }
     }
@@ -89,7 +89,7 @@ async fn whole(body: &mut RecvStream, limit: usize) -> Result<Bytes, Status> {
 }
 
 /// The end offset of the first message, once it is complete.
-fn end(buffer: &[u8], limit: usize) -> Result<Option<usize>, Status> {
+fn message_end(buffer: &[u8], limit: usize) -> Result<Option<usize>, Status> {
     let Some((prefix, rest)) = buffer.split_first_chunk::<PREFIX>() else { return Ok(None) };
     let [compressed, len @ ..] = *prefix;
     let len = u32::from_be_bytes(len) as usize;

@@ -50,7 +50,7 @@ impl Service for Watches {
             server: self.0.clone(),
             caller,
             out,
-            bell: Arc::default(),
+            notifier: Arc::default(),
             watches: BTreeMap::new(),
             next_id: 0,
         };
@@ -73,7 +73,7 @@ struct Session {
     server: Arc<EtcdServer>,
     caller: Caller,
     out: mpsc::Sender<Result<pb::WatchResponse, Status>>,
-    bell: Arc<WatchNotifier>,
+    notifier: Arc<WatchNotifier>,
     watches: BTreeMap<u64, Watched>,
     next_id: u64,
 }
@@ -91,7 +91,7 @@ struct Watched {
 }
 
 /// The client has disconnected, or the store is closed.
-struct Gone;
+struct StreamClosed;
 
 impl Session {
     async fn run(mut self, mut requests: Streaming<pb::WatchRequest>) {
@@ -109,10 +109,10 @@ impl Session {
                     Some(Err(status)) => {
                         // This fails if the client's connection is broken.
                         let _ = self.out.send(Err(status)).await;
-                        Err(Gone)
+                        Err(StreamClosed)
                     }
                 },
-                tokens = self.bell.wait() => self.deliver(tokens).await,
+                tokens = self.notifier.wait() => self.deliver(tokens).await,
                 () = sleep_until(progress_at.unwrap_or_else(Instant::now)),
                     if progress_at.is_some() => self.notify_progress().await,
             };
@@ -123,7 +123,7 @@ impl Session {
         }
     }
 
-    async fn handle(&mut self, request: pb::WatchRequest) -> Result<(), Gone> {
+    async fn handle(&mut self, request: pb::WatchRequest) -> Result<(), StreamClosed> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id).await,
@@ -132,7 +132,7 @@ impl Session {
         }
     }
 
-    async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), Gone> {
+    async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), StreamClosed> {
         let (id, refusal) = match self.admit(&request) {
             Ok(id) => (id, None),
             Err(reason) => (NO_WATCH, Some(reason)),
@@ -187,7 +187,12 @@ impl Session {
         let filtered = |filter: FilterType| request.filters.contains(&filter.into());
 
         let watched = Watched {
-            watch: self.server.store.watch_with(watched_range(request), after, &self.bell, token),
+            watch: self.server.store.watch_with(
+                watched_range(request),
+                after,
+                &self.notifier,
+                token,
+            ),
             from,
             prev_kv: request.prev_kv,
             fragment: request.fragment,
@@ -199,7 +204,7 @@ impl Session {
         token
     }
 
-    async fn cancel(&mut self, id: i64) -> Result<(), Gone> {
+    async fn cancel(&mut self, id: i64) -> Result<(), StreamClosed> {
         match self.watches.remove(&revision(id).0) {
             Some(_) => {
                 let header = self.server.header_now();
@@ -217,9 +222,9 @@ impl Session {
     }
 
     /// Sends the events of the notified watches.
-    async fn deliver(&mut self, tokens: Vec<u64>) -> Result<(), Gone> {
+    async fn deliver(&mut self, tokens: Vec<u64>) -> Result<(), StreamClosed> {
         if tokens.is_empty() {
-            return Err(Gone);
+            return Err(StreamClosed);
         }
         for token in tokens {
             self.drain(token).await?;
@@ -227,13 +232,13 @@ impl Session {
         Ok(())
     }
 
-    async fn drain(&mut self, token: u64) -> Result<(), Gone> {
+    async fn drain(&mut self, token: u64) -> Result<(), StreamClosed> {
         while let Some(watched) = self.watches.get_mut(&token) {
             let batch = match watched.watch.try_next().await {
-                _ if self.server.store.is_corrupt() => return Err(Gone),
+                _ if self.server.store.is_corrupt() => return Err(StreamClosed),
                 Ok(Some(batch)) => batch,
                 Ok(None) => return Ok(()),
-                Err(WatchError::Closed | WatchError::Past(_)) => return Err(Gone),
+                Err(WatchError::Closed | WatchError::Past(_)) => return Err(StreamClosed),
                 Err(WatchError::Compacted(gone)) => {
                     return self.compacted(token, gone.oldest).await;
                 }
@@ -246,7 +251,7 @@ impl Session {
         Ok(())
     }
 
-    async fn compacted(&mut self, token: u64, oldest: Revision) -> Result<(), Gone> {
+    async fn compacted(&mut self, token: u64, oldest: Revision) -> Result<(), StreamClosed> {
         self.watches.remove(&token);
         self.send(pb::WatchResponse {
             header: Some(self.server.header(Revision(0))),
@@ -260,7 +265,7 @@ impl Session {
 
     /// Answers a progress request with the revision that all watches of the stream have reached. As
     /// in etcd, there is no response while one waits for a future revision.
-    async fn progress_of_all(&mut self) -> Result<(), Gone> {
+    async fn progress_of_all(&mut self) -> Result<(), StreamClosed> {
         for token in self.watches.keys().copied().collect::<Vec<_>>() {
             self.drain(token).await?;
         }
@@ -273,7 +278,7 @@ impl Session {
     }
 
     /// Sends progress notifications to the idle watches that want them.
-    async fn notify_progress(&mut self) -> Result<(), Gone> {
+    async fn notify_progress(&mut self) -> Result<(), StreamClosed> {
         let now = Instant::now();
         let is_due = |watched: &Watched| watched.progress_at.is_some_and(|at| at <= now);
         let due: Vec<u64> = self
@@ -298,8 +303,8 @@ impl Session {
         Ok(())
     }
 
-    async fn send(&self, response: pb::WatchResponse) -> Result<(), Gone> {
-        self.out.send(Ok(response)).await.map_err(|_| Gone)
+    async fn send(&self, response: pb::WatchResponse) -> Result<(), StreamClosed> {
+        self.out.send(Ok(response)).await.map_err(|_| StreamClosed)
     }
 }
 
@@ -327,7 +332,7 @@ impl Watched {
         }
 
         let limit = if self.fragment { server.config.max_request_bytes } else { usize::MAX };
-        let fragments = pieces(events, limit);
+        let fragments = split_into_fragments(events, limit);
         let last = fragments.len() - 1;
         let response = |(index, events)| pb::WatchResponse {
             header: Some(server.header(batch.next)),
@@ -364,7 +369,7 @@ impl Watched {
 }
 
 /// Splits events into fragments of about `limit` bytes. A larger event gets its own.
-fn pieces(events: Vec<mvccpb::Event>, limit: usize) -> Vec<Vec<mvccpb::Event>> {
+fn split_into_fragments(events: Vec<mvccpb::Event>, limit: usize) -> Vec<Vec<mvccpb::Event>> {
     let mut fragments = vec![Vec::new()];
     let mut size = 0;
 

@@ -16,14 +16,14 @@ use crate::errors::Malformed;
 
 /// A transaction and the permissions that it needs.
 #[derive(Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct ParsedTxn {
     pub(crate) txn: Txn,
     pub(crate) needs: Vec<Need>,
     /// The leases that it attaches keys to. Their other keys must be writable too.
     pub(crate) leases: Vec<LeaseId>,
 }
 
-impl Asked {
+impl ParsedTxn {
     /// A transaction of one operation.
     pub(crate) fn one(request: &Request) -> Result<Self, Malformed> {
         let mut asked = Self::default();

@@ -30,7 +30,7 @@ static CHANGING: AtomicUsize = AtomicUsize::new(0);
 fn put(gateway: &Gateway, at: usize, service: &str) {
     let spec = json!({"parentRefs": [{"name": "g"}], "hostnames": [format!("h{at}.example")],
         "rules": [{"backendRefs": [{"name": service, "port": 80}]}]});
-    gateway.tell(Kind::HttpRoute, &format!("r{at}"), json!({"spec": spec}));
+    gateway.apply_object(Kind::HttpRoute, &format!("r{at}"), json!({"spec": spec}));
 }
 
 fn ask(connection: &mut BufReader<TcpStream>, at: usize) -> String {

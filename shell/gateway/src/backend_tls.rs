@@ -99,7 +99,7 @@ impl Verifier {
         Self { roots, names: wanted.names.clone(), accepts_any: wanted.skips_verification }
     }
 
-    fn has_name(
+    fn verify_name(
         &self,
         certificate: &CertificateDer<'_>,
         parsed: &ParsedCertificate<'_>,
@@ -148,6 +148,6 @@ impl ServerPolicy for Verifier {
             return Ok(());
         }
         let parsed = self.roots.verify_server_chain(certificate, intermediates, now)?;
-        self.has_name(certificate, &parsed, asked)
+        self.verify_name(certificate, &parsed, asked)
     }
 }

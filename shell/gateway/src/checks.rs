@@ -53,8 +53,10 @@ impl Proxy {
                 Check::Limit(_) => admission.limit(check, self)?,
                 Check::Certificate(auth) => self.check_certificate(auth, verdict, head)?,
                 Check::Basic(auth) if self.is_exempt(auth.exempt.as_deref()) => {}
-                Check::Basic(auth) => basic(auth, self.client, head).await?,
-                Check::External(auth) => self.external(auth, verdict, head, &mut admission).await?,
+                Check::Basic(auth) => check_basic_auth(auth, self.client, head).await?,
+                Check::External(auth) => {
+                    self.check_external_auth(auth, verdict, head, &mut admission).await?
+                }
             }
         }
 
@@ -74,7 +76,7 @@ impl Proxy {
     }
 
     /// Asks the authentication service, unless the client's address or password is enough.
-    async fn external(
+    async fn check_external_auth(
         &self,
         auth: &ExternalAuth,
         verdict: &Verdict,
@@ -83,7 +85,9 @@ impl Proxy {
     ) -> Result<(), Rejection> {
         let is_exempt = self.is_exempt(auth.exempt.as_deref());
         let password = match &auth.alternative {
-            Some(alternative) if !is_exempt => Some(basic(alternative, self.client, head).await),
+            Some(alternative) if !is_exempt => {
+                Some(check_basic_auth(alternative, self.client, head).await)
+            }
             _ => None,
         };
         if is_exempt || matches!(password, Some(Ok(()))) {
@@ -100,7 +104,11 @@ impl Proxy {
     }
 }
 
-async fn basic(auth: &BasicAuth, client: IpAddr, head: &mut Parts) -> Result<(), Rejection> {
+async fn check_basic_auth(
+    auth: &BasicAuth,
+    client: IpAddr,
+    head: &mut Parts,
+) -> Result<(), Rejection> {
     let busy = |_| reject(StatusCode::SERVICE_UNAVAILABLE, "too many password checks\n");
     if passwords::verify(auth, client, head.headers.get(AUTHORIZATION)).await.map_err(busy)? {
         if let Some(name) = &auth.user_header {

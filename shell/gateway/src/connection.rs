@@ -98,7 +98,7 @@ impl AcceptedConnection {
             return None;
         }
         if router.stream(self.port, &name).is_some_and(|(_, is_passthrough)| is_passthrough) {
-            return Some(TlsRoute::Closed(name, opening.replay()));
+            return Some(TlsRoute::Passthrough(name, opening.replay()));
         }
 
         let clients = router.clients(self.port, &name).cloned();
@@ -112,13 +112,13 @@ impl AcceptedConnection {
         let mut stream = TlsAcceptor::from(config).accept(opening.replay()).await.ok()?;
         stream.get_mut().1.set_buffer_limit(Some(SEND_BUFFER));
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().into();
-        Some(TlsRoute::Open(Handshake { name, clients, certificates }, Box::new(stream)))
+        Some(TlsRoute::Terminated(Handshake { name, clients, certificates }, Box::new(stream)))
     }
 
     async fn serve_tls(self, begun: TlsRoute) {
         match begun {
-            TlsRoute::Closed(name, stream) => self.join(&name, stream).await,
-            TlsRoute::Open(handshake, stream) => {
+            TlsRoute::Passthrough(name, stream) => self.join(&name, stream).await,
+            TlsRoute::Terminated(handshake, stream) => {
                 let is_stream = self.current.load().stream(self.port, &handshake.name).is_some();
                 match is_stream {
                     true => self.join(&handshake.name, stream).await,
@@ -141,7 +141,7 @@ impl AcceptedConnection {
         for target in endpoints {
             let holder = Holder::Endpoint(target.address);
             let Ok(_connection) = quotas.backend_connections.acquire(holder) else { continue };
-            let Ok(endpoint) = target.tcp(CONNECT).await else { continue };
+            let Ok(endpoint) = target.connect_tcp(CONNECT).await else { continue };
 
             let mut client = WriteTimeout::new(stream, LONG_STALL);
             let mut endpoint = WriteTimeout::new(endpoint, LONG_STALL);
@@ -189,6 +189,6 @@ impl AcceptedConnection {
 /// A connection to a TLS port, after its SNI was read.
 enum TlsRoute {
     /// TLS passthrough.
-    Closed(String, Replayed),
-    Open(Handshake, Box<tokio_rustls::server::TlsStream<Replayed>>),
+    Passthrough(String, Replayed),
+    Terminated(Handshake, Box<tokio_rustls::server::TlsStream<Replayed>>),
 }

@@ -32,7 +32,7 @@ impl Target {
         Self { address, source: backend.source(address.ip()) }
     }
 
-    pub(crate) async fn tcp(self, timeout: Duration) -> io::Result<TcpStream> {
+    pub(crate) async fn connect_tcp(self, timeout: Duration) -> io::Result<TcpStream> {
         let is_v4 = self.address.is_ipv4();
         let socket = if is_v4 { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         mark(&socket);

@@ -53,7 +53,7 @@ pub(crate) struct Exchange<'a> {
     /// A fraction of 2^32 that selects the first endpoint.
     pub(crate) turn: u32,
     /// The client's session persistence token.
-    pub(crate) stays: Option<String>,
+    pub(crate) session_token: Option<String>,
 }
 
 impl Exchange<'_> {
@@ -101,7 +101,7 @@ impl Exchange<'_> {
 
     /// Whether the client's session is already bound to this endpoint.
     pub(crate) fn is_session_endpoint(&self, endpoint: SocketAddr) -> bool {
-        self.stays.as_ref().is_some_and(|token| sessions::is(endpoint, token))
+        self.session_token.as_ref().is_some_and(|token| sessions::is_token_of(endpoint, token))
     }
 
     /// Sends a request to an endpoint, and tries the next if it does not accept it.

@@ -72,7 +72,7 @@ pub(crate) struct Tls {
     /// The cached configurations with client validation. They do not share sessions.
     validating: Mutex<HashMap<Arc<ClientTls>, ServerConfig>>,
     /// The default certificate, for names without one.
-    own: KeyPair,
+    self_signed: KeyPair,
 }
 
 impl Tls {
@@ -82,7 +82,7 @@ impl Tls {
         let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()).into();
         let self_signed = key_pair(vec![generated.cert.der().clone()], key)?;
         let settings = settings(&self_signed, WebPkiClientVerifier::no_client_auth())?;
-        Ok(Arc::new(Self { settings, validating: Mutex::default(), own: self_signed }))
+        Ok(Arc::new(Self { settings, validating: Mutex::default(), self_signed }))
     }
 
     /// The settings for a connection with this certificate, and for these clients.
@@ -98,7 +98,8 @@ impl Tls {
             Some(clients) => self.validating(clients)?,
             None => self.settings.clone(),
         };
-        settings.cert_resolver = Arc::new(FixedCertificate(pair.unwrap_or(&self.own).0.clone()));
+        settings.cert_resolver =
+            Arc::new(FixedCertificate(pair.unwrap_or(&self.self_signed).0.clone()));
         Ok(Arc::new(settings))
     }
 
@@ -109,7 +110,7 @@ impl Tls {
         }
         // Drop the entries that the router no longer refers to.
         known.retain(|clients, _| Arc::strong_count(clients) > 1);
-        let settings = settings(&self.own, verifier(clients)?)?;
+        let settings = settings(&self.self_signed, verifier(clients)?)?;
         known.insert(clients.clone(), settings.clone());
         Ok(settings)
     }

@@ -93,8 +93,14 @@ impl Proxy {
 
         tokio::spawn(async move {
             let rule = &Rule::default();
-            let exchange =
-                Exchange { pool: &pool, name: &name, backend: &backend, rule, turn, stays: None };
+            let exchange = Exchange {
+                pool: &pool,
+                name: &name,
+                backend: &backend,
+                rule,
+                turn,
+                session_token: None,
+            };
             if let Err((_, why)) = upload.supervise(&limits, exchange.forward(copy)).await {
                 debug!(backend = &*name, why, "failed to mirror a request");
             }

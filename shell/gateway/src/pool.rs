@@ -78,11 +78,11 @@ impl Drop for Http1 {
     }
 }
 
-type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
+type SendResult = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 impl Sender {
     /// Sends a request. The error returns it if it was not sent.
-    pub(crate) async fn send(&mut self, mut request: Request<RequestBody>) -> Sent {
+    pub(crate) async fn send(&mut self, mut request: Request<RequestBody>) -> SendResult {
         match self {
             Self::Http1(connection) => {
                 connection.is_busy = true;
@@ -208,7 +208,7 @@ impl Pool {
         timeout: Duration,
         slot: Slot,
     ) -> std::io::Result<Sender> {
-        let stream = endpoint.target.tcp(timeout).await?;
+        let stream = endpoint.target.connect_tcp(timeout).await?;
         if endpoint.is_http2 {
             SockRef::from(&stream).set_tcp_user_timeout(Some(HTTP2_USER_TIMEOUT))?;
         }

@@ -463,7 +463,7 @@ impl Proxy {
             backend,
             rule,
             turn: verdict.turn,
-            stays,
+            session_token: stays,
         };
         let mut request = Request::from_parts(head, body);
         for mirror in verdict.filters().flat_map(|filters| &filters.mirrors) {
@@ -585,7 +585,7 @@ fn session_backend(router: &Router<KeyPair>, rule: &Rule, headers: &HeaderMap) -
     let token = sessions::read_token(rule.session.as_ref()?, headers)?;
     rule.backends.iter().position(|weighted| {
         let Some(backend) = router.backend(&weighted.name) else { return false };
-        backend.endpoints.iter().any(|endpoint| sessions::is(*endpoint, token))
+        backend.endpoints.iter().any(|endpoint| sessions::is_token_of(*endpoint, token))
     })
 }
 

@@ -21,7 +21,7 @@ type Lookup = watch::Receiver<Option<Vec<IpAddr>>>;
 
 /// Recent lookups by name.
 pub(crate) struct Resolver {
-    known: Mutex<HashMap<Box<str>, Entry>>,
+    cache: Mutex<HashMap<Box<str>, Entry>>,
     quota: Arc<Quota>,
 }
 
@@ -33,7 +33,7 @@ struct Entry {
 
 impl Resolver {
     pub(crate) fn new(quota: Arc<Quota>) -> Self {
-        Self { known: Mutex::default(), quota }
+        Self { cache: Mutex::default(), quota }
     }
 
     /// Resolves a name for a route of `namespace`.
@@ -55,7 +55,7 @@ impl Resolver {
     }
 
     fn lookup(&self, host: &str, namespace: &str) -> Result<Lookup, Refusal> {
-        let mut cache = lock(&self.known);
+        let mut cache = lock(&self.cache);
         cache.retain(|_, Entry { began, lookup, .. }| match &*lookup.borrow() {
             Some(addresses) => began.elapsed() < if addresses.is_empty() { TTL / 10 } else { TTL },
             None => true,

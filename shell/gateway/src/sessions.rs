@@ -34,7 +34,7 @@ pub(crate) fn read_token<'a>(session: &Session, headers: &'a HeaderMap) -> Optio
 }
 
 /// Whether a token names this endpoint.
-pub(crate) fn is(endpoint: SocketAddr, text: &str) -> bool {
+pub(crate) fn is_token_of(endpoint: SocketAddr, text: &str) -> bool {
     u64::from_str_radix(text, 16) == Ok(token(endpoint))
 }
 

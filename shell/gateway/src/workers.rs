@@ -25,7 +25,7 @@ struct Worker {
 }
 
 pub(crate) struct Workers {
-    all: Vec<Worker>,
+    workers: Vec<Worker>,
     next: AtomicUsize,
     stop: watch::Sender<bool>,
 }
@@ -47,7 +47,7 @@ impl Workers {
         };
 
         let workers = (0..count()).map(start).collect::<std::io::Result<_>>()?;
-        Ok(Self { all: workers, next: AtomicUsize::new(0), stop })
+        Ok(Self { workers, next: AtomicUsize::new(0), stop })
     }
 
     /// Runs a task on the next thread, with that thread's connection pool.
@@ -56,13 +56,13 @@ impl Workers {
         F: Future<Output = ()> + Send + 'static,
     {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
-        let worker = &self.all[next % self.all.len()];
+        let worker = &self.workers[next % self.workers.len()];
         worker.runtime.spawn(task(worker.pool.clone()));
     }
 
     /// Returns once each thread has run a task.
     pub(crate) async fn probe(&self) -> std::io::Result<()> {
-        for worker in &self.all {
+        for worker in &self.workers {
             worker.runtime.spawn(async {}).await?;
         }
         Ok(())
@@ -71,7 +71,7 @@ impl Workers {
     /// Stops the threads, cancelling their tasks.
     pub(crate) fn end(self) {
         self.stop.send_replace(true);
-        for worker in self.all {
+        for worker in self.workers {
             worker.thread.join().ok();
         }
     }

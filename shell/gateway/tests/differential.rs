@@ -42,7 +42,7 @@ fn add_host(gateway: &Gateway, host: &Value) {
     let rules = json!([{"host": name, "http": {"paths": paths}}]);
     let ingress = json!({"metadata": {"annotations": host["annotations"]},
         "spec": {"ingressClassName": "nginx", "rules": rules}});
-    gateway.tell(Kind::Ingress, name, ingress);
+    gateway.apply_object(Kind::Ingress, name, ingress);
 }
 
 fn gateway_answers(suite: &str, seed: u64) -> String {

@@ -407,7 +407,11 @@ fn serve_tls(gateway: &Gateway) -> CertificateDer<'static> {
     let generated = rcgen::generate_simple_self_signed(["h".to_owned()]).unwrap();
     let [certificate, key] = [generated.cert.pem(), generated.signing_key.serialize_pem()]
         .map(|pem| STANDARD.encode(pem));
-    gateway.tell(Kind::Secret, "own", json!({"data": {"tls.crt": certificate, "tls.key": key}}));
+    gateway.apply_object(
+        Kind::Secret,
+        "own",
+        json!({"data": {"tls.crt": certificate, "tls.key": key}}),
+    );
     gateway.put(Kind::HttpRoute, "tls", &route(TO_ECHO).replace("name: g", "name: tls"));
     generated.cert.der().clone()
 }
@@ -422,7 +426,7 @@ fn demand(gateway: &Gateway, port: u16, mode: Option<&str>) {
     let spec = json!({"gatewayClassName": "knarr", "tls": {"frontend": {"default": frontend}},
         "listeners": [{"name": "tls", "port": port, "protocol": "HTTPS",
             "tls": {"certificateRefs": [{"name": "own"}]}}]});
-    gateway.tell(Kind::Gateway, "tls", json!({"spec": spec}));
+    gateway.apply_object(Kind::Gateway, "tls", json!({"spec": spec}));
 }
 
 #[test]
@@ -431,7 +435,7 @@ fn frontend_tls_validation_requires_a_trusted_client_certificate() {
     let gateway = Gateway::new();
     let trusted = DAMAGED.to_owned() + &authority(dir.path(), "friend");
     authority(dir.path(), "stranger");
-    gateway.tell(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": trusted}}));
+    gateway.apply_object(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": trusted}}));
     serve_tls(&gateway);
 
     let port = free_port();
@@ -460,7 +464,7 @@ type Client = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 fn before_a_demand(gateway: &Gateway) -> (Client, u16) {
     let dir = tempfile::tempdir().unwrap();
     let friends = authority(dir.path(), "friend");
-    gateway.tell(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": friends}}));
+    gateway.apply_object(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": friends}}));
     let mut trusted = RootCertStore::empty();
     trusted.add(serve_tls(gateway)).unwrap();
     let port = free_port();

@@ -283,7 +283,7 @@ impl Routes {
             plan.reject_unused_addresses(&foreign);
         }
 
-        let mtu = self.network.mtu_of(&plan.own).await?;
+        let mtu = self.network.mtu_of(&plan.local_addresses).await?;
         Ok((links, (plan, mtu)))
     }
 
@@ -378,7 +378,7 @@ impl Routes {
     }
 
     async fn configure_uplinks(&self, plan: &RoutePlan) {
-        if let Err(error) = self.network.forward_from_uplinks(&plan.own).await {
+        if let Err(error) = self.network.forward_from_uplinks(&plan.local_addresses).await {
             warn!(
                 %error,
                 "failed to enable forwarding; traffic from other machines may not reach Pods"
@@ -404,7 +404,7 @@ impl Routes {
     /// Passes the plan's paths to the prober, and the subnets and probe results to the Node.
     async fn publish(&self, plan: &RoutePlan, links: &[Cidr]) -> Result<(), NetError> {
         // The Node is not registered yet.
-        if plan.own.is_empty() {
+        if plan.local_addresses.is_empty() {
             return Ok(());
         }
 

@@ -140,7 +140,7 @@ async fn join_writer<T>(thread: &mut JoinHandle<io::Result<T>>) -> Result<T, Reg
 
 /// Fetches a new blob from a peer, and returns the peer's name if it sent anything. The caller
 /// verifies the whole blob.
-pub(crate) async fn begin(
+pub(crate) async fn download_from_peer(
     peers: &dyn Peers,
     image: &str,
     blob: &Descriptor,
@@ -188,7 +188,7 @@ pub(crate) async fn download(
         partial = downloaded;
         if partial.length >= blob.size {
             failed.log();
-            return finished(partial, blob, path);
+            return verify_download(partial, blob, path);
         }
         failed.add(repository, last_error);
     }
@@ -223,7 +223,11 @@ async fn download_with_retries(
     Ok((partial, last_error))
 }
 
-fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBuf, RegistryError> {
+fn verify_download(
+    partial: Partial,
+    blob: &Descriptor,
+    path: PathBuf,
+) -> Result<PathBuf, RegistryError> {
     let length = partial.length;
     let digest = digest_text(partial.hash);
     if length == blob.size && digest == blob.digest {

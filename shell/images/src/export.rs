@@ -67,7 +67,8 @@ impl Store {
             Ok(name) if image.repo_tags.contains(&name.to_string()) => Some(name.to_string()),
             _ => image.repo_tags.first().cloned(),
         };
-        archive(out, layers, config.to_string().as_bytes(), name).map_err(failed("the archive"))
+        write_archive(out, layers, config.to_string().as_bytes(), name)
+            .map_err(failed("the archive"))
     }
 
     fn layer_tar(&self, folder: &str, progress: &dyn Fn(u64)) -> Result<Layer, Error> {
@@ -81,7 +82,7 @@ impl Store {
                 builder: &mut builder,
                 linked: BTreeMap::new(),
             }
-            .folder(Path::new(""))?;
+            .write_dir(Path::new(""))?;
 
             let (out, digest) = builder.into_inner()?.into_parts();
             let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?.0;
@@ -102,7 +103,7 @@ struct LayerWriter<'a, W: Write> {
 }
 
 impl<W: Write> LayerWriter<'_, W> {
-    fn folder(&mut self, dir: &Path) -> io::Result<()> {
+    fn write_dir(&mut self, dir: &Path) -> io::Result<()> {
         let mut names: Vec<_> = fs::read_dir(self.root.join(dir))?
             .map(|entry| Ok(entry?.file_name()))
             .collect::<io::Result<_>>()?;
@@ -121,12 +122,12 @@ impl<W: Write> LayerWriter<'_, W> {
                 continue;
             }
 
-            self.entry(&path, &full, &meta)?;
+            self.write_entry(&path, &full, &meta)?;
             if kind.is_dir() {
                 if attribute(&full, knarr_mount::opaque_attribute())?.is_some() {
                     self.empty(&path.join(".wh..wh..opq"))?;
                 }
-                self.folder(&path)?;
+                self.write_dir(&path)?;
             }
         }
         Ok(())
@@ -144,7 +145,7 @@ impl<W: Write> LayerWriter<'_, W> {
         self.builder.append_data(&mut header, path, io::empty())
     }
 
-    fn entry(&mut self, path: &Path, full: &Path, meta: &Metadata) -> io::Result<()> {
+    fn write_entry(&mut self, path: &Path, full: &Path, meta: &Metadata) -> io::Result<()> {
         let mut header = Header::new_gnu();
         header.set_metadata(meta);
         let kind = meta.file_type();
@@ -158,7 +159,7 @@ impl<W: Write> LayerWriter<'_, W> {
             self.linked.insert(meta.ino(), path.to_path_buf());
         }
 
-        self.attributes(full, meta)?;
+        self.write_xattrs(full, meta)?;
         if kind.is_symlink() {
             header.set_size(0);
             return self.builder.append_link(&mut header, path, fs::read_link(full)?);
@@ -171,7 +172,7 @@ impl<W: Write> LayerWriter<'_, W> {
     }
 
     /// The attributes that an image may set.
-    fn attributes(&mut self, full: &Path, meta: &Metadata) -> io::Result<()> {
+    fn write_xattrs(&mut self, full: &Path, meta: &Metadata) -> io::Result<()> {
         if meta.file_type().is_symlink() {
             return Ok(());
         }
@@ -207,7 +208,7 @@ fn attribute(path: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-fn archive(
+fn write_archive(
     out: impl Write,
     layers: Vec<Layer>,
     config: &[u8],

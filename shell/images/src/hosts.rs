@@ -36,7 +36,7 @@ pub(crate) struct Host {
     /// `https://host[:port]/v2`, without a slash at the end.
     pub(crate) base: String,
     /// Whether this is the registry itself, and not a mirror.
-    pub(crate) own: bool,
+    pub(crate) is_registry: bool,
     /// Whether a mirror gets the credentials for the registry. containerd has no such setting: it
     /// sends them to every mirror.
     pub(crate) forward_credentials: bool,
@@ -105,16 +105,16 @@ pub(crate) fn hosts(
             let usual = default_url(registry, scheme);
             let is_downgrade = usual.starts_with("https:") && !base.starts_with("https:");
             let is_registry = authority(&base) == authority(&usual) && !is_downgrade;
-            hosts.push(Host { own: is_registry, ..host(base, settings, &folder) });
+            hosts.push(Host { is_registry, ..host(base, settings, &folder) });
         }
     }
 
     let server = match &file.server {
         Some(url) => {
-            let base = base(url, scheme, file.own.override_path);
-            Host { own: true, ..host(base, file.own, &folder) }
+            let base = base(url, scheme, file.server_settings.override_path);
+            Host { is_registry: true, ..host(base, file.server_settings, &folder) }
         }
-        None => default_host(host(String::new(), file.own, &folder), registry, scheme),
+        None => default_host(host(String::new(), file.server_settings, &folder), registry, scheme),
     };
     if !hosts.iter().any(|host| host.base == server.base) {
         hosts.push(server);
@@ -127,7 +127,7 @@ fn default_host(host: Host, registry: &str, scheme: Scheme) -> Host {
     let base = default_url(registry, scheme);
     let tls_first = scheme == Scheme::Usual && may_be_tls(&base);
     let trusts_loopback = tls_first && host.ca.is_empty();
-    Host { base, own: true, tls_first, trusts_loopback, ..host }
+    Host { base, is_registry: true, tls_first, trusts_loopback, ..host }
 }
 
 /// Whether the port of an `http://` URL might speak TLS anyway.
@@ -145,7 +145,7 @@ fn host(base: String, settings: Settings, folder: &Path) -> Host {
     Host {
         tls_first: has_tls_settings && may_be_tls(&base),
         base,
-        own: false,
+        is_registry: false,
         forward_credentials: settings.forward_credentials,
         trusts_loopback: false,
         resolve: settings.has_capability("resolve"),
@@ -250,7 +250,7 @@ mod tests {
         let hosts = hosts(dir, registry, Scheme::Usual).unwrap();
         hosts
             .into_iter()
-            .map(|host| format!("{}{}", host.base, if host.own { "!" } else { "" }))
+            .map(|host| format!("{}{}", host.base, if host.is_registry { "!" } else { "" }))
             .collect()
     }
 

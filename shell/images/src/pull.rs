@@ -28,7 +28,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
 
 use crate::blobs::{MAX_DOCUMENT, decompressed};
-use crate::download::{begin, download};
+use crate::download::{download, download_from_peer};
 use crate::failures::Failures;
 use crate::hosts::{Scheme, has_folder, hosts, hosts_of_registries};
 use crate::keyed_lock::Keyed;
@@ -491,7 +491,7 @@ impl Pull {
         let rows = plan.layers.iter().zip(&plan.diff_ids).zip(chains(&plan.diff_ids));
         for ((layer, diff_id), chain) in rows {
             self.report_progress(layer, Stage::Waiting);
-            tasks.spawn(self.clone().layer(layer.clone(), diff_id.clone(), chain));
+            tasks.spawn(self.clone().pull_layer(layer.clone(), diff_id.clone(), chain));
         }
         while let Some(done) = tasks.join_next().await {
             done.map_err(broken)??;
@@ -499,7 +499,7 @@ impl Pull {
         Ok(())
     }
 
-    async fn layer(
+    async fn pull_layer(
         self: Arc<Self>,
         layer: Descriptor,
         diff_id: String,
@@ -545,7 +545,8 @@ impl Pull {
         let fetch = || download(&self.repositories, layer, paths(), &progress);
         let Some(peers) = &self.peers else { return fetch().await };
 
-        let source_peer = begin(&**peers, &self.image, layer, paths(), &progress).await?;
+        let source_peer =
+            download_from_peer(&**peers, &self.image, layer, paths(), &progress).await?;
         match (fetch().await, source_peer) {
             // The peer's data was corrupt and is deleted; retry from the registry.
             (Err(RegistryError::Broken(_)), Some(peer)) => {

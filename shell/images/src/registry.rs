@@ -172,13 +172,13 @@ impl Repository {
         loopback: &HostLoopback,
     ) -> Result<Repository, RegistryError> {
         let credentials = credentials.filter(|it| !it.is_anonymous());
-        let is_trusted = host.own || host.forward_credentials;
+        let is_trusted = host.is_registry || host.forward_credentials;
 
         Ok(Repository {
             transport: Transport::new(&host, loopback)?,
             loopback: loopback.clone(),
             name: host.repository.clone().unwrap_or_else(|| name.to_owned()),
-            query: if host.own { String::new() } else { format!("?ns={registry}") },
+            query: if host.is_registry { String::new() } else { format!("?ns={registry}") },
             credentials: credentials.filter(|_| is_trusted).or(host.credentials.as_ref()).cloned(),
             withholds_credentials: credentials.is_some()
                 && !is_trusted
@@ -208,7 +208,7 @@ impl Repository {
                 "mirror {base} (it gets no credentials unless hosts.toml has forward_credentials = \
                  true for it)"
             ),
-            _ if self.host.own || self.foreign_url.is_some() => base.clone(),
+            _ if self.host.is_registry || self.foreign_url.is_some() => base.clone(),
             _ => format!("mirror {base}"),
         }
     }
@@ -321,12 +321,12 @@ impl Repository {
         let url = self.url(path).await;
         let mut attempt = 0;
         loop {
-            let Failure { error, retry_after } = match self.authorized(method, &url, headers).await
-            {
-                Ok(answer) if answer.response.status().is_success() => return Ok(answer),
-                Ok(answer) => Failure::of(method, path, answer).await,
-                Err(failure) => failure,
-            };
+            let Failure { error, retry_after } =
+                match self.send_authorized(method, &url, headers).await {
+                    Ok(answer) if answer.response.status().is_success() => return Ok(answer),
+                    Ok(answer) => Failure::of(method, path, answer).await,
+                    Err(failure) => failure,
+                };
 
             attempt += 1;
             if !error.is_transient() || attempt == ATTEMPTS {
@@ -337,7 +337,7 @@ impl Repository {
     }
 
     /// Sends a request, and repeats it with credentials after a challenge.
-    async fn authorized(
+    async fn send_authorized(
         &self,
         method: &Method,
         url: &str,
@@ -360,13 +360,13 @@ impl Repository {
         }
 
         match is_challenge(&answer) && !is_same_origin(&answer) {
-            true => self.authorized_anonymously(method, answer, headers).await,
+            true => self.send_with_anonymous_token(method, answer, headers).await,
             false => Ok(answer),
         }
     }
 
     /// Answers the challenge of a host that a redirect led to.
-    async fn authorized_anonymously(
+    async fn send_with_anonymous_token(
         &self,
         method: &Method,
         mut answer: Answer,
@@ -424,7 +424,7 @@ impl Repository {
                         return Err(RegistryError::Broken(text).into());
                     }
                     let url = self.token_url(&realm, &service, &scope);
-                    return self.token(&url, basic, challenger).await.map(Some);
+                    return self.fetch_token(&url, basic, challenger).await.map(Some);
                 }
             }
         }
@@ -441,7 +441,7 @@ impl Repository {
     }
 
     /// Fetches a bearer token.
-    async fn token(
+    async fn fetch_token(
         &self,
         url: &str,
         basic: Option<HeaderValue>,

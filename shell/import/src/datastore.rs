@@ -103,7 +103,7 @@ impl Datastore {
             let added = || key_value(key.clone().into(), Vec::new(), [self.revision; 2]);
             let stored = self.stored.get(key).cloned().unwrap_or_else(added);
             let value = if object.is_null() { stored.value } else { object.to_string().into() };
-            takeover.take(&KeyValue { value, lease: LeaseId(0), ..stored });
+            takeover.import_key(&KeyValue { value, lease: LeaseId(0), ..stored });
         }
         let revision = self.revision;
         let meta = Meta { index: 1, revision, compacted: revision, floor: revision };

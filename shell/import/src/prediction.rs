@@ -119,7 +119,7 @@ async fn evaluate(
     }
 
     if runs(AddOn::Gateway) {
-        ingresses(&objects, gateway, findings);
+        predict_ingresses(&objects, gateway, findings);
     }
     Ok(())
 }
@@ -129,7 +129,7 @@ fn chart_problems(chart: &Value, namespaces: &[String]) -> Vec<String> {
     let namespace = text(chart, "/metadata/namespace");
     let is_allowed = namespaces.iter().any(|it| it == "*" || it == namespace);
     let why = format!("its release is not upgraded unless `helm-namespaces` has {namespace}");
-    helm::review(chart).into_iter().chain((!is_allowed).then_some(why)).collect()
+    helm::chart_problems(chart).into_iter().chain((!is_allowed).then_some(why)).collect()
 }
 
 fn about(object: &Value, messages: Vec<String>) -> impl Iterator<Item = String> {
@@ -195,7 +195,7 @@ async fn list(server: &Server, client: &Client, findings: &mut Findings) -> Vec<
     objects
 }
 
-fn ingresses(objects: &[Value], gateway: GatewaySettings, findings: &mut Findings) {
+fn predict_ingresses(objects: &[Value], gateway: GatewaySettings, findings: &mut Findings) {
     let settings = PredictionSettings {
         config: gateway.gateway.config,
         ingress_classes: gateway.classes,

@@ -174,7 +174,7 @@ fn load(flags: UpFlags) -> Result<Loaded, Fatal> {
     let ranges = Ranges::check(&config.service_cidrs, &config.cluster_cidrs, config.advertise)?;
 
     let authority = Arc::new(Authority::load_or_create(&knarr_os::paths::pki(&config.data_dir))?);
-    let urls = Urls { own: String::new(), endpoint: String::new() };
+    let urls = Urls { server: String::new(), endpoint: String::new() };
     let certificates = Certificates::new(authority, &config, urls, &LocalNodes::default(), &ranges);
     let (credentials, _) =
         CredentialSources::new(config.apiserver.pki.clone(), Some(certificates)).load()?;

@@ -85,7 +85,7 @@ fn script(changes: &[(knarr_api_core::Resource, Change)]) -> String {
     let mut out =
         "table inet nft-load {}\ndelete table inet nft-load\ntable inet nft-load {\n".to_owned();
     for (set, elements) in &sets {
-        let schema = set.row();
+        let schema = set.schema();
         let names = |fields: &[Field]| {
             fields.iter().map(|field| field.name()).collect::<Vec<_>>().join(" . ")
         };

@@ -21,7 +21,7 @@ pub(crate) struct TriggerTimes {
 
 impl TriggerTimes {
     /// Records the trigger time of an EndpointSlice change.
-    pub(crate) fn note(&mut self, change: &Change) {
+    pub(crate) fn record(&mut self, change: &Change) {
         match change {
             Change::Restarted(_) => self.is_synced = false,
             Change::Synced(_) => self.is_synced = true,

@@ -251,7 +251,7 @@ impl Proxy {
             let mut wanted = gateway_targets.clone();
             wanted.extend(services.automatic(network, gateway));
             wanted.retain(|port, _| !published_ports.contains(port));
-            for (port, error) in automatic.follow(wanted, network) {
+            for (port, error) in automatic.sync_listeners(wanted, network) {
                 let event = services.bind_failure(port, &error.to_string());
                 warn!(port, "{}", event.message);
                 recorder.record(informers.client(), source.clone(), event);
@@ -277,7 +277,7 @@ struct AutomaticPorts {
 
 impl AutomaticPorts {
     /// Opens and closes listeners to match `wanted`. Returns the failures that are new.
-    fn follow(&mut self, wanted: Targets, network: Network) -> Vec<(u16, io::Error)> {
+    fn sync_listeners(&mut self, wanted: Targets, network: Network) -> Vec<(u16, io::Error)> {
         let mut failures = Vec::new();
         self.targets.send_replace(Some(wanted.clone()));
         self.open.retain(|port, _| wanted.contains_key(port));
@@ -431,7 +431,8 @@ mod tests {
         let holder = bind();
         let mut automatic = AutomaticPorts::default();
         let at = holder.local_addr().unwrap();
-        let mut failures = || automatic.follow([(at.port(), at)].into(), Network::Host).len();
+        let mut failures =
+            || automatic.sync_listeners([(at.port(), at)].into(), Network::Host).len();
         assert_eq!([failures(), failures()], [1, 0]);
     }
 }

@@ -55,7 +55,7 @@ pub struct Proxy {
     retry: Option<tokio::time::Instant>,
     health: BTreeMap<u16, HealthPort>,
     health_ports: BTreeMap<Key, u16>,
-    told: Arc<ProxyStatus>,
+    status: Arc<ProxyStatus>,
     /// The cluster's IP families, for metrics.
     families: Vec<Family>,
     trigger_times: TriggerTimes,
@@ -86,7 +86,7 @@ impl Proxy {
             retry: None,
             health: BTreeMap::new(),
             health_ports: BTreeMap::new(),
-            told: Arc::default(),
+            status: Arc::default(),
             families: match &config.cluster_cidrs[..] {
                 [] => vec![Family::V4],
                 ranges => ranges.iter().map(|range| range.family()).collect(),
@@ -116,7 +116,7 @@ impl Proxy {
 
     /// The proxy's health and metrics.
     pub(crate) fn status(&self) -> Arc<ProxyStatus> {
-        self.told.clone()
+        self.status.clone()
     }
 
     /// The time of the next retry.
@@ -136,9 +136,9 @@ impl Proxy {
                 self.nodes.apply(change).map(|has_changed| self.nodes_changed |= has_changed)
             }
             _ => {
-                self.told.count_change(resource == Services::SERVICES);
+                self.status.count_change(resource == Services::SERVICES);
                 if resource == Services::SLICES {
-                    self.trigger_times.note(change);
+                    self.trigger_times.record(change);
                 }
                 self.services.apply(resource, change).map(|keys| self.changed.extend(keys))
             }
@@ -159,18 +159,18 @@ impl Proxy {
         match self.sync() {
             Ok(false) => self.trigger_times.committed(),
             Ok(true) => {
-                self.told.synced(began.elapsed(), &self.families);
+                self.status.synced(began.elapsed(), &self.families);
                 self.trigger_times.committed();
 
                 let changed = std::mem::take(&mut self.changed);
                 let too_large = changed.iter().filter(|key| self.services.is_too_large(key));
                 self.too_large.extend(too_large.cloned());
-                self.forget_flows(&changed);
+                self.delete_stale_flows(&changed);
                 self.sync_health_checks(&changed).await;
             }
             Err(error) => {
                 warn!(%error, "failed to update nftables rules; will reload them in full");
-                self.told.failed();
+                self.status.failed();
                 self.loaded = false;
                 self.retry = Some(tokio::time::Instant::now() + RETRY);
             }
@@ -203,7 +203,7 @@ impl Proxy {
 
     /// Deletes stale UDP conntrack entries: those to removed endpoints, and those that capture a
     /// reserved port.
-    fn forget_flows(&mut self, changed: &BTreeSet<Key>) {
+    fn delete_stale_flows(&mut self, changed: &BTreeSet<Key>) {
         let has_udp_port = |key: &&Key| {
             let Some(service) = self.services.get(key) else { return false };
             service.ports.iter().any(|port| port.protocol == Protocol::Udp)

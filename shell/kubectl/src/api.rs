@@ -192,7 +192,7 @@ impl Api {
     /// The body of a successful response.
     pub(crate) fn bytes(&self, request: Request) -> Result<Vec<u8>> {
         let encoding = if self.wants_gzip { "gzip" } else { "identity" };
-        let bytes = self.open(request.header(header::ACCEPT_ENCODING, encoding))?.all()?;
+        let bytes = self.open(request.header(header::ACCEPT_ENCODING, encoding))?.read_all()?;
         self.log(8, || format!("\"Response Body\" body={:?}", String::from_utf8_lossy(&bytes)));
         Ok(bytes)
     }
@@ -209,7 +209,7 @@ impl Api {
         if status.is_success() {
             return Ok(body);
         }
-        Err(ServerError::from_response(status.as_u16(), &body.all()?).into())
+        Err(ServerError::from_response(status.as_u16(), &body.read_all()?).into())
     }
 
     /// The head of any response, after retries and redirects within the server.
@@ -444,12 +444,12 @@ impl Body {
         Ok(())
     }
 
-    pub(crate) fn all(self) -> Result<Vec<u8>> {
-        self.at_most(usize::MAX)
+    pub(crate) fn read_all(self) -> Result<Vec<u8>> {
+        self.read_at_most(usize::MAX)
     }
 
     /// The whole body, decompressed.
-    pub(crate) fn at_most(mut self, limit: usize) -> Result<Vec<u8>> {
+    pub(crate) fn read_at_most(mut self, limit: usize) -> Result<Vec<u8>> {
         let check_size = |bytes: &[u8]| match bytes.len() > limit {
             true => Err(format!("the response is larger than {limit} bytes")),
             false => Ok(()),

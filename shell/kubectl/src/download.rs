@@ -44,7 +44,10 @@ pub(crate) fn download(url: &str) -> Result<(StatusCode, Vec<u8>)> {
         match location.filter(|_| response.status().is_redirection()) {
             Some(location) => next = url::resolve(&next, location),
             None => {
-                return Ok((response.status(), Body::new(response, None).at_most(MAX_FILE_BYTES)?));
+                return Ok((
+                    response.status(),
+                    Body::new(response, None).read_at_most(MAX_FILE_BYTES)?,
+                ));
             }
         }
     }

@@ -147,7 +147,7 @@ impl Host for Machine<'_> {
         let dir = self.new_dir()?;
         let reference =
             if repository.reference.is_empty() { "HEAD" } else { &repository.reference };
-        let git = |args: &[&str]| git(&dir, args, repository.timeout);
+        let git = |args: &[&str]| run_git(&dir, args, repository.timeout);
         git(&["init"])?;
         git(&["remote", "add", "--", "origin", &repository.url])?;
         git(&["fetch", "--depth=1", "--", "origin", reference])?;
@@ -184,7 +184,7 @@ impl Host for Machine<'_> {
     }
 }
 
-fn git(dir: &Path, args: &[&str], timeout: Duration) -> Outcome<()> {
+fn run_git(dir: &Path, args: &[&str], timeout: Duration) -> Outcome<()> {
     let failed = |cause: &dyn std::fmt::Display| {
         IoError(format!("failed to run 'git {}': {cause}", args.join(" ")))
     };

@@ -158,7 +158,7 @@ impl<'a> Context<'a> {
     }
 
     /// Passes each chunk of a list to `receive`, and returns the list's resource version.
-    pub(crate) fn chunks(
+    pub(crate) fn for_each_chunk(
         &self,
         request: &Request,
         receive: &mut dyn FnMut(Value) -> Result<()>,
@@ -185,7 +185,7 @@ impl<'a> Context<'a> {
     /// All items of a list.
     pub(crate) fn list(&self, request: &Request) -> Result<Vec<Value>> {
         let mut objects = Vec::new();
-        self.chunks(request, &mut |chunk| {
+        self.for_each_chunk(request, &mut |chunk| {
             objects.extend(into_items(chunk));
             Ok(())
         })?;
@@ -239,7 +239,8 @@ impl<'a> Selection<'a> {
         let mut failures = Vec::new();
         for resource in resources {
             for request in self.list_requests(resource) {
-                let listed = self.cx.chunks(&adapt(request), &mut |chunk| receive(resource, chunk));
+                let listed =
+                    self.cx.for_each_chunk(&adapt(request), &mut |chunk| receive(resource, chunk));
                 failures.extend(listed.err().map(|error| self.list_error(resource, error)));
             }
         }

@@ -129,7 +129,7 @@ impl<'a> Writer<'a> {
 }
 
 /// Sends the one file of `-f`, if there is one, to the path of `--raw`, and prints the response.
-pub(crate) fn raw(cx: &Context<'_>, method: Method) -> Result<()> {
+pub(crate) fn send_raw(cx: &Context<'_>, method: Method) -> Result<()> {
     let flags = cx.flags;
     let path = cx.flags.text("raw");
     let files = flags.list("filename");

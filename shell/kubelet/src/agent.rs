@@ -333,7 +333,7 @@ impl Node {
     }
 
     /// The local UID for a Pod's UID in the API.
-    pub(crate) fn own_uid(&self, api_uid: &str) -> String {
+    pub(crate) fn local_uid(&self, api_uid: &str) -> String {
         let mirrors = self.mirrors();
         let entry = mirrors.iter().find(|(_, mirror)| mirror.uid == api_uid);
         entry.map_or(api_uid, |(uid, _)| uid).to_owned()
@@ -428,7 +428,7 @@ pub async fn run(
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     }
 
-    let resyncs = serve_containers(&mut tasks, &node);
+    let resyncs = spawn_node_tasks(&mut tasks, &node);
     let items = watch_pods(&mut tasks, &node);
     let (send, requests) = mpsc::channel(1);
     Server::new(node.clone(), send.clone()).spawn(&mut tasks, listeners, &drain);
@@ -596,7 +596,7 @@ fn serve_pods(
 }
 
 /// Starts the tasks that need only the node, and returns their requests to sync Pods.
-fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver<Resync> {
+fn spawn_node_tasks(tasks: &mut JoinSet<()>, node: &Arc<Node>) -> mpsc::Receiver<Resync> {
     let (resync, resyncs) = mpsc::channel(MAX_ITEMS);
     if let Some(folder) = node.config.static_pod_path.clone() {
         tasks.spawn(static_pods::run(node.clone(), folder));

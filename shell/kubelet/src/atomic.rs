@@ -25,7 +25,7 @@ pub(crate) fn replace(
 ) -> io::Result<bool> {
     let data = volume.join("..data");
     let old = fs::read_link(&data).ok();
-    if old.is_some() && found(&data)? == wanted(files) {
+    if old.is_some() && read_tree(&data)? == wanted(files) {
         return Ok(false);
     }
 
@@ -42,7 +42,7 @@ pub(crate) fn replace(
     fs::remove_file(&next).or_else(absent)?;
     symlink(&fresh, &next)?;
     fs::rename(&next, &data)?;
-    show(volume, files)?;
+    update_visible_links(volume, files)?;
 
     match old {
         Some(old) if old != Path::new(&fresh) => {
@@ -72,7 +72,7 @@ fn first(path: &str) -> &str {
 }
 
 /// Creates the top-level links for the current files, and removes stale ones.
-fn show(volume: &Path, files: &[File]) -> io::Result<()> {
+fn update_visible_links(volume: &Path, files: &[File]) -> io::Result<()> {
     let visible: BTreeSet<&str> = files.iter().map(|file| first(&file.path)).collect();
     for name in &visible {
         let link = volume.join(name);
@@ -98,7 +98,7 @@ fn wanted(files: &[File]) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// The files below a directory, by relative path.
-fn found(top: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
+fn read_tree(top: &Path) -> io::Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut files = BTreeMap::new();
     let mut pending = vec![PathBuf::new()];
     while let Some(folder) = pending.pop() {

@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use knarr_api_core::ObjectKey;
 use knarr_kubelet_core::credential_provider::{
-    Answer, Cache, CredentialProvider, Identity, ServiceAccount, TokenAttributes,
+    Cache, CredentialProvider, Identity, ProviderResponse, ServiceAccount, TokenAttributes,
 };
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::volumes::Need;
@@ -82,7 +82,7 @@ impl CredentialProviders {
     }
 
     fn of<'a>(&'a self, image: &'a str) -> impl Iterator<Item = &'a Arc<Plugin>> {
-        self.0.iter().filter(move |plugin| plugin.provider.knows(image))
+        self.0.iter().filter(move |plugin| plugin.provider.matches_image(image))
     }
 
     /// The plugins' credentials for an image, most specific first. A plugin that fails is skipped.
@@ -183,7 +183,7 @@ impl Plugin {
         self: &Arc<Self>,
         image: &str,
         identity: Option<&Identity>,
-    ) -> Result<Answer, String> {
+    ) -> Result<ProviderResponse, String> {
         let provider = &self.provider;
         if let Some(cached) = lock(&self.cache).lookup(provider, image, identity, now()) {
             return Ok(cached.clone());
@@ -191,7 +191,7 @@ impl Plugin {
 
         let request = provider.request(image, identity).to_string();
         let stdout = self.run(request, identity.map(|it| it.token.clone())).await?;
-        let answer = provider.answer(&stdout, image, identity)?;
+        let answer = provider.parse_response(&stdout, image, identity)?;
         lock(&self.cache).insert(provider, identity, answer.clone(), now());
         Ok(answer)
     }

@@ -137,7 +137,7 @@ impl Devices {
         let devices = self.manager().choose(pod, container, resource, &preferred);
         let devices = devices.map_err(PluginError::node)?;
         let answer = self.plugins.allocate(resource, &devices).await?;
-        match self.manager().answered(uid, &container.name, resource, options(answer)) {
+        match self.manager().record_response(uid, &container.name, resource, options(answer)) {
             true => Ok(()),
             false => Err(PluginError::spec("the Pod has terminated")),
         }

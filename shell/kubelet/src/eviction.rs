@@ -51,7 +51,7 @@ pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
             Ok(Some(evicted)) => {
                 unmeasured_rounds = 0;
                 // Wait, so that the next decision sees the reclaimed resources.
-                tokio::time::timeout(CLEANUP, cleaned_up(&node, evicted)).await.ok();
+                tokio::time::timeout(CLEANUP, wait_for_cleanup(&node, evicted)).await.ok();
                 continue;
             }
             Ok(None) => unmeasured_rounds = 0,
@@ -245,7 +245,7 @@ async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Err
 }
 
 /// Waits until a Pod is removed from the node and its status is reported.
-async fn cleaned_up(node: &Node, evicted: LocalPod) {
+async fn wait_for_cleanup(node: &Node, evicted: LocalPod) {
     let uid = evicted.pod().metadata.uid.clone().unwrap_or_default();
     let is_empty = async || {
         PodStatus::of(&*node.runtime, &uid).await.is_ok_and(|status| status.sandboxes.is_empty())

@@ -196,7 +196,7 @@ async fn find_pod(node: &Node, key: &ObjectKey, api_uid: &str) -> Result<Pod, Re
     if pod["metadata"]["uid"] != api_uid || pod["spec"]["nodeName"] != *node.config.name {
         return Err(gone());
     }
-    pod["metadata"]["uid"] = node.own_uid(api_uid).into();
+    pod["metadata"]["uid"] = node.local_uid(api_uid).into();
     Pod::decode(pod.to_string().as_bytes()).map_err(|error| failed(&error))
 }
 

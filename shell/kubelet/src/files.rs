@@ -61,7 +61,7 @@ pub(crate) fn prepare_pod(
     let mut host_paths = BTreeMap::new();
     let mut errors = Vec::new();
     for (name, content) in contents {
-        match volume(dirs.get(name).map(PathBuf::as_path), content, group) {
+        match set_up_volume(dirs.get(name).map(PathBuf::as_path), content, group) {
             Ok(path) => drop(host_paths.insert(name.clone(), path.display().to_string())),
             Err(error) => errors.push(failed(name)(error)),
         }
@@ -97,7 +97,11 @@ pub(crate) fn rewrite(
 }
 
 /// Sets up a volume. `target` is its directory below the Pod's, if it has one.
-fn volume(target: Option<&Path>, content: &Content, group: Option<u32>) -> Result<PathBuf, String> {
+fn set_up_volume(
+    target: Option<&Path>,
+    content: &Content,
+    group: Option<u32>,
+) -> Result<PathBuf, String> {
     let to_text = |error: io::Error| error.to_string();
     if let Some(plugin_dir) = target.and_then(Path::parent) {
         dir(plugin_dir, 0o750).map_err(to_text)?;
@@ -106,12 +110,12 @@ fn volume(target: Option<&Path>, content: &Content, group: Option<u32>) -> Resul
     let volume_dir = target.ok_or(NO_PLUGIN);
     let created = match content {
         Content::Host(path, kind) => {
-            host_path(Path::new(path), kind)?;
+            check_host_path(Path::new(path), kind)?;
             return Ok(PathBuf::from(path));
         }
         Content::Local { path, limit, is_unused, change } => {
             let path = PathBuf::from(path);
-            local(&path, *limit, *is_unused).map_err(to_text)?;
+            prepare_local_dir(&path, *limit, *is_unused).map_err(to_text)?;
             if let Some(group) = group {
                 apply_fs_group(&path, group, *change).map_err(to_text)?;
             }
@@ -120,12 +124,14 @@ fn volume(target: Option<&Path>, content: &Content, group: Option<u32>) -> Resul
             }
             return Ok(path);
         }
-        Content::Nfs { source, options } => nfs(volume_dir?, source, options),
-        Content::HugePages(size) => huge_pages(volume_dir?, *size, group),
-        Content::Empty { memory, limit } => empty(volume_dir?, memory.then_some(*limit), group),
+        Content::Nfs { source, options } => mount_nfs(volume_dir?, source, options),
+        Content::HugePages(size) => mount_hugetlbfs(volume_dir?, *size, group),
+        Content::Empty { memory, limit } => {
+            create_empty_dir(volume_dir?, memory.then_some(*limit), group)
+        }
         Content::Files(medium, files, folders) => {
             if let Medium::Memory(size) = medium {
-                in_memory(volume_dir?, *size).map_err(to_text)?;
+                mount_tmpfs(volume_dir?, *size).map_err(to_text)?;
             }
             write_files(volume_dir?, files, folders, group)
         }
@@ -136,7 +142,7 @@ fn volume(target: Option<&Path>, content: &Content, group: Option<u32>) -> Resul
 }
 
 /// Prepares a local volume's directory. A new one is world-writable.
-fn local(path: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
+fn prepare_local_dir(path: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
     if !path.try_exists()? {
         if !is_unused {
             return Err(io::Error::other(format!(
@@ -160,7 +166,7 @@ fn local(path: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
 }
 
 /// Creates an emptyDir. With `memory` it is a tmpfs of that size, 0 for the default.
-fn empty(path: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> {
+fn create_empty_dir(path: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> {
     let exists = match memory {
         Some(_) => path.exists() && is_mount(path)?,
         None => path.exists(),
@@ -172,14 +178,14 @@ fn empty(path: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()>
     dir(path, 0o777)?;
     match memory {
         // As upstream, keep the default mode of a new tmpfs, 1777.
-        Some(limit) => in_memory(path, limit)?,
+        Some(limit) => mount_tmpfs(path, limit)?,
         None => fs::set_permissions(path, fs::Permissions::from_mode(0o777))?,
     }
     group.map_or(Ok(()), |group| give_all(path, group, 0o660))
 }
 
 /// Mounts a hugetlbfs with this page size.
-fn huge_pages(path: &Path, size: i64, group: Option<u32>) -> io::Result<()> {
+fn mount_hugetlbfs(path: &Path, size: i64, group: Option<u32>) -> io::Result<()> {
     dir(path, 0o777)?;
     if is_mount(path)? {
         return Ok(());
@@ -193,7 +199,7 @@ fn huge_pages(path: &Path, size: i64, group: Option<u32>) -> io::Result<()> {
 }
 
 /// Mounts a tmpfs with a size in bytes (0 for the default), unless one is mounted.
-fn in_memory(path: &Path, limit: i64) -> io::Result<()> {
+fn mount_tmpfs(path: &Path, limit: i64) -> io::Result<()> {
     dir(path, 0o755)?;
     if is_mount(path)? {
         return Ok(());
@@ -218,7 +224,7 @@ fn in_memory(path: &Path, limit: i64) -> io::Result<()> {
 }
 
 /// Mounts an NFS export with the host's `mount` and its helper.
-fn nfs(path: &Path, source: &str, options: &[String]) -> io::Result<()> {
+fn mount_nfs(path: &Path, source: &str, options: &[String]) -> io::Result<()> {
     dir(path, 0o750)?;
     if is_mount(path)? {
         return Ok(());
@@ -252,7 +258,7 @@ fn write_files(
 ) -> io::Result<()> {
     if !path.try_exists()? {
         // The mode of an emptyDir, as upstream. Containers mount it read-only.
-        empty(path, None, None)?;
+        create_empty_dir(path, None, None)?;
     }
 
     // Set the group first, so that the symlinks inherit it.
@@ -276,7 +282,7 @@ fn has_fs_group(path: &Path, group: u32) -> io::Result<bool> {
 }
 
 /// Checks a hostPath's type, and creates it if the type says so.
-fn host_path(path: &Path, kind: &str) -> Result<(), String> {
+fn check_host_path(path: &Path, kind: &str) -> Result<(), String> {
     let require = |wanted: &str, is_match: bool| {
         let shown = path.display();
         if is_match {
@@ -496,10 +502,10 @@ mod tests {
         ] {
             let shown = path.display();
             let text = |wrong| format!("hostPath type check failed: {shown} is not {wrong}");
-            assert_eq!(host_path(path, kind).err(), wrong.map(text), "{shown} {kind}");
+            assert_eq!(check_host_path(path, kind).err(), wrong.map(text), "{shown} {kind}");
         }
 
-        assert_eq!(host_path(&file, "Odd").unwrap_err(), "Odd is an invalid volume type");
+        assert_eq!(check_host_path(&file, "Odd").unwrap_err(), "Odd is an invalid volume type");
         assert!(!place("none").exists());
     }
 
@@ -591,7 +597,7 @@ mod tests {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("volume");
-        empty(&path, Some(1 << 20), None).expect("made");
+        create_empty_dir(&path, Some(1 << 20), None).expect("made");
         let found = rustix::fs::statvfs(&path).expect("there");
         rustix::mount::unmount(&path, rustix::mount::UnmountFlags::empty()).expect("unmounted");
         assert_eq!(found.f_blocks * found.f_frsize, 1 << 20);
@@ -608,7 +614,7 @@ mod tests {
         ] {
             let dir = tempfile::tempdir().expect("a folder");
             let path = dir.path().join("volume");
-            empty(&path, memory, group).expect("made");
+            create_empty_dir(&path, memory, group).expect("made");
             beneath::make_dir(&path, "sub").expect("made");
 
             let found = [&path, &path.join("sub")].map(|path| fs::metadata(path).expect("there"));
@@ -629,7 +635,7 @@ mod tests {
         fs::create_dir(&probe).unwrap();
         let supported =
             rustix::mount::mount("tmpfs", &probe, "tmpfs", MountFlags::empty(), c"noswap");
-        in_memory(&volume, 1 << 20).unwrap();
+        mount_tmpfs(&volume, 1 << 20).unwrap();
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         unmount_below(dir.path()).unwrap();
         let line = mounts.lines().find(|line| line.contains(volume.to_str().unwrap())).unwrap();

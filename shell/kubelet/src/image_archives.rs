@@ -58,7 +58,7 @@ impl Archives {
     fn note(&self, name: &str, version: FileVersion, images: Option<BTreeSet<String>>) {
         let text = {
             let mut known = self.known();
-            known.note(name, version, images);
+            known.record_import(name, version, images);
             serde_json::to_vec(&*known).expect("it is plain data")
         };
         if let Err(error) = knarr_pki::write_private(&self.file, &text) {
@@ -106,12 +106,12 @@ async fn read_all(node: &Node, folder: &Path) -> Result<(), String> {
     let here = here.into_iter().map(|image| image.id).collect();
     let wanted = node.archives.known().wanted(&files, &here);
     for name in wanted {
-        read(node, &folder.join(&name), &name, files[&name]).await;
+        import_archive(node, &folder.join(&name), &name, files[&name]).await;
     }
     Ok(())
 }
 
-async fn read(node: &Node, path: &Path, name: &str, version: FileVersion) {
+async fn import_archive(node: &Node, path: &Path, name: &str, version: FileVersion) {
     info!(archive = name, "importing an image archive");
     match node.images.import_images(path).await {
         Ok(images) => {

@@ -132,7 +132,7 @@ impl ImagePeers {
             if self.is_blamed(&peer.name) {
                 continue;
             }
-            match tokio::time::timeout(PATIENCE, self.ask(peer, digest)).await {
+            match tokio::time::timeout(PATIENCE, self.request_layer(peer, digest)).await {
                 Ok(Ok(Some(body))) => return Some((peer.name.clone(), body)),
                 // The peer is busy, or no longer has the layer.
                 Ok(Ok(None)) => {}
@@ -151,7 +151,7 @@ impl ImagePeers {
         lock(&self.blamed).insert(name.to_owned(), Instant::now());
     }
 
-    async fn ask(
+    async fn request_layer(
         &self,
         peer: &ImagePeer,
         digest: &str,

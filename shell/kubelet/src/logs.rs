@@ -67,8 +67,8 @@ pub(crate) struct Log {
     /// An incomplete last line.
     rest: Vec<u8>,
     /// The previous record was partial, and the next one continues its line.
-    open: bool,
-    left: usize,
+    is_mid_line: bool,
+    bytes_left: usize,
     /// Remaining `tailLines`. Unlimited without that option, or with `follow`.
     records_left: usize,
 }
@@ -92,8 +92,8 @@ impl Log {
             file,
             options,
             rest: Vec::new(),
-            open: false,
-            left,
+            is_mid_line: false,
+            bytes_left: left,
             records_left,
         })
     }
@@ -115,8 +115,8 @@ impl Log {
             self.render(&mut out);
         }
 
-        out.truncate(self.left);
-        self.left -= out.len();
+        out.truncate(self.bytes_left);
+        self.bytes_left -= out.len();
         Ok((!out.is_empty()).then(|| out.into()))
     }
 
@@ -137,7 +137,7 @@ impl Log {
 
     /// Whether a limit has been reached.
     fn is_done(&self) -> bool {
-        self.left == 0 || self.records_left == 0
+        self.bytes_left == 0 || self.records_left == 0
     }
 
     /// Renders the complete lines read so far.
@@ -145,12 +145,12 @@ impl Log {
         let rest = std::mem::take(&mut self.rest);
         let mut lines = rest.split_inclusive(|byte| *byte == b'\n').peekable();
         while let Some(line) = lines.next_if(|line| line.ends_with(b"\n")) {
-            self.line(&line[..line.len() - 1], out);
+            self.render_line(&line[..line.len() - 1], out);
         }
         self.rest = lines.next().unwrap_or_default().to_vec();
     }
 
-    fn line(&mut self, line: &[u8], out: &mut Vec<u8>) {
+    fn render_line(&mut self, line: &[u8], out: &mut Vec<u8>) {
         let Some(left) = self.records_left.checked_sub(1) else { return };
         self.records_left = left;
 
@@ -163,12 +163,12 @@ impl Log {
             return;
         }
 
-        if self.options.timestamps && !self.open {
+        if self.options.timestamps && !self.is_mid_line {
             out.extend([time, b" "].concat());
         }
         out.extend_from_slice(parts.next().unwrap_or_default());
-        self.open = tag == b"P";
-        if !self.open {
+        self.is_mid_line = tag == b"P";
+        if !self.is_mid_line {
             out.push(b'\n');
         }
     }
@@ -229,7 +229,7 @@ pub(crate) fn watch_folder_for(
 pub(crate) struct Follow {
     log: Log,
     /// Notifies of changes in the log's directory.
-    news: pipe::Receiver,
+    inotify: pipe::Receiver,
     /// Notifies of container exits.
     exits: watch::Receiver<u64>,
 }
@@ -239,7 +239,7 @@ impl Follow {
     /// The folder cannot be watched.
     pub(crate) fn new(log: Log, exits: watch::Receiver<u64>) -> io::Result<Self> {
         let folder = log.path.parent().unwrap_or(Path::new("/"));
-        Ok(Self { news: watch_folder(folder)?, log, exits })
+        Ok(Self { inotify: watch_folder(folder)?, log, exits })
     }
 
     /// The next chunk; `None` once the container has exited and the log is drained. `runs` checks
@@ -260,7 +260,7 @@ impl Follow {
 
             let mut events = [0; 4096];
             tokio::select! {
-                read = self.news.read(&mut events) => drop(read.ok()?),
+                read = self.inotify.read(&mut events) => drop(read.ok()?),
                 changed = self.exits.changed() => changed.ok()?,
             }
         }

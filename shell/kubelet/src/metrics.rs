@@ -154,7 +154,13 @@ pub(crate) struct PodTimer {
 
 impl PodTimer {
     /// Records a sync that decided on this status.
-    pub(crate) fn synced(&mut self, began: Instant, pod: &Pod, status: &Value, is_pulling: bool) {
+    pub(crate) fn record_sync(
+        &mut self,
+        began: Instant,
+        pod: &Pod,
+        status: &Value,
+        is_pulling: bool,
+    ) {
         let is_first = !std::mem::replace(&mut self.has_synced, true);
         let operation = if is_first { "create" } else { "sync" };
         let seconds = began.elapsed().as_secs_f64();

@@ -127,7 +127,7 @@ impl Issuer {
             .map_err(|error| format!("failed to create a PodCertificateRequest: {error}"))?;
 
         let name = created["metadata"]["name"].as_str().unwrap_or_default();
-        let answer = self.answer(name, key).await;
+        let answer = self.wait_for_outcome(name, key).await;
         answer.ok_or_else(|| format!("PodCertificateRequest {name} was deleted without an answer"))
     }
 
@@ -143,7 +143,7 @@ impl Issuer {
     }
 
     /// Watches a request until it is answered; `None` if it is deleted first.
-    async fn answer(&self, name: &str, key: &PrivateKey) -> Option<Outcome> {
+    async fn wait_for_outcome(&self, name: &str, key: &PrivateKey) -> Option<Outcome> {
         let (send, mut receive) = watch::channel(CachedObject::Unknown);
         // The Node authorizer requires the node's name in the selector.
         let fields =

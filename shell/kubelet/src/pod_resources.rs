@@ -160,7 +160,7 @@ impl Lister {
         PodResources { name: name.to_string(), namespace: namespace.to_string(), containers }
     }
 
-    async fn all(&self) -> Result<Vec<PodResources>, Status> {
+    async fn list_pods(&self) -> Result<Vec<PodResources>, Status> {
         let pods = local_pods(&self.pods).await;
         let (pods, node) = pods.zip(self.node.upgrade()).ok_or_else(ended)?;
         let pods = pods.iter().map(LocalPod::pod).filter(|pod| !has_ended(pod));
@@ -174,7 +174,7 @@ impl PodResourcesLister for Lister {
         &self,
         _: Request<ListPodResourcesRequest>,
     ) -> Result<Response<ListPodResourcesResponse>, Status> {
-        Ok(Response::new(ListPodResourcesResponse { pod_resources: self.all().await? }))
+        Ok(Response::new(ListPodResourcesResponse { pod_resources: self.list_pods().await? }))
     }
 
     async fn get_allocatable_resources(
@@ -197,7 +197,7 @@ impl PodResourcesLister for Lister {
         request: Request<GetPodResourcesRequest>,
     ) -> Result<Response<GetPodResourcesResponse>, Status> {
         let GetPodResourcesRequest { pod_name, pod_namespace } = request.into_inner();
-        let mut pods = self.all().await?;
+        let mut pods = self.list_pods().await?;
         pods.retain(|pod| pod.name == pod_name && pod.namespace == pod_namespace);
         match pods.pop() {
             pod @ Some(_) => Ok(Response::new(GetPodResourcesResponse { pod_resources: pod })),

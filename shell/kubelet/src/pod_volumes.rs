@@ -222,7 +222,7 @@ impl PodVolumes {
             self.prepared = Some(used_volumes(pod).count());
         }
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        node.usage.note_volumes(uid, self.paths(), &csi_volumes(pod, &self.sources));
+        node.usage.register_volumes(uid, self.paths(), &csi_volumes(pod, &self.sources));
         Ok(())
     }
 

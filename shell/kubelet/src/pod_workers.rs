@@ -138,7 +138,7 @@ struct Running {
     is_resized: bool,
     /// The Pod as its worker sees it.
     admitted: watch::Sender<AdmittedPod>,
-    news: Arc<Notify>,
+    wakeup: Arc<Notify>,
 }
 
 impl Running {
@@ -164,14 +164,14 @@ impl Running {
             (admitted.pod, admitted.pending_resize) = (pod, pending_resize);
             admitted.allocated_generation = self.allocation.generation;
         });
-        self.news.notify_one();
+        self.wakeup.notify_one();
     }
 }
 
 /// A handle for reading and evicting a Pod of this node.
 pub(crate) struct LocalPod {
     admitted: watch::Sender<AdmittedPod>,
-    news: Arc<Notify>,
+    wakeup: Arc<Notify>,
 }
 
 impl LocalPod {
@@ -193,7 +193,7 @@ impl LocalPod {
     /// Tells the worker to evict the Pod.
     pub(crate) fn evict(&self, eviction: Eviction) {
         self.admitted.send_modify(|admitted| admitted.eviction = Some(eviction));
-        self.news.notify_one();
+        self.wakeup.notify_one();
     }
 }
 
@@ -292,7 +292,7 @@ impl PodWorkers {
                 }
                 Some(Ok(uid)) = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     let ended = self.running.remove(&uid);
-                    self.begin_again(ended).await;
+                    self.restart_static_pod(ended).await;
                     self.start_static_pods().await;
                 }
             }
@@ -306,14 +306,14 @@ impl PodWorkers {
             Resync::All => true,
         };
         for (_, worker) in self.running.iter().filter(|(uid, _)| is_affected(uid)) {
-            worker.news.notify_one();
+            worker.wakeup.notify_one();
         }
     }
 
     fn list_local_pods(&self) -> Vec<LocalPod> {
         let workers = self.running.values();
         workers
-            .map(|it| LocalPod { admitted: it.admitted.clone(), news: it.news.clone() })
+            .map(|it| LocalPod { admitted: it.admitted.clone(), wakeup: it.wakeup.clone() })
             .collect()
     }
 
@@ -489,7 +489,7 @@ impl PodWorkers {
     }
 
     /// Restarts a static Pod whose manifest came back while it terminated.
-    async fn begin_again(&mut self, ended: Option<Running>) {
+    async fn restart_static_pod(&mut self, ended: Option<Running>) {
         let is_wanted = |worker: &Running| {
             is_static(&worker.latest) && worker.latest.metadata.deletion_timestamp.is_none()
         };
@@ -582,7 +582,7 @@ impl PodWorkers {
         let victims = self.node.admission().admit(bytes)?;
         for worker in victims.iter().filter_map(|uid| self.running.get(uid)) {
             worker.admitted.send_modify(|admitted| admitted.preempted = true);
-            worker.news.notify_one();
+            worker.wakeup.notify_one();
         }
         Ok(())
     }
@@ -670,8 +670,13 @@ impl PodWorkers {
         let mut updates = admitted.subscribe();
         let worker = Worker::new(self.node.clone(), admitted.subscribe(), news.clone());
         let allocation = self.allocation(&pod);
-        let mut running =
-            Running { latest: Arc::default(), allocation, is_resized: false, admitted, news };
+        let mut running = Running {
+            latest: Arc::default(),
+            allocation,
+            is_resized: false,
+            admitted,
+            wakeup: news,
+        };
         running.update(pod);
         self.running.insert(uid.clone(), running);
 

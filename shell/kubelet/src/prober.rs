@@ -75,7 +75,7 @@ pub(crate) async fn probe(node: &Arc<Node>, id: &str, check: &Check, within: Dur
             Err(_) => Outcome::Failure(format!("dial tcp {}: i/o timeout", joined(host, *port))),
         },
         Check::Grpc { host, port, service } => {
-            match timeout(within, health(host, *port, service)).await {
+            match timeout(within, grpc_probe(host, *port, service)).await {
                 Ok(outcome) => outcome,
                 Err(_) => {
                     let address = joined(host, *port);
@@ -277,7 +277,7 @@ async fn send_on(
 }
 
 /// Asks the gRPC health service.
-async fn health(host: &str, port: u16, service: &str) -> Outcome {
+async fn grpc_probe(host: &str, port: u16, service: &str) -> Outcome {
     let address = joined(host, port);
     let socket = match connect(host, port).await {
         Ok(socket) => socket,
@@ -519,11 +519,11 @@ mod tests {
     #[tokio::test]
     async fn grpc_probe_reports_the_serving_status() {
         let port = health_server().await;
-        assert_eq!(health("127.0.0.1", port, "up").await, Outcome::Success);
+        assert_eq!(grpc_probe("127.0.0.1", port, "up").await, Outcome::Success);
         let why = "service unhealthy (responded with \"NOT_SERVING\")".to_owned();
-        assert_eq!(health("127.0.0.1", port, "down").await, Outcome::Failure(why));
+        assert_eq!(grpc_probe("127.0.0.1", port, "down").await, Outcome::Failure(why));
         let why = "error: health rpc probe failed: rpc error: code = NotFound desc = unknown \
                    service";
-        assert_eq!(health("127.0.0.1", port, "other").await, Outcome::Failure(why.to_owned()));
+        assert_eq!(grpc_probe("127.0.0.1", port, "other").await, Outcome::Failure(why.to_owned()));
     }
 }

@@ -74,7 +74,7 @@ pub(crate) async fn run(node: Arc<Node>, folder: PathBuf) {
 
     loop {
         match read_files(&node, &folder).await {
-            Ok(pods) => show_all(&node, &pods).await,
+            Ok(pods) => ensure_mirror_pods(&node, &pods).await,
             Err(error) => warn!(%error, "failed to load static Pods"),
         }
         tokio::select! {
@@ -98,9 +98,9 @@ pub(crate) async fn changed(changes: &mut io::Result<pipe::Receiver>) {
 }
 
 /// Creates the missing mirror Pods. A refused one does not block the others.
-async fn show_all(node: &Node, pods: &StaticPods) {
+async fn ensure_mirror_pods(node: &Node, pods: &StaticPods) {
     for (uid, mirror) in pods {
-        if let Err(error) = show(node, uid, mirror).await {
+        if let Err(error) = ensure_mirror_pod(node, uid, mirror).await {
             let name = &mirror["metadata"]["name"];
             warn!(pod = %name, %error, "failed to create a mirror Pod");
         }
@@ -265,7 +265,7 @@ pub(crate) async fn remove_mirror(node: &Node, mirror: &Pod) {
 
 /// Creates a missing or deleted mirror Pod. An earlier Pod's mirror is removed once that Pod has
 /// terminated.
-async fn show(node: &Node, uid: &str, mirror: &Value) -> Result<(), ClientError> {
+async fn ensure_mirror_pod(node: &Node, uid: &str, mirror: &Value) -> Result<(), ClientError> {
     if node.mirrors().get(uid).is_some_and(|it| !it.is_going) {
         return Ok(());
     }

@@ -71,7 +71,7 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// Registers a Pod's volumes: their host paths by name, and those of CSI drivers.
-    pub(crate) fn note_volumes(
+    pub(crate) fn register_volumes(
         &self,
         uid: &str,
         paths: BTreeMap<String, String>,
@@ -170,7 +170,7 @@ pub(crate) async fn sample(
             let pod = pod_stats(&shared_node, target, detail, &writable_layers);
             stats.pods.push(PodStats { volumes, ..pod });
         }
-        rate(&shared_node, &mut stats);
+        update_cpu_rates(&shared_node, &mut stats);
         Ok(stats)
     })
     .await
@@ -308,7 +308,7 @@ pub(crate) fn file_system(folder: &Path) -> FsStats {
 }
 
 /// A directory's disk usage; zero if it is gone.
-pub(crate) fn taken(folder: &Path) -> FsUsage {
+pub(crate) fn dir_usage(folder: &Path) -> FsUsage {
     let number = |value: i64| u64::try_from(value).unwrap_or(0);
     disk_usage(folder).map_or(FsUsage::default(), |usage| FsUsage {
         bytes: number(usage.bytes),
@@ -347,7 +347,7 @@ fn pod_stats(
             started_at: created(listed.created_at),
             group: group(cgroups, path),
             rootfs: writable_layers.get(&listed.id).copied().unwrap_or_default(),
-            logs: if detail.reads_disks() { taken(&logs) } else { FsUsage::default() },
+            logs: if detail.reads_disks() { dir_usage(&logs) } else { FsUsage::default() },
             resources: target.resources.get(&listed.id).cloned(),
             processes: process_stats(&pids),
         }
@@ -396,7 +396,7 @@ async fn volume_stats(
 }
 
 /// Computes CPU rates from the previous measurement.
-fn rate(node: &Node, stats: &mut NodeStats) {
+fn update_cpu_rates(node: &Node, stats: &mut NodeStats) {
     let mut rates = lock(&node.usage.rates);
     let at = stats.at;
     stats.cpu_rate = rates.rate("/", at, stats.cpu);

@@ -20,7 +20,7 @@ use crate::serve::{Answer, answer, body};
 const PIECE: usize = 64 << 10;
 
 /// A file or a directory listing.
-enum Found {
+enum LogEntry {
     Folder(Vec<String>),
     File(File),
 }
@@ -65,7 +65,7 @@ fn escaped(name: &str) -> String {
     name.replace('&', "&amp;").replace('"', "&#34;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-fn open(folder: &Path, path: &str) -> io::Result<Found> {
+fn open(folder: &Path, path: &str) -> io::Result<LogEntry> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let root = rustix::fs::openat(CWD, folder, flags | OFlags::DIRECTORY, Mode::empty())?;
     let path = if path.is_empty() { "." } else { path };

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
 use crate::agent::blocking;
-use crate::stats::{file_system, taken};
+use crate::stats::{dir_usage, file_system};
 
 /// How long after the start of a measurement requests wait for it. Prometheus allows a scrape 10 s.
 const WAIT: Duration = Duration::from_secs(2);
@@ -102,7 +102,7 @@ impl MountedVolume {
         blocking(move || {
             // A block device has no file system.
             let fs = path.is_dir().then(|| file_system(&path))?;
-            Some((fs, if method == Measure::Files { taken(&path) } else { fs.used() }))
+            Some((fs, if method == Measure::Files { dir_usage(&path) } else { fs.used() }))
         })
         .await
     }

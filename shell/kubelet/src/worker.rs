@@ -16,8 +16,8 @@ use knarr_cri::CriError;
 use knarr_kubelet_core::FailureReason::FailedKillPod;
 use knarr_kubelet_core::pulls::PullOutcome;
 use knarr_kubelet_core::{
-    Action, Decision, FailureReason, Memory, Observed, OrFail, StepError, apparmor, containers,
-    decide, resize,
+    Action, Decision, FailureReason, Observed, OrFail, PodSyncState, StepError, apparmor,
+    containers, decide, resize,
 };
 use knarr_typed_core::{Container, Pod};
 use tokio::sync::{Notify, watch};
@@ -49,7 +49,7 @@ pub(crate) struct Worker {
     /// The ID of the sandbox whose network policies this worker has seen in force.
     protected_sandbox: Option<String>,
     wakeup: Arc<Notify>,
-    memory: Memory,
+    memory: PodSyncState,
     observer: Observer,
     failures: Failures,
     tasks: ContainerTasks,
@@ -79,7 +79,7 @@ impl Worker {
             allocated_generation: None,
             protected_sandbox: None,
             wakeup,
-            memory: Memory::default(),
+            memory: PodSyncState::default(),
             failures: Failures::default(),
             tasks: ContainerTasks::new(),
             volumes: PodVolumes::default(),
@@ -139,7 +139,7 @@ impl Worker {
             }
 
             let is_pulling = observed.pulls.values().any(|it| it.outcome == PullOutcome::Running);
-            timer.synced(began, &pod, &decision.status, is_pulling);
+            timer.record_sync(began, &pod, &decision.status, is_pulling);
             if is_idle {
                 self.wait(&pod, &decision).await;
             }

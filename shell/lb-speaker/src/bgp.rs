@@ -35,7 +35,7 @@ const SECRETS: Resource = Resource::new("v1", "secrets");
 enum Directive {
     Routes(Routes),
     /// End the session, so that the router drops the routes at once.
-    Farewell,
+    Shutdown,
     /// This node is stopping. With graceful restart, the router keeps the routes for a while.
     Restart,
 }
@@ -75,15 +75,15 @@ pub type PodRouters = watch::Sender<BTreeMap<String, IpAddr>>;
 pub(crate) struct Speakers {
     passwords: Passwords,
     pod_routers: PodRouters,
-    speakers: BTreeMap<String, Speaking>,
+    speakers: BTreeMap<String, SessionHandle>,
     /// The sessions that are closing, by router name.
-    leaving: BTreeMap<String, Speaking>,
+    leaving: BTreeMap<String, SessionHandle>,
 }
 
 /// The task of one router's session.
-struct Speaking {
+struct SessionHandle {
     router: Router,
-    told: watch::Sender<Directive>,
+    directive: watch::Sender<Directive>,
     task: JoinSet<()>,
 }
 
@@ -92,7 +92,7 @@ struct Speaking {
 struct Router {
     name: String,
     peer: BgpPeer,
-    own: Vec<IpAddr>,
+    node_addresses: Vec<IpAddr>,
     pod_routers: PodRouters,
 }
 
@@ -102,7 +102,7 @@ impl Speakers {
     }
 
     /// Starts and stops sessions to match the routers, and updates their routes.
-    pub(crate) fn follow(&mut self, cluster: &Cluster) {
+    pub(crate) fn reconcile(&mut self, cluster: &Cluster) {
         if !cluster.is_synced() {
             return;
         }
@@ -111,10 +111,10 @@ impl Speakers {
         // A changed router gets a new session. The old one ends, and its routes with it.
         let outdated = self.speakers.extract_if(.., |name, session| {
             wanted.get(&**name).is_none_or(|peer| **peer != session.router.peer)
-                || session.router.own != cluster.addresses()
+                || session.router.node_addresses != cluster.addresses()
         });
         for (name, session) in outdated {
-            session.told.send_replace(Directive::Farewell);
+            session.directive.send_replace(Directive::Shutdown);
             self.leaving.insert(name, session);
         }
         self.leaving.retain(|_, session| session.task.try_join_next().is_none());
@@ -126,7 +126,7 @@ impl Speakers {
                 let router = Router {
                     name: name.to_owned(),
                     peer: peer.clone(),
-                    own: node_addresses,
+                    node_addresses,
                     pod_routers: self.pod_routers.clone(),
                 };
                 router.start(self.leaving.remove(name), self.passwords.clone())
@@ -135,7 +135,7 @@ impl Speakers {
             let routes = Directive::Routes(
                 routes.clone().into_iter().chain(cluster.pod_routes(peer)).collect(),
             );
-            session.told.send_if_modified(|current| {
+            session.directive.send_if_modified(|current| {
                 let differs = *current != routes;
                 *current = routes;
                 differs
@@ -146,7 +146,7 @@ impl Speakers {
     /// Ends all sessions.
     pub(crate) async fn finish(self) {
         for speaking in self.speakers.values() {
-            speaking.told.send_replace(Directive::Restart);
+            speaking.directive.send_replace(Directive::Restart);
         }
         for mut speaking in self.speakers.into_values().chain(self.leaving.into_values()) {
             speaking.task.join_next().await;
@@ -157,7 +157,7 @@ impl Speakers {
 impl Router {
     /// Starts a session once the previous one has closed, because routers accept one connection per
     /// node.
-    fn start(self, previous: Option<Speaking>, passwords: Passwords) -> Speaking {
+    fn start(self, previous: Option<SessionHandle>, passwords: Passwords) -> SessionHandle {
         let (directive, directives) = watch::channel(Directive::Routes(Routes::new()));
         let session = self.clone().run_session(directives, passwords);
         let mut task = JoinSet::new();
@@ -167,7 +167,7 @@ impl Router {
             }
             session.await;
         });
-        Speaking { router: self, told: directive, task }
+        SessionHandle { router: self, directive, task }
     }
 
     async fn run_session(self, mut directives: watch::Receiver<Directive>, passwords: Passwords) {
@@ -236,7 +236,7 @@ impl Router {
             timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
             if session.is_established() && !is_established {
                 is_established = true;
-                self.established();
+                self.on_established();
             }
 
             let deadline = session.deadline().map(|deadline| began + deadline);
@@ -247,7 +247,7 @@ impl Router {
                 },
                 Ok(()) = directives.changed() => match &*directives.borrow_and_update() {
                     Directive::Routes(routes) => { session.set_routes(routes); Ok(()) }
-                    Directive::Farewell => Err(session.close(Problem::SHUTDOWN)),
+                    Directive::Shutdown => Err(session.close(Problem::SHUTDOWN)),
                     Directive::Restart => Err(session.leave()),
                 },
                 () = sleep_until(deadline) => session.handle_timeout(began.elapsed()),
@@ -255,12 +255,12 @@ impl Router {
 
             if let Err(ended) = step {
                 timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
-                return Err(why(ended));
+                return Err(session_error(ended));
             }
         }
     }
 
-    fn established(&self) {
+    fn on_established(&self) {
         let name = self.name.clone();
         let address = self.peer.address;
         info!(router = name, %address, "BGP session established");
@@ -272,7 +272,7 @@ impl Router {
     /// The local BGP speaker for a connection from `local`. The next hop is `local`, or for the
     /// other IP family the node's first address.
     fn speaker(&self, local: IpAddr) -> Speaker {
-        let other = self.own.iter().find(|ip| ip.is_ipv4() != local.is_ipv4());
+        let other = self.node_addresses.iter().find(|ip| ip.is_ipv4() != local.is_ipv4());
         let next_hops: Vec<IpAddr> = [local].into_iter().chain(other.copied()).collect();
         let v4 = next_hops.iter().find_map(|ip| match ip {
             IpAddr::V4(v4) => Some(*v4),
@@ -306,7 +306,7 @@ fn identifier(address: IpAddr) -> Ipv4Addr {
     }
 }
 
-fn why(ended: Ended) -> io::Error {
+fn session_error(ended: Ended) -> io::Error {
     io::Error::other(ended)
 }
 

@@ -39,7 +39,7 @@ fn run(line: &str) {
 /// A router on a link with this node.
 struct Bird {
     dir: tempfile::TempDir,
-    own: Namespace,
+    router: Namespace,
     node: Namespace,
     process: Child,
 }
@@ -48,7 +48,7 @@ impl Drop for Bird {
     fn drop(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
-        self.own.remove().unwrap();
+        self.router.remove().unwrap();
         self.node.remove().unwrap();
     }
 }
@@ -76,7 +76,7 @@ impl Bird {
             command.arg("-s").arg(dir.path().join("socket"));
             command
         });
-        Self { process: process.unwrap(), dir, own: router, node }
+        Self { process: process.unwrap(), dir, router, node }
     }
 
     fn socket(&self) -> PathBuf {
@@ -96,7 +96,7 @@ impl Bird {
         let router = Router {
             name: "bird".into(),
             peer,
-            own: Vec::new(),
+            node_addresses: Vec::new(),
             pod_routers: PodRouters::default(),
         };
 
@@ -152,7 +152,7 @@ fn password_protected_peer_keeps_routes_during_graceful_restart() {
     assert!(has_route(&socket), "{}", ask(&socket, "show protocols all node"));
 
     // Routes are dropped after a farewell, and without graceful restart.
-    for (graceful_restart, last) in [(true, Directive::Farewell), (false, Directive::Restart)] {
+    for (graceful_restart, last) in [(true, Directive::Shutdown), (false, Directive::Restart)] {
         bird.run_session(graceful_restart, established(), last);
         runtime.block_on(async { eventually!("no route", !has_route(&socket)) });
     }
@@ -194,11 +194,11 @@ fn deleted_bgp_peer_gets_an_administrative_shutdown() {
         let runtime = Handle::current();
         let mut speakers = Speakers::new(Passwords { client, runtime }, PodRouters::default());
         eventually!("a router that listens", socket.exists());
-        speakers.follow(&cluster);
+        speakers.reconcile(&cluster);
         eventually!("a session", has_session(&socket));
 
         cluster.apply(BGP_PEERS, &Change::Deleted(ROUTER.into(), 2)).unwrap();
-        speakers.follow(&cluster);
+        speakers.reconcile(&cluster);
         eventually!("no session", !has_session(&socket));
         let output = ask(&socket, "show protocols all node");
         assert!(output.contains("Received: Administrative shutdown"), "{output}");

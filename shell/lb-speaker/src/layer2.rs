@@ -40,7 +40,7 @@ pub(crate) struct Announcer {
     /// The time of the next reconciliation.
     next: Option<Instant>,
     /// When links were last read.
-    looked: Option<Instant>,
+    links_read_at: Option<Instant>,
 }
 
 impl Announcer {
@@ -54,7 +54,7 @@ impl Announcer {
             frames: mpsc::channel(MAX_FRAMES),
             heartbeats: None,
             next: None,
-            looked: None,
+            links_read_at: None,
         })
     }
 
@@ -127,7 +127,7 @@ impl Announcer {
 
         self.catch_up();
         let now = self.now();
-        if !cluster.is_ready(cluster.own()) {
+        if !cluster.is_ready(cluster.node_name()) {
             // Stop announcing and tell the other nodes, which wait for this node's heartbeats to
             // end.
             self.leave();
@@ -151,7 +151,7 @@ impl Announcer {
 
         let expected = |ip| self.duties.predecessors.iter().any(|peer| peer.address == ip);
         self.peers.retain(expected);
-        if has_changed || self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
+        if has_changed || self.links_read_at.is_none_or(|looked| looked.elapsed() >= LOOK) {
             self.refresh_links(cluster, now).await;
         }
 
@@ -188,13 +188,13 @@ impl Announcer {
             Ok(links) => links,
             Err(error) => return warn!(%error, "failed to list network interfaces"),
         };
-        self.looked = Some(Instant::now());
+        self.links_read_at = Some(Instant::now());
         let node_addresses = cluster.addresses();
-        self.listen(cluster.peer(cluster.own()), &links);
+        self.listen(cluster.peer(cluster.node_name()), &links);
 
         let mut wanted = BTreeMap::<u32, BTreeSet<IpAddr>>::new();
         for address in &self.duties.addresses {
-            match home(&links, node_addresses, *address) {
+            match link_for(&links, node_addresses, *address) {
                 Some(link) => drop(wanted.entry(link.index).or_default().insert(*address)),
                 None => warn!(%address, "no interface to announce the address on"),
             }
@@ -247,7 +247,7 @@ async fn receive_heartbeat(socket: Option<&(Peer, NearSocket)>) -> (IpAddr, Hear
 }
 
 /// The link whose subnet has an address, or else the link with the node's own address.
-fn home<'a>(
+fn link_for<'a>(
     links: &'a [EthernetLink],
     node_addresses: &[IpAddr],
     address: IpAddr,

@@ -144,13 +144,13 @@ async fn announce(
     let mut speakers =
         Speakers::new(Passwords { client, runtime: watches.runtime.clone() }, pod_routers);
     announcer.schedule_reconcile();
-    speakers.follow(&watches.cluster);
+    speakers.reconcile(&watches.cluster);
 
     loop {
         tokio::select! {
             () = watches.changed() => {
                 announcer.schedule_reconcile();
-                speakers.follow(&watches.cluster);
+                speakers.reconcile(&watches.cluster);
             }
             event = announcer.next() => announcer.handle(event, &watches.cluster).await,
             _ = Phase::Draining.reached(&phase) => break,

@@ -88,7 +88,7 @@ pub fn run(flags: &UpFlags) -> Result<(), Fatal> {
     let deadline = Instant::now() + flags.detach.wait;
     let mut status = "no status reported yet".to_owned();
     loop {
-        match next(&socket.inner, &child, deadline)? {
+        match next_event(&socket.inner, &child, deadline)? {
             Event::Ready(text) => {
                 println!("{text}");
                 print_access(flags, &log);
@@ -160,7 +160,7 @@ fn log_path(flags: &UpFlags) -> PathBuf {
 }
 
 /// Waits for a message, the process's end, or the deadline.
-fn next(socket: &UnixDatagram, child: &Child, deadline: Instant) -> io::Result<Event> {
+fn next_event(socket: &UnixDatagram, child: &Child, deadline: Instant) -> io::Result<Event> {
     let process = pidfd_open(Pid::from_child(child), PidfdFlags::empty())?;
     let remaining = deadline.saturating_duration_since(Instant::now());
     let timeout = Timespec {

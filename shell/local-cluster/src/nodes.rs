@@ -71,8 +71,8 @@ impl NodeNetwork {
         let mut node_network = Self::of(flags);
         let network = Network::open()?;
         node_network.ranges =
-            choose(flags, &node_network.paths, &network, &node_network.bridge).await?;
-        network.bridge(&node_network.bridge, &node_network.seats(1)).await?;
+            choose_ranges(flags, &node_network.paths, &network, &node_network.bridge).await?;
+        network.bridge(&node_network.bridge, &node_network.interface_addresses(1)).await?;
         Ok(node_network)
     }
 
@@ -96,7 +96,7 @@ impl NodeNetwork {
         self.ranges.iter().filter_map(|range| range.nth(number.into())).collect()
     }
 
-    fn seats(&self, number: u16) -> Vec<Seat> {
+    fn interface_addresses(&self, number: u16) -> Vec<Seat> {
         let first = self.addresses(1);
         let rows = self.ranges.iter().zip(first).zip(self.addresses(number));
         rows.map(|((range, gateway), address)| Seat { address, prefix: range.prefix(), gateway })
@@ -107,7 +107,9 @@ impl NodeNetwork {
     pub(crate) async fn open_namespace(&self, number: u16, dir: &Path) -> Result<Namespace, Fatal> {
         let space = Namespace::open_or_make(&dir.join("netns"))?;
         let link = format!("kn{}n{number}", self.paths.instance);
-        Network::open()?.plug(&self.bridge, &link, &space, &self.seats(number)).await?;
+        Network::open()?
+            .plug(&self.bridge, &link, &space, &self.interface_addresses(number))
+            .await?;
         Ok(space)
     }
 
@@ -258,7 +260,7 @@ pub async fn supervise(
     while waits.join_next().await.is_some() {}
 }
 
-async fn choose(
+async fn choose_ranges(
     flags: &UpFlags,
     paths: &NodePaths,
     network: &Network,

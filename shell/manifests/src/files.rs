@@ -59,12 +59,12 @@ fn entry_names(dir: &Path, prefix: &str) -> io::Result<BTreeSet<OsString>> {
     if prefix.matches('/').count() > MAX_DEPTH {
         return Err(io::Error::other("directories are nested too deeply"));
     }
-    trusted(dir)?;
+    trusted_metadata(dir)?;
     fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
 fn stamp(file: &Path) -> io::Result<Stamp> {
-    let found = trusted(file)?;
+    let found = trusted_metadata(file)?;
     match found.is_file() {
         true => Ok((found.ino(), found.len(), found.ctime(), found.ctime_nsec())),
         false => Err(io::Error::other("it is not a regular file")),
@@ -72,7 +72,7 @@ fn stamp(file: &Path) -> io::Result<Stamp> {
 }
 
 /// The metadata of a path that only root and the server's user can change or replace.
-fn trusted(path: &Path) -> io::Result<Metadata> {
+fn trusted_metadata(path: &Path) -> io::Result<Metadata> {
     let real = fs::canonicalize(path)?;
     let absolute = std::path::absolute(path)?;
     let user = rustix::process::geteuid().as_raw();

@@ -43,19 +43,19 @@ pub use superseded::Superseded;
 const DEFAULT_NAME: &str = "default";
 
 /// A member's identity and peers at startup.
-struct Known {
+struct Bootstrap {
     identity: Identity,
     /// The known members.
     others: BTreeMap<MemberId, Named>,
     /// The founding members of a new group; empty for an existing one.
-    first: Members,
+    initial_members: Members,
     /// The epochs of the group that admitted this member, if it joined one.
     admitted: Admitted,
 }
 
-impl Known {
+impl Bootstrap {
     fn new(identity: Identity, others: BTreeMap<MemberId, Named>) -> Self {
-        Self { identity, others, first: Members::new(), admitted: Admitted::default() }
+        Self { identity, others, initial_members: Members::new(), admitted: Admitted::default() }
     }
 }
 
@@ -135,7 +135,7 @@ impl OpenStore {
     ) {
         self.served.spawn(joining::admit(server.clone(), peers.joining()));
         let versions = peers.versions();
-        self.served.spawn(follow(
+        self.served.spawn(sync_peer_addresses(
             server.clone(),
             self.store.clone(),
             peers.clone(),
@@ -157,7 +157,7 @@ impl OpenStore {
         self.served.spawn(watch_epochs);
 
         let store = self.store.clone();
-        self.answer(
+        self.serve_admin_socket(
             LocalStore { server: server.clone(), store, versions, peers: Some(peers), target },
             data,
         );
@@ -177,7 +177,7 @@ impl OpenStore {
         }
     }
 
-    fn answer(&mut self, local_store: LocalStore, data: &Path) {
+    fn serve_admin_socket(&mut self, local_store: LocalStore, data: &Path) {
         self.served.spawn(socket::serve(local_store.clone(), data.to_owned()));
         self.local_store = Some(local_store);
     }
@@ -201,7 +201,7 @@ impl OpenStore {
             target: Some(target),
         };
         let mut joined = Self::alone(store);
-        joined.answer(local_store, data);
+        joined.serve_admin_socket(local_store, data);
         Ok(joined)
     }
 
@@ -342,11 +342,11 @@ impl MemberConfig {
         prepare_start(&dir, &config, options).map_err(unusable)?;
 
         let bootstrap = match (owner(&*disk).map_err(unusable)?, &superseded) {
-            (Owner::Member(identity), _) => Known::new(identity, self.named()),
-            (_, Some(superseded)) => self.rejoined(name, superseded, &tls).await?,
+            (Owner::Member(identity), _) => Bootstrap::new(identity, self.named()),
+            (_, Some(superseded)) => self.rejoin(name, superseded, &tls).await?,
             _ => self.identify(name, start, &tls).await?,
         };
-        let Known { identity, mut others, first: initial_members, admitted } = bootstrap;
+        let Bootstrap { identity, mut others, initial_members, admitted } = bootstrap;
         others.retain(|id, member| *id != identity.member && member.name != name);
 
         let local_member = LocalMember { cluster: identity.cluster, member: identity.member };
@@ -447,56 +447,65 @@ impl MemberConfig {
 
         let advertised = self.initial_advertise_peer_urls.iter().filter_map(|url| url.parse().ok());
         let urls: Vec<ListenUrl> = advertised.chain(self.listen_peer_urls.clone()).collect();
-        PeerTls::made(dir, &urls)
+        PeerTls::issue_from_ca(dir, &urls)
     }
 
     /// Determines the identity and peers of a member with an empty data directory.
-    async fn identify(&self, name: &str, start: Start, tls: &PeerTls) -> Result<Known, Error> {
+    async fn identify(&self, name: &str, start: Start, tls: &PeerTls) -> Result<Bootstrap, Error> {
         let members = self.named();
         let voter = Member { role: Role::Voter, priority: 0 };
 
         match start {
             Start::Join => {
                 let urls: Vec<_> = members.into_values().map(|member| member.peer_urls).collect();
-                self.joined(self.newcomer(name, self.member()), &urls, tls).await
+                self.join_with_retries(self.newcomer(name, self.member()), &urls, tls).await
             }
-            Start::Introduce => self.introduced(name, &members, tls).await,
+            Start::Introduce => self.fetch_identity(name, &members, tls).await,
             // A sole founder takes a random ID. If it once founded a group and lost its disk, the
             // others must not mistake it for its former self.
             _ if members.len() < 2 => {
                 let identity = Identity { cluster: seed()?, member: seed()?.max(1) };
                 let initial_members = Members::from([(identity.member, voter)]);
-                Ok(Known { first: initial_members, ..Known::new(identity, members) })
+                Ok(Bootstrap { initial_members, ..Bootstrap::new(identity, members) })
             }
             _ => {
                 let local_entry = members.iter().find(|(_, member)| member.name == name);
                 let member = *local_entry.expect("it was checked").0;
                 // A member that lost its votes and log could contradict its earlier Raft promises.
-                if self.ask(name, &members, tls).await.is_ok_and(|reply| reply.has_begun) {
+                if self
+                    .request_identity(name, &members, tls)
+                    .await
+                    .is_ok_and(|reply| reply.has_begun)
+                {
                     return Err(has_lost_its_data(member));
                 }
 
                 let cluster = knarr_peers::cluster_id(members.keys());
                 let initial_members = members.keys().map(|id| (*id, voter)).collect();
-                Ok(Known {
-                    first: initial_members,
-                    ..Known::new(Identity { cluster, member }, members)
+                Ok(Bootstrap {
+                    initial_members,
+                    ..Bootstrap::new(Identity { cluster, member }, members)
                 })
             }
         }
     }
 
     /// Joins the epoch that has superseded this member, under a new id.
-    async fn rejoined(&self, name: &str, old: &Superseded, tls: &PeerTls) -> Result<Known, Error> {
+    async fn rejoin(
+        &self,
+        name: &str,
+        old: &Superseded,
+        tls: &PeerTls,
+    ) -> Result<Bootstrap, Error> {
         let members = old.members.iter().cloned().chain(self.initial_cluster.values().cloned());
         let members: Vec<_> = members.collect();
         let newcomer = self.newcomer(name, self.member());
-        let joined = self.joined(newcomer, &members, tls).await;
+        let joined = self.join_with_retries(newcomer, &members, tls).await;
         joined.map_err(|why| Error::Join(format!("{why}. {}", old.recovery_hint())))
     }
 
     /// Asks the other members for this member's ID.
-    async fn ask(
+    async fn request_identity(
         &self,
         name: &str,
         members: &BTreeMap<MemberId, Named>,
@@ -516,14 +525,14 @@ impl MemberConfig {
     }
 
     /// Fetches the identity and peers of a member that was added with `etcdctl member add`.
-    async fn introduced(
+    async fn fetch_identity(
         &self,
         name: &str,
         members: &BTreeMap<MemberId, Named>,
         tls: &PeerTls,
-    ) -> Result<Known, Error> {
-        let Introduction { own: identity, has_begun, others, .. } =
-            self.ask(name, members, tls).await.map_err(|reply| {
+    ) -> Result<Bootstrap, Error> {
+        let Introduction { local: identity, has_begun, others, .. } =
+            self.request_identity(name, members, tls).await.map_err(|reply| {
                 Error::Join(format!(
                     "--initial-cluster-state=existing: no member recognizes this one ({reply}); \
                      add it first: etcdctl member add {name} --peer-urls={}",
@@ -536,7 +545,7 @@ impl MemberConfig {
 
         let named = |peer_urls| Named { name: String::new(), peer_urls };
         let others = others.into_iter().map(|(id, urls)| (id, named(urls))).collect();
-        Ok(Known::new(Identity { cluster: identity.cluster, member: identity.member }, others))
+        Ok(Bootstrap::new(Identity { cluster: identity.cluster, member: identity.member }, others))
     }
 
     async fn listen(&self, tls: &PeerTls) -> Result<Vec<(TcpListener, bool)>, Error> {
@@ -619,7 +628,7 @@ fn is_loopback(host: &str) -> bool {
 
 /// Keeps the peer addresses in sync with the replicated member list, and uses the configured
 /// addresses until that list has them. A leader that is not in the list connects by itself.
-async fn follow(
+async fn sync_peer_addresses(
     server: Arc<EtcdServer>,
     store: Store,
     peers: Arc<Peers>,
@@ -645,7 +654,7 @@ async fn follow(
                 None
             }
         });
-        peers.set(recorded.collect(), server.begun());
+        peers.set(recorded.collect(), server.started_members());
 
         if group.changed().await.is_err() {
             return;

@@ -112,12 +112,12 @@ pub async fn serve(local_store: LocalStore, data: PathBuf) {
         let local_store = local_store.clone();
         tokio::spawn(async move {
             // The client may have disconnected.
-            let _ = answer(&local_store, stream).await;
+            let _ = serve_connection(&local_store, stream).await;
         });
     }
 }
 
-async fn answer(local_store: &LocalStore, stream: UnixStream) -> io::Result<()> {
+async fn serve_connection(local_store: &LocalStore, stream: UnixStream) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     (&mut stream).take(LONGEST).read_line(&mut line).await?;

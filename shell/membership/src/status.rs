@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_backup::in_place::RestoreTarget;
-use knarr_etcd::{EtcdServer, Named, Placed};
+use knarr_etcd::{EtcdServer, Named, SiteMember};
 use knarr_peers::{MemberId, Peers, Versions};
 use knarr_store::Store;
 use knarr_store::group::ClusterStatus;
@@ -28,7 +28,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn collect(
     LocalStore { server, store, versions, peers, .. }: &LocalStore,
 ) -> Report {
-    let mut placed = server.placed();
+    let mut placed = server.members_with_sites();
     let local_id = store.identity().member;
     placed.sort_by_key(|member| (site(member), member.name.clone()));
     let sites = members_by_site(&placed);
@@ -51,10 +51,10 @@ pub(crate) async fn collect(
     let CheckStatus { alarms, last_check } = store.check_status();
 
     Report {
-        placed,
+        members: placed,
         peer_urls: server.members().into_iter().map(|it| (it.id, it.peer_ur_ls)).collect(),
-        own: local_id,
-        standing: cluster_status,
+        local_id,
+        cluster_status,
         behind,
         entries_behind,
         version,
@@ -87,7 +87,7 @@ async fn unreachable(
 }
 
 /// Groups member IDs by [`site`].
-fn members_by_site(placed: &[Placed]) -> BTreeMap<String, BTreeSet<u64>> {
+fn members_by_site(placed: &[SiteMember]) -> BTreeMap<String, BTreeSet<u64>> {
     let mut sites = BTreeMap::<String, BTreeSet<u64>>::new();
     for member in placed {
         sites.entry(site(member)).or_default().insert(member.id);
@@ -96,7 +96,7 @@ fn members_by_site(placed: &[Placed]) -> BTreeMap<String, BTreeSet<u64>> {
 }
 
 /// A member's site. A member without one is its own site.
-fn site(member: &Placed) -> String {
+fn site(member: &SiteMember) -> String {
     match (&*member.site, &*member.name) {
         ("", "") => format!("{:x}", member.id),
         ("", name) => name.to_owned(),

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use knarr_api_core::ip::Cidr;
 use knarr_kube_proxy_core::links::{LinkSpec, link_mtu};
 
-use crate::links::{KeptLink, random_mac, router_sysctls, write_sysctl};
+use crate::links::{ManagedLink, random_mac, router_sysctls, write_sysctl};
 use crate::namespace::Namespace;
 use crate::rtnetlink::{Route, Rtnetlink, link};
 use crate::veth::{
@@ -61,7 +61,7 @@ impl Network {
         // The link state is not reconciled: people take the link down to simulate the loss of a
         // node.
         let spec = LinkSpec { bridge: Some(bridge.to_owned()), ..LinkSpec::default() };
-        self.manage(link, KeptLink { spec, ..KeptLink::default() }).await?;
+        self.manage(link, ManagedLink { spec, ..ManagedLink::default() }).await?;
         self.netlink(|host| up(host, link)).await
     }
 

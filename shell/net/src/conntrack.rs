@@ -62,7 +62,7 @@ fn tuple(bytes: &[u8], wanted: u8) -> Option<Tuple> {
 fn flow(bytes: &[u8]) -> Option<Flow> {
     let [source, destination] = tuple(find(bytes, TUPLE_ORIGINAL)?, UDP)?;
     let [answers, _] = tuple(find(bytes, TUPLE_REPLY)?, UDP)?;
-    Some(Flow { source, destination, answers })
+    Some(Flow { source, destination, reply_source: answers })
 }
 
 fn put_tuple(out: &mut Messages, direction: u16, protocol: u8, [from, to]: Tuple) {

@@ -131,7 +131,7 @@ pub(crate) fn edit(
     for edit in &edits {
         match *edit {
             // Delete by text, because another program may have shifted the positions.
-            FilterEdit::Delete(position) => match rules[position].own() {
+            FilterEdit::Delete(position) => match rules[position].managed_accept() {
                 Some(accept) => change(&["-D", name], accept)?,
                 None => continue,
             },

@@ -15,7 +15,7 @@ use knarr_os::sync::lock;
 use tokio::sync::{broadcast, watch};
 use tracing::warn;
 
-use crate::links::KeptLink;
+use crate::links::ManagedLink;
 
 /// The interval of the full resync that backs up notifications.
 const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ pub struct HostNetwork {
     policy_tables: watch::Sender<PolicyTables>,
     resync_period: Mutex<Duration>,
     /// The links that are reconciled, by name.
-    pub(crate) links: Mutex<BTreeMap<String, KeptLink>>,
+    pub(crate) links: Mutex<BTreeMap<String, ManagedLink>>,
     /// Held while links are repaired, so that none is recreated just after its owner removed it.
     pub(crate) repairing: tokio::sync::Mutex<()>,
 }

@@ -35,7 +35,7 @@ pub(crate) enum Origin {
 
 /// A link that is reconciled.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct KeptLink {
+pub(crate) struct ManagedLink {
     pub(crate) spec: LinkSpec,
     pub(crate) origin: Origin,
 }
@@ -108,7 +108,7 @@ fn host_route(route: &Route) -> Option<(IpAddr, u32)> {
 
 impl Network {
     /// Reads all links, with the sysctls that `kept` has.
-    async fn observe(&self, kept: &BTreeMap<String, KeptLink>) -> Result<Observed, NetError> {
+    async fn observe(&self, kept: &BTreeMap<String, ManagedLink>) -> Result<Observed, NetError> {
         let mut links = BTreeMap::new();
         for link in &self.all_links().await? {
             links.insert(link.index, (link.name.clone(), link.master, link_state(link)));
@@ -191,7 +191,7 @@ impl Network {
     }
 
     /// Applies a spec to a link that exists, and reconciles the link from now on.
-    pub(crate) async fn manage(&self, name: &str, link: KeptLink) -> Result<(), NetError> {
+    pub(crate) async fn manage(&self, name: &str, link: ManagedLink) -> Result<(), NetError> {
         self.forget(name).await;
         self.set_up(name, &link.spec).await?;
         lock(&self.shared.links).insert(name.to_owned(), link);
@@ -226,7 +226,7 @@ impl Network {
         if existing.is_none() {
             self.create_bridge(name, &spec).await?;
         }
-        self.manage(name, KeptLink { spec, origin: Origin::Bridge }).await
+        self.manage(name, ManagedLink { spec, origin: Origin::Bridge }).await
     }
 
     async fn create_bridge(&self, name: &str, spec: &LinkSpec) -> Result<(), NetError> {
@@ -239,7 +239,7 @@ impl Network {
     /// Repairs one link, and returns a description of the repair, if any.
     async fn repair(
         &self,
-        (name, link): (&str, &KeptLink),
+        (name, link): (&str, &ManagedLink),
         observed: &Observed,
     ) -> Result<Option<String>, NetError> {
         if let Some(state) = observed.links.get(name) {

@@ -27,7 +27,7 @@ impl Namespace {
         let space = Self { path: path.to_owned() };
         if !space.is_there() {
             File::create(path)?;
-            space.make()?;
+            space.create_and_mount()?;
         }
         Ok(space)
     }
@@ -36,7 +36,7 @@ impl Namespace {
         rustix::fs::statfs(&self.path).is_ok_and(|found| found.f_type == NSFS)
     }
 
-    fn make(&self) -> io::Result<()> {
+    fn create_and_mount(&self) -> io::Result<()> {
         let path = self.path.clone();
         // `unshare` affects only the calling thread.
         on_thread(move || {

@@ -254,7 +254,7 @@ impl<'a> Batch<'a> {
     }
 
     fn set(&mut self, set: Set) {
-        let schema = set.row();
+        let schema = set.schema();
         let flags = match schema.shape {
             Shape::Set => 0,
             Shape::Ranges => SET_INTERVAL | SET_CONCAT,
@@ -800,7 +800,7 @@ mod tests {
             let mut table = Table { socket: Socket::of(socket), ..Table::open("a", kind).unwrap() };
 
             let set =
-                kind.sets().find(|set| set.row().key == [Field::Address(Family::V4)]).unwrap();
+                kind.sets().find(|set| set.schema().key == [Field::Address(Family::V4)]).unwrap();
             let key = |number: u32| ElementKey {
                 set,
                 key: Bytes::default().address(&Ipv4Addr::from(10 << 24 | number).into()),

@@ -140,7 +140,7 @@ pub(crate) fn summary(
     }
     rules(socket, INET, &[table], |rule| summary.add_rules(text(rule, NFTA_RULE_CHAIN), 1))?;
 
-    for set in kind.sets().filter(|set| set.row().shape != Shape::Dynamic) {
+    for set in kind.sets().filter(|set| set.schema().shape != Shape::Dynamic) {
         get(socket, (GET_ELEMENTS, F_DUMP, INET), &[table, &set.to_string()], |list| {
             let elements =
                 attributes(attribute(list, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default());

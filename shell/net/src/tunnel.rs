@@ -10,7 +10,7 @@ use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{RoutePlan, TUNNEL_PORT, tunnel_rules};
 use knarr_os::sync::lock;
 
-use crate::links::{KeptLink, host_prefix, router_sysctls};
+use crate::links::{ManagedLink, host_prefix, router_sysctls};
 use crate::nfnetlink::{Messages, NetfilterError};
 use crate::nft::Table;
 use crate::table_watch::TableWatch;
@@ -147,13 +147,13 @@ impl Network {
         let addresses = || plan.own_pods.iter().map(Cidr::network);
         let spec = LinkSpec {
             up: true,
-            mtu: Some(self.mtu_of(&plan.own).await?.saturating_sub(overhead)),
+            mtu: Some(self.mtu_of(&plan.local_addresses).await?.saturating_sub(overhead)),
             addresses: addresses().map(|address| (address, host_prefix(address))).collect(),
             sysctls: router_sysctls(addresses()),
             ..LinkSpec::default()
         };
 
-        self.manage(name, KeptLink { spec, ..KeptLink::default() }).await?;
+        self.manage(name, ManagedLink { spec, ..ManagedLink::default() }).await?;
         Ok(self.find(name).await?.ok_or_else(|| lost(name))?.index)
     }
 

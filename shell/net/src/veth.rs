@@ -14,7 +14,7 @@ use knarr_kube_proxy_core::links::{DEFAULT_MTU, LinkSpec, LinkState, Mac, Sysctl
 use rustix::io::Errno;
 
 use crate::host::HostNetwork;
-use crate::links::{KeptLink, Origin, host_prefix, link_state, random_mac, router_sysctls};
+use crate::links::{ManagedLink, Origin, host_prefix, link_state, random_mac, router_sysctls};
 use crate::namespace::enter;
 use crate::nfnetlink::Messages;
 use crate::nft::Table;
@@ -89,7 +89,7 @@ impl PodEnd {
     }
 
     /// The host's side.
-    fn host_end(self, mac: Mac, mtu: u32) -> KeptLink {
+    fn host_end(self, mac: Mac, mtu: u32) -> ManagedLink {
         let spec = LinkSpec {
             up: true,
             mac: Some(mac),
@@ -98,7 +98,7 @@ impl PodEnd {
             sysctls: router_sysctls(self.addresses.iter().copied()),
             ..LinkSpec::default()
         };
-        KeptLink { spec, origin: Origin::Pod(self) }
+        ManagedLink { spec, origin: Origin::Pod(self) }
     }
 }
 

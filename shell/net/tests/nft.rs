@@ -89,7 +89,12 @@ fn rules() -> (Rules, Services) {
     let mut rules = Rules::new(Config { cluster_cidrs: cidrs.to_vec(), ..Config::default() });
     let place = NodeTopology { node: "n1".to_owned(), zone: String::new() };
     let node_ip = "192.0.2.7".parse().expect("an address");
-    let nodes = Nodes { place, own: [node_ip].into(), all: [node_ip].into(), ..Nodes::default() };
+    let nodes = Nodes {
+        topology: place,
+        local_addresses: [node_ip].into(),
+        cluster_addresses: [node_ip].into(),
+        ..Nodes::default()
+    };
     rules.set_nodes(nodes, &services);
     let keys: Vec<Key> = services.iter().map(|(key, _)| key.clone()).collect();
     rules.plan(&services, &keys);

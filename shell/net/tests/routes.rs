@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use knarr_api_core::ip::Cidr;
-use knarr_kube_proxy_core::{PodRoute, RoutePlan, Way};
+use knarr_kube_proxy_core::{PodRoute, RouteKind, RoutePlan};
 use knarr_net::{Namespace, Network, RoutesChanged};
 
 use crate::namespaces;
@@ -42,7 +42,7 @@ fn on_node(job: impl AsyncFnOnce(Network) + Send) {
     done.unwrap();
 }
 
-fn plan(ways: [Way; 2]) -> RoutePlan {
+fn plan(ways: [RouteKind; 2]) -> RoutePlan {
     let routes = PODS.into_iter().zip(ways);
     let routes = routes.map(|(pods, way)| PodRoute { pods: pods.parse().unwrap(), way });
     RoutePlan { routes: routes.collect(), ..RoutePlan::default() }
@@ -112,7 +112,7 @@ fn tunnel_end(node: &namespaces::Namespace, number: u8, wire: &str) -> namespace
     let plan = RoutePlan {
         routes: pods(3 - number).map(|pods| PodRoute { pods, way: Way::Tunnel(far) }).into(),
         own_pods: pods(number).into(),
-        own: vec![near],
+        local_addresses: vec![near],
         far: [far].into(),
         ..RoutePlan::default()
     };

@@ -88,7 +88,7 @@ pub async fn run(
     let mut enforcer = Enforcer::open(&config.instance, bridges)?;
     enforcer.drops = config.drops;
     let table = enforcer.table.watch()?;
-    let mut size_warnings = Complaints::new(informers.client().clone(), &config.node_name);
+    let mut size_warnings = SizeWarnings::new(informers.client().clone(), &config.node_name);
 
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let mut subscriptions = JoinSet::new();
@@ -130,7 +130,7 @@ pub async fn run(
 
         enforcer.filter_bridges().await;
         enforcer.commit();
-        size_warnings.follow(&enforcer.policies);
+        size_warnings.report_new(&enforcer.policies);
     }
 }
 
@@ -169,24 +169,24 @@ fn note_addresses(pods: &mut BTreeMap<Option<String>, BTreeSet<IpAddr>>, change:
 }
 
 /// Reports the policies that allow less than they specify.
-struct Complaints {
+struct SizeWarnings {
     client: Client,
     source: EventSource,
     recorder: Recorder,
     _recording: RecorderTask,
-    told: BTreeSet<(Key, TooLarge)>,
+    reported: BTreeSet<(Key, TooLarge)>,
 }
 
-impl Complaints {
+impl SizeWarnings {
     fn new(client: Client, node: &str) -> Self {
         let source = EventSource { component: "kubelet", host: node.to_owned() };
         let (recorder, _recording) = Recorder::start();
-        Self { client, source, recorder, _recording, told: BTreeSet::new() }
+        Self { client, source, recorder, _recording, reported: BTreeSet::new() }
     }
 
-    fn follow(&mut self, policies: &Policies) {
+    fn report_new(&mut self, policies: &Policies) {
         let too_large: BTreeSet<(Key, TooLarge)> = policies.too_large().collect();
-        for (policy, reason) in too_large.difference(&self.told) {
+        for (policy, reason) in too_large.difference(&self.reported) {
             warn!(%policy, "{reason}");
 
             let (resource, kind) = match &*policy.namespace {
@@ -204,7 +204,7 @@ impl Complaints {
             self.recorder.record(&self.client, self.source.clone(), event);
         }
 
-        self.told = too_large;
+        self.reported = too_large;
     }
 }
 

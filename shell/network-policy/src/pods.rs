@@ -14,7 +14,7 @@ use knarr_typed_core::{Pod, Typed};
 
 /// The sources that still report a Pod. [`Policies`] has it while either does.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct PodSources {
     /// The API server has the Pod in a non-terminal phase.
     to_api: bool,
     /// The Pod's sandbox has not stopped.
@@ -24,7 +24,7 @@ struct Known {
 /// The node's Pods, by uid.
 #[derive(Debug, Default)]
 pub(crate) struct Pods {
-    known: BTreeMap<String, Known>,
+    known: BTreeMap<String, PodSources>,
     /// The Pods that the current relist has not delivered yet.
     stale: BTreeSet<String>,
     synced: bool,
@@ -83,7 +83,7 @@ impl Pods {
         self.forget(uid, |known| known.to_api = false, policies);
     }
 
-    fn forget(&mut self, uid: &str, by: impl Fn(&mut Known), policies: &mut Policies) {
+    fn forget(&mut self, uid: &str, by: impl Fn(&mut PodSources), policies: &mut Policies) {
         let Some(known) = self.known.get_mut(uid) else { return };
         by(known);
         if !known.to_api && !known.to_agent {
@@ -106,7 +106,7 @@ impl Pods {
         local.addresses.extend(early);
 
         // A Pod that already has addresses when it is first seen was started by an earlier run.
-        let initial = Known { to_api: true, to_agent: !local.addresses.is_empty() };
+        let initial = PodSources { to_api: true, to_agent: !local.addresses.is_empty() };
         self.known.entry(uid.clone()).or_insert(initial).to_api = true;
         self.addresses.insert(uid.clone(), local.addresses.clone());
         policies.set_pod(&uid, Some(local));

@@ -70,13 +70,13 @@ pub async fn run(
 
     let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     let mut group = Group(id);
-    let output = tokio::time::timeout(timeout, talk(&mut child, input)).await;
+    let output = tokio::time::timeout(timeout, communicate(&mut child, input)).await;
     let output = output.map_err(|_| ExecError::TimedOut(timeout))??;
     group.0 = None;
     Ok(output)
 }
 
-async fn talk(child: &mut Child, input: &[u8]) -> Result<Ended, ExecError> {
+async fn communicate(child: &mut Child, input: &[u8]) -> Result<Ended, ExecError> {
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();

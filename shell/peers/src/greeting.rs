@@ -45,7 +45,7 @@ pub(crate) enum Reply {
 /// The response to a new member that asks for its identity.
 #[derive(Debug)]
 pub(crate) struct Introduced {
-    pub(crate) own: LocalMember,
+    pub(crate) local: LocalMember,
     /// The new member has taken part in the group before.
     pub(crate) has_begun: bool,
     pub(crate) answers: MemberId,
@@ -141,7 +141,7 @@ impl Introduced {
         for _ in 0..stream.read_u32_le().await? {
             others.push((stream.read_u64_le().await?, read_text(stream).await?));
         }
-        Ok(Self { own: LocalMember { cluster, member }, has_begun, answers, others })
+        Ok(Self { local: LocalMember { cluster, member }, has_begun, answers, others })
     }
 }
 
@@ -169,7 +169,9 @@ impl Newcomer {
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ) -> io::Result<(Introduced, Admitted)> {
-        Greeting { from: self.own, to: 0, caller: self.caller.clone() }.write_to(stream).await?;
+        Greeting { from: self.identity, to: 0, caller: self.caller.clone() }
+            .write_to(stream)
+            .await?;
         stream.write_u8(self.member.role as u8).await?;
         stream.write_u8(self.member.priority).await?;
         for text in [&self.name, &self.site] {
@@ -194,7 +196,7 @@ impl Newcomer {
         let member = Member { role, priority: stream.read_u8().await? };
         let name = read_text(stream).await?;
         let site = read_text(stream).await?;
-        Ok(Self { own: identity, caller, member, name, site })
+        Ok(Self { identity, caller, member, name, site })
     }
 }
 

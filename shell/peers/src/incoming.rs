@@ -95,7 +95,7 @@ async fn serve_handshake(
     let mut stream = BufReader::new(stream);
     let greeting = timeout(GREETING_TIMEOUT, Greeting::read_from(&mut stream)).await;
     let greeting = greeting.map_err(|_| io::ErrorKind::TimedOut)??;
-    let version_check = peers.fit(greeting.caller.versions);
+    let version_check = peers.check_versions(greeting.caller.versions);
 
     if greeting.is_join_request() {
         // Read the whole request first: closing with unread data could lose the reply.
@@ -117,7 +117,7 @@ async fn serve_handshake(
     }
 
     let Greeting { from, to, caller } = greeting;
-    let is_for_this_member = (LocalMember { member: to, ..from }) == peers.own;
+    let is_for_this_member = (LocalMember { member: to, ..from }) == peers.identity;
     if is_for_this_member
         && let Some(AcceptedCaller { from, number, ended }) =
             peers.accept_caller(from.member, &caller)
@@ -135,9 +135,9 @@ async fn serve_handshake(
 
     // A known member that dialled the wrong address is not an outsider. That includes this member,
     // which dials itself if it has taken the address of a removed one.
-    let is_foreign = from.cluster != peers.own.cluster;
-    if is_foreign || from != peers.own && !peers.lock().links.contains_key(&from.member) {
-        peers.note_outsider(Outsider { urls: caller.urls, is_foreign });
+    let is_foreign = from.cluster != peers.identity.cluster;
+    if is_foreign || from != peers.identity && !peers.lock().links.contains_key(&from.member) {
+        peers.record_outsider(Outsider { urls: caller.urls, is_foreign });
     }
 
     refused.write_to(&mut stream).await?;
@@ -172,7 +172,7 @@ async fn admit(
     newcomer: Newcomer,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let member = newcomer.own.member;
+    let member = newcomer.identity.member;
     match peers.admit(newcomer).await {
         Ok(admitted) => {
             Reply::Welcome.write_to(stream).await?;
@@ -196,7 +196,7 @@ async fn introduce(
 ) -> io::Result<()> {
     let urls: Option<Vec<Address>> = caller.urls.iter().map(|url| url.parse().ok()).collect();
     let urls = urls.map(|urls| lines(&urls));
-    let members = peers.all();
+    let members = peers.member_urls();
     let Some((member, _)) =
         members.iter().find(|(_, member_urls)| Some(member_urls) == urls.as_ref())
     else {
@@ -213,11 +213,11 @@ async fn send_addresses(
     member: MemberId,
     stream: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let members = peers.all();
-    stream.write_u64_le(peers.own.cluster).await?;
+    let members = peers.member_urls();
+    stream.write_u64_le(peers.identity.cluster).await?;
     stream.write_u64_le(member).await?;
     stream.write_u8(peers.has_begun(member).into()).await?;
-    stream.write_u64_le(peers.own.member).await?;
+    stream.write_u64_le(peers.identity.member).await?;
 
     stream.write_u32_le(members.len() as u32).await?;
     for (id, urls) in &members {

@@ -76,7 +76,7 @@ pub struct Caller {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newcomer {
     /// Its identity; the cluster ID is 0 until it has joined.
-    pub own: LocalMember,
+    pub identity: LocalMember,
     /// Its supported versions and peer URLs.
     pub caller: Caller,
     /// Its role.
@@ -136,7 +136,7 @@ pub struct Outsider {
 /// The transport to the other members.
 #[derive(Debug)]
 pub struct Peers {
-    own: LocalMember,
+    identity: LocalMember,
     caller: Caller,
     tls: Arc<dyn Tls>,
     known: Mutex<PeerTable>,
@@ -200,7 +200,7 @@ impl Peers {
     pub fn new(identity: LocalMember, caller: Caller, tls: Arc<dyn Tls>) -> Arc<Self> {
         let versions = watch::Sender::new(BTreeMap::from([(identity.member, caller.versions)]));
         Arc::new(Self {
-            own: identity,
+            identity,
             caller,
             tls,
             known: Mutex::default(),
@@ -234,7 +234,7 @@ impl Peers {
         recent.map(|(outsider, _)| outsider.clone()).chain(guests).collect()
     }
 
-    fn note_outsider(&self, outsider: Outsider) {
+    fn record_outsider(&self, outsider: Outsider) {
         let outsiders = &mut self.lock().outsiders;
         outsiders.retain(|_, seen_at| seen_at.elapsed() < OUTSIDER_SILENCE);
         let is_new = !outsiders.contains_key(&outsider);
@@ -287,11 +287,11 @@ impl Peers {
     /// Asks `other`, which may belong to a newer epoch, whether the cluster has continued without
     /// this member. `name` and `site` describe this member.
     pub async fn is_superseded_by(&self, other: &Address, name: String, site: String) -> bool {
-        let identity = self.own;
+        let identity = self.identity;
         let caller = self.caller.clone();
         // The role does not matter: the group knows it if this is already a member.
         let member = Member { role: Role::Learner, priority: 0 };
-        let newcomer = Newcomer { own: identity, caller, member, name, site };
+        let newcomer = Newcomer { identity, caller, member, name, site };
         let reply = join(other, &newcomer, &*self.tls).await;
         reply.is_err_and(|error| is_superseded(&error))
     }
@@ -342,7 +342,7 @@ impl Peers {
         }
 
         for (id, addresses) in members {
-            if id != self.own.member {
+            if id != self.identity.member {
                 links.entry(id).or_insert_with(|| self.open(id, addresses));
             }
         }
@@ -351,7 +351,7 @@ impl Peers {
 
     fn open(&self, to: MemberId, addresses: Vec<Address>) -> Link {
         Link::open(
-            Greeting { from: self.own, to, caller: self.caller.clone() },
+            Greeting { from: self.identity, to, caller: self.caller.clone() },
             addresses,
             self.hints.clone(),
             self.tls.clone(),
@@ -400,7 +400,7 @@ impl Peers {
     }
 
     /// The other members, each with its URLs on separate lines.
-    fn all(&self) -> Vec<(MemberId, String)> {
+    fn member_urls(&self) -> Vec<(MemberId, String)> {
         let known = self.lock();
         let is_member = |id| !known.gone.contains_key(id) && !known.guests.contains(id);
         let members = known.links.iter().filter(|(id, _)| is_member(id));
@@ -412,7 +412,7 @@ impl Peers {
     }
 
     /// Refuses a member that does not support the group's version.
-    fn fit(&self, versions: Versions) -> Result<(), VersionError> {
+    fn check_versions(&self, versions: Versions) -> Result<(), VersionError> {
         versions.fit(self.lock().agreed)
     }
 

@@ -173,7 +173,7 @@ async fn dial(address: &Address, tls: &dyn Tls) -> io::Result<Box<dyn Stream>> {
 #[derive(Clone, Debug)]
 pub struct Introduction {
     /// Its cluster and member IDs.
-    pub own: LocalMember,
+    pub local: LocalMember,
     /// Whether it has participated in the cluster before.
     pub has_begun: bool,
     /// The others, with their URLs.
@@ -233,9 +233,9 @@ fn introduction(address: &Address, reply: Introduced) -> Introduction {
     let others = reply.others.into_iter().map(|(id, lines)| (id, urls(lines)));
     let mut others: BTreeMap<MemberId, Vec<String>> = others.collect();
     others.insert(reply.answers, vec![address.to_string()]);
-    others.remove(&reply.own.member);
+    others.remove(&reply.local.member);
     Introduction {
-        own: reply.own,
+        local: reply.local,
         has_begun: reply.has_begun,
         others,
         admitted: Admitted::default(),

@@ -386,7 +386,7 @@ mod tests {
     }
 
     /// Whether a client accepts a server's certificate for `name`.
-    fn takes(trust: Trust<'_>, signed: &Signed, name: &str) -> bool {
+    fn is_accepted(trust: Trust<'_>, signed: &Signed, name: &str) -> bool {
         let client = crate::client_config(trust, None).expect("TLS");
         let server = crate::server_config(signed, crate::Clients::Anyone).expect("TLS");
         let name = rustls::pki_types::ServerName::try_from(name.to_owned()).expect("a name");
@@ -423,18 +423,21 @@ mod tests {
         let ca = authority.certificate();
         let for_nodes = authority.for_nodes();
         for trust in [Trust::Authority(&for_nodes), Trust::Nodes(ca)] {
-            assert!(takes(trust, &node, name));
-            assert!(!takes(trust, &node, "node-2"));
+            assert!(is_accepted(trust, &node, name));
+            assert!(!is_accepted(trust, &node, "node-2"));
         }
-        assert!(!takes(Trust::Authority(ca), &node, name), "a Pod takes it for the API server");
+        assert!(
+            !is_accepted(Trust::Authority(ca), &node, name),
+            "a Pod takes it for the API server"
+        );
 
         let api_server = authority.issue(&identity, Usage::Server).expect("a certificate");
-        assert!(takes(Trust::Authority(ca), &api_server, name));
-        assert!(!takes(Trust::Nodes(ca), &api_server, name));
+        assert!(is_accepted(Trust::Authority(ca), &api_server, name));
+        assert!(!is_accepted(Trust::Nodes(ca), &api_server, name));
 
         // Another process of the same authority trusts the same nodes.
         let again = Authority::load_or_create(dir.path()).expect("the same CA");
-        assert!(takes(Trust::Authority(&again.for_nodes()), &node, name));
+        assert!(is_accepted(Trust::Authority(&again.for_nodes()), &node, name));
     }
 
     #[test]

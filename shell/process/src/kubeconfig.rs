@@ -262,15 +262,15 @@ pub fn uninstall(data_dir: &Path) {
 /// Merges `admin_config`, a kubeconfig in JSON, into a file. Its context becomes current only if it
 /// is new or none is set: a restart must not override the user's choice.
 fn merge(file: &Path, admin_config: &str) -> Result<(), Fatal> {
-    change(file, admin_config, merged)
+    edit_file(file, admin_config, merged)
 }
 
 /// Removes the entries of `admin_config` from a file, if they still belong to this cluster.
 fn remove(file: &Path, admin_config: &str) -> Result<(), Fatal> {
-    if file.exists() { change(file, admin_config, without) } else { Ok(()) }
+    if file.exists() { edit_file(file, admin_config, without) } else { Ok(()) }
 }
 
-fn change(
+fn edit_file(
     file: &Path,
     admin_config: &str,
     change: impl FnOnce(Value, &Value) -> Option<Value>,
@@ -306,7 +306,7 @@ fn change(
     let text = knarr_yaml_core::decode_text(&bytes).map_err(|error| invalid(&error))?;
     let old = knarr_yaml_core::to_json(&bytes).map_err(|error| invalid(&error))?;
 
-    let merged = change(if old.is_null() { json!({}) } else { old }, &admin_config)
+    let merged = edit_file(if old.is_null() { json!({}) } else { old }, &admin_config)
         .ok_or_else(|| invalid(&"expected a mapping"))?;
     let text = match is_json(&file, &text) {
         true => format!("{merged:#}\n"),
@@ -382,7 +382,7 @@ fn without(mut old: Value, admin_config: &Value) -> Option<Value> {
 mod tests {
     use super::*;
 
-    fn own(server: &str) -> String {
+    fn knarr_kubeconfig_for(server: &str) -> String {
         let cluster = json!({"name": "knarr", "cluster": {"server": server}});
         let tree = json!({"apiVersion": "v1", "kind": "Config", "current-context": "knarr",
             "clusters": [cluster], "users": [{"name": "knarr"}], "contexts": [{"name": "knarr"}]});
@@ -393,19 +393,19 @@ mod tests {
     fn kubeconfig_merge_preserves_other_clusters() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("kube/config");
-        merge(&file, &own("one")).expect("a new file");
+        merge(&file, &knarr_kubeconfig_for("one")).expect("a new file");
 
         let foreign = "apiVersion: v1\nkind: Config\ncurrent-context: prod\npreferences: {x: 1}\n\
             clusters:\n- name: prod\n  cluster: {server: 'https://prod'}\ncontexts: null\n\
             users:\n- name: prod\n  user: {token: '0123'}\n";
         fs::write(&file, foreign).expect("written");
-        merge(&file, &own("one")).expect("merged");
+        merge(&file, &knarr_kubeconfig_for("one")).expect("merged");
         let text = fs::read_to_string(&file).expect("read");
         assert!(text.contains("current-context: knarr"), "{text}");
 
         let chosen = text.replace("current-context: knarr", "current-context: prod");
         fs::write(&file, chosen).expect("written");
-        merge(&file, &own("two")).expect("merged again");
+        merge(&file, &knarr_kubeconfig_for("two")).expect("merged again");
 
         let text = fs::read_to_string(&file).expect("read");
         let tree: Value = serde_saphyr::from_str(&text).expect("YAML");
@@ -423,16 +423,17 @@ mod tests {
         let file = dir.path().join("config");
         let foreign = "clusters:\n- name: prod\n  cluster: {server: 'https://prod'}\n";
         fs::write(&file, foreign).expect("written");
-        merge(&file, &own("one")).expect("merged");
+        merge(&file, &knarr_kubeconfig_for("one")).expect("merged");
 
-        let later = own("one").replace("\"server\"", "\"certificate-authority-data\"");
+        let later =
+            knarr_kubeconfig_for("one").replace("\"server\"", "\"certificate-authority-data\"");
         remove(&file, &later).expect("nothing to do");
         let read = || -> Value {
             serde_saphyr::from_str(&fs::read_to_string(&file).expect("read")).expect("YAML")
         };
         assert_eq!(read()["clusters"].as_array().map(Vec::len), Some(2), "another's by this name");
 
-        remove(&file, &own("one")).expect("removed");
+        remove(&file, &knarr_kubeconfig_for("one")).expect("removed");
         let tree = read();
         assert_eq!(tree["clusters"].as_array().map(Vec::len), Some(1));
         assert_eq!(tree["clusters"][0]["name"], "prod");
@@ -446,10 +447,10 @@ mod tests {
         let file = dir.path().join("config");
         // No process has this number.
         fs::write(dir.path().join("config.lock"), "knarr 4194305\n").expect("written");
-        merge(&file, &own("one")).expect("merged");
+        merge(&file, &knarr_kubeconfig_for("one")).expect("merged");
         fs::write(dir.path().join("config.lock"), format!("knarr {}\n", std::process::id()))
             .expect("written");
-        assert!(merge(&file, &own("one")).is_err());
+        assert!(merge(&file, &knarr_kubeconfig_for("one")).is_err());
     }
 
     #[test]
@@ -493,12 +494,12 @@ mod tests {
         let file = dir.path().join("config");
         for text in ["just words", "clusters: 5\n", "a: [\n"] {
             fs::write(&file, text).expect("written");
-            assert!(merge(&file, &own("one")).is_err(), "{text}");
+            assert!(merge(&file, &knarr_kubeconfig_for("one")).is_err(), "{text}");
             assert_eq!(fs::read_to_string(&file).expect("read"), text);
         }
         fs::write(&file, "").expect("written");
         fs::write(dir.path().join("config.lock"), "").expect("written");
-        assert!(merge(&file, &own("one")).is_err());
+        assert!(merge(&file, &knarr_kubeconfig_for("one")).is_err());
         assert_eq!(fs::read_to_string(&file).expect("read"), "");
     }
 

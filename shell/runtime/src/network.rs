@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use knarr_cni::{BUILT_IN, BuiltInLink, Cni, List, Wanted};
+use knarr_cni::{AttachRequest, BUILT_IN, BuiltInLink, Cni, List};
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{Cidr, source_rules};
@@ -217,17 +217,18 @@ impl PodNetwork {
         let mut secondary = Vec::new();
         if !primary.as_ref().is_some_and(List::is_multus) {
             for network in &config.networks {
-                let wanted = Wanted::of(config, sandbox, &netns)?.further(network);
+                let wanted = AttachRequest::of(config, sandbox, &netns)?.further(network);
                 // Record all attachments before creating the first, so that a crash loses none.
-                secondary.push(self.cni.begin(List::further(network)?, wanted)?);
+                secondary.push(self.cni.begin(List::secondary(network)?, wanted)?);
             }
         }
 
         match primary {
             Some(chain) if chain.is_chained => {
                 // Recorded first: after a crash, no Pod may run with a link but without its mesh.
-                let attachment = self.cni.begin(chain, Wanted::of(config, sandbox, &netns)?)?;
-                let macs = self.built_in(inner, sandbox, config, Path::new(&netns)).await?;
+                let attachment =
+                    self.cni.begin(chain, AttachRequest::of(config, sandbox, &netns)?)?;
+                let macs = self.attach_built_in(inner, sandbox, config, Path::new(&netns)).await?;
                 let addresses = self.pool().of(sandbox).into_iter();
                 let link = BuiltInLink {
                     host_name: &self.link(sandbox),
@@ -238,11 +239,11 @@ impl PodNetwork {
                 self.cni.complete_chain(attachment, &link).await?;
             }
             Some(list) => {
-                let wanted = Wanted::of(config, sandbox, &netns)?;
+                let wanted = AttachRequest::of(config, sandbox, &netns)?;
                 self.links.loopback(Path::new(&netns)).await?;
                 self.cni.connect(list, wanted).await?;
             }
-            None => _ = self.built_in(inner, sandbox, config, Path::new(&netns)).await?,
+            None => _ = self.attach_built_in(inner, sandbox, config, Path::new(&netns)).await?,
         }
 
         for attachment in secondary {
@@ -251,7 +252,7 @@ impl PodNetwork {
         Ok(())
     }
 
-    async fn built_in(
+    async fn attach_built_in(
         &self,
         inner: &Arc<Inner>,
         sandbox: &str,

@@ -494,7 +494,7 @@ impl Runtime {
         let Some(socket) = self.signal(id, timeout)? else { return Ok(()) };
         let sandbox = self.pod_sandbox_id(id)?;
         match self.inner.kill_on_timeout(&sandbox, receive_stop_reply(&socket, timeout)) {
-            Ok(Reply::Exited { exit, .. }) => self.inner.note_exit(id, &exit),
+            Ok(Reply::Exited { exit, .. }) => self.inner.record_exit(id, &exit),
             Ok(Reply::NotRunning) => {}
             Ok(other) => return Err(unexpected(&other)),
             Err(error) => {
@@ -607,7 +607,7 @@ impl Runtime {
                 .map_err(io_error("change the limits"))?;
         }
 
-        spec.resources = generate::updated(&spec.resources, resources);
+        spec.resources = generate::merge_resources(&spec.resources, resources);
         container.status.resources = spec.resources.clone();
         let written = state::write(&dir.record(), &container.record.to_json());
         written.map_err(io_error("write container.json"))?;
@@ -733,12 +733,12 @@ impl Inner {
         let late = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
         if matches!(&answer, Err(Error::Io(_, error)) if late(error)) {
             tracing::error!(sandbox, "pod shim is unresponsive; killing it");
-            self.shim_died(sandbox);
+            self.handle_shim_exit(sandbox);
         }
         answer
     }
 
-    fn note_start(&self, id: &str, pid: i32, at: i64) {
+    fn record_start(&self, id: &str, pid: i32, at: i64) {
         self.load_user(id);
         if let Some(container) = self.lock().containers.get_mut(id)
             && container.status.state == ContainerState::Created
@@ -749,7 +749,7 @@ impl Inner {
     }
 
     /// Records a container's exit, and emits an event the first time.
-    fn note_exit(&self, id: &str, exit: &Exit) {
+    fn record_exit(&self, id: &str, exit: &Exit) {
         self.load_user(id);
         let mut state = self.lock();
         let Some(Container { status, pid, .. }) = state.containers.get_mut(id) else { return };
@@ -784,7 +784,7 @@ impl Inner {
                         "failed to save an exit status; will retry"
                     );
                 }
-                self.note_exit(id, exit);
+                self.record_exit(id, exit);
             }
             Reply::Hello { version, running, unsaved_exits } => {
                 self.reconcile(sandbox, *version, running, unsaved_exits);
@@ -800,7 +800,7 @@ impl Inner {
     }
 
     /// Kills the processes that outlived a shim, and reports its containers' exits.
-    pub(crate) fn shim_died(&self, sandbox: &str) {
+    pub(crate) fn handle_shim_exit(&self, sandbox: &str) {
         let was_ready = {
             let mut state = self.lock();
             let Some(entry) = state.sandboxes.get_mut(sandbox) else { return };
@@ -814,7 +814,7 @@ impl Inner {
             tracing::error!(sandbox, %error, "failed to tear down a sandbox whose shim died");
         }
         for id in self.containers_of(sandbox) {
-            self.note_recorded_exit(&id, &self.sandbox_dir(sandbox).container(&id));
+            self.load_exit(&id, &self.sandbox_dir(sandbox).container(&id));
         }
         self.report(Event::SandboxNotReady(sandbox.to_string()));
     }

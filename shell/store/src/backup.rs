@@ -15,7 +15,7 @@ use crate::config::StoreConfig;
 use crate::disk::Disk;
 use crate::error::{BackupError, RestoreError};
 use crate::group::is_promotion_record;
-use crate::io_throttle::{Pace, Tempo};
+use crate::io_throttle::{Pace, ThrottleSwitch};
 use crate::items::Items;
 use crate::log::Log;
 use crate::record::{FileHeader, Magic};

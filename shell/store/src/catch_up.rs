@@ -93,7 +93,7 @@ impl Store {
             let budget = self.config().watch_batch_bytes;
             if let Ok(batch) = self.read(|keyspace, _| keyspace.events(range, after, upto, budget))
             {
-                self.measures().watch_scans.add(batch.next.0.saturating_sub(after.0));
+                self.metrics().watch_scans.add(batch.next.0.saturating_sub(after.0));
                 return Ok(batch);
             }
         }
@@ -127,7 +127,7 @@ impl Store {
                 let reader_store = store.clone();
                 let read =
                     move |past: &Past| Read::new(&reader_store, past, &range, upto).events(after);
-                let _ = reply.send(store.aside(read).await);
+                let _ = reply.send(store.read_blocking(read).await);
             }
         });
         Ok(result.await.map_err(|_| WatchError::Closed)??)
@@ -225,7 +225,7 @@ impl<'a> Read<'a> {
         }
 
         let segment = Arc::new(self.past.segment(cursor).ok()?);
-        self.store.measures().watch_scans.add(Segment::LEN);
+        self.store.metrics().watch_scans.add(Segment::LEN);
 
         let mut caches = self.caches();
         if caches.segments.insert(key, segment.clone()).is_none() {
@@ -274,7 +274,7 @@ impl<'a> Read<'a> {
     fn scan(&self, after: Revision, upto: Revision) -> Result<EventBatch, PastError> {
         let budget = self.store.config().watch_batch_bytes;
         let batch = self.past.events(self.range, after, upto, budget)?;
-        self.store.measures().watch_scans.add(batch.next.0.saturating_sub(after.0));
+        self.store.metrics().watch_scans.add(batch.next.0.saturating_sub(after.0));
         Ok(batch)
     }
 }

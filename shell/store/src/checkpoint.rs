@@ -20,7 +20,7 @@ use crate::error::OpenError;
 use crate::io_throttle::{Pace, SYNC_EVERY};
 use crate::items::Items;
 use crate::log::{TEMPORARY, parse_indexed};
-use crate::read_ahead::Ahead;
+use crate::read_ahead::ReadAheadThread;
 use crate::record::{FILE_HEADER, FileHeader, Magic, RECORD_HEADER, Record};
 
 const CHECKPOINT: &str = "checkpoint-";
@@ -218,7 +218,7 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
 
 /// A buffered sequential reader of a file.
 struct Input {
-    pieces: Ahead,
+    pieces: ReadAheadThread,
     /// The read buffer. `bytes[at..]` is unconsumed, and starts at `offset` in the file.
     bytes: Vec<u8>,
     at: usize,
@@ -230,7 +230,7 @@ impl Input {
         let len = file.len()?;
         file.direct()?;
         let mut offsets = (0..len).step_by(PIECE);
-        let pieces = Ahead::begin(move |piece| {
+        let pieces = ReadAheadThread::begin(move |piece| {
             let offset = offsets.next()?;
             let size = (len - offset).min(PIECE as u64) as usize;
             Some(file.read_at(offset, piece.room(size)))

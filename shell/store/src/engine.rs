@@ -17,7 +17,7 @@ use crate::checkpoint::{CheckpointJob, checkpoint_name, parse_checkpoint};
 use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
 use crate::error::{OpenError, StoreError};
-use crate::io_throttle::{Pace, Tempo};
+use crate::io_throttle::{Pace, ThrottleSwitch};
 use crate::items::Items;
 use crate::log::{Log, Segment, SegmentJob};
 use crate::past::Past;
@@ -322,7 +322,7 @@ impl Engine {
 
     /// The background job that must finish before more writes are accepted, because the history
     /// that it pins is over the limit.
-    pub(crate) fn awaits(&self) -> Option<JobKind> {
+    pub(crate) fn blocking_job(&self) -> Option<JobKind> {
         let keyspace = read_lock(&self.keyspace);
         let limit = HISTORY_LIMIT * self.config.history_bytes;
         let exceeds = |limit| keyspace.history_bytes() > limit;
@@ -342,7 +342,7 @@ impl Engine {
 
     /// Whether writes must wait for a running background job.
     pub(crate) fn holds_back(&self) -> bool {
-        match self.awaits() {
+        match self.blocking_job() {
             Some(JobKind::Archive) => self.archiving == Archiving::Running,
             Some(JobKind::Checkpoint) => self.checkpoint != Checkpoint::Idle,
             _ => false,

@@ -20,14 +20,14 @@ pub(crate) struct Pace(Arc<AtomicBool>);
 
 /// Whether background jobs are throttled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tempo {
+pub(crate) enum ThrottleSwitch {
     Calm,
     /// Unthrottled: something waits for the job, or memory is filling up.
     Hurried,
 }
 
 impl Pace {
-    pub(crate) fn set(&self, tempo: Tempo) {
+    pub(crate) fn set(&self, tempo: ThrottleSwitch) {
         self.0.store(tempo == Tempo::Hurried, Ordering::Relaxed);
     }
 

@@ -317,7 +317,7 @@ impl Past {
     ) -> Result<EventBatch, PastError> {
         let (in_memory, floor) = {
             let keyspace = read_lock(&self.keyspace);
-            (keyspace.held(range, after, upto, budget), keyspace.floor())
+            (keyspace.retained_events(range, after, upto, budget), keyspace.floor())
         };
 
         match in_memory {

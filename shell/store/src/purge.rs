@@ -15,7 +15,7 @@ use crate::config::{ArchiveConfig, StoreConfig};
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::group::{self, Owner};
-use crate::io_throttle::{Pace, Tempo};
+use crate::io_throttle::{Pace, ThrottleSwitch};
 use crate::items::Items;
 use crate::log::{Log, segment_name};
 use crate::record::FileHeader;

@@ -76,7 +76,7 @@ impl Queue {
     /// Takes the only queued command for the sender to commit, together with the result of
     /// `try_acquire`, unless the sender is busy. `did_work` says whether the caller did any work in
     /// this turn.
-    pub(crate) fn lone<T>(
+    pub(crate) fn take_lone_write<T>(
         &self,
         did_work: bool,
         try_acquire: impl FnOnce() -> Option<T>,

@@ -10,14 +10,14 @@ use crate::disk::Aligned;
 
 /// A thread that reads the next buffer while the previous one is processed. Dropping this joins it.
 #[derive(Debug)]
-pub(crate) struct Ahead {
+pub(crate) struct ReadAheadThread {
     /// The channels for filled buffers and for returning used ones.
     ends: Option<(Receiver<io::Result<Aligned>>, Sender<Aligned>)>,
     piece: Option<Aligned>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Ahead {
+impl ReadAheadThread {
     /// Starts the thread, which calls `read` until that returns `None`.
     pub(crate) fn begin(
         mut read: impl FnMut(&mut Aligned) -> Option<io::Result<()>> + Send + 'static,
@@ -52,7 +52,7 @@ impl Ahead {
 }
 
 /// Joins the thread, so that it releases its files and the directory lock.
-impl Drop for Ahead {
+impl Drop for ReadAheadThread {
     fn drop(&mut self) {
         self.ends = None;
         if let Some(thread) = self.thread.take() {

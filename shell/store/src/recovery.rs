@@ -16,7 +16,7 @@ use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::log::{Log, Segment, Spare, TEMPORARY, parse_segment, segment_name};
-use crate::read_ahead::Ahead;
+use crate::read_ahead::ReadAheadThread;
 use crate::record::{FILE_HEADER, FileHeader, HeaderError, Magic, Record};
 
 /// The result of recovery.
@@ -280,7 +280,7 @@ impl Records {
         for (index, &first) in segments.iter().enumerate() {
             let place = if index + 1 == segments.len() { Place::Last } else { Place::Inner };
             let bytes = contents.next().map_err(io_error(&segment_name(first)))?;
-            end = self.segment(bytes.unwrap_or_default(), first, place, &mut take)?;
+            end = self.read_segment(bytes.unwrap_or_default(), first, place, &mut take)?;
         }
         Ok(end)
     }
@@ -300,7 +300,7 @@ impl Records {
     }
 
     /// Reads one segment, and returns the end of its records.
-    fn segment(
+    fn read_segment(
         &mut self,
         bytes: &[u8],
         first: u64,
@@ -411,9 +411,9 @@ fn judge_tail(tail: &[u8], expected: u64, place: Place) -> Result<Torn, &'static
 }
 
 /// The bytes of segments, one after the other.
-fn read_ahead(disk: Arc<dyn Disk>, segments: &[u64]) -> io::Result<Ahead> {
+fn read_ahead(disk: Arc<dyn Disk>, segments: &[u64]) -> io::Result<ReadAheadThread> {
     let mut names = Vec::from(segments).into_iter().map(segment_name);
-    Ahead::begin(move |bytes| {
+    ReadAheadThread::begin(move |bytes| {
         let name = names.next()?;
         let mut read = || {
             let mut file = disk.open(&name)?;

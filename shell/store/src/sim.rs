@@ -147,7 +147,7 @@ impl SimDisk {
     pub fn crash(&self, seed: u64) {
         let mut rng = Random(seed);
         let mut disk = self.lock();
-        disk.note("crash", &[seed], &[]);
+        disk.trace_operation("crash", &[seed], &[]);
 
         // The share of unsynced data that survives: none, about half, or nearly all.
         let odds = [1, 2, 8][rng.below(3) as usize];
@@ -249,7 +249,7 @@ fn survives(rng: &mut Random, odds: u64) -> bool {
 
 impl DiskState {
     /// Mixes a change into the trace (FNV-1a over checksums).
-    fn note(&mut self, what: &str, numbers: &[u64], bytes: &[u8]) {
+    fn trace_operation(&mut self, what: &str, numbers: &[u64], bytes: &[u8]) {
         self.changes += 1;
         let sums = [what.as_bytes(), bytes].map(|part| u64::from(crc32fast::hash(part)));
         for number in sums.iter().chain(numbers) {
@@ -382,7 +382,7 @@ impl Disk for SimDisk {
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let mut platter = self.lock();
-        platter.note("create", &[], name.as_bytes());
+        platter.trace_operation("create", &[], name.as_bytes());
         let inode = platter.next_inode;
         platter.next_inode += 1;
         platter.inodes.insert(inode, Inode::default());
@@ -393,21 +393,21 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut platter = self.lock();
-        platter.note("rename", &[], to.as_bytes());
+        platter.trace_operation("rename", &[], to.as_bytes());
         let inode = *platter.names.get(from).ok_or(io::ErrorKind::NotFound)?;
         platter.change_dir(DirChange::Rename(from.into(), to.into(), inode))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut platter = self.lock();
-        platter.note("remove", &[], name.as_bytes());
+        platter.trace_operation("remove", &[], name.as_bytes());
         platter.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         platter.change_dir(DirChange::Remove(name.into()))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
         let mut platter = self.lock();
-        platter.note("sync_dir", &[], &[]);
+        platter.trace_operation("sync_dir", &[], &[]);
         platter.spend()?;
         if platter.fault == Fault::SyncLies {
             return Ok(());
@@ -436,8 +436,10 @@ impl SimFile {
     fn change(&self, operation: &str, pending: Pending) -> io::Result<()> {
         self.with(|disk, id| {
             match &pending {
-                Pending::Write(offset, data) => disk.note(operation, &[id, *offset as u64], data),
-                Pending::Grow(len) => disk.note(operation, &[id, *len as u64], &[]),
+                Pending::Write(offset, data) => {
+                    disk.trace_operation(operation, &[id, *offset as u64], data)
+                }
+                Pending::Grow(len) => disk.trace_operation(operation, &[id, *len as u64], &[]),
             }
             let spent = disk.spend();
 
@@ -492,7 +494,7 @@ impl DiskFile for SimFile {
 
     fn sync_data(&mut self) -> io::Result<()> {
         self.with(|disk, id| {
-            disk.note("sync", &[id], &[]);
+            disk.trace_operation("sync", &[id], &[]);
             disk.syncs += 1;
             if let Some((clock, millis)) = &disk.slow {
                 clock.advance(*millis);
@@ -513,14 +515,14 @@ impl DiskFile for SimFile {
 /// nothing more is written, and no caller gets a reply.
 pub struct Pump {
     writer: Option<Writer>,
-    aside: Arc<Later>,
+    aside: Arc<DeferredJobs>,
 }
 
 /// Background jobs that run only when stepped.
 #[derive(Default)]
-struct Later(Mutex<VecDeque<Work>>);
+struct DeferredJobs(Mutex<VecDeque<Work>>);
 
-impl Spawn for Later {
+impl Spawn for DeferredJobs {
     fn spawn(&self, _: JobKind, work: Work) -> io::Result<()> {
         self.lock().push_back(work);
         Ok(())
@@ -531,7 +533,7 @@ impl Spawn for Later {
     }
 }
 
-impl Later {
+impl DeferredJobs {
     fn work(&self) -> bool {
         let work = self.lock().pop_front();
         work.map(|work| work()).is_some()

@@ -22,7 +22,7 @@ use crate::engine::{Engine, Failure};
 use crate::error::{OpenError, PastError, StoreError};
 use crate::external::{External, ExternalConfig};
 use crate::group::{
-    self, Asker, ClusterStatus, GroupConfig, GroupStatus, LeaderResponse, Question,
+    self, ClusterStatus, GroupConfig, GroupStatus, LeaderResponse, Question, ReplyChannel,
 };
 use crate::items::Items;
 use crate::measure::{MeasuredDisk, Measures};
@@ -31,7 +31,7 @@ use crate::queue::Queue;
 use crate::spawn::{Spawn, Threads};
 use crate::usage::Usage;
 use crate::watch::{Hub, Watch, WatchNotifier};
-use crate::writer::{Desk, Job, Message, Writer};
+use crate::writer::{Job, Message, SharedWriter, Writer};
 
 /// A handle to the store; clones share it.
 #[derive(Clone, Debug)]
@@ -73,7 +73,7 @@ struct Log {
     room: Arc<Semaphore>,
     queue: Arc<Queue>,
     /// The shared writer, if senders may commit their own commands.
-    desk: Option<Arc<Desk>>,
+    desk: Option<Arc<SharedWriter>>,
     /// Owned by the writer, so that closing the store releases the files.
     archive: Weak<Archive>,
     usage: Arc<Usage>,
@@ -91,7 +91,7 @@ impl Store {
         clock: Arc<dyn Clock>,
         config: StoreConfig,
     ) -> Result<Self, OpenError> {
-        let run = |writer| Some(Desk::open(writer));
+        let run = |writer| Some(SharedWriter::open(writer));
         Self::begin(disk, clock, config, None, Arc::new(Threads), run)
     }
 
@@ -106,7 +106,7 @@ impl Store {
         config: StoreConfig,
         group: GroupConfig,
     ) -> Result<Self, OpenError> {
-        let run = |writer| Some(Desk::open(writer));
+        let run = |writer| Some(SharedWriter::open(writer));
         Self::begin(disk, clock, config, Some(group), Arc::new(Threads), run)
     }
 
@@ -117,7 +117,7 @@ impl Store {
         config: StoreConfig,
         group: Option<GroupConfig>,
         workers: Arc<dyn Spawn>,
-        run: impl FnOnce(Writer) -> Option<(Arc<Desk>, thread::JoinHandle<()>)>,
+        run: impl FnOnce(Writer) -> Option<(Arc<SharedWriter>, thread::JoinHandle<()>)>,
     ) -> Result<Self, OpenError> {
         let measures = Arc::<Measures>::default();
         let disk = Arc::new(MeasuredDisk { disk, measures: measures.clone() });
@@ -161,15 +161,15 @@ impl Store {
             clock: clock.clone(),
             held: None,
             workers,
-            aside: BTreeMap::new(),
-            begun: 0,
+            background_jobs: BTreeMap::new(),
+            jobs_started: 0,
             compactor,
             mark_at: now,
-            untidy: true,
+            needs_cleanup: true,
             usage: usage.clone(),
             retry_at: 0,
             probe_at: 0,
-            prompt: 0,
+            fast_commits: 0,
             group: member,
             frames: frames.clone(),
             leaving: None,
@@ -601,7 +601,7 @@ impl Store {
             Err(ReadError::Compacted(_)) => {
                 let range = query.range.clone();
                 let at = query.at;
-                let state = self.aside(move |past| past.state(&range, at)).await?;
+                let state = self.read_blocking(move |past| past.state(&range, at)).await?;
                 Ok(query.answer(state.kvs.iter()))
             }
         }
@@ -611,7 +611,7 @@ impl Store {
     ///
     /// # Errors
     /// Those of `read`.
-    pub async fn aside<T: Send + 'static>(
+    pub async fn read_blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Past) -> Result<T, PastError> + Send + 'static,
     ) -> Result<T, PastError> {
@@ -626,7 +626,7 @@ impl Store {
     }
 
     /// Metrics since the store was opened.
-    pub fn measures(&self) -> &Measures {
+    pub fn metrics(&self) -> &Measures {
         &self.shared.measures
     }
 
@@ -711,7 +711,7 @@ impl Log {
     fn together(&self, send: impl FnOnce() -> bool) -> (bool, bool) {
         let sending = self.queue.begin();
         let did = send();
-        let lone = self.queue.lone(did, || self.desk.as_ref()?.at_hand());
+        let lone = self.queue.take_lone_write(did, || self.desk.as_ref()?.at_hand());
         drop(sending);
         (did, lone.map(|(job, writer)| writer.commit(job)).is_some())
     }
@@ -739,7 +739,7 @@ impl Log {
     /// Sends a request to the member and awaits the response.
     async fn ask<T>(
         &self,
-        question: impl FnOnce(Asker<T>) -> group::Input,
+        question: impl FnOnce(ReplyChannel<T>) -> group::Input,
     ) -> Result<T, StoreError> {
         let (answer, answered) = oneshot::channel();
         self.queue.send(Message::Group(question(answer)))?;

@@ -23,7 +23,7 @@ const MAX_DEPTH: usize = 6;
 /// Reports which watches have pending changes. Many watches may share one notifier.
 #[derive(Debug, Default)]
 pub struct WatchNotifier {
-    rung: Mutex<NotifierState>,
+    signals: Mutex<NotifierState>,
     notify: Notify,
 }
 
@@ -41,7 +41,7 @@ impl WatchNotifier {
         loop {
             let notified = self.notify.notified();
             {
-                let rung = lock(&self.rung);
+                let rung = lock(&self.signals);
                 if rung.closed || !rung.first.is_empty() {
                     return rung.first.keys().copied().collect();
                 }
@@ -51,12 +51,12 @@ impl WatchNotifier {
     }
 
     fn ring(&self, token: u64, revision: Revision) {
-        lock(&self.rung).first.entry(token).or_insert(revision);
+        lock(&self.signals).first.entry(token).or_insert(revision);
         self.notify.notify_one();
     }
 
     fn close(&self) {
-        lock(&self.rung).closed = true;
+        lock(&self.signals).closed = true;
         self.notify.notify_one();
     }
 }
@@ -97,7 +97,7 @@ struct Listener {
 }
 
 impl Listener {
-    fn ring(&self, revision: Revision) {
+    fn notify(&self, revision: Revision) {
         self.bell.ring(self.token, revision);
     }
 }
@@ -126,9 +126,9 @@ impl Hub {
         let after = self.published();
         let watched = lock(&self.watched);
         match keyspace.touched(after) {
-            Ok(touched) => touched.for_each(|(revision, key)| watched.ring(revision, key)),
+            Ok(touched) => touched.for_each(|(revision, key)| watched.notify(revision, key)),
             // The changes were already trimmed, so wake all watches.
-            Err(_) => watched.all().for_each(|listener| listener.ring(after.next())),
+            Err(_) => watched.listeners().for_each(|listener| listener.notify(after.next())),
         }
         self.settings.store(keyspace.settings().version(), Ordering::Release);
         self.published.store(revision.0, Ordering::Release);
@@ -141,7 +141,7 @@ impl Hub {
         self.skipped_to.store(to.0, Ordering::Release);
         publish();
         let next = self.published().next();
-        lock(&self.watched).all().for_each(|listener| listener.ring(next));
+        lock(&self.watched).listeners().for_each(|listener| listener.notify(next));
     }
 
     fn has_skipped(&self, revision: Revision) -> bool {
@@ -158,14 +158,14 @@ impl Hub {
     }
 
     pub(crate) fn watchers(&self) -> usize {
-        lock(&self.watched).all().count()
+        lock(&self.watched).listeners().count()
     }
 
     /// Ends all watches.
     pub(crate) fn close(&self) {
         let mut watched = lock(&self.watched);
         watched.closed = true;
-        watched.all().for_each(|listener| listener.bell.close());
+        watched.listeners().for_each(|listener| listener.bell.close());
     }
 }
 
@@ -200,13 +200,13 @@ impl Watched {
         }
     }
 
-    fn all(&self) -> impl Iterator<Item = &Listener> {
+    fn listeners(&self) -> impl Iterator<Item = &Listener> {
         let groups =
             self.keys.values().chain(self.directories.values()).chain(self.ranges.values());
         groups.flat_map(Listeners::values)
     }
 
-    fn ring(&self, revision: Revision, key: &[u8]) {
+    fn notify(&self, revision: Revision, key: &[u8]) {
         let slashes = (0..key.len()).filter(|index| key[*index] == b'/').take(MAX_DEPTH);
         let directories = slashes.filter_map(|index| self.directories.get(&key[..=index]));
         let ranges = self.ranges.iter().take_while(|((start, _), _)| &start[..] <= key);
@@ -214,7 +214,7 @@ impl Watched {
         let ranges = ranges.map(|(_, listeners)| listeners);
 
         let matching = self.keys.get(key).into_iter().chain(directories).chain(ranges);
-        matching.flat_map(Listeners::values).for_each(|listener| listener.ring(revision));
+        matching.flat_map(Listeners::values).for_each(|listener| listener.notify(revision));
     }
 }
 
@@ -232,8 +232,8 @@ pub struct Watch {
     cursor: Revision,
     /// Whether the watch has caught up: everything up to the cursor is delivered, and it is
     /// notified of later changes.
-    level: bool,
-    bell: Arc<WatchNotifier>,
+    is_caught_up: bool,
+    notifier: Arc<WatchNotifier>,
     token: u64,
 }
 
@@ -246,7 +246,7 @@ impl Watch {
         token: u64,
     ) -> Self {
         store.hub().join(&range, &bell, token);
-        Self { store, range, cursor: after, level: false, bell, token }
+        Self { store, range, cursor: after, is_caught_up: false, notifier: bell, token }
     }
 
     /// Waits for the next changes. Never splits a revision. Cancel safe: a dropped call loses
@@ -259,7 +259,7 @@ impl Watch {
             if let Some(batch) = self.try_next().await? {
                 return Ok(batch);
             }
-            self.bell.wait().await;
+            self.notifier.wait().await;
         }
     }
 
@@ -273,14 +273,14 @@ impl Watch {
         // signalled.
         let published = self.store.hub().published();
         {
-            let mut signals = lock(&self.bell.rung);
-            self.level &= !self.store.hub().has_skipped(self.cursor);
+            let mut signals = lock(&self.notifier.signals);
+            self.is_caught_up &= !self.store.hub().has_skipped(self.cursor);
             match signals.first.remove(&self.token) {
                 // No earlier change matches the range, so skip ahead.
-                Some(first) if self.level => self.cursor = self.cursor.max(first.previous()),
+                Some(first) if self.is_caught_up => self.cursor = self.cursor.max(first.previous()),
                 Some(_) => {}
                 None if signals.closed => return Err(WatchError::Closed),
-                None if self.level => {
+                None if self.is_caught_up => {
                     self.cursor = self.cursor.max(published);
                     return Ok(None);
                 }
@@ -288,14 +288,14 @@ impl Watch {
             }
         }
 
-        self.level = false;
+        self.is_caught_up = false;
         // A change that is applied but not yet published is signalled later.
         let newest = self.store.durable();
         while self.cursor < newest {
             let batch = match self.store.events(&self.range, self.cursor, newest).await {
                 // The read failed because the store's files are closed, not because history is
                 // gone.
-                Err(_) if lock(&self.bell.rung).closed => return Err(WatchError::Closed),
+                Err(_) if lock(&self.notifier.signals).closed => return Err(WatchError::Closed),
                 batch => batch?,
             };
             self.cursor = batch.next;
@@ -304,16 +304,16 @@ impl Watch {
             }
         }
 
-        self.level = true;
+        self.is_caught_up = true;
         Ok(None)
     }
 
     /// Every change up to this revision, inclusive, has been handed out (a bookmark).
     pub fn progress(&self) -> Revision {
         let published = self.store.hub().published();
-        let rung = lock(&self.bell.rung).first.get(&self.token).copied();
+        let rung = lock(&self.notifier.signals).first.get(&self.token).copied();
         match rung {
-            _ if !self.level || self.store.hub().has_skipped(self.cursor) => self.cursor,
+            _ if !self.is_caught_up || self.store.hub().has_skipped(self.cursor) => self.cursor,
             Some(first) => self.cursor.max(first.previous()),
             None => self.cursor.max(published),
         }
@@ -322,8 +322,8 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.store.hub().leave(&self.range, &self.bell, self.token);
-        lock(&self.bell.rung).first.remove(&self.token);
+        self.store.hub().leave(&self.range, &self.notifier, self.token);
+        lock(&self.notifier.signals).first.remove(&self.token);
     }
 }
 

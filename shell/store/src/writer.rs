@@ -81,21 +81,21 @@ pub(crate) struct Writer {
     pub(crate) workers: Arc<dyn Spawn>,
     /// The running background jobs: each one's number, and a closure that awaits and handles its
     /// result.
-    pub(crate) aside: BTreeMap<JobKind, (u64, End)>,
+    pub(crate) background_jobs: BTreeMap<JobKind, (u64, End)>,
     /// The number of background jobs started so far.
-    pub(crate) begun: u64,
+    pub(crate) jobs_started: u64,
     pub(crate) compactor: Compactor,
     /// The time of the next time mark.
     pub(crate) mark_at: u64,
     /// Whether history is due for trimming.
-    pub(crate) untidy: bool,
+    pub(crate) needs_cleanup: bool,
     pub(crate) usage: Arc<Usage>,
     /// Revoking expired leases is not retried before this time.
     pub(crate) retry_at: u64,
     /// The next time to probe a full disk.
     pub(crate) probe_at: u64,
     /// The number of consecutive fast syncs.
-    pub(crate) prompt: u32,
+    pub(crate) fast_commits: u32,
     /// The Raft member, if the store is replicated.
     pub(crate) group: Option<Member>,
     /// The free capacity for frames from other members.
@@ -105,9 +105,9 @@ pub(crate) struct Writer {
 }
 
 /// The writer, shared between its thread and senders that commit a lone command.
-pub(crate) struct Desk(Mutex<Option<Writer>>);
+pub(crate) struct SharedWriter(Mutex<Option<Writer>>);
 
-impl Desk {
+impl SharedWriter {
     /// Starts the writer's thread.
     pub(crate) fn open(writer: Writer) -> (Arc<Self>, thread::JoinHandle<()>) {
         let queue = writer.queue.clone();
@@ -131,7 +131,7 @@ impl Desk {
                         return writer.close(done);
                     }
                 }
-                None if writer.untidy => {}
+                None if writer.needs_cleanup => {}
                 None => {
                     let wake_at = writer.wake_at();
                     let timeout_ms =
@@ -159,15 +159,15 @@ impl LockedWriter<'_> {
         let writer = self.0.as_mut().expect("it was there");
         let sleeps_until = writer.wake_at();
         or_abort(|| writer.run_once(Message::Write(job)));
-        writer.untidy = writer.engine.forget();
-        if writer.held.is_some() || writer.untidy || writer.wake_at() != sleeps_until {
+        writer.needs_cleanup = writer.engine.forget();
+        if writer.held.is_some() || writer.needs_cleanup || writer.wake_at() != sleeps_until {
             // A closed queue has no thread to wake.
             let _ = writer.queue.send(Message::Wake);
         }
     }
 }
 
-impl fmt::Debug for Desk {
+impl fmt::Debug for SharedWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Desk").finish_non_exhaustive()
     }
@@ -188,7 +188,7 @@ impl Writer {
             Message::Write(job) if self.group.is_some() => self.submit(*job),
             Message::Write(job) => self.commit(*job),
             Message::Wake => {}
-            Message::Done(kind, number) => self.end_of(kind, number),
+            Message::Done(kind, number) => self.finish_job(kind, number),
             Message::Group(input) => self.handle_input(input),
             Message::Close(done) if self.resigns() => {
                 self.leaving = Some((done, self.clock.now() + HANDOVER));
@@ -196,54 +196,54 @@ impl Writer {
             Message::Close(done) => return Some(done),
         }
 
-        self.untidy = true;
+        self.needs_cleanup = true;
         self.probe();
         self.hub.catch_up.expire(self.clock.now());
 
         if self.group.is_some() {
             self.step_raft();
-            self.begin();
+            self.start_due_jobs();
             return self.leave();
         }
 
         self.expire();
         self.compact();
-        self.begin();
-        self.hold_back();
+        self.start_due_jobs();
+        self.apply_backpressure();
         None
     }
 
     fn is_prompt(&self) -> bool {
-        self.prompt >= PROMPT_STREAK
+        self.fast_commits >= PROMPT_STREAK
     }
 
     /// Starts the background jobs that are due.
-    fn begin(&mut self) {
+    fn start_due_jobs(&mut self) {
         if let Some(job) = self.engine.begin_checkpoint() {
-            self.aside(JobKind::Checkpoint, || job.run(), Engine::end_checkpoint);
+            self.spawn_job(JobKind::Checkpoint, || job.run(), Engine::end_checkpoint);
         }
         if let Some(job) = self.engine.begin_archive() {
-            self.aside(JobKind::Archive, || job.run(), Engine::end_archive);
+            self.spawn_job(JobKind::Archive, || job.run(), Engine::end_archive);
         }
         if let Some(job) = self.engine.begin_hash() {
-            self.aside(JobKind::Hash, || Ok(job.run()), Engine::end_hash);
+            self.spawn_job(JobKind::Hash, || Ok(job.run()), Engine::end_hash);
         }
         if let Some(job) = self.engine.begin_segment() {
-            self.aside(JobKind::Segment, || job.run(), Engine::end_segment);
+            self.spawn_job(JobKind::Segment, || job.run(), Engine::end_segment);
         }
     }
 
     /// Runs a background job; `end` handles its result on the writer.
-    fn aside<T: Send + 'static>(
+    fn spawn_job<T: Send + 'static>(
         &mut self,
         kind: JobKind,
         job: impl FnOnce() -> io::Result<T> + Send + 'static,
         end: fn(&mut Engine, io::Result<T>),
     ) {
-        self.begun += 1;
+        self.jobs_started += 1;
         let queue = self.queue.clone();
         let (sender, result) = mpsc::channel();
-        let number = self.begun;
+        let number = self.jobs_started;
 
         let work = move || {
             // A closing writer waits for the result directly, and a stopped one needs none.
@@ -258,29 +258,31 @@ impl Writer {
             let panicked = || Err(io::Error::other("the thread panicked"));
             end(engine, result.recv().unwrap_or_else(|_| panicked()));
         };
-        self.aside.insert(kind, (number, Box::new(end)));
+        self.background_jobs.insert(kind, (number, Box::new(end)));
     }
 
     /// Handles a finished job, unless the writer has already waited for it.
-    fn end_of(&mut self, what: JobKind, number: u64) {
-        if self.aside.get(&what).is_some_and(|(begun, _)| *begun == number) {
+    fn finish_job(&mut self, what: JobKind, number: u64) {
+        if self.background_jobs.get(&what).is_some_and(|(begun, _)| *begun == number) {
             self.end(what);
         }
     }
 
     fn end(&mut self, what: JobKind) {
-        if let Some((_, end)) = self.aside.remove(&what) {
+        if let Some((_, end)) = self.background_jobs.remove(&what) {
             end(&mut self.engine);
         }
     }
 
     /// Backpressure: waits for background jobs while history grows faster than they release it.
-    fn hold_back(&mut self) {
-        while let Some(what) = self.engine.awaits().filter(|what| self.aside.contains_key(what)) {
+    fn apply_backpressure(&mut self) {
+        while let Some(what) =
+            self.engine.blocking_job().filter(|what| self.background_jobs.contains_key(what))
+        {
             self.workers.awaited();
             self.end(what);
             while self.engine.forget() {}
-            self.begin();
+            self.start_due_jobs();
         }
     }
 
@@ -288,7 +290,7 @@ impl Writer {
     pub(crate) fn close(mut self, done: oneshot::Sender<()>) {
         self.engine.hurry();
         self.workers.awaited();
-        for (_, end) in std::mem::take(&mut self.aside).into_values() {
+        for (_, end) in std::mem::take(&mut self.background_jobs).into_values() {
             end(&mut self.engine);
         }
         if let Err(error) = self.engine.seal() {
@@ -302,8 +304,8 @@ impl Writer {
     /// The next message, without waiting. If there is none, trims a batch of history.
     pub(crate) fn poll(&mut self) -> Option<Message> {
         let sent = self.held.take().or_else(|| self.queue.take());
-        if sent.is_none() && self.untidy {
-            self.untidy = self.engine.forget();
+        if sent.is_none() && self.needs_cleanup {
+            self.needs_cleanup = self.engine.forget();
         }
         sent.or_else(|| (self.wake_at()? <= self.clock.now()).then_some(Message::Wake))
     }
@@ -339,8 +341,11 @@ impl Writer {
         if !entries.is_empty() {
             let started_at = Instant::now();
             let results = self.log(entries);
-            self.prompt =
-                if started_at.elapsed() <= PROMPT { self.prompt.saturating_add(1) } else { 0 };
+            self.fast_commits = if started_at.elapsed() <= PROMPT {
+                self.fast_commits.saturating_add(1)
+            } else {
+                0
+            };
             self.publish();
             answer(replies, results);
         }
@@ -389,11 +394,11 @@ impl Writer {
 
     fn append(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, StoreError> {
         let result = self.engine.commit(entries);
-        self.note_room(!matches!(result, Err(StoreError::Full(_))));
+        self.record_disk_space(!matches!(result, Err(StoreError::Full(_))));
         result
     }
 
-    pub(crate) fn note_room(&mut self, has_space: bool) {
+    pub(crate) fn record_disk_space(&mut self, has_space: bool) {
         let was_full = self.usage.set_disk_full(!has_space);
         if !has_space {
             self.probe_at = self.clock.now() + PROBE_EVERY;
@@ -416,7 +421,7 @@ impl Writer {
     pub(crate) fn has_room(&mut self) -> bool {
         if self.usage.disk_full() {
             let found = self.engine.finds_room(self.clock.now());
-            self.note_room(found);
+            self.record_disk_space(found);
         }
         !self.usage.disk_full()
     }

@@ -397,7 +397,7 @@ async fn watches_that_resume_after_a_crash_share_the_catch_up() {
         // A few shared passes, and a short scan at the end. Without the index, each of the 600
         // watches scans nearly all revisions.
         let limit = delivered as u64 + 3 * REVISIONS + NODES * Segment::LEN;
-        let scanned = rig.store.measures().watch_scans.get();
+        let scanned = rig.store.metrics().watch_scans.get();
         assert!(scanned < limit, "{scanned} for {delivered} events");
     }
 }

@@ -50,12 +50,12 @@ struct Run {
     given_up: bool,
     /// The disk's fault in addition to power cuts.
     lies: Fault,
-    seen: Seen,
+    seen: Coverage,
 }
 
 /// Counts the rare events, to check that the runs cover them.
 #[derive(Debug, Default)]
-struct Seen {
+struct Coverage {
     cuts: u64,
     cut_while_opening: u64,
     checkpoints: u64,
@@ -88,11 +88,11 @@ impl Run {
             segment: None,
             given_up: false,
             lies,
-            seen: Seen::default(),
+            seen: Coverage::default(),
         }
     }
 
-    fn play(mut self) -> (u64, Seen) {
+    fn play(mut self) -> (u64, Coverage) {
         for _ in 0..40 {
             match self.rng.below(16) {
                 0 => self.cut(),
@@ -208,7 +208,8 @@ impl Run {
             cursor = batch.next;
             seen.extend(batch.events);
         }
-        let expected = self.reference.held(&every_key, oldest, newest, usize::MAX).unwrap().events;
+        let expected =
+            self.reference.retained_events(&every_key, oldest, newest, usize::MAX).unwrap().events;
         assert_eq!(seen, expected);
 
         let wall = self.rng.below(100_000);
@@ -367,7 +368,7 @@ fn txn(rng: &mut Random) -> Txn {
     Txn { compare: vec![compare], success: vec![put(rng)], failure: vec![delete] }
 }
 
-fn seed(seed: u64) -> (u64, Seen) {
+fn seed(seed: u64) -> (u64, Coverage) {
     Run::new(seed, Fault::None).play()
 }
 
@@ -384,7 +385,7 @@ fn acknowledged_writes_are_never_lost_for_all_seeds() {
         return;
     }
 
-    let mut total = Seen::default();
+    let mut total = Coverage::default();
     seeds::for_each(SEEDS, |number| {
         let (_, seen) = seed(number);
         total.cuts += seen.cuts;

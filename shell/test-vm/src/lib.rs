@@ -22,7 +22,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-pub use stock::Stock;
+pub use stock::StockGuest;
 
 /// One core without AVX: emulating that, or locks between cores, costs more than it gains.
 /// Without CMPXCHG16B: in QEMU 7.2 it corrupts EFLAGS after an interrupt, which crashes the kernel.
@@ -145,7 +145,7 @@ impl Guest {
 
         let initrd = self.dir.path().join("initrd");
         let disk = self.dir.path().join("disk");
-        begin(&self.dir.path().join("first"), &initrd);
+        build_initramfs(&self.dir.path().join("first"), &initrd);
         let mut format = Command::new("/sbin/mke2fs");
         let root = self.dir.path().join("root");
         run(format.args(["-q", "-t", "ext4", "-d"]).arg(root).arg(&disk).arg("2G"));
@@ -199,13 +199,13 @@ impl Guest {
 }
 
 /// Builds the initramfs, which mounts the disk.
-fn begin(root: &Path, archive: &Path) {
+fn build_initramfs(root: &Path, archive: &Path) {
     for dir in ["bin", "dev", "disk"] {
         fs::create_dir_all(root.join(dir)).unwrap();
     }
 
     let mut init = "#!/bin/sh\nb=/bin/busybox\n".to_owned();
-    for module in TO_THE_DISK.iter().flat_map(|name| with_needed(name)) {
+    for module in TO_THE_DISK.iter().flat_map(|name| with_dependencies(name)) {
         let name = module.file_name().unwrap().to_str().unwrap();
         fs::copy(&module, root.join(name)).unwrap();
         writeln!(init, "[ -e /{name} ] && $b insmod /{name} && $b rm /{name}").unwrap();
@@ -221,7 +221,7 @@ fn begin(root: &Path, archive: &Path) {
 }
 
 /// A kernel module, preceded by its dependencies; nothing if it is built in.
-fn with_needed(name: &str) -> Vec<PathBuf> {
+fn with_dependencies(name: &str) -> Vec<PathBuf> {
     let versions = fs::read_dir(kernel_dir().join("lib/modules")).unwrap();
     let dir = versions.map(|entry| entry.unwrap().path()).next().unwrap();
     let built_in = fs::read_to_string(dir.join("modules.builtin")).unwrap();

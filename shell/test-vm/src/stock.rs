@@ -20,13 +20,13 @@ const PATIENCE: Duration = Duration::from_secs(600);
 
 /// A machine that runs. It is switched off when dropped.
 #[derive(Debug)]
-pub struct Stock {
+pub struct StockGuest {
     dir: PathBuf,
     qemu: Child,
     commands: BufReader<UnixStream>,
 }
 
-impl Stock {
+impl StockGuest {
     /// The tap device, which the caller creates. The machine asks for its address by DHCP.
     pub const TAP: &str = "guest";
     /// The MAC address at the machine's end.
@@ -130,7 +130,7 @@ impl Stock {
     }
 }
 
-impl Drop for Stock {
+impl Drop for StockGuest {
     fn drop(&mut self) {
         self.qemu.kill().ok();
         self.qemu.wait().ok();

@@ -168,7 +168,7 @@ impl Installation {
     pub fn keep_previous(&self, record: &Record) -> Result<(), Error> {
         self.discard_previous()?;
         for file in record.files.iter().map(Path::new).filter(|file| file.exists()) {
-            files::replace(file, &self.kept(file), files::link_or_copy)
+            files::replace(file, &self.previous_copy(file), files::link_or_copy)
                 .map_err(failed("keep a copy of", file))?;
         }
         self.write_record(record)
@@ -186,7 +186,7 @@ impl Installation {
     /// has run the previous binary, so that one exists.
     pub fn restore(&self, record: &Record) -> Result<(), Error> {
         record.files.iter().map(Path::new).try_for_each(|file| {
-            let kept = self.kept(file);
+            let kept = self.previous_copy(file);
             let restored = kept.try_exists().and_then(|is_kept| match is_kept {
                 // A file that the upgrade could not replace cannot be restored either.
                 true if files::is_equal(&kept, file) => Ok(()),
@@ -203,7 +203,7 @@ impl Installation {
         paths.iter().try_for_each(|path| files::remove(path).map_err(failed("remove", path)))
     }
 
-    fn kept(&self, file: &Path) -> PathBuf {
+    fn previous_copy(&self, file: &Path) -> PathBuf {
         match file == self.binary() {
             true => self.previous_binary(),
             false => {

@@ -201,10 +201,15 @@ impl Reader {
         if u16::from_be_bytes(version) != CONTROL {
             return Err(SpdyError::Version);
         }
-        self.control(u16::from_be_bytes([kind_high, kind_low]), body, last).map(Some)
+        self.parse_control_frame(u16::from_be_bytes([kind_high, kind_low]), body, last).map(Some)
     }
 
-    fn control(&mut self, kind: u16, mut body: Bytes, last: bool) -> Result<Frame, SpdyError> {
+    fn parse_control_frame(
+        &mut self,
+        kind: u16,
+        mut body: Bytes,
+        last: bool,
+    ) -> Result<Frame, SpdyError> {
         let mut number = || body.try_get_u32().map_err(|_| SpdyError::Broken);
         Ok(match kind {
             SYN_STREAM => {
@@ -223,7 +228,7 @@ impl Reader {
     }
 
     fn headers(&mut self, block: &[u8]) -> Result<BTreeMap<String, String>, SpdyError> {
-        let mut plain = Bytes::from(self.unpacked(block)?);
+        let mut plain = Bytes::from(self.decompress(block)?);
         let count = plain.try_get_u32().map_err(|_| SpdyError::Broken)?;
         let mut word = || {
             let length = plain.try_get_u32().map_err(|_| SpdyError::Broken)? as usize;
@@ -236,7 +241,7 @@ impl Reader {
     }
 
     /// Decompresses a header block. The zlib state carries over between blocks.
-    fn unpacked(&mut self, block: &[u8]) -> Result<Vec<u8>, SpdyError> {
+    fn decompress(&mut self, block: &[u8]) -> Result<Vec<u8>, SpdyError> {
         let mut plain = Vec::with_capacity(MAX_HEADERS);
         let begin = self.inflate.total_in();
 

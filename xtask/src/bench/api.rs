@@ -60,7 +60,7 @@ impl Connection {
         path: &str,
         body: &str,
     ) -> Outcome<Vec<u8>> {
-        let (code, framing) = self.ask([JSON, content_type], method, path, body)?;
+        let (code, framing) = self.send_request([JSON, content_type], method, path, body)?;
 
         let mut answer = Vec::new();
         match framing {
@@ -85,7 +85,7 @@ impl Connection {
 
     /// The same in another media type.
     pub(super) fn watch_as(mut self, accept: &str, path: &str) -> Outcome<Events> {
-        match self.ask([accept, JSON], "GET", path, "")? {
+        match self.send_request([accept, JSON], "GET", path, "")? {
             (200, Body::Chunked) => Ok(Events { connection: self, read: Vec::new() }),
             (code, _) => Err(format!("watch {path}: {code}").into()),
         }
@@ -124,7 +124,7 @@ impl Connection {
     }
 
     /// Sends a request and reads the head of the answer.
-    fn ask(
+    fn send_request(
         &mut self,
         [accept, content_type]: [&str; 2],
         method: &str,

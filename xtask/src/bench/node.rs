@@ -29,7 +29,7 @@ pub(super) fn node(site: &Site) -> Outcome<Vec<Row>> {
     let targets = [80.0, 300.0, 4000.0, 20.0, 2.0, 0.5];
     let ours = figures(site, "knarr", "")?.into_iter().zip(targets);
     let mut rows: Vec<Row> = ours.map(|(row, target)| row.at_most(target)).collect();
-    let (_containerd, endpoint) = containerd(site)?;
+    let (_containerd, endpoint) = start_containerd(site)?;
     let flags = format!("--container-runtime-endpoint unix://{endpoint}");
     rows.extend(figures(site, "containerd", &flags)?);
     Ok(rows)
@@ -124,7 +124,7 @@ fn processors() -> Outcome<f64> {
 }
 
 /// Starts containerd with a private `/run`, a bridge and the test images. Returns its socket.
-fn containerd(site: &Site) -> Outcome<(Daemon, String)> {
+fn start_containerd(site: &Site) -> Outcome<(Daemon, String)> {
     let mount = Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?;
     mount.success().then_some(()).ok_or("no /run for containerd")?;
     // crun refuses hybrid cgroups, yet creates directories at the v2 mount point, which systemd

@@ -118,7 +118,7 @@ pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
     let process = Process::api_server(site, &data, 6443)?;
     let mut servers = vec![Server { process, etcd: None, port: 6443 }];
     if let Some(binary) = std::env::var_os("KNARR_KUBE_APISERVER") {
-        servers.push(upstream(site, &pki, Path::new(&binary))?);
+        servers.push(start_upstream(site, &pki, Path::new(&binary))?);
     }
 
     let account = json!({"metadata": {"name": "default"}}).to_string();
@@ -144,12 +144,12 @@ pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
 
     let ours = servers.swap_remove(0);
     drop(servers);
-    rows.extend(many(&pki, &ours)?);
+    rows.extend(measure_many_objects(&pki, &ours)?);
     Ok(rows)
 }
 
 /// Starts upstream's server with the certificates of knarr's.
-fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
+fn start_upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
     let urls = ["--listen-client-urls", "--advertise-client-urls"]
         .map(|flag| format!("{flag}=http://127.0.0.1:2379"));
     let store = format!("--data-dir={}", site.dir.join("upstream").display());
@@ -258,7 +258,7 @@ fn watch_fanout_cost(
 }
 
 /// Memory with many objects, and write latency during a full list.
-fn many(pki: &Path, server: &Server) -> Outcome<Vec<Row>> {
+fn measure_many_objects(pki: &Path, server: &Server) -> Outcome<Vec<Row>> {
     let mut connection = Connection::open(pki, server.port)?;
     (ROUNDS * REQUESTS..MANY).try_for_each(|n| send(&mut connection, JSON, "POST", MAPS, n))?;
     let memory = vec![server.process.memory()?];

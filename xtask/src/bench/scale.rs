@@ -39,7 +39,7 @@ pub(super) fn run(args: &[String]) -> Outcome<()> {
     let options = Options::parse(args)?;
     let knarr = fs::canonicalize(&options.knarr)
         .map_err(|error| format!("no binary ({error}); run `scripts/build`"))?;
-    let Some(dir) = std::env::var_os(INSIDE) else { return super::alone(&["scale"]) };
+    let Some(dir) = std::env::var_os(INSIDE) else { return super::run_in_namespaces(&["scale"]) };
     let site = Site { knarr, dir: dir.into() };
 
     let mut results = Vec::new();

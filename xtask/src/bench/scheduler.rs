@@ -26,8 +26,8 @@ const LIST: &str = "/api/v1/namespaces/default/pods";
 const EVENTS: &str = "/api/v1/namespaces/default/events?limit=1";
 
 pub(super) fn scheduler(site: &Site) -> Outcome<Vec<Row>> {
-    let mut rows = alone(1_000, 100.0)?;
-    rows.extend(alone(5_000, 333.0)?);
+    let mut rows = measure_core(1_000, 100.0)?;
+    rows.extend(measure_core(5_000, 333.0)?);
 
     let mut rates = vec![];
     let mut times = vec![];
@@ -51,7 +51,7 @@ pub(super) fn scheduler(site: &Site) -> Outcome<Vec<Row>> {
 }
 
 /// Runs the core crate's example, without an API server.
-fn alone(nodes: usize, target: f64) -> Outcome<Vec<Row>> {
+fn measure_core(nodes: usize, target: f64) -> Outcome<Vec<Row>> {
     let mut rates = Vec::new();
     for _ in 0..ROUNDS {
         let mut backlog = Command::new(root().join("target/release/examples/backlog"));

@@ -143,13 +143,13 @@ impl GoSources {
         };
 
         for member in members {
-            self.member(&member, name, &imports, outer, out)
+            self.add_member(&member, name, &imports, outer, out)
                 .map_err(|e| format!("{}.{}: {e}", name.name, member.name))?;
         }
         Ok(())
     }
 
-    fn member(
+    fn add_member(
         &mut self,
         member: &Member,
         owner: &TypeName,
@@ -231,10 +231,10 @@ impl GoSources {
         if let Some(scalar) = SCALARS.iter().find(|s| **s == text) {
             return Ok(plain(Expr::Scalar(scalar), text.to_owned()));
         }
-        self.named(&qualify(text, path, imports)?)
+        self.resolve_named(&qualify(text, path, imports)?)
     }
 
-    fn named(&mut self, name: &TypeName) -> Result<Resolved, String> {
+    fn resolve_named(&mut self, name: &TypeName) -> Result<Resolved, String> {
         let package = self.package(&name.path)?.name.clone();
         let go = format!("{package}.{}", name.name);
         let special = SPECIAL.iter().find(|(p, n, _)| *p == name.path && *n == name.name);

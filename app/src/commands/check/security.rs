@@ -85,9 +85,9 @@ struct Subject {
 /// Prints the report, and fails unless all checks that are not ignored were decided and met.
 pub(crate) fn run(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<(), Fatal> {
     let mut subjects =
-        if flags.command.is_empty() { running(&flags.place, parser)? } else { vec![] };
+        if flags.command.is_empty() { running_subjects(&flags.place, parser)? } else { vec![] };
     if subjects.is_empty() {
-        subjects.push(planned(flags, parser)?);
+        subjects.push(planned_subject(flags, parser)?);
     }
 
     let mut facts = Facts::default();
@@ -137,7 +137,10 @@ fn describe(source: &Value) -> String {
 
 /// The processes that use the directories. A default directory counts only beside the other
 /// default, as it may belong to another cluster.
-fn running(place: &InstanceFlags, parser: &dyn CommandLines) -> Result<Vec<Subject>, Fatal> {
+fn running_subjects(
+    place: &InstanceFlags,
+    parser: &dyn CommandLines,
+) -> Result<Vec<Subject>, Fatal> {
     let has_data = place.data_dir != *DEFAULT_DATA_DIR;
     let has_root = place.root_dir != *"/";
     let data = (has_data || !has_root).then(|| place.data_dir.clone());
@@ -168,7 +171,7 @@ fn running(place: &InstanceFlags, parser: &dyn CommandLines) -> Result<Vec<Subje
 }
 
 /// The given command, or else the one that the state on the machine belongs to.
-fn planned(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<Subject, Fatal> {
+fn planned_subject(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<Subject, Fatal> {
     let InstanceFlags { name, data_dir, root_dir } = &flags.place;
     let node = knarr_node_identity::file(&NodePaths::new(root_dir).state, "kubeconfig");
     let guess = match (knarr_os::paths::pki(data_dir).exists(), node.exists()) {

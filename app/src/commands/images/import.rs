@@ -14,7 +14,7 @@ use crate::commands::images::stores::Stores;
 /// Imports each source on every node, and stops at the first failure.
 pub(super) fn run(stores: &Stores, sources: Sources, name: Option<&str>) -> Result<(), Fatal> {
     sources.0.into_iter().try_for_each(|source| import(stores, source, name))?;
-    stores.reach(stores.0.len()).inspect(|line| println!("{line}"));
+    stores.describe_node_count(stores.0.len()).inspect(|line| println!("{line}"));
     Ok(())
 }
 

@@ -43,7 +43,7 @@ impl Source {
         match (File::open(path), engine_name(&label)) {
             (Ok(file), _) => Ok(Self { label, image_name: None, file, engine: None }),
             (Err(error), Some(image)) if error.kind() == io::ErrorKind::NotFound => {
-                Self::saved(&label, &image)
+                Self::from_engine(&label, &image)
             }
             (Err(error), _) => Err(Fatal(format!("failed to read {label}: {error}"))),
         }
@@ -59,7 +59,7 @@ impl Source {
     }
 
     /// Starts `save` in the first engine that has an image.
-    fn saved(argument: &str, image: &str) -> Result<Self, Fatal> {
+    fn from_engine(argument: &str, image: &str) -> Result<Self, Fatal> {
         let mut reasons = String::new();
         for (program, save) in ENGINES {
             if let Err(error) = inspect(program, image) {

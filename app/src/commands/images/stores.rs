@@ -71,7 +71,7 @@ impl Stores {
     }
 
     /// Says how many nodes a change has reached, if there are several.
-    pub(super) fn reach(&self, count: usize) -> Option<String> {
+    pub(super) fn describe_node_count(&self, count: usize) -> Option<String> {
         match self.0.len() {
             1 => None,
             total if total == count => Some(format!("on {total} nodes")),

@@ -88,7 +88,7 @@ pub(crate) fn run(flags: &ImportFlags) -> Result<(), Fatal> {
     let mut takeover = Takeover::new(Schema::builtin(), &flags.prefix);
     let mut progress = Progress::new();
     for (count, kv) in everything(&state).enumerate() {
-        takeover.take(&kv);
+        takeover.import_key(&kv);
         progress.print(|| format!("{count} keys read"));
     }
 

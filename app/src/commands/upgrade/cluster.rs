@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The selected cluster, and root's other ones: they all use the binary.
 pub(super) fn all(selected: &InstanceFlags) -> Vec<InstanceFlags> {
-    let others = Caller::of_this_process().own.clusters().into_iter().map(|cluster| {
+    let others = Caller::of_this_process().home.clusters().into_iter().map(|cluster| {
         let root_dir = if cluster.name.is_some() { cluster.dir().join("root") } else { "/".into() };
         InstanceFlags { data_dir: cluster.dir(), root_dir, name: cluster.name }
     });

@@ -130,7 +130,7 @@ impl<'a> PodLike<'a> {
     }
 
     /// The names of the containers for which the predicate `holds` is true.
-    fn which(self, mut holds: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
+    fn containers_where(self, mut holds: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
         let which = self.containers().filter(|container| holds(container));
         which.map(|container| text(container, "/name")).collect()
     }
@@ -202,7 +202,7 @@ fn app_armor_profile(pod: PodLike<'_>) -> Option<Violation> {
     };
 
     let on_pod = is_forbidden(pod.spec);
-    let containers = pod.which(is_forbidden);
+    let containers = pod.containers_where(is_forbidden);
 
     let annotations = forbidden_app_armor_annotations(&pod);
 
@@ -260,7 +260,7 @@ fn capabilities<'a>(container: &'a Value, list: &str) -> impl Iterator<Item = &'
 /// The containers that add capabilities outside `allowed`, and those capabilities.
 fn adding<'a>(pod: PodLike<'a>, allowed: &[&str]) -> (Vec<&'a str>, Words) {
     let mut beyond = Words::new();
-    let containers = pod.which(|container| {
+    let containers = pod.containers_where(|container| {
         let bad: Vec<&str> =
             capabilities(container, "add").filter(|added| !allowed.contains(added)).collect();
         beyond.extend(bad.iter().map(ToString::to_string));
@@ -283,7 +283,8 @@ fn capabilities_baseline(pod: PodLike<'_>) -> Option<Violation> {
 }
 
 fn capabilities_restricted(pod: PodLike<'_>) -> Option<Violation> {
-    let keeping = pod.which(|container| !capabilities(container, "drop").any(|c| c == "ALL"));
+    let keeping =
+        pod.containers_where(|container| !capabilities(container, "drop").any(|c| c == "ALL"));
     let keeping = (!keeping.is_empty()).then(|| {
         let containers = named("container", keeping);
         format!("{containers} must set securityContext.capabilities.drop=[\"ALL\"]")
@@ -313,7 +314,7 @@ fn host_path_volumes(pod: PodLike<'_>) -> Option<Violation> {
 
 fn host_ports(pod: PodLike<'_>) -> Option<Violation> {
     let mut ports = Words::new();
-    let containers = pod.which(|container| {
+    let containers = pod.containers_where(|container| {
         let declared = container["ports"].as_array().into_iter().flatten();
         let host: Vec<i64> = declared
             .filter_map(|port| port["hostPort"].as_i64())
@@ -344,7 +345,7 @@ fn host_probes_and_lifecycle(pod: PodLike<'_>) -> Option<Violation> {
     ];
 
     let mut hosts = Words::new();
-    let violators = pod.which(|container| {
+    let violators = pod.containers_where(|container| {
         let handlers = HANDLERS.iter().filter_map(|handler| container.pointer(handler));
         let given: Vec<&str> = handlers
             .flat_map(|handler| [text(handler, "/httpGet/host"), text(handler, "/tcpSocket/host")])
@@ -365,14 +366,15 @@ fn host_probes_and_lifecycle(pod: PodLike<'_>) -> Option<Violation> {
 }
 
 fn privileged(pod: PodLike<'_>) -> Option<Violation> {
-    let which = pod.which(|container| container["securityContext"]["privileged"] == true);
+    let which =
+        pod.containers_where(|container| container["securityContext"]["privileged"] == true);
     let who = setters(false, &which)?;
     violation("privileged", format!("{who} must not set securityContext.privileged=true"))
 }
 
 fn proc_mount(pod: PodLike<'_>) -> Option<Violation> {
     let mut kinds = Words::new();
-    let which = pod.which(|container| {
+    let which = pod.containers_where(|container| {
         let kind = text(container, "/securityContext/procMount");
         let bad = !matches!(kind, "" | "Default");
         if bad {
@@ -410,7 +412,7 @@ fn selinux(pod: PodLike<'_>, extra_types: &[&str]) -> Option<Violation> {
     };
 
     let on_pod = is_forbidden(pod.spec);
-    let containers = pod.which(is_forbidden);
+    let containers = pod.containers_where(is_forbidden);
     let who = setters(on_pod, &containers)?;
 
     let mut problems: Vec<String> = Vec::new();
@@ -439,7 +441,7 @@ fn seccomp_annotations(pod: PodLike<'_>) -> Option<Violation> {
     let is_allowed = |value: &str| {
         matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/")
     };
-    let names = pod.which(|_| true);
+    let names = pod.containers_where(|_| true);
     let is_seccomp_key = |key: &str| {
         key == POD || key.strip_prefix(CONTAINER).is_some_and(|name| names.contains(&name))
     };
@@ -472,7 +474,7 @@ fn seccomp_baseline(pod: PodLike<'_>) -> Option<Violation> {
         bad.is_some()
     };
     let on_pod = unconfined(pod.spec);
-    let containers = pod.which(unconfined);
+    let containers = pod.containers_where(unconfined);
     let who = setters(on_pod, &containers)?;
     let kinds = quoted(kinds);
     let detail = format!("{who} must not set securityContext.seccompProfile.type to {kinds}");
@@ -486,7 +488,7 @@ fn seccomp_restricted(pod: PodLike<'_>) -> Option<Violation> {
     if seccomp_type(pod.spec).is_some() {
         return None;
     }
-    let unset = pod.which(|container| seccomp_type(container).is_none());
+    let unset = pod.containers_where(|container| seccomp_type(container).is_none());
     let who = setters(false, &unset)?;
     let what =
         "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"";
@@ -502,14 +504,15 @@ fn sysctls(pod: PodLike<'_>, allowed: usize) -> Option<Violation> {
 
 fn windows_host_process(pod: PodLike<'_>) -> Option<Violation> {
     let set = |holder: &Value| holder["securityContext"]["windowsOptions"]["hostProcess"] == true;
-    let who = setters(set(pod.spec), &pod.which(set))?;
+    let who = setters(set(pod.spec), &pod.containers_where(set))?;
     let what = "must not set securityContext.windowsOptions.hostProcess=true";
     violation("hostProcess", format!("{who} {what}"))
 }
 
 fn privilege_escalation(pod: PodLike<'_>) -> Option<Violation> {
-    let may =
-        pod.which(|container| container["securityContext"]["allowPrivilegeEscalation"] != false);
+    let may = pod.containers_where(|container| {
+        container["securityContext"]["allowPrivilegeEscalation"] != false
+    });
     let who = setters(false, &may)?;
     let detail = format!("{who} must set securityContext.allowPrivilegeEscalation=false");
     violation("allowPrivilegeEscalation != false", detail)
@@ -553,19 +556,19 @@ fn restricted_volumes(pod: PodLike<'_>) -> Option<Violation> {
 fn run_as_non_root(pod: PodLike<'_>) -> Option<Violation> {
     let reason = "runAsNonRoot != true";
     let asked = |holder: &Value| holder["securityContext"]["runAsNonRoot"].as_bool();
-    let refusing = pod.which(|container| asked(container) == Some(false));
+    let refusing = pod.containers_where(|container| asked(container) == Some(false));
     if let Some(who) = setters(asked(pod.spec) == Some(false), &refusing) {
         return violation(reason, format!("{who} must not set securityContext.runAsNonRoot=false"));
     }
     if asked(pod.spec) == Some(true) {
         return None;
     }
-    let who = setters(false, &pod.which(|container| asked(container).is_none()))?;
+    let who = setters(false, &pod.containers_where(|container| asked(container).is_none()))?;
     violation(reason, format!("pod or {who} must set securityContext.runAsNonRoot=true"))
 }
 
 fn run_as_user(pod: PodLike<'_>) -> Option<Violation> {
     let root = |holder: &Value| holder["securityContext"]["runAsUser"] == 0;
-    let who = setters(root(pod.spec), &pod.which(root))?;
+    let who = setters(root(pod.spec), &pod.containers_where(root))?;
     violation("runAsUser=0", format!("{who} must not set runAsUser=0"))
 }

@@ -36,7 +36,7 @@ pub(crate) fn validate(
     object: &Value,
 ) -> Result<(), Status> {
     if attributes.target() == ("", "namespaces", "") {
-        return namespace(ctx, attributes, object);
+        return validate_namespace(ctx, attributes, object);
     }
 
     if !matches!(attributes.operation, Operation::Create | Operation::Update) {
@@ -139,7 +139,11 @@ fn is_significant(pod: &Value, old: &Value) -> bool {
 }
 
 /// Validates a namespace's labels, and warns of existing Pods that violate a stricter policy.
-fn namespace(ctx: &Context, attributes: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+fn validate_namespace(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
     let config = &ctx.config.pod_security;
     let read = |tree: &Value| Policy::of(&tree["metadata"]["labels"], config.defaults);
     let (policy, causes) = read(object);

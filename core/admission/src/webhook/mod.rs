@@ -75,7 +75,7 @@ impl Invocation {
     }
 
     /// Parses the webhook's response, and forwards its warnings.
-    fn answer(
+    fn read_response(
         &self,
         answer: Result<Value, IoError>,
         mutating: bool,
@@ -97,7 +97,7 @@ impl Invocation {
     }
 
     /// Applies the webhook's patch; `None` if it changes nothing.
-    fn patched(
+    fn apply_patch(
         &self,
         response: &AdmissionResponse,
         attributes: &Attributes<'_>,
@@ -222,8 +222,8 @@ async fn mutate(
     drop(ctx);
 
     let answer = post(exchange, [request].into()).await.remove(0);
-    let response = invocation.answer(answer, true, attributes)?;
-    let patched = invocation.patched(&response, attributes, &exchange.context())?;
+    let response = invocation.read_response(answer, true, attributes)?;
+    let patched = invocation.apply_patch(&response, attributes, &exchange.context())?;
     let Some(tree) = patched else { return Ok(None) };
 
     let kinds = (&*invocation.kind, &**attributes.kind);
@@ -259,7 +259,7 @@ pub(crate) async fn validate(
 
     let answers = post(exchange, requests).await;
     for (invocation, answer) in invocations.iter().zip(answers) {
-        if let Err(failure) = invocation.answer(answer, false, attributes) {
+        if let Err(failure) = invocation.read_response(answer, false, attributes) {
             failure.apply_policy(&invocation.webhook)?;
         }
     }

@@ -79,7 +79,7 @@ impl Side {
         })
     }
 
-    fn older(self, metric: &Value) -> Value {
+    fn metric_to_v1(self, metric: &Value) -> Value {
         let mut out = json!({"type": metric["type"]});
         for (_, source, _) in SOURCES.iter().filter(|(_, source, _)| !metric[source].is_null()) {
             for (path, name, always) in self.fields(source) {
@@ -92,7 +92,7 @@ impl Side {
         out
     }
 
-    fn newer(self, metric: &Value) -> Value {
+    fn metric_to_v2(self, metric: &Value) -> Value {
         let mut out = json!({"type": metric["type"]});
         for (_, source, _) in SOURCES.iter().filter(|(_, source, _)| !metric[source].is_null()) {
             let averages = ["averageValue", "currentAverageValue", "targetAverageValue"];
@@ -167,7 +167,8 @@ pub(super) fn to_stored(tree: &mut Value) {
     let conditions = take_json_annotation(tree, CONDITIONS);
     forget_empty_annotations(tree);
 
-    let mut metrics: Vec<Value> = items(metrics).iter().map(|m| Side::Spec.newer(m)).collect();
+    let mut metrics: Vec<Value> =
+        items(metrics).iter().map(|m| Side::Spec.metric_to_v2(m)).collect();
     let target_cpu = remove(tree, &["spec", "targetCPUUtilizationPercentage"]);
     let target_cpu = target_cpu.filter(|percent| !percent.is_null());
     let target_cpu = target_cpu.or_else(|| metrics.is_empty().then(|| DEFAULT_PERCENTAGE.into()));
@@ -181,7 +182,9 @@ pub(super) fn to_stored(tree: &mut Value) {
 
     let current_cpu = remove(tree, &["status", "currentCPUUtilizationPercentage"]);
     let current: Vec<Value> = match current {
-        Some(current) => items(Some(current)).iter().map(|m| Side::Status.newer(m)).collect(),
+        Some(current) => {
+            items(Some(current)).iter().map(|m| Side::Status.metric_to_v2(m)).collect()
+        }
         None => current_cpu.iter().map(|percent| cpu(percent, Side::Status)).collect(),
     };
     if !current.is_empty() {
@@ -213,8 +216,8 @@ pub(super) fn to_served(tree: &mut Value) {
 
     // What v1 has no field for goes into annotations.
     let others = metrics.iter().filter(|metric| percentage(metric, Side::Spec).is_none());
-    let others = others.map(|metric| Side::Spec.older(metric)).collect();
-    let current = current.iter().map(|metric| Side::Status.older(metric)).collect();
+    let others = others.map(|metric| Side::Spec.metric_to_v1(metric)).collect();
+    let current = current.iter().map(|metric| Side::Status.metric_to_v1(metric)).collect();
     let behavior = behavior.map(|behavior| renamed(&behavior, char::to_ascii_uppercase));
     for (name, value) in [
         (METRICS, others),

@@ -12,7 +12,7 @@ use knarr_strategies_core::Strategy;
 
 use crate::delete::ignore_read_error_cause;
 use crate::response::Response;
-use crate::write::{Decided, Write};
+use crate::write::{Write, WritePlan};
 
 const VERB: &str = "unsafe-delete-ignore-read-errors";
 const AUDIT_ANNOTATION: &str = "apiserver.k8s.io/unsafe-delete-ignore-read-error";
@@ -34,7 +34,7 @@ impl Write {
 
         let key = self.kind.key(&self.target);
         let claims = Strategy::of(&self.kind).release_unreadable(&ctx, &self.target);
-        let mut decided = Decided { stored: None, shown: Bytes::new(), code: 200, key, claims };
+        let mut decided = WritePlan { stored: None, shown: Bytes::new(), code: 200, key, claims };
         let mut txn = self.txn(&ctx, &decided, live.as_ref());
         decided.claims.join(&mut txn);
         drop(ctx);

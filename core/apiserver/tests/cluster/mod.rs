@@ -35,7 +35,7 @@ thread_local! {
 
 /// A request as a golden script describes it.
 #[derive(Clone)]
-pub struct Sent {
+pub struct ScriptRequest {
     pub method: Method,
     pub target: String,
     /// Name, groups and extras (`key=value`); `-` is anonymous, and `token:…` a bearer token.
@@ -50,10 +50,10 @@ pub struct Sent {
     pub show: Option<Vec<String>>,
 }
 
-impl Sent {
-    pub fn new(method: Method, target: &str) -> Sent {
+impl ScriptRequest {
+    pub fn new(method: Method, target: &str) -> ScriptRequest {
         let json = || "application/json".to_owned();
-        Sent {
+        ScriptRequest {
             method,
             target: target.into(),
             user: "admin system:masters".into(),
@@ -277,7 +277,7 @@ impl Cluster {
 
     /// The object at a path.
     pub fn get(&mut self, path: &str) -> Value {
-        let response = self.call(Sent::new(Method::Get, path).request(), "");
+        let response = self.call(ScriptRequest::new(Method::Get, path).request(), "");
         assert_eq!(response.code, 200, "{path}");
         serde_json::from_slice(&response.bytes().unwrap()).unwrap()
     }
@@ -294,14 +294,14 @@ impl Cluster {
             namespace => format!("/{root}/{api_version}/namespaces/{namespace}/{plural}"),
         };
 
-        let mut sent = Sent::new(Method::Post, &path);
+        let mut sent = ScriptRequest::new(Method::Post, &path);
         sent.body = object.to_string();
         let response = self.call(sent.request(), &sent.body);
         assert_eq!(response.code, 201, "{}", String::from_utf8_lossy(&response.bytes().unwrap()));
     }
 
     /// Runs a request through the pipeline and formats the response.
-    pub fn send(&mut self, sent: &Sent) -> String {
+    pub fn send(&mut self, sent: &ScriptRequest) -> String {
         let mut request = sent.request();
         let trail = self.trail(sent);
         request.audit = trail.clone();
@@ -318,12 +318,12 @@ impl Cluster {
             Body::Proxy(proxied) => format!("{} {proxied:?}", response.code),
             Body::Tunnel(offer) => format!("{} {offer:?}", response.code),
             Body::Own(path) => format!("{} own {path}", response.code),
-            Body::Chunks(_) => worded(&response, sent.show.as_deref()),
+            Body::Chunks(_) => format_response(&response, sent.show.as_deref()),
         });
         lines.join("\n")
     }
 
-    fn trail(&self, sent: &Sent) -> Trail {
+    fn trail(&self, sent: &ScriptRequest) -> Trail {
         let Some(policy) = &self.audit else { return Trail::default() };
         let origin = Origin {
             id: "1".into(),
@@ -389,7 +389,7 @@ impl Cluster {
 
     /// Races two requests: both plan their write on the same state with the same seed, and then the
     /// second commits first.
-    pub fn race(&mut self, first: &Sent, second: &Sent) -> [(u16, Value); 2] {
+    pub fn race(&mut self, first: &ScriptRequest, second: &ScriptRequest) -> [(u16, Value); 2] {
         let mut calls = [first, second].map(|sent| Call::new(sent.request()));
         self.seed += 1;
 
@@ -615,7 +615,7 @@ impl Cluster {
     }
 
     /// Runs a request through the pipeline.
-    pub fn respond(&mut self, sent: &Sent) -> Response {
+    pub fn respond(&mut self, sent: &ScriptRequest) -> Response {
         self.call(sent.request(), &sent.body)
     }
 }
@@ -661,7 +661,7 @@ pub fn scattered(number: u64) -> u128 {
 }
 
 /// Formats the status code and body. An error shows its reason, its message and a line per cause.
-fn worded(response: &Response, show: Option<&[String]>) -> String {
+fn format_response(response: &Response, show: Option<&[String]>) -> String {
     let bytes = response.bytes().unwrap();
     let Ok(tree) = serde_json::from_slice::<Value>(&bytes) else {
         return format!("{} {}", response.code, String::from_utf8_lossy(&bytes));

@@ -4,7 +4,7 @@
 use knarr_apiserver_core::Method;
 use knarr_json_core::{Value, json};
 
-use super::{Cluster, Sent};
+use super::{Cluster, ScriptRequest};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const EVENTS: &str = "/api/v1/namespaces/default/events";
@@ -22,22 +22,22 @@ pub fn cluster() -> Cluster {
 }
 
 /// The requests for the Pod with this number, in order and with their names.
-pub fn writes(number: usize) -> [(&'static str, Sent); 6] {
+pub fn writes(number: usize) -> [(&'static str, ScriptRequest); 6] {
     let name = format!("web-7c5ddbdf54-{number:05}");
-    let sent = |user: &str, method, target: &str, body: Value| Sent {
+    let sent = |user: &str, method, target: &str, body: Value| ScriptRequest {
         user: user.into(),
         user_agent: user.split([':', ' ']).nth(1).unwrap().into(),
         body: body.to_string(),
-        ..Sent::new(method, target)
+        ..ScriptRequest::new(method, target)
     };
-    let patch = |status| Sent {
+    let patch = |status| ScriptRequest {
         content_type: "application/strategic-merge-patch+json".into(),
         ..sent(NODE, Method::Patch, &format!("{PODS}/{name}/status"), json!({"status": status}))
     };
 
     let binding = json!({"metadata": {"name": name}, "target": {"kind": "Node", "name": "n1"}});
     let bind = format!("{PODS}/{name}/binding");
-    let renew = Sent {
+    let renew = ScriptRequest {
         content_type: "application/merge-patch+json".into(),
         ..sent(NODE, Method::Patch, &format!("{LEASES}/n1"), lease(number + 1))
     };

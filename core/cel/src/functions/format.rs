@@ -60,13 +60,13 @@ fn pieces(text: &str) -> impl Iterator<Item = Result<Piece<'_>, Error>> {
             return Some(Ok(Piece::Text("%")));
         }
 
-        let parsed = clause(after);
+        let parsed = parse_clause(after);
         rest = parsed.as_ref().map_or("", |(_, after)| after);
         Some(parsed.map(|(clause, _)| Piece::Clause(clause)))
     })
 }
 
-fn clause(text: &str) -> Result<(Clause, &str), Error> {
+fn parse_clause(text: &str) -> Result<(Clause, &str), Error> {
     let (precision, rest) = match text.strip_prefix('.') {
         None => (None, text),
         Some(rest) => {

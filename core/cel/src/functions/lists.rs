@@ -159,8 +159,10 @@ fn end(args: &[Value], name: &str, better: Ordering) -> Outcome {
 pub(super) fn index_of(args: &[Value]) -> Outcome {
     match args {
         [Value::List(list), item] => Ok(place(list.items.iter().position(|other| other == item))),
-        [Value::String(_), Value::String(_)] => in_text(args, 0, false),
-        [Value::String(_), Value::String(_), Value::Int(from)] => in_text(args, *from, false),
+        [Value::String(_), Value::String(_)] => index_of_substring(args, 0, false),
+        [Value::String(_), Value::String(_), Value::Int(from)] => {
+            index_of_substring(args, *from, false)
+        }
         _ => unsupported(),
     }
 }
@@ -172,9 +174,11 @@ pub(super) fn last_index_of(args: &[Value]) -> Outcome {
         [Value::String(text), Value::String(part)] => {
             let length = text.chars().count() as i64;
             let from = if part.is_empty() { length } else { (length - 1).max(0) };
-            in_text(args, from, true)
+            index_of_substring(args, from, true)
         }
-        [Value::String(_), Value::String(_), Value::Int(from)] => in_text(args, *from, true),
+        [Value::String(_), Value::String(_), Value::Int(from)] => {
+            index_of_substring(args, *from, true)
+        }
         _ => unsupported(),
     }
 }
@@ -184,7 +188,7 @@ fn place(at: Option<usize>) -> Value {
 }
 
 /// Finds a substring. Indexes count characters.
-fn in_text(args: &[Value], from: i64, backwards: bool) -> Outcome {
+fn index_of_substring(args: &[Value], from: i64, backwards: bool) -> Outcome {
     let [Value::String(text), Value::String(part), ..] = args else { return unsupported() };
     if part.is_empty() {
         return Ok(from.into());

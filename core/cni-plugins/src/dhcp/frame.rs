@@ -41,22 +41,22 @@ pub(super) struct ClientMessage<'a> {
     pub(super) mac: [u8; 6],
     pub(super) transaction: u32,
     /// The client's current address (`ciaddr`).
-    pub(super) own: Ipv4Addr,
+    pub(super) client_address: Ipv4Addr,
     /// Requests broadcast replies, because some links receive no others.
-    pub(super) to_all: bool,
+    pub(super) wants_broadcast: bool,
     pub(super) options: &'a [(u8, Vec<u8>)],
 }
 
 impl ClientMessage<'_> {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let flags = if self.to_all { ANSWERS_TO_ALL } else { 0 };
+        let flags = if self.wants_broadcast { ANSWERS_TO_ALL } else { 0 };
         // The fixed fields of RFC 2131, section 2, in order.
         let head = [
             &[REQUEST, 1, 6, 0][..],
             &self.transaction.to_be_bytes(),
             &[0; 2],
             &flags.to_be_bytes(),
-            &self.own.octets(),
+            &self.client_address.octets(),
             &[0; 12],
             &self.mac,
             &[0; NAMES],
@@ -79,7 +79,7 @@ impl ClientMessage<'_> {
         let udp = [CLIENT_PORT, SERVER_PORT, datagram, 0].map(u16::to_be_bytes).concat();
         let length = (20 + datagram).to_be_bytes();
         let mut ip = [0x45, 0, length[0], length[1], 0, 0, 0, 0, 64, UDP, 0, 0].to_vec();
-        ip.extend(self.own.octets());
+        ip.extend(self.client_address.octets());
         ip.extend(Ipv4Addr::BROADCAST.octets());
         let sum = checksum(&ip).to_be_bytes();
         ip[10..12].copy_from_slice(&sum);

@@ -73,7 +73,7 @@ impl Lease {
         Success { ips, routes: self.routes.clone(), ..Success::default() }
     }
 
-    fn own(&self) -> Ipv4Addr {
+    fn ipv4_address(&self) -> Ipv4Addr {
         match self.address.address {
             IpAddr::V4(v4) => v4,
             IpAddr::V6(_) => Ipv4Addr::UNSPECIFIED,
@@ -130,7 +130,7 @@ fn exact_routes(mut list: &[u8]) -> Option<Vec<Route>> {
 
 /// The effect of a received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum DhcpEvent {
     /// The frame was not for this client.
     Nothing,
     /// An offer arrived: send the next message immediately.
@@ -144,57 +144,57 @@ pub enum Heard {
 /// The client's current request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ClientState {
-    Any,
+    Selecting,
     Offered { address: Ipv4Addr, server: [u8; 4] },
-    More(Lease),
-    Nothing(Lease),
+    Renewing(Lease),
+    Releasing(Lease),
 }
 
 /// One DHCP exchange with the servers.
 #[derive(Clone, Debug)]
-pub struct Asking {
+pub struct DhcpExchange {
     config: DhcpConfig,
     mac: [u8; 6],
     client: Vec<u8>,
     transaction: u32,
-    wants: ClientState,
-    said: u32,
+    state: ClientState,
+    frames_sent: u32,
 }
 
-impl Asking {
+impl DhcpExchange {
     /// Starts to acquire an address. `transaction` is a random number.
     pub fn new(config: DhcpConfig, mac: [u8; 6], client: &str, transaction: u32) -> Self {
         // Type 0: the client identifier is not a hardware address.
         let client = [&[0], client.as_bytes()].concat();
-        Self { config, mac, client, transaction, wants: ClientState::Any, said: 0 }
+        Self { config, mac, client, transaction, state: ClientState::Selecting, frames_sent: 0 }
     }
 
     /// Renews a lease instead.
     #[must_use]
     pub fn renew(self, lease: Lease) -> Self {
-        Self { wants: ClientState::More(lease), ..self }
+        Self { state: ClientState::Renewing(lease), ..self }
     }
 
     /// Releases a lease instead. The message is sent once and has no reply.
     #[must_use]
     pub fn release(self, lease: Lease) -> Self {
-        Self { wants: ClientState::Nothing(lease), ..self }
+        Self { state: ClientState::Releasing(lease), ..self }
     }
 
     /// The frame to send. Retransmissions allow a broadcast reply.
-    pub fn say(&mut self) -> Vec<u8> {
+    pub fn next_frame(&mut self) -> Vec<u8> {
         let mut options = vec![(option::CLIENT, self.client.clone())];
-        let (kind, client_address) = match &self.wants {
-            ClientState::Any => (DISCOVER, Ipv4Addr::UNSPECIFIED),
+        let (kind, client_address) = match &self.state {
+            ClientState::Selecting => (DISCOVER, Ipv4Addr::UNSPECIFIED),
             ClientState::Offered { address, server } => {
                 options.push((option::ADDRESS, address.octets().to_vec()));
                 options.push((option::SERVER, server.to_vec()));
                 (REQUEST, Ipv4Addr::UNSPECIFIED)
             }
-            ClientState::More(lease) => (REQUEST, lease.own()),
-            ClientState::Nothing(lease) => {
+            ClientState::Renewing(lease) => (REQUEST, lease.ipv4_address()),
+            ClientState::Releasing(lease) => {
                 options.push((option::SERVER, lease.server.octets().to_vec()));
-                (RELEASE, lease.own())
+                (RELEASE, lease.ipv4_address())
             }
         };
 
@@ -204,44 +204,44 @@ impl Asking {
             options.push((option::WANTED, self.config.request.clone()));
         }
 
-        let wants_broadcast = self.said > 0;
-        self.said += 1;
+        let wants_broadcast = self.frames_sent > 0;
+        self.frames_sent += 1;
         ClientMessage {
             mac: self.mac,
             transaction: self.transaction,
-            own: client_address,
-            to_all: wants_broadcast,
+            client_address,
+            wants_broadcast,
             options: &options,
         }
         .encode()
     }
 
     /// Handles a received frame.
-    pub fn hear(&mut self, frame: &[u8]) -> Heard {
+    pub fn handle_frame(&mut self, frame: &[u8]) -> DhcpEvent {
         let Some(answer) = Answer::decode(frame, self.mac, self.transaction) else {
             return Heard::Nothing;
         };
 
         let kind = answer.get(option::MESSAGE).and_then(|kind| kind.first().copied());
-        match (&self.wants, kind) {
-            (ClientState::Any, Some(OFFER)) => {
+        match (&self.state, kind) {
+            (ClientState::Selecting, Some(OFFER)) => {
                 match (answer.address, answer.word(option::SERVER)) {
                     (Some(address), Some(server)) => {
-                        self.wants = ClientState::Offered { address, server };
+                        self.state = ClientState::Offered { address, server };
                         Heard::Offer
                     }
                     _ => Heard::Nothing,
                 }
             }
             (ClientState::Offered { .. }, Some(NAK)) => {
-                self.wants = ClientState::Any;
+                self.state = ClientState::Selecting;
                 Heard::Nothing
             }
-            (ClientState::More(_), Some(NAK)) => Heard::Refusal,
+            (ClientState::Renewing(_), Some(NAK)) => Heard::Refusal,
             (ClientState::Offered { .. }, Some(ACK)) => {
                 Lease::read(&answer).map_or(Heard::Nothing, Heard::Lease)
             }
-            (ClientState::More(old), Some(ACK)) => match Lease::read(&answer) {
+            (ClientState::Renewing(old), Some(ACK)) => match Lease::read(&answer) {
                 Some(lease) if lease.address == old.address => Heard::Lease(lease),
                 _ => Heard::Refusal,
             },

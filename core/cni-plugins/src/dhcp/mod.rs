@@ -7,4 +7,4 @@ mod frame;
 mod lease;
 
 pub use config::{DhcpConfig, client_id};
-pub use lease::{Asking, Heard, Lease, PAUSES};
+pub use lease::{DhcpEvent, DhcpExchange, Lease, PAUSES};

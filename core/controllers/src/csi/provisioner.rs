@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_csi_core::{
-    CallError, ControllerMode, DataSource, PROVISIONER_FINALIZER, Places, Provision,
+    CallError, ClusterTopology, ControllerMode, DataSource, PROVISIONER_FINALIZER, Provision,
     ProvisionInputs, Segments, Strictness, clone_source, deletion_secret, place, provisioned_name,
     snapshot_source, topology_keys,
 };
@@ -397,7 +397,7 @@ impl<'a> ClaimContext<'a> {
         snapshot_source(self.tree, name, (snapshot, content), self.driver.name).map(Ok)
     }
 
-    fn topology_requirements(&self, callee: &Callee<'_>) -> Places {
+    fn topology_requirements(&self, callee: &Callee<'_>) -> ClusterTopology {
         let segments_of = |csi_node: &Value, node: &CachedObject| -> Option<Segments> {
             let keys = topology_keys(csi_node, self.driver.name);
             place(&node.meta.labels, keys.into_iter()).filter(|place| !place.is_empty())
@@ -406,7 +406,11 @@ impl<'a> ClaimContext<'a> {
         if self.driver.mode == ControllerMode::Local {
             let selected = segments_of(callee.csi_node, callee.node);
             let requisite = selected.iter().cloned().collect();
-            return Places { selected, all: requisite, strictness: Strictness::Strict };
+            return ClusterTopology {
+                selected,
+                available: requisite,
+                strictness: Strictness::Strict,
+            };
         }
 
         let mut selected = None;
@@ -419,7 +423,7 @@ impl<'a> ClaimContext<'a> {
             }
             requisite.push(place);
         }
-        Places { selected, all: requisite, strictness: Strictness::Preferred }
+        ClusterTopology { selected, available: requisite, strictness: Strictness::Preferred }
     }
 
     /// Records that a volume is about to be created, and where. `None` if that is already recorded.
@@ -524,7 +528,7 @@ fn reclaim(cache: &InformerCache, cached_volume: &CachedObject, ctx: &Ctx<'_>) -
         "Bound" if is_deleted_with_claim && !has_finalizer && !deleting => {
             put(with_finalizer(cached_volume, PROVISIONER_FINALIZER))
         }
-        "Released" if !is_still_released(cache, cached_volume) => Plan::view_is_behind(),
+        "Released" if !is_still_released(cache, cached_volume) => Plan::cache_is_stale(),
         "Released" if is_deleted_with_claim && (has_finalizer || !deleting) => {
             let plan = driver.and_then(|driver| delete(&driver, cached_volume, ctx));
             plan.unwrap_or_else(|why| {
@@ -574,7 +578,7 @@ fn delete(
     if reclaim_inputs(api::PersistentVolume(answers[0]))
         != reclaim_inputs(api::PersistentVolume(&tree))
     {
-        return Ok(Plan::view_is_behind());
+        return Ok(Plan::cache_is_stale());
     }
 
     // The Secret may be gone already; the driver decides whether it needs one.

@@ -14,7 +14,7 @@ use crate::fields::{items, text};
 const MAX_NAME: usize = 50;
 
 /// Why a HelmChart is not installed, whatever its namespace; empty if it is.
-pub fn review(chart: &Value) -> Vec<String> {
+pub fn chart_problems(chart: &Value) -> Vec<String> {
     let spec = |field| chart["spec"][field].as_str().unwrap_or_default();
     let has_archive = !spec("chartContent").is_empty();
 

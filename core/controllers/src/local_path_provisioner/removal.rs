@@ -38,7 +38,7 @@ pub(super) fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key>
         return Vec::new();
     }
 
-    let names = delta.rows().flat_map(released);
+    let names = delta.versions().flat_map(released);
     let mut keys: Vec<Key> =
         names.map(|name| Key::new(VOLUMES, ObjectKey::new("", name))).collect();
 
@@ -62,7 +62,7 @@ pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject) -> Plan {
         return Plan::none();
     }
     if !is_still_released(cache, volume) {
-        return Plan::view_is_behind();
+        return Plan::cache_is_stale();
     }
 
     // A restore brings a volume back with its UID, so the UID alone is no precondition.

@@ -17,7 +17,7 @@ pub(super) fn balance(cache: &InformerCache, cached_service: &CachedObject) -> P
     let release = || Plan::writes(publish(cached_service, &[]).into_iter().collect());
     let mut plan = match Source::of(cache, cached_service) {
         _ if Service::of(cached_service).request.is_none() => release(),
-        Source::Unknown => return Plan::view_is_behind(),
+        Source::Unknown => return Plan::cache_is_stale(),
         Source::Pools(pools) => pools::prune(cache, cached_service, &pools),
         Source::Nodes => {
             release().with_event(failure_event(cached_service, "no IPPool is ready: create one"))

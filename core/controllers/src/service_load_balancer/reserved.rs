@@ -56,7 +56,7 @@ pub(super) fn events(cache: &InformerCache, service: &CachedObject) -> Vec<Event
 /// The Services that expose a reserved port, when the list of reserved ports changes.
 pub(super) fn affected<'a>(cache: &'a InformerCache, delta: &Delta<'_>) -> Vec<&'a CachedObject> {
     let mut services = Vec::new();
-    for list in delta.rows().filter(|service| *service.key == reserved_ports::key()) {
+    for list in delta.versions().filter(|service| *service.key == reserved_ports::key()) {
         for (protocol, port) in ReservedPorts::of_service(&list.tree()).iter() {
             let port = alloc::format!("{protocol}/{port}");
             services.extend(cache.by_index(SERVICES, &BY_HOST_PORT, &port));

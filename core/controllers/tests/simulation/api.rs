@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 
 use knarr_api_core::{ApiRequest, ClientError, Method, Resource};
-use knarr_apiserver_core::{Body, EventType, Seen, WatchSpec, WatchStart};
+use knarr_apiserver_core::{Body, EventType, ObservedEvent, WatchSpec, WatchStart};
 use knarr_json_core::Value;
 use knarr_mvcc_core::Revision;
 use knarr_reconcile_core::{Change, Cursor, WatchItem};
 
-use super::cluster::{Cluster, Sent};
+use super::cluster::{Cluster, ScriptRequest};
 
 pub const ADMIN: &str = "admin system:masters";
 
@@ -18,7 +18,7 @@ pub fn request(
     user: &str,
     request: &ApiRequest,
 ) -> Result<Value, ClientError> {
-    let mut sent = Sent::new(request.method, &request.target);
+    let mut sent = ScriptRequest::new(request.method, &request.target);
     sent.user = user.to_owned();
     sent.content_type = request.content_type.to_owned();
     sent.body = request.body.as_ref().map(Value::to_string).unwrap_or_default();
@@ -106,7 +106,7 @@ impl Reflector {
     fn open(&self, cluster: &mut Cluster, query: &str) -> Stream {
         let path = self.resource.path("");
         let mut sent =
-            Sent::new(Method::Get, &format!("{path}?watch=true&{query}{}", self.selector));
+            ScriptRequest::new(Method::Get, &format!("{path}?watch=true&{query}{}", self.selector));
         sent.user = self.user.clone();
         let response = cluster.respond(&sent);
         let Body::Watch(spec) = response.body else { panic!("{} may not watch {path}", self.user) };
@@ -140,8 +140,8 @@ impl Stream {
     }
 }
 
-fn item(seen: Seen) -> WatchItem {
-    let Seen { event, value, revision } = seen;
+fn item(seen: ObservedEvent) -> WatchItem {
+    let ObservedEvent { event, value, revision } = seen;
     WatchItem::Object(match event {
         EventType::Deleted => Change::Deleted(value, revision.0),
         EventType::Added | EventType::Modified => Change::Put(value, revision.0),

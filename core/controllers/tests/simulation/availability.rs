@@ -100,11 +100,11 @@ impl Replay {
             self.pods.insert(uid, controller(&object).to_owned());
         } else if !is_available && let Some(set) = self.pods.remove(&uid) {
             self.sets.get_mut(&set).unwrap().available -= 1;
-            self.note_disruption(&set);
+            self.record_disruption(&set);
         }
     }
 
-    fn note_disruption(&mut self, uid: &str) {
+    fn record_disruption(&mut self, uid: &str) {
         let set = &self.sets[uid];
         if set.available < set.lowest.min(number(&set.object, "/status/availableReplicas")) {
             self.disrupted.insert(controller(&set.object).to_owned());
@@ -123,7 +123,7 @@ impl Replay {
         set.lowest = if is_observed || is_new { replicas } else { replicas.min(set.lowest) };
         set.object.clone_from(&object);
 
-        self.note_disruption(&uid);
+        self.record_disruption(&uid);
         if replicas < reported && is_rollout_step {
             self.check_scale_down(&object);
         }

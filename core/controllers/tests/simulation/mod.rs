@@ -30,7 +30,7 @@ use knarr_api_core::{ApiRequest, Method, PatchType, Resource};
 use knarr_json_core::{Value, json};
 use knarr_mvcc_core::{KeyRange, Revision};
 use knarr_random_core::Random;
-use knarr_reconcile_core::{Config, KindRow};
+use knarr_reconcile_core::{Config, KindInfo};
 use knarr_test_runner::seeds;
 
 use cluster::Cluster;
@@ -65,7 +65,7 @@ const KINDS: [(&str, &str, &str, bool); 16] = [
 fn config() -> Config {
     let kind_row =
         |&(api_version, kind, plural, namespaced): &(&'static str, &str, &'static str, _)| {
-            KindRow {
+            KindInfo {
                 kind: kind.to_owned(),
                 resource: Resource::new(api_version, plural),
                 namespaced,

@@ -65,7 +65,8 @@ pub struct ControllerManager {
 
 impl ControllerManager {
     pub fn new(config: &Config) -> Self {
-        let engine = Engine::new(knarr_controllers_core::all(config), config.clone());
+        let engine =
+            Engine::new(knarr_controllers_core::enabled_controllers(config), config.clone());
         let reflector = |resource| (resource, Reflector::new(resource, MANAGER, ""));
         let reflectors = engine.resources().into_iter().map(reflector).collect();
         Self {

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 
 use super::Inspection;
-use crate::finding::{quoted, some};
+use crate::finding::{abbreviated_list, quoted};
 use crate::object::{containers, pairs};
 use crate::{CONFIG_MAPS, Code, Finding, Object, SECRETS, items, text};
 
@@ -72,7 +72,7 @@ fn restart(pod: &Object<'_>) -> alloc::string::String {
         ("DaemonSet", _) => ("daemonset", name),
         _ => return "recreate the Pod".into(),
     };
-    format!("kubectl rollout restart {}{}", quoted(&format!("{kind}/{name}")), pod.flag())
+    format!("kubectl rollout restart {}{}", quoted(&format!("{kind}/{name}")), pod.namespace_flag())
 }
 
 fn image(it: &Inspection<'_>) -> Option<Finding> {
@@ -99,7 +99,8 @@ fn changed(
         Ok(old) => {
             let old = &old?["data"];
             let differs = |(key, value): &(&str, &str)| is_used(key) && old[key] != *value;
-            let keys = some(pairs(object.at("/data")).filter(differs).map(|(key, _)| key));
+            let keys =
+                abbreviated_list(pairs(object.at("/data")).filter(differs).map(|(key, _)| key));
             (!keys.is_empty()).then(|| format!("had its key {keys} changed"))?
         }
         // The edit may have been of its labels only.

@@ -59,7 +59,7 @@ fn script_index(words: &[&str]) -> Option<usize> {
 
 pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
     let spec = inspection.container.spec;
-    let main = Command { field: "command", words: words(spec), it: inspection };
+    let main = Command { field: "command", words: words(spec), inspection };
     // The image's entrypoint, which may be a shell, gets `args` if there is no `command`.
     let has_command = spec["command"].is_array();
 
@@ -72,7 +72,7 @@ pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
     findings.extend(main.flag_with_value().or_else(|| main.quoted_value()));
 
     for (field, pointer) in &HANDLERS {
-        let command = Command { field, words: strings(spec, pointer).collect(), it: inspection };
+        let command = Command { field, words: strings(spec, pointer).collect(), inspection };
         if command.words.is_empty() {
             continue;
         }
@@ -267,21 +267,23 @@ pub(super) fn long_pre_stop(pod: &Object<'_>) -> Option<Finding> {
 struct Command<'a> {
     field: &'a str,
     words: Vec<&'a str>,
-    it: &'a Inspection<'a>,
+    inspection: &'a Inspection<'a>,
 }
 
 impl Command<'_> {
     /// A mistake is certain only if the output shows its word.
     fn mistake(&self, code: Code, word: &str, why: &str) -> Finding {
-        let is_shown = self.it.is_failing && self.it.output.contains(word);
+        let is_shown = self.inspection.is_failing && self.inspection.output.contains(word);
         let why = format!("{} has the item {:?}, {why}", self.field, shortened(word, SHOWN));
         Finding::new(code, why).suspicion_if(!is_shown)
     }
 
     /// A whole command line as the first item.
     fn whole_line(&self) -> Option<Finding> {
-        let program =
-            self.words.first().filter(|it| it.trim().contains(' ') && self.it.is_failing)?;
+        let program = self
+            .words
+            .first()
+            .filter(|it| it.trim().contains(' ') && self.inspection.is_failing)?;
         let remedy = "command is a list, and its first item is the program alone: give each \
                       argument as a separate item, or use [sh, -c, \"…\"]";
         let finding =
@@ -297,7 +299,8 @@ impl Command<'_> {
 
     fn flag_with_value(&self) -> Option<Finding> {
         let is_joined = |word: &&str| {
-            let flag = word.split_once(' ').map(|(flag, _)| flag).filter(|_| self.it.is_failing);
+            let flag =
+                word.split_once(' ').map(|(flag, _)| flag).filter(|_| self.inspection.is_failing);
             flag.is_some_and(|flag| flag.starts_with('-') && !flag.contains('='))
         };
         let why = "which the program gets as one argument, not as a flag and its value";
@@ -326,7 +329,7 @@ impl Command<'_> {
         let remedy = "run it with a shell: [sh, -c, \"…\"]";
         let is_operator = |word: &&str| OPERATORS.contains(word);
         let is_glob =
-            |word: &&str| word.starts_with('/') && word.contains('*') && self.it.is_failing;
+            |word: &&str| word.starts_with('/') && word.contains('*') && self.inspection.is_failing;
         if let Some(word) = self.words.iter().copied().find(|it| is_operator(it) || is_glob(it)) {
             let effect = "which no shell interprets: the program gets it as an argument";
             return Some(self.mistake(Code::ShellSyntax, word, effect).remedy(remedy));
@@ -345,13 +348,13 @@ impl Command<'_> {
 
     /// Whether the program gets a reference to the variable `name` as it is written.
     fn is_unexpanded(&self, written: &str, name: &str) -> bool {
-        match self.it.environment.get(name) {
+        match self.inspection.environment.get(name) {
             // In probes and hooks, the kubelet expands only variables with a literal value.
             Some(variable) if written.starts_with("$(") => {
                 self.field != "command" && (variable.key.is_some() || variable.value.is_none())
             }
             Some(_) => true,
-            None => self.it.is_failing && self.it.output.contains(written),
+            None => self.inspection.is_failing && self.inspection.output.contains(written),
         }
     }
 

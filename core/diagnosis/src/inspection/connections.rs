@@ -142,7 +142,7 @@ fn of_variable(inspection: &Inspection<'_>, variable: &Variable<'_>) -> Vec<Addr
     addresses::of_text(&value)
 }
 
-fn configured(inspection: &Inspection<'_>) -> Vec<(Address, String)> {
+fn configured_addresses(inspection: &Inspection<'_>) -> Vec<(Address, String)> {
     let mut configured = Vec::new();
     let mut add = |addresses: Vec<Address>, source: String| {
         for address in addresses.into_iter().take(MAX_ADDRESSES) {
@@ -171,7 +171,7 @@ fn configured(inspection: &Inspection<'_>) -> Vec<(Address, String)> {
 /// The addresses to follow, the failed ones first.
 fn uses(inspection: &Inspection<'_>) -> Vec<Use> {
     let mut uses: Vec<Use> = Vec::new();
-    for (address, source) in configured(inspection) {
+    for (address, source) in configured_addresses(inspection) {
         let is_known =
             |old: &Use| old.address.host == address.host && old.address.port == address.port;
         if !uses.iter().any(is_known) && uses.len() < MAX_CANDIDATES {
@@ -408,7 +408,7 @@ fn by_ip(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
 
         let selector = knarr_api_core::encoded(&format!("status.podIP={ip}"));
         let path = format!("{}?fieldSelector={selector}", PODS.path(""));
-        let holders = inspection.cluster.known(&path).ok()?;
+        let holders = inspection.cluster.try_read(&path).ok()?;
         if !holders["items"][0].is_null() {
             return None;
         }

@@ -8,7 +8,7 @@ use knarr_pod_facts_core::{ExecError, FileFacts, Inode, PathSource};
 
 use super::environment::Mount;
 use super::{Inspection, commands};
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::object::containers;
 use crate::{CONFIG_MAPS, Code, Finding, Object, dependencies, items, logs, text};
 
@@ -36,7 +36,7 @@ pub(super) fn check(it: &Inspection<'_>) -> Vec<Finding> {
 }
 
 struct File<'a> {
-    it: &'a Inspection<'a>,
+    inspection: &'a Inspection<'a>,
     facts: &'a FileFacts,
     path: &'a str,
     mount: Option<&'a Mount<'a>>,
@@ -50,7 +50,7 @@ impl<'a> File<'a> {
             None => !facts.mount.is_empty() && mount.path() == facts.mount.trim_end_matches('/'),
         };
         let mount = it.environment.mounts.iter().find(is_own);
-        Self { it, facts, path: &facts.path, mount }
+        Self { inspection: it, facts, path: &facts.path, mount }
     }
 
     /// Whether the output has an error with one of these phrases about it.
@@ -64,7 +64,7 @@ impl<'a> File<'a> {
                 !rest.starts_with(is_part) && !rest.contains('/') && !rest.starts_with(": line")
             }),
         };
-        self.it.line_where(|line| is_named(line) && logs::mentions(line, phrases)).is_some()
+        self.inspection.line_where(|line| is_named(line) && logs::mentions(line, phrases)).is_some()
     }
 
     fn explain(&self) -> Option<Finding> {
@@ -72,7 +72,7 @@ impl<'a> File<'a> {
         if let Some(error) = &self.facts.exec_error {
             let has_error = self.has_error(&[&MISSING[..], &DENIED, &["format"]].concat());
             let is_used = is_needed || has_error || *error == ExecError::CarriageReturn;
-            if is_used && self.it.is_failing {
+            if is_used && self.inspection.is_failing {
                 return self.not_executed(error);
             }
         }
@@ -90,10 +90,10 @@ impl<'a> File<'a> {
             return self.directory();
         }
 
-        let is_wanted = is_needed && self.it.is_failing || self.has_error(&MISSING);
+        let is_wanted = is_needed && self.inspection.is_failing || self.has_error(&MISSING);
         let is_directory = self.facts.inode.as_ref().is_some_and(|inode| inode.directory);
         match (self.facts.exists, self.facts.hidden) {
-            (false, true) if is_wanted || self.it.is_failing => {
+            (false, true) if is_wanted || self.inspection.is_failing => {
                 Some(self.hidden().suspicion_if(!is_wanted))
             }
             (true, true) if is_directory && self.facts.source == PathSource::Log => {
@@ -119,7 +119,7 @@ impl<'a> File<'a> {
                     Code::NotExecutable,
                     format!(
                         "is not executable for user {}: its mode is {mode:04o}",
-                        self.it.uid().unwrap_or(0)
+                        self.inspection.uid().unwrap_or(0)
                     ),
                     remedy,
                 )
@@ -177,7 +177,7 @@ impl<'a> File<'a> {
         let elsewhere = self.same_name().or_else(|| self.unmounted_key());
         let is_program = matches!(self.facts.source, PathSource::Program | PathSource::Probe);
         // Web servers log every request for a missing file.
-        let is_expected = self.it.is_failing
+        let is_expected = self.inspection.is_failing
             || elsewhere.is_some()
             || self.mount.is_some_and(Mount::is_projected);
 
@@ -212,35 +212,39 @@ impl<'a> File<'a> {
     }
 
     fn mounted_files(&self) -> Option<Finding> {
-        let files = Some(some(self.mount?.files().iter())).filter(|files| !files.is_empty())?;
+        let files =
+            Some(abbreviated_list(self.mount?.files().iter())).filter(|files| !files.is_empty())?;
         Some(Finding::new(Code::Hint, format!("its files are {files}")))
     }
 
     /// A mounted file with the same name in another directory.
     fn same_name(&self) -> Option<Finding> {
         let name = self.name();
-        let mount = self.it.environment.mounts.iter().find(|it| it.files().contains(&name))?;
+        let mount =
+            self.inspection.environment.mounts.iter().find(|it| it.files().contains(&name))?;
         Some(Finding::new(Code::Hint, format!("{name} is in {}", mount.title())))
     }
 
     /// A key with the file's name that no mount of the container shows.
     fn unmounted_key(&self) -> Option<Finding> {
         let name = self.name();
-        let pod = self.it.pod;
+        let pod = self.inspection.pod;
         let has_key = |object: &Object<'_>| object.at("/data")[name].is_string();
 
         let sources = dependencies::source_names(pod.at("/spec")).into_iter();
-        let mut referenced = sources
-            .filter_map(|(resource, it)| self.it.cluster.find(resource, pod.namespace(), it));
+        let mut referenced = sources.filter_map(|(resource, it)| {
+            self.inspection.cluster.find(resource, pod.namespace(), it)
+        });
         let object = match referenced.find(has_key) {
             Some(object) => object,
-            None if self.it.is_failing => {
-                self.it.cluster.objects(CONFIG_MAPS, pod.namespace()).find(has_key)?
+            None if self.inspection.is_failing => {
+                self.inspection.cluster.objects(CONFIG_MAPS, pod.namespace()).find(has_key)?
             }
             None => return None,
         };
 
-        let mut mounted = self.it.environment.mounts.iter().filter_map(|mount| mount.source);
+        let mut mounted =
+            self.inspection.environment.mounts.iter().filter_map(|mount| mount.source);
         let is_mounted = mounted.any(|source| source.tree == object.tree);
         let problem = if is_mounted {
             "the volume's items do not list it under that name"
@@ -252,15 +256,16 @@ impl<'a> File<'a> {
 
     /// Another container of the Pod whose command names the file.
     fn other_container(&self) -> Option<Finding> {
-        let spec = self.it.container.spec;
-        let mut others = containers(self.it.pod.at("/spec")).filter(|other| *other != spec);
+        let spec = self.inspection.container.spec;
+        let mut others = containers(self.inspection.pod.at("/spec")).filter(|other| *other != spec);
         let other = others
             .find(|other| commands::words(other).iter().any(|it| it.contains(self.name())))?;
 
         let mounts = items(other, "/volumeMounts")
             .filter(|it| !text(it, "/name").starts_with("kube-api-access"));
-        let mounts =
-            some(mounts.map(|it| format!("{:?} at {}", text(it, "/name"), text(it, "/mountPath"))));
+        let mounts = abbreviated_list(
+            mounts.map(|it| format!("{:?} at {}", text(it, "/name"), text(it, "/mountPath"))),
+        );
 
         let message = format!(
             "container {} uses that name, but containers share only the volumes that both mount; \
@@ -278,7 +283,7 @@ impl<'a> File<'a> {
             _ => "its program",
         };
 
-        let path_variable = self.it.environment.get("PATH").filter(|_| !path.contains('/'));
+        let path_variable = self.inspection.environment.get("PATH").filter(|_| !path.contains('/'));
         let (location, remedy) = match path_variable {
             Some(_) => {
                 ("the PATH that env sets, which replaces the image's", "correct or remove PATH")
@@ -288,7 +293,7 @@ impl<'a> File<'a> {
         let finding =
             Finding::new(Code::ProgramNotFound, format!("{user}, {path}, is not in {location}"));
 
-        let image = [&self.it.facts.image_entrypoint, &self.it.facts.image_cmd];
+        let image = [&self.inspection.facts.image_entrypoint, &self.inspection.facts.image_cmd];
         let image_command = image.into_iter().find(|it| !it.is_empty() && *it != path);
         let image_command = image_command.filter(|_| self.facts.source == PathSource::Program);
         let hint = image_command.map(|image_command| {
@@ -338,7 +343,7 @@ impl<'a> File<'a> {
                 format!("{}, which is read-only", mount.title()),
                 "remove readOnly, or write elsewhere",
             ),
-            None if *self.it.security("readOnlyRootFilesystem") == true => (
+            None if *self.inspection.security("readOnlyRootFilesystem") == true => (
                 "the root file system, and readOnlyRootFilesystem is true".into(),
                 "mount an emptyDir at that directory, or unset readOnlyRootFilesystem",
             ),
@@ -354,13 +359,16 @@ impl<'a> File<'a> {
 
     fn denied(&self, inode: &Inode) -> Option<Finding> {
         let Inode { path, mode, uid, gid, .. } = inode;
-        let user = self.it.uid()?;
-        let has_dropped = self.it.security("capabilities")["drop"].is_array();
+        let user = self.inspection.uid()?;
+        let has_dropped = self.inspection.security("capabilities")["drop"].is_array();
         let process = match user {
             0 if has_dropped => "the process runs as root without CAP_DAC_OVERRIDE".into(),
             0 => "the program has probably switched from root to another user".into(),
             _ => {
-                format!("the process runs as user {user}, in the groups {:?}", self.it.facts.groups)
+                format!(
+                    "the process runs as user {user}, in the groups {:?}",
+                    self.inspection.facts.groups
+                )
             }
         };
 
@@ -369,7 +377,7 @@ impl<'a> File<'a> {
             "{path}, in {location}, belongs to {uid}:{gid} with mode {mode:04o}, but {process}"
         );
 
-        let has_group = !self.it.security("fsGroup").is_null();
+        let has_group = !self.inspection.security("fsGroup").is_null();
         let remedy = match self.mount.map(Mount::kind) {
             None if self.path.starts_with("/.") => {
                 "set HOME to a writable directory: the image has no home for that user"

@@ -8,7 +8,7 @@ use knarr_json_core::Value;
 
 use super::Inspection;
 use super::files::{DENIED, READ_ONLY, TOKEN_DIRECTORY};
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::object::{containers, strings};
 use crate::{Code, Finding, NODES, PODS, items, logs, pod, text, volumes};
 
@@ -348,7 +348,7 @@ fn privileged_port(it: &Inspection<'_>) -> Option<Finding> {
 fn port_in_use(it: &Inspection<'_>) -> Option<Finding> {
     it.line_with(&["address already in use", "address in use", "eaddrinuse"])?;
     let others = containers(it.pod.at("/spec")).filter(|other| *other != it.container.spec);
-    let others = some(others.map(|other| text(other, "/name")));
+    let others = abbreviated_list(others.map(|other| text(other, "/name")));
     let why = match (it.pod.is("/spec/hostNetwork"), others.is_empty()) {
         (true, _) => "its port is in use on the node, whose network it shares (hostNetwork)".into(),
         (false, false) => {
@@ -371,7 +371,7 @@ fn capability(inspection: &Inspection<'_>) -> Option<Finding> {
     let needed = CAPABILITIES.iter().find(|(words, _)| logs::mentions(line, words));
     let needed = needed.map_or("a capability".into(), |(_, name)| format!("the capability {name}"));
 
-    let dropped = some(strings(inspection.security("capabilities"), "/drop"));
+    let dropped = abbreviated_list(strings(inspection.security("capabilities"), "/drop"));
     let (state, remedy) = match inspection.uid() {
         Some(uid @ 1..) => (
             format!("it runs as user {uid}, and only root has capabilities"),
@@ -509,7 +509,7 @@ fn missing_index(it: &Inspection<'_>) -> Option<Finding> {
     let line = it.output.lines().rfind(|line| line.contains("directory index of \""))?;
     let path = line.split('"').nth(1)?;
     let mount = it.environment.mount_of(path)?;
-    let files = Some(some(mount.files().iter())).filter(|files| !files.is_empty());
+    let files = Some(abbreviated_list(mount.files().iter())).filter(|files| !files.is_empty());
     let has = files.map_or("has no index file".into(), |files| format!("has only {files}"));
     let why = format!("{} hides the image's files there, and {has}", mount.title());
     Some(

@@ -126,7 +126,7 @@ fn unset(inspection: &Inspection<'_>) -> Option<Finding> {
     let line = inspection
         .line_where(|line| logs::mentions(line, &UNSET) && names(line).any(|it| is_unset(&it)))?;
     let name = names(line).find(is_unset)?;
-    let hint = meant(inspection, name);
+    let hint = intended_definition(inspection, name);
     // Error codes are in upper case too.
     let is_error_code = name.starts_with("ERR_") || line.contains(&format!("[{name}]"));
     if is_error_code || (!inspection.is_failing && hint.is_none()) {
@@ -147,7 +147,7 @@ fn unset(inspection: &Inspection<'_>) -> Option<Finding> {
 }
 
 /// The place where the user probably meant to set a variable.
-fn meant(inspection: &Inspection<'_>, name: &str) -> Option<String> {
+fn intended_definition(inspection: &Inspection<'_>, name: &str) -> Option<String> {
     let variables = &inspection.environment.variables;
     let defines_it = |value: &str| {
         value.lines().any(|line| line.trim().trim_start_matches("export ").starts_with(name))

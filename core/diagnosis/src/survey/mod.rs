@@ -14,7 +14,7 @@ use core::fmt;
 use knarr_json_core::{Value, json};
 
 pub use self::selection::Selection;
-use crate::finding::{some, visible};
+use crate::finding::{abbreviated_list, visible};
 use crate::{Code, Finding, Object, Reference, Role, Snapshot, diagnose};
 
 /// Bounds on the requests of a survey.
@@ -228,7 +228,7 @@ impl fmt::Display for Survey {
             let label = if group.is_suspicion { "Suspicion: " } else { "" };
             writeln!(f, "\n{label}{} ({})", group.code.title(), group.code.name())?;
             for case in group.cases {
-                let objects = some(case.sorted().into_iter().map(|it| &it.object));
+                let objects = abbreviated_list(case.sorted().into_iter().map(|it| &it.object));
                 let scope = Some(case.namespace()).filter(|it| !it.is_empty());
                 let scope = scope.map(|it| format!(" in namespace {it}")).unwrap_or_default();
                 writeln!(f, "  {}", visible(&format!("{objects}{scope}")))?;

@@ -26,7 +26,7 @@ pub struct Sample<'a> {
 }
 
 fn page<'a>(path: &str, query: &str, cluster: &'a Snapshot) -> Result<Sample<'a>, DiagnosisError> {
-    let list = or_nothing(cluster.known(&format!("{BRIEF}{path}?{query}")).map(Some))?;
+    let list = or_nothing(cluster.try_read(&format!("{BRIEF}{path}?{query}")).map(Some))?;
     let list = list.unwrap_or(&Value::Null);
     let objects = items(list, "/items").collect();
     Ok(Sample {

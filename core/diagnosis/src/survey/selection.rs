@@ -134,7 +134,7 @@ impl Selection<'_> {
             selector.map(|it| format!("labelSelector={}&", encoded(it))).unwrap_or_default();
         let limit = 4 * limits.explained;
         let path = format!("{}?{selector}limit={limit}", kind.path.trim_end_matches('/'));
-        let list = or_nothing(cluster.known(&path).map(Some))?.unwrap_or(&Value::Null);
+        let list = or_nothing(cluster.try_read(&path).map(Some))?.unwrap_or(&Value::Null);
 
         for tree in items(list, "/items") {
             survey.checked += 1;

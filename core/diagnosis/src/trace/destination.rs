@@ -22,7 +22,7 @@ pub(super) enum Destination {
     Host(String),
 }
 
-pub(super) struct Wanted {
+pub(super) struct TraceTarget {
     pub(super) destination: Destination,
     pub(super) port: u16,
     pub(super) protocol: Protocol,
@@ -30,7 +30,7 @@ pub(super) struct Wanted {
     pub(super) path: String,
 }
 
-impl Wanted {
+impl TraceTarget {
     /// A URL; or `KIND/[NAMESPACE/]NAME[:PORT]` or `HOST:PORT`, with an optional `/udp` after the
     /// port. An object's port may be a name, and may be left out if it is the only one.
     pub(super) fn parse(text: &str, namespace: &str, cluster: &Snapshot) -> Result<Self, Unknown> {

@@ -15,7 +15,7 @@ use knarr_ingress_annotations_core::{CLASS, INGRESSES, Review};
 use knarr_json_core::Value;
 
 use super::{Client, Step};
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::ingress_backends::{mismatches, routes};
 use crate::policies::put;
 use crate::snapshot::Unknown;
@@ -67,7 +67,10 @@ impl Client<'_> {
         let mut model = Model::new(config, |_, _| Ok(()), |_| true);
 
         let lists = KINDS.map(|(kind, is_namespaced)| {
-            (kind, self.cluster.all(kind.resource(), if is_namespaced { namespace } else { "" }))
+            (
+                kind,
+                self.cluster.try_list(kind.resource(), if is_namespaced { namespace } else { "" }),
+            )
         });
         for (kind, list) in lists {
             for tree in list? {
@@ -179,7 +182,10 @@ impl Client<'_> {
             let paths = routes(ingress).filter(|(host, _)| *host == head.host);
             let paths =
                 paths.map(|(_, it)| format!("{} ({})", text(it, "/path"), text(it, "/pathType")));
-            ingress.finding(Code::Hint, &format!("has that host with the paths {}", some(paths)))
+            ingress.finding(
+                Code::Hint,
+                &format!("has that host with the paths {}", abbreviated_list(paths)),
+            )
         });
 
         let hosts: Vec<&str> = ingresses.iter().flat_map(routes).map(|(host, _)| host).collect();

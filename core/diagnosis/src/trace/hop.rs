@@ -12,14 +12,14 @@ use knarr_api_core::{ObjectKey, encoded};
 use knarr_json_core::Value;
 use knarr_kube_proxy_core::paths::{Path, PathState, PodRouting};
 use knarr_kube_proxy_core::{
-    Access, Connection, Direction, LINKS, TUNNEL_PORT, Target, WIREGUARD_PORT, Way,
+    Access, Connection, Direction, LINKS, RouteKind, TUNNEL_PORT, Target, WIREGUARD_PORT,
 };
 
 use super::service::endpoint;
 use super::{Client, Step, names};
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::listeners::Listeners;
-use crate::policies::{addresses, judge, pair};
+use crate::policies::{addresses, evaluate_policies, pair};
 use crate::snapshot::Unknown;
 use crate::{
     Code, Finding, NODE_SUMMARIES, Object, PODS, items, network_policy, node_paths, pod,
@@ -45,7 +45,7 @@ enum Kind {
 }
 
 /// The owner of an address.
-enum Place<'a> {
+enum EndpointOwner<'a> {
     /// A Pod with a network of its own.
     Pod(Object<'a>),
     /// A node, or a Pod in its network.
@@ -68,9 +68,9 @@ impl Client<'_> {
         let follow = |(index, &(address, port)): (usize, &(IpAddr, u16))| {
             let place = match named_pod.filter(|pod| !in_host_network(pod)) {
                 Some(pod) => Place::Pod(pod),
-                None => self.place(address, targets.get(&address).copied())?,
+                None => self.find_owner(address, targets.get(&address).copied())?,
             };
-            let (kind, mut hop) = self.hop(&place, address, port)?;
+            let (kind, mut hop) = self.trace_hop(&place, address, port)?;
             if let Place::Pod(pod) = &place
                 && !hop.iter().any(|step| step.ends)
             {
@@ -97,7 +97,7 @@ impl Client<'_> {
         for (names, hop) in by_outcome.into_values() {
             steps.push(Step::passed(
                 "endpoint",
-                Finding::new(Code::Passed, some(names.into_iter())),
+                Finding::new(Code::Passed, abbreviated_list(names.into_iter())),
             ));
             steps.extend(hop);
         }
@@ -113,7 +113,11 @@ impl Client<'_> {
     }
 
     /// Finds the owner of an address. If that is `target`, all Nodes and Pods need not be searched.
-    fn place(&self, address: IpAddr, target: Option<&Target>) -> Result<Place<'_>, Unknown> {
+    fn find_owner(
+        &self,
+        address: IpAddr,
+        target: Option<&Target>,
+    ) -> Result<EndpointOwner<'_>, Unknown> {
         if names::servers(&self.zone).contains(&address) {
             return Ok(Place::Node(node_of(&self.pod).to_string()));
         }
@@ -131,7 +135,7 @@ impl Client<'_> {
 
         let nodes = match &self.few_nodes {
             Some((list, _)) => list,
-            None => self.cluster.known(NODE_SUMMARIES)?,
+            None => self.cluster.try_read(NODE_SUMMARIES)?,
         };
         let has_address = |node: &&Value| {
             let mut node_addresses =
@@ -144,18 +148,25 @@ impl Client<'_> {
 
         let selector = encoded(&format!("status.podIP={address}"));
         let path = format!("{}?fieldSelector={selector}", PODS.path(""));
-        let pods = items(self.cluster.known(&path)?, "/items").map(|tree| Object::new("pod", tree));
+        let pods =
+            items(self.cluster.try_read(&path)?, "/items").map(|tree| Object::new("pod", tree));
         let mut pods = pods.filter(|pod| !addresses(pod).is_empty());
         Ok(pods.next().map_or(Place::Outside, Place::Pod))
     }
 
     /// Traces the steps to one address until the connection fails or arrives. Also returns the kind
     /// of route between the nodes.
-    fn hop(&self, place: &Place<'_>, to: IpAddr, port: u16) -> Result<(Kind, Vec<Step>), Unknown> {
+    fn trace_hop(
+        &self,
+        place: &EndpointOwner<'_>,
+        to: IpAddr,
+        port: u16,
+    ) -> Result<(Kind, Vec<Step>), Unknown> {
         let from = pair(&self.addresses, &[to]).map_or(to, |(source, _)| source);
         let connection = Connection { from, to, protocol: self.protocol, port };
 
-        let egress = (!self.is_host()).then(|| self.judge("egress", &self.pod, place, &connection));
+        let egress =
+            (!self.is_host()).then(|| self.policy_step("egress", &self.pod, place, &connection));
         let mut steps = Vec::from_iter(egress.transpose()?);
         if steps.iter().any(|step| step.ends) {
             return Ok((Kind::Nowhere, steps));
@@ -182,16 +193,16 @@ impl Client<'_> {
             let finding = Finding::new(Code::Passed, "a node always reaches its own Pods");
             steps.push(Step::passed("ingress", finding));
         } else {
-            steps.push(self.judge("ingress", pod, place, &connection)?);
+            steps.push(self.policy_step("ingress", pod, place, &connection)?);
         }
         Ok((kind, steps))
     }
 
-    fn judge(
+    fn policy_step(
         &self,
         layer: &'static str,
         subject: &Object<'_>,
-        place: &Place<'_>,
+        place: &EndpointOwner<'_>,
         connection: &Connection,
     ) -> Result<Step, Unknown> {
         let gateway = network_policy::gateway_pod();
@@ -202,7 +213,7 @@ impl Client<'_> {
             _ => (Direction::Ingress, Some(self.pod).filter(|pod| !in_host_network(pod))),
         };
 
-        let (access, finding) = judge(subject, direction, connection, self.cluster)?;
+        let (access, finding) = evaluate_policies(subject, direction, connection, self.cluster)?;
         let ends = access == Access::Denied;
         let hints = ends.then(|| {
             policy_rules::mismatches(subject, direction, peer.as_ref(), connection, self.cluster)
@@ -211,7 +222,7 @@ impl Client<'_> {
     }
 
     /// The route to a node.
-    fn route(&self, place: &Place<'_>, to: IpAddr) -> Result<(Kind, String), Unknown> {
+    fn route(&self, place: &EndpointOwner<'_>, to: IpAddr) -> Result<(Kind, String), Unknown> {
         let source = node_of(&self.pod);
         let node = match place {
             Place::Outside if self.is_host() => {
@@ -359,7 +370,10 @@ fn other_ports(pod: &Object<'_>, port: u16) -> Option<Finding> {
     let ports = pod.list("/spec/containers").flat_map(|container| items(container, "/ports"));
     let ports: Vec<String> = ports.map(|it| it["containerPort"].to_string()).collect();
     (!ports.is_empty() && !ports.contains(&port.to_string())).then(|| {
-        Finding::detail(format!("its containers declare other ports: {}", some(ports.into_iter())))
+        Finding::detail(format!(
+            "its containers declare other ports: {}",
+            abbreviated_list(ports.into_iter())
+        ))
     })
 }
 

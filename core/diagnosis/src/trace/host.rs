@@ -11,8 +11,8 @@ use knarr_kube_proxy_core::Key;
 use knarr_kube_proxy_core::gateway_service::{NAME, NAMESPACE, Published};
 
 use super::gateway::Request;
-use super::{Client, Step, Wanted, names};
-use crate::finding::some;
+use super::{Client, Step, TraceTarget, names};
+use crate::finding::abbreviated_list;
 use crate::object::strings;
 use crate::snapshot::Unknown;
 use crate::{
@@ -31,19 +31,20 @@ impl Client<'_> {
     pub(super) fn by_host_name(
         &self,
         host: &str,
-        wanted: &Wanted,
+        wanted: &TraceTarget,
         steps: &mut Vec<Step>,
     ) -> Result<(), Unknown> {
         let Some(address) = self.resolve_on_host(host, steps)? else { return Ok(()) };
 
-        let nodes = self.cluster.known(NODE_SUMMARIES)?["items"].as_array().into_iter().flatten();
+        let nodes =
+            self.cluster.try_read(NODE_SUMMARIES)?["items"].as_array().into_iter().flatten();
         let mut nodes = nodes.map(|tree| Object::of(NODES, tree));
         let entry_node =
             nodes.find(|it| node::addresses(it).contains(&address)).map(|it| it.name());
         let entry_node = entry_node.or(address.is_loopback().then(|| self.pod.name()));
         let is_node = entry_node.is_some();
 
-        for tree in self.cluster.all(SERVICES, "")? {
+        for tree in self.cluster.try_list(SERVICES, "")? {
             let service = Object::of(SERVICES, tree);
             let Some(port) = self.exposed_port(&service, address, is_node, wanted.port) else {
                 continue;
@@ -142,7 +143,7 @@ impl Client<'_> {
                 Finding::new(Code::NameNotResolved, message).remedy(remedy),
             ));
         } else {
-            let message = format!("{host} resolves to {}", some(resolved.iter()));
+            let message = format!("{host} resolves to {}", abbreviated_list(resolved.iter()));
             steps.push(Step::passed("name", Finding::new(Code::Passed, message)));
         }
         Ok(self.pair(&resolved).or(resolved.first().copied()))

@@ -27,7 +27,7 @@ use knarr_ingress_annotations_core::INGRESSES;
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{Key, NodeTable, Protocol, Services};
 
-use self::destination::{Destination, Wanted};
+use self::destination::{Destination, TraceTarget};
 use self::gateway::Request;
 use crate::error::DiagnosisError;
 use crate::policies::{addresses, put};
@@ -147,7 +147,7 @@ fn start(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Tr
     let is_pod =
         || matches!(cluster.peek(&PODS.object_path(&key, "")), None | Some(Answer::Found(_)));
     if resource.is_none() && from != HOST || is_pod() {
-        let wanted = Wanted::parse(to, namespace, cluster)?;
+        let wanted = TraceTarget::parse(to, namespace, cluster)?;
         return follow(target::pod(from, namespace, cluster)?, &wanted, namespace, cluster);
     }
 
@@ -162,7 +162,7 @@ fn start(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Tr
     }
 
     if resource != Some(INGRESSES) {
-        return follow(host, &Wanted::parse(to, namespace, cluster)?, namespace, cluster);
+        return follow(host, &TraceTarget::parse(to, namespace, cluster)?, namespace, cluster);
     }
     let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
     from_ingress(host, &target::object(INGRESSES, namespace, name, cluster)?, to, cluster)
@@ -182,10 +182,10 @@ fn from_ingress(
 
     let client = Client::new(host, Protocol::Tcp, zone([namespace].into(), cluster)?, cluster)?;
     let is_path = to.is_empty() || to.starts_with('/');
-    let wanted = (!is_path).then(|| Wanted::parse(to, namespace, cluster)).transpose()?;
+    let wanted = (!is_path).then(|| TraceTarget::parse(to, namespace, cluster)).transpose()?;
     let request = match &wanted {
         None => Request::of_ingress(ingress, to),
-        Some(Wanted { destination: Destination::Host(host), port, path, .. }) => {
+        Some(TraceTarget { destination: Destination::Host(host), port, path, .. }) => {
             Request { host, port: *port, path }
         }
         Some(wanted) => {
@@ -205,7 +205,7 @@ fn from_ingress(
 
 fn follow(
     from: Object<'_>,
-    wanted: &Wanted,
+    wanted: &TraceTarget,
     namespace: &str,
     cluster: &Snapshot,
 ) -> Result<Trace, Unknown> {
@@ -243,7 +243,7 @@ fn not_running(pod: &Object<'_>, cluster: &Snapshot) -> Step {
 
 /// Whether a Service leads straight to its own Pods, so that other namespaces need not be read.
 fn is_self_contained(key: &Key, from: &Object<'_>, cluster: &Snapshot) -> Result<bool, Unknown> {
-    let services = cluster.all(Services::SERVICES, &key.namespace)?;
+    let services = cluster.try_list(Services::SERVICES, &key.namespace)?;
     let service = services.into_iter().find(|it| it["metadata"]["name"] == *key.name);
     let selects =
         |it: &Value| it["spec"]["type"] != "ExternalName" && it["spec"]["selector"].is_object();
@@ -253,13 +253,14 @@ fn is_self_contained(key: &Key, from: &Object<'_>, cluster: &Snapshot) -> Result
 /// The cluster's DNS zone for these namespaces; an empty one stands for all.
 fn zone(namespaces: BTreeSet<&str>, cluster: &Snapshot) -> Result<Zone, Unknown> {
     let config = ObjectKey::new("kube-system", "knarr-node-config");
-    let config = cluster.known(&CONFIG_MAPS.object_path(&config, ""))?;
+    let config = cluster.try_read(&CONFIG_MAPS.object_path(&config, ""))?;
     let domain = config["data"]["clusterDomain"].as_str().filter(|domain| !domain.is_empty());
     let mut zone = Zone::new(domain.unwrap_or("cluster.local"), Vec::new());
 
     let resources = [Services::SERVICES, Services::SLICES].into_iter();
-    let lists = resources
-        .flat_map(|it| namespaces.iter().map(move |namespace| (it, cluster.all(it, namespace))));
+    let lists = resources.flat_map(|it| {
+        namespaces.iter().map(move |namespace| (it, cluster.try_list(it, namespace)))
+    });
     // Collected first, so that all lists are requested in one round.
     for (resource, list) in lists.collect::<Vec<_>>() {
         for object in list? {
@@ -304,7 +305,7 @@ impl<'a> Client<'a> {
 
     fn follow(
         &self,
-        wanted: &Wanted,
+        wanted: &TraceTarget,
         namespace: &str,
         steps: &mut Vec<Step>,
     ) -> Result<(), Unknown> {
@@ -340,7 +341,7 @@ impl<'a> Client<'a> {
     /// A Node; null if it does not exist.
     fn node(&self, name: &str) -> Result<&Value, Unknown> {
         let path = NodeTable::NODES.object_path(&ObjectKey::new("", name), "");
-        if name.is_empty() { Ok(&Value::Null) } else { self.cluster.known(&path) }
+        if name.is_empty() { Ok(&Value::Null) } else { self.cluster.try_read(&path) }
     }
 
     /// A node table with at least these nodes. In a large cluster it has no others, so conflicts

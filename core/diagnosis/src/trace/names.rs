@@ -7,14 +7,14 @@ use core::net::IpAddr;
 
 use knarr_api_core::ObjectKey;
 use knarr_dns_core::custom::{self, Action, Custom, Decision, Question, Rcode};
-use knarr_dns_core::{Found, HostName, Record, Zone, kind};
+use knarr_dns_core::{HostName, LookupResult, Record, Zone, kind};
 use knarr_json_core::Value;
 use knarr_kube_proxy_core::{Access, Connection, Direction, Key, Protocol};
 use knarr_kubelet_core::dns_config::{ClusterDns, resolv_conf};
 
 use super::{Client, Step};
 use crate::names::{self, Resolution};
-use crate::policies::{judge, pair, typed};
+use crate::policies::{evaluate_policies, pair, typed};
 use crate::snapshot::{LOOKUP, Unknown};
 use crate::{CONFIG_MAPS, Code, Finding, Snapshot, items, traffic};
 
@@ -29,7 +29,7 @@ pub(super) fn servers(zone: &Zone) -> Vec<IpAddr> {
 }
 
 /// A resolved name and its addresses.
-type Known = (String, Vec<IpAddr>);
+type ResolvedName = (String, Vec<IpAddr>);
 
 impl Client<'_> {
     /// Resolves a name as the Pod would. Empty if the trace ends at DNS.
@@ -66,7 +66,7 @@ impl Client<'_> {
                 steps.push(Step::passed("name", the_host(host)));
             } else {
                 let cause = names.iter().find_map(|name| self.custom_cause(name, &custom));
-                let finding = self.unknown(host, uses_cluster_dns)?.because(cause);
+                let finding = self.explain_unresolved(host, uses_cluster_dns)?.because(cause);
                 steps.push(Step::end("name", finding));
             }
             return Ok(Vec::new());
@@ -136,7 +136,8 @@ impl Client<'_> {
     fn dns_policy_denial(&self) -> Result<Option<Finding>, Unknown> {
         let Some((from, to)) = pair(&self.addresses, &servers(&self.zone)) else { return Ok(None) };
         let question = Connection { from, to, protocol: Protocol::Udp, port: 53 };
-        let (access, why) = judge(&self.pod, Direction::Egress, &question, self.cluster)?;
+        let (access, why) =
+            evaluate_policies(&self.pod, Direction::Egress, &question, self.cluster)?;
         let finding = || {
             self.pod.finding(Code::DnsBlocked, "is not allowed to query cluster DNS (UDP port 53)")
         };
@@ -144,7 +145,7 @@ impl Client<'_> {
     }
 
     /// Why a name has no address.
-    fn unknown(&self, host: &str, uses_cluster_dns: bool) -> Result<Finding, Unknown> {
+    fn explain_unresolved(&self, host: &str, uses_cluster_dns: bool) -> Result<Finding, Unknown> {
         let finding = Finding::new(Code::NameNotResolved, format!("{host} does not resolve"));
         if self.zone.services().get(&Key::new("kube-system", "kube-dns")).is_none() {
             let cause = Finding::new(
@@ -179,7 +180,7 @@ impl Client<'_> {
 /// The configuration in `coredns-custom`; none if it has no effect or may not be read.
 fn custom(is_built_in: bool, cluster: &Snapshot) -> Result<Custom, Unknown> {
     let path = CONFIG_MAPS.object_path(&ObjectKey::new(custom::NAMESPACE, custom::NAME), "");
-    match is_built_in.then(|| cluster.known(&path)) {
+    match is_built_in.then(|| cluster.try_read(&path)) {
         Some(Ok(config_map)) => Ok(Custom::new(config_map)),
         Some(Err(Unknown::NotRead)) => Err(Unknown::NotRead),
         _ => Ok(Custom::default()),
@@ -202,7 +203,7 @@ fn the_host(name: &str) -> Finding {
 fn first(
     names: Vec<String>,
     find: impl Fn(&str) -> Result<Vec<IpAddr>, Unknown>,
-) -> Result<Option<Known>, Unknown> {
+) -> Result<Option<ResolvedName>, Unknown> {
     for name in names {
         let found = find(&name)?;
         if !found.is_empty() {
@@ -258,6 +259,6 @@ fn addresses(zone: &Zone, name: &str, cluster: &Snapshot) -> Result<Vec<IpAddr>,
 
 /// Resolves a name outside the cluster.
 pub(super) fn outside(name: &str, cluster: &Snapshot) -> Result<Vec<IpAddr>, Unknown> {
-    let found = cluster.known(&format!("{LOOKUP}{name}"))?;
+    let found = cluster.try_read(&format!("{LOOKUP}{name}"))?;
     Ok(items(found, "").filter_map(Value::as_str).filter_map(|text| text.parse().ok()).collect())
 }

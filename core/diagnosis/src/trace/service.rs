@@ -9,7 +9,7 @@ use knarr_api_core::ip::Family;
 use knarr_kube_proxy_core::{Key, Policy, Service, ServicePort, Services};
 
 use super::{Client, Step, names};
-use crate::finding::some;
+use crate::finding::abbreviated_list;
 use crate::snapshot::Unknown;
 use crate::{Code, Finding, Object, gateway_service, traffic};
 
@@ -62,13 +62,13 @@ impl Client<'_> {
         };
 
         let node = self.pod.text("/spec/nodeName");
-        let topology = self.nodes([node])?.seen_from(node).place;
+        let topology = self.nodes([node])?.seen_from(node).topology;
         let chosen = services.chosen(key, service_port, Family::of(to), &topology);
-        let others = others(services, key, service_port, Family::of(to), &chosen);
+        let others = unused_endpoints(services, key, service_port, Family::of(to), &chosen);
         if chosen.is_empty() {
             steps.push(Step::end("service", self.no_endpoints(key, service)?.because(others)));
         } else {
-            let endpoints = some(chosen.iter().map(|(ip, port)| endpoint(*ip, *port)));
+            let endpoints = abbreviated_list(chosen.iter().map(|(ip, port)| endpoint(*ip, *port)));
             let text = format!("port {port} of service/{} forwards to {endpoints}", key.name);
             let hint = gateway.map(|_| Finding::detail(GATEWAY_HINT));
             let finding = Finding::new(Code::Passed, text).because(others).because(hint);
@@ -120,14 +120,14 @@ impl Client<'_> {
     }
 
     fn service_object(&self, key: &Key) -> Result<Option<Object<'_>>, Unknown> {
-        let services = self.cluster.all(Services::SERVICES, &key.namespace)?;
+        let services = self.cluster.try_list(Services::SERVICES, &key.namespace)?;
         let mut services = services.into_iter().map(|tree| Object::new("service", tree));
         Ok(services.find(|it| it.name() == key.name))
     }
 }
 
 /// Findings for the endpoints of a port that kube-proxy does not select, with the reason.
-fn others(
+fn unused_endpoints(
     services: &Services,
     key: &Key,
     port: &ServicePort,
@@ -156,7 +156,10 @@ fn others(
     for (reason, names) in [("not ready", unready), ("ready, but not used from this node", unused)]
     {
         if !names.is_empty() {
-            findings.push(Finding::detail(format!("{reason}: {}", some(names.into_iter()))));
+            findings.push(Finding::detail(format!(
+                "{reason}: {}",
+                abbreviated_list(names.into_iter())
+            )));
         }
     }
     findings

@@ -137,7 +137,7 @@ impl Writer {
         }
     }
 
-    fn front(&self) -> Vec<u8> {
+    fn encode_front_pages(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(FRONT as usize * PAGE);
         for page in 0..2 {
             put_header(&mut out, page, METAS, 0, 1);
@@ -161,7 +161,7 @@ impl Writer {
         out
     }
 
-    fn node(&self, node: &Node) -> Vec<u8> {
+    fn encode_node(&self, node: &Node) -> Vec<u8> {
         let mut out = Vec::with_capacity(node.pages as usize * PAGE);
         let mut data = Vec::with_capacity(out.capacity());
 
@@ -204,9 +204,9 @@ impl Iterator for Writer {
     fn next(&mut self) -> Option<Vec<u8>> {
         let Some(at) = self.next else {
             self.next = Some(0);
-            return Some(self.front());
+            return Some(self.encode_front_pages());
         };
-        let piece = self.node(self.nodes.get(at)?);
+        let piece = self.encode_node(self.nodes.get(at)?);
         self.next = Some(at + 1);
         Some(piece)
     }

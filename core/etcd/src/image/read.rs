@@ -43,23 +43,23 @@ pub fn read(file: &[u8]) -> Result<Vec<Item>, ReadError> {
     let root = Database::open(file)?.root();
     let bucket = |name: &'static str| root.bucket(name.as_bytes())?.ok_or(ReadError::Missing(name));
 
-    let mut meta = numbers(bucket(META)?)?;
+    let mut meta = read_meta(bucket(META)?)?;
     let keys = bucket(KEY)?;
-    let (base, changes) = versions(keys, meta.compacted)?;
+    let (base, changes) = read_versions(keys, meta.compacted)?;
     let newest = changes.last().map_or(Revision(1), |(revision, _)| *revision);
     meta.revision = newest.max(meta.compacted);
 
     let leases = root.bucket(LEASE.as_bytes())?.map(leases).transpose()?.unwrap_or_default();
     let mut items = Vec::from([Item::Meta(meta)]);
     items.extend(leases);
-    items.extend(settings(root, file.len())?);
+    items.extend(read_settings(root, file.len())?);
     items.extend(base);
     items.extend(changes.into_iter().map(|(_, item)| item));
     Ok(items)
 }
 
 /// The metadata, except the latest revision.
-fn numbers(bucket: Bucket<'_>) -> Result<Meta, ReadError> {
+fn read_meta(bucket: Bucket<'_>) -> Result<Meta, ReadError> {
     let mut meta = Meta::default();
     for pair in bucket.pairs() {
         let (key, value) = pair?;
@@ -80,7 +80,7 @@ fn numbers(bucket: Bucket<'_>) -> Result<Meta, ReadError> {
 }
 
 /// The key versions that were live at the compaction, in key order, and the changes since.
-fn versions(
+fn read_versions(
     bucket: Bucket<'_>,
     compacted: Revision,
 ) -> Result<(impl Iterator<Item = Item>, Vec<(Revision, Item)>), ReadError> {
@@ -126,7 +126,7 @@ pub(super) fn is_setting(bucket: &[u8]) -> bool {
 }
 
 /// Reads the settings, whose total size must not exceed `room`.
-fn settings(root: Bucket<'_>, mut room: usize) -> Result<Vec<Item>, ReadError> {
+fn read_settings(root: Bucket<'_>, mut room: usize) -> Result<Vec<Item>, ReadError> {
     let mut settings = Vec::new();
     for element in root.elements() {
         let Element::Bucket(name, bucket) = element? else { continue };

@@ -3,16 +3,16 @@
 use alloc::vec::Vec;
 
 use super::Ingress;
-use crate::acme::Wanted;
+use crate::acme::DesiredCertificate;
 
 /// The most TLS entries of one Ingress, and the most hosts of each, that are considered.
 const MAX_ITEMS: usize = 128;
 
 impl Ingress {
     /// One for each TLS entry. An entry without hosts is for those of all rules.
-    pub(crate) fn certificates(&self) -> Vec<Wanted<'_>> {
+    pub(crate) fn certificates(&self) -> Vec<DesiredCertificate<'_>> {
         if self.spec.tls.is_empty() {
-            return [Wanted::default()].into();
+            return [DesiredCertificate::default()].into();
         }
         let entries = self.spec.tls.iter().take(MAX_ITEMS).map(|tls| {
             let of_rules = self.spec.rules.iter().map(|rule| &rule.host);

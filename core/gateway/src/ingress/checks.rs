@@ -21,7 +21,7 @@ use crate::route_rules::is_framing;
 use crate::rule::{RouteName, WeightedBackend};
 
 /// The checks of an Ingress, and why any of them cannot work.
-pub(super) fn of<C: Clone + PartialEq>(
+pub(super) fn build_checks<C: Clone + PartialEq>(
     review: &Review,
     route: &Arc<RouteName>,
     lookup: &mut Lookup<'_, C>,

@@ -60,7 +60,7 @@ impl<'a> Rules<'a> {
         let settings = &review.settings;
         let is_logged = settings.enable_access_log != Some(false);
         let route = Arc::new(RouteName { is_logged, ..ingress.metadata.route_name("Ingress") });
-        let (mut checks, mut errors) = checks::of(review, &route, lookup);
+        let (mut checks, mut errors) = checks::build_checks(review, &route, lookup);
 
         let mut chain = Chain::default();
         if !checks::replaces_source_lists(settings) {

@@ -65,7 +65,7 @@ pub(crate) fn status<C>(
         return json!({"loadBalancer": {"ingress": null}});
     }
 
-    warnings.extend(self_signed(offer, router, config));
+    warnings.extend(self_signed_warning(offer, router, config));
     let ips = cluster.status_addresses(config);
     let addresses: Value = ips.iter().map(|ip| json!({"ip": ip.to_string()})).collect();
     json!({"loadBalancer": {"ingress": addresses}})
@@ -82,7 +82,11 @@ fn unserved_cause<C>(offer: &Offer<C>) -> &'static str {
 }
 
 /// Warns of the first host for which the Ingress asks for TLS, and that has no certificate.
-fn self_signed<C>(offer: &Offer<C>, router: &Router<C>, config: &Config) -> Option<Warning> {
+fn self_signed_warning<C>(
+    offer: &Offer<C>,
+    router: &Router<C>,
+    config: &Config,
+) -> Option<Warning> {
     let mut claims = offer.claims.iter().filter(|(_, claim)| claim.role == Role::Primary);
     let ((host, _), _) = claims.find(|((host, port), claim)| {
         let (_, (_, protocol)) = *port;

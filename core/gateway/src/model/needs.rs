@@ -29,8 +29,8 @@ impl<C: Clone + PartialEq> Model<C> {
     }
 
     /// Records the regular expressions of an object, and the kinds that it needs watched.
-    pub(super) fn note_needs(&mut self, id: &Id) {
-        match acme::wanted(&self.cluster, id) {
+    pub(super) fn track_needs(&mut self, id: &Id) {
+        match acme::wanted_certificates(&self.cluster, id) {
             Some(_) => self.acme.insert(id.clone()),
             None => self.acme.remove(id),
         };
@@ -53,7 +53,7 @@ impl<C: Clone + PartialEq> Model<C> {
     }
 
     /// Records a changed Middleware's regular expression, and queues its Ingresses.
-    pub(super) fn note_middleware(&mut self, key: Key) {
+    pub(super) fn track_middleware(&mut self, key: Key) {
         let texts = self.cluster.middleware(&key).and_then(|it| match &it.action {
             Ok(Action::RedirectRegex { regex, .. }) if check_for_ingress(regex).is_ok() => {
                 Some((&*it.created, [Cow::from(pattern(regex))].into()))
@@ -79,7 +79,7 @@ impl<C: Clone + PartialEq> Model<C> {
     }
 
     /// Records whether a changed Service is another LoadBalancer with the HTTPS port.
-    pub(super) fn note_https_service(&mut self, key: &Key) {
+    pub(super) fn track_https_service(&mut self, key: &Key) {
         if key.namespace == NAMESPACE && key.name == NAME {
             return;
         }

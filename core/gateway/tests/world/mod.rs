@@ -50,7 +50,7 @@ pub struct Fixture {
     secrets: BTreeSet<String>,
     router: Router<String>,
     /// The dedicated address that requests arrive at; `None` for a shared one.
-    at: Option<IpAddr>,
+    address: Option<IpAddr>,
     /// The creation order of objects, by kind and name.
     ages: BTreeMap<String, usize>,
     /// All watch events so far, to replay after a restart.
@@ -193,7 +193,7 @@ impl Fixture {
             proxy: Model::new(config, key_pair, has_certificate),
             secrets: BTreeSet::new(),
             router: Router::default(),
-            at: None,
+            address: None,
             ages: BTreeMap::new(),
             history: Vec::new(),
             record: None,
@@ -214,7 +214,7 @@ impl Fixture {
                 self.put(kind, name, "{}", true)
             }
             "certificate" => {
-                let name = self.router.certificate((self.at, (443, Protocol::Tls)), rest);
+                let name = self.router.certificate((self.address, (443, Protocol::Tls)), rest);
                 format!("=> {}\n", name.map_or("none", String::as_str))
             }
             "clients" => format!("=> {}\n", self.clients(rest)),
@@ -233,7 +233,7 @@ impl Fixture {
             }
             "secrets" => format!("=> {:?}\n", self.secrets),
             "at" => {
-                self.at = rest.parse().ok();
+                self.address = rest.parse().ok();
                 String::new()
             }
             "connect" => format!("=> {}\n", self.connect(rest)),
@@ -337,7 +337,7 @@ impl Fixture {
     /// Prints the client certificates accepted for a server name, and whether the connection may be
     /// reused for another name.
     fn clients(&self, line: &str) -> String {
-        let port = (self.at, (443, Protocol::Tls));
+        let port = (self.address, (443, Protocol::Tls));
         let (name, other) = line.split_once(' ').unwrap_or((line, line));
         let clients = match self.router.clients(port, name) {
             None => "all".to_owned(),
@@ -382,7 +382,7 @@ impl Fixture {
             _ => Protocol::Tcp,
         };
         let name = words.get(2).copied().unwrap_or_default();
-        let port = (self.at, (words[1].parse().unwrap(), protocol));
+        let port = (self.address, (words[1].parse().unwrap(), protocol));
 
         match self.router.stream(port, name) {
             None => "nowhere".to_owned(),
@@ -418,7 +418,7 @@ impl Fixture {
         let is_https = scheme == "https";
         let head = RequestHead { client, is_https, host, path, query, method, header: &header };
 
-        let decision = match self.router.route((self.at, (port, protocol)), &head) {
+        let decision = match self.router.route((self.address, (port, protocol)), &head) {
             Ok(decision) => decision,
             Err(NoRoute::NotFound) => return "404".to_owned(),
             Err(NoRoute::TooLong) => return "414".to_owned(),

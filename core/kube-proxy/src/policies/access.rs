@@ -39,7 +39,7 @@ impl Policies {
     /// server Pod (ingress).
     pub fn access(&self, direction: Direction, connection: &Connection) -> Access {
         let before = self.decision(Tier::Admin, direction, connection);
-        let of_namespaces = || self.of_namespaces(direction, connection);
+        let of_namespaces = || self.network_policy_decision(direction, connection);
         let behind = || self.decision(Tier::Baseline, direction, connection);
         before.or_else(of_namespaces).or_else(behind).unwrap_or(Access::NotIsolated)
     }
@@ -73,14 +73,18 @@ impl Policies {
     }
 
     /// The verdict of NetworkPolicies, if any isolates this end of the connection.
-    fn of_namespaces(&self, direction: Direction, connection: &Connection) -> Option<Access> {
+    fn network_policy_decision(
+        &self,
+        direction: Direction,
+        connection: &Connection,
+    ) -> Option<Access> {
         let Connection { from, to, protocol, port } = connection;
         let (pod_ip, peer_ip) = direction.ends(connection);
         let find = |role, key: Bytes| self.find(Set { role, family: Family::of(*pod_ip) }, &key);
         let address = Bytes::default().address(pod_ip);
         let [isolated, ports] = direction.roles();
 
-        if find(Role::Itself, Bytes::default().address(from).address(to)).is_some() {
+        if find(Role::SelfTraffic, Bytes::default().address(from).address(to)).is_some() {
             return Some(Access::NotIsolated);
         }
         find(isolated, address)?;
@@ -118,7 +122,7 @@ fn holds(first: &ElementKey, value: &Value, key: &Bytes) -> bool {
         _ => &first.key,
     };
     let mut at = 0;
-    first.set.row().key.iter().all(|field| {
+    first.set.schema().key.iter().all(|field| {
         let field = at..at + field.size();
         at = field.end;
         let [first, key, last] = [&first.key, key, last].map(|bytes| bytes.get(field.clone()));

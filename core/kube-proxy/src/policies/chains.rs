@@ -40,7 +40,7 @@ pub(super) fn frame() -> Vec<Chain> {
         let mut by_namespaces = vec![itself(family, Verdict::Return)];
         for (name, direction) in [("egress", Direction::Egress), ("ingress", Direction::Ingress)] {
             let name = format!("{name}-{}", digit(family));
-            chains.extend(allowed(&name, direction, family));
+            chains.extend(allow_chains(&name, direction, family));
             chains.extend(tiers(&name, direction, family));
 
             let pod = vec![Load::Address(family, direction.sides()[0])];
@@ -80,7 +80,7 @@ fn itself(family: Family, verdict: Verdict) -> Rule {
     let both = [Side::Source, Side::Destination].map(|side| Load::Address(family, side));
     vec![
         Statement::Family(family),
-        Statement::Member(both.into(), Sense::Is, Set { role: Role::Itself, family }),
+        Statement::Member(both.into(), Sense::Is, Set { role: Role::SelfTraffic, family }),
         Statement::Go(verdict),
     ]
 }
@@ -148,12 +148,12 @@ fn tier(
 }
 
 /// The two chains that filter an isolated Pod's traffic: by port, then by the port's peers.
-fn allowed(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
+fn allow_chains(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
     let [_, ports] = direction.roles().map(|role| Set { role, family });
     let [pod, peer] = direction.sides().map(|side| Load::Address(family, side));
     let peers = format!("{name}-peers");
     // Some sets are keyed by the list number alone, so truncate the key to the set's length.
-    let key = |set: Set, loads: &[Load]| loads[..set.row().key.len()].to_vec();
+    let key = |set: Set, loads: &[Load]| loads[..set.schema().key.len()].to_vec();
 
     let port_rule = |role| {
         let set = Set { role, family };

@@ -40,7 +40,7 @@ use self::drops::DENY;
 pub use self::drops::{DROP_RETENTION, DropRecording};
 pub use self::namespace::TooLarge;
 use self::namespace::{ListNumbers, MAX_SIZE, NamespacePlan, Planner, Size};
-use self::pods::OwnPods;
+use self::pods::LocalPods;
 pub use self::pods::{LocalPod, NamedPort};
 use crate::decode;
 use crate::model::Key;
@@ -67,9 +67,9 @@ pub struct Policies {
     policies: BTreeMap<Key, NetworkPolicy>,
     slices: BTreeMap<Key, PeerSlice>,
     cluster: ClusterPolicies,
-    pods: OwnPods,
+    pods: LocalPods,
     /// The programmed plan of each namespace that needs elements.
-    told: BTreeMap<String, NamespacePlan>,
+    plans: BTreeMap<String, NamespacePlan>,
     /// The plan size that each of those namespaces needs.
     wanted: BTreeMap<String, Size>,
     numbers: ListNumbers,
@@ -199,7 +199,7 @@ impl Policies {
 
     /// Whether the kernel needs no table.
     pub fn is_empty(&self) -> bool {
-        self.told.is_empty() && self.cluster.elements().next().is_none()
+        self.plans.is_empty() && self.cluster.elements().next().is_none()
     }
 
     /// The table changes since the last call.
@@ -228,7 +228,7 @@ impl Policies {
             } else {
                 MAX_SIZE
             };
-            if self.told.get(namespace).is_some_and(|plan| plan.limit != limit) {
+            if self.plans.get(namespace).is_some_and(|plan| plan.limit != limit) {
                 outdated.push((namespace.clone(), limit));
             }
         }
@@ -250,11 +250,11 @@ impl Policies {
         limit: Size,
         before: &mut BTreeMap<String, NamespacePlan>,
     ) -> Size {
-        let old = self.told.remove(namespace).unwrap_or_default();
-        let new = self.namespace(namespace, &old, limit);
+        let old = self.plans.remove(namespace).unwrap_or_default();
+        let new = self.build_plan(namespace, &old, limit);
         let size = new.size;
         before.entry(namespace.to_string()).or_insert(old);
-        self.told.insert(namespace.to_string(), new);
+        self.plans.insert(namespace.to_string(), new);
         size
     }
 
@@ -262,11 +262,11 @@ impl Policies {
     fn changes(&mut self, before: BTreeMap<String, NamespacePlan>) -> Delta {
         let mut delta = Delta::default();
         for (namespace, old) in before {
-            let Some(new) = self.told.get(&namespace) else { continue };
+            let Some(new) = self.plans.get(&namespace) else { continue };
             delta.remove.extend(difference(&old.elements, &new.elements));
             delta.add.extend(difference(&new.elements, &old.elements));
             if new.elements.is_empty() {
-                self.told.remove(&namespace);
+                self.plans.remove(&namespace);
             }
         }
         delta
@@ -274,7 +274,7 @@ impl Policies {
 
     /// All programmed elements.
     fn elements(&self) -> impl Iterator<Item = Element> {
-        let of_namespaces = self.told.values().flat_map(|plan| plan.elements.iter().cloned());
+        let of_namespaces = self.plans.values().flat_map(|plan| plan.elements.iter().cloned());
         of_namespaces.chain(self.cluster.elements())
     }
 
@@ -293,21 +293,21 @@ impl Policies {
     /// The policies that are not fully enforced, with the reason. ClusterNetworkPolicies have no
     /// namespace.
     pub fn too_large(&self) -> impl Iterator<Item = (Key, TooLarge)> {
-        let of_namespaces = self.told.iter().flat_map(|(namespace, plan)| {
+        let of_namespaces = self.plans.iter().flat_map(|(namespace, plan)| {
             plan.too_large.iter().map(|(name, why)| (Key::new(namespace, name), *why))
         });
         let cluster = self.cluster.too_large().map(|name| (Key::new("", name), TooLarge::Cluster));
         of_namespaces.chain(cluster)
     }
 
-    fn namespace(&mut self, namespace: &str, old: &NamespacePlan, limit: Size) -> NamespacePlan {
+    fn build_plan(&mut self, namespace: &str, old: &NamespacePlan, limit: Size) -> NamespacePlan {
         let policies = within(&self.policies, namespace);
         let policies = policies.map(|(key, policy)| (&*key.name, policy)).collect();
         let slices = within(&self.slices, namespace).map(|(_, slice)| slice);
 
         let mut planner = Planner::new(policies, slices, old, &mut self.numbers, limit);
         for (pod, addresses) in self.pods.iter().filter(|(pod, _)| pod.namespace == namespace) {
-            planner.pod(pod, &addresses);
+            planner.plan_pod(pod, &addresses);
         }
 
         let plan = planner.finish();

@@ -116,7 +116,7 @@ struct Source {
     policy: String,
     direction: Direction,
     rule: usize,
-    with: Option<NamedPort>,
+    named_port: Option<NamedPort>,
 }
 
 /// A protocol range, a port range, and the number of the peer list that is allowed there.
@@ -206,7 +206,7 @@ pub(super) struct Planner<'a> {
     numbers: &'a mut ListNumbers,
     peers: BTreeMap<(Family, u32), Peers>,
     ports: BTreeMap<Selected<'a>, Option<u32>>,
-    left: Limits,
+    budget: Limits,
     plan: NamespacePlan,
 }
 
@@ -232,19 +232,19 @@ impl<'a> Planner<'a> {
         let plan = NamespacePlan { limit, ..NamespacePlan::default() };
         let left = Limits { ranges: limit.ranges, single: limit.single, steps: MAX_STEPS };
         let before = &before.lists;
-        Self { policies, pods, named, before, numbers, peers, ports, left, plan }
+        Self { policies, pods, named, before, numbers, peers, ports, budget: left, plan }
     }
 
     pub(super) fn finish(mut self) -> NamespacePlan {
         self.plan.elements.sort_unstable();
         self.plan.elements.dedup();
-        self.plan.size.ranges = self.plan.limit.ranges - self.left.ranges;
-        self.plan.size.single = self.plan.limit.single - self.left.single;
+        self.plan.size.ranges = self.plan.limit.ranges - self.budget.ranges;
+        self.plan.size.single = self.plan.limit.single - self.budget.single;
         self.plan
     }
 
     /// Plans the elements for a Pod's addresses.
-    pub(super) fn pod(&mut self, pod: &'a LocalPod, addresses: &[IpAddr]) {
+    pub(super) fn plan_pod(&mut self, pod: &'a LocalPod, addresses: &[IpAddr]) {
         for direction in [Direction::Ingress, Direction::Egress] {
             let selects = |(_, policy): &(&str, &NetworkPolicy)| {
                 let selector = policy.pods.as_ref();
@@ -263,7 +263,7 @@ impl<'a> Planner<'a> {
                 let [isolated, rules] = direction.roles();
                 let key = Bytes::default().address(address);
                 self.put(family, isolated, key, Value::Member);
-                self.put(family, Role::Itself, key.address(address), Value::Member);
+                self.put(family, Role::SelfTraffic, key.address(address), Value::Member);
 
                 let selection = (direction, family, selected.clone(), &*pod.ports);
                 if let Some(list) = self.ports(selection) {
@@ -325,7 +325,7 @@ impl<'a> Planner<'a> {
         }
 
         // A port range needs its own entries only if its peers differ from those of all ports.
-        for (ports, source_indexes) in pieces(&lists, &mut self.left.steps)? {
+        for (ports, source_indexes) in pieces(&lists, &mut self.budget.steps)? {
             let port_sources = source_indexes.into_iter().map(|index| sources[index]).collect();
             if let Some(peers) = self.peer_list(family, port_sources)?
                 && Some(peers) != any_port_peers
@@ -343,8 +343,8 @@ impl<'a> Planner<'a> {
 
         let is_range = |ports: &&AllowedPorts| role(ports) == Role::AllowedPortRanges;
         let ranges = allowed.iter().filter(is_range).count();
-        self.left.ranges = self.left.ranges.checked_sub(ranges)?;
-        self.left.single = self.left.single.checked_sub(allowed.len() - ranges)?;
+        self.budget.ranges = self.budget.ranges.checked_sub(ranges)?;
+        self.budget.single = self.budget.single.checked_sub(allowed.len() - ranges)?;
 
         let numbered = (&self.before.ports, &mut self.plan.lists.ports);
         let list = number((family, allowed.clone()), numbered, self.numbers);
@@ -392,7 +392,7 @@ impl<'a> Planner<'a> {
                         policy: name.to_string(),
                         direction: *direction,
                         rule: index,
-                        with: named_port,
+                        named_port,
                     };
                     sources.push((self.source(source, rule, *family)?, union(ports)));
                 }
@@ -444,7 +444,7 @@ impl<'a> Planner<'a> {
 
     /// The number of a rule's peer source. Its addresses are computed only once.
     fn source(&mut self, source: Source, rule: &Rule, family: Family) -> Option<u32> {
-        let with = source.with.clone();
+        let with = source.named_port.clone();
         let direction = source.direction;
         let known = (&self.before.sources, &mut self.plan.lists.sources);
         let number = number(source, known, self.numbers);
@@ -487,7 +487,7 @@ impl<'a> Planner<'a> {
 
         let selections = || ids.iter().filter_map(|id| self.pods.get(id));
         let pod_count = selections().map(BTreeMap::len).sum::<usize>();
-        self.left.steps = self.left.steps.checked_sub(rule.peers.len() + pod_count)?;
+        self.budget.steps = self.budget.steps.checked_sub(rule.peers.len() + pod_count)?;
 
         let mut pods = BTreeSet::new();
         for (address, ports) in selections().flatten() {
@@ -510,7 +510,7 @@ impl<'a> Planner<'a> {
         let numbered = (&self.before.peers, &mut self.plan.lists.peers);
         let source_peers = || list_key.1.iter().map(|source| &self.peers[&(family, *source)]);
         if source_peers().any(|peers| peers.blocks == [everybody(family)]) {
-            self.left.single = self.left.single.checked_sub(1)?;
+            self.budget.single = self.budget.single.checked_sub(1)?;
             let list = number(list_key, numbered, self.numbers);
             let key = Bytes::default().index(list);
             self.put(family, Role::AllowedEverybody, key, Value::Member);
@@ -522,8 +522,8 @@ impl<'a> Planner<'a> {
         if pod_count + block_count == 0 {
             return Some(None);
         }
-        self.left.single = self.left.single.checked_sub(pod_count)?;
-        self.left.ranges = self.left.ranges.checked_sub(block_count)?;
+        self.budget.single = self.budget.single.checked_sub(pod_count)?;
+        self.budget.ranges = self.budget.ranges.checked_sub(block_count)?;
 
         let pods: Vec<IpAddr> =
             source_peers().flat_map(|peers| peers.pods.iter().copied()).collect();

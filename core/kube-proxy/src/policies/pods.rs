@@ -69,14 +69,14 @@ fn named_container_ports(pod: &Pod) -> impl Iterator<Item = NamedPort> {
 
 /// The Pods on this node.
 #[derive(Debug, Default)]
-pub(super) struct OwnPods {
+pub(super) struct LocalPods {
     /// By uid.
     pods: BTreeMap<String, LocalPod>,
     /// The owner of each address: the last Pod that reported it.
     owners: BTreeMap<IpAddr, String>,
 }
 
-impl OwnPods {
+impl LocalPods {
     /// Sets or removes a Pod. Returns the old and new states of all affected Pods.
     pub(super) fn set(&mut self, uid: &str, pod: Option<LocalPod>) -> Vec<LocalPod> {
         if self.pods.get(uid) == pod.as_ref() {

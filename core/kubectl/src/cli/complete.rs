@@ -56,7 +56,7 @@ pub struct Completion<'t> {
     /// The suffix of looked-up names, such as the `/` after a type.
     suffix: &'static str,
     /// The candidates that follow those of the lookup.
-    later: Vec<String>,
+    deferred_candidates: Vec<String>,
     directive: u8,
 }
 
@@ -123,7 +123,7 @@ pub(super) fn complete<'t>(
         invocation,
         lookup: None,
         suffix: "",
-        later: Vec::new(),
+        deferred_candidates: Vec::new(),
         has_descriptions: true,
         candidates: Vec::new(),
         typed: inline_value.unwrap_or(typed).to_string(),
@@ -142,11 +142,11 @@ pub(super) fn complete<'t>(
 
     match pending_flag.or(inline_flag) {
         _ if !is_valid => completion.directive = FILES,
-        Some(flag) => completion.flag_value(host, flag),
-        None if typed.starts_with('-') => completion.flag_names(),
+        Some(flag) => completion.offer_flag_values(host, flag),
+        None if typed.starts_with('-') => completion.offer_flag_names(),
         None => {
-            completion.subcommands(host, kuberc);
-            completion.argument(host);
+            completion.offer_subcommands(host, kuberc);
+            completion.offer_arguments(host);
         }
     }
     completion
@@ -180,10 +180,10 @@ impl Completion<'_> {
             }
         }
 
-        if self.candidates.is_empty() && !self.later.is_empty() {
+        if self.candidates.is_empty() && !self.deferred_candidates.is_empty() {
             self.directive |= NO_SPACE;
         }
-        core::mem::take(&mut self.later).iter().for_each(|word| self.offer(word, ""));
+        core::mem::take(&mut self.deferred_candidates).iter().for_each(|word| self.offer(word, ""));
     }
 
     /// A plugin filters its own candidates, and may end with a directive.
@@ -213,7 +213,7 @@ impl Completion<'_> {
         }
     }
 
-    fn flag_names(&mut self) {
+    fn offer_flag_names(&mut self) {
         let table = self.invocation.table;
         let command = self.invocation.command;
         for flag in table.flags(command).filter(|flag| !flag.is_deprecated()) {
@@ -224,7 +224,7 @@ impl Completion<'_> {
         }
     }
 
-    fn flag_value(&mut self, host: &dyn Host, flag: &Flag) {
+    fn offer_flag_values(&mut self, host: &dyn Host, flag: &Flag) {
         match (flag.name, self.invocation.args.first()) {
             ("namespace", _) => self.lookup = Some(Lookup::Names("namespace".to_string())),
             ("container", Some(pod)) => self.lookup = Some(Lookup::Containers(pod.clone())),
@@ -246,7 +246,7 @@ impl Completion<'_> {
         }
     }
 
-    fn subcommands(&mut self, host: &dyn Host, kuberc: &Kuberc) {
+    fn offer_subcommands(&mut self, host: &dyn Host, kuberc: &Kuberc) {
         let table = self.invocation.table;
         let command = self.invocation.command;
         let args = self.invocation.args.clone();
@@ -267,7 +267,7 @@ impl Completion<'_> {
         self.candidates.sort();
     }
 
-    fn argument(&mut self, host: &dyn Host) {
+    fn offer_arguments(&mut self, host: &dyn Host) {
         let command = self.invocation.command;
         let args = self.invocation.args.clone();
         let names = |kind: &str| Some(Lookup::Names(kind.to_string()));
@@ -297,7 +297,7 @@ impl Completion<'_> {
             (["names", kind], []) => self.lookup = names(kind),
             (["pod", ..], []) => {
                 self.lookup = names("pod");
-                self.later = POD_OWNERS.split(' ').map(String::from).collect();
+                self.deferred_candidates = POD_OWNERS.split(' ').map(String::from).collect();
             }
             (["pod", "ports"], [pod, ..]) => {
                 self.prefix = format!("{}:", self.typed.split(':').next().unwrap_or_default());
@@ -331,7 +331,7 @@ impl Completion<'_> {
         let files = host.list(".").unwrap_or_default().into_iter();
         let files =
             files.map(|(name, kind)| if kind == FileKind::Directory { name + "/" } else { name });
-        self.later =
+        self.deferred_candidates =
             if typed.is_empty() { ["./", "/"].map(String::from).into() } else { files.collect() };
         self.lookup = Some(Lookup::CopySources);
     }

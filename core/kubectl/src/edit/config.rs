@@ -40,7 +40,7 @@ pub fn run(
         }
         ("get-clusters", _) => listing(config.clusters.keys()),
         ("get-users", _) => listing(config.users.keys()),
-        ("get-contexts", names) => return contexts(flags, config, names),
+        ("get-contexts", names) => return list_contexts(flags, config, names),
         ("use-context", [name]) => use_context(config, name)?,
         ("rename-context", [old, new]) => rename_context(config, old, new, file)?,
         ("delete-cluster", [name]) => {
@@ -99,7 +99,7 @@ fn listing<'a>(names: impl Iterator<Item = &'a String>) -> String {
     names.fold("NAME".to_string(), |text, name| text + "\n" + name)
 }
 
-fn contexts(flags: &Invocation<'_>, config: &Config, names: &[&str]) -> Result<String> {
+fn list_contexts(flags: &Invocation<'_>, config: &Config, names: &[&str]) -> Result<String> {
     let output = flags.text("output");
     let is_short = flags.has("output");
     let problem = format!(

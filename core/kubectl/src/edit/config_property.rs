@@ -48,9 +48,9 @@ fn apply(config: &mut Config, path: &str, change: Change<'_>) -> Result<()> {
             Ok(())
         }
         ("preferences", rest, _) => field(&mut config.preferences, path, rest, change),
-        ("clusters", rest, _) => entry(&mut config.clusters, path, rest, change),
-        ("contexts", rest, _) => entry(&mut config.contexts, path, rest, change),
-        ("users", rest, _) => entry(&mut config.users, path, rest, change),
+        ("clusters", rest, _) => edit_entry(&mut config.clusters, path, rest, change),
+        ("contexts", rest, _) => edit_entry(&mut config.contexts, path, rest, change),
+        ("users", rest, _) => edit_entry(&mut config.users, path, rest, change),
         _ => Err(format!("unable to parse {path} after [] at api.Config").into()),
     }
 }
@@ -63,7 +63,7 @@ fn is_named(field: &str, word: &str) -> bool {
     }
 }
 
-fn entry<T: Record>(
+fn edit_entry<T: Record>(
     entries: &mut BTreeMap<String, T>,
     path: &str,
     words: &[&str],

@@ -11,7 +11,7 @@ use knarr_json_core::{Value, json};
 use super::set::containers;
 use super::{Change, Edit, NO_OBJECTS, Report};
 use crate::cli::Invocation;
-use crate::syntax::{env_name, is_change, split_changes};
+use crate::syntax::{is_change, split_changes, validate_env_name};
 use crate::tree::{group_kind, name};
 use crate::{Error, Result};
 
@@ -40,7 +40,7 @@ pub(super) fn parse<'a>(flags: &'a Invocation<'_>, stdin: &str) -> Result<(&'a [
             let uncommented = stdin.lines().filter_map(|line| line.split('#').next());
             pairs.extend(uncommented.filter_map(|line| line.split_once('=')));
         } else if let Some((name, value)) = spec.split_once('=') {
-            env_name(name)?;
+            validate_env_name(name)?;
             pairs.push((name, value));
         } else if let Some(name) = spec.strip_suffix('-') {
             remove.push(name.to_string());
@@ -76,13 +76,13 @@ impl Env {
         }
 
         for container in matching {
-            container["env"] = self.updated(flags, container)?.into();
+            container["env"] = self.updated_env(flags, container)?.into();
         }
         Ok("env updated")
     }
 
     /// Applies the changes. Existing variables keep their order, and new ones are appended.
-    fn updated(&self, flags: &Invocation<'_>, container: &Value) -> Result<Vec<Value>> {
+    fn updated_env(&self, flags: &Invocation<'_>, container: &Value) -> Result<Vec<Value>> {
         let mut env = Vec::new();
         let mut handled_names = Vec::from_iter(self.remove.iter().map(|it| &**it));
 

@@ -147,8 +147,8 @@ impl<'a> Edit<'a> {
         let mut old = normalized(object)?;
         let mut new = old.clone();
         let mut report = Report::default();
-        let changed = self.change(&mut new, &mut report);
-        changed.map_err(|error| self.about(resource, object, error))?;
+        let changed = self.apply_change(&mut new, &mut report);
+        changed.map_err(|error| self.error_with_context(resource, object, error))?;
         record_change_cause(self.flags, &mut new);
 
         if self.flags.has("resource-version") {
@@ -176,7 +176,7 @@ impl<'a> Edit<'a> {
         Ok(Edited { object: new, patch, report })
     }
 
-    fn change(&self, object: &mut Value, report: &mut Report) -> Result<()> {
+    fn apply_change(&self, object: &mut Value, report: &mut Report) -> Result<()> {
         let flags = self.flags;
         report.outcome = match &self.change {
             Change::Labels(changes) => metadata::label(flags, changes, object, report)?,
@@ -196,7 +196,12 @@ impl<'a> Edit<'a> {
     }
 
     /// Prefixes an error with the object's name. `set` and `rollout` each have their own format.
-    fn about(&self, resource: Option<&ApiResource>, object: &Value, error: Error) -> Error {
+    fn error_with_context(
+        &self,
+        resource: Option<&ApiResource>,
+        object: &Value,
+        error: Error,
+    ) -> Error {
         let Error::Message(message) = &error else { return error };
         let (group, kind) = group_kind(object);
         let name = name(object);

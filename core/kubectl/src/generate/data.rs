@@ -13,7 +13,7 @@ use knarr_kubeconfig_core::{FileKind, Host, path};
 use sha2::{Digest, Sha256};
 
 use super::{Generator, object};
-use crate::syntax::env_name;
+use crate::syntax::validate_env_name;
 use crate::{Error, Result, go_json};
 
 const DOCKER_CONFIG: &str = ".dockerconfigjson";
@@ -105,7 +105,7 @@ impl Entries<'_> {
                 Some((key, value)) => (key, value.to_string()),
                 None => (line, self.host.variable(line).unwrap_or_default()),
             };
-            env_name(key)?;
+            validate_env_name(key)?;
             self.add(key, value.into())?;
         }
         Ok(())

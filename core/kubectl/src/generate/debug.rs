@@ -264,7 +264,7 @@ impl Generator<'_> {
         if style == Style::Node && matches!(profile, "legacy" | "general" | "sysadmin") {
             container["volumeMounts"] = json!([{"name": "host-root", "mountPath": "/host"}]);
         }
-        secure(&mut container["securityContext"], profile, style);
+        apply_security_profile(&mut container["securityContext"], profile, style);
 
         if let Some(custom) = self.custom_profile()? {
             let id =
@@ -380,7 +380,7 @@ fn container_slot<'a>(pod: &'a mut Value, style: Style, name: &str) -> &'a mut V
     &mut pod["spec"][field][index]
 }
 
-fn secure(context: &mut Value, profile: &str, style: Style) {
+fn apply_security_profile(context: &mut Value, profile: &str, style: Style) {
     let mut add_capabilities = |capabilities: &[&str]| {
         let existing = items(context, "/capabilities/add").cloned();
         let combined = existing.chain(capabilities.iter().map(|it| Value::from(*it))).collect();

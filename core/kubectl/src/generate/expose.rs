@@ -52,7 +52,7 @@ impl Generator<'_> {
         let default_name: String = name(source).chars().take(63).collect();
         let name = if flags.has("name") { flags.text("name") } else { &default_name };
         let fields = json!({"metadata": {"labels": service_labels}, "spec": spec});
-        self.finish(self.overridden(object("v1", "Service", name, fields))?)
+        self.finish(self.apply_overrides(object("v1", "Service", name, fields))?)
     }
 
     fn exposed_ports(&self, source: &Value) -> Result<Vec<Value>> {

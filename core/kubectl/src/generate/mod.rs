@@ -114,7 +114,7 @@ impl Generator<'_> {
     }
 
     /// Applies `--overrides`.
-    fn overridden(&self, object: Value) -> Result<Value> {
+    fn apply_overrides(&self, object: Value) -> Result<Value> {
         if !self.flags.has("overrides") {
             return Ok(object);
         }

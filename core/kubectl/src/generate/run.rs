@@ -9,7 +9,7 @@ use regex::Regex;
 
 use super::{Generator, object};
 use crate::cli::{DryRun, Invocation};
-use crate::syntax::{Changes, env_name, labels, port};
+use crate::syntax::{Changes, labels, port, validate_env_name};
 use crate::{Error, Result};
 
 impl Invocation<'_> {
@@ -41,7 +41,7 @@ impl Generator<'_> {
         });
         let metadata = json!({"labels": selector, "annotations": annotations});
         let pod = object("v1", "Pod", name, json!({"metadata": metadata, "spec": spec}));
-        let pod = self.finish(self.overridden(pod)?)?;
+        let pod = self.finish(self.apply_overrides(pod)?)?;
 
         if !flags.is_on("expose") {
             return Ok((pod, None));
@@ -93,7 +93,7 @@ impl Generator<'_> {
     fn container(&self, name: &str) -> Result<Value> {
         let flags = self.flags;
         let variable = |pair: &String| match pair.split_once('=') {
-            Some((name, value)) if env_name(name).is_ok() => {
+            Some((name, value)) if validate_env_name(name).is_ok() => {
                 Ok(json!({"name": name, "value": value}))
             }
             _ => Err(Error::from(format!("invalid env: {pair}"))),

@@ -29,7 +29,7 @@ pub enum Conflicts {
 
 /// The patch that turns `old` into `new`.
 pub fn strategic_two_way(rules: MergeRules<'_>, old: &Value, new: &Value) -> Result<Value> {
-    Ok(Diff::new(Scope::Everything).maps(rules, object(old)?, object(new)?)?.into())
+    Ok(Diff::new(Scope::Everything).diff_maps(rules, object(old)?, object(new)?)?.into())
 }
 
 /// The patch that gives `live` the values of `wanted`, and removes what `applied` has and `wanted`
@@ -43,12 +43,12 @@ pub fn strategic_three_way(
     let wanted = object(wanted)?;
     let live = object(live)?;
 
-    let changes = Diff::new(Scope::Changes).maps(rules, live, wanted)?;
-    let mut patch = Diff::new(Scope::Deletions).maps(rules, applied, wanted)?;
+    let changes = Diff::new(Scope::Changes).diff_maps(rules, live, wanted)?;
+    let mut patch = Diff::new(Scope::Deletions).diff_maps(rules, applied, wanted)?;
     join(rules, &mut patch, changes);
 
     if conflicts == Conflicts::Refuse {
-        let changes = Diff::new(Scope::Everything).maps(rules, applied, live)?;
+        let changes = Diff::new(Scope::Everything).diff_maps(rules, applied, live)?;
         if maps_conflict(rules, &patch, &changes) {
             return Err(DiffError::Conflict { patch: patch.into(), changes: changes.into() });
         }
@@ -92,10 +92,10 @@ impl Diff {
         Self { has_changes, has_deletions, retains_keys: false }
     }
 
-    fn maps(self, rules: MergeRules<'_>, old: &Object, new: &Object) -> Result<Object> {
+    fn diff_maps(self, rules: MergeRules<'_>, old: &Object, new: &Object) -> Result<Object> {
         let mut patch = Object::new();
         for (key, value) in new {
-            self.field(rules.field(key), key, (old.get(key), value), &mut patch)?;
+            self.diff_field(rules.field(key), key, (old.get(key), value), &mut patch)?;
         }
 
         let removed = || old.iter().filter(|(key, _)| !new.contains_key(key));
@@ -111,7 +111,7 @@ impl Diff {
         Ok(patch)
     }
 
-    fn field(
+    fn diff_field(
         self,
         rules: FieldRules<'_>,
         key: &str,
@@ -121,12 +121,12 @@ impl Diff {
         let inner = Self { retains_keys: rules.has("retainKeys"), ..self };
         match (old, new) {
             (Some(Value::Object(old)), Value::Object(new)) if !rules.has("replace") => {
-                let nested = inner.maps(rules.inner, old, new)?;
+                let nested = inner.diff_maps(rules.inner, old, new)?;
                 patch.extend((!nested.is_empty()).then(|| (key.to_string(), nested.into())));
             }
             (Some(Value::Array(old)), Value::Array(new)) if rules.has("merge") => {
                 let ListPatch { elements, deleted_scalars, order } =
-                    inner.lists(rules, old, new)?;
+                    inner.diff_lists(rules, old, new)?;
                 insert_list(patch, key.to_string(), elements);
                 insert_list(patch, format!("$deleteFromPrimitiveList/{key}"), deleted_scalars);
                 insert_list(patch, format!("$setElementOrder/{key}"), order);
@@ -140,22 +140,22 @@ impl Diff {
         Ok(())
     }
 
-    fn lists(self, rules: FieldRules<'_>, old: &[Value], new: &[Value]) -> Result<ListPatch> {
+    fn diff_lists(self, rules: FieldRules<'_>, old: &[Value], new: &[Value]) -> Result<ListPatch> {
         let both_lists = || old.iter().chain(new);
         if old.is_empty() {
             let elements = if self.has_changes { new.to_vec() } else { Vec::new() };
             Ok(ListPatch { elements, ..ListPatch::default() })
         } else if both_lists().all(Value::is_object) {
-            self.lists_of_maps(rules, old, new)
+            self.diff_map_lists(rules, old, new)
         } else if both_lists().all(|element| !element.is_object() && !element.is_array()) {
-            Ok(self.lists_of_scalars(old, new))
+            Ok(self.diff_scalar_lists(old, new))
         } else {
             let lists = go_fmt(&json!([old, new]));
             Err(DiffError::Invalid(format!("list element types are not identical: {lists}")))
         }
     }
 
-    fn lists_of_scalars(self, old: &[Value], new: &[Value]) -> ListPatch {
+    fn diff_scalar_lists(self, old: &[Value], new: &[Value]) -> ListPatch {
         let mut patch = ListPatch::default();
         for pair in pair_up(old, new, go_fmt) {
             match pair {
@@ -179,7 +179,7 @@ impl Diff {
         patch
     }
 
-    fn lists_of_maps(
+    fn diff_map_lists(
         self,
         rules: FieldRules<'_>,
         old: &[Value],
@@ -197,7 +197,7 @@ impl Diff {
         for pair in pair_up(old, new, |element| go_fmt(&element[key])) {
             match pair {
                 (Some(old), Some(new)) => {
-                    let mut nested = self.maps(rules.inner, object(old)?, object(new)?)?;
+                    let mut nested = self.diff_maps(rules.inner, object(old)?, object(new)?)?;
                     if !nested.is_empty() {
                         nested.insert(key.to_string(), new[key].clone());
                         patch.elements.push(nested.into());
@@ -332,10 +332,11 @@ fn join_lists(rules: FieldRules<'_>, list: &mut Vec<Value>, changes: Vec<Value>)
 fn maps_conflict(rules: MergeRules<'_>, a: &Object, b: &Object) -> bool {
     let fields = a.iter().filter(|(key, _)| !key.starts_with('$'));
     let mut shared = fields.filter_map(|(key, value)| Some((key, value, b.get(key)?)));
-    a.get("$patch") != b.get("$patch") || shared.any(|(key, a, b)| conflict(rules.field(key), a, b))
+    a.get("$patch") != b.get("$patch")
+        || shared.any(|(key, a, b)| has_conflict(rules.field(key), a, b))
 }
 
-fn conflict(rules: FieldRules<'_>, a: &Value, b: &Value) -> bool {
+fn has_conflict(rules: FieldRules<'_>, a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) => {
             !rules.has("replace") && maps_conflict(rules.inner, a, b)
@@ -345,7 +346,7 @@ fn conflict(rules: FieldRules<'_>, a: &Value, b: &Value) -> bool {
             let in_b = positions(b, |it| Some(&it[key]));
             a.iter().filter(|element| element.is_object()).any(|element| {
                 let mut same_key = in_b.get(&element[key].to_string()).into_iter().flatten();
-                same_key.any(|index| conflict(rules, element, &b[*index]))
+                same_key.any(|index| has_conflict(rules, element, &b[*index]))
             })
         }
         _ => a != b,

@@ -101,7 +101,7 @@ impl<'a> Page<'a> {
         self.out += &format!("DESCRIPTION:\n{}\n", indent(4, &wrap(76, description)));
         self.external_docs(self.resolve(schema), 0);
         let start = self.out.len();
-        self.fields(schema, 1, &mut Vec::new());
+        self.write_fields(schema, 1, &mut Vec::new());
         if self.out.len() > start {
             self.out.insert_str(start, "FIELDS:\n");
         }
@@ -121,7 +121,7 @@ impl<'a> Page<'a> {
     }
 
     /// `ancestors` holds the schemas that are being listed, so that a recursive type ends.
-    fn fields(&mut self, schema: &'a Value, level: usize, ancestors: &mut Vec<&'a Value>) {
+    fn write_fields(&mut self, schema: &'a Value, level: usize, ancestors: &mut Vec<&'a Value>) {
         for layer in self.layers(schema) {
             if ancestors.iter().any(|it| core::ptr::eq(*it, layer)) || level > MAX_DEPTH {
                 continue;
@@ -130,16 +130,21 @@ impl<'a> Page<'a> {
             ancestors.push(layer);
             for (name, field) in layer["properties"].as_object().into_iter().flatten() {
                 let is_required = items(layer, "/required").any(|it| it == name);
-                self.field(name, if is_required { " -required-" } else { "" }, field, 2 * level);
+                self.write_field(
+                    name,
+                    if is_required { " -required-" } else { "" },
+                    field,
+                    2 * level,
+                );
                 if self.depth == Depth::Recursive {
-                    self.fields(field, level + 1, ancestors);
+                    self.write_fields(field, level + 1, ancestors);
                 }
             }
             ancestors.pop();
         }
     }
 
-    fn field(&mut self, name: &str, note: &str, schema: &'a Value, margin: usize) {
+    fn write_field(&mut self, name: &str, note: &str, schema: &'a Value, margin: usize) {
         self.out += &format!("{}\t<{}>{note}\n", indent(margin, name), self.type_name(schema));
 
         let mut values: Vec<_> = enum_values(schema).collect();

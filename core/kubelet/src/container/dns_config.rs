@@ -144,7 +144,9 @@ fn resolver(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> Resolve
 
     let mut resolver = match policy {
         "None" => Resolver::default(),
-        _ if uses_cluster_dns && !cluster.servers.is_empty() => inside(pod, cluster, &host),
+        _ if uses_cluster_dns && !cluster.servers.is_empty() => {
+            cluster_resolver(pod, cluster, &host)
+        }
         _ if host_network(pod) => host,
         _ => reachable_from_pod(host, node.resolved_uplink, cluster),
     };
@@ -184,7 +186,7 @@ fn is_reachable_from_pod(server: &str) -> bool {
     !server.contains('%') && !server.parse().is_ok_and(is_local)
 }
 
-fn inside(pod: &Pod, cluster: &ClusterDns, host: &Resolver) -> Resolver {
+fn cluster_resolver(pod: &Pod, cluster: &ClusterDns, host: &Resolver) -> Resolver {
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     let domain = &cluster.domain;
     let suffixes = [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
@@ -216,7 +218,7 @@ pub fn hosts(pod: &Pod, addresses: &[String], cluster: &ClusterDns, host: &str) 
              ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\n\
              fe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n",
         );
-        let names = own_names(pod, cluster);
+        let names = pod_hostnames(pod, cluster);
         addresses.iter().for_each(|address| entry(&mut out, address, &names));
     }
 
@@ -243,7 +245,7 @@ pub fn kernel_hostname(pod: &Pod, cluster: &ClusterDns) -> Result<String, SpecEr
     const MAX: usize = 64;
 
     let uses_fqdn = pod.spec.as_ref().and_then(|spec| spec.set_hostname_as_fqdn).unwrap_or(false);
-    let names = own_names(pod, cluster);
+    let names = pod_hostnames(pod, cluster);
     let name = if uses_fqdn { names.first() } else { names.last() };
     let name = name.cloned().unwrap_or_default();
 
@@ -259,7 +261,7 @@ pub fn kernel_hostname(pod: &Pod, cluster: &ClusterDns) -> Result<String, SpecEr
 }
 
 /// The Pod's FQDN, if it has one, and its short hostname.
-fn own_names(pod: &Pod, cluster: &ClusterDns) -> Vec<String> {
+fn pod_hostnames(pod: &Pod, cluster: &ClusterDns) -> Vec<String> {
     let short = hostname(pod);
     let spec = pod.spec.as_ref().filter(|spec| spec.hostname_override.is_none());
     let subdomain = spec.and_then(|spec| spec.subdomain.clone()).unwrap_or_default();

@@ -178,7 +178,7 @@ fn sub_path(
 ) -> Result<String, String> {
     let mut path = mount.sub_path.clone().unwrap_or_default();
     if let Some(expr) = mount.sub_path_expr.as_ref().filter(|expr| !expr.is_empty()) {
-        path = expanded(expr, variables, budget)?;
+        path = expand_sub_path_expr(expr, variables, budget)?;
     }
 
     if path.starts_with('/') {
@@ -190,7 +190,11 @@ fn sub_path(
     Ok(path)
 }
 
-fn expanded(expr: &str, variables: &Variables<'_>, budget: &mut Budget) -> Result<String, String> {
+fn expand_sub_path_expr(
+    expr: &str,
+    variables: &Variables<'_>,
+    budget: &mut Budget,
+) -> Result<String, String> {
     let mut missing = BTreeSet::new();
     let path = budget.expand(expr, |name| {
         let value = variables.get(name).copied();

@@ -63,7 +63,12 @@ impl ImageArchives {
     }
 
     /// Records an imported archive with its image ids; `None` if it is damaged.
-    pub fn note(&mut self, name: &str, version: FileVersion, images: Option<BTreeSet<String>>) {
+    pub fn record_import(
+        &mut self,
+        name: &str,
+        version: FileVersion,
+        images: Option<BTreeSet<String>>,
+    ) {
         match images {
             Some(images) => {
                 self.imported.insert(name.into(), Imported { version, images });
@@ -100,8 +105,8 @@ mod tests {
         let first = files(&[("a.tar", 1), ("b.tar", 1)]);
         assert_eq!(archives.wanted(&first, &ids(&[])), ["a.tar", "b.tar"]);
 
-        archives.note("a.tar", first["a.tar"], Some(ids(&["x", "y"])));
-        archives.note("b.tar", first["b.tar"], None);
+        archives.record_import("a.tar", first["a.tar"], Some(ids(&["x", "y"])));
+        archives.record_import("b.tar", first["b.tar"], None);
         let here = ids(&["x", "y", "z"]);
         assert!(archives.wanted(&first, &here).is_empty());
         assert_eq!(archives.wanted(&first, &ids(&["x"])), ["a.tar"], "an image is gone");

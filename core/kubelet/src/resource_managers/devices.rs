@@ -411,7 +411,7 @@ impl DeviceManager {
 
     /// Records the plugin's Allocate response. Returns false if the container no longer has the
     /// devices, because its Pod may have ended.
-    pub fn answered(
+    pub fn record_response(
         &mut self,
         uid: &str,
         container: &str,
@@ -532,12 +532,6 @@ impl HintProvider for DeviceManager {
         hints
     }
 
-    fn allocated_to_pod(&self, uid: &str, resource: &str) -> BTreeSet<String> {
-        let Some(containers) = self.pods.get(uid) else { return BTreeSet::new() };
-        let allocations = containers.values().filter_map(|it| it.get(resource));
-        allocations.flat_map(|allocation| &allocation.devices).cloned().collect()
-    }
-
     fn allocate(
         &mut self,
         pod: &Pod,
@@ -633,6 +627,12 @@ impl DeviceManager {
         let nodes = nodes.and(self.nodes);
         if nodes.is_empty() { self.nodes } else { nodes }
     }
+
+    fn allocated_to_pod(&self, uid: &str, resource: &str) -> BTreeSet<String> {
+        let Some(containers) = self.pods.get(uid) else { return BTreeSet::new() };
+        let allocations = containers.values().filter_map(|it| it.get(resource));
+        allocations.flat_map(|allocation| &allocation.devices).cloned().collect()
+    }
 }
 
 #[cfg(test)]
@@ -687,7 +687,7 @@ mod tests {
                 let preferred = preferred.chars().map(String::from).collect();
                 manager.choose(pod, &container, &request.resource, &preferred).expect("free");
                 let options = DeviceOptions::default();
-                assert!(manager.answered(&uid, &container.name, &request.resource, options));
+                assert!(manager.record_response(&uid, &container.name, &request.resource, options));
             }
 
             let assigned = manager.of_container(&uid, &container.name);

@@ -232,12 +232,12 @@ pub fn cadvisor(node: &NodeStats) -> String {
         }
     }
 
-    disks(&mut page, &groups);
+    write_disk_metrics(&mut page, &groups);
     pressure(&mut page, &groups);
-    network(&mut page, node);
-    container_times(&mut page, node);
-    container_details(&mut page, node);
-    file_systems(&mut page, node);
+    write_network_metrics(&mut page, node);
+    write_container_times(&mut page, node);
+    write_container_details(&mut page, node);
+    write_file_system_metrics(&mut page, node);
 
     page.sample(cadvisor::cadvisor_version_info, &[&node.kernel_version, &node.os_image], 1);
     page.sample(cadvisor::machine_cpu_cores, &[], node.cpus);
@@ -252,7 +252,7 @@ const DISKS: [Row<Io, u64>; 4] = [
     (cadvisor::container_fs_writes_total, |own| own.writes),
 ];
 
-fn disks(page: &mut Page, groups: &[Labelled<'_>]) {
+fn write_disk_metrics(page: &mut Page, groups: &[Labelled<'_>]) {
     for (metric, value) in DISKS {
         for (labels, usage) in groups {
             for io in &usage.io {
@@ -293,7 +293,7 @@ const INTERFACES: [Row<InterfaceStats, u64>; 8] = [
     (cadvisor::container_network_transmit_packets_total, |own| own.sent.packets),
 ];
 
-fn network(page: &mut Page, node: &NodeStats) {
+fn write_network_metrics(page: &mut Page, node: &NodeStats) {
     for (metric, value) in INTERFACES {
         for link in &node.interfaces {
             page.sample(metric, &["", "/", "", &link.name, "", "", ""], value(link));
@@ -329,7 +329,7 @@ const DETAILS: [Row<ContainerStats, Option<u64>>; 6] = [
     (cadvisor::container_spec_cpu_shares, |own| positive(own.resources.as_ref()?.cpu_shares)),
 ];
 
-fn container_details(page: &mut Page, node: &NodeStats) {
+fn write_container_details(page: &mut Page, node: &NodeStats) {
     for (metric, value) in DETAILS {
         for (pod, container) in containers(node) {
             if let Some(value) = value(container) {
@@ -344,7 +344,7 @@ const FILE_SYSTEMS: [Row<FsStats, u64>; 2] = [
     (cadvisor::container_fs_usage_bytes, |own| own.used().bytes),
 ];
 
-fn file_systems(page: &mut Page, node: &NodeStats) {
+fn write_file_system_metrics(page: &mut Page, node: &NodeStats) {
     for (metric, value) in FILE_SYSTEMS {
         for (device, file_system) in &node.devices {
             page.sample(metric, &[&ROOT[..], &[device]].concat(), value(file_system));
@@ -352,7 +352,7 @@ fn file_systems(page: &mut Page, node: &NodeStats) {
     }
 }
 
-fn container_times(page: &mut Page, node: &NodeStats) {
+fn write_container_times(page: &mut Page, node: &NodeStats) {
     for (pod, container) in containers(node) {
         let labels = container_labels(pod, container);
         page.sample(cadvisor::container_last_seen, &labels, node.at.as_second());

@@ -61,7 +61,7 @@ fn pod(node: &NodeStats, pod: &PodStats, only_cpu_and_memory: bool) -> Value {
         "startTime": time(pod.started_at),
         "containers": containers.collect::<Value>(),
     });
-    group(&pod.group, node, &mut stats);
+    add_cgroup_stats(&pod.group, node, &mut stats);
     if only_cpu_and_memory {
         return stats;
     }
@@ -85,7 +85,7 @@ fn pod(node: &NodeStats, pod: &PodStats, only_cpu_and_memory: bool) -> Value {
 fn container(node: &NodeStats, container: &ContainerStats, only_cpu_and_memory: bool) -> Value {
     let at = time(node.at);
     let mut stats = json!({"name": container.name, "startTime": time(container.started_at)});
-    group(&container.group, node, &mut stats);
+    add_cgroup_stats(&container.group, node, &mut stats);
     if !only_cpu_and_memory {
         stats["rootfs"] = file_system(&node.image_fs, container.rootfs, &at);
         stats["logs"] = file_system(&node.fs, container.logs, &at);
@@ -93,7 +93,7 @@ fn container(node: &NodeStats, container: &ContainerStats, only_cpu_and_memory: 
     stats
 }
 
-fn group(cgroup: &GroupStats, node: &NodeStats, stats: &mut Value) {
+fn add_cgroup_stats(cgroup: &GroupStats, node: &NodeStats, stats: &mut Value) {
     let usage = &cgroup.usage;
     let at = time(node.at);
 

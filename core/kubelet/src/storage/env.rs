@@ -48,7 +48,7 @@ pub fn environment(
     downward: &DownwardContext,
 ) -> Result<Vec<(String, String)>, SpecError> {
     let mut budget = Budget::of(pod);
-    let mut envs = imported(container, sources, &mut budget)?;
+    let mut envs = resolve_env_from(container, sources, &mut budget)?;
     let mut positions: BTreeMap<String, usize> =
         envs.iter().enumerate().map(|(index, (name, _))| (name.clone(), index)).collect();
 
@@ -64,7 +64,7 @@ pub fn environment(
                 Some(budget.expand(text, lookup).map_err(failed)?)
             }
             (_, Some(source)) => {
-                let value = referred(pod, container, source, sources, downward)?;
+                let value = resolve_value_from(pod, container, source, sources, downward)?;
                 budget.charge(value.as_ref().map_or(0, String::len)).map_err(failed)?;
                 value
             }
@@ -86,7 +86,7 @@ pub fn environment(
 }
 
 /// The variables of `envFrom`.
-fn imported(
+fn resolve_env_from(
     container: &Container,
     sources: &Sources,
     budget: &mut Budget,
@@ -126,7 +126,7 @@ fn imported(
     Ok(envs)
 }
 
-fn referred(
+fn resolve_value_from(
     pod: &Pod,
     container: &Container,
     source: &EnvVarSource,

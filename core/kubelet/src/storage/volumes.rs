@@ -424,19 +424,19 @@ impl VolumeContext<'_> {
             files.mode = mode(map.default_mode);
             let need = Need::ConfigMap(map.name.clone());
             let keyed = Keyed { need, items: map.items.as_deref(), optional: map.optional };
-            self.keyed(&mut files, &keyed)?;
+            self.add_keys(&mut files, &keyed)?;
         } else if let Some(secret) = &volume.secret {
             files.mode = mode(secret.default_mode);
             let need = Need::Secret(secret.secret_name.clone().unwrap_or_default());
             let keyed = Keyed { need, items: secret.items.as_deref(), optional: secret.optional };
-            self.keyed(&mut files, &keyed)?;
+            self.add_keys(&mut files, &keyed)?;
         } else if let Some(downward) = &volume.downward_api {
             files.mode = mode(downward.default_mode);
-            self.downward(&mut files, downward.items.as_deref())?;
+            self.add_downward_api(&mut files, downward.items.as_deref())?;
         } else if let Some(projected) = &volume.projected {
             files.mode = mode(projected.default_mode);
             for (index, source) in projected.sources.iter().flatten().enumerate() {
-                self.projection(&mut files, source, projection_need(volume, index, source))?;
+                self.add_projection(&mut files, source, projection_need(volume, index, source))?;
             }
         }
 
@@ -511,7 +511,7 @@ impl VolumeContext<'_> {
         }
     }
 
-    fn projection(
+    fn add_projection(
         self,
         files: &mut Files<'_>,
         source: &VolumeProjection,
@@ -520,15 +520,15 @@ impl VolumeContext<'_> {
         if let Some(map) = &source.config_map {
             let need = Need::ConfigMap(map.name.clone());
             let keyed = Keyed { need, items: map.items.as_deref(), optional: map.optional };
-            return self.keyed(files, &keyed);
+            return self.add_keys(files, &keyed);
         }
         if let Some(secret) = &source.secret {
             let need = Need::Secret(secret.name.clone());
             let keyed = Keyed { need, items: secret.items.as_deref(), optional: secret.optional };
-            return self.keyed(files, &keyed);
+            return self.add_keys(files, &keyed);
         }
         if let Some(downward) = &source.downward_api {
-            return self.downward(files, downward.items.as_deref());
+            return self.add_downward_api(files, downward.items.as_deref());
         }
 
         // When the API server drops a feature-gated source, it leaves an empty entry.
@@ -551,7 +551,7 @@ impl VolumeContext<'_> {
         put(&token.path, self.sources.token(&need)?.to_owned())
     }
 
-    fn keyed(self, files: &mut Files<'_>, keyed: &Keyed<'_>) -> Result<(), String> {
+    fn add_keys(self, files: &mut Files<'_>, keyed: &Keyed<'_>) -> Result<(), String> {
         let optional = keyed.optional.unwrap_or(false);
         let Some(object) = self.sources.object(&keyed.need)? else {
             let missing = match &keyed.need {
@@ -584,7 +584,7 @@ impl VolumeContext<'_> {
         Ok(())
     }
 
-    fn downward(
+    fn add_downward_api(
         self,
         files: &mut Files<'_>,
         items: Option<&[DownwardAPIVolumeFile]>,

@@ -23,7 +23,7 @@ const NANOS: i64 = 1_000_000_000;
 #[derive(Clone, Debug, Default)]
 pub struct Backoffs {
     records: BTreeMap<String, Record>,
-    told: BTreeMap<String, u32>,
+    reported: BTreeMap<String, u32>,
     waits: BTreeMap<String, String>,
 }
 
@@ -69,7 +69,7 @@ impl Backoffs {
     /// Records the back-off after this container's exit; true if it has not been reported yet.
     pub(crate) fn first_wait(&mut self, name: &str, ended: &ContainerStatus) -> bool {
         let attempt = ended.metadata.attempt;
-        self.told.insert(name.to_owned(), attempt) != Some(attempt)
+        self.reported.insert(name.to_owned(), attempt) != Some(attempt)
     }
 
     /// Records a container's waiting message; true if it differs from the last one.
@@ -88,8 +88,8 @@ impl Backoffs {
         let attempt = ended.metadata.attempt;
         let record = match self.records.get(name) {
             Some(record) if record.attempt == attempt => *record,
-            Some(record) => decided(record.next, ended, ending),
-            None => decided(guessed(ended), ended, ending),
+            Some(record) => next_record(record.next, ended, ending),
+            None => next_record(guessed(ended), ended, ending),
         };
         self.records.insert(name.to_owned(), record);
 
@@ -105,7 +105,7 @@ pub(crate) fn delay_end(since: Timestamp, delay: SignedDuration, now: Timestamp)
     if since > now { now } else { since.saturating_add(delay).unwrap_or(since) }
 }
 
-fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) -> Record {
+fn next_record(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) -> Record {
     let attempt = ended.metadata.attempt;
     let end = ended.finished_at;
     let last_end = match ending {

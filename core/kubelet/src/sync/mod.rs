@@ -50,7 +50,7 @@ pub(crate) enum Replacement {
 
 /// A Pod's state between syncs. Soft state: it may be lost at any time.
 #[derive(Clone, Debug, Default)]
-pub struct Memory {
+pub struct PodSyncState {
     pub(crate) backoffs: Backoffs,
     /// The probe results.
     pub probes: Probes,

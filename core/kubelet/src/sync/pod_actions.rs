@@ -19,7 +19,7 @@ use crate::sync::pulls::{self, Verdict, Wait};
 use crate::sync::resize::{self, Resize};
 use crate::sync::status::{self, Waiting};
 use crate::sync::{
-    Action, Decision, DriverMounts, FailureReason, Memory, Observed, Replacement, draining,
+    Action, Decision, DriverMounts, FailureReason, Observed, PodSyncState, Replacement, draining,
 };
 
 /// A failed sandbox is retried at least every 16 seconds, near upstream's 10 to 15: no event
@@ -30,13 +30,13 @@ const MAX_SANDBOX_DOUBLINGS: u32 = 4;
 pub fn decide(
     pod: &Pod,
     observed: &Observed,
-    memory: &mut Memory,
+    memory: &mut PodSyncState,
     now: Timestamp,
 ) -> Option<Decision> {
     let spec = pod.spec.as_ref()?;
     let due = memory.probes.due(pod, observed, now);
 
-    let Memory { backoffs, probes, leaving, replaced, reset, resize_progress } = memory;
+    let PodSyncState { backoffs, probes, leaving, replaced, reset, resize_progress } = memory;
     replaced.retain(|id, _| observed.containers.iter().any(|run| run.id == *id));
     reset.retain(|name, run| {
         reported(pod, name).is_none_or(|it| it.restart_count.unsigned_abs() <= run.metadata.attempt)
@@ -53,10 +53,10 @@ pub fn decide(
     builder.decision.actions = due.actions;
     builder.decision.wake = due.wake;
 
-    if view.deleting() {
+    if view.is_deleting() {
         let since = *leaving.get_or_insert(now);
         builder.terminate(&view, since);
-    } else if view.over() || view.is_stopped_for_reboot() {
+    } else if view.is_terminal() || view.is_stopped_for_reboot() {
         builder.stop_terminal_pod(&view);
     } else {
         builder.run(&view);
@@ -86,7 +86,7 @@ pub fn decide(
 
 /// Formats a container for upstream's messages: `NAME pod=POD_NAMESPACE(UID)`, where `before` is
 /// the `pod=` part.
-fn pod_of(view: &PodView<'_>, name: &str, before: &str) -> String {
+fn describe_container(view: &PodView<'_>, name: &str, before: &str) -> String {
     let metadata = &view.pod.metadata;
     let word = |word: &Option<String>| word.clone().unwrap_or_default();
     let pod = word(&metadata.name);
@@ -512,7 +512,7 @@ impl DecisionBuilder<'_> {
         }
 
         if self.backoffs.first_wait(name, run) {
-            let subject = pod_of(view, name, "in pod ");
+            let subject = describe_container(view, name, "in pod ");
             let text = format!("Back-off restarting failed container {subject}");
             self.event(PodEvent::warning("BackOff", text).about(name));
         }
@@ -526,7 +526,10 @@ impl DecisionBuilder<'_> {
             (0, seconds) => format!("{seconds}s"),
             (minutes, seconds) => format!("{minutes}m{seconds}s"),
         };
-        format!("back-off {wait} restarting failed container={}", pod_of(view, name, "pod="))
+        format!(
+            "back-off {wait} restarting failed container={}",
+            describe_container(view, name, "pod=")
+        )
     }
 
     /// Whether a new instance of a container may start now.

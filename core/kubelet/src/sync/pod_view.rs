@@ -57,14 +57,14 @@ impl<'a> PodView<'a> {
         });
         let end = ended.filter(has_no_successor).map(|run| run.finished_at).min()?;
         let until = Timestamp::from_nanosecond(end.into()).ok()?.checked_add(REPLACEMENT).ok()?;
-        (self.now < until && !self.deleting()).then_some(until)
+        (self.now < until && !self.is_deleting()).then_some(until)
     }
 
     pub(crate) fn lives_in(&self, run: &ContainerStatus, sandbox: &str) -> bool {
         self.observed.sandbox_of.get(&run.id).is_some_and(|id| id == sandbox)
     }
 
-    pub(crate) fn deleting(&self) -> bool {
+    pub(crate) fn is_deleting(&self) -> bool {
         self.pod.metadata.deletion_timestamp.is_some()
     }
 
@@ -109,7 +109,7 @@ impl<'a> PodView<'a> {
     }
 
     /// Whether the Pod has finished or failed.
-    pub(crate) fn over(&self) -> bool {
+    pub(crate) fn is_terminal(&self) -> bool {
         self.final_phase().is_some() || self.failure().is_some() || self.all_ended()
     }
 

@@ -12,7 +12,7 @@ use knarr_json_core::{Value, json};
 use knarr_oci_core::cri::{
     ContainerState, ContainerStatus, LinuxContainerResources, PodSandboxStatus,
 };
-use knarr_oci_core::generate::updated;
+use knarr_oci_core::generate::merge_resources;
 use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
 use knarr_typed_core::{Container, Pod};
 
@@ -58,7 +58,7 @@ pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) ->
         return Some(Resize::Restart);
     }
     // An update leaves unset values as they are, such as the CPU period that upstream always sets.
-    (updated(&run.resources, &wanted) != run.resources).then_some(Resize::Update(wanted))
+    (merge_resources(&run.resources, &wanted) != run.resources).then_some(Resize::Update(wanted))
 }
 
 /// A sandbox's resources, without the limits of PIDs and swap, which are the node's settings.

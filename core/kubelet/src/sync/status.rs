@@ -76,10 +76,11 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
         return json!({"phase": "Failed"});
     }
 
-    let mut inits: Vec<Value> = view.inits().iter().map(|c| container(view, waiting, c)).collect();
+    let mut inits: Vec<Value> =
+        view.inits().iter().map(|c| container_status(view, waiting, c)).collect();
     let mut apps = Vec::with_capacity(view.spec.containers.len());
     for app in &view.spec.containers {
-        let mut status = container(view, waiting, app);
+        let mut status = container_status(view, waiting, app);
         if let Some(health) = view.observed.device_health.get(&app.name) {
             status["allocatedResourcesStatus"] = health.clone().into();
         }
@@ -107,7 +108,7 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
         status["initContainerStatuses"] = inits.into();
     }
     if !view.ephemeral.is_empty() {
-        let statuses = view.ephemeral.iter().map(|c| ephemeral(container(view, waiting, c)));
+        let statuses = view.ephemeral.iter().map(|c| ephemeral(container_status(view, waiting, c)));
         status["ephemeralContainerStatuses"] = sorted_by_name(statuses.collect());
     }
 
@@ -178,7 +179,7 @@ fn addresses(observed: &Observed, status: &mut Value) {
 
 /// Pending, Running, Succeeded or Failed.
 fn phase(view: &PodView<'_>) -> &'static str {
-    match reached(view) {
+    match phase_from_containers(view) {
         // Release devices first: they may be reallocated once the phase is terminal.
         "Succeeded" | "Failed" if view.final_phase().is_none() && holds_devices(view) => "Running",
         phase => phase,
@@ -192,7 +193,7 @@ pub(crate) fn holds_devices(view: &PodView<'_>) -> bool {
     (has_claims || has_extended) && view.observed.driver_mounts != DriverMounts::None
 }
 
-fn reached(view: &PodView<'_>) -> &'static str {
+fn phase_from_containers(view: &PodView<'_>) -> &'static str {
     if let Some(phase) = view.final_phase() {
         return phase;
     }
@@ -201,8 +202,8 @@ fn reached(view: &PodView<'_>) -> &'static str {
     }
 
     // The phase is not terminal while sidecars run. A terminating Pod restarts nothing.
-    let has_ended = view.over() && (view.init_failed() || !something_runs(view));
-    if has_ended || view.deleting() && is_stopped(view) {
+    let has_ended = view.is_terminal() && (view.init_failed() || !something_runs(view));
+    if has_ended || view.is_deleting() && is_stopped(view) {
         let failed = |c: &Container| view.exit_code(c) != Some(0);
         let has_failed = view.init_failed() || view.spec.containers.iter().any(failed);
         return if has_failed { "Failed" } else { "Succeeded" };
@@ -218,7 +219,7 @@ fn reached(view: &PodView<'_>) -> &'static str {
     // A terminating Pod starts no more containers, so one started container is enough.
     let any_started = view.spec.containers.iter().any(|it| has_ever_started(view, it));
     let all_started = view.spec.containers.iter().all(|it| has_ever_started(view, it));
-    if any_started && (all_started || view.deleting()) { "Running" } else { "Pending" }
+    if any_started && (all_started || view.is_deleting()) { "Running" } else { "Pending" }
 }
 
 fn has_ever_started(view: &PodView<'_>, container: &Container) -> bool {
@@ -288,7 +289,7 @@ fn default_wait(view: &PodView<'_>, container: &Container) -> &'static str {
 fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Value> {
     let mut status = knarr_json_core::to_value(view.reported(&container.name)?).ok()?;
     let is_lost = view.lost_exit_code(&container.name).is_some();
-    let is_final = is_lost && view.deleting() || view.final_exit_code(container).is_some();
+    let is_final = is_lost && view.is_deleting() || view.final_exit_code(container).is_some();
     if !is_final && view.final_phase().is_none() {
         return None;
     }
@@ -335,7 +336,7 @@ fn ephemeral(mut status: Value) -> Value {
     status
 }
 
-fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Value {
+fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Value {
     let runs = view.runs(&container.name);
     let wait_reason = waiting.0.get(&container.name);
     // An init container runs again in a new sandbox, so report its waiting reason, not its exit.
@@ -412,7 +413,7 @@ fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) 
     let is_terminal = matches!(phase, "Succeeded" | "Failed");
     let has_sandbox = view.sandbox().is_some() && !view.observed.addresses.is_empty();
     let containers_ready = check_containers_ready(view, phase, apps, inits);
-    let pod_ready = containers_ready.clone().and_then(|()| gates(view));
+    let pod_ready = containers_ready.clone().and_then(|()| check_readiness_gates(view));
 
     let mut list = alloc::vec![
         condition(view, "PodReadyToStartContainers", has_sandbox && !is_terminal, None),
@@ -507,7 +508,7 @@ fn disruption<'a>(view: &PodView<'a>) -> Option<&'a str> {
 }
 
 /// Checks the Pod's readiness gates.
-fn gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
+fn check_readiness_gates(view: &PodView<'_>) -> Result<(), (&'static str, String)> {
     let reported = view.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
     let mut unmet = Vec::new();
     for gate in view.spec.readiness_gates.iter().flatten() {

@@ -58,9 +58,9 @@ pub(super) struct Open {
     /// Whether it supports four-octet AS numbers.
     pub(super) four_octets: bool,
     /// Whether the peer accepts IPv4 and IPv6 routes, in that order.
-    pub(super) takes: [bool; 2],
+    pub(super) supported_families: [bool; 2],
     /// Whether it supports graceful restart.
-    pub(super) keeps_routes: bool,
+    pub(super) has_graceful_restart: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,8 +120,8 @@ impl Open {
             asn: u16::from_be_bytes([*asn_high, *asn_low]).into(),
             hold_seconds: u16::from_be_bytes([*hold_high, *hold_low]),
             four_octets: false,
-            takes: [false; 2],
-            keeps_routes: false,
+            supported_families: [false; 2],
+            has_graceful_restart: false,
         };
         let mut has_multiprotocol = false;
         each(parameters, |kind, capabilities| {
@@ -133,7 +133,7 @@ impl Open {
                     // The address family (1 is IPv4, 2 is IPv6), for unicast.
                     (MULTIPROTOCOL, [0, afi, _, 1]) => {
                         has_multiprotocol = true;
-                        let [ipv4, ipv6] = &mut open.takes;
+                        let [ipv4, ipv6] = &mut open.supported_families;
                         *ipv4 |= *afi == 1;
                         *ipv6 |= *afi == 2;
                     }
@@ -141,7 +141,7 @@ impl Open {
                         open.four_octets = true;
                         open.asn = u32::from_be_bytes([*a, *b, *c, *d]);
                     }
-                    (GRACEFUL_RESTART, _) => open.keeps_routes = true,
+                    (GRACEFUL_RESTART, _) => open.has_graceful_restart = true,
                     _ => {}
                 }
                 Ok(())
@@ -149,7 +149,7 @@ impl Open {
         })?;
 
         // Without a multiprotocol capability, the peer supports IPv4.
-        open.takes[0] |= !has_multiprotocol;
+        open.supported_families[0] |= !has_multiprotocol;
         Ok(open)
     }
 }
@@ -360,5 +360,5 @@ impl PathEncoding<'_> {
 
 /// Whether the peer accepts routes of a family.
 pub(super) fn takes(open: &Open, family: Family) -> bool {
-    open.takes[usize::from(family == Family::V6)]
+    open.supported_families[usize::from(family == Family::V6)]
 }

@@ -66,13 +66,13 @@ pub struct Session {
     output: Vec<u8>,
     /// The hold time; `None` disables the timer.
     hold: Option<Duration>,
-    heard: Time,
-    spoken: Time,
+    last_received_at: Time,
+    last_sent_at: Time,
     /// The routes to announce; `None` until they are known.
     wanted: Option<Routes>,
-    told: Routes,
+    advertised: Routes,
     /// Whether End-of-RIB has been sent.
-    has_ended: bool,
+    sent_initial_routes: bool,
 }
 
 impl Session {
@@ -88,11 +88,11 @@ impl Session {
             received,
             output,
             hold,
-            heard: last_received_at,
-            spoken: now,
+            last_received_at,
+            last_sent_at: now,
             wanted,
-            told: advertised,
-            has_ended: false,
+            advertised,
+            sent_initial_routes: false,
         }
     }
 
@@ -121,7 +121,7 @@ impl Session {
     /// Ends the session for a local shutdown. With graceful restart no NOTIFICATION is sent, so
     /// that the routes are kept.
     pub fn leave(&mut self) -> Ended {
-        let keeps = matches!(self.state, State::Established(open) if open.keeps_routes);
+        let keeps = matches!(self.state, State::Established(open) if open.has_graceful_restart);
         match self.speaker.restart_seconds {
             Some(_) if keeps => Ended::ByUs(Problem::SHUTDOWN),
             _ => self.close(Problem::SHUTDOWN),
@@ -151,17 +151,17 @@ impl Session {
     }
 
     fn handle_message(&mut self, message: Message, now: Time) -> Result<(), Ended> {
-        self.heard = now;
+        self.last_received_at = now;
         match (self.state, message) {
             (_, Message::Notification(problem)) => return Err(Ended::ByPeer(problem)),
-            (State::OpenSent, Message::Open(open)) => self.agree(open, now)?,
+            (State::OpenSent, Message::Open(open)) => self.negotiate(open, now)?,
             (State::OpenConfirm(open), Message::Keepalive) => {
                 self.state = State::Established(open);
                 self.update();
             }
             (State::Established(_), Message::Keepalive | Message::Update) => {}
             (State::Established(_), Message::RouteRefresh) => {
-                self.told.clear();
+                self.advertised.clear();
                 self.update();
             }
             _ => return Err(self.close(Problem::UNEXPECTED)),
@@ -169,7 +169,7 @@ impl Session {
         Ok(())
     }
 
-    fn agree(&mut self, open: Open, now: Time) -> Result<(), Ended> {
+    fn negotiate(&mut self, open: Open, now: Time) -> Result<(), Ended> {
         if open.asn != self.speaker.peer_asn {
             return Err(self.close(Problem::BAD_PEER_AS));
         }
@@ -185,7 +185,7 @@ impl Session {
 
     fn send_updates(&mut self, now: Time) {
         self.output.extend(message::keepalive());
-        self.spoken = now;
+        self.last_sent_at = now;
     }
 
     /// The keep-alive interval: a third of the hold time, by convention.
@@ -195,8 +195,8 @@ impl Session {
 
     /// When to call [`Session::handle_timeout`], unless input arrives first.
     pub fn deadline(&self) -> Option<Time> {
-        let speak = self.pause().map(|pause| self.spoken + pause);
-        self.hold.map(|hold| self.heard + hold).into_iter().chain(speak).min()
+        let speak = self.pause().map(|pause| self.last_sent_at + pause);
+        self.hold.map(|hold| self.last_received_at + hold).into_iter().chain(speak).min()
     }
 
     /// Runs the timers that are due.
@@ -204,10 +204,10 @@ impl Session {
     /// # Errors
     /// When the other side was silent for too long.
     pub fn handle_timeout(&mut self, now: Time) -> Result<(), Ended> {
-        if self.hold.is_some_and(|hold| self.heard + hold <= now) {
+        if self.hold.is_some_and(|hold| self.last_received_at + hold <= now) {
             return Err(self.close(Problem::HOLD_TIMER_EXPIRED));
         }
-        if self.pause().is_some_and(|pause| self.spoken + pause <= now) {
+        if self.pause().is_some_and(|pause| self.last_sent_at + pause <= now) {
             self.send_updates(now);
         }
         Ok(())
@@ -231,13 +231,13 @@ impl Session {
 
         for family in Family::ALL {
             let of_family = |prefix: &&Cidr| prefix.family() == family;
-            let withdrawn = self.told.keys().filter(|prefix| !wanted.contains_key(prefix));
+            let withdrawn = self.advertised.keys().filter(|prefix| !wanted.contains_key(prefix));
             let withdrawn: Vec<Cidr> = withdrawn.filter(of_family).copied().collect();
             self.output.extend(message::withdraw(&withdrawn).concat());
 
             let mut new = BTreeMap::<&BgpPath, Vec<Cidr>>::new();
             for (prefix, path) in wanted.iter().filter(|(prefix, _)| of_family(prefix)) {
-                if self.told.get(prefix) != Some(path) {
+                if self.advertised.get(prefix) != Some(path) {
                     new.entry(path).or_default().push(*prefix);
                 }
             }
@@ -246,10 +246,13 @@ impl Session {
             }
         }
 
-        self.told = wanted;
-        if !self.has_ended && self.speaker.restart_seconds.is_some() && open.keeps_routes {
+        self.advertised = wanted;
+        if !self.sent_initial_routes
+            && self.speaker.restart_seconds.is_some()
+            && open.has_graceful_restart
+        {
             self.output.extend(message::end_of_routes());
         }
-        self.has_ended = true;
+        self.sent_initial_routes = true;
     }
 }

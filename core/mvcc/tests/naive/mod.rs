@@ -237,9 +237,9 @@ impl Run<'_> {
             self.before.values().filter(|kv| compare.range.contains(&kv.key)).collect();
         if kvs.is_empty() {
             let compares_value = matches!(compare.target, CompareTarget::Value(_));
-            return !compares_value && judge(compare, &missing);
+            return !compares_value && evaluate(compare, &missing);
         }
-        kvs.into_iter().all(|kv| judge(compare, kv))
+        kvs.into_iter().all(|kv| evaluate(compare, kv))
     }
 
     fn op(&mut self, op: &Op) -> OpResponse {
@@ -323,7 +323,7 @@ fn answer(query: &Query, state: &State) -> RangeResult {
     RangeResult { kvs, count, more }
 }
 
-fn judge(compare: &Compare, kv: &KeyValue) -> bool {
+fn evaluate(compare: &Compare, kv: &KeyValue) -> bool {
     let ordering = match &compare.target {
         CompareTarget::Version(n) => kv.version.cmp(n),
         CompareTarget::Create(at) => kv.create_revision.cmp(at),

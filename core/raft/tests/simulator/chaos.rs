@@ -60,7 +60,7 @@ pub fn run(seed: u64, trace: Option<Trace>) -> Summary {
         world.run_until(world.now + pause);
         client(&mut world, &mut random);
         if random.below(faults.every) < pause {
-            trouble(&mut world, &mut random, &faults);
+            inject_fault(&mut world, &mut random, &faults);
         }
     }
 
@@ -105,13 +105,13 @@ fn client(world: &mut Simulator, random: &mut Random) {
     }
 }
 
-fn trouble(world: &mut Simulator, random: &mut Random, faults: &Faults) {
+fn inject_fault(world: &mut Simulator, random: &mut Random, faults: &Faults) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let target = random.pick(&ids);
     let other = random.pick(&ids);
 
     match random.below(20) {
-        0..=2 => cut(world, random, target, other),
+        0..=2 => partition(world, random, target, other),
         3..=5 => heal(world),
         6 => {
             world.network.loss_percent = random.pick(&[0, 1, 5, 20]);
@@ -142,7 +142,7 @@ fn trouble(world: &mut Simulator, random: &mut Random, faults: &Faults) {
     }
 }
 
-fn cut(world: &mut Simulator, random: &mut Random, target: MemberId, other: MemberId) {
+fn partition(world: &mut Simulator, random: &mut Random, target: MemberId, other: MemberId) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let mut links = BTreeSet::new();
 
@@ -332,7 +332,7 @@ fn recover(world: &mut Simulator, random: &mut Random) {
     }
 
     await_write(world, random);
-    stand_loss(world, random);
+    check_tolerated_loss(world, random);
     while !has_converged(world) {
         assert!(world.now < start + CONVERGENCE, "members stay apart though everything is well");
         invite_all(world);
@@ -355,7 +355,7 @@ fn await_write(world: &mut Simulator, random: &mut Random) {
 }
 
 /// Checks that writes continue after losing members that the group reports it can tolerate.
-fn stand_loss(world: &mut Simulator, random: &mut Random) {
+fn check_tolerated_loss(world: &mut Simulator, random: &mut Random) {
     world.run_until(world.now + 3 * ELECTION);
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let lost: Vec<MemberId> = ids.iter().copied().filter(|_| random.percent(30)).collect();

@@ -24,7 +24,7 @@ use knarr_raft_core::{Member, MemberId, Members, ReadMode, Role, State};
 use knarr_test_runner::{golden, test_path};
 
 use super::chaos;
-use super::world::{Held, Simulator, Trace};
+use super::world::{HeldMessages, Simulator, Trace};
 
 /// Runs a script and returns it with its output.
 pub fn run(script: &str) -> String {
@@ -107,7 +107,7 @@ fn act(world: &mut Simulator, command: &str, words: &[&str]) -> String {
         "hold" => {
             let kind = words[0].to_owned();
             let links = links(&words[1..]);
-            world.held.extend(links.into_iter().map(|link| Held::new(&kind, link)));
+            world.held.extend(links.into_iter().map(|link| HeldMessages::new(&kind, link)));
         }
         "release" => world.release(),
         "drop" => world.held.clear(),

@@ -40,13 +40,13 @@ pub struct Network {
 
 /// Messages of one kind on one link that a script holds back.
 #[derive(Debug)]
-pub struct Held {
+pub struct HeldMessages {
     kind: String,
     link: (MemberId, MemberId),
     messages: Vec<Message>,
 }
 
-impl Held {
+impl HeldMessages {
     pub fn new(kind: &str, link: (MemberId, MemberId)) -> Self {
         Self { kind: kind.into(), link, messages: Vec::new() }
     }
@@ -73,7 +73,7 @@ pub struct Simulator {
     contexts: u64,
     /// When a member was last lost for good.
     pub lost_at: u64,
-    pub held: Vec<Held>,
+    pub held: Vec<HeldMessages>,
     /// In a script there are no random faults, and messages are not traced.
     pub is_scripted: bool,
 }

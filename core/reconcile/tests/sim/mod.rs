@@ -18,7 +18,7 @@ use knarr_api_core::{
 };
 use knarr_json_core::{Value, json};
 use knarr_reconcile_core::{
-    Ask, Change, Config, Controller, Engine, EventKind, Execution, Finished, KindRow, Outcome,
+    Ask, Change, Config, Controller, Engine, EventKind, Execution, Finished, KindInfo, Outcome,
     Plan, Step, WorkItem, Write,
 };
 use knarr_test_runner::golden;
@@ -90,11 +90,11 @@ const OTHERS: [(&str, &str, &str, bool); 18] = [
     ("snapshot.storage.k8s.io/v1", "VolumeSnapshotContent", "volumesnapshotcontents", false),
 ];
 
-pub fn kinds() -> Vec<KindRow> {
+pub fn kinds() -> Vec<KindInfo> {
     let to_kind =
         |&(api_version, kind, plural, namespaced): &(&'static str, &str, &'static str, bool)| {
             let resource = Resource::new(api_version, plural);
-            KindRow { kind: kind.to_owned(), resource, namespaced }
+            KindInfo { kind: kind.to_owned(), resource, namespaced }
         };
     KINDS.iter().map(to_kind).collect()
 }
@@ -223,7 +223,7 @@ impl Sim {
 
         // A newly defined kind has no objects yet.
         for resource in self.engine.resources() {
-            if !self.engine.view().synced(resource) {
+            if !self.engine.cache().synced(resource) {
                 self.notify(resource, Change::Synced(self.revision));
             }
         }
@@ -604,7 +604,7 @@ fn patch(target: &mut Value, change: &Value, strategic: bool) {
     }
 }
 
-fn asked(ask: &Ask) -> String {
+fn describe_query(ask: &Ask) -> String {
     match ask {
         Ask::Delete(path) => format!("delete {path}"),
         Ask::Get { resource, object, subresource } => {
@@ -624,7 +624,7 @@ fn asked(ask: &Ask) -> String {
 /// Prints a plan compactly. For an update, it prints only the parts that a plan may change.
 pub fn print(plan: &Plan, out: &mut String) {
     for ask in &plan.asks {
-        writeln!(out, "  ask: {}", asked(ask).trim_end()).unwrap();
+        writeln!(out, "  ask: {}", describe_query(ask).trim_end()).unwrap();
     }
 
     for (number, stage) in plan.stages.iter().enumerate() {

@@ -129,7 +129,7 @@ fn find_candidate<'a>(
 
 /// Lets the extenders narrow the candidates and their victims.
 fn filter_by_extenders<'a>(state: &CycleState<'a>, found: Vec<Victims<'a>>) -> Vec<Victims<'a>> {
-    let Some(responses) = state.conversation else { return found };
+    let Some(responses) = state.extender_responses else { return found };
     let candidates = found.iter().map(|Victims { node, pods, violations }| {
         let pods = pods.iter().map(|(key, pod)| ((***key).clone(), pod.uid.clone())).collect();
         let victims = NodeVictims { pods, violations: *violations as i64 };

@@ -168,7 +168,7 @@ impl<'a> PreFilterState<'a> {
             let relations = relations(pod, &alike.info, &cache.listers);
             if !relations.is_empty() {
                 for (at, count) in &alike.nodes {
-                    state.count(&relations, &cache.node(*at).node, count.all);
+                    state.count(&relations, &cache.node(*at).node, count.total);
                 }
             }
         }
@@ -183,7 +183,7 @@ impl<'a> PreFilterState<'a> {
         change: PodCount,
         listers: &Listers,
     ) {
-        self.count(&relations(pod, other, listers), node, change.all);
+        self.count(&relations(pod, other, listers), node, change.total);
     }
 
     fn count(&mut self, relations: &[(Relation, &'a str)], node: &'a Node, change: i64) {
@@ -267,7 +267,7 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
         for (weight, key) in weights(pod, &group.info, &cache.listers, hard_weight) {
             for (index, count) in &group.nodes {
                 if let Some(value) = cache.node(*index).node.label(key) {
-                    *domains.entry((key, value)).or_default() += weight * count.all;
+                    *domains.entry((key, value)).or_default() += weight * count.total;
                 }
             }
         }

@@ -150,7 +150,7 @@ impl TopologySpreadConstraint {
 
 /// A Pod's hard or soft constraints: its own, or else its profile's defaults.
 struct Constraints<'a> {
-    all: Vec<&'a TopologySpreadConstraint>,
+    list: Vec<&'a TopologySpreadConstraint>,
     /// For default constraints: the selectors that a counted Pod must all match.
     selectors: Option<Vec<&'a LabelSelector>>,
 }
@@ -161,7 +161,7 @@ impl<'a> Constraints<'a> {
             list.iter().filter(|constraint| constraint.when_unsatisfiable == action).collect()
         };
         if !pod.spread.is_empty() {
-            return Self { all: with_action(&pod.spread), selectors: None };
+            return Self { list: with_action(&pod.spread), selectors: None };
         }
 
         let defaults = cache.profiles.get(pod.meta.profile).spread.as_deref();
@@ -173,7 +173,7 @@ impl<'a> Constraints<'a> {
         if selectors.is_empty() {
             list.clear();
         }
-        Self { all: list, selectors: Some(selectors) }
+        Self { list, selectors: Some(selectors) }
     }
 }
 
@@ -222,13 +222,13 @@ impl<'a> PreFilterState<'a> {
     pub(crate) fn new(pod: &'a PodInfo, cache: &'a Cache) -> Self {
         let hard = Constraints::new(pod, cache, UnsatisfiableConstraintAction::DoNotSchedule);
         let mut state = Self { domains: Vec::new(), selectors: hard.selectors };
-        if hard.all.is_empty() {
+        if hard.list.is_empty() {
             return state;
         }
 
-        for constraint in hard.all.iter().copied() {
+        for constraint in hard.list.iter().copied() {
             let nodes = cache.order().iter().map(|index| &*cache.node(*index).node);
-            let nodes = nodes.filter(|node| has_all_keys(node, hard.all.iter().copied()));
+            let nodes = nodes.filter(|node| has_all_keys(node, hard.list.iter().copied()));
             let nodes = nodes.filter(|node| constraint.includes(pod, node));
             let values = nodes.filter_map(|node| node.label(&constraint.topology_key));
             let pods = values.map(|value| (value, 0)).collect();
@@ -315,19 +315,19 @@ fn soft<'a>(state: &CycleState<'a>) -> Vec<SoftConstraint<'a>> {
     let soft = Constraints::new(pod, cache, UnsatisfiableConstraintAction::ScheduleAnyway);
 
     let Some(selectors) = soft.selectors else {
-        let soft = soft.all.into_iter().map(|constraint| {
+        let soft = soft.list.into_iter().map(|constraint| {
             let counted = others().filter(|other| constraint.counts(&pod.meta, &other.info.meta));
             SoftConstraint { constraint, pods: counted.collect() }
         });
         return soft.collect();
     };
 
-    if soft.all.is_empty() {
+    if soft.list.is_empty() {
         return Vec::new();
     }
     let alike = others().filter(|other| matches_all(&selectors, &other.info.meta));
     let pods: Vec<&PodsAlike> = alike.collect();
-    let soft = soft.all.into_iter();
+    let soft = soft.list.into_iter();
     soft.map(|constraint| SoftConstraint { constraint, pods: pods.clone() }).collect()
 }
 

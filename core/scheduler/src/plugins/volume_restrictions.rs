@@ -42,7 +42,7 @@ impl PreFilterState {
     pub(crate) fn count_pod(&mut self, other: &PodInfo, change: PodCount) {
         if !self.claims.is_empty() {
             let same = other.claim_keys().filter(|claim| self.claims.contains(claim)).count();
-            self.conflicts += change.all * same as i64;
+            self.conflicts += change.total * same as i64;
         }
     }
 }

@@ -84,7 +84,7 @@ impl Cluster {
         self.objects.get(&(kind, key.clone()))
     }
 
-    pub fn all(&self, kind: Kind) -> impl Iterator<Item = (&ObjectKey, &Value)> {
+    pub fn list(&self, kind: Kind) -> impl Iterator<Item = (&ObjectKey, &Value)> {
         let objects = self.objects.iter().filter(move |((of, _), _)| *of == kind);
         objects.map(|((_, key), (tree, _))| (key, tree))
     }
@@ -224,10 +224,10 @@ impl Cluster {
     /// Each node with its Pods.
     pub fn by_node(&self) -> Vec<(&Value, Vec<&Value>)> {
         let on = |name: &str| {
-            let pods = self.all(Kind::Pod).map(|(_, pod)| pod);
+            let pods = self.list(Kind::Pod).map(|(_, pod)| pod);
             pods.filter(|pod| pod["spec"]["nodeName"] == name).collect()
         };
-        self.all(Kind::Node).map(|(key, node)| (node, on(&key.name))).collect()
+        self.list(Kind::Node).map(|(key, node)| (node, on(&key.name))).collect()
     }
 
     pub fn wait(&mut self, seconds: i64) {

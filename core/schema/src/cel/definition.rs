@@ -92,7 +92,12 @@ impl Check {
 
         let cardinality = cardinality.unwrap_or(MAX_REQUEST / (declaration.min_size + 1));
         for (index, rule) in declaration.rules.iter().enumerate() {
-            self.rule(rule, &format!("{path}.{RULES}[{index}]"), cardinality, uncorrelatable_list);
+            self.check_rule(
+                rule,
+                &format!("{path}.{RULES}[{index}]"),
+                cardinality,
+                uncorrelatable_list,
+            );
         }
     }
 
@@ -105,7 +110,7 @@ impl Check {
         self.causes.extend(paths(schema, path).into_iter().map(cause));
     }
 
-    fn rule(
+    fn check_rule(
         &mut self,
         rule: &Rule,
         path: &str,
@@ -116,8 +121,8 @@ impl Check {
         match &rule.expression {
             Ok(expression) => {
                 let cost = expression.max_cost.saturating_mul(cardinality);
-                self.cost("estimated rule cost", field.clone(), cost);
-                self.old_self(rule, path, uncorrelatable_list);
+                self.check_cost("estimated rule cost", field.clone(), cost);
+                self.check_old_self(rule, path, uncorrelatable_list);
             }
             Err(error) => self.causes.push(invalid(field, rule, error)),
         }
@@ -125,14 +130,14 @@ impl Check {
         let field = format!("{path}.messageExpression");
         match &rule.message {
             Some(Ok(message)) => {
-                self.cost("estimated messageExpression cost", field, message.max_cost);
+                self.check_cost("estimated messageExpression cost", field, message.max_cost);
             }
             Some(Err(error)) => self.causes.push(invalid(field, rule, error)),
             None => {}
         }
     }
 
-    fn old_self(&mut self, rule: &Rule, path: &str, apart: Option<&str>) {
+    fn check_old_self(&mut self, rule: &Rule, path: &str, apart: Option<&str>) {
         let optional = &rule.source["optionalOldSelf"];
         if !rule.uses_old_self() && !optional.is_null() {
             let why = "may not be set if oldSelf is not used in rule";
@@ -146,7 +151,7 @@ impl Check {
         }
     }
 
-    fn cost(&mut self, what: &str, field: String, cost: u64) {
+    fn check_cost(&mut self, what: &str, field: String, cost: u64) {
         if cost > RULE_LIMIT {
             self.causes.push(Cause::forbidden(field.clone(), &exceeds(what, cost, RULE_LIMIT)));
         }

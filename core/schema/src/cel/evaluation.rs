@@ -63,7 +63,7 @@ impl<'a> Part<'a> {
 
 /// The new and the old value at a path.
 struct Place<'a> {
-    now: Part<'a>,
+    current: Part<'a>,
     old: Option<Part<'a>>,
     /// The new and the old value for ratcheting: of this path, or of its nearest ancestor that
     /// existed.
@@ -74,7 +74,7 @@ struct Place<'a> {
 impl<'a> Place<'a> {
     fn inner(&self, now: Part<'a>, old: Option<Part<'a>>, path: String) -> Self {
         let compared = old.as_ref().map(|old| [now.json, old.json]).or(self.compared);
-        Self { now, old, compared, path }
+        Self { current: now, old, compared, path }
     }
 
     fn is_unchanged(&self) -> bool {
@@ -111,7 +111,8 @@ impl Rules {
     ) -> Findings {
         let part = |json| Part { json, value: None };
         let compared = old.map(|old| [object, old]);
-        let place = Place { now: part(object), old: old.map(part), compared, path: path.into() };
+        let place =
+            Place { current: part(object), old: old.map(part), compared, path: path.into() };
         let mut findings = Findings { causes: Vec::new(), warnings: Vec::new(), budget: BUDGET };
         let _ = findings.visit(schema, &self.0, place);
         findings
@@ -126,25 +127,25 @@ impl Findings {
         declaration: &Declaration,
         mut place: Place<'_>,
     ) -> ControlFlow<()> {
-        if !declaration.has_rules || place.now.json.is_null() {
+        if !declaration.has_rules || place.current.json.is_null() {
             return ControlFlow::Continue(());
         }
         if !declaration.rules.is_empty() {
-            self.rules(schema, declaration, &mut place)?;
+            self.evaluate_rules(schema, declaration, &mut place)?;
         }
 
         let old = |name: &str, key: &str| place.old.as_ref().and_then(|old| old.field(name, key));
-        match (&declaration.inner, place.now.json) {
+        match (&declaration.inner, place.current.json) {
             (Inner::Object(fields), _) => {
                 for (key, (name, field)) in fields {
-                    let Some(current) = place.now.field(name, key) else { continue };
+                    let Some(current) = place.current.field(name, key) else { continue };
                     let inner = place.inner(current, old(name, key), child(&place.path, name));
                     self.visit(&schema["properties"][name.as_str()], field, inner)?;
                 }
             }
             (Inner::Map(element), Json::Object(entries)) => {
                 for name in entries.keys() {
-                    let Some(current) = place.now.field(name, name) else { continue };
+                    let Some(current) = place.current.field(name, name) else { continue };
                     let path = format!("{}[{name}]", place.path);
                     let inner = place.inner(current, old(name, name), path);
                     self.visit(&schema["additionalProperties"], element, inner)?;
@@ -155,7 +156,7 @@ impl Findings {
                 let old_indexes = old_indexes.filter(|old_indexes| !old_indexes.is_empty());
 
                 for (index, item) in items.iter().enumerate() {
-                    let Some(current) = place.now.item(index) else { continue };
+                    let Some(current) = place.current.item(index) else { continue };
                     let old_index = old_indexes
                         .as_ref()
                         .and_then(|indexes| indexes.get(&keys_of(schema, item).to_string()));
@@ -170,13 +171,13 @@ impl Findings {
         ControlFlow::Continue(())
     }
 
-    fn rules(
+    fn evaluate_rules(
         &mut self,
         schema: &Json,
         declaration: &Declaration,
         place: &mut Place<'_>,
     ) -> ControlFlow<()> {
-        let current = place.now.value(declaration);
+        let current = place.current.value(declaration);
         let needs_old = declaration.rules.iter().any(Rule::uses_old_self);
         let old = place.old.as_mut().filter(|old| needs_old && !old.json.is_null());
         let old = old.map(|old| old.value(declaration));
@@ -194,12 +195,12 @@ impl Findings {
 
             let variables = [("self", Some(current.clone())), ("oldSelf", old)];
             let variables = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
-            self.rule(rule, schema, place, &variables.collect())?;
+            self.evaluate_rule(rule, schema, place, &variables.collect())?;
         }
         ControlFlow::Continue(())
     }
 
-    fn rule(
+    fn evaluate_rule(
         &mut self,
         rule: &Rule,
         schema: &Json,
@@ -219,7 +220,7 @@ impl Findings {
         let name = rule.name();
         let (detail, flow) = match self.evaluate(expression, variables) {
             Ok(Value::Bool(true)) => return ControlFlow::Continue(()),
-            Ok(_) => return self.broken(rule, schema, place, variables),
+            Ok(_) => return self.report_violation(rule, schema, place, variables),
             Err(Failure::OutOfBudget) => {
                 let detail = "validation failed due to running out of cost budget, no further \
                               validation rules will be run";
@@ -251,7 +252,7 @@ impl Findings {
     }
 
     /// Reports a violated rule.
-    fn broken(
+    fn report_violation(
         &mut self,
         rule: &Rule,
         schema: &Json,
@@ -259,14 +260,14 @@ impl Findings {
         variables: &BTreeMap<&str, Value>,
     ) -> ControlFlow<()> {
         let field = place.field(rule.field.as_deref());
-        let (cause, flow) = match self.message(rule, variables) {
+        let (cause, flow) = match self.evaluate_message(rule, variables) {
             Ok(message) => {
                 let detail = message.unwrap_or_else(|| match rule.text("message") {
                     "" => format!("failed rule: {}", rule.name()),
                     message => message.trim().to_string(),
                 });
                 let is_scalar = !matches!(schema["type"].as_str(), Some("object" | "array"));
-                let value = Some(place.now.json).filter(|_| is_scalar);
+                let value = Some(place.current.json).filter(|_| is_scalar);
                 (cause(rule.text("reason"), field, value, &detail), ControlFlow::Continue(()))
             }
             Err(detail) => {
@@ -284,7 +285,7 @@ impl Findings {
 
     /// The result of the rule's `messageExpression`, if it is a valid message. Fails if no further
     /// rule may run.
-    fn message(
+    fn evaluate_message(
         &mut self,
         rule: &Rule,
         variables: &BTreeMap<&str, Value>,

@@ -110,7 +110,7 @@ impl Declaration {
         let old = if is_optional { Type::optional(ty.clone()) } else { ty.clone() };
         *environment = mem::take(environment).variable("self", ty).variable("oldSelf", old);
         let text = |name: &str| source[name].as_str().filter(|text| !text.is_empty());
-        let compile = |text, purpose| self.expression(text, purpose, environment);
+        let compile = |text, purpose| self.compile_expression(text, purpose, environment);
         let expression = compile(text("rule").unwrap_or_default(), Purpose::Rule);
         let message = text("messageExpression").filter(|_| expression.is_ok());
         let message = message.map(|text| compile(text, Purpose::Message));
@@ -118,7 +118,7 @@ impl Declaration {
         Rule { source: source.clone(), expression, message, field }
     }
 
-    fn expression(
+    fn compile_expression(
         &self,
         text: &str,
         purpose: Purpose,

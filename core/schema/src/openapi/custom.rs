@@ -25,7 +25,7 @@ pub(super) fn component(schema: &Value, form: Form) -> Value {
     if is_free || !schema.is_object() {
         return json!({"type": "object"});
     }
-    let mut out = nested(schema, form);
+    let mut out = convert_nested(schema, form);
     for name in ["apiVersion", "kind"] {
         out["properties"][name] = json!({"type": "string"});
     }
@@ -33,20 +33,20 @@ pub(super) fn component(schema: &Value, form: Form) -> Value {
     out
 }
 
-fn nested(schema: &Value, form: Form) -> Value {
+fn convert_nested(schema: &Value, form: Form) -> Value {
     let mut out = schema.as_object().cloned().unwrap_or_default();
     for name in ["items", "additionalProperties"] {
         if let Some(inner) = out.get_mut(name).filter(|inner| inner.is_object()) {
-            *inner = nested(inner, form);
+            *inner = convert_nested(inner, form);
         }
     }
     if let Some(Value::Object(properties)) = out.get_mut("properties") {
-        properties.values_mut().for_each(|property| *property = nested(property, form));
+        properties.values_mut().for_each(|property| *property = convert_nested(property, form));
     }
 
     match form {
-        Form::V2 => older(schema, &mut out),
-        Form::V3 if schema[EITHER] == true => unfold(&mut out),
+        Form::V2 => reduce_to_v2(schema, &mut out),
+        Form::V3 if schema[EITHER] == true => unfold_int_or_string(&mut out),
         Form::V3 => {}
     }
 
@@ -58,7 +58,7 @@ fn nested(schema: &Value, form: Form) -> Value {
 }
 
 /// Removes what OpenAPI v2 or kubectl does not support (upstream's `ToStructuralOpenAPIV2`).
-fn older(schema: &Value, out: &mut Map) {
+fn reduce_to_v2(schema: &Value, out: &mut Map) {
     let mut remove = |names: &[&str]| names.iter().for_each(|name| drop(out.remove(name)));
     remove(&["allOf", "anyOf", "oneOf", "not", "default", "nullable"]);
 
@@ -86,7 +86,7 @@ fn older(schema: &Value, out: &mut Map) {
 }
 
 /// Expresses `x-kubernetes-int-or-string` as `anyOf`.
-fn unfold(out: &mut Map) {
+fn unfold_int_or_string(out: &mut Map) {
     let int_or_string = json!([{"type": "integer"}, {"type": "string"}]);
     let first = out.get("allOf").and_then(|all_of| all_of.get(0)).map(|first| &first["anyOf"]);
     if out.get("anyOf") == Some(&int_or_string) || first == Some(&int_or_string) {

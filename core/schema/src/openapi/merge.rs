@@ -15,18 +15,18 @@ const KINDS: &str = "x-kubernetes-group-version-kind";
 /// Keeps only the paths with this prefix in an OpenAPI v2 document, and drops the types that only
 /// the removed paths used.
 pub fn filter_paths(document: &mut Value, prefix: &str) {
-    let before = used(document);
+    let before = used_definitions(document);
     if let Some(paths) = document.get_mut("paths").and_then(Value::as_object_mut) {
         paths.retain(|path, _| path.starts_with(prefix));
     }
-    let now = used(document);
+    let now = used_definitions(document);
     if let Some(definitions) = document.get_mut("definitions").and_then(Value::as_object_mut) {
         definitions.retain(|name, _| now.contains(&**name) || !before.contains(&**name));
     }
 }
 
 /// The definitions that a document's paths refer to, directly or indirectly.
-fn used(document: &Value) -> BTreeSet<String> {
+fn used_definitions(document: &Value) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut pending = Vec::from([&document["paths"]]);
 
@@ -55,10 +55,13 @@ fn definition(reference: &Value) -> Option<&str> {
 /// Merges another server's OpenAPI v2 document, with disjoint paths, into ours. If two types of one
 /// name differ other than by their kinds, theirs is renamed.
 pub fn merge_document(ours: &mut Value, mut theirs: Value) {
-    let mut definitions = taken(&mut theirs, "definitions");
+    let mut definitions = take_map(&mut theirs, "definitions");
     let renamed = rename(&ours["definitions"], &definitions);
-    let mut paths = taken(&mut theirs, "paths");
-    definitions.values_mut().chain(paths.values_mut()).for_each(|value| refer(value, &renamed));
+    let mut paths = take_map(&mut theirs, "paths");
+    definitions
+        .values_mut()
+        .chain(paths.values_mut())
+        .for_each(|value| update_references(value, &renamed));
 
     if let Some(our_paths) = ours["paths"].as_object_mut() {
         our_paths.extend(paths);
@@ -74,7 +77,7 @@ pub fn merge_document(ours: &mut Value, mut theirs: Value) {
     }
 }
 
-fn taken(document: &mut Value, field: &str) -> Map {
+fn take_map(document: &mut Value, field: &str) -> Map {
     match document.get_mut(field) {
         Some(Value::Object(fields)) => take(fields),
         _ => Map::new(),
@@ -113,16 +116,16 @@ fn is_same(a: &Value, b: &Value) -> bool {
 }
 
 /// Rewrites references to the new names.
-fn refer(value: &mut Value, renamed: &BTreeMap<String, String>) {
+fn update_references(value: &mut Value, renamed: &BTreeMap<String, String>) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| refer(item, renamed)),
+        Value::Array(items) => items.iter_mut().for_each(|item| update_references(item, renamed)),
         Value::Object(fields) => {
             if let Some(reference) = fields.get_mut("$ref") {
                 let new = definition(reference).and_then(|name| renamed.get(name));
                 let new = new.map(|new| format!("{DEFINITION}{new}"));
                 new.into_iter().for_each(|new| *reference = new.into());
             }
-            fields.values_mut().for_each(|field| refer(field, renamed));
+            fields.values_mut().for_each(|field| update_references(field, renamed));
         }
         _ => {}
     }

@@ -16,7 +16,7 @@ pub fn openapi_v2(document: &Value) -> Value {
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": "unversioned"},
         "paths": each("/paths", path_item),
-        "definitions": each("/components/schemas", older),
+        "definitions": each("/components/schemas", to_v2_schema),
     })
 }
 
@@ -60,7 +60,7 @@ fn operation(v3: &Value) -> Value {
 /// The media types of a body, and its schema.
 fn content(content: &Value) -> Option<(Value, Value)> {
     let content = content.as_object()?;
-    let schema = older(&content.values().next()?["schema"]);
+    let schema = to_v2_schema(&content.values().next()?["schema"]);
     Some((content.keys().cloned().collect(), schema))
 }
 
@@ -76,7 +76,7 @@ fn parameters(newer: &Value) -> Vec<Value> {
 
 /// Converts a schema to v2: unwraps a wrapped reference, and reduces a union of two types to the
 /// one that can represent all values.
-fn older(schema: &Value) -> Value {
+fn to_v2_schema(schema: &Value) -> Value {
     let Value::Object(fields) = schema else { return schema.clone() };
     let mut out = Map::new();
 
@@ -88,10 +88,11 @@ fn older(schema: &Value) -> Value {
                 out.extend(only.map(|only| ("$ref", reference(only))));
             }
             "oneOf" => drop(out.insert("type", "string".into())),
-            "items" | "additionalProperties" => drop(out.insert(key.clone(), older(value))),
+            "items" | "additionalProperties" => drop(out.insert(key.clone(), to_v2_schema(value))),
             "properties" => {
                 let properties = value.as_object().into_iter().flatten();
-                let properties = properties.map(|(name, schema)| (name.clone(), older(schema)));
+                let properties =
+                    properties.map(|(name, schema)| (name.clone(), to_v2_schema(schema)));
                 out.insert(key.clone(), properties.collect::<Map>().into());
             }
             _ => drop(out.insert(key.clone(), value.clone())),

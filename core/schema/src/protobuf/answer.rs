@@ -22,7 +22,7 @@ impl Schema {
 
     /// Encodes a length-prefixed watch event. Only its object has an envelope.
     pub fn event_to_protobuf(&self, event: &Value) -> Result<Vec<u8>, ProtobufError> {
-        let object = self.enveloped(&event["object"], None)?;
+        let object = self.encode_enveloped(&event["object"], None)?;
         let mut out = [0; 4].to_vec();
         put_bytes(&mut out, 1, event["type"].as_str().unwrap_or_default().as_bytes());
         put_message(&mut out, 2, |out| put_bytes(out, 1, &object));
@@ -32,7 +32,11 @@ impl Schema {
     }
 
     /// An object or a list in its envelope. `items` are a list's, if they are encoded already.
-    fn enveloped(&self, tree: &Value, items: Option<Vec<u8>>) -> Result<Vec<u8>, ProtobufError> {
+    fn encode_enveloped(
+        &self,
+        tree: &Value,
+        items: Option<Vec<u8>>,
+    ) -> Result<Vec<u8>, ProtobufError> {
         let text = |key: &str| tree[key].as_str().unwrap_or_default();
         let api_version = text("apiVersion");
         let kind = text("kind");
@@ -97,7 +101,7 @@ impl<'de> Visitor<'de> for Answer<'_> {
             }
         }
 
-        self.0.enveloped(&tree.into(), items).map_err(A::Error::custom)
+        self.0.encode_enveloped(&tree.into(), items).map_err(A::Error::custom)
     }
 }
 

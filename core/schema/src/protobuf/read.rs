@@ -52,7 +52,7 @@ struct Message<'s> {
     depth: usize,
 }
 
-enum Found<'s> {
+enum TagTarget<'s> {
     Field(&'s Field),
     /// A Go struct that is inlined in JSON, with its path.
     Inlined([u16; 3]),
@@ -60,7 +60,7 @@ enum Found<'s> {
 
 impl TypeDef {
     /// The field with this `number` in the message at `path` of this type.
-    fn numbered(&self, mut path: [u16; 3], number: u32) -> Option<Found<'_>> {
+    fn numbered(&self, mut path: [u16; 3], number: u32) -> Option<TagTarget<'_>> {
         let level = path.iter().position(|n| *n == 0)?;
         path[level] = u16::try_from(number).ok()?;
         let field = |at: &u16| &self.fields[usize::from(*at)];
@@ -91,7 +91,7 @@ impl Message<'_> {
 
     fn field(self, field: &Field, wire: Wire<'_>, tree: &mut Map) -> Result<()> {
         let old = tree.remove(&field.name).unwrap_or_default();
-        let value = self.value(&field.shape, wire, old)?;
+        let value = self.read_value(&field.shape, wire, old)?;
         let is_pointer = matches!(field.presence, Presence::Pointer | Presence::Nullable);
         if !value.is_null() && (is_pointer || value != scalar::zero(&field.shape)) {
             tree.insert(field.name.clone().into_owned(), value);
@@ -100,11 +100,11 @@ impl Message<'_> {
     }
 
     /// Decodes a field's value, merging it into `old`.
-    fn value(self, shape: &Shape, wire: Wire<'_>, old: Value) -> Result<Value> {
+    fn read_value(self, shape: &Shape, wire: Wire<'_>, old: Value) -> Result<Value> {
         match shape {
             Shape::List(element) => {
                 let mut items = if let Value::Array(items) = old { items } else { Vec::new() };
-                self.items(element, wire, &mut items)?;
+                self.read_items(element, wire, &mut items)?;
                 Ok(items.into())
             }
             Shape::Map(element) => {
@@ -115,7 +115,7 @@ impl Message<'_> {
             }
             Shape::Ref(id) => self.object(*id, wire.bytes()?, old),
             Shape::SchemaOrArray(id) | Shape::SchemaOrBool(id) | Shape::SchemaOrStrings(id) => {
-                self.schema_or(shape, *id, wire.bytes()?)
+                self.read_schema_or(shape, *id, wire.bytes()?)
             }
             Shape::Json(_) => self.json(wire.bytes()?),
             scalar => read_scalar(scalar, wire),
@@ -129,7 +129,7 @@ impl Message<'_> {
     }
 
     /// Decodes one element, or a packed run of them.
-    fn items(self, element: &Shape, wire: Wire<'_>, items: &mut Vec<Value>) -> Result<()> {
+    fn read_items(self, element: &Shape, wire: Wire<'_>, items: &mut Vec<Value>) -> Result<()> {
         let is_fixed = *element == Shape::Float64;
         let is_varint = matches!(element, Shape::Bool | Shape::Int32 | Shape::Int64);
 
@@ -144,7 +144,7 @@ impl Message<'_> {
                     items.push(read_scalar(element, wire)?);
                 }
             }
-            wire => items.push(self.value(element, wire, Value::Null)?),
+            wire => items.push(self.read_value(element, wire, Value::Null)?),
         }
         Ok(())
     }
@@ -158,7 +158,7 @@ impl Message<'_> {
             match (number, element) {
                 (1, _) => key = wire.text()?,
                 (2, Shape::List(item)) => value = self.wrapped(item, wire.bytes()?)?,
-                (2, _) => value = self.value(element, wire, value)?,
+                (2, _) => value = self.read_value(element, wire, value)?,
                 _ => {}
             }
         }
@@ -171,14 +171,14 @@ impl Message<'_> {
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next()? {
             if number == 1 {
-                self.items(element, wire, &mut items)?;
+                self.read_items(element, wire, &mut items)?;
             }
         }
         Ok(items.into())
     }
 
     /// Decodes a union of a schema and a list or a boolean.
-    fn schema_or(self, shape: &Shape, id: TypeId, bytes: &[u8]) -> Result<Value> {
+    fn read_schema_or(self, shape: &Shape, id: TypeId, bytes: &[u8]) -> Result<Value> {
         let mut schema = Value::Null;
         let mut items = Vec::new();
         let mut allows = false;
@@ -254,14 +254,14 @@ fn read_scalar(shape: &Shape, wire: Wire<'_>) -> Result<Value> {
             Some(text) => scalar::quantity(text.text()?).map_err(refused)?,
             None => "0".into(),
         },
-        Shape::IntOrString => int_or_string(wire.bytes()?)?,
-        Shape::Time => time(wire.bytes()?, Precision::Seconds)?,
-        Shape::MicroTime => time(wire.bytes()?, Precision::Micros)?,
+        Shape::IntOrString => read_int_or_string(wire.bytes()?)?,
+        Shape::Time => read_time(wire.bytes()?, Precision::Seconds)?,
+        Shape::MicroTime => read_time(wire.bytes()?, Precision::Micros)?,
         _ => Value::Null,
     })
 }
 
-fn int_or_string(bytes: &[u8]) -> Result<Value> {
+fn read_int_or_string(bytes: &[u8]) -> Result<Value> {
     let mut is_text = false;
     let mut number = 0;
     let mut text = "";
@@ -280,7 +280,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value> {
 }
 
 /// Decodes a timestamp from seconds and nanoseconds since 1970. Go's zero time has neither.
-fn time(bytes: &[u8], precision: Precision) -> Result<Value> {
+fn read_time(bytes: &[u8], precision: Precision) -> Result<Value> {
     if bytes.is_empty() {
         return Ok(Value::Null);
     }

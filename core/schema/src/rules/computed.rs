@@ -14,11 +14,11 @@ pub(super) fn function(name: &str) -> Option<fn(&mut Object)> {
         "image_pull_policy" => image_pull_policy,
         "volume_pull_policy" => volume_pull_policy,
         "empty_dir" => empty_dir,
-        "pod_level_resources" => pod_level_resources,
+        "pod_level_resources" => default_pod_level_resources,
         "negative_grace_period" => negative_grace_period,
         "pod_ips" => |status| first_of_list(status, ["podIP", "podIPs"], Some("ip")),
         "pod_cidrs" => |spec| first_of_list(spec, ["podCIDR", "podCIDRs"], None),
-        "crd_names" => crd_names,
+        "crd_names" => default_crd_names,
         _ => return None,
     })
 }
@@ -102,7 +102,7 @@ fn empty_dir(volume: &mut Object) {
 
 /// Defaults Pod-level resources. Huge page limits and CPU and memory requests default to the
 /// containers' sum; other missing requests default to the Pod's limits.
-fn pod_level_resources(pod: &mut Object) {
+fn default_pod_level_resources(pod: &mut Object) {
     let spec = pod.get_mut("spec").filter(|spec| spec["resources"].is_object());
     let Some(spec) = spec else { return };
     let limits = containers_total(spec, Requirement::Limits);
@@ -151,7 +151,7 @@ fn add_missing(resources: &mut Object, key: &str, name: &str, value: Value) {
 
 /// Defaults a CRD's `singular` and `listKind` from its kind, and `storedVersions` from its storage
 /// version.
-fn crd_names(crd: &mut Object) {
+fn default_crd_names(crd: &mut Object) {
     let Some(spec) = crd.get_mut("spec").and_then(Value::as_object_mut) else { return };
     let versions = spec.get("versions").and_then(Value::as_array).into_iter().flatten();
     let storage_version = versions.filter(|v| v["storage"] == true);

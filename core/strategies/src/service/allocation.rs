@@ -16,7 +16,7 @@ use knarr_apiserver_context_core::lookup::reserved_ports;
 use knarr_apiserver_context_core::object::{set, strings, text, tree};
 use knarr_json_core::{Value, json};
 
-use crate::ip_port_allocation::{Claims, Taken};
+use crate::ip_port_allocation::{AllocatedKey, Claims};
 use crate::service::{PROTOCOLS, families, intent};
 
 /// The managed-by label of the IPAddress objects for cluster IPs.
@@ -26,7 +26,7 @@ const PORTS: &str = "/registry/ranges/servicenodeports/";
 /// The most addresses tried in a range, from a random start.
 const MAX_TRIES: u128 = 1 << 16;
 
-type Wrong = Vec<Cause>;
+type AllocationError = Vec<Cause>;
 
 /// Sets IP families, cluster IPs and node ports, and returns the allocations and releases.
 pub(crate) fn allocate(
@@ -36,15 +36,15 @@ pub(crate) fn allocate(
     live: Option<&Value>,
 ) -> Result<Claims, Status> {
     let name = text(service, "/metadata/name").to_owned();
-    let invalid = |causes: Wrong| Status::invalid(kind, &name, &causes);
+    let invalid = |causes: AllocationError| Status::invalid(kind, &name, &causes);
     let mut pool = Pool::of(ctx, service)?;
 
     let is_settled = families::is_settled(service, live);
     families::set_families(service, live, &pool.offered).map_err(invalid)?;
     if !is_settled {
-        pool.addresses(service, live)?.map_err(invalid)?;
+        pool.allocate_addresses(service, live)?.map_err(invalid)?;
     }
-    pool.ports(service, live)?.map_err(invalid)?;
+    pool.allocate_ports(service, live)?.map_err(invalid)?;
 
     if let Some(live) = live {
         pool.free(service, live);
@@ -165,11 +165,11 @@ impl<'a> Pool<'a> {
     }
 
     /// Completes `clusterIPs`, one for each family.
-    fn addresses(
+    fn allocate_addresses(
         &mut self,
         service: &mut Value,
         live: Option<&Value>,
-    ) -> Result<Result<(), Wrong>, Status> {
+    ) -> Result<Result<(), AllocationError>, Status> {
         if !intent::needs_cluster_ip(service) || intent::is_headless(service) {
             return Ok(Ok(()));
         }
@@ -181,7 +181,7 @@ impl<'a> Pool<'a> {
             let Some(family) = Family::parse(family) else { continue };
             let address = match requested.get(index) {
                 Some(text) if current.contains(text) => text.clone(),
-                Some(text) => match self.take_asked(text) {
+                Some(text) => match self.take_requested(text) {
                     Ok(()) => text.clone(),
                     Err(error) => return Ok(Err([refusal(text, &requested, error)].into())),
                 },
@@ -197,7 +197,7 @@ impl<'a> Pool<'a> {
         Ok(Ok(()))
     }
 
-    fn take_asked(&mut self, text: &str) -> Result<(), String> {
+    fn take_requested(&mut self, text: &str) -> Result<(), String> {
         let address = parse(text)?;
         let range = self.ranges.iter().find(|range| range.contains(address));
         let range = range.ok_or("the provided network does not match the current range")?;
@@ -268,7 +268,7 @@ impl<'a> Pool<'a> {
         }
         let value: Bytes =
             knarr_schema_core::encode(kind, &self.addresses.api_version(), &object).into();
-        let taken = Taken { key: self.address_key(address), value };
+        let taken = AllocatedKey { key: self.address_key(address), value };
 
         // A transaction writes only one object per resource: see `claims`.
         let addresses = self.addresses.prefix();
@@ -279,11 +279,11 @@ impl<'a> Pool<'a> {
     }
 
     /// Allocates the node ports.
-    fn ports(
+    fn allocate_ports(
         &mut self,
         service: &mut Value,
         live: Option<&Value>,
-    ) -> Result<Result<(), Wrong>, Status> {
+    ) -> Result<Result<(), AllocationError>, Status> {
         let mut held = live.map(held_ports).unwrap_or_default();
         if intent::needs_node_ports(service) {
             let is_automatic = intent::allocates(service);
@@ -322,7 +322,7 @@ impl<'a> Pool<'a> {
         Ok(Ok(()))
     }
 
-    fn port_owner(&self, port: u16) -> bool {
+    fn is_port_allocated(&self, port: u16) -> bool {
         self.ctx.snapshot.key(&format!("{PORTS}{port}")).is_some()
     }
 
@@ -346,13 +346,13 @@ impl<'a> Pool<'a> {
         {
             return Err(refusal);
         }
-        if self.port_owner(port) {
+        if self.is_port_allocated(port) {
             return Err("provided port is already allocated".to_owned());
         }
 
         held.insert(port);
         let (key, value) = port_claim(port, &self.parent);
-        self.claims.take.push(Taken { key, value });
+        self.claims.take.push(AllocatedKey { key, value });
         Ok(())
     }
 
@@ -365,7 +365,7 @@ impl<'a> Pool<'a> {
         let ports = places.filter_map(|at| u16::try_from(start + at).ok());
         let reserved = reserved_ports(self.ctx);
         let ports = ports.filter(|port| !PROTOCOLS.iter().any(|it| reserved.contains(it, *port)));
-        let mut free = ports.filter(|port| !held.contains(port) && !self.port_owner(*port));
+        let mut free = ports.filter(|port| !held.contains(port) && !self.is_port_allocated(*port));
         let why = "failed to allocate a nodePort: range is full";
         free.next().ok_or_else(|| Status::internal(why))
     }

@@ -154,7 +154,7 @@ fn complete(service: &mut Value, offered: &[Family]) -> Result<(), Vec<Cause>> {
     // A headless Service without a selector may have endpoints of any family.
     let allows_any_family = is_headless(service) && !selects(service);
     if !allows_any_family {
-        not_offered(service, offered, &family_names)?;
+        check_offered(service, offered, &family_names)?;
     }
 
     if family_names.is_empty() {
@@ -171,7 +171,7 @@ fn complete(service: &mut Value, offered: &[Family]) -> Result<(), Vec<Cause>> {
     Ok(())
 }
 
-fn not_offered(
+fn check_offered(
     service: &Value,
     offered: &[Family],
     family_names: &[String],

@@ -34,40 +34,40 @@ pub(crate) fn prepare(tree: &mut Value, live: Option<&Value>) {
     }
 }
 
-pub(crate) fn service(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+pub(crate) fn validate_service(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let kind = spec.get("type");
     let ports = spec.get("ports");
     if let Some(live) = live {
-        unchanged(tree, live, out);
+        validate_immutable_fields(tree, live, out);
     }
 
     let is_headless = intent::is_headless(tree);
     if ports.is_empty() && !is_headless && kind.text() != "ExternalName" {
         ports.required("", out);
     }
-    by_type(&spec, is_headless, out);
+    validate_by_type(&spec, is_headless, out);
 
     let has_several = ports.items().count() > 1;
     let mut seen_names = BTreeSet::new();
-    ports.items().for_each(|port| service_port(&port, has_several, &mut seen_names, out));
+    ports.items().for_each(|port| validate_service_port(&port, has_several, &mut seen_names, out));
 
     spec.get("selector").labels(out);
-    affinity(&spec, out);
+    validate_affinity(&spec, out);
     out.extend(cluster_ip_errors(tree));
     spec.get("externalIPs")
         .items()
-        .for_each(|address| super::networking::endpoint_address(&address, out));
+        .for_each(|address| super::networking::validate_endpoint_address(&address, out));
 
     kind.one_of(&["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"], out);
-    node_ports(kind.text(), &ports, out);
-    balancer(&spec, out);
-    source_ranges_annotation(tree, live, out);
-    policies(tree, &spec, out);
+    validate_node_ports(kind.text(), &ports, out);
+    validate_load_balancer(&spec, out);
+    validate_source_ranges_annotation(tree, live, out);
+    validate_traffic_policies(tree, &spec, out);
 }
 
 /// Validates the rules of each Service type.
-fn by_type(spec: &Part<'_>, is_headless: bool, out: &mut Vec<Cause>) {
+fn validate_by_type(spec: &Part<'_>, is_headless: bool, out: &mut Vec<Cause>) {
     match spec.get("type").text() {
         service_type @ ("LoadBalancer" | "NodePort") if is_headless => {
             let detail = format!("may not be set to 'None' for {service_type} services");
@@ -96,7 +96,7 @@ fn by_type(spec: &Part<'_>, is_headless: bool, out: &mut Vec<Cause>) {
     }
 }
 
-fn affinity(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_affinity(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let config = spec.get("sessionAffinityConfig");
     spec.get("sessionAffinity").one_of(&["ClientIP", "None"], out);
 
@@ -153,11 +153,11 @@ fn cluster_ip_errors(tree: &Value) -> Vec<Cause> {
         policy.not_supported(&policies, out);
     }
 
-    cluster_ips(&spec, out);
+    validate_cluster_ips(&spec, out);
     causes
 }
 
-fn cluster_ips(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_cluster_ips(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let list = spec.get("clusterIPs");
     let causes_before = out.len();
     let count = list.items().count();
@@ -198,7 +198,7 @@ fn cluster_ips(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates the fields that only a LoadBalancer may have.
-fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_load_balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let is_load_balancer = spec.get("type").text() == "LoadBalancer";
     let path = "spec.LoadBalancerSourceRanges".into();
     let ranges = spec.get("loadBalancerSourceRanges").shown_at(path);
@@ -208,7 +208,7 @@ fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
 
     for range in ranges.items() {
         let trimmed = range.text().trim().into();
-        super::networking::network(&Part::root(&trimmed).shown_at(range.path()), out);
+        super::networking::validate_network(&Part::root(&trimmed).shown_at(range.path()), out);
     }
 
     for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
@@ -218,13 +218,13 @@ fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
         }
     }
     if is_load_balancer {
-        spec.get("loadBalancerClass").if_given_follows(names::qualified_name, out);
+        spec.get("loadBalancerClass").validate_if_set(names::qualified_name, out);
     }
 }
 
 /// Validates the source ranges annotation. Earlier releases stored any value on any Service type,
 /// and such a Service must stay writable.
-fn source_ranges_annotation(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+fn validate_source_ranges_annotation(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     fn inputs(service: &Value) -> [&Value; 3] {
         let annotation = &service["metadata"]["annotations"][source_ranges::ANNOTATION];
         [annotation, &service["spec"]["type"], &service["spec"]["loadBalancerSourceRanges"]]
@@ -248,7 +248,7 @@ fn source_ranges_annotation(tree: &Value, live: Option<&Value>, out: &mut Vec<Ca
     }
 }
 
-fn policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_traffic_policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
     let external = spec.get("externalTrafficPolicy");
     let internal = spec.get("internalTrafficPolicy");
     if intent::is_external(tree) {
@@ -285,16 +285,28 @@ fn policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 /// Validates immutable fields.
-fn unchanged(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
+fn validate_immutable_fields(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let is_external_name = |service: &Value| service["spec"]["type"] == "ExternalName";
     if !is_external_name(tree) && !is_external_name(live) {
         let headless = (intent::is_headless(tree), intent::is_headless(live));
         if headless != (true, true) {
-            frozen(&spec, live, "clusterIPs", "primary clusterIP can not be unset", out);
+            validate_dual_stack_update(
+                &spec,
+                live,
+                "clusterIPs",
+                "primary clusterIP can not be unset",
+                out,
+            );
         }
         if headless == (false, false) {
-            frozen(&spec, live, "ipFamilies", "primary ipFamily can not be unset", out);
+            validate_dual_stack_update(
+                &spec,
+                live,
+                "ipFamilies",
+                "primary ipFamily can not be unset",
+                out,
+            );
         }
     }
 
@@ -318,7 +330,13 @@ fn unchanged(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
 
 /// Validates an update of a dual-stack list: the second entry may be added or removed, but existing
 /// entries are immutable.
-fn frozen(spec: &Part<'_>, live: &Value, field: &str, unset: &str, out: &mut Vec<Cause>) {
+fn validate_dual_stack_update(
+    spec: &Part<'_>,
+    live: &Value,
+    field: &str,
+    unset: &str,
+    out: &mut Vec<Cause>,
+) {
     let list = spec.get(field);
     let old = knarr_apiserver_context_core::object::strings(live, &format!("/spec/{field}"));
     let new = list.texts();
@@ -340,7 +358,7 @@ fn frozen(spec: &Part<'_>, live: &Value, field: &str, unset: &str, out: &mut Vec
     }
 }
 
-fn service_port<'v>(
+fn validate_service_port<'v>(
     port: &Part<'v>,
     has_several: bool,
     seen_names: &mut BTreeSet<&'v str>,
@@ -348,7 +366,7 @@ fn service_port<'v>(
 ) {
     let name = port.get("name");
     if has_several || !name.is_empty() {
-        name.must_follow(names::dns1123_label, out);
+        name.require_valid(names::dns1123_label, out);
         if !name.is_empty() && !seen_names.insert(name.text()) {
             name.duplicate(name.value, out);
         }
@@ -356,12 +374,12 @@ fn service_port<'v>(
 
     port.get("port").within(1, 65_535, out);
     port.get("protocol").one_of(&PROTOCOLS, out);
-    formats::port(&port.get("targetPort"), out);
-    port.get("appProtocol").if_given_follows(names::qualified_name, out);
+    formats::validate_port(&port.get("targetPort"), out);
+    port.get("appProtocol").validate_if_set(names::qualified_name, out);
 }
 
 /// Only NodePort and LoadBalancer Services have node ports, without duplicates.
-fn node_ports(kind: &str, ports: &Part<'_>, out: &mut Vec<Cause>) {
+fn validate_node_ports(kind: &str, ports: &Part<'_>, out: &mut Vec<Cause>) {
     let mut seen_node_ports = BTreeSet::new();
     let mut seen_ports = BTreeSet::new();
     for port in ports.items() {
@@ -385,7 +403,7 @@ fn node_ports(kind: &str, ports: &Part<'_>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(crate) fn lease(tree: &Value, out: &mut Vec<Cause>) {
+pub(crate) fn validate_lease(tree: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let duration = spec.get("leaseDurationSeconds");
     let transitions = spec.get("leaseTransitions");

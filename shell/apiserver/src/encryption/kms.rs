@@ -243,7 +243,7 @@ impl Service {
     pub(crate) fn open(&self, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, String> {
         let object = EncryptedObject::decode(sealed).map_err(|error| error.to_string())?;
         let known = self.state().known.get(&object.encrypted_dek_source).cloned();
-        let source = known.map_or_else(|| self.learn(&object), Ok)?;
+        let source = known.map_or_else(|| self.decrypt_seed(&object), Ok)?;
         let open = match object.encrypted_dek_source_type {
             DERIVED => DerivedGcm::open,
             _ => AesGcm::open,
@@ -258,7 +258,7 @@ impl Service {
     }
 
     /// Has the plugin decrypt another server's seed. Blocks this thread.
-    fn learn(&self, object: &EncryptedObject) -> Result<Arc<[u8]>, String> {
+    fn decrypt_seed(&self, object: &EncryptedObject) -> Result<Arc<[u8]>, String> {
         // Fail fast, so that a list does not wait for a timeout per object.
         if self.state().failed.is_some_and(|time| time.elapsed() < RETRY) {
             return Err("failed to decrypt DEK a moment ago".to_owned());

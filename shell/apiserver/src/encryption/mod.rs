@@ -138,7 +138,7 @@ impl Encryption {
             builtin: (Catalog::storable(), Schema::builtin()),
         });
         if config.reload {
-            tokio::spawn(follow(Arc::downgrade(&encryption), config.file));
+            tokio::spawn(reload_on_change(Arc::downgrade(&encryption), config.file));
         }
         Ok(encryption)
     }
@@ -171,7 +171,7 @@ impl Encryption {
         if !kv.value.starts_with(MARK) {
             return;
         }
-        match self.text(&kv.key, &kv.value) {
+        match self.decrypt_value(&kv.key, &kv.value) {
             Ok(text) => kv.value = text,
             Err(why) => {
                 warn!(key = %kv.key.escape_ascii(), %why, "failed to decrypt a stored value")
@@ -179,7 +179,7 @@ impl Encryption {
         }
     }
 
-    fn text(&self, key: &[u8], value: &[u8]) -> Result<Bytes, String> {
+    fn decrypt_value(&self, key: &[u8], value: &[u8]) -> Result<Bytes, String> {
         let current = self.current.load();
         let providers = self.providers(&current, key).into_iter();
         let mut matching = providers.filter_map(|provider| {
@@ -243,7 +243,7 @@ fn read_file(file: &std::path::Path) -> std::io::Result<Vec<u8>> {
 }
 
 /// Reloads the file when it changes. An invalid file is ignored with a warning.
-async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
+async fn reload_on_change(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
     let mut rejected_text = Vec::new();
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;

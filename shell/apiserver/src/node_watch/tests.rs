@@ -205,7 +205,7 @@ async fn watches_that_resume_before_the_dispatcher_share_one_scan() {
         }
     }
 
-    let scans = &server.store().measures().watch_scans;
+    let scans = &server.store().metrics().watch_scans;
     let mut watchers = Vec::new();
     let before = scans.get();
     // Each starts further back than the one before.

@@ -237,9 +237,9 @@ async fn watches_that_resume_before_the_log_read_the_history_once() {
     let moved = set_status(&server, "addresses", addresses(3)).await;
     let mut first = watch(&server, &from).await;
     assert_eq!(next(&mut first).await.1, moved);
-    let scanned = server.store().measures().watch_scans.get();
+    let scanned = server.store().metrics().watch_scans.get();
     assert_eq!(next(&mut watch(&server, &from).await).await.1, moved);
-    assert_eq!(server.store().measures().watch_scans.get(), scanned);
+    assert_eq!(server.store().metrics().watch_scans.get(), scanned);
 }
 
 #[tokio::test]
@@ -269,10 +269,10 @@ async fn stale_watch_does_not_prevent_backfill_for_a_recent_one() {
     let mut stale = watch(&server, &from(revisions[0])).await;
     while next(&mut stale).await.1 < newest {}
 
-    let scanned = server.store().measures().watch_scans.get();
+    let scanned = server.store().metrics().watch_scans.get();
     let mut recent = watch(&server, &from(revisions[revisions.len() - 9])).await;
     assert_eq!(next(&mut recent).await.1, newest);
-    assert_eq!(server.store().measures().watch_scans.get(), scanned);
+    assert_eq!(server.store().metrics().watch_scans.get(), scanned);
 }
 
 #[tokio::test]

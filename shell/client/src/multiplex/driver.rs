@@ -191,7 +191,7 @@ impl Driver {
                 if id == 0 {
                     return Err(ClientError::of_answer(code, body).to_string());
                 }
-                self.answer(id, code, body);
+                self.handle_status(id, code, body);
             }
             Kind::Watch | Kind::Credit | Kind::Cancel => {
                 return Err(format!("unexpected {kind:?} frame"));
@@ -200,7 +200,7 @@ impl Driver {
         Ok(())
     }
 
-    fn answer(&mut self, id: u64, code: u16, body: &[u8]) {
+    fn handle_status(&mut self, id: u64, code: u16, body: &[u8]) {
         let outcome = match code {
             200 => Outcome::Granted,
             429 => {
@@ -264,8 +264,8 @@ mod tests {
         driver.flush(&upload);
         assert_eq!(sent.try_recv().unwrap(), "watch 1 2\n/awatch 2 2\n/a");
 
-        driver.answer(1, 200, b"");
-        driver.answer(2, 429, b"");
+        driver.handle_status(1, 200, b"");
+        driver.handle_status(2, 429, b"");
         assert!(matches!(outcomes[0].try_recv(), Ok(Outcome::Granted)));
         assert!(outcomes[1].try_recv().is_err());
 

@@ -24,12 +24,12 @@ struct FlagGroup {
     kind: Kind,
     /// The only accepted values; if empty, any value of the type is accepted.
     harmless: &'static [&'static str],
-    why: &'static str,
+    reason: &'static str,
     names: &'static [&'static str],
 }
 
 const fn ignored(kind: Kind, why: &'static str, names: &'static [&'static str]) -> FlagGroup {
-    FlagGroup { kind, harmless: &[], why, names }
+    FlagGroup { kind, harmless: &[], reason: why, names }
 }
 
 const fn only(
@@ -38,7 +38,7 @@ const fn only(
     why: &'static str,
     names: &'static [&'static str],
 ) -> FlagGroup {
-    FlagGroup { kind, harmless, why, names }
+    FlagGroup { kind, harmless, reason: why, names }
 }
 
 const OWN_WAY: &str = "knarr's Raft implementation has no such setting";
@@ -312,7 +312,7 @@ impl FlagGroup {
 
         match self.harmless.is_empty() || self.harmless.contains(&text) {
             true => Ok(text.to_owned()),
-            false => Err(self.why.to_owned()),
+            false => Err(self.reason.to_owned()),
         }
     }
 
@@ -351,7 +351,7 @@ impl Args for IgnoredFlags {
 impl FromArgMatches for IgnoredFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = |group: &'static FlagGroup, name: &'static str| {
-            Some((name, matches.get_one::<String>(name)?.clone(), group.why))
+            Some((name, matches.get_one::<String>(name)?.clone(), group.reason))
         };
         let flags =
             GROUPS.iter().flat_map(|group| group.names.iter().map(move |name| given(group, name)));

@@ -60,10 +60,10 @@ impl CommandLine {
         let file = given.remove("config-file").or_else(|| env.get("config-file").cloned());
         match file.filter(|file| !file.is_empty()) {
             Some(file) => {
-                given = known_flags.file(&file, &mut notes)?;
+                given = known_flags.read_config_file(&file, &mut notes)?;
                 notes.push(format!("using {file}; other flags and ETCD_ variables are ignored"));
             }
-            None => known_flags.variables(env, &mut given, &mut notes)?,
+            None => known_flags.add_variables(env, &mut given, &mut notes)?,
         }
 
         given.retain(|_, value| !value.is_empty());
@@ -131,7 +131,7 @@ impl KnownFlags {
         (given, rest)
     }
 
-    fn variables(
+    fn add_variables(
         &self,
         env: FlagValues,
         given: &mut FlagValues,
@@ -155,7 +155,7 @@ impl KnownFlags {
         Ok(())
     }
 
-    fn file(&self, path: &str, notes: &mut Vec<String>) -> Result<FlagValues, Fatal> {
+    fn read_config_file(&self, path: &str, notes: &mut Vec<String>) -> Result<FlagValues, Fatal> {
         let invalid = |message: String| Fatal(format!("--config-file {path}: {message}"));
         let root = yaml_file(path).map_err(invalid)?.root;
         if root.entries().is_none() && !root.is_null() {

@@ -35,7 +35,7 @@ enum Need {
 
 /// `None` for servers and components, which never depend on the user or on other clusters.
 fn need(line: &Line<'_>) -> Option<Need> {
-    let has = |name: &str| line.own.values.contains_key(name);
+    let has = |name: &str| line.given.values.contains_key(name);
     let need = match (line.top, line.command.get_name()) {
         ("restore", _) if has("check") => return None,
         ("restore", _) if has("in-place") => Need::Exists,
@@ -78,7 +78,7 @@ impl Selected {
 
 /// Root's place for a cluster, if this ordinary user may write it, as a service account can.
 fn shared_dir(caller: &Caller, name: Option<&str>) -> Option<PathBuf> {
-    let machine = caller.other.as_ref().filter(|_| !caller.is_root())?;
+    let machine = caller.other_home.as_ref().filter(|_| !caller.is_root())?;
     Some(machine.cluster(name).dir()).filter(|dir| (caller.can_write)(dir))
 }
 
@@ -127,7 +127,7 @@ fn given_name(
 fn asks_for_rootless(line: &Line<'_>, files: &Settings) -> bool {
     let set = line.env.get("rootless").or(files.get("rootless")).and_then(|it| it.values.last());
     let set = set.map(|value| value.former.as_ref().unwrap_or(&value.text));
-    line.own.values.contains_key("rootless") || set.is_some_and(|it| it == "true" || it == "1")
+    line.given.values.contains_key("rootless") || set.is_some_and(|it| it == "true" || it == "1")
 }
 
 /// Selects the cluster. Fails if the command needs one that does not exist, or is another user's.
@@ -138,9 +138,9 @@ pub(super) fn select(
     caller: &Caller,
 ) -> Result<Selected, Fatal> {
     let need = need(line);
-    let home = match &caller.other {
+    let home = match &caller.other_home {
         Some(machine) if need.is_none() && !caller.is_root() => machine,
-        _ => &caller.own,
+        _ => &caller.home,
     };
     let name = given_name(line, files, file, home)?;
 
@@ -190,7 +190,7 @@ pub(super) fn select(
 
     // A variable or the machine's configuration may name another cluster than the file does.
     let matches_file = file.is_none_or(|file| file.translation.name == name);
-    let is_meant = matches_file || line.own.values.contains_key("name");
+    let is_meant = matches_file || line.given.values.contains_key("name");
     add_for_command(&mut selected, &cluster, line, is_meant)?;
     Ok(selected)
 }
@@ -259,12 +259,12 @@ fn add_for_command(
         selected.settings = super::with_current_names(std::mem::take(&mut selected.settings));
     }
 
-    if command == "backup" && !line.own.values.contains_key("volumes-only") {
+    if command == "backup" && !line.given.values.contains_key("volumes-only") {
         selected.hints.extend(super::start::missing_from_backup(line.root, &selected.data_dir));
     }
 
     // As in kind, `delete cluster` does not ask about a cluster that `create cluster` made.
-    if command == "reset" && line.own.values.contains_key("kind-syntax") {
+    if command == "reset" && line.given.values.contains_key("kind-syntax") {
         let is_absent =
             !selected.selection.is_explicit && selected.data_dir.try_exists().is_ok_and(|it| !it);
         let is_disposable = || {
@@ -291,7 +291,7 @@ impl Search<'_> {
     fn find(&self, wanted: Cluster, hints: &mut Vec<String>) -> Result<Cluster, Fatal> {
         let Self { need, caller, top, .. } = *self;
         if need == Need::Connects && wanted.name.is_none() {
-            return Ok(current(caller, &caller.own).unwrap_or(wanted));
+            return Ok(current(caller, &caller.home).unwrap_or(wanted));
         }
         if wanted.exists() || need == Need::Inspects {
             return Ok(wanted);
@@ -299,7 +299,7 @@ impl Search<'_> {
 
         let follows_context =
             wanted.name.is_none() && matches!(need, Need::Follows | Need::Reports);
-        if follows_context && let Some(cluster) = current(caller, &caller.own) {
+        if follows_context && let Some(cluster) = current(caller, &caller.home) {
             if top != "status" {
                 let label = cluster.label();
                 hints.push(format!("using the cluster {label} of kubectl's current context"));
@@ -307,7 +307,7 @@ impl Search<'_> {
             return Ok(cluster);
         }
 
-        let clusters = caller.own.clusters();
+        let clusters = caller.home.clusters();
         let foreign = self.foreign(&wanted, follows_context, clusters.is_empty());
         match (need, &foreign) {
             // It reports what it can see of root's cluster.
@@ -338,7 +338,7 @@ impl Search<'_> {
 
     /// The other owner's cluster that the user may mean.
     fn foreign(&self, wanted: &Cluster, follows: bool, has_none: bool) -> Option<Cluster> {
-        let other = self.caller.other.as_ref()?;
+        let other = self.caller.other_home.as_ref()?;
         let same = Some(other.cluster(wanted.name.as_deref())).filter(Cluster::exists);
         let guesses = wanted.name.is_none() && self.need != Need::Creates;
         let any = || other.clusters().into_iter().next().filter(|_| has_none && guesses);
@@ -353,7 +353,7 @@ impl Search<'_> {
         clusters: &[Cluster],
         hints: &mut Vec<String>,
     ) -> Result<Cluster, Fatal> {
-        let has_other = self.caller.other.as_ref().is_some_and(|it| !it.clusters().is_empty());
+        let has_other = self.caller.other_home.as_ref().is_some_and(|it| !it.clusters().is_empty());
         match (foreign, self.caller.is_root()) {
             (Some(cluster), true) => hints.push(belongs_to_another(&cluster)),
             (_, false) if self.is_rootless => {}
@@ -425,17 +425,17 @@ pub(super) fn resolve_import_name(
     caller: &Caller,
 ) -> Result<Option<String>, Fatal> {
     let is_import = line.top == "images" && line.command.get_name() == "import";
-    if !is_import || line.own.values.contains_key("image-name") {
+    if !is_import || line.given.values.contains_key("image-name") {
         return Ok(None);
     }
-    let Some(name) = line.own.values.get("name") else { return Ok(None) };
+    let Some(name) = line.given.values.get("name") else { return Ok(None) };
 
     let words = &mut args[super::command(line.root, line.args).1..];
     let index = words.iter().position(|word| word.split('=').next() == Some("--name"));
     let Some(index) = index else { return Ok(None) };
 
     if is_valid_name(name) {
-        let mut homes = [&caller.own].into_iter().chain(&caller.other);
+        let mut homes = [&caller.home].into_iter().chain(&caller.other_home);
         if homes.any(|home| home.cluster(Some(name)).exists()) {
             return Ok(None);
         }
@@ -443,9 +443,9 @@ pub(super) fn resolve_import_name(
         let has_root_dir =
             line.value("root-dir").is_some() || files.settings.contains_key("root-dir");
         let is_near = |it: &Cluster| it.name.as_ref().is_some_and(|it| distance(it, name) <= 2);
-        let clusters = caller.own.clusters();
-        if !has_root_dir && !caller.own.cluster(None).exists() && clusters.iter().any(is_near) {
-            let message = missing(&caller.own.cluster(Some(name)), &clusters);
+        let clusters = caller.home.clusters();
+        if !has_root_dir && !caller.home.cluster(None).exists() && clusters.iter().any(is_near) {
+            let message = missing(&caller.home.cluster(Some(name)), &clusters);
             return Err(Fatal(format!("{message}; to name the image, use --image-name")));
         }
     }

@@ -37,7 +37,7 @@ impl Start {
         hints: &mut Vec<String>,
     ) -> Result<Self, Fatal> {
         let data_dir = std::path::absolute(&selected.data_dir)?;
-        let mut given = remembered::given(line.root, line.args);
+        let mut given = remembered::command_line_flags(line.root, line.args);
         let mut state = match Remembered::read(&data_dir)? {
             None => first_state(&given, selected, file.is_some())?,
             state => state,
@@ -122,7 +122,7 @@ impl Start {
         // A named cluster's API port and ranges override the machine's configuration.
         let is_gateway = |name: &str| GATEWAY_PORTS.iter().any(|(flag, ..)| *flag == name);
         let configured = files.keys().filter(|name| cluster_name.is_none() || is_gateway(name));
-        let given = line.own.values.keys().chain(line.env.keys()).chain(self.flags.keys());
+        let given = line.given.values.keys().chain(line.env.keys()).chain(self.flags.keys());
         let mut fixed: BTreeSet<String> = given.chain(configured).cloned().collect();
 
         // `chosen.yaml` keeps the old flag names, so that earlier releases can read it.

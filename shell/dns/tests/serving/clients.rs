@@ -95,7 +95,7 @@ fn clients_resolve_external_names_behind_silent_resolvers_and_empty_answers() {
     let host = Host::new();
     let config = DnsConfig { resolv_conf: host.dir.path().join("node.conf"), ..config() };
     let forwarder = Forwarder::new(Resolvers::new(&config), Trust::System).unwrap();
-    let known = Arc::new(RwLock::new(Known::new(zone())));
+    let known = Arc::new(RwLock::new(ClusterState::new(zone())));
     let answerer = Arc::new(Answerer::new(known, forwarder));
     let threads = Threads::start().unwrap();
     threads.serve(&answerer, "127.0.0.10:53".parse().unwrap()).unwrap();

@@ -85,10 +85,10 @@ async fn play(path: &PathBuf, mut played: Played, is_reference: bool) {
 struct Played {
     address: SocketAddr,
     tokens: HashMap<String, String>,
-    own: Option<Own>,
+    knarr: Option<KnarrServer>,
 }
 
-struct Own {
+struct KnarrServer {
     disk: SimDisk,
     clock: Arc<SimClock>,
     store: Store,
@@ -97,7 +97,7 @@ struct Own {
     config: StoreConfig,
 }
 
-impl Own {
+impl KnarrServer {
     fn open(disk: SimDisk, server: EtcdConfig, config: StoreConfig) -> Self {
         let clock = Arc::<SimClock>::default();
         let store = Store::open(Arc::new(disk.clone()), clock.clone(), config.clone()).unwrap();
@@ -105,7 +105,7 @@ impl Own {
     }
 }
 
-impl Own {
+impl KnarrServer {
     /// Writes a key with a lease directly to the store.
     async fn write(&self, what: &str) -> String {
         let (key, lease) = what.split_once(" lease=").unwrap();
@@ -125,12 +125,12 @@ fn put(key: &str, lease: LeaseId) -> Txn {
 
 impl Played {
     fn at(address: SocketAddr) -> Self {
-        Self { address, tokens: HashMap::new(), own: None }
+        Self { address, tokens: HashMap::new(), knarr: None }
     }
 
     fn own() -> Self {
-        let server = Own::open(SimDisk::default(), quick(), StoreConfig::default());
-        Self { own: Some(server), ..Self::at(([127, 0, 0, 1], 0).into()) }
+        let server = KnarrServer::open(SimDisk::default(), quick(), StoreConfig::default());
+        Self { knarr: Some(server), ..Self::at(([127, 0, 0, 1], 0).into()) }
     }
 
     async fn run(&mut self, line: &str) -> String {
@@ -144,9 +144,9 @@ impl Played {
             }
             "serve" => return self.serve(rest),
             "restart" => return self.restart().await,
-            "own-put" => return self.own.as_ref().unwrap().write(rest).await,
+            "own-put" => return self.knarr.as_ref().unwrap().write(rest).await,
             "advance" => {
-                let server = self.own.as_ref().unwrap();
+                let server = self.knarr.as_ref().unwrap();
                 server.clock.advance(rest.parse().unwrap());
                 server.store.wake();
                 // Work that is due now runs before this request is answered.
@@ -202,7 +202,7 @@ impl Played {
     }
 
     async fn client(&mut self, who: &str) -> Client {
-        if let Some(server) = &mut self.own {
+        if let Some(server) = &mut self.knarr {
             if server.served.is_none() {
                 server.served = Some(Served::new(&server.store, server.server.clone(), None).await);
             }
@@ -242,15 +242,15 @@ impl Played {
             }
         }
 
-        self.own = Some(Own::open(SimDisk::default(), server, config));
+        self.knarr = Some(KnarrServer::open(SimDisk::default(), server, config));
         "served".to_owned()
     }
 
     async fn restart(&mut self) -> String {
-        let Own { disk, store, served, server, config, .. } = self.own.take().unwrap();
+        let KnarrServer { disk, store, served, server, config, .. } = self.knarr.take().unwrap();
         drop(served);
         store.close().await;
-        self.own = Some(Own::open(disk, server, config));
+        self.knarr = Some(KnarrServer::open(disk, server, config));
         "restarted".to_owned()
     }
 }

@@ -10,7 +10,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use knarr_etcd::{EtcdConfig, EtcdServer, Listener, TlsKeeper, serve};
+use knarr_etcd::{EtcdConfig, EtcdServer, Listener, ReloadingTls, serve};
 use knarr_json_core::Value;
 use knarr_store::sim::{Pump, SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
@@ -81,7 +81,7 @@ pub fn quick() -> EtcdConfig {
 }
 
 impl Served {
-    pub async fn new(store: &Store, config: EtcdConfig, tls: Option<Arc<TlsKeeper>>) -> Self {
+    pub async fn new(store: &Store, config: EtcdConfig, tls: Option<Arc<ReloadingTls>>) -> Self {
         let server = EtcdServer::new(store.clone(), config).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use knarr_etcd::{TlsFiles, TlsKeeper};
+use knarr_etcd::{ReloadingTls, TlsFiles};
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_json_core::{Value, json};
 use knarr_pki::{Authority, Identity, Signed, Trust, Usage, client_config};
@@ -47,9 +47,9 @@ impl Place {
         replace(&self.path("server.crt"), &signed.certificate);
     }
 
-    fn keeper(&self, client_ca: bool) -> Arc<TlsKeeper> {
+    fn keeper(&self, client_ca: bool) -> Arc<ReloadingTls> {
         replace(&self.path("client-ca.crt"), self.ours.certificate());
-        Arc::new(TlsKeeper::open(self.files(client_ca)).unwrap())
+        Arc::new(ReloadingTls::open(self.files(client_ca)).unwrap())
     }
 
     fn files(&self, client_ca: bool) -> TlsFiles {
@@ -218,10 +218,10 @@ async fn new_connections_use_rotated_tls_files() {
 #[test]
 fn missing_or_mismatched_tls_files_fail_at_startup() {
     let place = Place::new();
-    let error = TlsKeeper::open(place.files(false)).unwrap_err();
+    let error = ReloadingTls::open(place.files(false)).unwrap_err();
     assert!(error.to_string().contains("server.crt"), "{error}");
     place.server(&place.ours);
     let other = place.theirs.issue(&named("etcd"), Usage::Server).unwrap();
     replace(&place.path("server.key"), &other.key);
-    TlsKeeper::open(place.files(false)).unwrap_err();
+    ReloadingTls::open(place.files(false)).unwrap_err();
 }

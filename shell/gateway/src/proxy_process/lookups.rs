@@ -36,10 +36,13 @@ pub(crate) async fn lookup(host: String) -> Vec<IpAddr> {
 pub(super) fn delegate_to(channel: Channel) {
     let (sender, questions) = mpsc::channel(1);
     CONTROLLER.get_or_init(|| sender);
-    tokio::spawn(ask(channel, questions));
+    tokio::spawn(forward_queries(channel, questions));
 }
 
-async fn ask(mut channel: Channel, mut questions: mpsc::Receiver<Question>) -> io::Result<()> {
+async fn forward_queries(
+    mut channel: Channel,
+    mut questions: mpsc::Receiver<Question>,
+) -> io::Result<()> {
     let mut waiting = HashMap::new();
     let mut last_id = 0_u64;
 

@@ -103,8 +103,8 @@ fn listener(port: u16, hostname: &str, protocol: &str, mode: &str) -> Value {
 fn https(identity: &Identity) -> (Gateway, u16) {
     let gateway = Gateway::new();
     let port = free_port();
-    gateway.tell(Kind::Secret, "own", identity.secret());
-    gateway.tell(Kind::Gateway, "g", listener(port, "h", "HTTPS", "Terminate"));
+    gateway.apply_object(Kind::Secret, "own", identity.secret());
+    gateway.apply_object(Kind::Gateway, "g", listener(port, "h", "HTTPS", "Terminate"));
     gateway.service("echo", &[echo()]);
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
     (gateway, port)
@@ -131,7 +131,11 @@ fn backend_tls_policy_verifies_the_ca_and_name() {
         (&right, &right, "hostname: h, subjectAltNames: [{uri: 'spiffe://other'}]", 502),
     ] {
         gateway.service("echo", &[presented.endpoint()]);
-        gateway.tell(Kind::ConfigMap, "ca", json!({"data": {"ca.crt": trusted.authority.pem()}}));
+        gateway.apply_object(
+            Kind::ConfigMap,
+            "ca",
+            json!({"data": {"ca.crt": trusted.authority.pem()}}),
+        );
         let policy = format!(
             "{{targetRefs: [{{group: '', kind: Service, name: echo}}], validation: {{{names}, \
              caCertificateRefs: [{{group: '', kind: ConfigMap, name: ca}}]}}}}"
@@ -150,15 +154,15 @@ fn tls_routes_support_terminate_and_passthrough() {
     let (gateway, port) = https(&identity);
 
     gateway.put(Kind::TlsRoute, "r", &route(TO_ECHO));
-    gateway.tell(Kind::Gateway, "g", listener(port, "h", "TLS", "Terminate"));
+    gateway.apply_object(Kind::Gateway, "g", listener(port, "h", "TLS", "Terminate"));
     let answer = ask(&mut identity.client(port)).unwrap();
     assert!(answer.ends_with("GET / HTTP/1.1\r\nHost: h\r\n\r\n"), "not as it was sent: {answer}");
 
     gateway.service("echo", &[of_endpoint.endpoint()]);
-    gateway.tell(Kind::Gateway, "g", listener(port, "h", "TLS", "Passthrough"));
+    gateway.apply_object(Kind::Gateway, "g", listener(port, "h", "TLS", "Passthrough"));
     ask(&mut of_endpoint.client(port)).unwrap();
 
-    gateway.tell(Kind::Gateway, "g", listener(port, "other", "TLS", "Passthrough"));
+    gateway.apply_object(Kind::Gateway, "g", listener(port, "other", "TLS", "Passthrough"));
     ask(&mut of_endpoint.client(port)).unwrap_err();
 }
 
@@ -169,7 +173,7 @@ fn open_connection_survives_a_certificate_change() {
     let (gateway, port) = https(&old);
     let mut open = old.client(port);
     ask(&mut open).unwrap();
-    gateway.tell(Kind::Secret, "own", new.secret());
+    gateway.apply_object(Kind::Secret, "own", new.secret());
     ask(&mut new.client(port)).unwrap();
     ask(&mut old.client(port)).unwrap_err();
     ask(&mut open).unwrap();
@@ -184,11 +188,16 @@ fn certificate_from_another_namespace_cannot_hijack_a_listener() {
     let stolen = secret(&identity.certificate.pem(), &hostile.key);
     for secret in [hostile.secret(), stolen, secret(DAMAGED, &hostile.key)] {
         // This namespace sorts first.
-        gateway.tell_in("0", Kind::Secret, "own", secret);
+        gateway.apply_object_in("0", Kind::Secret, "own", secret);
         for host in ["h", "other", ""] {
-            gateway.tell_in("0", Kind::Gateway, "g", listener(port, host, "HTTPS", "Terminate"));
+            gateway.apply_object_in(
+                "0",
+                Kind::Gateway,
+                "g",
+                listener(port, host, "HTTPS", "Terminate"),
+            );
             let rules = json!({"spec": {"parentRefs": [{"name": "g"}], "rules": [{}]}});
-            gateway.tell_in("0", Kind::HttpRoute, "r", rules);
+            gateway.apply_object_in("0", Kind::HttpRoute, "r", rules);
             ask(&mut identity.client(port)).unwrap();
         }
     }
@@ -203,8 +212,12 @@ fn listeners_and_clients_may_have_x509_v1_certificates() {
     let port = free_port();
     serve_tls(&gateway);
     let [certificate, key] = ["v1.crt", "leaf.key"].map(|name| STANDARD.encode(read(name)));
-    gateway.tell(Kind::Secret, "own", json!({"data": {"tls.crt": certificate, "tls.key": key}}));
-    gateway.tell(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": read("ca.crt")}}));
+    gateway.apply_object(
+        Kind::Secret,
+        "own",
+        json!({"data": {"tls.crt": certificate, "tls.key": key}}),
+    );
+    gateway.apply_object(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": read("ca.crt")}}));
 
     for (mode, client, status) in [
         ("AllowValidOnly", "v1.crt", "200"),

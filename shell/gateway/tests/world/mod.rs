@@ -63,7 +63,7 @@ impl Gateway {
         let ports: BTreeMap<_, _> = ["http", "tcp", "udp"].map(|name| (name, free_port())).into();
         let gateway = Self { runtime, current, state, ports };
 
-        gateway.tell(
+        gateway.apply_object(
             Kind::GatewayClass,
             "knarr",
             json!({"spec": {"controllerName": "knarr.io/gateway"}}),
@@ -72,7 +72,7 @@ impl Gateway {
             |(name, port)| json!({"name": name, "port": port, "protocol": name.to_uppercase()}),
         );
         let spec = json!({"gatewayClassName": "knarr", "listeners": listeners.collect::<Vec<_>>()});
-        gateway.tell(Kind::Gateway, "g", json!({"spec": spec}));
+        gateway.apply_object(Kind::Gateway, "g", json!({"spec": spec}));
         gateway
     }
 
@@ -80,13 +80,13 @@ impl Gateway {
         self.ports[name]
     }
 
-    pub fn tell(&self, kind: Kind, name: &str, object: Value) {
+    pub fn apply_object(&self, kind: Kind, name: &str, object: Value) {
         let is_class = matches!(kind, Kind::GatewayClass | Kind::IngressClass);
         let namespace = if is_class { "" } else { "a" };
-        self.tell_in(namespace, kind, name, object);
+        self.apply_object_in(namespace, kind, name, object);
     }
 
-    pub fn tell_in(&self, namespace: &str, kind: Kind, name: &str, mut object: Value) {
+    pub fn apply_object_in(&self, namespace: &str, kind: Kind, name: &str, mut object: Value) {
         object["metadata"]["name"] = name.into();
         object["metadata"]["namespace"] = namespace.into();
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap());
@@ -105,20 +105,20 @@ impl Gateway {
     /// An object with this `spec`, in YAML.
     pub fn put(&self, kind: Kind, name: &str, spec: &str) {
         let spec: Value = serde_saphyr::from_str(spec).unwrap();
-        self.tell(kind, name, json!({"spec": spec}));
+        self.apply_object(kind, name, json!({"spec": spec}));
     }
 
     /// A Service with port 80 and these endpoints.
     pub fn service(&self, name: &str, endpoints: &[SocketAddr]) {
         let protocol = if name == "udp" { "UDP" } else { "TCP" };
         let ports = json!([{"port": 80, "protocol": protocol}]);
-        self.tell(Kind::Service, name, json!({"spec": {"ports": ports}}));
+        self.apply_object(Kind::Service, name, json!({"spec": {"ports": ports}}));
         for (at, endpoint) in endpoints.iter().enumerate() {
             let labels = json!({"kubernetes.io/service-name": name});
             let slice = json!({"metadata": {"labels": labels},
                 "ports": [{"port": endpoint.port(), "protocol": protocol}],
                 "endpoints": [{"addresses": [endpoint.ip()]}]});
-            self.tell(Kind::EndpointSlice, &format!("{name}-{at}"), slice);
+            self.apply_object(Kind::EndpointSlice, &format!("{name}-{at}"), slice);
         }
     }
 

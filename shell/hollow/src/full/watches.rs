@@ -73,7 +73,7 @@ async fn drain(node: Arc<Node>, mut watcher: Watcher, consumer: Consumer) {
 
         match consumer {
             Consumer::Discard => {}
-            Consumer::OwnNode => note_readiness(&node, &item),
+            Consumer::OwnNode => record_readiness(&node, &item),
             Consumer::Services => count(&stats.services, &node, &item),
             Consumer::Slices => {
                 count(&stats.endpoint_slices, &node, &item);
@@ -91,7 +91,7 @@ async fn drain(node: Arc<Node>, mut watcher: Watcher, consumer: Consumer) {
     }
 }
 
-fn note_readiness(node: &Node, item: &Item) {
+fn record_readiness(node: &Node, item: &Item) {
     if let Item::Event(_, json, _) = item {
         let live = serde_json::from_slice(json).unwrap_or_default();
         let is_ready = find_condition(&live, "Ready", "True").is_some();

@@ -19,8 +19,8 @@ use knarr_kubelet_core::env::{self, DownwardContext};
 use knarr_kubelet_core::probes::Outcome;
 use knarr_kubelet_core::volumes::{contents, image_volumes};
 use knarr_kubelet_core::{
-    Action, Decision, Failure, FailureReason, ImageState, Memory, PodEvent, containers, decide,
-    has_conditions, pulls, status_patch,
+    Action, Decision, Failure, FailureReason, ImageState, PodEvent, PodSyncState, containers,
+    decide, has_conditions, pulls, status_patch,
 };
 use knarr_oci_core::cri::ContainerConfig;
 use knarr_typed_core::{Container, Pod, Typed};
@@ -96,7 +96,7 @@ impl Handle {
             latest: latest.clone(),
             changes,
             runtime: Runtime::new(node.ip, ip),
-            memory: Memory::default(),
+            memory: PodSyncState::default(),
             sources: PodSources::default(),
             is_admitted: false,
             reported: None,
@@ -122,7 +122,7 @@ struct Worker {
     latest: watch::Sender<Version>,
     changes: watch::Receiver<Version>,
     runtime: Runtime,
-    memory: Memory,
+    memory: PodSyncState,
     sources: PodSources,
     is_admitted: bool,
     /// The hash of the last status that was written.

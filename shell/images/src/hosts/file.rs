@@ -47,7 +47,7 @@ impl Settings {
 #[derive(Debug, Default)]
 pub(super) struct File {
     pub(super) server: Option<String>,
-    pub(super) own: Settings,
+    pub(super) server_settings: Settings,
     /// The mirrors by URL, in the file's order.
     pub(super) mirrors: Vec<(String, Settings)>,
     /// Warnings about keys that have no effect.
@@ -63,7 +63,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<File, Error> {
     })?;
     let root = root.get_ref();
 
-    let mut file = File { own: reader.settings(root, &TOP_KEYS)?, ..File::default() };
+    let mut file = File { server_settings: reader.settings(root, &TOP_KEYS)?, ..File::default() };
     file.server = root.get("server").map(|value| reader.string(value)).transpose()?;
 
     let mirrors = root.get("host").map(|value| reader.table(value)).transpose()?;
@@ -204,7 +204,7 @@ mod tests {
         {
             let file = parse(format!("capabilities = [{list}]").as_bytes()).unwrap();
             assert_eq!(
-                ["pull", "resolve"].map(|it| file.own.has_capability(it)),
+                ["pull", "resolve"].map(|it| file.server_settings.has_capability(it)),
                 expected,
                 "{list}"
             );

@@ -233,11 +233,11 @@ impl Registries {
             let has_tls = !host.ca.is_empty() || host.client.is_some() || host.skip_verify;
             let repository = mirror.and_then(|it| it.rewritten(&image.repository));
             let tls_first = has_tls && may_be_tls(&base);
-            Host { own: base == registry_url, tls_first, repository, base, ..host }
+            Host { is_registry: base == registry_url, tls_first, repository, base, ..host }
         });
         let mut hosts: Vec<Host> = hosts.collect();
 
-        if !hosts.iter().any(|host| host.own) {
+        if !hosts.iter().any(|host| host.is_registry) {
             hosts.push(default_host(config.unwrap_or(&plain).host(), &image.registry, scheme));
         }
         Some(hosts)

@@ -36,7 +36,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     super::require_files(cx)?;
     let writer = writer(cx)?;
     let mut output = Output::new(cx.flags)?;
-    check(&writer)?;
+    check_flags(&writer)?;
 
     let mut pruner = Pruner::new(writer)?;
     let (mut infos, read_result) = cx.select(&[], NoName::NeedsAllFlag)?.collect(Fetch::Nothing);
@@ -61,7 +61,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
                 "Warning: Detected changes to resource {name} which is currently being deleted."
             ));
         }
-        pruner.keep(&info.target, &object);
+        pruner.mark_applied(&info.target, &object);
         if output.shows_objects() {
             objects.push(object);
         } else {
@@ -90,7 +90,7 @@ pub(super) fn writer<'a>(cx: &'a Context<'a>) -> Result<Writer<'a>> {
     Ok(writer)
 }
 
-fn check(writer: &Writer<'_>) -> Result<()> {
+fn check_flags(writer: &Writer<'_>) -> Result<()> {
     let flags = writer.cx.flags;
     let server_side = flags.is_on("server-side");
     let force = flags.is_on("force");

@@ -21,7 +21,7 @@ use crate::writer::{self, Writer};
 pub(super) fn from_files<'a>(cx: &'a Context<'a>) -> Result<()> {
     super::require_files(cx)?;
     if cx.flags.has("raw") {
-        return writer::raw(cx, Method::POST);
+        return writer::send_raw(cx, Method::POST);
     }
 
     let writer = Writer::new(cx)?;
@@ -58,7 +58,7 @@ pub(super) fn submit(writer: &Writer<'_>, object: Value) -> Result<Value> {
     writer.create(&info.target, &info.object)
 }
 
-pub(super) fn generated<'a>(cx: &'a Context<'a>) -> Result<()> {
+pub(super) fn create_generated<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
     let generator = cx.generator()?;
     let writer = Writer::new(cx)?;

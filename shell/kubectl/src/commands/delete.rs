@@ -27,7 +27,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let format = cx.flags.text("output");
     let mut deleter = Deleter::new(cx)?;
     if flags.has("raw") {
-        return writer::raw(cx, Method::DELETE);
+        return writer::send_raw(cx, Method::DELETE);
     }
 
     let selection = cx.select(&flags.args, NoName::NeedsAllFlag)?;

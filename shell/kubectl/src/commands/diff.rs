@@ -44,7 +44,7 @@ fn compare<'a>(cx: &'a Context<'a>) -> Result<u8> {
         infos.iter().zip(parallel(&infos, concurrency, |info| versions(&writer, info)))
     {
         let versions = versions?;
-        pruner.keep(&info.target, &versions[0]);
+        pruner.mark_applied(&info.target, &versions[0]);
         save(cx, dirs, &info.target, versions)?;
     }
     for info in pruner.find()? {

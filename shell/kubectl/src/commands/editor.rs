@@ -96,7 +96,7 @@ impl<'a> Session<'a> {
             .map_err(failed("open", std::env::temp_dir()))?;
 
         let mut session = Self { writer, output, purpose, originals, file, has_changes: false };
-        let outcome = session.repeat();
+        let outcome = session.edit_until_saved();
         if outcome.is_err() && session.has_changes {
             console::note(format!("A copy of your changes has been stored to {:?}", session.file));
         } else {
@@ -119,7 +119,7 @@ impl<'a> Session<'a> {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn repeat(&mut self) -> Result<()> {
+    fn edit_until_saved(&mut self) -> Result<()> {
         let original = self.original_text()?;
         let mut text = original.clone();
         let mut reasons = Vec::<String>::new();

@@ -35,7 +35,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
                        or alter the output";
         let is_filtered = ["all-kinds", "decode-secrets"].iter().any(|flag| flags.is_on(flag));
         Error::when(is_watch || is_filtered || flags.has("selector"), problem)?;
-        return writer::raw(cx, Method::GET);
+        return writer::send_raw(cx, Method::GET);
     }
 
     if flags.args.is_empty() && !flags.has_files() && !is_watch && !flags.is_on("all-kinds") {
@@ -72,42 +72,43 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let sort_by = flags.has("sort-by").then(|| SortBy::parse(flags.text("sort-by"))).transpose()?;
     let get = Get { cx, selection: cx.select(&flags.args, NoName::SelectsAll)?, sort_by };
     match output_flags(flags).for_get(&read_template)? {
-        output if is_watch => get.ignoring(get.watch(output)),
+        output if is_watch => get.apply_ignore_not_found(get.watch(output)),
         GetOutput::Table { .. } if flags.is_on("decode-secrets") => {
             Err("--decode-secrets needs an output format such as -o yaml".into())
         }
-        GetOutput::Table { .. } => get.tables(),
-        GetOutput::Objects(printer) => get.objects(for_stdout(printer)),
+        GetOutput::Table { .. } => get.print_tables(),
+        GetOutput::Objects(printer) => get.print_objects(for_stdout(printer)),
     }
 }
 
 impl<'a> Get<'a> {
-    fn ignoring(&self, outcome: Result<()>) -> Result<()> {
+    fn apply_ignore_not_found(&self, outcome: Result<()>) -> Result<()> {
         if self.cx.flags.is_on("ignore-not-found") { ignore_not_found(outcome) } else { outcome }
     }
 
     /// Prints the objects. Unless they are sorted, they are streamed and not kept in memory.
-    fn objects(&self, mut printer: Printer) -> Result<()> {
+    fn print_objects(&self, mut printer: Printer) -> Result<()> {
         let mut out = Vec::new();
         let mut buffered = Vec::new();
         let mut count = 0;
         let is_single = self.selection.is_single();
 
-        let outcome = self.ignoring(self.selection.visit(Fetch::All, &mut |mut info| {
-            count += 1;
-            if self.cx.flags.is_on("decode-secrets") {
-                secrets::decode(&mut info.object);
-            }
-            if is_single || self.sort_by.is_some() {
-                buffered.push(info.object);
-                return Ok(());
-            }
-            printer.print_item(info.object, &mut out)?;
-            if out.len() > BATCH {
-                drain(&printer, &mut out);
-            }
-            Ok(())
-        }));
+        let outcome =
+            self.apply_ignore_not_found(self.selection.visit(Fetch::All, &mut |mut info| {
+                count += 1;
+                if self.cx.flags.is_on("decode-secrets") {
+                    secrets::decode(&mut info.object);
+                }
+                if is_single || self.sort_by.is_some() {
+                    buffered.push(info.object);
+                    return Ok(());
+                }
+                printer.print_item(info.object, &mut out)?;
+                if out.len() > BATCH {
+                    drain(&printer, &mut out);
+                }
+                Ok(())
+            }));
 
         let is_ignored = count == 0 && self.cx.flags.is_on("ignore-not-found");
         if (is_single && outcome.is_err()) || is_ignored {
@@ -176,7 +177,7 @@ impl<'a> Get<'a> {
         selection.read_lists(resources, &|request| self.as_table(request), receive)
     }
 
-    fn tables(&self) -> Result<()> {
+    fn print_tables(&self) -> Result<()> {
         let flags = self.cx.flags;
         let now = knarr_os::clock::now();
         // Only lists can be long, and it is known in advance whether they are of several kinds.
@@ -198,7 +199,7 @@ impl<'a> Get<'a> {
             }
         };
 
-        let outcome = self.ignoring(self.read_tables(&mut |resource, mut table| {
+        let outcome = self.apply_ignore_not_found(self.read_tables(&mut |resource, mut table| {
             self.sort(&mut table)?;
             if is_one_list {
                 add(resource, &table, false)
@@ -270,7 +271,7 @@ impl<'a> Get<'a> {
 
         let label = flags.is_on("output-watch-events").then_some("ADDED");
         let is_watch_only = flags.is_on("watch-only");
-        let version = self.cx.chunks(&request, &mut |mut chunk| {
+        let version = self.cx.for_each_chunk(&request, &mut |mut chunk| {
             match &mut printer {
                 WatchPrinter::Table(table) if is_watch_only => {
                     table.learn_columns(&chunk);

@@ -35,7 +35,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         ([_, container], false) => container,
         _ => return Err(flags.usage_error(USAGE)),
     };
-    check(flags, container)?;
+    check_flags(flags, container)?;
 
     let mut logs = Vec::new();
     for mut pod in find_pods(cx)? {
@@ -82,7 +82,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     Ok(())
 }
 
-fn check(flags: &Invocation<'_>, container: &str) -> Result<()> {
+fn check_flags(flags: &Invocation<'_>, container: &str) -> Result<()> {
     Error::first(&[
         (
             flags.has("since-time") && !flags.duration("since").is_zero(),

@@ -59,7 +59,7 @@ pub(crate) fn run<'a>(cx: &'a Context<'a>, table: &Table) -> Result<()> {
         ["cp"] => cp::run(cx),
         ["create"] => create::from_files(cx),
         ["create", "token"] => create::token(cx),
-        ["create", ..] => create::generated(cx),
+        ["create", ..] => create::create_generated(cx),
         ["debug"] => run::debug(cx),
         ["delete"] => delete::run(cx),
         ["describe"] => describe::run(cx),

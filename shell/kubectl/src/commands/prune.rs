@@ -23,7 +23,7 @@ pub(super) struct Pruner<'a> {
     searched: Extent,
     /// The namespaces of the applied objects.
     applied: Extent,
-    kept: BTreeSet<String>,
+    applied_uids: BTreeSet<String>,
 }
 
 impl<'a> Pruner<'a> {
@@ -47,7 +47,7 @@ impl<'a> Pruner<'a> {
             resources,
             searched,
             applied: Extent::default(),
-            kept: BTreeSet::new(),
+            applied_uids: BTreeSet::new(),
         })
     }
 
@@ -87,10 +87,10 @@ impl<'a> Pruner<'a> {
     }
 
     /// Records an applied object, so that it is not pruned.
-    pub(super) fn keep(&mut self, target: &Target<'_>, object: &Value) {
+    pub(super) fn mark_applied(&mut self, target: &Target<'_>, object: &Value) {
         self.searched.add(target);
         self.applied.add(target);
-        self.kept.insert(text(object, "/metadata/uid").to_owned());
+        self.applied_uids.insert(text(object, "/metadata/uid").to_owned());
     }
 
     /// The objects to delete.
@@ -115,7 +115,7 @@ impl<'a> Pruner<'a> {
                 })?;
 
                 objects.retain(|it| self.set.is_some() || last_applied(it).is_some());
-                objects.retain(|it| !self.kept.contains(text(it, "/metadata/uid")));
+                objects.retain(|it| !self.applied_uids.contains(text(it, "/metadata/uid")));
                 obsolete.extend(objects.into_iter().map(|object| Info::listed(resource, object)));
             }
         }

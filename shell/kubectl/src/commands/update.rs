@@ -25,7 +25,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(200);
 pub(super) fn patch<'a>(cx: &'a Context<'a>) -> Result<()> {
     let writer = Writer::new(cx)?;
     let mut output = Output::new(cx.flags)?;
-    let patch = given_patch(cx)?;
+    let patch = patch_from_flags(cx)?;
 
     cx.select(&cx.flags.args, NoName::NeedsAllFlag)?.visit_some(Fetch::Named, &mut |info| {
         let patched = if writer.is_local() {
@@ -49,7 +49,7 @@ fn explain_unsupported_type(error: Error, patch: &Patch, object: &Value) -> Erro
     error.context(format!("{} is not supported by {kind}", patch.kind.media_type()))
 }
 
-fn given_patch(cx: &Context<'_>) -> Result<Patch> {
+fn patch_from_flags(cx: &Context<'_>) -> Result<Patch> {
     let flags = cx.flags;
     Error::first(&[
         (
@@ -126,7 +126,7 @@ pub(super) fn replace<'a>(cx: &'a Context<'a>) -> Result<()> {
     ])?;
 
     if flags.has("raw") {
-        return writer::raw(cx, Method::PUT);
+        return writer::send_raw(cx, Method::PUT);
     }
 
     let selection = cx.select(&[], NoName::NeedsAllFlag)?;

@@ -72,7 +72,7 @@ impl Link {
             return Self::start(response, pump_bytes);
         }
 
-        let body = Body::new(response, None).all()?;
+        let body = Body::new(response, None).read_all()?;
         if body.starts_with(b"{") {
             return Err(ServerError::from_response(status.as_u16(), &body).into());
         }

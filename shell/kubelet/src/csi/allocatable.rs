@@ -74,7 +74,7 @@ fn updater(node: Arc<Node>, driver: String, period: Duration) -> JoinSet<()> {
 /// Waits until a volume's attachment has failed because of the node's volume limit, checking after
 /// each attach timeout. Returns the Pod's rejection, so that its controller can create a
 /// replacement.
-pub(super) async fn exhausted(node: &Node, volume: &Volume) -> Rejection {
+pub(super) async fn wait_for_attach_limit(node: &Node, volume: &Volume) -> Rejection {
     loop {
         tokio::time::sleep(node.config.attach_timeout).await;
         match volume_attachment(node, volume).await {

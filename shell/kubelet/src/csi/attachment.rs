@@ -96,7 +96,7 @@ pub(crate) async fn release(node: &Node, uid: &str) -> Result<(), ClientError> {
 }
 
 /// Waits until a volume is attached to this node, and returns its publish context. Cancel safe.
-pub(super) async fn attached(
+pub(super) async fn wait_for_attachment(
     node: &Node,
     volume: &Volume,
     uid: &str,

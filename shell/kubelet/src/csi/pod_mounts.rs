@@ -23,8 +23,8 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::allocatable::exhausted;
-use super::attachment::attached;
+use super::allocatable::wait_for_attach_limit;
+use super::attachment::wait_for_attachment;
 use super::expansion::Growth;
 use crate::agent::{Node, blocking};
 use crate::secret_configmap_manager::{SECRETS, request_token, seed};
@@ -169,10 +169,10 @@ impl VolumeMounter {
         let publish_context = match is_persistent && driver.requires_attach() {
             false => BTreeMap::new(),
             true => tokio::select! {
-                context = attached(&self.node, &self.volume, &self.info.uid) => {
+                context = wait_for_attachment(&self.node, &self.volume, &self.info.uid) => {
                     context.map_err(self.failed("WaitForAttach"))?
                 }
-                rejection = exhausted(&self.node, &self.volume), if has_mutable_limit => {
+                rejection = wait_for_attach_limit(&self.node, &self.volume), if has_mutable_limit => {
                     self.rejection.get_or_init(|| rejection);
                     // Wakes the Pod worker.
                     self.mounted.send_modify(|_| ());

@@ -27,11 +27,11 @@ pub(crate) async fn register(node: &Node, live: &Value) -> Result<(), ClientErro
         let patch = json!({"metadata": {"annotations": {MANAGED_ATTACH: "true"}}});
         node.client.patch(NODES, &own_key(node), "", PatchType::Merge, &patch).await?;
     }
-    own_csi_node(node, live).await.map(drop)
+    ensure_csi_node(node, live).await.map(drop)
 }
 
 /// The node's CSINode, created if absent.
-async fn own_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
+async fn ensure_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
     let key = own_key(node);
     let uid = live["metadata"]["uid"].as_str().unwrap_or_default();
     match node.client.get(CSI_NODES, &key).await {
@@ -125,7 +125,7 @@ async fn publish_driver(
         node.client.patch(NODES, &key, "", PatchType::Merge, &patch).await?;
     }
 
-    let existing = own_csi_node(node, &live).await?;
+    let existing = ensure_csi_node(node, &live).await?;
     let changed = match info {
         Some(info) => with_driver(&existing, driver, info),
         None => without_driver(&existing, driver),

@@ -91,7 +91,7 @@ async fn proxy_stream(
 }
 
 async fn sandboxes(node: &Node, pod: PodName<'_>) -> Result<Vec<PodSandbox>, CriError> {
-    let uid = pod.uid.map(|uid| node.own_uid(uid));
+    let uid = pod.uid.map(|uid| node.local_uid(uid));
     let mut list = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
     list.retain(|sandbox| {
         sandbox.metadata.namespace == pod.namespace

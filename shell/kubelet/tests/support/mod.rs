@@ -17,7 +17,7 @@ use knarr_oci_core::cri::{
     PodSandboxState, PodSandboxStats, PodSandboxStatus, PortForwardRequest, RUNTIME_READY,
     RuntimeCondition, RuntimeConfig, StatusResponse, VersionResponse,
 };
-use knarr_oci_core::generate::updated;
+use knarr_oci_core::generate::merge_resources;
 use tokio::sync::{Notify, mpsc, watch};
 
 type Cri<T> = Result<T, CriError>;
@@ -351,7 +351,7 @@ impl RuntimeService for FakeRuntime {
         let memory = linux.memory_limit_in_bytes;
         state.calls.push(format!("resize {id}: {shares} shares, {memory} bytes"));
         let (_, status) = state.containers.get_mut(id).ok_or_else(|| not_found(id))?;
-        status.resources = updated(&status.resources, linux);
+        status.resources = merge_resources(&status.resources, linux);
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{Known, MemberConfig, addresses, seed};
+use super::{Bootstrap, MemberConfig, addresses, seed};
 use crate::Error;
 use crate::group::force::Force;
 use crate::group::tls::PeerTls;
@@ -32,7 +32,7 @@ const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 #[derive(Debug)]
 pub(crate) struct NotAdmitted {
     /// Each member's error.
-    pub(super) why: String,
+    pub(super) reason: String,
     /// A member of a newer epoch that excludes the caller.
     pub(super) superseded_by: Option<Address>,
 }
@@ -47,7 +47,7 @@ pub(crate) async fn admit(server: Arc<EtcdServer>, mut joining: mpsc::Receiver<J
 }
 
 async fn admit_newcomer(server: &Arc<EtcdServer>, newcomer: Newcomer) -> Result<Admitted, Refusal> {
-    let Newcomer { own: identity, caller, member, name, site } = newcomer;
+    let Newcomer { identity, caller, member, name, site } = newcomer;
     let id = identity.member;
     let has_joined = identity.cluster != 0;
     if has_joined && identity.cluster != server.cluster() {
@@ -135,16 +135,16 @@ impl MemberConfig {
     pub(super) fn newcomer(&self, name: &str, member: Member) -> Newcomer {
         let identity = LocalMember { cluster: 0, member: 0 };
         let site = self.site.clone();
-        Newcomer { own: identity, caller: self.caller(), member, name: name.to_owned(), site }
+        Newcomer { identity, caller: self.caller(), member, name: name.to_owned(), site }
     }
 
     /// Joins under a new random ID, retrying for up to [`JOIN_TIMEOUT`].
-    pub(super) async fn joined(
+    pub(super) async fn join_with_retries(
         &self,
         newcomer: Newcomer,
         members: &[Vec<String>],
         tls: &PeerTls,
-    ) -> Result<Known, Error> {
+    ) -> Result<Bootstrap, Error> {
         if members.iter().all(|urls| self.are_own(urls)) {
             return Err(Error::Config(
                 "--initial-cluster must name at least one existing member to join".into(),
@@ -152,22 +152,25 @@ impl MemberConfig {
         }
 
         let newcomer =
-            Newcomer { own: LocalMember { cluster: 0, member: seed()?.max(1) }, ..newcomer };
+            Newcomer { identity: LocalMember { cluster: 0, member: seed()?.max(1) }, ..newcomer };
         let start = Instant::now();
         let mut last_error = String::new();
 
         loop {
             match self.join(&newcomer, members, tls).await {
-                Ok(Introduction { own: assigned, others, admitted, .. }) => {
+                Ok(Introduction { local: assigned, others, admitted, .. }) => {
                     let named = |peer_urls| Named { name: String::new(), peer_urls };
                     let others = others.into_iter().map(|(id, urls)| (id, named(urls)));
                     let identity = Identity { cluster: assigned.cluster, member: assigned.member };
-                    return Ok(Known { admitted, ..Known::new(identity, others.collect()) });
+                    return Ok(Bootstrap {
+                        admitted,
+                        ..Bootstrap::new(identity, others.collect())
+                    });
                 }
-                Err(NotAdmitted { why: reason, .. }) if start.elapsed() > JOIN_TIMEOUT => {
+                Err(NotAdmitted { reason, .. }) if start.elapsed() > JOIN_TIMEOUT => {
                     return Err(Error::Join(format!("timed out joining the group: {reason}")));
                 }
-                Err(NotAdmitted { why: reason, .. }) if reason != last_error => {
+                Err(NotAdmitted { reason, .. }) if reason != last_error => {
                     warn!("failed to join the group; will retry: {reason}");
                     last_error = reason;
                 }
@@ -189,7 +192,7 @@ impl MemberConfig {
 
         for urls in members.iter().filter(|urls| !self.are_own(urls)) {
             let unusable =
-                |error: Error| NotAdmitted { why: error.to_string(), superseded_by: None };
+                |error: Error| NotAdmitted { reason: error.to_string(), superseded_by: None };
             for address in addresses(urls).map_err(unusable)? {
                 match knarr_peers::join(&address, newcomer, tls).await {
                     Ok(introduction) => return Ok(introduction),
@@ -203,6 +206,6 @@ impl MemberConfig {
             }
         }
 
-        Err(NotAdmitted { why: errors.join("; "), superseded_by })
+        Err(NotAdmitted { reason: errors.join("; "), superseded_by })
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_etcd::{EtcdConfig, EtcdServer, Placed};
+use knarr_etcd::{EtcdConfig, EtcdServer, SiteMember};
 use knarr_store::Store;
 use knarr_store::group::Owner;
 use tracing::{info, warn};
@@ -31,8 +31,9 @@ pub(super) async fn join_as_recorded(
     }
 
     let local_id = store.identity().member;
-    let recorded = server.placed().into_iter().find(|it| it.id == local_id && !it.name.is_empty());
-    let named = recorded.and_then(|Placed { name, site, .. }| {
+    let recorded =
+        server.members_with_sites().into_iter().find(|it| it.id == local_id && !it.name.is_empty());
+    let named = recorded.and_then(|SiteMember { name, site, .. }| {
         EtcdServer::new(store, EtcdConfig { name, site, peer_urls, ..EtcdConfig::default() }).ok()
     });
     named.unwrap_or(server).join().await;
@@ -41,7 +42,7 @@ pub(super) async fn join_as_recorded(
 impl MemberConfig {
     /// Records `--site` in the data directory or, without that flag, uses the recorded site.
     /// `owner` is the store's kind after a superseded store has been set aside.
-    pub fn keep_site(&mut self, data: &Path, owner: Owner) {
+    pub fn persist_site(&mut self, data: &Path, owner: Owner) {
         let file = data.join("site");
         let recorded = fs::read_to_string(&file).unwrap_or_default().replace('\0', "");
         // A site would turn a standalone store, such as a restored one, into a group.

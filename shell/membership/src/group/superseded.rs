@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_backup::history;
-use knarr_etcd::{EtcdServer, Placed};
+use knarr_etcd::{EtcdServer, SiteMember};
 use knarr_json_core::{Value, json};
 use knarr_os::clock::now;
 use knarr_peers::{Address, Admitted, Peers};
-use knarr_store::group::{Kept, copy_shared_state};
+use knarr_store::group::{RetainedState, copy_shared_state};
 use knarr_store::{Disk, ReadDisk, Store, StoreConfig};
 use tokio::time::sleep;
 use tracing::{error, info, warn};
@@ -36,7 +36,7 @@ pub struct Superseded {
     pub(super) members: Vec<Vec<String>>,
     /// The directory that the old state is moved to.
     dir: PathBuf,
-    note: PathBuf,
+    record_file: PathBuf,
 }
 
 /// How often non-member callers are queried, unless a new one connects.
@@ -82,8 +82,8 @@ async fn until_superseded_by_caller(server: &EtcdServer, store: &Store, peers: &
             continue;
         }
 
-        let Some(Placed { name, site, .. }) =
-            server.placed().into_iter().find(|member| member.id == local_id)
+        let Some(SiteMember { name, site, .. }) =
+            server.members_with_sites().into_iter().find(|member| member.id == local_id)
         else {
             continue;
         };
@@ -135,7 +135,7 @@ impl Superseded {
             fs::rename(&old, &aside)?;
             File::open(data)?.sync_all()?;
         }
-        Ok(Some(Self { members, dir, note: record_file }))
+        Ok(Some(Self { members, dir, record_file }))
     }
 
     /// Lists this member's writes after revision `since`, where the epochs diverged. If that fails,
@@ -155,7 +155,7 @@ impl Superseded {
 
     /// Removes the record, once the new epoch has admitted this member and its new store exists.
     pub(super) fn finish(&self) -> Result<(), Error> {
-        Ok(fs::remove_file(&self.note)?)
+        Ok(fs::remove_file(&self.record_file)?)
     }
 
     /// Seeds the new store with what the old state and the newer epoch share, and lists the rest.
@@ -176,7 +176,9 @@ impl Superseded {
         })?;
 
         match retained {
-            Some(Kept { index, .. }) => info!("reusing the local state up to Raft index {index}"),
+            Some(RetainedState { index, .. }) => {
+                info!("reusing the local state up to Raft index {index}")
+            }
             None => info!("no shared state found; the new group will send a full snapshot"),
         }
         self.list_lost(retained.map_or(admitted.promoted_after, |retained| retained.revision.0));
@@ -185,11 +187,11 @@ impl Superseded {
 
     /// Instructions for returning to the old state if the newer epoch is lost too.
     pub(super) fn recovery_hint(&self) -> String {
-        let data = self.note.parent().unwrap_or(Path::new("."));
+        let data = self.record_file.parent().unwrap_or(Path::new("."));
         format!(
             "If the newer group is lost for good, remove {}, replace {} by {}, and force a new \
              cluster with --force-new-cluster",
-            self.note.display(),
+            self.record_file.display(),
             knarr_os::paths::store(data).display(),
             knarr_os::paths::store(&self.dir).display()
         )
@@ -199,7 +201,7 @@ impl Superseded {
     pub(super) fn forget(&self) -> Result<(), Error> {
         // Remove the record first: if only the record were left, the next start would move the new
         // vote aside.
-        fs::remove_file(&self.note)?;
+        fs::remove_file(&self.record_file)?;
         if self.dir.exists() {
             fs::remove_dir_all(&self.dir)?;
         }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use knarr_etcd::{TlsFiles, TlsKeeper};
+use knarr_etcd::{ReloadingTls, TlsFiles};
 use knarr_pki::{Signed, Trust};
 use rustls::{ClientConfig, ServerConfig};
 use tracing::warn;
@@ -19,7 +19,7 @@ pub(crate) struct PeerTls(Option<Credentials>);
 
 #[derive(Debug)]
 struct Credentials {
-    server: TlsKeeper,
+    server: ReloadingTls,
     client: (PathBuf, PathBuf),
     authority: Option<PathBuf>,
 }
@@ -33,19 +33,20 @@ impl PeerTls {
         let client = (certificate.clone(), key.clone());
         let authority = flags.peer_trusted_ca_file.clone();
         let (certificate, key) = client.clone();
-        let server = TlsKeeper::open(TlsFiles { certificate, key, client_ca: authority.clone() })?;
+        let server =
+            ReloadingTls::open(TlsFiles { certificate, key, client_ca: authority.clone() })?;
         Ok(Self(Some(Credentials { server, client, authority })))
     }
 
     /// Issues certificates for `urls` from the shared CA in `dir`.
-    pub(super) fn made(dir: &Path, urls: &[ListenUrl]) -> Result<Self, Error> {
+    pub(super) fn issue_from_ca(dir: &Path, urls: &[ListenUrl]) -> Result<Self, Error> {
         let hosts = urls.iter().filter_map(|url| match url {
             ListenUrl::Tcp { host, .. } => Some(host.as_str()),
             ListenUrl::Unix(_) => None,
         });
         let files = certificates::issue(dir, "server", hosts)?;
         let authority = Some(dir.join("ca.crt"));
-        let server = TlsKeeper::open(TlsFiles { client_ca: authority.clone(), ..files })?;
+        let server = ReloadingTls::open(TlsFiles { client_ca: authority.clone(), ..files })?;
         let client = (dir.join("client.crt"), dir.join("client.key"));
         Ok(Self(Some(Credentials { server, client, authority })))
     }

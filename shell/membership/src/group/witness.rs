@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{Known, MemberConfig, addresses};
+use super::{Bootstrap, MemberConfig, addresses};
 use crate::Error;
 use crate::group::joining::NotAdmitted;
 use crate::group::superseded::{self, Superseded};
@@ -52,9 +52,10 @@ impl MemberConfig {
             Owner::Nobody => {
                 let newcomer = self.newcomer(name, self.member());
                 let members = superseded.as_ref().map_or(&configured, |newer| &newer.members);
-                let Known { identity, others, .. } = self.joined(newcomer, members, &tls).await?;
+                let Bootstrap { identity, others, .. } =
+                    self.join_with_retries(newcomer, members, &tls).await?;
                 let others = others.into_iter().map(|(id, member)| (id, member.peer_urls));
-                let others: Others = others.collect();
+                let others: PeerUrls = others.collect();
                 save(data, &others)?;
                 (identity, others)
             }
@@ -80,7 +81,7 @@ impl MemberConfig {
         for (listener, is_secure) in listeners {
             served.spawn(knarr_peers::serve(peers.clone(), inbox.clone(), listener, is_secure));
         }
-        let newcomer = Newcomer { own: local_member, ..self.newcomer(name, self.member()) };
+        let newcomer = Newcomer { identity: local_member, ..self.newcomer(name, self.member()) };
         let config = self.clone();
         let data = data.to_owned();
         served.spawn(async move {
@@ -102,7 +103,7 @@ impl MemberConfig {
         &self,
         newcomer: &Newcomer,
         configured: &[Vec<String>],
-        mut members: Others,
+        mut members: PeerUrls,
         peers: &Arc<Peers>,
         tls: &PeerTls,
         data: &Path,
@@ -134,7 +135,7 @@ impl MemberConfig {
         &self,
         newcomer: &Newcomer,
         configured: &[Vec<String>],
-        members: &mut Others,
+        members: &mut PeerUrls,
         peers: &Peers,
         tls: &PeerTls,
     ) -> Result<(), Address> {
@@ -152,7 +153,7 @@ impl MemberConfig {
                     return Ok(());
                 }
                 Err(NotAdmitted { superseded_by: Some(newer), .. }) => return Err(newer),
-                Err(NotAdmitted { why: reason, .. }) if reason != last_error => {
+                Err(NotAdmitted { reason, .. }) if reason != last_error => {
                     warn!("failed to fetch the member list; will retry: {reason}");
                     last_error = reason;
                 }
@@ -169,8 +170,8 @@ impl MemberConfig {
         newcomer: &Newcomer,
         candidates: &[Vec<String>],
         tls: &PeerTls,
-    ) -> Result<Others, NotAdmitted> {
-        let mut merged = Others::new();
+    ) -> Result<PeerUrls, NotAdmitted> {
+        let mut merged = PeerUrls::new();
         let mut reasons = Vec::new();
         let mut newer = None;
 
@@ -181,29 +182,29 @@ impl MemberConfig {
                     merged.entry(id).or_insert(urls);
                 }),
                 Err(refused) => {
-                    reasons.extend(Some(refused.why).filter(|reason| !reason.is_empty()));
+                    reasons.extend(Some(refused.reason).filter(|reason| !reason.is_empty()));
                     newer = refused.superseded_by.or(newer);
                 }
             }
         }
 
         match merged.is_empty() {
-            true => Err(NotAdmitted { why: reasons.join("; "), superseded_by: newer }),
+            true => Err(NotAdmitted { reason: reasons.join("; "), superseded_by: newer }),
             false => Ok(merged),
         }
     }
 }
 
 /// The other members' peer URLs. A witness keeps them in a file, as it has no replicated state.
-type Others = BTreeMap<MemberId, Vec<String>>;
+type PeerUrls = BTreeMap<MemberId, Vec<String>>;
 
 /// Reads the saved list; empty if it is unreadable, as the members are asked too.
-fn load(data: &Path) -> Others {
+fn load(data: &Path) -> PeerUrls {
     let text = fs::read(knarr_os::paths::members(data)).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
-fn save(data: &Path, others: &Others) -> Result<(), Error> {
+fn save(data: &Path, others: &PeerUrls) -> Result<(), Error> {
     match load(data) == *others {
         true => Ok(()),
         false => {
@@ -213,6 +214,6 @@ fn save(data: &Path, others: &Others) -> Result<(), Error> {
     }
 }
 
-fn reachable(others: &Others) -> BTreeMap<MemberId, Vec<Address>> {
+fn reachable(others: &PeerUrls) -> BTreeMap<MemberId, Vec<Address>> {
     others.iter().filter_map(|(id, urls)| Some((*id, addresses(urls).ok()?))).collect()
 }

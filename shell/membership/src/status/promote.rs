@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use knarr_etcd::{EtcdServer, Named, Placed};
+use knarr_etcd::{EtcdServer, Named, SiteMember};
 use knarr_json_core::{Value, json};
 use knarr_os::clock::now;
 use knarr_store::Store;
@@ -14,10 +14,10 @@ use crate::group::reachable;
 
 /// The data that a promotion of this member would lose, and the reason if it would be refused.
 pub(crate) async fn outlook(server: &EtcdServer, store: &Store) -> Value {
-    let placed = server.placed();
+    let placed = server.members_with_sites();
     let local_id = store.identity().member;
     let status = store.group().map(|group| group.borrow().clone()).unwrap_or_default();
-    let is_own = |member: &&Placed| member.id == local_id;
+    let is_own = |member: &&SiteMember| member.id == local_id;
     let synced_at = status.behind_since(store.now()).and_then(|behind| {
         let behind = Duration::from_millis(behind);
         now().checked_sub(behind).ok()
@@ -35,7 +35,7 @@ pub(crate) async fn outlook(server: &EtcdServer, store: &Store) -> Value {
 
 /// Promotes this member, unless it is corrupt or another voter is reachable.
 pub(crate) async fn promote(server: &EtcdServer, store: &Store) -> Value {
-    if let Some(why) = refusal(server, store, &server.placed()).await {
+    if let Some(why) = refusal(server, store, &server.members_with_sites()).await {
         return json!({"refused": why});
     }
     match store.promote().await {
@@ -44,7 +44,7 @@ pub(crate) async fn promote(server: &EtcdServer, store: &Store) -> Value {
     }
 }
 
-async fn refusal(server: &EtcdServer, store: &Store, placed: &[Placed]) -> Option<String> {
+async fn refusal(server: &EtcdServer, store: &Store, placed: &[SiteMember]) -> Option<String> {
     if store.is_corrupt() {
         return Some("a majority has found this member's state corrupt: promote another".into());
     }

@@ -18,8 +18,9 @@ pub async fn remove(server: &EtcdServer, id: &str) -> Value {
 
 /// Demotes the voter with an ID, given in hex, to a follower.
 pub async fn demote(server: &EtcdServer, id: &str) -> Value {
-    let is_voter =
-        |id: &u64| server.placed().iter().any(|it| it.id == *id && it.member.role == Role::Voter);
+    let is_voter = |id: &u64| {
+        server.members_with_sites().iter().any(|it| it.id == *id && it.member.role == Role::Voter)
+    };
     let Some(id) = u64::from_str_radix(id, 16).ok().filter(is_voter) else {
         return json!({"refused": format!("the group has no voter {id:?}")});
     };

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use knarr_etcd::Placed;
+use knarr_etcd::SiteMember;
 use knarr_json_core::{Value, json};
 use knarr_peers::Outsider;
 use knarr_store::group::ClusterStatus;
@@ -13,13 +13,13 @@ use super::{members_by_site, site};
 /// A group's status as seen by one member.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    pub(super) placed: Vec<Placed>,
+    pub(super) members: Vec<SiteMember>,
     /// Each member's peer URLs.
     pub(super) peer_urls: BTreeMap<u64, Vec<String>>,
     /// The reporting member.
-    pub(super) own: u64,
+    pub(super) local_id: u64,
     /// The leader's status; its losses are in the order of the sites' names.
-    pub(super) standing: Option<ClusterStatus>,
+    pub(super) cluster_status: Option<ClusterStatus>,
     /// Milliseconds since this member was last in sync.
     pub(super) behind: Option<u64>,
     pub(super) entries_behind: u64,
@@ -40,9 +40,9 @@ pub(crate) struct Report {
 impl Report {
     /// The JSON form, as served at `/sites`.
     pub(crate) fn tree(&self) -> Value {
-        let members: Vec<Value> = self.placed.iter().map(|member| self.member(member)).collect();
-        let sites = members_by_site(&self.placed);
-        let losses = self.standing.iter().flat_map(|cluster| &cluster.losses);
+        let members: Vec<Value> = self.members.iter().map(|member| self.member(member)).collect();
+        let sites = members_by_site(&self.members);
+        let losses = self.cluster_status.iter().flat_map(|cluster| &cluster.losses);
         let losses = sites.keys().zip(losses).map(|(site, loss)| {
             let (kind, after) = match loss {
                 Loss::None => ("None", None),
@@ -62,15 +62,15 @@ impl Report {
             "outsiders": outsiders.collect::<Vec<_>>(),
             "lastCheck": last_check,
             "preferred": self.preferred(),
-            "leader": self.standing.as_ref().map(|standing| self.name(standing.leader)),
-            "committed": self.standing.as_ref().map(|standing| standing.commit),
+            "leader": self.cluster_status.as_ref().map(|standing| self.name(standing.leader)),
+            "committed": self.cluster_status.as_ref().map(|standing| standing.commit),
             "copies": self.copies(),
             "version": self.version,
             "members": members,
             "sites": losses.collect::<Vec<_>>(),
             "here": {
-                "member": self.name(self.own),
-                "peerURLs": self.peer_urls.get(&self.own),
+                "member": self.name(self.local_id),
+                "peerURLs": self.peer_urls.get(&self.local_id),
                 "lagMilliseconds": self.behind,
                 "entriesBehind": self.entries_behind,
             },
@@ -78,14 +78,14 @@ impl Report {
     }
 
     fn name(&self, id: u64) -> String {
-        let placed = self.placed.iter().find(|member| member.id == id);
+        let placed = self.members.iter().find(|member| member.id == id);
         let name = placed.map(|member| member.name.clone()).filter(|name| !name.is_empty());
         name.unwrap_or_else(|| format!("{id:x}"))
     }
 
     /// The voters with the highest priority, if any has one.
     fn preferred(&self) -> Vec<String> {
-        let voters = self.placed.iter().filter(|placed| placed.member.role == Role::Voter);
+        let voters = self.members.iter().filter(|placed| placed.member.role == Role::Voter);
         let highest = voters.clone().map(|voter| voter.member.priority).max().unwrap_or(0);
         let preferred = voters.filter(|voter| highest > 0 && voter.member.priority == highest);
         preferred.map(|voter| self.name(voter.id)).collect()
@@ -93,7 +93,7 @@ impl Report {
 
     /// The number of disks that hold all acknowledged writes.
     fn copies(&self) -> Option<usize> {
-        let standing = self.standing.as_ref()?;
+        let standing = self.cluster_status.as_ref()?;
         let has_all = |member: &&MemberStatus| {
             let is_sound = self.alarms.get(&member.id) != Some(&Alarm::Corrupt);
             member.role != Role::Witness && member.match_index >= standing.commit && is_sound
@@ -101,8 +101,8 @@ impl Report {
         Some(standing.members.iter().filter(has_all).count())
     }
 
-    fn member(&self, placed: &Placed) -> Value {
-        let cluster = self.standing.as_ref();
+    fn member(&self, placed: &SiteMember) -> Value {
+        let cluster = self.cluster_status.as_ref();
         let status = cluster
             .and_then(|cluster| cluster.members.iter().find(|status| status.id == placed.id));
 
@@ -142,8 +142,8 @@ mod tests {
 
     use super::*;
 
-    fn placed(id: u64, name: &str, site: &str, role: Role) -> Placed {
-        Placed {
+    fn placed(id: u64, name: &str, site: &str, role: Role) -> SiteMember {
+        SiteMember {
             id,
             name: name.to_owned(),
             site: site.to_owned(),
@@ -161,7 +161,10 @@ mod tests {
         let losses = vec![Loss::Entries { after: 0 }];
         let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
         let placed = vec![placed(1, "a", "a", Role::Voter)];
-        let printed = text(&Report { placed, own: 1, standing, ..Report::default() }.tree());
+        let printed = text(
+            &Report { members: placed, local_id: 1, cluster_status: standing, ..Report::default() }
+                .tree(),
+        );
         assert!(printed.contains("only copy") && !printed.contains("DATA LOSS"), "{printed}");
     }
 
@@ -171,11 +174,16 @@ mod tests {
         let members =
             members.map(|(id, index, lag)| status(id, Role::Voter, index, lag, lag > 0)).into();
         let report = Report {
-            placed: (1..)
+            members: (1..)
                 .zip(["a", "b", "c"])
                 .map(|(id, it)| placed(id, it, it, Role::Voter))
                 .collect(),
-            standing: Some(ClusterStatus { leader: 1, commit: 9, members, losses: Vec::new() }),
+            cluster_status: Some(ClusterStatus {
+                leader: 1,
+                commit: 9,
+                members,
+                losses: Vec::new(),
+            }),
             unreachable: BTreeSet::from([2]),
             alarms: BTreeMap::from([(3, Alarm::Corrupt)]),
             outsiders: vec![Outsider { urls: vec!["https://x:1".into()], is_foreign: true }],
@@ -216,10 +224,10 @@ mod tests {
         let version = Some(2);
         let peer_urls = (1..5).map(|id| (id, vec![format!("https://10.0.{id}.1:2380")])).collect();
         let report = Report {
-            placed,
+            members: placed,
             peer_urls,
-            own: 1,
-            standing,
+            local_id: 1,
+            cluster_status: standing,
             behind,
             version,
             versions,
@@ -241,7 +249,7 @@ w       no data loss; writes stop until it returns
 WARNING: the latest acknowledged writes are on ONE disk only.
 The group uses version 2; version 3 requires upgrading b, c.";
         assert_eq!(text(&report.tree()), expected);
-        let alone = Report { standing: None, behind: Some(3000), ..report };
+        let alone = Report { cluster_status: None, behind: Some(3000), ..report };
         let printed = text(&alone.tree());
         assert!(printed.ends_with("(seen from a, last in sync 3 s ago): writes are blocked."));
     }

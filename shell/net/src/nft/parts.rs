@@ -91,7 +91,7 @@ mod tests {
     /// The chains of the policy table, and more addresses than fit one part.
     fn large_table() -> Delta {
         let mut sets = TableKind::Policies.sets();
-        let set = sets.find(|set| set.row().key == [Field::Address(Family::V4)]).unwrap();
+        let set = sets.find(|set| set.schema().key == [Field::Address(Family::V4)]).unwrap();
         let element = |number: u32| {
             let key = Bytes::default().address(&Ipv4Addr::from(10 << 24 | number).into());
             (ElementKey { set, key }, Value::Member)

@@ -190,7 +190,9 @@ async fn serve(
 
     let ended = match sharing {
         Sharing::Spdy => Tunnel::default().serve(&mut forwards, source).await,
-        Sharing::Channels(encoding) => by_channels(&mut forwards, &ports, encoding, source).await,
+        Sharing::Channels(encoding) => {
+            serve_channels(&mut forwards, &ports, encoding, source).await
+        }
     };
     if let Err(error) = ended {
         debug!(%error, "port forwarding client disconnected");
@@ -344,7 +346,7 @@ impl Tunnel {
 }
 
 /// Channels 2n and 2n+1 belong to the n-th port; each begins with the port's number.
-async fn by_channels(
+async fn serve_channels(
     forwards: &mut Forwards,
     ports: &[u16],
     encoding: Encoding,

@@ -66,7 +66,11 @@ pub(super) fn exec(
 ) -> http::Response<Bytes> {
     let ExecRequest { container_id, cmd, tty, stdin, stdout, stderr } = exec;
     let streams = StreamOptions { stdin, stdout, stderr: stderr && !tty, tty };
-    begin(inner, request, Plan { container: container_id, work: Work::Exec(cmd), streams })
+    upgrade_session(
+        inner,
+        request,
+        Plan { container: container_id, work: Work::Exec(cmd), streams },
+    )
 }
 
 pub(super) fn attach(
@@ -76,10 +80,10 @@ pub(super) fn attach(
 ) -> http::Response<Bytes> {
     let AttachRequest { container_id, stdin, tty, stdout, stderr } = attach;
     let streams = StreamOptions { stdin, stdout, stderr: stderr && !tty, tty };
-    begin(inner, request, Plan { container: container_id, work: Work::Attach, streams })
+    upgrade_session(inner, request, Plan { container: container_id, work: Work::Attach, streams })
 }
 
-fn begin(
+fn upgrade_session(
     inner: &Arc<Inner>,
     request: &mut http::Request<Incoming>,
     plan: Plan,
@@ -89,7 +93,7 @@ fn begin(
         let serve = |negotiated, client| async move {
             let (server, bridge) = pair().await;
             let protocol = Protocol { version: Version::V5, encoding: Encoding::Binary };
-            let relay = spdy_clients::command(client, negotiated, plan.streams, bridge);
+            let relay = spdy_clients::relay_command(client, negotiated, plan.streams, bridge);
             tokio::join!(serve(inner, plan, protocol, server), relay);
         };
         return spdy_clients::upgrade(request, &spdy_clients::COMMANDS, serve);

@@ -130,7 +130,7 @@ pub(super) async fn tunnel(client: Client, server: Socket) {
 }
 
 /// Relays a command's streams.
-pub(super) async fn command(
+pub(super) async fn relay_command(
     client: Client,
     ExecProtocol { version, can_resize }: ExecProtocol,
     options: StreamOptions,

@@ -52,7 +52,7 @@ impl Inner {
     /// Handles the end of a shim, whether or not it has ever answered.
     pub(crate) fn shim_gone(&self, id: &str) {
         if self.adopt_late(id) {
-            self.shim_died(id);
+            self.handle_shim_exit(id);
             self.lock().unreadable.remove(id);
         }
     }
@@ -101,10 +101,10 @@ impl Inner {
         }
 
         for container in running {
-            self.note_start(&container.id, container.pid, container.started_at);
+            self.record_start(&container.id, container.pid, container.started_at);
         }
         for (id, exit) in unsaved_exits {
-            self.note_exit(id, exit);
+            self.record_exit(id, exit);
         }
 
         let is_gone = |id: &String| !running.iter().any(|container| container.id == *id);
@@ -112,7 +112,7 @@ impl Inner {
             let folder = self.sandbox_dir(sandbox).container(&id);
             // Without `exit.json`, the container may still be starting.
             if folder.exit().exists() {
-                self.note_recorded_exit(&id, &folder);
+                self.load_exit(&id, &folder);
             }
         }
 
@@ -121,7 +121,7 @@ impl Inner {
 
     /// Records the exit of a container that is not running. A container that was ever started never
     /// returns to the created state, even if its files are unreadable: it would run twice.
-    pub(super) fn note_recorded_exit(&self, id: &str, folder: &ContainerDir) {
+    pub(super) fn load_exit(&self, id: &str, folder: &ContainerDir) {
         if !folder.exit().exists() && !folder.running().exists() {
             return;
         }
@@ -132,7 +132,7 @@ impl Inner {
             reason: "ContainerStatusUnknown".into(),
             message: "the pod shim left no readable exit status".into(),
         });
-        self.note_exit(id, &exit);
+        self.record_exit(id, &exit);
     }
 }
 

@@ -5,7 +5,7 @@
 //! never to less than its previous limit. A kubelet derives the same from the Pod's spec.
 
 use knarr_oci_core::cri::{ContainerState, LinuxContainerResources};
-use knarr_oci_core::generate::updated;
+use knarr_oci_core::generate::merge_resources;
 
 use super::{Inner, Runtime, io_error, not_found};
 use crate::{Error, state};
@@ -46,7 +46,8 @@ impl Runtime {
         }
 
         hierarchies.update(group, resources).map_err(io_error("change the Pod's limits"))?;
-        spec.resources = Some(updated(&spec.resources.clone().unwrap_or_default(), resources));
+        spec.resources =
+            Some(merge_resources(&spec.resources.clone().unwrap_or_default(), resources));
         state::write(&dir.record(), &sandbox.record).map_err(io_error("write sandbox.json"))
     }
 }

@@ -24,7 +24,7 @@ impl Runtime {
         let ask = |()| self.inner.ask(&sandbox, &Request::Start { id: id.to_string() });
         let error = match self.inner.bound_memory(&sandbox).and_then(ask) {
             Ok(Reply::Started { pid, at }) => {
-                self.inner.note_start(id, pid, at);
+                self.inner.record_start(id, pid, at);
                 return Ok(());
             }
             Ok(other) => unexpected(&other),
@@ -51,7 +51,7 @@ impl Runtime {
             tracing::warn!(container = id, %error, "failed to record a failed container start");
         }
 
-        self.inner.note_exit(id, &exit);
+        self.inner.record_exit(id, &exit);
         Err(error)
     }
 }

@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use rustix::process::{chdir, getcwd};
 use serde::{Deserialize, Serialize};
 
-use super::rootfs::{self, Doing, Failure};
+use super::rootfs::{self, Failure, FailureContext};
 use super::single_user::OwnProcess;
 use crate::apparmor::NextProgram;
 use crate::cgroup::Hierarchies;

@@ -10,8 +10,8 @@ use knarr_oci_core::spec::{ContainerSpec, Process, Stdio};
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::child::{self, ChildMessage, InitType, Processes, Streams, Task, Users};
-use super::logs::{Log, More, Output};
-use super::rootfs::{self, Doing, Failure};
+use super::logs::{Log, Output, StreamState};
+use super::rootfs::{self, Failure, FailureContext};
 use super::{ClientId, Shim, Source, Starting};
 use crate::cgroup::Hierarchies;
 use crate::protocol::{self, Exit, Reply, Running};
@@ -33,7 +33,7 @@ pub(super) struct Container {
     setup: Option<Setup>,
     failure: Option<Failure>,
     /// The client to notify of the failure, once the child is reaped.
-    told_of_failure: Option<ClientId>,
+    failure_client: Option<ClientId>,
     /// The clients that wait for its exit.
     stopping: Vec<ClientId>,
     kill_at: Option<Instant>,
@@ -46,7 +46,7 @@ struct Setup {
     client: ClientId,
     /// Whether the final process has started. A container can see it and may have taken it over, so
     /// its messages may be displayed but are never acted on.
-    in_sight: bool,
+    has_successor: bool,
 }
 
 /// Whether a starting child sent a message.
@@ -185,7 +185,7 @@ impl Shim {
             once: Vec::new(),
             setup: Some(setup),
             failure: None,
-            told_of_failure: None,
+            failure_client: None,
             stopping: Vec::new(),
             kill_at: None,
         };
@@ -235,7 +235,7 @@ impl Shim {
         let source =
             self.watch(&socket, Source::Setup(starting)).context(|| "watch the child".into())?;
         protocol::send(&socket, &(), &[]).context(|| "release the child".into())?;
-        Ok(Setup { socket, source, client, in_sight: false })
+        Ok(Setup { socket, source, client, has_successor: false })
     }
 
     pub(super) fn pump(&mut self, source: u64, id: &str, stream: usize) {
@@ -258,13 +258,13 @@ impl Shim {
     /// Reads a starting child's next message, if any; EOF means that the program runs. Never
     /// blocks, since others may stop the child (SIGSTOP).
     pub(super) fn read_child_message(&mut self, source: u64, starting: &Starting) -> Progress {
-        let Some(Setup { socket, in_sight, .. }) = self.setup_of(starting) else {
+        let Some(Setup { socket, has_successor: in_sight, .. }) = self.setup_of(starting) else {
             return Progress::Nothing;
         };
 
         match protocol::receive_now::<ChildMessage>(socket) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Progress::Nothing,
-            Ok(Some((ChildMessage::Failed(message), _))) => self.note_failure(starting, message),
+            Ok(Some((ChildMessage::Failed(message), _))) => self.record_failure(starting, message),
             Ok(Some(_)) if *in_sight => {}
             Ok(Some((ChildMessage::Terminal, mut fds))) => self.store_terminal(starting, fds.pop()),
             Ok(Some((ChildMessage::Successor(pid), mut fds))) => {
@@ -324,7 +324,7 @@ impl Shim {
         }
     }
 
-    fn note_failure(&mut self, starting: &Starting, why: Failure) {
+    fn record_failure(&mut self, starting: &Starting, why: Failure) {
         match starting {
             Starting::Container(id) => {
                 self.containers.get_mut(id).expect("it was just found").failure = Some(why);
@@ -340,7 +340,7 @@ impl Shim {
         let container = self.containers.get_mut(id).expect("it was just found");
         let Some(setup) = container.setup.take() else { return };
         if container.failure.is_some() {
-            container.told_of_failure = Some(setup.client);
+            container.failure_client = Some(setup.client);
             return;
         }
         container.started_at = state::now();
@@ -461,7 +461,7 @@ impl Shim {
             if let Some(id) = exec.map(|(id, _)| *id) {
                 self.exec_ended(id, &ended);
             } else if let Some(id) = container.map(|(id, _)| id.clone()) {
-                self.container_ended(&id, &ended);
+                self.handle_container_exit(&id, &ended);
             }
         }
     }
@@ -497,7 +497,7 @@ impl Shim {
         self.send_reply(exec.client, &reply);
     }
 
-    fn container_ended(&mut self, id: &str, ended: &Reaped) {
+    fn handle_container_exit(&mut self, id: &str, ended: &Reaped) {
         if self.has_successor(&Starting::Container(id.to_string()), ended) {
             return;
         }
@@ -516,14 +516,14 @@ impl Shim {
             output.drain(&mut container.log);
         }
 
-        let exit = self.how_it_ended(&container, ended.code);
+        let exit = self.exit_status(&container, ended.code);
         if let Some(oom) = self.hierarchies.oom_record(&container.spec.cgroup, exit.finished_at) {
             let _ = state::write(&container.dir.oom(), &oom);
         }
         let _ = self.hierarchies.remove(&container.spec.cgroup);
         let write_error = self.exits.save(id, &exit).err().map(|error| error.to_string());
 
-        if let (Some(client), Some(message)) = (container.told_of_failure, container.failure) {
+        if let (Some(client), Some(message)) = (container.failure_client, container.failure) {
             self.send_reply(client, &Reply::StartFailed { message });
         }
         let reply = Reply::Exited { id: id.to_string(), exit, write_error };
@@ -533,7 +533,7 @@ impl Shim {
         }
     }
 
-    fn how_it_ended(&self, container: &Container, code: i32) -> Exit {
+    fn exit_status(&self, container: &Container, code: i32) -> Exit {
         let finished_at = state::now();
         let exit = |code, reason: &str, message: &str| Exit {
             started_at: container.started_at,
@@ -642,7 +642,7 @@ mod tests {
             client: 0,
             process: Forked { pid, pidfd: sys::pidfd_open(pid).unwrap() },
             cgroup: String::new(),
-            setup: Some(Setup { socket, source, client: 0, in_sight: false }),
+            setup: Some(Setup { socket, source, client: 0, has_successor: false }),
             failure: None,
             terminal: None,
             kill_at: None,

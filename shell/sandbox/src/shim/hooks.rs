@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use knarr_oci_core::spec::Hook;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::rootfs::{Doing, Failure};
+use super::rootfs::{Failure, FailureContext};
 use crate::state::ContainerDir;
 use crate::sys;
 

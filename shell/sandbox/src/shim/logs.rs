@@ -59,7 +59,7 @@ pub(super) struct Output {
 
 /// Whether a stream is still open.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum More {
+pub(super) enum StreamState {
     Later,
     Ended,
 }
@@ -76,7 +76,7 @@ impl Output {
     }
 
     /// Moves up to one [`TURN`] of output to the log.
-    pub(super) fn pump(&mut self, log: &mut Log) -> More {
+    pub(super) fn pump(&mut self, log: &mut Log) -> StreamState {
         let mut buffer = vec![0; TURN];
         let more = match rustix::io::read(self.fd.as_fd(), &mut buffer) {
             Ok(0) => More::Ended,

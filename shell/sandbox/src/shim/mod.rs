@@ -33,7 +33,7 @@ use crate::state::{self, SandboxDir, SandboxRecord};
 use crate::sys::{self, Forked};
 use containers::{Container, Exec};
 use exits::ExitWriter;
-use rootfs::{Doing, Failure};
+use rootfs::{Failure, FailureContext};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Source {
@@ -246,7 +246,7 @@ impl Shim {
         let Some(socket) = self.clients.get(&client) else { return };
         match protocol::receive_request(socket) {
             Ok(Some((value, fds))) => match knarr_json_core::from_value(value) {
-                Ok(request) => self.answer(client, request, fds),
+                Ok(request) => self.handle_request(client, request, fds),
                 Err(error) => {
                     let why = format!("protocol version {}: {error}", protocol::VERSION);
                     self.send_reply(client, &Reply::Refused { why });
@@ -256,7 +256,7 @@ impl Shim {
         }
     }
 
-    fn answer(&mut self, client: ClientId, request: Request, fds: Vec<OwnedFd>) {
+    fn handle_request(&mut self, client: ClientId, request: Request, fds: Vec<OwnedFd>) {
         match request {
             Request::Subscribe => self.subscribe(client),
             Request::Start { id } => self.start_container(client, &id),

@@ -16,7 +16,7 @@ use knarr_oci_core::spec::{IdRange, NetworkNs, SandboxSpec, TimeOffsets};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
 use super::child::{ARCH, drop_bounds};
-use super::rootfs::{self, Doing, Failure};
+use super::rootfs::{self, Failure, FailureContext};
 use crate::protocol;
 use crate::sys::{self, Forked};
 

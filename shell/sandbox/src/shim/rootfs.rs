@@ -39,11 +39,11 @@ use crate::sys::{self, Recursion};
 pub(super) type Failure = String;
 
 /// Adds the failed operation to an error.
-pub(super) trait Doing<T> {
+pub(super) trait FailureContext<T> {
     fn context(self, what: impl FnOnce() -> String) -> Result<T, Failure>;
 }
 
-impl<T, E: std::fmt::Display> Doing<T> for Result<T, E> {
+impl<T, E: std::fmt::Display> FailureContext<T> for Result<T, E> {
     fn context(self, what: impl FnOnce() -> String) -> Result<T, Failure> {
         self.map_err(|error| format!("{}: {error}", what()))
     }
@@ -104,9 +104,9 @@ pub(super) fn enter(
     let shared = host_devices.iter().map(|(node, host)| (node, host));
     for device in spec.devices.iter().zip(&requested).chain(shared) {
         let user = || child::identity(&spec.process, |path, flags| root.open(path, flags));
-        root.device(device, user, users.map(|users| users.range))?;
+        root.create_device(device, user, users.map(|users| users.range))?;
     }
-    root.links();
+    root.create_dev_links();
     // If it cannot be created, the chdir reports why.
     let _ = root.make_dir(&spec.process.cwd);
 
@@ -265,7 +265,7 @@ fn mount_overlay(
         std::os::unix::fs::chown(&upper, root, root).context(|| "chown the root".into())?;
     }
 
-    let layers = own_layers(&dir.0.join("layer"), rootfs, users)?;
+    let layers = id_mapped_layers(&dir.0.join("layer"), rootfs, users)?;
     let overlay = Overlay { lower: &layers, writable: Some(&dir.0), label };
     overlay.mount(point).context(|| "mount the overlay".into())
 }
@@ -278,7 +278,7 @@ fn open_image(
     users: Option<Users<'_>>,
     label: Option<&str>,
 ) -> Result<OwnedFd, Failure> {
-    let mut layers = own_layers(point, rootfs, users)?;
+    let mut layers = id_mapped_layers(point, rootfs, users)?;
     if label.is_some() {
         // A single layer would be bind-mounted, and keep its SELinux context from the node.
         let empty = point.with_extension("empty");
@@ -306,7 +306,7 @@ fn open_image(
 
 /// The layers as ID-mapped mounts in this namespace, at paths that start with `points`. Without a
 /// user namespace they are returned as they are.
-fn own_layers(
+fn id_mapped_layers(
     points: &Path,
     rootfs: &Rootfs,
     users: Option<Users<'_>>,
@@ -418,7 +418,7 @@ impl Root<'_> {
     }
 
     /// Chowns a new file to the container's root user.
-    fn own(&self, parent: &OwnedFd, name: &str) -> Result<(), Errno> {
+    fn chown_to_root(&self, parent: &OwnedFd, name: &str) -> Result<(), Errno> {
         let uid = Uid::from_raw(self.owner);
         let gid = Gid::from_raw(self.owner);
         match self.owner {
@@ -459,13 +459,14 @@ impl Root<'_> {
                 let fs =
                     self.new_fs(fs_type, &data, attributes).context(|| format!("new {fs_type}"))?;
                 if fs_type == "devpts" {
-                    let owned = [".", "ptmx"].iter().try_for_each(|name| self.own(&fs, name));
+                    let owned =
+                        [".", "ptmx"].iter().try_for_each(|name| self.chown_to_root(&fs, name));
                     owned.context(|| "chown devpts".into())?;
                 }
                 self.mount_standard_fs(path, &fs)
             }
-            (MountKind::Cgroup, _) => self.cgroups(path, attributes, groups),
-            (MountKind::Volume, _) => self.volume(path, volume),
+            (MountKind::Cgroup, _) => self.mount_cgroups(path, attributes, groups),
+            (MountKind::Volume, _) => self.mount_volume(path, volume),
             (MountKind::Bind { .. } | MountKind::Image { .. }, None) => Err("no source".into()),
         }
     }
@@ -536,7 +537,7 @@ impl Root<'_> {
         Ok(fs::read_link(fd_path(file))?.starts_with(fs::read_link(fd_path(&proc))?))
     }
 
-    fn cgroups(
+    fn mount_cgroups(
         &self,
         path: &str,
         attributes: MountAttrFlags,
@@ -580,7 +581,7 @@ impl Root<'_> {
     }
 
     /// Creates the usual links in /dev. Existing entries of a user's own /dev stay.
-    fn links(&self) {
+    fn create_dev_links(&self) {
         const LINKS: [(&str, &str); 5] = [
             ("fd", "/proc/self/fd"),
             ("stdin", "/proc/self/fd/0"),
@@ -591,7 +592,8 @@ impl Root<'_> {
         let Ok(dev) = self.open("/dev", OFlags::PATH) else { return };
         let core = Path::new("/proc/kcore").exists().then_some(("core", "/proc/kcore"));
         for (name, target) in LINKS.into_iter().chain(core) {
-            let _ = rustix::fs::symlinkat(target, &dev, name).and_then(|()| self.own(&dev, name));
+            let _ = rustix::fs::symlinkat(target, &dev, name)
+                .and_then(|()| self.chown_to_root(&dev, name));
         }
     }
 
@@ -691,7 +693,7 @@ mod tests {
             make_private().unwrap();
             let dir = rustix::fs::open(top.path(), OFlags::PATH, Mode::empty()).unwrap();
             let root = Root { dir, owner: 0, label: None };
-            root.cgroups("/cgroup", MountAttrFlags::MOUNT_ATTR_RDONLY, &view).unwrap();
+            root.mount_cgroups("/cgroup", MountAttrFlags::MOUNT_ATTR_RDONLY, &view).unwrap();
             for name in ["cpu,cpuacct", "cpu", "cpuacct"] {
                 assert!(top.path().join("cgroup").join(name).join("cpu.shares").exists(), "{name}");
             }

@@ -24,7 +24,7 @@ use crate::record::{FILE_HEADER, FileHeader, Magic, RECORD_HEADER, Record};
 const OFFSET_EVERY: u64 = 128 << 10;
 
 /// Decides by revision and key whether a change is decoded.
-pub(super) type Wanted<'a> = &'a mut dyn FnMut(Revision, &[u8]) -> bool;
+pub(super) type ChangeFilter<'a> = &'a mut dyn FnMut(Revision, &[u8]) -> bool;
 
 /// The identity in a history file's header.
 pub(crate) fn identity_of(file: &[u8]) -> Option<Identity> {
@@ -141,7 +141,7 @@ impl Series {
 
         let mut reader = self.reader(HistoryFile { len, ..entry.clone() })?;
         reader.check_header(self.identity)?;
-        let chunk = reader.chunk(&mut |_, _| false).ok().flatten();
+        let chunk = reader.read_chunk(&mut |_, _| false).ok().flatten();
         let begins = chunk.and_then(|chunk| chunk.began(after));
 
         reader.offset = FILE_HEADER as u64;
@@ -453,7 +453,7 @@ pub(super) struct Chunks<'a> {
 
 impl Chunks<'_> {
     /// The next chunk; `None` at the end.
-    pub(super) fn read(&mut self, wanted: Wanted<'_>) -> Result<Option<Chunk>, PastError> {
+    pub(super) fn read(&mut self, wanted: ChangeFilter<'_>) -> Result<Option<Chunk>, PastError> {
         loop {
             if self.reader.is_none() {
                 let Some(entry) = self.entries.next() else { return Ok(None) };
@@ -470,7 +470,7 @@ impl Chunks<'_> {
                 reader.offset += size;
             }
 
-            match reader.chunk(wanted)? {
+            match reader.read_chunk(wanted)? {
                 Some(chunk) => return Ok(Some(chunk)),
                 None => self.reader = None,
             }
@@ -533,7 +533,7 @@ impl Reader {
     }
 
     /// The next chunk; `None` at the end.
-    fn chunk(&mut self, wanted: Wanted<'_>) -> Result<Option<Chunk>, PastError> {
+    fn read_chunk(&mut self, wanted: ChangeFilter<'_>) -> Result<Option<Chunk>, PastError> {
         if self.offset >= self.entry.len {
             return Ok(None);
         }

@@ -21,9 +21,9 @@ const TOGETHER: usize = 1024;
 pub(crate) const RESTORED: &str = "etcd was restored to an earlier revision";
 
 /// A waiter for etcd's current revision.
-pub(crate) type Asker = oneshot::Sender<Result<Revision, StoreError>>;
+pub(crate) type RevisionWaiter = oneshot::Sender<Result<Revision, StoreError>>;
 
-pub(crate) fn queue() -> (mpsc::Sender<Asker>, mpsc::Receiver<Asker>) {
+pub(crate) fn queue() -> (mpsc::Sender<RevisionWaiter>, mpsc::Receiver<RevisionWaiter>) {
     mpsc::channel(TOGETHER)
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Freshness {
 
 impl Freshness {
     /// Answers waiters in batches, until all senders are dropped.
-    pub(crate) async fn run(self, mut inbox: mpsc::Receiver<Asker>) {
+    pub(crate) async fn run(self, mut inbox: mpsc::Receiver<RevisionWaiter>) {
         let mut askers = Vec::new();
         while inbox.recv_many(&mut askers, TOGETHER).await > 0 {
             let answer = self.checked_revision().await;

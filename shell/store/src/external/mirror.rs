@@ -109,7 +109,7 @@ impl Mirror {
                 why = %reason,
                 "etcd watch ended; trying another member"
             );
-            peers.leave(turn);
+            peers.fail_over(turn);
 
             failures = if *self.announce.borrow() == start_revision { failures + 1 } else { 1 };
             if failures >= peers.count() {
@@ -147,7 +147,7 @@ impl Mirror {
         };
 
         let opened = tokio::select! {
-            opened = timeout(peers.answer_within() * 5, checked) => opened,
+            opened = timeout(peers.response_timeout() * 5, checked) => opened,
             () = &mut failed_over => return End::Broken("a request went unanswered".to_owned()),
         };
         let mut responses = match opened {
@@ -249,7 +249,7 @@ impl Mirror {
         let last_put = events.iter().rfind(|event| event.r#type() == mvccpb::event::EventType::Put);
         self.anchor = last_put.and_then(|event| event.kv.clone()).or(self.anchor.take());
 
-        let steps = steps(&self.link.scope, events);
+        let steps = group_by_revision(&self.link.scope, events);
         if steps.is_empty() {
             return;
         }
@@ -290,7 +290,7 @@ impl Mirror {
 }
 
 /// Groups events by revision.
-fn steps(scope: &Scope, events: Vec<mvccpb::Event>) -> Vec<Step> {
+fn group_by_revision(scope: &Scope, events: Vec<mvccpb::Event>) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for event in events {
         let is_delete = event.r#type() == mvccpb::event::EventType::Delete;

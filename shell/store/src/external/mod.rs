@@ -75,7 +75,7 @@ pub(crate) struct External {
     link: Link,
     keyspace: Arc<RwLock<Keyspace>>,
     durable: watch::Receiver<Revision>,
-    fresh: mpsc::Sender<fresh::Asker>,
+    fresh: mpsc::Sender<fresh::RevisionWaiter>,
     rolled_back: watch::Receiver<bool>,
     /// With a prefix watch only: the revision of the last write that forced progress.
     synced: Option<tokio::sync::Mutex<Revision>>,
@@ -159,19 +159,19 @@ impl External {
     pub(crate) async fn fresh(&self) -> Result<(), StoreError> {
         let (asker, answer) = oneshot::channel();
         self.fresh.send(asker).await.map_err(|_| StoreError::Closed)?;
-        self.reached(answer.await.map_err(|_| StoreError::Closed)??).await
+        self.wait_for_revision(answer.await.map_err(|_| StoreError::Closed)??).await
     }
 
     /// Waits until the mirror reaches a revision. On a timeout it fails over, because the watched
     /// member may be partitioned.
-    async fn reached(&self, revision: Revision) -> Result<(), StoreError> {
+    async fn wait_for_revision(&self, revision: Revision) -> Result<(), StoreError> {
         let mut durable = self.durable.clone();
         self.advance_limited_watch(revision).await?;
 
         let deadline = Instant::now() + PATIENCE;
         loop {
             let (turn, ..) = self.link.peers.current();
-            let failover_at = deadline.min(Instant::now() + self.link.peers.answer_within());
+            let failover_at = deadline.min(Instant::now() + self.link.peers.response_timeout());
             match timeout_at(failover_at, durable.wait_for(|seen| *seen >= revision)).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err(StoreError::Closed),
@@ -179,7 +179,7 @@ impl External {
                     let message = format!("the etcd watch has not reached revision {}", revision.0);
                     return Err(StoreError::Unreachable(message.into()));
                 }
-                Err(_) => self.link.peers.leave(turn),
+                Err(_) => self.link.peers.fail_over(turn),
             }
         }
     }
@@ -215,7 +215,7 @@ impl External {
             }
             Command::Compact { revision } => {
                 let etcd_revision = self.link.compact(revision).await?;
-                self.reached(etcd_revision).await?;
+                self.wait_for_revision(etcd_revision).await?;
                 // Apply the compaction to the mirror too.
                 let _ = write_lock(&self.keyspace).apply(0, &Command::Compact { revision });
                 (Answer::Compact(etcd_revision), etcd_revision)
@@ -237,7 +237,7 @@ impl External {
         };
 
         // The write succeeded, but the caller could not read it back.
-        self.reached(etcd_revision)
+        self.wait_for_revision(etcd_revision)
             .await
             .map_err(|error| StoreError::Unknown(error.to_string().into()))?;
         Ok(answer)

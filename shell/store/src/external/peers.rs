@@ -21,7 +21,7 @@ use crate::external::failure::{Failure, chain, refusal};
 use crate::external::tls::{SECURE, Tls};
 
 /// The initial timeout of a small read, short enough to fail over from a hung member within a
-/// second. It grows while every member is slower ([`Peers::answer_within`]).
+/// second. It grows while every member is slower ([`Peers::response_timeout`]).
 pub(crate) const ANSWER: Duration = Duration::from_millis(600);
 /// The timeout of a read with a large response.
 const LARGE: Duration = Duration::from_secs(5);
@@ -70,7 +70,7 @@ impl Peers {
 
     /// The timeout of a small read. It doubles when a whole round of members has timed out, and
     /// shrinks back slowly to three times the latency that is seen.
-    pub(crate) fn answer_within(&self) -> Duration {
+    pub(crate) fn response_timeout(&self) -> Duration {
         *lock(&self.answer_within)
     }
 
@@ -87,7 +87,7 @@ impl Peers {
     }
 
     /// Fails over to the next member, unless another task has already done so since `turn`.
-    pub(crate) fn leave(&self, turn: usize) {
+    pub(crate) fn fail_over(&self, turn: usize) {
         self.turn.send_if_modified(|now| {
             let lasts = *now == turn;
             if lasts {
@@ -101,7 +101,7 @@ impl Peers {
     /// Recreates a failed member's channel, to pick up rotated certificates and a longer timeout.
     fn renew(&self, turn: usize) {
         let (name, old) = &self.list[turn % self.list.len()];
-        let timeout = self.answer_within();
+        let timeout = self.response_timeout();
         if !name.starts_with(SECURE) && timeout == ANSWER {
             return;
         }
@@ -142,7 +142,7 @@ impl Peers {
         for attempt in 1.. {
             let (turn, name, channel) = self.current();
             let start = Instant::now();
-            let timeout = self.answer_within();
+            let timeout = self.response_timeout();
             let limit = match repeat {
                 Repeat::Always => deadline.min(start + timeout),
                 Repeat::Large => deadline.min(start + LARGE),
@@ -170,7 +170,7 @@ impl Peers {
             if attempt % self.count() == 0 && std::mem::take(&mut was_slow) {
                 self.adapt(|current| current.max(timeout * 2));
             }
-            self.leave(turn);
+            self.fail_over(turn);
 
             let cause: Arc<str> = format!("{name}: {}", chain(&status)).into();
             tracing::debug!(why = %cause, "etcd request failed");

@@ -55,7 +55,7 @@ impl Scope {
     }
 
     /// Maps a local key to its key in etcd.
-    fn out(&self, key: &Bytes) -> Bytes {
+    fn etcd_key(&self, key: &Bytes) -> Bytes {
         rename(key, &self.ours, &self.theirs).unwrap_or_else(|| key.clone())
     }
 
@@ -86,15 +86,15 @@ impl Scope {
     fn bounds(&self, range: &KeyRange) -> (Bytes, Bytes) {
         let prefix_end = KeyRange::prefix(self.ours.clone()).end;
         let end = match &range.end {
-            RangeEnd::Single => return (self.out(&range.start), Bytes::new()),
+            RangeEnd::Single => return (self.etcd_key(&range.start), Bytes::new()),
             end if *end == RangeEnd::Unbounded || *end == prefix_end => self.range().end,
-            RangeEnd::Before(end) => RangeEnd::Before(self.out(end)),
+            RangeEnd::Before(end) => RangeEnd::Before(self.etcd_key(end)),
             RangeEnd::Unbounded => unreachable!("matched above"),
         };
 
         let start = match range.start.is_empty() {
             true => self.theirs.clone(),
-            false => self.out(&range.start),
+            false => self.etcd_key(&range.start),
         };
         named(&KeyRange { start, end })
     }
@@ -144,14 +144,14 @@ impl Scope {
     fn op(&self, op: &Op) -> pb::RequestOp {
         let request = match op {
             Op::Put { key, value, lease } => Request::RequestPut(pb::PutRequest {
-                key: self.out(key),
+                key: self.etcd_key(key),
                 value: (self.outgoing)(key, value.clone()),
                 lease: lease.0,
                 prev_kv: true,
                 ..pb::PutRequest::default()
             }),
             Op::Amend { key, value, lease } => Request::RequestPut(pb::PutRequest {
-                key: self.out(key),
+                key: self.etcd_key(key),
                 value: value.clone().unwrap_or_default(),
                 lease: lease.unwrap_or_default().0,
                 prev_kv: true,
@@ -200,7 +200,7 @@ impl Scope {
     }
 
     /// Converts a range response.
-    pub fn found(&self, answer: pb::RangeResponse) -> RangeResult {
+    pub fn range_result(&self, answer: pb::RangeResponse) -> RangeResult {
         RangeResult {
             kvs: self.key_values(answer.kvs),
             count: usize::try_from(answer.count).unwrap_or(0),
@@ -211,11 +211,11 @@ impl Scope {
     /// Converts a transaction response.
     pub fn done(&self, answer: pb::TxnResponse) -> TxnResponse {
         let at = answer.header.as_ref().map_or(Revision(0), |header| revision(header.revision));
-        self.done_at(answer, at)
+        self.txn_response_at(answer, at)
     }
 
     /// etcd omits the revision in nested responses, so they get the outer one.
-    fn done_at(&self, answer: pb::TxnResponse, revision: Revision) -> TxnResponse {
+    fn txn_response_at(&self, answer: pb::TxnResponse, revision: Revision) -> TxnResponse {
         let responses = answer.responses.into_iter().filter_map(|op| op.response);
         let responses = responses.map(|response| match response {
             Response::ResponsePut(put) => {
@@ -226,8 +226,10 @@ impl Scope {
                 let deleted = self.key_values(deleted.prev_kvs);
                 OpResponse::Delete(deleted.iter().map(Version::of).collect())
             }
-            Response::ResponseRange(range) => OpResponse::Range(self.found(range)),
-            Response::ResponseTxn(nested) => OpResponse::Txn(self.done_at(nested, revision)),
+            Response::ResponseRange(range) => OpResponse::Range(self.range_result(range)),
+            Response::ResponseTxn(nested) => {
+                OpResponse::Txn(self.txn_response_at(nested, revision))
+            }
         });
         TxnResponse { revision, succeeded: answer.succeeded, responses: responses.collect() }
     }

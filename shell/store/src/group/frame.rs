@@ -21,9 +21,9 @@ pub(super) enum Frame {
     /// The commands with these tickets were not appended.
     Declined(Term, Vec<u64>),
     /// A request to the leader, with its ticket.
-    Ask(u64, Question),
+    Request(u64, Question),
     /// The leader's response.
-    Tell(u64, LeaderResponse),
+    Response(u64, LeaderResponse),
     /// The sender's state hash. Since version 3.
     Hash(HashReport),
 }
@@ -43,8 +43,8 @@ impl Frame {
             Self::Declined(term, tickets) => {
                 out.numbers(&[2, term.0]).list(tickets, |out, ticket| _ = out.numbers(&[*ticket]));
             }
-            Self::Ask(ticket, question) => put_question(out.numbers(&[3, *ticket]), question),
-            Self::Tell(ticket, response) => put_response(out.numbers(&[4, *ticket]), response),
+            Self::Request(ticket, question) => put_question(out.numbers(&[3, *ticket]), question),
+            Self::Response(ticket, response) => put_response(out.numbers(&[4, *ticket]), response),
             Self::Hash(HashReport { position, revision, hash }) => {
                 out.numbers(&[5]).position(*position).numbers(&[*revision]).string(hash);
             }
@@ -69,8 +69,8 @@ impl Frame {
                 Self::Propose(Proposal { term, session, done, commands })
             }
             2 => Self::Declined(Term(input.number()?), input.list(Input::number)?),
-            3 => Self::Ask(input.number()?, take_question(&mut input)?),
-            4 => Self::Tell(input.number()?, take_response(&mut input)?),
+            3 => Self::Request(input.number()?, take_question(&mut input)?),
+            4 => Self::Response(input.number()?, take_response(&mut input)?),
             5 => Self::Hash(HashReport {
                 position: input.position()?,
                 revision: input.number()?,
@@ -382,9 +382,9 @@ mod tests {
             }
             10 => {
                 let sets = vec![vec![rng.draw(), rng.draw()]; rng.below(3) as usize];
-                Frame::Ask(rng.draw(), Question::ClusterStatus(sets))
+                Frame::Request(rng.draw(), Question::ClusterStatus(sets))
             }
-            11 => Frame::Tell(rng.draw(), LeaderResponse::ClusterStatus(standing(rng))),
+            11 => Frame::Response(rng.draw(), LeaderResponse::ClusterStatus(standing(rng))),
             0 => {
                 let commands = (0..3).map(|_| bytes(rng)).collect();
                 let term = Term(rng.draw());
@@ -393,19 +393,19 @@ mod tests {
                 Frame::Propose(Proposal { term, session, done, commands })
             }
             1 => Frame::Declined(Term(rng.draw()), (0..3).map(|_| rng.draw()).collect()),
-            2 => Frame::Ask(rng.draw(), Question::Lease { id, renew: rng.one_in(2) }),
+            2 => Frame::Request(rng.draw(), Question::Lease { id, renew: rng.one_in(2) }),
             3 => {
                 let member = membership(rng).members.pop_first();
                 let id = member.as_ref().map_or(7, |(id, _)| *id);
-                Frame::Ask(rng.draw(), Question::Member(id, member.map(|(_, member)| member)))
+                Frame::Request(rng.draw(), Question::Member(id, member.map(|(_, member)| member)))
             }
-            4 => Frame::Ask(rng.draw(), Question::MoveLeader(rng.draw())),
-            5 => Frame::Tell(
+            4 => Frame::Request(rng.draw(), Question::MoveLeader(rng.draw())),
+            5 => Frame::Response(
                 rng.draw(),
                 LeaderResponse::Lease(rng.one_in(2).then(|| (rng.draw(), 7))),
             ),
-            6 if rng.one_in(2) => Frame::Tell(rng.draw(), LeaderResponse::Done),
-            6 => Frame::Tell(rng.draw(), LeaderResponse::Refused("no".into())),
+            6 if rng.one_in(2) => Frame::Response(rng.draw(), LeaderResponse::Done),
+            6 => Frame::Response(rng.draw(), LeaderResponse::Refused("no".into())),
             _ => {
                 let from = rng.draw();
                 let to = rng.draw();

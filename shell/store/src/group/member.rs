@@ -27,7 +27,9 @@ use crate::group::marker::Marker;
 use crate::group::record::Record;
 use crate::group::restore::recover;
 use crate::group::snapshots::Snapshots;
-use crate::group::waiting::{self, Asker, Commands, Proposal, Questions, Reads, Request, Taken};
+use crate::group::waiting::{
+    self, Commands, ForwardedTickets, Proposal, Questions, Reads, ReplyChannel, Request,
+};
 use crate::group::{GroupConfig, GroupStatus, Network, consensus};
 use crate::recovery::io_error;
 use crate::store::{read_lock, write_lock};
@@ -55,16 +57,16 @@ pub(crate) struct Member {
     /// The membership change that this leader has in progress.
     change: Option<Request>,
     /// No commands are sent before this time.
-    pub(super) rests_until: u64,
+    pub(super) backoff_until: u64,
     /// The commands that this leader has appended for other members in a term, for deduplication.
-    forwarded: Taken,
+    forwarded: ForwardedTickets,
     forwarded_term: Term,
     /// The term and the index of the last applied entry.
     applied: Position,
     /// Expired leases whose revocation has been proposed.
     revoking: BTreeSet<LeaseId>,
     /// When a leader last reported its commit index.
-    heard_at: Option<u64>,
+    last_heartbeat_at: Option<u64>,
     /// In milliseconds.
     election_timeout: u64,
     versions: Versions,
@@ -99,10 +101,10 @@ enum Write {
 
 /// The results of one turn. Waiters are answered only after the changes are published.
 #[derive(Debug, Default)]
-pub(super) struct Done {
+pub(super) struct TurnOutcome {
     pub(super) answers: Vec<(Reply, Result<Outcome, StoreError>)>,
     /// The waiters of linearizable reads that may proceed.
-    pub(super) readers: Vec<Asker<()>>,
+    pub(super) readers: Vec<ReplyChannel<()>>,
     /// The queue capacity that the answered commands release.
     pub(super) room: usize,
     pub(super) has_applied: bool,
@@ -115,7 +117,7 @@ pub(super) struct Done {
     pub(super) is_full: bool,
 }
 
-impl Done {
+impl TurnOutcome {
     fn answer(&mut self, waiting: waiting::Waiting, result: Result<Outcome, StoreError>) {
         self.room += waiting.room as usize;
         self.answers.push((waiting.reply, result));
@@ -185,12 +187,12 @@ impl Member {
             reads: Reads::new(seed),
             questions: Questions::new(seed),
             change: None,
-            rests_until: 0,
-            forwarded: Taken::default(),
+            backoff_until: 0,
+            forwarded: ForwardedTickets::default(),
             forwarded_term: Term::default(),
             applied: position,
             revoking: BTreeSet::new(),
-            heard_at: None,
+            last_heartbeat_at: None,
             election_timeout,
             versions,
             shared: engine.revision(),
@@ -211,7 +213,7 @@ impl Member {
     /// The next timer deadline. Retries and timeouts of requests run on Raft's timer.
     pub(super) fn wake_at(&self) -> u64 {
         let has_unsent = self.commands.has_unsent() && self.raft.leader().is_some();
-        let rest = has_unsent.then_some(self.rests_until);
+        let rest = has_unsent.then_some(self.backoff_until);
         rest.into_iter().fold(self.raft.poll_timeout(), u64::min)
     }
 
@@ -226,25 +228,25 @@ impl Member {
                 let is_heartbeat = matches!(message.body, Body::Heartbeat { .. });
                 self.raft.step(now, message);
                 if is_heartbeat && self.raft.leader() == Some(from) {
-                    self.heard_at = Some(now);
+                    self.last_heartbeat_at = Some(now);
                 }
             }
-            Frame::Propose(proposal) => self.append_for(now, from, proposal, engine),
+            Frame::Propose(proposal) => self.append_forwarded(now, from, proposal, engine),
             Frame::Declined(term, tickets) => {
-                self.rests_until = now + REST;
+                self.backoff_until = now + REST;
                 tickets.into_iter().for_each(|ticket| self.commands.declined(term, ticket));
             }
-            Frame::Ask(_, question) if !self.accepts_request(from, &question, engine) => {}
-            Frame::Ask(ticket, question) => {
+            Frame::Request(_, question) if !self.accepts_request(from, &question, engine) => {}
+            Frame::Request(ticket, question) => {
                 self.take_request(now, engine, Request { from, ticket, question });
             }
-            Frame::Tell(ticket, response) => self.questions.answer(ticket, response),
+            Frame::Response(ticket, response) => self.questions.answer(ticket, response),
             Frame::Hash(report) => self.take_report(from, report),
         }
     }
 
     /// Appends commands that another member forwarded, skipping duplicates.
-    fn append_for(&mut self, now: u64, from: MemberId, proposal: Proposal, engine: &Engine) {
+    fn append_forwarded(&mut self, now: u64, from: MemberId, proposal: Proposal, engine: &Engine) {
         let Proposal { term, session, .. } = proposal;
         if mem::replace(&mut self.forwarded_term, self.raft.term()) != self.raft.term() {
             self.forwarded.clear();
@@ -271,21 +273,26 @@ impl Member {
     }
 
     /// Runs all work that is ready.
-    pub(super) fn run_once(&mut self, now: u64, engine: &mut Engine, can_write: bool) -> Done {
-        let mut turn = Done { is_full: !can_write, ..Done::default() };
+    pub(super) fn run_once(
+        &mut self,
+        now: u64,
+        engine: &mut Engine,
+        can_write: bool,
+    ) -> TurnOutcome {
+        let mut turn = TurnOutcome { is_full: !can_write, ..TurnOutcome::default() };
         self.raft.handle_timeout(now);
         self.fence_former(now, engine);
 
         if self.advance(now, engine, &mut turn).is_err() || !turn.is_partial {
-            self.save(now, engine);
+            self.record_checkpoint(now, engine);
             self.request_checkpoint(now, engine);
             self.fail_waiters(now, engine, &mut turn);
-            self.promote(now);
+            self.promote_learners(now);
         }
 
         self.compare_hashes(now, engine);
         self.publish_status(now, engine);
-        self.questions.pass_on();
+        self.questions.deliver_responses();
         turn
     }
 
@@ -295,7 +302,7 @@ impl Member {
         &mut self,
         now: u64,
         engine: &mut Engine,
-        turn: &mut Done,
+        turn: &mut TurnOutcome,
     ) -> Result<(), StoreError> {
         loop {
             // The engine records any other failure.
@@ -308,7 +315,7 @@ impl Member {
             // Applying entries may have shown a command to be lost, or completed this member's
             // election.
             self.finish_promotion(now, engine);
-            self.ask(now, engine);
+            self.send_due_requests(now, engine);
             self.send_commands(now, engine);
 
             let ready = self.raft.ready();
@@ -334,7 +341,7 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         ready: Ready,
-        turn: &mut Done,
+        turn: &mut TurnOutcome,
     ) -> Result<(), StoreError> {
         if let Some(reason) = stopped(&ready) {
             return Err(engine.fail_permanently(reason));
@@ -361,7 +368,12 @@ impl Member {
     }
 
     /// Persists the pending writes in order.
-    fn write(&mut self, now: u64, engine: &mut Engine, done: &mut Done) -> Result<(), StoreError> {
+    fn write(
+        &mut self,
+        now: u64,
+        engine: &mut Engine,
+        done: &mut TurnOutcome,
+    ) -> Result<(), StoreError> {
         while let Some((number, mut writes)) = self.disk.waiting.pop_front() {
             let result = self.write_all(now, engine, &mut writes, done);
             if !writes.is_empty() {
@@ -378,7 +390,7 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         writes: &mut VecDeque<Write>,
-        turn: &mut Done,
+        turn: &mut TurnOutcome,
     ) -> Result<(), StoreError> {
         while let Some(write) = writes.front() {
             let completed = match write {
@@ -414,7 +426,7 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         snapshot: Snapshot,
-        turn: &mut Done,
+        turn: &mut TurnOutcome,
     ) -> Result<(), StoreError> {
         let Position { term, index } = snapshot.position;
         let loaded = load(engine.disk(), index, engine.config());
@@ -443,7 +455,7 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         entries: Vec<Entry>,
-        turn: &mut Done,
+        turn: &mut TurnOutcome,
     ) -> Result<(), StoreError> {
         let fork = self.raft.membership().epochs.last().map(|start| start.committed);
         let is_same_batch = |a: &Entry, b: &Entry| {
@@ -465,7 +477,7 @@ impl Member {
         now: u64,
         engine: &mut Engine,
         entries: &[Entry],
-        turn: &mut Done,
+        turn: &mut TurnOutcome,
     ) -> Result<(), StoreError> {
         let mut commands = Vec::with_capacity(entries.len());
         for Entry { position, payload } in entries {
@@ -479,7 +491,7 @@ impl Member {
             if payload.is_empty() {
                 continue;
             }
-            let Some((command, waiting)) = self.command(now, payload) else {
+            let Some((command, waiting)) = self.take_command(now, payload) else {
                 let reason = format!("entry {position} is of a newer version: start a newer knarr");
                 return Err(engine.fail_permanently(reason));
             };
@@ -517,7 +529,7 @@ impl Member {
     }
 
     /// Decodes an entry's command, and takes its local waiter, if any.
-    fn command(
+    fn take_command(
         &mut self,
         now: u64,
         payload: &Bytes,
@@ -562,7 +574,7 @@ impl Member {
 
     /// Forwards unsent and overdue commands to the leader.
     fn send_commands(&mut self, now: u64, engine: &Engine) {
-        if now < self.rests_until {
+        if now < self.backoff_until {
             return;
         }
 
@@ -590,7 +602,7 @@ impl Member {
                 self.network.send(leader, Frame::Propose(proposal).encode())
             };
             if !is_sent {
-                self.rests_until = now + REST;
+                self.backoff_until = now + REST;
                 return;
             }
             self.commands.sent(now, count, term);
@@ -602,7 +614,7 @@ impl Member {
         let payload = |command: &Command| waiting::payload(0, 0, &command.encode());
         let is_taken = self.raft.propose(now, commands.iter().map(payload).collect()).is_ok();
         if !is_taken {
-            self.rests_until = now + REST;
+            self.backoff_until = now + REST;
         }
         is_taken
     }
@@ -621,7 +633,7 @@ impl Member {
     }
 
     /// Records a new checkpoint in the log, and compacts the log.
-    fn save(&mut self, now: u64, engine: &mut Engine) {
+    fn record_checkpoint(&mut self, now: u64, engine: &mut Engine) {
         let Some(index) = engine.take_saved() else { return };
         let Some(snapshot) = self.raft.snapshot(index) else { return };
 
@@ -659,7 +671,7 @@ impl Member {
 
     /// Fails the waiters that have timed out, or all of them if the store has failed or its disk is
     /// full.
-    fn fail_waiters(&mut self, now: u64, engine: &Engine, turn: &mut Done) {
+    fn fail_waiters(&mut self, now: u64, engine: &Engine, turn: &mut TurnOutcome) {
         if let Some(cause) = engine.failure().get() {
             let failure = StoreError::Failed(cause.clone());
             self.commands.drain().for_each(|waiting| turn.answer(waiting, Err(failure.clone())));
@@ -675,7 +687,7 @@ impl Member {
             self.reads.give_up_applying(&engine.full());
         }
 
-        for (waiting, error) in self.commands.late(now) {
+        for (waiting, error) in self.commands.take_timed_out(now) {
             turn.answer(waiting, Err(error));
         }
         self.reads.fail_waiters(now, &StoreError::NoLeader);
@@ -692,7 +704,7 @@ impl Member {
         let commit = raft.commit();
 
         let leader_commit = raft.leader_commit();
-        let synced_at = if self.is_leader() { Some(now) } else { self.heard_at };
+        let synced_at = if self.is_leader() { Some(now) } else { self.last_heartbeat_at };
         let synced_at = synced_at.filter(|_| applied >= leader_commit);
 
         self.status.send_if_modified(|status| {
@@ -714,7 +726,8 @@ impl Member {
                 };
             }
 
-            (status.commit, status.applied, status.heard) = (commit, applied, leader_commit);
+            (status.commit, status.applied, status.leader_commit) =
+                (commit, applied, leader_commit);
             status.log_bytes = raft.log_bytes();
             status.leads_until = self.is_leader().then_some(now + 2 * self.election_timeout);
             status.synced_at = synced_at.or(status.synced_at);
@@ -723,7 +736,7 @@ impl Member {
     }
 
     /// Promotes a learner that was added as a future voter, once it has caught up.
-    fn promote(&mut self, now: u64) {
+    fn promote_learners(&mut self, now: u64) {
         if !self.leads() {
             return;
         }

@@ -47,11 +47,11 @@ pub use epoch::{
 pub(crate) use member::Member;
 pub(crate) use purge::committed;
 pub(crate) use raft_loop::Input;
-pub use rejoin::{Kept, copy_shared_state};
+pub use rejoin::{RetainedState, copy_shared_state};
 pub(crate) use restore::read;
 pub use restore::{Owner, owner};
 pub use start::{ForcePreview, plan_start, prepare_start, preview_force};
-pub(crate) use waiting::{Asker, LeaderResponse, Question};
+pub(crate) use waiting::{LeaderResponse, Question, ReplyChannel};
 pub use witness::{WitnessInbox, WitnessStore};
 
 /// etcd's error for an unknown member ID.
@@ -106,7 +106,7 @@ pub struct GroupStatus {
     /// The version of the store's settings, which hold the members' attributes.
     pub settings: u64,
     /// The newest entry that the leader is known to have committed.
-    pub heard: u64,
+    pub leader_commit: u64,
     /// When this member was last caught up with that entry, by the store's clock; `None` if not
     /// since it started.
     pub synced_at: Option<u64>,
@@ -120,7 +120,7 @@ pub struct GroupStatus {
 impl GroupStatus {
     /// The number of entries known to be committed but not yet applied here.
     pub fn entries_behind(&self) -> u64 {
-        self.heard.saturating_sub(self.applied)
+        self.leader_commit.saturating_sub(self.applied)
     }
 
     /// Milliseconds since this member was last caught up.

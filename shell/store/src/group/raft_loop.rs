@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::error::StoreError;
 use crate::group::Member;
 use crate::group::frame::Frame;
-use crate::group::waiting::{Asker, LeaderResponse, Question, Reader};
+use crate::group::waiting::{LeaderResponse, Question, Reader, ReplyChannel};
 use crate::store::read_lock;
 use crate::writer::{Job, MARK_EVERY, Message, Writer};
 
@@ -22,11 +22,11 @@ pub(crate) enum Input {
     /// A frame from another member, with the queue capacity that it holds.
     Frame(MemberId, Bytes, u32),
     /// A linearizable read.
-    Fresh(Asker<()>),
+    Fresh(ReplyChannel<()>),
     /// A request to the leader.
-    Ask(Question, Asker<LeaderResponse>),
+    Ask(Question, ReplyChannel<LeaderResponse>),
     /// A request to promote this member to a group of one.
-    Promote(Asker<Revision>),
+    Promote(ReplyChannel<Revision>),
 }
 
 impl Writer {
@@ -44,7 +44,7 @@ impl Writer {
         }
 
         let now = self.clock.now();
-        self.lead(now);
+        self.run_leader_duties(now);
         while self.take_turn(now) {}
     }
 
@@ -56,7 +56,7 @@ impl Writer {
 
         let turn = member.run_once(now, &mut self.engine, can_write);
         if can_write {
-            self.note_room(!turn.is_full);
+            self.record_disk_space(!turn.is_full);
         }
 
         match turn.skipped_to {
@@ -128,7 +128,7 @@ impl Writer {
     }
 
     /// Runs the leader's duties: time marks, lease expiry and compaction.
-    fn lead(&mut self, now: u64) {
+    fn run_leader_duties(&mut self, now: u64) {
         let Some(member) = self.group.as_mut().filter(|member| member.leads()) else { return };
         if now >= self.mark_at && member.commands.are_waiting() {
             let time = Command::Time { wall_ms: self.clock.wall() };
@@ -185,7 +185,7 @@ impl Writer {
         let expiry = expiry.filter(|deadline| *deadline > now || !member.is_revoking());
         for deadline in [expiry, self.compactor.deadline()].into_iter().flatten() {
             // A leader appends nothing during a transfer.
-            wake_at = wake_at.min(deadline.max(member.rests_until));
+            wake_at = wake_at.min(deadline.max(member.backoff_until));
         }
         Some(wake_at)
     }

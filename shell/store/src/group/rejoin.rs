@@ -16,7 +16,7 @@ use crate::group::marker::Marker;
 use crate::group::record::Record;
 use crate::group::restore::{journal, state};
 use crate::group::waiting;
-use crate::io_throttle::{Pace, Tempo};
+use crate::io_throttle::{Pace, ThrottleSwitch};
 use crate::items::Items;
 use crate::log::Log;
 use crate::record::{FileHeader, Magic};
@@ -24,7 +24,7 @@ use crate::recovery::{io_error, survey};
 
 /// The end of what an old member and a newer epoch have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct RetainedState {
     /// The last shared entry.
     pub index: u64,
     /// The revision after it. The old member's later changes are not in the newer epoch.
@@ -43,7 +43,7 @@ pub fn copy_shared_state(
     new: &Arc<dyn Disk>,
     config: &StoreConfig,
     epochs: &[EpochStart],
-) -> Result<Option<Kept>, OpenError> {
+) -> Result<Option<RetainedState>, OpenError> {
     // An earlier attempt may have been interrupted.
     clear(&**new)?;
     let kept = copy_shared(old, new, config, epochs);
@@ -67,7 +67,7 @@ fn copy_shared(
     new: &Arc<dyn Disk>,
     config: &StoreConfig,
     epochs: &[EpochStart],
-) -> Result<Option<Kept>, OpenError> {
+) -> Result<Option<RetainedState>, OpenError> {
     // A corrupt state must not be carried into the newer epoch.
     if Marker::Corrupt.is_set(&**old).map_err(io_error("the old data directory"))? {
         return Ok(None);
@@ -107,7 +107,7 @@ fn copy_shared(
     debug_assert_eq!(index, fork.index, "a state is of its last command");
 
     begin(new, &config, Fence { fork, ..fence }).map_err(io_error("the log"))?;
-    Ok(Some(Kept { index, revision }))
+    Ok(Some(RetainedState { index, revision }))
 }
 
 fn has_command(entry: &Entry) -> bool {

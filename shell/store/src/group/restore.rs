@@ -67,7 +67,7 @@ impl Journal {
         Ok(LogEnd { records, segments, end })
     }
 
-    fn restored(self) -> Result<Restored, OpenError> {
+    fn into_restored(self) -> Result<Restored, OpenError> {
         let snapshot = self.snapshot.unwrap_or_default();
         let expected = snapshot.position.index + 1..;
         let indexes = self.entries.iter().map(|entry| entry.position.index);
@@ -137,7 +137,7 @@ pub(super) fn journal(disk: &Arc<dyn Disk>) -> Result<(Identity, Restored), Open
     }
     let mut journal = Journal::default();
     let identity = journal.read(disk, segments)?.records.identity.unwrap_or_default();
-    Ok((identity, journal.restored()?))
+    Ok((identity, journal.into_restored()?))
 }
 
 /// The command of an entry, if it has one.
@@ -227,7 +227,7 @@ pub(crate) fn recover(
         return Err(OpenError::corrupt("the log", 0, "all segments are missing"));
     };
 
-    let restored = journal.restored()?;
+    let restored = journal.into_restored()?;
     let keyspace = state(&*disk, &restored, config)?;
     refuse_version(&keyspace, &restored, versions)?;
 
@@ -274,7 +274,7 @@ mod tests {
             assert_eq!(again.as_ref(), Some(&record));
             journal.apply_record(record);
         }
-        let restored = journal.restored().expect("nothing is missing");
+        let restored = journal.into_restored().expect("nothing is missing");
         let position = |entry: &Entry| (entry.position.term.0, entry.position.index);
         let entries = restored.entries.iter().map(position).collect();
         (entries, restored.snapshot.position.index, restored.hard_state.vote)
@@ -298,6 +298,6 @@ mod tests {
     fn gap_in_the_log_is_rejected() {
         let mut journal = Journal::default();
         [entry(1, 1), entry(1, 3)].into_iter().for_each(|record| journal.apply_record(record));
-        assert!(journal.restored().is_err());
+        assert!(journal.into_restored().is_err());
     }
 }

@@ -17,7 +17,7 @@ use crate::group::epoch::former_members;
 use crate::group::marker::Marker;
 use crate::group::record::Record;
 use crate::group::restore::{self, Owner, owner};
-use crate::io_throttle::{Pace, Tempo};
+use crate::io_throttle::{Pace, ThrottleSwitch};
 use crate::items::Items;
 use crate::log::Log;
 use crate::record::{FileHeader, Magic};
@@ -93,7 +93,7 @@ pub fn prepare_start(
     let config = config.clone().fitted();
     match plan_start(&**disk, options)? {
         Start::Standalone | Start::Refuse => return Ok(()),
-        Start::Found => found(disk, &config)?,
+        Start::Found => convert_to_group(disk, &config)?,
         Start::Force if preview_force(disk, &config)?.is_some() => force(disk, &config)?,
         _ => {}
     }
@@ -109,7 +109,7 @@ fn force(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
 }
 
 /// Makes a store without a group the only member of a new one.
-fn found(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
+fn convert_to_group(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
     let Recovered { keyspace, log, .. } = recovery::recover(disk.clone(), config)?;
     let items = Items::new(Arc::new(RwLock::new(keyspace)), config.history_bytes);
     let term = Term(1);

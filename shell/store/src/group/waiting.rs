@@ -28,7 +28,7 @@ pub(super) struct Waiting {
     payload: Bytes,
     until: u64,
     /// Set once the command is sent to a leader. It is in no other leader's log.
-    sent: Option<Sent>,
+    sent: Option<SentToLeader>,
 }
 
 impl Waiting {
@@ -40,7 +40,7 @@ impl Waiting {
 
 /// Records that a command was sent to the leader of a term.
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct SentToLeader {
     term: Term,
     at: u64,
     /// The command was sent twice, so one refusal does not prove that it was not appended.
@@ -60,7 +60,7 @@ pub(super) struct Commands {
     unsent: VecDeque<u64>,
     next: u64,
     /// The next time to check for overdue commands.
-    look_at: u64,
+    next_check_at: u64,
 }
 
 /// Commands on their way to the leader.
@@ -79,9 +79,9 @@ pub(super) struct Proposal {
 /// The tickets that a leader has appended in its term, by member and session, to drop resent
 /// commands.
 #[derive(Debug, Default)]
-pub(super) struct Taken(BTreeMap<(MemberId, u64), (u64, BTreeSet<u64>)>);
+pub(super) struct ForwardedTickets(BTreeMap<(MemberId, u64), (u64, BTreeSet<u64>)>);
 
-impl Taken {
+impl ForwardedTickets {
     /// Returns the commands that are not duplicates, and records their tickets.
     pub(super) fn deduplicate(&mut self, from: MemberId, proposal: Proposal) -> Vec<Bytes> {
         let Proposal { session, done, commands, .. } = proposal;
@@ -136,7 +136,7 @@ impl Commands {
             waiting: BTreeMap::new(),
             unsent: VecDeque::new(),
             next: seed,
-            look_at: 0,
+            next_check_at: 0,
         }
     }
 
@@ -181,17 +181,17 @@ impl Commands {
 
     /// The commands to resend because the leader of a term has not answered in time.
     pub(super) fn overdue(&mut self, now: u64, term: Term) -> Vec<Bytes> {
-        if now < self.look_at || self.waiting.is_empty() {
+        if now < self.next_check_at || self.waiting.is_empty() {
             return Vec::new();
         }
-        self.look_at = now + ASK_AGAIN / 4;
+        self.next_check_at = now + ASK_AGAIN / 4;
 
         let is_due = |waiting: &Waiting| {
             waiting.sent.is_some_and(|sent| sent.term == term && sent.at + ASK_AGAIN <= now)
         };
         let due = self.waiting.values_mut().filter(|waiting| is_due(waiting));
         due.map(|waiting| {
-            waiting.sent = Some(Sent { term, at: now, again: true });
+            waiting.sent = Some(SentToLeader { term, at: now, again: true });
             waiting.payload.clone()
         })
         .collect()
@@ -204,7 +204,7 @@ impl Commands {
             && let Some(ticket) = self.unsent.pop_front()
         {
             if let Some(waiting) = self.waiting.get_mut(&ticket) {
-                waiting.sent = Some(Sent { term, at: now, again: false });
+                waiting.sent = Some(SentToLeader { term, at: now, again: false });
                 left -= 1;
             }
         }
@@ -237,7 +237,7 @@ impl Commands {
     }
 
     /// Takes the commands that have timed out.
-    pub(super) fn late(&mut self, now: u64) -> Vec<(Waiting, StoreError)> {
+    pub(super) fn take_timed_out(&mut self, now: u64) -> Vec<(Waiting, StoreError)> {
         let mut timed_out = Vec::new();
         for (_, waiting) in self.waiting.extract_if(.., |_, waiting| waiting.until <= now) {
             let error = match waiting.sent {
@@ -269,7 +269,7 @@ impl Commands {
 }
 
 /// The reply channel of a request.
-pub(crate) type Asker<T> = oneshot::Sender<Result<T, StoreError>>;
+pub(crate) type ReplyChannel<T> = oneshot::Sender<Result<T, StoreError>>;
 
 /// A request that the leader has received, from another member or from itself.
 #[derive(Debug)]
@@ -282,7 +282,7 @@ pub(super) struct Request {
 /// A waiter of a linearizable read.
 #[derive(Debug)]
 pub(super) enum Reader {
-    Caller(Asker<()>),
+    Caller(ReplyChannel<()>),
     /// A request that is answered once a majority has confirmed that this member is still the
     /// leader.
     Request(Request),
@@ -305,7 +305,7 @@ type Waiters = Vec<(u64, Reader)>;
 pub(super) struct Reads {
     next: Waiters,
     /// The ReadIndex request in flight: its context, its time and its waiters.
-    asked: Option<(u64, u64, Waiters)>,
+    in_flight: Option<(u64, u64, Waiters)>,
     contexts: u64,
     /// The waiters whose read index is not applied yet.
     applying: Vec<(u64, Waiters)>,
@@ -322,8 +322,8 @@ impl Reads {
     }
 
     /// The context of the ReadIndex request to send now, if any.
-    pub(super) fn question(&mut self, now: u64) -> Option<u64> {
-        match &mut self.asked {
+    pub(super) fn due_request(&mut self, now: u64) -> Option<u64> {
+        match &mut self.in_flight {
             Some((context, since, _)) if *since + ASK_AGAIN <= now => {
                 *since = now;
                 Some(*context)
@@ -332,14 +332,16 @@ impl Reads {
             None if self.next.is_empty() => None,
             None => {
                 self.contexts += 1;
-                self.asked = Some((self.contexts, now, mem::take(&mut self.next)));
+                self.in_flight = Some((self.contexts, now, mem::take(&mut self.next)));
                 Some(self.contexts)
             }
         }
     }
 
     pub(super) fn answered(&mut self, read: ReadState) {
-        if let Some((_, _, askers)) = self.asked.take_if(|(context, ..)| *context == read.context) {
+        if let Some((_, _, askers)) =
+            self.in_flight.take_if(|(context, ..)| *context == read.context)
+        {
             self.applying.push((read.index, askers));
         }
     }
@@ -358,7 +360,7 @@ impl Reads {
     }
 
     pub(super) fn fail_waiters(&mut self, now: u64, why: &StoreError) {
-        let asked = self.asked.iter_mut().map(|(.., askers)| askers);
+        let asked = self.in_flight.iter_mut().map(|(.., askers)| askers);
         let applying = self.applying.iter_mut().map(|(_, askers)| askers);
         for askers in asked.chain(applying).chain([&mut self.next]) {
             for (_, reader) in askers.extract_if(.., |(until, _)| *until <= now) {
@@ -394,9 +396,9 @@ pub(crate) enum LeaderResponse {
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingQuestion {
     question: Question,
-    asker: Asker<LeaderResponse>,
+    asker: ReplyChannel<LeaderResponse>,
     until: u64,
     /// When the request was last sent.
     at: Option<u64>,
@@ -405,8 +407,8 @@ struct Asked {
 /// The pending requests to the leader, by ticket.
 #[derive(Debug, Default)]
 pub(super) struct Questions {
-    waiting: BTreeMap<u64, Asked>,
-    answered: Vec<(Asker<LeaderResponse>, LeaderResponse)>,
+    waiting: BTreeMap<u64, PendingQuestion>,
+    answered: Vec<(ReplyChannel<LeaderResponse>, LeaderResponse)>,
     next: u64,
 }
 
@@ -416,9 +418,14 @@ impl Questions {
         Self { next: seed / 2, ..Self::default() }
     }
 
-    pub(super) fn add(&mut self, now: u64, question: Question, asker: Asker<LeaderResponse>) {
+    pub(super) fn add(
+        &mut self,
+        now: u64,
+        question: Question,
+        asker: ReplyChannel<LeaderResponse>,
+    ) {
         self.next += 1;
-        let asked = Asked { question, asker, until: now + PATIENCE, at: None };
+        let asked = PendingQuestion { question, asker, until: now + PATIENCE, at: None };
         self.waiting.insert(self.next, asked);
     }
 
@@ -428,7 +435,7 @@ impl Questions {
 
     /// The requests to send or resend now.
     pub(super) fn due(&mut self, now: u64) -> Vec<(u64, Question)> {
-        let is_due = |asked: &Asked| asked.at.is_none_or(|at| at + ASK_AGAIN <= now);
+        let is_due = |asked: &PendingQuestion| asked.at.is_none_or(|at| at + ASK_AGAIN <= now);
         let due = self.waiting.iter_mut().filter(|(_, asked)| is_due(asked));
         due.map(|(ticket, asked)| {
             asked.at = Some(now);
@@ -445,7 +452,7 @@ impl Questions {
 
     /// Delivers the responses. Call it after publishing the group's status, which must reflect
     /// them.
-    pub(super) fn pass_on(&mut self) {
+    pub(super) fn deliver_responses(&mut self) {
         for (asker, response) in self.answered.drain(..) {
             let _ = asker.send(Ok(response));
         }
@@ -521,7 +528,7 @@ mod tests {
             Proposal { commands: vec![command], ..commands.proposal(FIRST, Vec::new()) }
         };
 
-        let mut forwarded = Taken::default();
+        let mut forwarded = ForwardedTickets::default();
         assert_eq!(forwarded.deduplicate(7, copy()).len(), 1);
         assert_eq!(forwarded.deduplicate(7, copy()).len(), 0);
 

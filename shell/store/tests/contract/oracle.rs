@@ -39,7 +39,7 @@ impl Oracle {
 
     pub async fn range(&self, query: &Query) -> Result<RangeResult, String> {
         let answer = self.kv().range(self.scope.query(query)).await.map_err(text)?;
-        Ok(self.scope.found(answer.into_inner()))
+        Ok(self.scope.range_result(answer.into_inner()))
     }
 
     pub async fn compact(&self, at: Revision) -> Result<(), String> {

@@ -24,9 +24,9 @@ const GROUPS: [&[Role]; 3] =
 
 /// Counts the rare events, to check that the runs cover them.
 #[derive(Debug, Default)]
-pub struct Seen(pub BTreeMap<&'static str, u64>);
+pub struct Coverage(pub BTreeMap<&'static str, u64>);
 
-impl Seen {
+impl Coverage {
     pub fn count(&mut self, what: &'static str) {
         *self.0.entry(what).or_default() += 1;
     }
@@ -47,11 +47,11 @@ struct Run {
 }
 
 /// Runs a seed to the end and checks it. Returns a hash of all responses and writes.
-pub fn run(seed: u64) -> (u64, Seen) {
+pub fn run(seed: u64) -> (u64, Coverage) {
     let reads = [ReadMode::Index, ReadMode::Lease { drift_percent: DRIFT_PERCENT }];
     let mut world = Simulation::new(seed, GROUPS[seed as usize % 3], reads[seed as usize % 2]);
     let first = if seed % 5 < 2 { begin_checks(&mut world) } else { Model::new() };
-    let clients = Clients::new(first, Seen::default());
+    let clients = Clients::new(first, Coverage::default());
     let current = world.ids().collect();
     let mut run = Run {
         world,

@@ -7,8 +7,8 @@ use std::task::Poll;
 use knarr_store::mvcc::*;
 use knarr_store::{Store, StoreError, Watch, WatchError};
 
-use super::chaos::Seen;
-use super::check::{Call, FOREVER, Past, Told, What, check_from};
+use super::chaos::Coverage;
+use super::check::{Call, FOREVER, Past, WatchRecord, What, check_from};
 use super::naive::Model;
 use super::traffic;
 use super::world::{Pending, Simulation, poll};
@@ -25,7 +25,7 @@ enum Client {
 
 /// A lease of one second that is granted once, and then renewed.
 #[derive(Default)]
-struct Held {
+struct RenewedLease {
     /// The expiry time that its holder was promised.
     promised: u64,
     /// When a member first revoked it.
@@ -38,27 +38,27 @@ pub struct Clients {
     first: Model,
     time: u64,
     pub calls: Vec<Call>,
-    told: Vec<Told>,
+    watch_records: Vec<WatchRecord>,
     clients: [Option<Client>; CLIENTS],
     /// Each watch with its index in `told`.
     watchers: Vec<(Watch, usize)>,
     /// The earliest expiry time of each requested lease.
     expiries: Vec<(u64, LeaseId)>,
-    held: BTreeMap<LeaseId, Held>,
+    held: BTreeMap<LeaseId, RenewedLease>,
     /// Pending grants and renewals: the lease, the request time, and whether the lease is alive.
     renewals: Vec<(LeaseId, u64, Pending<bool>)>,
-    pub seen: Seen,
+    pub seen: Coverage,
 }
 
 impl Clients {
-    pub fn new(first: Model, seen: Seen) -> Self {
+    pub fn new(first: Model, seen: Coverage) -> Self {
         let leases = first.aside.leases.keys().filter(|id| id.0 < RENEWED);
         Self {
             expiries: leases.map(|id| (0, *id)).collect(),
             first,
             time: 0,
             calls: Vec::new(),
-            told: Vec::new(),
+            watch_records: Vec::new(),
             clients: Default::default(),
             watchers: Vec::new(),
             held: BTreeMap::new(),
@@ -225,8 +225,8 @@ impl Clients {
             // A member that joins may not have come to this epoch yet.
             let after = store.durable().max(self.began_at());
             let range = traffic::range(&mut world.rng);
-            self.watchers.push((store.watch(range.clone(), after), self.told.len()));
-            return self.told.push(Told::new(range, after));
+            self.watchers.push((store.watch(range.clone(), after), self.watch_records.len()));
+            return self.watch_records.push(WatchRecord::new(range, after));
         }
 
         let index = world.rng.below(WATCHERS as u64) as usize;
@@ -234,7 +234,7 @@ impl Clients {
             Ok(()) if !world.rng.one_in(5) => {}
             Ok(()) | Err(WatchError::Closed) => {
                 self.seen.count("resumed watches");
-                let Told { range, upto, .. } = &self.told[self.watchers[index].1];
+                let WatchRecord { range, upto, .. } = &self.watch_records[self.watchers[index].1];
                 self.watchers[index].0 = store.watch(range.clone(), *upto);
             }
             // The member installed a snapshot, or the watched revisions were compacted.
@@ -247,9 +247,9 @@ impl Clients {
         let (watch, log_index) = &mut self.watchers[index];
         while let Some(batch) = next(watch)? {
             self.seen.count("batches of events");
-            self.told[*log_index].batch(batch).unwrap();
+            self.watch_records[*log_index].batch(batch).unwrap();
         }
-        self.told[*log_index].progress(watch.progress()).unwrap();
+        self.watch_records[*log_index].progress(watch.progress()).unwrap();
         Ok(())
     }
 
@@ -259,18 +259,20 @@ impl Clients {
         (0..self.watchers.len()).for_each(|at| _ = self.drain(at));
         self.look_at_renewals();
 
-        for (id, Held { promised, ended, .. }) in &self.held {
+        for (id, RenewedLease { promised, ended, .. }) in &self.held {
             let is_kept = ended.is_none_or(|ended| ended >= *promised);
             assert!(is_kept, "{id:?} ended early, at {ended:?} and not at {promised}");
         }
 
-        self.note(What::Saw(self.told.iter().map(|log| log.upto).max().unwrap_or(Revision(0))));
+        self.note(What::Saw(
+            self.watch_records.iter().map(|log| log.upto).max().unwrap_or(Revision(0)),
+        ));
         if super::is_replay() {
             self.calls.iter().for_each(|call| eprintln!("{call:?}"));
-            self.told.iter().for_each(|log| eprintln!("{log:?}"));
+            self.watch_records.iter().for_each(|log| eprintln!("{log:?}"));
         }
 
-        let last = check_from(self.first.clone(), &self.calls, &self.told, Past::Short);
+        let last = check_from(self.first.clone(), &self.calls, &self.watch_records, Past::Short);
         last.unwrap_or_else(|reason| panic!("no order of the calls explains it: {reason}")).now().0
     }
 }

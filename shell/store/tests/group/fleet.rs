@@ -43,7 +43,7 @@ pub struct Process {
     wire: Wire,
     book: AddressBook<String>,
     /// The peer URLs that it was configured with.
-    told: BTreeMap<u64, Vec<String>>,
+    initial_urls: BTreeMap<u64, Vec<String>>,
     /// The machine that its connection to each member leads to.
     routes: BTreeMap<u64, usize>,
     publishing: Option<Pending<()>>,
@@ -72,7 +72,7 @@ impl Process {
         let known = known.filter(|member| !member.peer_ur_ls.is_empty());
         let recorded: BTreeMap<_, _> = known.map(|it| (it.id, it.peer_ur_ls)).collect();
         // Until it has caught up, a new member has only the configured URLs.
-        self.told.clone().into_iter().chain(recorded).collect()
+        self.initial_urls.clone().into_iter().chain(recorded).collect()
     }
 
     fn publish(&mut self) {
@@ -260,7 +260,7 @@ impl Fleet {
             pump,
             wire,
             book: AddressBook::default(),
-            told: initial_peers,
+            initial_urls: initial_peers,
             routes: BTreeMap::new(),
             publishing: None,
             superseded_by: None,
@@ -327,7 +327,7 @@ impl Fleet {
             process.publishing.as_mut().filter(|_| has_worked).map(|it| poll(it.as_mut()));
         match published {
             Some(Poll::Ready(Ok(()))) => {
-                (process.publishing, process.told) = (None, BTreeMap::new())
+                (process.publishing, process.initial_urls) = (None, BTreeMap::new())
             }
             Some(Poll::Ready(Err(_))) => process.publish(),
             _ => {}

@@ -20,9 +20,9 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 
 use crate::linearizable::{check, naive, traffic};
-use chaos::{Seen, run};
+use chaos::{Coverage, run};
 
-/// The number of event kinds that [`Seen`] counts.
+/// The number of event kinds that [`Coverage`] counts.
 const KINDS: usize = 26;
 const OPERATOR_KINDS: usize = 16;
 const ROTATION_KINDS: usize = 10;
@@ -37,8 +37,8 @@ fn is_replay() -> bool {
 }
 
 /// Runs many seeds, and names those that fail.
-fn seeds(seeds: Range<u64>, run: fn(u64) -> Seen) -> Seen {
-    let mut total = Seen::default();
+fn seeds(seeds: Range<u64>, run: fn(u64) -> Coverage) -> Coverage {
+    let mut total = Coverage::default();
     let mut failed = Vec::new();
     for seed in seeds {
         match catch_unwind(|| run(seed)) {

@@ -21,7 +21,7 @@ use knarr_store::{
     read_etcd_snapshot, restore,
 };
 
-use super::chaos::Seen;
+use super::chaos::Coverage;
 use super::fleet::{Fleet, Process};
 use super::world::{CHECK, ELECTION, config};
 
@@ -52,11 +52,11 @@ struct Run {
     clock_rng: Random,
     /// The backup that was restored last, and its contents.
     backup: Option<(Vec<u8>, Vec<KeyValue>)>,
-    seen: Seen,
+    seen: Coverage,
 }
 
 /// Plays a seed to the end, and checks it.
-pub fn run(seed: u64) -> Seen {
+pub fn run(seed: u64) -> Coverage {
     let mut fleet = Fleet::new(seed, MACHINES, 3);
     fleet.machines[3].is_follower = seed.is_multiple_of(2);
     fleet.clock.set_wall(START + fleet.clock.now());

@@ -122,7 +122,7 @@ fn cancelled_self_removal_keeps_the_member_record() {
     assert!(poll(pin!(server.remove(member))).is_pending());
     fleet.settle(3 * ELECTION);
     assert!(
-        fleet.process(1).server.begun().contains(&member),
+        fleet.process(1).server.started_members().contains(&member),
         "an empty disk could take its place"
     );
 }

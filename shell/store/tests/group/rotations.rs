@@ -22,7 +22,7 @@ use knarr_store::Clock as _;
 use knarr_store::mvcc::*;
 use tempfile::TempDir;
 
-use super::chaos::Seen;
+use super::chaos::Coverage;
 use super::fleet::Fleet;
 use super::operator::{START, contents};
 use super::world::ELECTION;
@@ -53,11 +53,11 @@ struct Run {
     /// The number of CAs that a server has retired.
     retired: usize,
     has_forced: bool,
-    seen: Seen,
+    seen: Coverage,
 }
 
 /// Plays a seed to the end, and checks it.
-pub fn run(seed: u64) -> Seen {
+pub fn run(seed: u64) -> Coverage {
     let mut run = Run::new(seed);
     for _ in 0..ACTIONS {
         run.act();
@@ -162,7 +162,7 @@ impl Run {
         let standing =
             self.fleet.wait_for(ELECTION, store.standing(Vec::new())).and_then(Result::ok);
 
-        let member = |member: knarr_etcd::Placed| {
+        let member = |member: knarr_etcd::SiteMember| {
             let status = standing.iter().flat_map(|it| &it.members).find(|it| it.id == member.id);
             let url = member.name.replace('n', "m");
             let is_reached =
@@ -172,7 +172,7 @@ impl Run {
         };
 
         let members: Value =
-            self.fleet.process(at).server.placed().into_iter().map(member).collect();
+            self.fleet.process(at).server.members_with_sites().into_iter().map(member).collect();
         !absent_members(&json!({"members": members})).is_empty()
     }
 

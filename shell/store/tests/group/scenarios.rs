@@ -287,7 +287,7 @@ fn uncommitted_removal_leaves_no_member_without_a_record() {
     world.cut.clear();
     // Without the old leader, the repeated removal may be refused.
     let _ = world.wait(start);
-    assert_eq!(server.begun().len(), server.members().len());
+    assert_eq!(server.started_members().len(), server.members().len());
 }
 
 #[test]

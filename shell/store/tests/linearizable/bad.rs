@@ -6,7 +6,7 @@ use std::slice::from_ref;
 use bytes::Bytes;
 use knarr_store::mvcc::*;
 
-use super::check::{Call, FOREVER, Past, Told, What, check};
+use super::check::{Call, FOREVER, Past, WatchRecord, What, check};
 
 fn call(called: u64, until: u64, what: What) -> Call {
     Call { called, until, what }
@@ -65,8 +65,11 @@ fn read(called: u64, until: u64, key: &str, at: u64, kvs: Vec<KeyValue>) -> Call
     call(called, until, What::Read(Query::one(key.to_owned()), Ok(found), Revision(at)))
 }
 
-fn told(events: &[(u64, &str, Option<KeyValue>, Option<KeyValue>)], upto: u64) -> Told {
-    let mut log = Told::new(KeyRange::prefix(""), Revision(1));
+fn watch_record(
+    events: &[(u64, &str, Option<KeyValue>, Option<KeyValue>)],
+    upto: u64,
+) -> WatchRecord {
+    let mut log = WatchRecord::new(KeyRange::prefix(""), Revision(1));
     log.events = events
         .iter()
         .cloned()
@@ -82,12 +85,12 @@ fn told(events: &[(u64, &str, Option<KeyValue>, Option<KeyValue>)], upto: u64) -
 }
 
 #[track_caller]
-fn holds(calls: &[Call], watch_logs: &[Told]) {
+fn holds(calls: &[Call], watch_logs: &[WatchRecord]) {
     check(calls, watch_logs, Past::Kept).unwrap();
 }
 
 #[track_caller]
-fn fails(calls: &[Call], watch_logs: &[Told]) {
+fn fails(calls: &[Call], watch_logs: &[WatchRecord]) {
     assert!(check(calls, watch_logs, Past::Kept).is_err());
 }
 
@@ -156,12 +159,12 @@ fn checker_rejects_a_watch_with_a_gap_or_duplicate() {
     let calls = [wrote(0, 1, "a", "x", 2, None), wrote(2, 3, "b", "y", 3, None)];
     let first = (2, "a", Some(x), None);
     let second = (3, "b", Some(kv("b", "y", 3, 3, 1)), None);
-    holds(&calls, &[told(&[first.clone(), second.clone()], 3)]);
-    holds(&calls, &[told(from_ref(&first), 2)]);
+    holds(&calls, &[watch_record(&[first.clone(), second.clone()], 3)]);
+    holds(&calls, &[watch_record(from_ref(&first), 2)]);
     // A progress notification claims that nothing else happened up to revision 3.
-    fails(&calls, &[told(from_ref(&first), 3)]);
-    fails(&calls, &[told(from_ref(&second), 3)]);
-    fails(&calls, &[told(&[first.clone(), first, second], 3)]);
+    fails(&calls, &[watch_record(from_ref(&first), 3)]);
+    fails(&calls, &[watch_record(from_ref(&second), 3)]);
+    fails(&calls, &[watch_record(&[first.clone(), first, second], 3)]);
 }
 
 #[test]
@@ -170,9 +173,9 @@ fn checker_rejects_a_watch_event_that_never_happened() {
     let calls = [wrote(0, 1, "a", "x", 2, None), wrote(2, 3, "a", "y", 3, Some(x.clone()))];
     let first = (2, "a", Some(x.clone()), None);
     let second = |old| (3, "a", Some(kv("a", "y", 2, 3, 2)), old);
-    holds(&calls, &[told(&[first.clone(), second(Some(x))], 3)]);
-    fails(&calls, &[told(&[first.clone(), second(None)], 3)]);
-    fails(&calls, &[told(&[first, (3, "a", None, None)], 3)]);
+    holds(&calls, &[watch_record(&[first.clone(), second(Some(x))], 3)]);
+    fails(&calls, &[watch_record(&[first.clone(), second(None)], 3)]);
+    fails(&calls, &[watch_record(&[first, (3, "a", None, None)], 3)]);
 }
 
 #[test]
@@ -192,7 +195,7 @@ fn checker_rejects_out_of_order_watch_batches() {
         events: events.iter().map(|at| event(*at)).collect(),
         next: Revision(next),
     };
-    let fresh = || Told::new(KeyRange::prefix(""), Revision(1));
+    let fresh = || WatchRecord::new(KeyRange::prefix(""), Revision(1));
 
     assert_eq!(fresh().batch(batch(&[2, 3], 3)), Ok(()));
     assert!(fresh().batch(batch(&[3, 2], 3)).is_err(), "back");

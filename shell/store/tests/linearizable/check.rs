@@ -56,7 +56,7 @@ pub enum What {
 
 /// The events that the watcher of a range received.
 #[derive(Clone, Debug)]
-pub struct Told {
+pub struct WatchRecord {
     pub range: KeyRange,
     /// It began to watch after this revision.
     pub after: Revision,
@@ -65,7 +65,7 @@ pub struct Told {
     pub upto: Revision,
 }
 
-impl Told {
+impl WatchRecord {
     pub fn new(range: KeyRange, after: Revision) -> Self {
         Self { range, after, events: Vec::new(), upto: after }
     }
@@ -115,7 +115,7 @@ pub enum Past {
 }
 
 /// Finds a linearization, and returns the final state.
-pub fn check(calls: &[Call], watch_logs: &[Told], past: Past) -> Result<Model, String> {
+pub fn check(calls: &[Call], watch_logs: &[WatchRecord], past: Past) -> Result<Model, String> {
     check_from(Model::new(), calls, watch_logs, past)
 }
 
@@ -123,19 +123,20 @@ pub fn check(calls: &[Call], watch_logs: &[Told], past: Past) -> Result<Model, S
 pub fn check_from(
     model: Model,
     calls: &[Call],
-    watch_logs: &[Told],
+    watch_logs: &[WatchRecord],
     past: Past,
 ) -> Result<Model, String> {
     let done = vec![false; calls.len()];
     let tried = HashSet::new();
     let best = (0, String::new());
-    let mut search = Search { calls, told: watch_logs, past, model, done, begun: 0, tried, best };
+    let mut search =
+        Search { calls, watch_records: watch_logs, past, model, done, begun: 0, tried, best };
     if search.go() { Ok(search.model) } else { Err(search.best.1) }
 }
 
 struct Search<'a> {
     calls: &'a [Call],
-    told: &'a [Told],
+    watch_records: &'a [WatchRecord],
     past: Past,
     model: Model,
     done: Vec<bool>,
@@ -361,7 +362,8 @@ impl Search<'_> {
     fn seen(&self, before: Revision) -> bool {
         let (now, _) = self.model.now();
         let first = self.model.events.partition_point(|event| event.revision <= before);
-        now == before || self.told.iter().all(|log| log.agrees(now, &self.model.events[first..]))
+        now == before
+            || self.watch_records.iter().all(|log| log.agrees(now, &self.model.events[first..]))
     }
 
     fn fingerprint(&self) -> u64 {

@@ -19,11 +19,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use knarr_store::sim::Fault;
 use knarr_test_runner::seeds;
-use run::{Run, Seen};
+use run::{Coverage, Run};
 
 const SEEDS: u64 = 4000;
 
-fn seed(seed: u64) -> (u64, Seen) {
+fn seed(seed: u64) -> (u64, Coverage) {
     Run::new(seed, Fault::None).play()
 }
 
@@ -39,7 +39,7 @@ fn simulated_histories_are_linearizable_for_all_seeds() {
         eprintln!("{:?}", seed(only));
         return;
     }
-    let mut total = Seen::default();
+    let mut total = Coverage::default();
     seeds::for_each(SEEDS, |number| {
         let (_, mut seen) = seed(number);
         total.all().into_iter().zip(seen.all()).for_each(|(total, seen)| *total += *seen);

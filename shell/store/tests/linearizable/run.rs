@@ -19,7 +19,7 @@ use knarr_test_runner::seeds;
 
 use tokio::runtime::{Builder, Runtime};
 
-use super::check::{Call, FOREVER, Past, Told, What, check};
+use super::check::{Call, FOREVER, Past, WatchRecord, What, check};
 use super::traffic;
 
 const CLIENTS: usize = 4;
@@ -50,7 +50,7 @@ pub struct Run {
     broken: bool,
     time: u64,
     calls: Vec<Call>,
-    told: Vec<Told>,
+    watch_records: Vec<WatchRecord>,
     clients: Vec<Option<(usize, Answering)>>,
     /// The floor revision at the time of each client's request.
     floors: [Revision; CLIENTS],
@@ -59,12 +59,12 @@ pub struct Run {
     /// The watches to resume after a restart.
     resume: Vec<(KeyRange, Revision)>,
     leases: BTreeMap<LeaseId, Ends>,
-    pub seen: Seen,
+    pub seen: Coverage,
 }
 
 /// Counts the rare events, to check that the runs cover them.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Seen {
+pub struct Coverage {
     pub answered: u64,
     pub refused: u64,
     pub full: u64,
@@ -87,7 +87,7 @@ pub struct Seen {
     pub lost: u64,
 }
 
-impl Seen {
+impl Coverage {
     pub fn all(&mut self) -> [&mut u64; 20] {
         [
             &mut self.answered,
@@ -116,7 +116,7 @@ impl Seen {
 
 struct Watcher {
     watch: Watch,
-    told: usize,
+    record_index: usize,
     /// The shared notifier and its token there, unless it has its own.
     shared: Option<(usize, u64)>,
 }
@@ -182,34 +182,35 @@ impl Run {
             broken: false,
             time: 0,
             calls: Vec::new(),
-            told: Vec::new(),
+            watch_records: Vec::new(),
             clients: (0..CLIENTS).map(|_| None).collect(),
             floors: [Revision(0); CLIENTS],
             bells: (0..BELLS).map(|_| Arc::default()).collect(),
             watchers: Vec::new(),
             resume: Vec::new(),
             leases: BTreeMap::new(),
-            seen: Seen::default(),
+            seen: Coverage::default(),
         }
     }
 
     /// Runs to the end and checks the history. Returns a hash of all responses, events and writes.
-    pub fn play(mut self) -> (u64, Seen) {
+    pub fn play(mut self) -> (u64, Coverage) {
         for _ in 0..STEPS {
             self.step();
         }
         self.end();
 
-        if let Err(reason) = check(&self.calls, &self.told, self.past) {
+        if let Err(reason) = check(&self.calls, &self.watch_records, self.past) {
             if seeds::selected().is_some() {
                 self.calls.iter().for_each(|call| eprintln!("{call:?}"));
-                self.told.iter().for_each(|log| eprintln!("{log:?}"));
+                self.watch_records.iter().for_each(|log| eprintln!("{log:?}"));
             }
             panic!("no order of the calls explains it: {reason}");
         }
 
         let mut hasher = DefaultHasher::new();
-        let log: Vec<_> = self.told.iter().map(|log| (log.upto, log.events.len())).collect();
+        let log: Vec<_> =
+            self.watch_records.iter().map(|log| (log.upto, log.events.len())).collect();
         (self.disk.trace(), format!("{:?}", self.calls), log).hash(&mut hasher);
         (hasher.finish(), self.seen)
     }
@@ -462,15 +463,15 @@ impl Run {
             (traffic::range(&mut self.rng), after)
         });
 
-        let log_index = self.told.len();
-        self.told.push(Told::new(range.clone(), after));
+        let log_index = self.watch_records.len();
+        self.watch_records.push(WatchRecord::new(range.clone(), after));
         let shared = self.rng.one_in(2).then(|| (self.rng.below(2) as usize, log_index as u64));
         let watch = match shared {
             None => self.store.watch(range, after),
             Some((bell, token)) => self.store.watch_with(range, after, &self.bells[bell], token),
         };
 
-        self.watchers.push(Watcher { watch, told: log_index, shared });
+        self.watchers.push(Watcher { watch, record_index: log_index, shared });
         // As real callers do, read the existing events before waiting for a notification.
         self.drain(self.watchers.len() - 1);
     }
@@ -530,30 +531,30 @@ impl Run {
 
     fn batch(&mut self, at: usize, batch: EventBatch) {
         self.seen.batches += 1;
-        let log_index = self.watchers[at].told;
-        self.told[log_index].batch(batch).unwrap();
+        let log_index = self.watchers[at].record_index;
+        self.watch_records[log_index].batch(batch).unwrap();
         self.saw(log_index);
     }
 
     fn progress(&mut self, at: usize) {
         let upto = self.watchers[at].watch.progress();
-        let log_index = self.watchers[at].told;
-        self.told[log_index].progress(upto).unwrap();
+        let log_index = self.watchers[at].record_index;
+        self.watch_records[log_index].progress(upto).unwrap();
         self.saw(log_index);
     }
 
     /// Records that a watcher has seen a revision, unless it is still at its start.
     fn saw(&mut self, log_index: usize) {
-        let upto = self.told[log_index].upto;
-        if upto > self.told[log_index].after {
+        let upto = self.watch_records[log_index].upto;
+        if upto > self.watch_records[log_index].after {
             self.learn(What::Saw(upto));
         }
     }
 
     fn over(&mut self, at: usize, error: WatchError) {
         let watcher = self.watchers.swap_remove(at);
-        let range = &self.told[watcher.told].range;
-        let upto = self.told[watcher.told].upto;
+        let range = &self.watch_records[watcher.record_index].range;
+        let upto = self.watch_records[watcher.record_index].upto;
         match error {
             WatchError::Closed => self.resume.push((range.clone(), upto)),
             WatchError::Compacted(gone) => {
@@ -568,7 +569,7 @@ impl Run {
     fn close_watch(&mut self) {
         if !self.watchers.is_empty() {
             let at = self.rng.below(self.watchers.len() as u64) as usize;
-            let log = &self.told[self.watchers.swap_remove(at).told];
+            let log = &self.watch_records[self.watchers.swap_remove(at).record_index];
             self.resume.push((log.range.clone(), log.upto));
         }
     }
@@ -669,7 +670,7 @@ impl Run {
         let now = self.tick();
         self.calls.iter_mut().for_each(|call| call.until = call.until.min(now));
         for watcher in std::mem::take(&mut self.watchers) {
-            let log = &self.told[watcher.told];
+            let log = &self.watch_records[watcher.record_index];
             self.resume.push((log.range.clone(), log.upto));
         }
 
@@ -760,7 +761,7 @@ impl Run {
         let now = self.store.read(|_, at| at);
         assert_eq!(self.store.durable(), now);
         for watcher in &self.watchers {
-            let log = &self.told[watcher.told];
+            let log = &self.watch_records[watcher.record_index];
             assert!(log.upto >= now, "a watch of {:?} stands at {:?}", log.range, log.upto);
         }
 

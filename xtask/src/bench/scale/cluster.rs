@@ -48,7 +48,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Follows the reports until `is_done` holds, and returns whether it did by the deadline.
-    pub(super) fn until(
+    pub(super) fn poll_until(
         &mut self,
         step: &str,
         deadline: Instant,
@@ -75,7 +75,7 @@ impl<'a> Cluster<'a> {
 
     /// Follows the reports for a time.
     pub(super) fn observe(&mut self, step: &str, duration: Duration) -> Outcome<()> {
-        self.until(step, Instant::now() + duration, |_| Ok(false)).map(drop)
+        self.poll_until(step, Instant::now() + duration, |_| Ok(false)).map(drop)
     }
 
     /// Creates objects, and follows the reports until they exist and `is_done` holds.
@@ -87,7 +87,11 @@ impl<'a> Cluster<'a> {
         is_done: impl Fn(&Hollow) -> bool,
     ) -> Outcome<()> {
         let mut creator = Creator::start(&self.control_plane.admin(), objects);
-        if self.until(step, deadline, |it| Ok(creator.is_finished()? && is_done(&it.hollow)))? {
+        if self.poll_until(
+            step,
+            deadline,
+            |it| Ok(creator.is_finished()? && is_done(&it.hollow)),
+        )? {
             return Ok(());
         }
 

@@ -144,7 +144,7 @@ impl Run<'_, '_> {
         let mut creator = Creator::start(&self.cluster.control_plane.admin(), objects);
         let started = Instant::now();
         let mut times = [None; 3];
-        let result = self.cluster.until("services", started + self.duration, |cluster| {
+        let result = self.cluster.poll_until("services", started + self.duration, |cluster| {
             let reached = [
                 creator.is_finished()?,
                 min_services(&cluster.hollow) >= services_before + services,
@@ -199,7 +199,8 @@ impl Run<'_, '_> {
         self.traffic.stop();
         let seconds = started.elapsed().as_secs_f64();
         let deadline = Instant::now() + DRAIN_LIMIT;
-        let result = self.cluster.until("drain", deadline, |_| Ok(lock(pods).outstanding() == 0));
+        let result =
+            self.cluster.poll_until("drain", deadline, |_| Ok(lock(pods).outstanding() == 0));
 
         let pods = lock(pods);
         let deletions = lock(&self.traffic.calls).deletions;
@@ -227,7 +228,7 @@ impl Run<'_, '_> {
         let mut ready = None;
         let mut resumed = None;
         self.cluster.control_plane.restart()?;
-        let result = self.cluster.until("restart", killed + self.duration, |cluster| {
+        let result = self.cluster.poll_until("restart", killed + self.duration, |cluster| {
             if cluster.control_plane.became_ready()? {
                 ready = Some(killed.elapsed());
             }
@@ -269,7 +270,8 @@ impl Run<'_, '_> {
         result?;
         let continued = Instant::now();
         let all_ready = |_: &Cluster<'_>| Ok(lock(&nodes).not_ready.is_empty());
-        let has_recovered = self.cluster.until("recovery", continued + self.duration, all_ready)?;
+        let has_recovered =
+            self.cluster.poll_until("recovery", continued + self.duration, all_ready)?;
         let recovery = (has_recovered && not_ready > 0).then(|| continued.elapsed());
         self.table.seconds("from SIGCONT until all are Ready", recovery);
 

@@ -20,7 +20,7 @@ use knarr_network_api_core::network_policy::PodPeers;
 
 use self::scope::{Class, PortTable, Scope, closed, port_table};
 use super::namespace::{ListNumbers, MAX_RANGES, boxes, number};
-use super::pods::{LocalPod, OwnPods};
+use super::pods::{LocalPod, LocalPods};
 use super::{DENY, Direction, LET_PASS, PeerSlice, difference};
 use crate::model::Key;
 use crate::nft::{Bytes, Element, ElementKey, Value, Verdict};
@@ -145,13 +145,13 @@ impl ClusterPolicies {
     }
 
     /// Recomputes the plan, and adds the differences to `delta`.
-    pub(super) fn plan(&mut self, pods: &OwnPods, numbers: &mut ListNumbers, delta: &mut Delta) {
+    pub(super) fn plan(&mut self, pods: &LocalPods, numbers: &mut ListNumbers, delta: &mut Delta) {
         if self.names().next().is_none() && self.elements.is_empty() {
             self.moved.clear();
             return;
         }
 
-        self.adopt();
+        self.activate_pending();
         let mut needs_replan = mem::take(&mut self.changed);
         if needs_replan {
             self.select(pods, numbers);
@@ -183,7 +183,7 @@ impl ClusterPolicies {
     }
 
     /// Activates each pending policy once a `PeerSlice` has arrived for every one of its peers.
-    fn adopt(&mut self) {
+    fn activate_pending(&mut self) {
         if self.pending.is_empty() {
             return;
         }
@@ -201,7 +201,7 @@ impl ClusterPolicies {
     }
 
     /// Recomputes which policies select local Pods.
-    fn select(&mut self, pods: &OwnPods, numbers: &mut ListNumbers) {
+    fn select(&mut self, pods: &LocalPods, numbers: &mut ListNumbers) {
         let selects = |peers: &PodPeers, pod: &LocalPod| self.selects(peers, pod);
         let (scope, too_large) =
             Scope::new(&self.policies, pods, selects, &self.scope.lists, numbers);
@@ -228,7 +228,7 @@ impl ClusterPolicies {
     }
 
     /// The class of a Pod or node address, if some rule selects it.
-    fn class_at(&self, address: &IpAddr, pods: &OwnPods) -> Option<Class> {
+    fn class_at(&self, address: &IpAddr, pods: &LocalPods) -> Option<Class> {
         let scope = &self.scope;
         let mut class = Class::default();
 

@@ -16,7 +16,7 @@ use knarr_network_api_core::network_policy::{Numbers, PodPeers, Port};
 use crate::model::Protocol;
 use crate::policies::Direction;
 use crate::policies::namespace::{ListNumbers, MAX_RANGES, line, number};
-use crate::policies::pods::{LocalPod, NamedPort, OwnPods};
+use crate::policies::pods::{LocalPod, LocalPods, NamedPort};
 use crate::policies::ranges::{Range, pieces, union};
 
 /// A rule's peers: the ids of those published as EndpointSlices, and the CIDRs.
@@ -41,7 +41,7 @@ pub(super) struct Class {
 
 /// A rule that applies to local Pods.
 #[derive(Debug)]
-pub(super) struct OwnRule {
+pub(super) struct ScopedRule {
     tier: Tier,
     direction: Direction,
     action: Action,
@@ -54,7 +54,7 @@ pub(super) struct OwnRule {
 #[derive(Debug, Default)]
 pub(super) struct Scope {
     /// The policies with their names, in order of precedence.
-    pub(super) policies: Vec<(String, Vec<OwnRule>)>,
+    pub(super) policies: Vec<(String, Vec<ScopedRule>)>,
     /// The addresses of local Pods, grouped by the policies that select them and by their named
     /// ports that rules refer to.
     pub(super) subjects: BTreeMap<(Vec<usize>, Vec<NamedPort>), Vec<IpAddr>>,
@@ -74,7 +74,7 @@ impl Scope {
     /// their previous numbers.
     pub(super) fn new(
         policies: &BTreeMap<String, ClusterNetworkPolicy>,
-        pods: &OwnPods,
+        pods: &LocalPods,
         selects: impl Fn(&PodPeers, &LocalPod) -> bool,
         before: &BTreeMap<PeerList, u32>,
         numbers: &mut ListNumbers,
@@ -118,7 +118,7 @@ impl Scope {
                 };
                 if let Some(Rule { action, peers, ports }) = rule {
                     let peers = scope.number(&peers, before, numbers);
-                    rules.push(OwnRule { tier: policy.tier, direction, action, peers, ports });
+                    rules.push(ScopedRule { tier: policy.tier, direction, action, peers, ports });
                 }
             }
             scope.policies.push((name.clone(), rules));
@@ -178,7 +178,7 @@ impl Scope {
         policies: &[usize],
         tier: Tier,
         direction: Direction,
-    ) -> impl Iterator<Item = &OwnRule> {
+    ) -> impl Iterator<Item = &ScopedRule> {
         let rules = policies.iter().flat_map(|at| &self.policies[*at].1);
         rules.filter(move |rule| rule.tier == tier && rule.direction == direction)
     }
@@ -218,7 +218,7 @@ fn size(rule: &Rule) -> usize {
 /// The port table for connections between a class and local Pods with these named ports; `None` if
 /// no rule matches.
 pub(super) fn port_table<'a>(
-    mut rules: impl Iterator<Item = &'a OwnRule>,
+    mut rules: impl Iterator<Item = &'a ScopedRule>,
     pod_ports: &[NamedPort],
     class: &Class,
 ) -> Option<PortTable> {
@@ -252,7 +252,7 @@ pub(super) fn port_table<'a>(
     Some(decided.collect())
 }
 
-impl OwnRule {
+impl ScopedRule {
     /// Its port ranges, with named ports resolved.
     fn ranges(&self, pod_ports: &[NamedPort], class: &Class) -> Vec<Range> {
         if self.ports.is_empty() {

@@ -44,12 +44,12 @@ pub struct Identity {
 
 /// A plugin's response.
 #[derive(Clone)]
-pub struct Answer {
+pub struct ProviderResponse {
     /// Credentials by the registries that they are for.
     pub credentials: BTreeMap<String, AuthConfig>,
     /// An image, a registry, or empty for all images.
     scope: String,
-    holds: SignedDuration,
+    ttl: SignedDuration,
 }
 
 #[derive(Deserialize)]
@@ -106,7 +106,7 @@ impl TokenAttributes {
 impl CredentialProvider {
     /// Whether the plugin matches an image (`registry/repository`).
     #[must_use]
-    pub fn knows(&self, image: &str) -> bool {
+    pub fn matches_image(&self, image: &str) -> bool {
         self.match_images.iter().any(|pattern| matches(pattern, image))
     }
 
@@ -128,12 +128,12 @@ impl CredentialProvider {
     ///
     /// # Errors
     /// If the response is malformed or must not be used.
-    pub fn answer(
+    pub fn parse_response(
         &self,
         stdout: &[u8],
         image: &str,
         identity: Option<&Identity>,
-    ) -> Result<Answer, &'static str> {
+    ) -> Result<ProviderResponse, &'static str> {
         let response: Response = serde_json::from_slice(stdout)
             .map_err(|_| "its response is not a CredentialProviderResponse")?;
         if response.kind != "CredentialProviderResponse" || response.api_version != self.api_version
@@ -162,7 +162,7 @@ impl CredentialProvider {
         }
 
         let ttl = response.cache_duration.unwrap_or(self.default_cache_duration);
-        Ok(Answer { credentials, scope: scope.to_owned(), holds: ttl })
+        Ok(ProviderResponse { credentials, scope: scope.to_owned(), ttl })
     }
 
     fn is_by_token(&self) -> bool {
@@ -182,7 +182,7 @@ type Audience = Option<(ServiceAccount, Option<[u8; 32]>)>;
 
 /// A cache of unexpired plugin responses.
 #[derive(Default)]
-pub struct Cache(BTreeMap<(Audience, String), (Answer, Timestamp)>);
+pub struct Cache(BTreeMap<(Audience, String), (ProviderResponse, Timestamp)>);
 
 impl Cache {
     /// Looks up a cached response.
@@ -193,7 +193,7 @@ impl Cache {
         image: &str,
         identity: Option<&Identity>,
         now: Timestamp,
-    ) -> Option<&Answer> {
+    ) -> Option<&ProviderResponse> {
         let audience = provider.audience(identity);
         let known = |scope: &str| self.0.get(&(audience.clone(), scope.to_owned()));
         let mut known = scopes(image).into_iter().filter_map(known);
@@ -205,12 +205,12 @@ impl Cache {
         &mut self,
         provider: &CredentialProvider,
         identity: Option<&Identity>,
-        answer: Answer,
+        answer: ProviderResponse,
         now: Timestamp,
     ) {
         self.0.retain(|_, (_, until)| now <= *until);
-        if answer.holds.is_positive() && self.0.len() < MAX_ANSWERS {
-            let until = now.saturating_add(answer.holds).unwrap_or(Timestamp::MAX);
+        if answer.ttl.is_positive() && self.0.len() < MAX_ANSWERS {
+            let until = now.saturating_add(answer.ttl).unwrap_or(Timestamp::MAX);
             self.0.insert((provider.audience(identity), answer.scope.clone()), (answer, until));
         }
     }
@@ -260,7 +260,7 @@ mod tests {
             ("other.org:5000/team/web", true),
             ("other.org/team/web", false),
         ] {
-            assert_eq!(plugin.knows(image), is_match, "{image}");
+            assert_eq!(plugin.matches_image(image), is_match, "{image}");
         }
 
         let request = plugin.request("a.example.com/b", Some(&identity(&plugin, "x", "t")));
@@ -286,14 +286,18 @@ mod tests {
             (b"secret".to_vec(), None, "not a Credential"),
             (written(r#""cacheKeyType": "Image""#), Some(&pod), "needs cacheType Token"),
         ] {
-            let refused = plugin.answer(&bytes, image, identity).err().expect(expected);
+            let refused = plugin.parse_response(&bytes, image, identity).err().expect(expected);
             assert!(refused.contains(expected) && !refused.contains("secret"), "{refused}");
         }
 
         let other = CredentialProvider { api_version: "v0".into(), ..plugin };
-        assert!(other.answer(&written(r#""cacheKeyType": "Image""#), image, None).is_err());
+        assert!(other.parse_response(&written(r#""cacheKeyType": "Image""#), image, None).is_err());
         let by_token = provider("Token");
-        assert!(by_token.answer(&written(r#""cacheKeyType": "Image""#), image, Some(&pod)).is_ok());
+        assert!(
+            by_token
+                .parse_response(&written(r#""cacheKeyType": "Image""#), image, Some(&pod))
+                .is_ok()
+        );
     }
 
     /// Checks who gets the cached response for `a.example.com/b`, fetched for Pod `x` with token
@@ -327,7 +331,7 @@ mod tests {
             let plugin = provider(cache_type);
             let first = identity(&plugin, "x", "t");
             let bytes = written(&format!(r#""cacheKeyType": {more}"#));
-            let answer = plugin.answer(&bytes, asked, Some(&first)).expect("it is right");
+            let answer = plugin.parse_response(&bytes, asked, Some(&first)).expect("it is right");
             let mut cache = Cache::default();
             cache.insert(&plugin, Some(&first), answer, now);
 

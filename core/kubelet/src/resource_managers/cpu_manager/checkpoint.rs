@@ -39,7 +39,7 @@ impl CpuCheckpoint {
                 .collect(),
             checksum: 0,
         };
-        checkpoint.checksum = checkpoint.sum();
+        checkpoint.checksum = checkpoint.compute_checksum();
         checkpoint
     }
 
@@ -49,7 +49,7 @@ impl CpuCheckpoint {
     /// The checkpoint is corrupt or from another policy, with upstream's message.
     pub(super) fn read(&self, policy: &str) -> Result<(CpuSet, Assignments), ConfigError> {
         // Old checkpoints have no checksum.
-        if self.checksum != 0 && self.checksum != self.sum() {
+        if self.checksum != 0 && self.checksum != self.compute_checksum() {
             return Err("checkpoint is corrupted".into());
         }
         if self.policy_name != policy {
@@ -80,7 +80,7 @@ impl CpuCheckpoint {
     }
 
     /// The checksum: FNV-1a of the checkpoint as upstream's Go code prints it.
-    fn sum(&self) -> u64 {
+    fn compute_checksum(&self) -> u64 {
         let containers = |by_name: &BTreeMap<String, String>| {
             by_name
                 .iter()

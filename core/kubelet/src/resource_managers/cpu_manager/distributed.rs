@@ -121,7 +121,7 @@ impl CpuTopology {
     /// The numbers of NUMA nodes to try, as a range.
     fn sizes(&self, request: Request, free_nodes: usize) -> core::ops::RangeInclusive<usize> {
         let groups = self.cpus().len().div_ceil(request.group);
-        let of_node = groups.div_ceil(self.all(|info| info.numa_node).len().max(1));
+        let of_node = groups.div_ceil(self.distinct(|info| info.numa_node).len().max(1));
         let needed = request.count.div_ceil(request.group);
         needed.div_ceil(of_node)..=needed.min(free_nodes)
     }

@@ -76,7 +76,8 @@ impl CpuManager {
 
     /// The sets of NUMA nodes that can supply `count` CPUs, including the Pod's `reusable`.
     fn numa_hints(&self, free: &CpuSet, reusable: &CpuSet, count: usize) -> Vec<TopologyHint> {
-        let all_nodes: NumaNodes = self.topology.all(|info| info.numa_node).into_iter().collect();
+        let all_nodes: NumaNodes =
+            self.topology.distinct(|info| info.numa_node).into_iter().collect();
         let mut min_nodes = all_nodes.len();
         let mut candidates = Vec::new();
         for nodes in all_nodes.subsets() {
@@ -99,8 +100,8 @@ impl CpuManager {
 
     /// Whether the NUMA nodes span no more sockets than `least` NUMA nodes need.
     fn is_aligned_by_socket(&self, nodes: NumaNodes, least: usize) -> bool {
-        let sockets = self.topology.all(|info| info.socket).len().max(1);
-        let per_socket = self.topology.all(|info| info.numa_node).len() / sockets;
+        let sockets = self.topology.distinct(|info| info.socket).len().max(1);
+        let per_socket = self.topology.distinct(|info| info.numa_node).len() / sockets;
         self.options.has(PolicyOption::AlignBySocket)
             && per_socket > 0
             && self.topology.sockets(nodes).len() == least.div_ceil(per_socket)

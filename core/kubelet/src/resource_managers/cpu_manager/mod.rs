@@ -387,8 +387,8 @@ fn check_sockets(
     topology: &CpuTopology,
     policy: TopologyManagerPolicy,
 ) -> Result<(), String> {
-    let sockets = topology.all(|info| info.socket).len();
-    let nodes = topology.all(|info| info.numa_node).len();
+    let sockets = topology.distinct(|info| info.socket).len();
+    let nodes = topology.distinct(|info| info.numa_node).len();
 
     let message = match options.has(PolicyOption::AlignBySocket) {
         true if policy == TopologyManagerPolicy::SingleNumaNode => {

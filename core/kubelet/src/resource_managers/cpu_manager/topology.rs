@@ -76,7 +76,7 @@ impl CpuTopology {
     }
 
     /// The distinct IDs at one level, such as all sockets.
-    pub(super) fn all(&self, part: fn(&CpuInfo) -> u32) -> BTreeSet<u32> {
+    pub(super) fn distinct(&self, part: fn(&CpuInfo) -> u32) -> BTreeSet<u32> {
         self.cpus.values().map(part).collect()
     }
 
@@ -93,7 +93,7 @@ impl CpuTopology {
     }
 
     pub(super) fn cpus_per_core(&self) -> usize {
-        self.cpus.len() / self.all(|info| info.core).len().max(1)
+        self.cpus.len() / self.distinct(|info| info.core).len().max(1)
     }
 
     fn infos(&self, cpus: &CpuSet) -> impl Iterator<Item = &CpuInfo> {

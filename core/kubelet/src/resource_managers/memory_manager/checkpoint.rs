@@ -30,7 +30,7 @@ impl MemoryCheckpoint {
             entries: entries.clone(),
             checksum: 0,
         };
-        this.checksum = this.sum();
+        this.checksum = this.compute_checksum();
         this
     }
 
@@ -40,7 +40,7 @@ impl MemoryCheckpoint {
     /// The checkpoint is corrupt or from another policy, with upstream's message.
     pub(super) fn read(&self, policy: &str) -> Result<(&MachineState, &Assignments), String> {
         // Old checkpoints have no checksum.
-        if self.checksum != 0 && self.checksum != self.sum() {
+        if self.checksum != 0 && self.checksum != self.compute_checksum() {
             return Err("checkpoint is corrupted".to_owned());
         }
         match self.policy_name == policy {
@@ -54,7 +54,7 @@ impl MemoryCheckpoint {
     }
 
     /// The checksum: FNV-1a of the checkpoint as upstream's Go code prints it.
-    fn sum(&self) -> u64 {
+    fn compute_checksum(&self) -> u64 {
         let nodes = self.machine_state.iter().map(|(id, node)| format!("{id}:<*>{}", shown(node)));
         let of_pod = |containers: &alloc::collections::BTreeMap<String, Vec<Block>>| {
             joined(containers.iter().map(|(name, blocks)| {

@@ -27,7 +27,7 @@ use crate::resource_managers::topology_manager::{
 
 pub use checkpoint::MemoryCheckpoint;
 pub use state::Block;
-use state::{MachineState, is_same, release_block, reserve_memory, unused};
+use state::{MachineState, initial_state, is_same, release_block, reserve_memory};
 
 const MEMORY: &str = "memory";
 const HUGE_PAGES: &str = "hugepages-";
@@ -144,7 +144,7 @@ impl MemoryManager {
         }
 
         check_reserved(&config.reserved, nodes, kept)?;
-        let machine = unused(nodes, &config.reserved)?;
+        let machine = initial_state(nodes, &config.reserved)?;
         Ok(Self { policy: config.policy, machine, assignments: Assignments::new() })
     }
 

@@ -59,7 +59,7 @@ impl Block {
 ///
 /// # Errors
 /// A reservation exceeds the NUMA node's memory.
-pub(super) fn unused(
+pub(super) fn initial_state(
     nodes: &[NumaNode],
     reserved: &ReservedMemory,
 ) -> Result<MachineState, String> {

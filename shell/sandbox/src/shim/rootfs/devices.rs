@@ -13,7 +13,7 @@ use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 
-use super::{Doing, Failure, Root, attach, clone_tree, split};
+use super::{Failure, FailureContext, Root, attach, clone_tree, split};
 use crate::sys::Recursion;
 
 /// Paths that even a privileged container does not share with the node.
@@ -85,7 +85,7 @@ fn collect(dir: &Path, devices: &mut Vec<DeviceNode>) {
 
 impl Root<'_> {
     /// Creates a device node. `user` resolves the container's user; `ids` is its user namespace.
-    pub(super) fn device(
+    pub(super) fn create_device(
         &self,
         (node, host): (&DeviceNode, &HostDevice),
         user: impl FnOnce() -> Result<Identity, Failure>,

@@ -75,7 +75,7 @@ impl Root<'_> {
         match created {
             // Another container created it first, in a shared volume.
             Err(Errno::EXIST) => Ok(None),
-            created => created.and_then(|()| self.own(&parent, name)).map(|()| None),
+            created => created.and_then(|()| self.chown_to_root(&parent, name)).map(|()| None),
         }
     }
 }

@@ -17,7 +17,7 @@ use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags}
 use rustix::io::Errno;
 use rustix::mount::OpenTreeFlags;
 
-use super::{Doing, Failure, Root, clone_tree, fd_path};
+use super::{Failure, FailureContext, Root, clone_tree, fd_path};
 
 /// The kernel's limit for an extended attribute's value and for the list of names.
 const MAX_XATTR: usize = 64 << 10;
@@ -28,7 +28,7 @@ const MAX_COPIES: usize = 16;
 impl Root<'_> {
     /// Mounts a volume at `path`, stored in the new directory `host_dir`. A path in another mount
     /// (/proc, /dev/shm, another volume) stays as it is.
-    pub(super) fn volume(&self, path: &str, host_dir: &Path) -> Result<(), Failure> {
+    pub(super) fn mount_volume(&self, path: &str, host_dir: &Path) -> Result<(), Failure> {
         let target = self.make_dir(path).context(|| "target".into())?;
         let stat = rustix::fs::fstat(&target).context(|| "target".into())?;
         if stat.st_dev != rustix::fs::fstat(&self.dir).context(|| "root".into())?.st_dev {

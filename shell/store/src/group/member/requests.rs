@@ -6,7 +6,7 @@
 use knarr_mvcc_core::LeaseId;
 use knarr_raft_core::{MemberId, ProposeError};
 
-use super::{Done, Member};
+use super::{Member, TurnOutcome};
 use crate::engine::Engine;
 use crate::group::frame::Frame;
 use crate::group::waiting::{LeaderResponse, Question, Reader, Request};
@@ -17,19 +17,19 @@ use crate::store::{read_lock, write_lock};
 
 impl Member {
     /// Sends the due requests and ReadIndex queries to the leader.
-    pub(super) fn ask(&mut self, now: u64, engine: &Engine) {
+    pub(super) fn send_due_requests(&mut self, now: u64, engine: &Engine) {
         let from = self.raft.id();
         if let Some(leader) = self.raft.leader().filter(|_| self.questions.are_waiting()) {
             for (ticket, question) in self.questions.due(now) {
                 if leader == from {
                     self.take_request(now, engine, Request { from, ticket, question });
                 } else {
-                    self.network.send(leader, Frame::Ask(ticket, question).encode());
+                    self.network.send(leader, Frame::Request(ticket, question).encode());
                 }
             }
         }
 
-        if let Some(context) = self.reads.question(now) {
+        if let Some(context) = self.reads.due_request(now) {
             // Without a leader, it is retried later.
             self.raft.read_index(now, context);
         }
@@ -66,7 +66,7 @@ impl Member {
     }
 
     /// Answers the waiters of reads and of a membership change.
-    pub(super) fn answer_waiting(&mut self, now: u64, engine: &Engine, turn: &mut Done) {
+    pub(super) fn answer_waiting(&mut self, now: u64, engine: &Engine, turn: &mut TurnOutcome) {
         if !self.first_commands(engine).is_empty() {
             return;
         }
@@ -88,7 +88,9 @@ impl Member {
         let Request { from, ticket, .. } = request;
         match self.handle_as_leader(now, engine, request) {
             Some(response) if from == self.raft.id() => self.questions.answer(ticket, response),
-            Some(response) => _ = self.network.send(from, Frame::Tell(ticket, response).encode()),
+            Some(response) => {
+                _ = self.network.send(from, Frame::Response(ticket, response).encode())
+            }
             None => {}
         }
     }
