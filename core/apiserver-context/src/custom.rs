@@ -65,27 +65,27 @@ fn find(schema: &Schema, kind: &Kind, kv: &KeyValue) -> LocalConversion {
     let head = format!("{{\"kind\":\"{}\",\"apiVersion\":\"{served_version}\",", kind.kind);
     let is_served_version = kv.value.starts_with(head.as_bytes());
     if is_served_version && kv.mod_revision.0 > kind.definition.since {
-        return Found::Served(kv.value.clone());
+        return LocalConversion::Served(kv.value.clone());
     }
 
-    let Ok(mut object) = tree(&kv.value) else { return Found::Served(kv.value.clone()) };
+    let Ok(mut object) = tree(&kv.value) else { return LocalConversion::Served(kv.value.clone()) };
     let stored_version = text(&object, "/apiVersion").to_owned();
     coerce(schema, &stored_version, &mut object, Defaults::Add);
 
     if !is_served_version {
         if kind.definition.has_webhook {
-            return Found::InOtherVersion(object);
+            return LocalConversion::InOtherVersion(object);
         }
         coerce(schema, &served_version, &mut object, Defaults::Leave);
     }
-    Found::Served(encode(kind, &served_version, &object))
+    LocalConversion::Served(encode(kind, &served_version, &object))
 }
 
 /// A stored object in its served version, if that needs no webhook.
 pub(crate) fn shown(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
     match find(schema, kind, kv) {
-        Found::Served(value) => value,
-        Found::InOtherVersion(object) => encode(kind, &kind.api_version(), &object),
+        LocalConversion::Served(value) => value,
+        LocalConversion::InOtherVersion(object) => encode(kind, &kind.api_version(), &object),
     }
 }
 
@@ -100,8 +100,8 @@ pub async fn convert_to_served(
     let mut to_convert = Vec::new();
     for (index, kv) in objects.iter_mut().enumerate() {
         match find(ctx.schema(), kind, kv) {
-            Found::Served(value) => kv.value = value,
-            Found::InOtherVersion(object) => {
+            LocalConversion::Served(value) => kv.value = value,
+            LocalConversion::InOtherVersion(object) => {
                 indexes.push(index);
                 to_convert.push(object);
             }

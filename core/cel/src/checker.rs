@@ -35,7 +35,7 @@ pub(crate) fn check(
     };
     checker.check(expr);
 
-    let Checker { substitution: mut substitution, types, issues, .. } = checker;
+    let Checker { mut substitution, types, issues, .. } = checker;
     match issues.is_empty() {
         true => Ok(types.iter().map(|ty| substitution.finalize(ty)).collect()),
         false => Err(issues),

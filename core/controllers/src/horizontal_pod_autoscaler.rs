@@ -502,7 +502,7 @@ impl<'a> AutoscalerSync<'a> {
     }
 }
 
-/// The status fields that the API server stores: it omits null and zero.
+/// The status fields to compare. Null and zero count as absent.
 fn stored_status(autoscaler: &Value) -> Vec<(&str, &Value)> {
     let status = api::HorizontalPodAutoscaler(autoscaler).status().json();
     let fields = status.as_object().into_iter().flatten();

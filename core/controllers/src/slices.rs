@@ -192,12 +192,15 @@ pub(crate) fn reconcile(
 }
 
 fn draft(cached_slice: &CachedObject) -> Draft<'_> {
-    let tree = cached_slice.tree();
+    let mut tree = cached_slice.tree();
+    let endpoints = tree.get_mut("endpoints").and_then(Value::as_array_mut);
+    let endpoints = endpoints.map(core::mem::take).unwrap_or_default();
+
     let slice = api::EndpointSlice(&tree);
     Draft {
         family: slice.address_type().to_string(),
         ports: slice.ports().to_vec().into(),
-        endpoints: slice.endpoints().to_vec(),
+        endpoints,
         object: Some(cached_slice),
         changed: false,
     }
@@ -298,8 +301,10 @@ fn update_slice(slice_set: &SliceSet<'_>, slice: &CachedObject, draft: Draft<'_>
         return None;
     }
 
-    let old = slice.tree();
-    let mut new = old.clone();
+    let mut new = slice.tree();
+    let mut old = json!({});
+    old["endpoints"] = new["endpoints"].take();
+
     new["metadata"]["labels"] = slice_set.labels.clone();
     new["ports"] = null_if_empty(draft.ports);
     new["endpoints"] = null_if_empty(draft.endpoints.into());

@@ -201,7 +201,7 @@ impl<'a> Diagram<'a> {
         let pod_list = self.at.to(View::List("pods".into())).with("namespace", self.namespace);
         html! {
             @if groups.is_empty() { (stage(&gap(State::Bad, &format!("No Pod has {selector}")))) }
-            (first_few(&groups, "workload", |(workload, pods)| self.branch(workload.as_ref(), pods)))
+            (first_few(&groups, "workload", |(owner, pods)| self.branch(owner.as_ref(), pods)))
             @if is_partial(list) {
                 p.muted {
                     "Of the first " (pods::MAX_PODS) " Pods. "

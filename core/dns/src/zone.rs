@@ -162,7 +162,7 @@ impl Zone {
             Some(relative) => relative.strip_suffix('.'),
             None => None,
         };
-        let Some(relative) = relative else { return Found::Elsewhere };
+        let Some(relative) = relative else { return LookupResult::Elsewhere };
 
         let labels: Vec<&str> = relative.split('.').collect();
         match labels[..] {
@@ -172,20 +172,20 @@ impl Zone {
                 let has_services = self.namespaces.contains_key(namespace);
                 match has_services || self.all_namespaces.exists(namespace) == Some(true) {
                     true => LookupResult::place(),
-                    false => Found::Nothing,
+                    false => LookupResult::Nothing,
                 }
             }
             [_, namespace, "pod"] if self.all_namespaces.exists(namespace) == Some(false) => {
-                Found::Nothing
+                LookupResult::Nothing
             }
             [dashed, _, "pod"] => match undashed(dashed) {
                 Some(address) => LookupResult::of([Record::Address(address)].into()),
-                None => Found::Nothing,
+                None => LookupResult::Nothing,
             },
             [ref rest @ .., name, namespace, "svc"] => {
                 self.service(&Key::new(namespace, name), rest)
             }
-            _ => Found::Nothing,
+            _ => LookupResult::Nothing,
         }
     }
 
@@ -201,21 +201,23 @@ impl Zone {
         let names = self.reverse_names(address);
         match names.is_empty() {
             false => LookupResult::of(names.into_iter().map(Record::Pointer).collect()),
-            true if self.ranges.iter().any(|range| range.contains(address)) => Found::Nothing,
-            true => Found::Elsewhere,
+            true if self.ranges.iter().any(|range| range.contains(address)) => {
+                LookupResult::Nothing
+            }
+            true => LookupResult::Elsewhere,
         }
     }
 
     /// Looks up a Service's name, or a name below it.
     fn service(&self, key: &Key, below: &[&str]) -> LookupResult {
-        let Some(service) = self.services.get(key) else { return Found::Nothing };
+        let Some(service) = self.services.get(key) else { return LookupResult::Nothing };
         if service.kind == ServiceType::ExternalName {
             let alias = service.external_name.trim_end_matches('.').to_ascii_lowercase();
             // As in CoreDNS, an `externalName` that is an IP address gets no record.
             let is_address = service.external_name.parse::<IpAddr>().is_ok();
             return match below {
                 [] if !is_address => LookupResult::of([Record::Alias(alias)].into()),
-                _ => Found::Nothing,
+                _ => LookupResult::Nothing,
             };
         }
 
@@ -229,7 +231,7 @@ impl Zone {
             [port, protocol] => self.named_port(key, service, port, protocol),
             ["_tcp" | "_udp" | "_sctp"] => LookupResult::place(),
             [host] => self.host(key, host),
-            _ => Found::Nothing,
+            _ => LookupResult::Nothing,
         }
     }
 
@@ -237,18 +239,18 @@ impl Zone {
         let addresses: BTreeSet<IpAddr> =
             self.endpoints(key).map(|endpoint| endpoint.address).collect();
         if addresses.is_empty() {
-            return Found::Nothing;
+            return LookupResult::Nothing;
         }
         let (ports, hosts) = self.srv_records(key, service, |_, _| true);
         let records = addresses.into_iter().map(Record::Address).chain(ports).collect();
-        Found::Name { records, hosts }
+        LookupResult::Name { records, hosts }
     }
 
     fn host(&self, key: &Key, host: &str) -> LookupResult {
         let of_host = self.endpoints(key).filter(|endpoint| host_of(endpoint) == host);
         let addresses: BTreeSet<IpAddr> = of_host.map(|endpoint| endpoint.address).collect();
         match addresses.is_empty() {
-            true => Found::Nothing,
+            true => LookupResult::Nothing,
             false => LookupResult::of(addresses.into_iter().map(Record::Address).collect()),
         }
     }
@@ -256,13 +258,13 @@ impl Zone {
     fn named_port(&self, key: &Key, service: &Service, port: &str, protocol: &str) -> LookupResult {
         let (Some(port), Some(protocol)) = (port.strip_prefix('_'), protocol.strip_prefix('_'))
         else {
-            return Found::Nothing;
+            return LookupResult::Nothing;
         };
         let (records, hosts) =
             self.srv_records(key, service, |name, of| name == port && of == protocol);
         match records.is_empty() {
-            true => Found::Nothing,
-            false => Found::Name { records, hosts },
+            true => LookupResult::Nothing,
+            false => LookupResult::Name { records, hosts },
         }
     }
 
@@ -316,7 +318,7 @@ impl Zone {
     /// Encodes the response to a query in at most `limit` bytes. Addresses are rotated by `turn`,
     /// to balance clients that use the first.
     pub fn reply(&self, query: &Query, found: &LookupResult, limit: usize, turn: usize) -> Vec<u8> {
-        let Found::Name { records, hosts } = found else {
+        let LookupResult::Name { records, hosts } = found else {
             return self.negative(query, Code::NxDomain, limit);
         };
 

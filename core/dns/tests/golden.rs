@@ -51,12 +51,12 @@ fn ask(zone: &Zone, name: &str, kind: u16) -> String {
     let answers = usize::from(u16::from_be_bytes([message[6], message[7]]));
 
     match &found {
-        Found::Elsewhere => "elsewhere".into(),
-        Found::Nothing => {
+        LookupResult::Elsewhere => "elsewhere".into(),
+        LookupResult::Nothing => {
             assert_eq!((code, answers), (Code::NxDomain as u8, 0));
             "NXDOMAIN".into()
         }
-        Found::Name { records, hosts } => {
+        LookupResult::Name { records, hosts } => {
             let wanted: Vec<String> =
                 records.iter().filter(|r| r.is_wanted(kind)).map(|r| r.to_string()).collect();
             assert_eq!((code, answers), (0, wanted.len()));
@@ -174,7 +174,7 @@ fn record_ttls_are_read_and_decremented() {
     assert_eq!(least_ttl(&message), Some(18));
     set_ttls(&mut message, 100);
     assert_eq!(least_ttl(&message), Some(0));
-    let nothing = zone.reply(&query, &Found::Nothing, 1232, 0);
+    let nothing = zone.reply(&query, &LookupResult::Nothing, 1232, 0);
     assert_eq!(least_ttl(&nothing), Some(30));
 }
 
@@ -246,7 +246,7 @@ fn srv_records_of_a_headless_service_are_limited_and_the_reply_is_truncated() {
     zone.apply(Services::SLICES, &Change::Put(slice.to_string().into(), 1)).unwrap();
 
     let found = zone.find("s.n.svc.cluster.local");
-    let Found::Name { records, .. } = &found else { panic!("{found:?}") };
+    let LookupResult::Name { records, .. } = &found else { panic!("{found:?}") };
     assert_eq!(records.iter().filter(|record| record.kind() == kind::SRV).count(), 10_000);
 
     let reply = |kind| zone.reply(&Query::new(1, "s.n.svc.cluster.local", kind), &found, 65_535, 0);

@@ -318,8 +318,8 @@ fn folds_case(tree: &Ast) -> bool {
         Ast::Flags(flags) => has_flag(&flags.flags),
         Ast::Group(group) => group.flags().is_some_and(has_flag) || folds_case(&group.ast),
         Ast::Repetition(repetition) => folds_case(&repetition.ast),
-        Ast::Alternation(parts) => parts.asts.iter().any(folds),
-        Ast::Concat(parts) => parts.asts.iter().any(folds),
+        Ast::Alternation(parts) => parts.asts.iter().any(folds_case),
+        Ast::Concat(parts) => parts.asts.iter().any(folds_case),
         _ => false,
     }
 }

@@ -144,10 +144,10 @@ impl Review {
 
     fn add(&mut self, key: &str, value: &str, overrides: &BTreeSet<&str>) {
         let Some(meaning) = table::meaning(key, value) else { return };
-        let restricts = matches!(meaning, Meaning::Restricts | Meaning::Canary);
+        let restricts = matches!(meaning, AccessEffect::Restricts | AccessEffect::Canary);
         let is_overridden = overrides.contains(key) || restricts && overrides.contains("*");
         self.may_restrict |= restricts;
-        self.is_canary |= meaning == Meaning::Canary && !is_overridden;
+        self.is_canary |= meaning == AccessEffect::Canary && !is_overridden;
 
         let traefik_name = key.strip_prefix(TRAEFIK);
         // As in Traefik, any TLS option turns TLS on.
@@ -159,11 +159,11 @@ impl Review {
         let name = nginx_setting.or(traefik_setting);
 
         match (meaning, name) {
-            (Meaning::Allow | Meaning::Deny, _) => match values::ranges(value) {
+            (AccessEffect::Allow | AccessEffect::Deny, _) => match values::ranges(value) {
                 Err(_) => self.errors.push(format!(
                     "{key} is not a comma-separated list of IP addresses and CIDRs: correct it"
                 )),
-                Ok(list) if meaning == Meaning::Allow => self.sources.allow.push(list),
+                Ok(list) if meaning == AccessEffect::Allow => self.sources.allow.push(list),
                 Ok(list) => self.sources.deny.extend(list),
             },
             (_, Some(_)) if is_overridden => {
@@ -181,7 +181,7 @@ impl Review {
                     self.skipped.push(format!("knarr ignores the invalid {key}: {error}"))
                 }
             },
-            (Meaning::Off, None) => {}
+            (AccessEffect::Off, None) => {}
             _ if restricts && !is_overridden => self.unsupported.push(key.to_string()),
             _ => self.ignored.push(key.to_string()),
         }

@@ -49,11 +49,17 @@ use Rule::{Always, Permission, Snippet, Switch};
 /// Rules by the name after the domain, where `*` ends a prefix. Controllers copy each other's
 /// names, so a row applies to all domains.
 const NAMES: &[(Rule, &str)] = &[
-    (Always(Meaning::Allow), "allowlist-source-range whitelist-source-range allow-list whitelist"),
-    (Always(Meaning::Deny), "denylist-source-range blocklist-source-range deny-list blacklist"),
-    (Switch(Meaning::Canary), "canary"),
     (
-        Switch(Meaning::Restricts),
+        Always(AccessEffect::Allow),
+        "allowlist-source-range whitelist-source-range allow-list whitelist",
+    ),
+    (
+        Always(AccessEffect::Deny),
+        "denylist-source-range blocklist-source-range deny-list blacklist",
+    ),
+    (Switch(AccessEffect::Canary), "canary"),
+    (
+        Switch(AccessEffect::Restricts),
         "ssl-redirect force-ssl-redirect redirect-to-https ssl-passthrough router.tls \
          auth-tls-verify-client proxy-ssl-verify enable-global-auth enable-modsecurity \
          enable-owasp-core-rules",
@@ -62,7 +68,7 @@ const NAMES: &[(Rule, &str)] = &[
     (Snippet, "auth-snippet configuration-snippet modsecurity-snippet server-snippet"),
     // Rewrites, and matching.
     (
-        Always(Meaning::Harmless),
+        Always(AccessEffect::Harmless),
         "rewrite-target rewrites path-rewrite strip-path app-root use-regex upstream-vhost \
          preserve-host x-forwarded-prefix preserve-trailing-slash from-to-www-redirect \
          server-alias proxy-redirect-* proxy-cookie-* router.priority router.pathmatcher \
@@ -70,7 +76,7 @@ const NAMES: &[(Rule, &str)] = &[
     ),
     // Timeouts, retries, and sizes.
     (
-        Always(Meaning::Harmless),
+        Always(AccessEffect::Harmless),
         "proxy-connect-timeout proxy-read-timeout proxy-send-timeout connect-timeout read-timeout \
          write-timeout request-timeout response-timeout timeout-* proxy-next-upstream* retries \
          num-retries retry-on proxy-body-size client-max-body-size client-body-buffer-size \
@@ -79,7 +85,7 @@ const NAMES: &[(Rule, &str)] = &[
     ),
     // Connections to backends, and load balancing.
     (
-        Always(Meaning::Harmless),
+        Always(AccessEffect::Harmless),
         "backend-protocol proxy-http-version proxy-ssl-name proxy-ssl-server-name \
          connection-proxy-header websocket-services websocket-routes service-upstream \
          load-balance lb-method upstream-hash-by* affinity affinity-* session-cookie-* \
@@ -89,13 +95,13 @@ const NAMES: &[(Rule, &str)] = &[
     ),
     // TLS parameters, of which the gateway has only secure ones, and servers on other ports.
     (
-        Always(Meaning::Harmless),
+        Always(AccessEffect::Harmless),
         "ssl-ciphers ssl-prefer-server-ciphers proxy-ssl-ciphers proxy-ssl-protocols \
          proxy-ssl-verify-depth router.tls.certresolver router.tls.domains.* stream-snippet",
     ),
     // Responses, and observability.
     (
-        Always(Meaning::Harmless),
+        Always(AccessEffect::Harmless),
         "enable-cors cors-* custom-headers custom-http-errors default-backend http2-push-preload \
          mirror-* enable-access-log enable-rewrite-log enable-opentelemetry opentelemetry-* \
          enable-opentracing opentracing-* enable-influxdb influxdb-* router.observability.* \
@@ -103,7 +109,7 @@ const NAMES: &[(Rule, &str)] = &[
     ),
     // Parameters of another annotation, which has its own row.
     (
-        Always(Meaning::Harmless),
+        Always(AccessEffect::Harmless),
         "canary-* satisfy permanent-redirect-code temporal-redirect-code ssl-redirect-code \
          auth-cache-* auth-keepalive* auth-always-set-cookie auth-realm auth-request-redirect \
          auth-signin auth-signin-redirect-param auth-tls-error-page auth-tls-verify-depth \
@@ -124,11 +130,11 @@ pub(super) fn meaning(key: &str, value: &str) -> Option<AccessEffect> {
         |words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
     let rule = NAMES.iter().find(|(_, names)| is_listed(names, name)).map(|(rule, _)| *rule);
     Some(match rule {
-        Some(Switch(_)) if value_is_one_of(&["false", "f", "0", "off"]) => Meaning::Off,
+        Some(Switch(_)) if value_is_one_of(&["false", "f", "0", "off"]) => AccessEffect::Off,
         Some(Always(meaning) | Switch(meaning)) => meaning,
-        Some(Permission) if value_is_one_of(&["true"]) => Meaning::Off,
-        Some(Snippet) if value.lines().all(is_blank) => Meaning::Off,
-        _ => Meaning::Restricts,
+        Some(Permission) if value_is_one_of(&["true"]) => AccessEffect::Off,
+        Some(Snippet) if value.lines().all(is_blank) => AccessEffect::Off,
+        _ => AccessEffect::Restricts,
     })
 }
 

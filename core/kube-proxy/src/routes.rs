@@ -51,10 +51,10 @@ pub enum RouteKind {
 impl fmt::Display for PodRoute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.way {
-            Way::Gateway(gateway) => write!(f, "{} via {gateway}", self.pods),
-            Way::Tunnel(remote) => write!(f, "{} in packets to {remote}", self.pods),
-            Way::WireGuard => write!(f, "{} by WireGuard", self.pods),
-            Way::Unreachable => write!(f, "{} unreachable", self.pods),
+            RouteKind::Gateway(gateway) => write!(f, "{} via {gateway}", self.pods),
+            RouteKind::Tunnel(remote) => write!(f, "{} in packets to {remote}", self.pods),
+            RouteKind::WireGuard => write!(f, "{} by WireGuard", self.pods),
+            RouteKind::Unreachable => write!(f, "{} unreachable", self.pods),
         }
     }
 }
@@ -88,7 +88,7 @@ pub struct RoutePlan {
 impl RoutePlan {
     /// Whether any node is reached through an unencrypted tunnel.
     pub fn has_tunnels(&self) -> bool {
-        self.routes.iter().any(|route| matches!(route.way, Way::Tunnel(_)))
+        self.routes.iter().any(|route| matches!(route.way, RouteKind::Tunnel(_)))
     }
 
     /// Makes an encrypting node neither send nor accept cleartext for the cluster's Pod CIDRs,
@@ -99,7 +99,8 @@ impl RoutePlan {
         }
         let ways: BTreeSet<Cidr> = self.routes.iter().map(|route| route.pods).collect();
         let rest = cluster.iter().filter(|range| !ways.contains(range));
-        self.routes.extend(rest.map(|range| PodRoute { pods: *range, way: Way::Unreachable }));
+        self.routes
+            .extend(rest.map(|range| PodRoute { pods: *range, way: RouteKind::Unreachable }));
         self.encrypted = cluster.to_vec();
     }
 
@@ -114,7 +115,7 @@ impl RoutePlan {
             let covers = |range: &Cidr| range.prefix() <= pods.prefix() && range.overlaps(pods);
 
             if !planned.chain(foreign).any(covers) {
-                self.routes.insert(PodRoute { pods: *pods, way: Way::Unreachable });
+                self.routes.insert(PodRoute { pods: *pods, way: RouteKind::Unreachable });
             }
         }
     }
@@ -122,8 +123,8 @@ impl RoutePlan {
     /// Adds a path to a node, and returns its route.
     fn add_path(&mut self, path: Path, node: &Node, selection: &Selection) -> RouteKind {
         let way = match path.routing.transport(selection.transport(path.pods)) {
-            Transport::Direct => Way::Gateway(path.next_hop),
-            Transport::Tunnel => Way::Tunnel(path.next_hop),
+            Transport::Direct => RouteKind::Gateway(path.next_hop),
+            Transport::Tunnel => RouteKind::Tunnel(path.next_hop),
         };
 
         if path.routing != PodRouting::Direct {
@@ -179,13 +180,13 @@ impl NodeTable {
                         Some(wireguard::way(node, *pods, &site, peers))
                     }
                     None => gateway(node, pods.family(), links, routers)
-                        .map(Way::Gateway)
-                        .or_else(|| endpoint(node, &plan.local_addresses).map(Way::Tunnel)),
+                        .map(RouteKind::Gateway)
+                        .or_else(|| endpoint(node, &plan.local_addresses).map(RouteKind::Tunnel)),
                 };
                 // The node has not reported its addresses yet.
                 let Some(mut way) = way else { continue };
 
-                if let Way::Gateway(next_hop) = way
+                if let RouteKind::Gateway(next_hop) = way
                     && node.internal.contains(&next_hop)
                     && let Some(routing) =
                         pair_routing([local_routing, node.routing], server_routing)
@@ -196,7 +197,7 @@ impl NodeTable {
                     way = plan.add_path(path, node, selection);
                 }
 
-                if matches!(way, Way::Tunnel(_) | Way::WireGuard) {
+                if matches!(way, RouteKind::Tunnel(_) | RouteKind::WireGuard) {
                     plan.far.extend(&node.addresses);
                 }
                 plan.routes.insert(PodRoute { pods: *pods, way });

@@ -95,13 +95,13 @@ pub(crate) fn way(node: &Node, pods: Cidr, site: &Site<'_>, peers: &mut Vec<Peer
     let external = node.external.iter().find(has_family).filter(|_| is_across_nat);
     let endpoint = external.copied().or_else(|| endpoint(node, site.internal));
     let (Some(key), Some(endpoint)) = (node.key, endpoint) else {
-        return Way::Unreachable;
+        return RouteKind::Unreachable;
     };
 
     match peers.iter_mut().find(|peer| peer.key == key) {
         Some(peer) if peer.endpoint == endpoint => peer.allowed.push(pods),
-        Some(_) => return Way::Unreachable,
+        Some(_) => return RouteKind::Unreachable,
         None => peers.push(Peer { key, endpoint, allowed: vec![pods], is_across_nat }),
     }
-    Way::WireGuard
+    RouteKind::WireGuard
 }

@@ -291,7 +291,10 @@ fn own_range_is_unreachable_unless_that_hides_another_route() {
         plan.reject_unused_addresses(&[foreign.parse().unwrap()]);
 
         let local_route = plan.routes.iter().find(|route| route.pods == pods(0));
-        assert_eq!(local_route.map(|route| route.way), is_unreachable.then_some(Way::Unreachable));
+        assert_eq!(
+            local_route.map(|route| route.way),
+            is_unreachable.then_some(RouteKind::Unreachable)
+        );
     }
 }
 

@@ -149,7 +149,7 @@ fn to_template_data(value: &Value) -> Data {
             Err(_) => Data::Float(number.as_f64().unwrap_or_default()),
         },
         Value::String(text) => string(text.as_bytes()),
-        Value::Array(elements) => Data::List(elements.iter().map(data).collect()),
+        Value::Array(elements) => Data::List(elements.iter().map(to_template_data).collect()),
         Value::Object(members) => {
             let members = members
                 .iter()

@@ -35,6 +35,7 @@ const OPAQUE: &[&str] = &[
     "parameters",
     "stringData",
     "tolerations",
+    "value",
     "volumeAttributes",
     "volumes",
 ];
@@ -194,7 +195,7 @@ mod tests {
         let cases = [
             (secrets, json!({"data": {"name": "4711"}, "stringData": {"type": "4711"}})),
             (secrets, json!({"metadata": {"annotations": {"name": "4711"}}})),
-            (secrets, json!([{"op": "add", "path": "/data/a", "value": "4711"}])),
+            (secrets, json!([{"op": "add", "path": "/data", "value": {"name": "4711"}}])),
             (PODS, json!({"spec": {"containers": [{"args": ["4711"]}]}})),
             (PODS, json!({"status": {"message": "4711"}})),
             (charts, json!({"spec": {"set": {"pin": 4711, "name": "4711"}}})),

@@ -212,14 +212,14 @@ fn parse_rule(line: &'static str, schema: &Schema, id: TypeId) -> Rule {
     let (action, conditions) = line.split_once(" if ").unwrap_or((line, ""));
     let conditions = conditions.split(" and ").filter(|c| !c.is_empty());
     let (target, operation) = if let Some(target) = action.strip_suffix(" delete") {
-        (target, How::Delete)
+        (target, Operation::Delete)
     } else if let Some((target, source)) = action.split_once(" := ") {
-        (target, How::Force(parse_source(source)))
+        (target, Operation::Force(parse_source(source)))
     } else if let Some((target, source)) = action.split_once(" += ") {
-        (target, How::Fill(parse_path(source.trim_start_matches('@'))))
+        (target, Operation::Fill(parse_path(source.trim_start_matches('@'))))
     } else {
         let (target, source) = action.split_once(" = ").expect("a rule has an operator");
-        (target, How::Set(parse_source(source)))
+        (target, Operation::Set(parse_source(source)))
     };
 
     let (target, if_absent) = target.strip_suffix('?').map_or((target, false), |t| (t, true));
@@ -317,11 +317,13 @@ impl Assign {
 
     fn source(&self, root: &Map, element: &Map) -> Option<Value> {
         match &self.operation {
-            How::Set(Source::Json(value)) | How::Force(Source::Json(value)) => Some(value.clone()),
-            How::Set(Source::Copy(path)) | How::Force(Source::Copy(path)) | How::Fill(path) => {
-                path.get(root, element).cloned()
+            Operation::Set(Source::Json(value)) | Operation::Force(Source::Json(value)) => {
+                Some(value.clone())
             }
-            How::Delete => Some(Value::Null),
+            Operation::Set(Source::Copy(path))
+            | Operation::Force(Source::Copy(path))
+            | Operation::Fill(path) => path.get(root, element).cloned(),
+            Operation::Delete => Some(Value::Null),
         }
     }
 
@@ -330,16 +332,16 @@ impl Assign {
         let Some((parent, key)) = parent(steps, object) else { return };
 
         match (&self.operation, source) {
-            (How::Delete, _) => {
+            (Operation::Delete, _) => {
                 parent.remove(key);
             }
-            (How::Force(_), value) => {
+            (Operation::Force(_), value) => {
                 parent.insert(key, value);
             }
-            (How::Set(_), value) if is_nothing(parent.get(key), self.zero) => {
+            (Operation::Set(_), value) if is_nothing(parent.get(key), self.zero) => {
                 parent.insert(key, value);
             }
-            (How::Fill(_), Value::Object(source)) => fill(parent, key, source),
+            (Operation::Fill(_), Value::Object(source)) => fill(parent, key, source),
             _ => {}
         }
     }

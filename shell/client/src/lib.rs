@@ -377,10 +377,10 @@ const AGENT: &str = "knarr";
 /// Why [`fetch_ca`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchCaError {
-    /// A server belongs to another cluster.
+    /// All servers belong to another cluster.
     #[error(transparent)]
     OtherCa(ClientError),
-    /// No server answered. A retry may succeed.
+    /// A server did not answer. A retry may succeed.
     #[error(transparent)]
     Unreachable(#[from] ClientError),
 }
@@ -396,8 +396,9 @@ pub async fn fetch_ca(server: &str, hash: &str) -> Result<String, FetchCaError> 
     let remote = Remote::new(Servers::new(server), Session::anonymous(connections));
 
     if let Err(error) = remote.send(Method::Get, "/version", (JSON, AGENT), Bytes::new()).await {
-        let saw_other_ca = ca.saw_other_ca.load(std::sync::atomic::Ordering::Relaxed);
-        return Err(if saw_other_ca { FetchCaError::OtherCa(error) } else { error.into() });
+        let mismatches = ca.mismatches.load(std::sync::atomic::Ordering::Relaxed);
+        let is_other_cluster = mismatches >= server.split(',').count();
+        return Err(if is_other_cluster { FetchCaError::OtherCa(error) } else { error.into() });
     }
     ca.pem
         .get()

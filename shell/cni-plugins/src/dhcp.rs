@@ -333,11 +333,11 @@ fn request_lease(
         let deadline = Instant::now() + pause;
         while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
             let frame = socket.receive(remaining).map_err(failed)?;
-            match frame.map_or(Heard::Nothing, |frame| exchange.handle_frame(&frame)) {
-                Heard::Nothing => {}
-                Heard::Offer => socket.send(&exchange.next_frame()).map_err(failed)?,
-                Heard::Lease(lease) => return Ok(Some(lease)),
-                Heard::Refusal => return Ok(None),
+            match frame.map_or(DhcpEvent::Nothing, |frame| exchange.handle_frame(&frame)) {
+                DhcpEvent::Nothing => {}
+                DhcpEvent::Offer => socket.send(&exchange.next_frame()).map_err(failed)?,
+                DhcpEvent::Lease(lease) => return Ok(Some(lease)),
+                DhcpEvent::Refusal => return Ok(None),
             }
         }
     }

@@ -120,7 +120,9 @@ async fn serve(listener: Option<Listener>, server: Arc<Server>) {
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(handle_connection(stream, server.clone()))),
+                Ok((stream, _)) => {
+                    connections.spawn(handle_connection(stream, server.clone()));
+                }
                 Err(error) => {
                     debug!(%error, "failed to accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;

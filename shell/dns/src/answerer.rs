@@ -121,7 +121,8 @@ impl Answerer {
         if !matches!(query.kind, kind::A | kind::AAAA | kind::SRV) {
             return;
         }
-        let exists = |name: &str| self.known(|it| matches!(it.zone.find(name), Found::Name { .. }));
+        let exists =
+            |name: &str| self.known(|it| matches!(it.zone.find(name), LookupResult::Name { .. }));
         match reply[3] & 15 {
             code if code == Code::NoError as u8 => self.lookups.resolved(client, &query.name),
             code if code == Code::NxDomain as u8 => {
@@ -139,17 +140,17 @@ impl Answerer {
     /// Answers a query as far as possible without forwarding.
     pub(crate) fn begin_answer(&self, query: &Query, client: IpAddr, limit: usize) -> FirstStep {
         let first = self.known(|known| match decide(known, query, client) {
-            Some(decision) => First::Custom(decision),
+            Some(decision) => FirstStep::Custom(decision),
             None => self.in_zone(known, query, limit),
         });
-        self.cached(query, &first).map_or(first, |reply| First::Reply(fit(query, reply, limit)))
+        self.cached(query, &first).map_or(first, |reply| FirstStep::Reply(fit(query, reply, limit)))
     }
 
     /// The cached response to a query that would be forwarded as it is.
     fn cached(&self, query: &Query, first: &FirstStep) -> Option<Vec<u8>> {
         let servers = match first {
-            First::Forward => None,
-            First::Custom(Decision { rewritten: None, action: Action::Forward(servers) }) => {
+            FirstStep::Forward => None,
+            FirstStep::Custom(Decision { rewritten: None, action: Action::Forward(servers) }) => {
                 Some(servers.clone())
             }
             _ => return None,
@@ -170,17 +171,17 @@ impl Answerer {
     fn in_zone(&self, known: &ClusterState, query: &Query, limit: usize) -> FirstStep {
         let found = known.zone.find(&query.name);
         match &found {
-            Found::Elsewhere => return First::Forward,
-            Found::Name { records, .. } if matches!(query.kind, kind::A | kind::AAAA) => {
+            LookupResult::Elsewhere => return FirstStep::Forward,
+            LookupResult::Name { records, .. } if matches!(query.kind, kind::A | kind::AAAA) => {
                 if let Some(Record::Alias(target)) = records.first() {
-                    return First::Alias(target.clone());
+                    return FirstStep::Alias(target.clone());
                 }
             }
             _ => {}
         }
 
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        First::Reply(known.zone.reply(query, &found, limit, turn))
+        FirstStep::Reply(known.zone.reply(query, &found, limit, turn))
     }
 
     /// Completes a query that needs upstream servers or further lookups.
@@ -192,16 +193,18 @@ impl Answerer {
         limit: usize,
     ) -> Vec<u8> {
         let reply = match first {
-            First::Reply(reply) => Some(reply),
-            First::Forward => self.forward(query, None).await.map(|reply| fit(query, reply, limit)),
-            First::Alias(target) => {
+            FirstStep::Reply(reply) => Some(reply),
+            FirstStep::Forward => {
+                self.forward(query, None).await.map(|reply| fit(query, reply, limit))
+            }
+            FirstStep::Alias(target) => {
                 let addresses = self.addresses(&target, query.kind, origin).await;
                 addresses.map(|addresses| self.alias(query, &target, addresses.as_deref(), limit))
             }
-            First::Custom(Decision { rewritten: None, action }) => {
+            FirstStep::Custom(Decision { rewritten: None, action }) => {
                 self.act(query, action, origin).await.map(|reply| fit(query, reply, limit))
             }
-            First::Custom(Decision { rewritten: Some(name), action }) => {
+            FirstStep::Custom(Decision { rewritten: Some(name), action }) => {
                 let reply = self.act(&Query::new(0, &name, query.kind), action, origin).await;
                 reply.map(|reply| renamed(query, &reply, limit))
             }
@@ -345,7 +348,7 @@ impl Answerer {
 
 fn decide(known: &ClusterState, query: &Query, client: IpAddr) -> Option<Decision> {
     let question = Question { name: &query.name, kind: query.kind, client };
-    known.custom.decide(question, &|name| known.zone.find(name) != Found::Elsewhere)
+    known.custom.decide(question, &|name| known.zone.find(name) != LookupResult::Elsewhere)
 }
 
 /// Replaces a reply that is too long for this client with a truncated one, so that it retries over

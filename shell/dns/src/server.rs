@@ -155,7 +155,7 @@ async fn receive(answerer: Arc<Answerer>, socket: Arc<UdpSocket>) {
         for (message, client) in batch.messages() {
             let reply = match answerer.read(message) {
                 Ok(query) => match answerer.begin_answer(&query, client.ip(), query.udp_limit) {
-                    First::Reply(reply) => {
+                    FirstStep::Reply(reply) => {
                         answerer.record(&query, client.ip(), &reply);
                         Some(reply)
                     }

@@ -107,7 +107,9 @@ pub(crate) async fn serve(
         biased;
         served = served => served,
         // The peer is dead, so skip the final flush.
-        error = services.server.config.keepalive.wait_for_timeout(&pulse, pings) => return Err(error),
+        error = services.server.config.keepalive.wait_for_timeout(&pulse, pings) => {
+            return Err(error);
+        }
     };
     // Flush the remaining output; the client may be gone.
     let rest = mem::take(&mut *outbox.held());

@@ -31,7 +31,7 @@ pub(crate) async fn read(folder: &Path, path: &str) -> Answer {
     let path = path.trim_matches('/').to_owned();
 
     match blocking(move || open(&folder, &path)).await {
-        Ok(Found::Folder(names)) => {
+        Ok(LogEntry::Folder(names)) => {
             let line = |name: &String| format!("<a href=\"{0}\">{0}</a>\n", escaped(name));
             let lines: String = names.iter().map(line).collect();
             let mut page = answer(200, format!("<pre>\n{lines}</pre>\n"));
@@ -39,7 +39,7 @@ pub(crate) async fn read(folder: &Path, path: &str) -> Answer {
             page.headers_mut().insert(http::header::CONTENT_TYPE, html);
             page
         }
-        Ok(Found::File(file)) => content(file, ()),
+        Ok(LogEntry::File(file)) => content(file, ()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             answer(404, "404 page not found\n")
         }
@@ -72,8 +72,8 @@ fn open(folder: &Path, path: &str) -> io::Result<LogEntry> {
     let limit = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let found = beneath::resolve(&root, path, flags, limit)?;
     match FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode) {
-        FileType::Directory => names(Dir::read_from(&found)?).map(Found::Folder),
-        FileType::RegularFile => Ok(Found::File(File::from(found))),
+        FileType::Directory => names(Dir::read_from(&found)?).map(LogEntry::Folder),
+        FileType::RegularFile => Ok(LogEntry::File(File::from(found))),
         _ => Err(io::Error::other("neither a file nor a directory")),
     }
 }

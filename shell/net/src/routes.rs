@@ -148,7 +148,8 @@ impl Network {
         let links = Links { tunnel: None, wireguard: None };
         let routes = self.pod_routes(metric(instance), links).await?;
 
-        let tunnelled = routes.iter().filter(|(route, _)| matches!(route.way, Way::Tunnel(_)));
+        let tunnelled =
+            routes.iter().filter(|(route, _)| matches!(route.way, RouteKind::Tunnel(_)));
         Ok(tunnelled.map(|(route, _)| route.pods).collect())
     }
 
@@ -192,8 +193,7 @@ impl Network {
     /// [`NetError`].
     pub async fn ignore_redirects(&self, plan: &RoutePlan) -> Result<(), NetError> {
         for (link, subnet) in self.links_of_ranges().await? {
-            let uses_link =
-                |route: &PodRoute| matches!(route.way, Way::Gateway(hop) if subnet.contains(hop));
+            let uses_link = |route: &PodRoute| matches!(route.way, RouteKind::Gateway(hop) if subnet.contains(hop));
             if !plan.routes.iter().any(uses_link) {
                 continue;
             }
@@ -238,11 +238,11 @@ impl Network {
         let metric = metric(instance);
         let links = Links { tunnel: None, wireguard: None };
         for pods in cluster {
-            let route = PodRoute { pods: *pods, way: Way::Unreachable };
+            let route = PodRoute { pods: *pods, way: RouteKind::Unreachable };
             self.put_route(&route, metric, links).await?;
         }
         // Without the WireGuard link's index, its routes are not listed.
-        let is_closed = |route: &PodRoute| route.way == Way::Unreachable;
+        let is_closed = |route: &PodRoute| route.way == RouteKind::Unreachable;
         self.remove_routes(metric, links, is_closed).await.map(drop)
     }
 
@@ -330,13 +330,13 @@ fn kernel_route(route: &PodRoute, metric: u32, links: Links) -> Route {
     let scope = if network.is_ipv4() { SCOPE_LINK } else { 0 };
 
     match route.way {
-        Way::Unreachable => Route { kind: UNREACHABLE, ..base },
-        Way::Gateway(gateway) => Route { gateway: Some(gateway), ..base },
-        Way::WireGuard => {
+        RouteKind::Unreachable => Route { kind: UNREACHABLE, ..base },
+        RouteKind::Gateway(gateway) => Route { gateway: Some(gateway), ..base },
+        RouteKind::WireGuard => {
             let link = links.wireguard.expect("a plan with peers has a link for them");
             Route { link: Some(link), scope, ..base }
         }
-        Way::Tunnel(remote) => {
+        RouteKind::Tunnel(remote) => {
             let link = links.tunnel.expect("a plan with far nodes has a tunnel");
             Route { link: Some(link), tunnel: Some(remote), scope, ..base }
         }
@@ -345,10 +345,10 @@ fn kernel_route(route: &PodRoute, metric: u32, links: Links) -> Route {
 
 fn pod_route(route: &Route, links: Links) -> Option<PodRoute> {
     let way = match (route.tunnel, route.gateway) {
-        _ if route.link.is_some() && route.link == links.wireguard => Way::WireGuard,
-        (Some(remote), _) => Way::Tunnel(remote),
-        (None, Some(gateway)) => Way::Gateway(gateway),
-        (None, None) if route.kind == UNREACHABLE => Way::Unreachable,
+        _ if route.link.is_some() && route.link == links.wireguard => RouteKind::WireGuard,
+        (Some(remote), _) => RouteKind::Tunnel(remote),
+        (None, Some(gateway)) => RouteKind::Gateway(gateway),
+        (None, None) if route.kind == UNREACHABLE => RouteKind::Unreachable,
         (None, None) => return None,
     };
     Some(PodRoute { pods: route.range()?, way })

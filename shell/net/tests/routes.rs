@@ -49,7 +49,7 @@ fn plan(ways: [RouteKind; 2]) -> RoutePlan {
 }
 
 fn by(gateways: [&str; 2]) -> RoutePlan {
-    plan(gateways.map(|gateway| Way::Gateway(gateway.parse().unwrap())))
+    plan(gateways.map(|gateway| RouteKind::Gateway(gateway.parse().unwrap())))
 }
 
 /// knarr's routes, without links and metrics.
@@ -63,7 +63,7 @@ fn routes() -> Vec<String> {
 fn changed_next_hop_replaces_the_old_route() {
     on_node(async |network| {
         let near = by(["10.0.0.2", "fd00::2"]);
-        let nowhere = plan([Way::Unreachable; 2]);
+        let nowhere = plan([RouteKind::Unreachable; 2]);
         for plan in [&near, &by(["10.0.0.3", "fd00::3"]), &nowhere, &near] {
             let done = network.set_pod_routes(INSTANCE, plan).await.unwrap();
             assert_eq!(done, RoutesChanged { added: 2, removed: 0 }, "{plan:?}: {:?}", routes());
@@ -110,7 +110,7 @@ fn tunnel_end(node: &namespaces::Namespace, number: u8, wire: &str) -> namespace
     let pods = |at: u8| pods(at).map(|range| range.parse().unwrap());
     let [near, far] = [number, 3 - number].map(|at| format!("{wire}{at}").parse().unwrap());
     let plan = RoutePlan {
-        routes: pods(3 - number).map(|pods| PodRoute { pods, way: Way::Tunnel(far) }).into(),
+        routes: pods(3 - number).map(|pods| PodRoute { pods, way: RouteKind::Tunnel(far) }).into(),
         own_pods: pods(number).into(),
         local_addresses: vec![near],
         far: [far].into(),

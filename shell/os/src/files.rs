@@ -11,7 +11,7 @@ pub enum Durability {
     Volatile,
     /// Old or new. Costs one fsync.
     Complete,
-    /// New. Costs two fsyncs.
+    /// New, if the file system can sync a directory. Costs two fsyncs.
     Durable,
 }
 

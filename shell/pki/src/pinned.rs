@@ -1,7 +1,7 @@
 //! CA pinning for first contact with a cluster: the server sends its CA, which is verified against
 //! the hash in the join token. Nothing is sent before that check passes.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use knarr_gostd_core::hex;
@@ -32,8 +32,8 @@ fn hash(der: &[u8]) -> String {
 pub struct PinnedCa {
     /// The CA, once a handshake has succeeded.
     pub pem: OnceLock<String>,
-    /// Whether a server has presented another CA.
-    pub saw_other_ca: AtomicBool,
+    /// How often a server has presented another CA.
+    pub mismatches: AtomicUsize,
 }
 
 /// Accepts a server whose CA has the hash `wanted`, and stores that CA.
@@ -53,7 +53,7 @@ impl ServerPolicy for Pinned {
     ) -> Result<(), Error> {
         let ca = chain.last().filter(|ca| hash(ca) == self.wanted);
         let ca = ca.ok_or_else(|| {
-            self.ca.saw_other_ca.store(true, Ordering::Relaxed);
+            self.ca.mismatches.fetch_add(1, Ordering::Relaxed);
             Error::General("the server's CA is not the one that the join token names".to_owned())
         })?;
 

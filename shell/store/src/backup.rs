@@ -156,7 +156,7 @@ fn write(
 ) -> io::Result<()> {
     let pace = Pace::default();
     let items = Items::new(state.clone(), config.history_bytes);
-    pace.set(Tempo::Hurried);
+    pace.set(ThrottleSwitch::Hurried);
     let index = CheckpointJob::new(disk.clone(), config.identity, 1, items, pace).run()?;
     let header = FileHeader { magic: Magic::Log, identity: config.identity, index: index + 1 };
     Log::create(disk.clone(), header, config.segment_bytes as u64, &[]).map(drop)

@@ -316,7 +316,7 @@ impl Engine {
         keyspace.forget_within(self.config.history_limits(), FORGET_PIECE + 2 * outcomes.len());
         // Stop throttling background jobs when the history that waits for them grows too large.
         let over = keyspace.history_bytes() > budget + budget / 2;
-        self.pace.set(if over { Tempo::Hurried } else { Tempo::Calm });
+        self.pace.set(if over { ThrottleSwitch::Hurried } else { ThrottleSwitch::Calm });
         outcomes
     }
 
@@ -366,7 +366,7 @@ impl Engine {
 
     /// Disables the throttling of background jobs, because something waits for them.
     pub fn hurry(&self) {
-        self.pace.set(Tempo::Hurried);
+        self.pace.set(ThrottleSwitch::Hurried);
     }
 
     /// Appends an empty record, so that recovery can tell damage to the last real record from a

@@ -28,7 +28,7 @@ pub(crate) enum ThrottleSwitch {
 
 impl Pace {
     pub(crate) fn set(&self, tempo: ThrottleSwitch) {
-        self.0.store(tempo == Tempo::Hurried, Ordering::Relaxed);
+        self.0.store(tempo == ThrottleSwitch::Hurried, Ordering::Relaxed);
     }
 
     fn is_hurried(&self) -> bool {

@@ -69,7 +69,7 @@ fn replace(log: &Log, state: &Keyspace, records: &[Vec<u8>]) -> io::Result<()> {
     let Log { disk, magic, identity, .. } = log;
     let items = Items::new(Arc::new(RwLock::new(state.clone())), 0);
     let pace = Pace::default();
-    pace.set(Tempo::Hurried);
+    pace.set(ThrottleSwitch::Hurried);
     let index = CheckpointJob::new(disk.clone(), *identity, log.term, items, pace).run()?;
 
     let header = FileHeader { magic: *magic, identity: *identity, index: log.next };

@@ -219,7 +219,7 @@ impl DhcpExchange {
     /// Handles a received frame.
     pub fn handle_frame(&mut self, frame: &[u8]) -> DhcpEvent {
         let Some(answer) = Answer::decode(frame, self.mac, self.transaction) else {
-            return Heard::Nothing;
+            return DhcpEvent::Nothing;
         };
 
         let kind = answer.get(option::MESSAGE).and_then(|kind| kind.first().copied());
@@ -228,24 +228,24 @@ impl DhcpExchange {
                 match (answer.address, answer.word(option::SERVER)) {
                     (Some(address), Some(server)) => {
                         self.state = ClientState::Offered { address, server };
-                        Heard::Offer
+                        DhcpEvent::Offer
                     }
-                    _ => Heard::Nothing,
+                    _ => DhcpEvent::Nothing,
                 }
             }
             (ClientState::Offered { .. }, Some(NAK)) => {
                 self.state = ClientState::Selecting;
-                Heard::Nothing
+                DhcpEvent::Nothing
             }
-            (ClientState::Renewing(_), Some(NAK)) => Heard::Refusal,
+            (ClientState::Renewing(_), Some(NAK)) => DhcpEvent::Refusal,
             (ClientState::Offered { .. }, Some(ACK)) => {
-                Lease::read(&answer).map_or(Heard::Nothing, Heard::Lease)
+                Lease::read(&answer).map_or(DhcpEvent::Nothing, DhcpEvent::Lease)
             }
             (ClientState::Renewing(old), Some(ACK)) => match Lease::read(&answer) {
-                Some(lease) if lease.address == old.address => Heard::Lease(lease),
-                _ => Heard::Refusal,
+                Some(lease) if lease.address == old.address => DhcpEvent::Lease(lease),
+                _ => DhcpEvent::Refusal,
             },
-            _ => Heard::Nothing,
+            _ => DhcpEvent::Nothing,
         }
     }
 }

@@ -67,11 +67,11 @@ impl Client<'_> {
         let targets = self.targets();
         let follow = |(index, &(address, port)): (usize, &(IpAddr, u16))| {
             let place = match named_pod.filter(|pod| !in_host_network(pod)) {
-                Some(pod) => Place::Pod(pod),
+                Some(pod) => EndpointOwner::Pod(pod),
                 None => self.find_owner(address, targets.get(&address).copied())?,
             };
             let (kind, mut hop) = self.trace_hop(&place, address, port)?;
-            if let Place::Pod(pod) = &place
+            if let EndpointOwner::Pod(pod) = &place
                 && !hop.iter().any(|step| step.ends)
             {
                 hop.push(self.destination_state(pod, port, index < MAX_INSPECTED));
@@ -85,9 +85,9 @@ impl Client<'_> {
             let (place, kind, hop) = hop?;
             let socket = endpoint(*address, *port);
             let name = match &place {
-                Place::Pod(pod) => format!("pod/{} at {socket}", pod.name()),
-                Place::Node(node) => format!("{socket} on node/{node} itself"),
-                Place::Outside => format!("{socket} outside the cluster"),
+                EndpointOwner::Pod(pod) => format!("pod/{} at {socket}", pod.name()),
+                EndpointOwner::Node(node) => format!("{socket} on node/{node} itself"),
+                EndpointOwner::Outside => format!("{socket} outside the cluster"),
             };
             let end = hop.iter().find(|step| step.ends).map(|step| step.layer);
             let (names, _) = by_outcome.entry((end, kind)).or_insert_with(|| (Vec::new(), hop));
@@ -119,7 +119,7 @@ impl Client<'_> {
         target: Option<&Target>,
     ) -> Result<EndpointOwner<'_>, Unknown> {
         if names::servers(&self.zone).contains(&address) {
-            return Ok(Place::Node(node_of(&self.pod).to_string()));
+            return Ok(EndpointOwner::Node(node_of(&self.pod).to_string()));
         }
 
         let is_pod = |it: &&Target| it.kind == "Pod" && !it.name.is_empty();
@@ -127,8 +127,10 @@ impl Client<'_> {
             self.cluster.get(PODS, &ObjectKey::new(namespace, name)).ok_or(Unknown::NotRead)?;
             let pod = self.cluster.find(PODS, namespace, name);
             match pod.filter(|pod| addresses(pod).contains(&address)) {
-                Some(pod) if in_host_network(&pod) => return Ok(Place::Node(node_of(&pod).into())),
-                Some(pod) => return Ok(Place::Pod(pod)),
+                Some(pod) if in_host_network(&pod) => {
+                    return Ok(EndpointOwner::Node(node_of(&pod).into()));
+                }
+                Some(pod) => return Ok(EndpointOwner::Pod(pod)),
                 None => {}
             }
         }
@@ -143,7 +145,7 @@ impl Client<'_> {
             node_addresses.any(|it| it.parse() == Ok(address))
         };
         if let Some(node) = items(nodes, "/items").find(has_address) {
-            return Ok(Place::Node(text(node, "/metadata/name").to_string()));
+            return Ok(EndpointOwner::Node(text(node, "/metadata/name").to_string()));
         }
 
         let selector = encoded(&format!("status.podIP={address}"));
@@ -151,7 +153,7 @@ impl Client<'_> {
         let pods =
             items(self.cluster.try_read(&path)?, "/items").map(|tree| Object::new("pod", tree));
         let mut pods = pods.filter(|pod| !addresses(pod).is_empty());
-        Ok(pods.next().map_or(Place::Outside, Place::Pod))
+        Ok(pods.next().map_or(EndpointOwner::Outside, EndpointOwner::Pod))
     }
 
     /// Traces the steps to one address until the connection fails or arrives. Also returns the kind
@@ -178,7 +180,7 @@ impl Client<'_> {
             steps.push(Step::end("route", Finding::new(Code::NoRoute, route).remedy(remedy)));
             return Ok((kind, steps));
         }
-        if let Place::Pod(pod) = place
+        if let EndpointOwner::Pod(pod) = place
             && let Some(blocked) =
                 node_paths::between_pods([&self.pod, pod], Family::of(to), self.cluster)
         {
@@ -187,7 +189,7 @@ impl Client<'_> {
         }
         steps.push(Step::passed("route", Finding::new(Code::Passed, route)));
 
-        let Place::Pod(pod) = place else { return Ok((kind, steps)) };
+        let EndpointOwner::Pod(pod) = place else { return Ok((kind, steps)) };
         let is_local = in_host_network(&self.pod) && node_of(pod) == node_of(&self.pod);
         if is_local && !self.is_gateway.get() && !self.is_forwarded.get() {
             let finding = Finding::new(Code::Passed, "a node always reaches its own Pods");
@@ -207,7 +209,7 @@ impl Client<'_> {
     ) -> Result<Step, Unknown> {
         let gateway = network_policy::gateway_pod();
         let (direction, peer) = match (layer, place) {
-            ("egress", Place::Pod(pod)) => (Direction::Egress, Some(*pod)),
+            ("egress", EndpointOwner::Pod(pod)) => (Direction::Egress, Some(*pod)),
             ("egress", _) => (Direction::Egress, None),
             _ if self.is_gateway.get() => (Direction::Ingress, Some(Object::of(PODS, &gateway))),
             _ => (Direction::Ingress, Some(self.pod).filter(|pod| !in_host_network(pod))),
@@ -225,24 +227,24 @@ impl Client<'_> {
     fn route(&self, place: &EndpointOwner<'_>, to: IpAddr) -> Result<(Kind, String), Unknown> {
         let source = node_of(&self.pod);
         let node = match place {
-            Place::Outside if self.is_host() => {
+            EndpointOwner::Outside if self.is_host() => {
                 return Ok((Kind::Own, "leaves the cluster".into()));
             }
-            Place::Outside => {
+            EndpointOwner::Outside => {
                 return Ok((
                     Kind::Own,
                     format!("leaves the cluster, masqueraded as node/{source}"),
                 ));
             }
-            Place::Pod(pod) => node_of(pod),
-            Place::Node(node) => node,
+            EndpointOwner::Pod(pod) => node_of(pod),
+            EndpointOwner::Node(node) => node,
         };
 
         if node == source {
             return Ok((Kind::Own, format!("within node/{source}")));
         }
         let ends = format!("from node/{source} to node/{node}");
-        if let Place::Node(_) = place {
+        if let EndpointOwner::Node(_) = place {
             return Ok((Kind::Own, format!("{ends}, over the host network")));
         }
 
@@ -266,26 +268,26 @@ impl Client<'_> {
         }
 
         Ok(match route.map(|route| route.way) {
-            Some(Way::Gateway(next_hop)) if routers.contains(&next_hop) => {
+            Some(RouteKind::Gateway(next_hop)) if routers.contains(&next_hop) => {
                 (Kind::Router, format!("{ends}, via the BGP router {next_hop}"))
             }
-            Some(Way::Gateway(next_hop)) => {
+            Some(RouteKind::Gateway(next_hop)) => {
                 (Kind::Gateway, format!("{ends}, directly via {next_hop}"))
             }
-            Some(Way::Tunnel(next_hop)) if links.is_some() => {
+            Some(RouteKind::Tunnel(next_hop)) if links.is_some() => {
                 let description = format!("tunnelled to UDP port {TUNNEL_PORT} of {next_hop}");
                 (Kind::Tunnel, format!("{ends}, on another subnet: {description}"))
             }
-            Some(Way::Tunnel(next_hop)) => {
+            Some(RouteKind::Tunnel(next_hop)) => {
                 let caveat = format!("node/{source} has not reported its local subnets");
                 (Kind::Tunnel, format!("{ends} at {next_hop}; {caveat}"))
             }
-            Some(Way::WireGuard) => (
+            Some(RouteKind::WireGuard) => (
                 Kind::Tunnel,
                 format!("{ends}, encrypted by WireGuard, to UDP port {WIREGUARD_PORT}"),
             ),
             // The node is unreachable under WireGuard, or has no address yet.
-            Some(Way::Unreachable) => {
+            Some(RouteKind::Unreachable) => {
                 (Kind::Nowhere, format!("{ends}, which is not reachable yet"))
             }
             None => (Kind::Own, format!("{ends}, over a network that knarr does not manage")),

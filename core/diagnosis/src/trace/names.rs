@@ -81,7 +81,9 @@ impl Client<'_> {
 
     fn decide(&self, name: &str, kind: u16, custom: &Custom) -> Option<Decision> {
         let client = self.addresses.first().copied().unwrap_or([0; 4].into());
-        custom.decide(Question { name, kind, client }, &|it| self.zone.find(it) != Found::Elsewhere)
+        custom.decide(Question { name, kind, client }, &|it| {
+            self.zone.find(it) != LookupResult::Elsewhere
+        })
     }
 
     /// The addresses that the built-in DNS has for a name, after at most `aliases` CNAME records.
@@ -236,9 +238,9 @@ fn addresses(zone: &Zone, name: &str, cluster: &Snapshot) -> Result<Vec<IpAddr>,
     let mut name = name.to_string();
     for _ in 0..MAX_ALIASES {
         let records = match zone.find(&name) {
-            Found::Elsewhere => return outside(&name, cluster),
-            Found::Nothing => return Ok(Vec::new()),
-            Found::Name { records, .. } => records,
+            LookupResult::Elsewhere => return outside(&name, cluster),
+            LookupResult::Nothing => return Ok(Vec::new()),
+            LookupResult::Name { records, .. } => records,
         };
 
         let alias = records.iter().find_map(|record| match record {

@@ -67,9 +67,9 @@ impl TypeDef {
         let at = self.wire.partition_point(|at| field(at).proto < path);
         let field = self.wire.get(at).map(field)?;
         if field.proto == path {
-            return Some(Found::Field(field));
+            return Some(TagTarget::Field(field));
         }
-        (field.proto[..=level] == path[..=level]).then_some(Found::Inlined(path))
+        (field.proto[..=level] == path[..=level]).then_some(TagTarget::Inlined(path))
     }
 }
 
@@ -81,8 +81,8 @@ impl Message<'_> {
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next()? {
             match self.schema.get(self.id).numbered(path, number) {
-                Some(Found::Field(field)) => self.field(field, wire, tree)?,
-                Some(Found::Inlined(path)) => self.read(path, wire.bytes()?, tree)?,
+                Some(TagTarget::Field(field)) => self.field(field, wire, tree)?,
+                Some(TagTarget::Inlined(path)) => self.read(path, wire.bytes()?, tree)?,
                 None => {}
             }
         }

@@ -172,7 +172,9 @@ impl VolumeMounter {
                 context = wait_for_attachment(&self.node, &self.volume, &self.info.uid) => {
                     context.map_err(self.failed("WaitForAttach"))?
                 }
-                rejection = wait_for_attach_limit(&self.node, &self.volume), if has_mutable_limit => {
+                rejection = wait_for_attach_limit(&self.node, &self.volume),
+                    if has_mutable_limit =>
+                {
                     self.rejection.get_or_init(|| rejection);
                     // Wakes the Pod worker.
                     self.mounted.send_modify(|_| ());

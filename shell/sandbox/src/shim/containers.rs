@@ -241,7 +241,7 @@ impl Shim {
     pub(super) fn pump(&mut self, source: u64, id: &str, stream: usize) {
         let Some(container) = self.containers.get_mut(id) else { return };
         let Some(output) = &mut container.outputs[stream] else { return };
-        if output.pump(&mut container.log) == More::Ended {
+        if output.pump(&mut container.log) == StreamState::Ended {
             container.outputs[stream] = None;
             self.sources.remove(&source);
         }

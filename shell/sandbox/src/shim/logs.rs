@@ -79,21 +79,21 @@ impl Output {
     pub(super) fn pump(&mut self, log: &mut Log) -> StreamState {
         let mut buffer = vec![0; TURN];
         let more = match rustix::io::read(self.fd.as_fd(), &mut buffer) {
-            Ok(0) => More::Ended,
+            Ok(0) => StreamState::Ended,
             Ok(count) => {
                 let mut lines = Vec::with_capacity(count + 64);
                 let time = rfc3339_nanos(state::now());
                 self.stream.feed(&buffer[..count], &time, &mut lines);
                 log.write(&lines);
                 self.taps.retain_mut(|tap| tap.write_or_buffer(&buffer[..count]).is_ok());
-                More::Later
+                StreamState::Later
             }
-            Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => More::Later,
+            Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => StreamState::Later,
             // A terminal whose other side is closed returns EIO.
-            Err(_) => More::Ended,
+            Err(_) => StreamState::Ended,
         };
 
-        if more == More::Ended {
+        if more == StreamState::Ended {
             self.finish(log);
         }
         more
@@ -111,7 +111,7 @@ impl Output {
         // Slow clients are no longer waited for, so the rest has to fit their pipes.
         self.taps.iter_mut().for_each(Tap::widen);
         while readable(&self.fd) {
-            if self.pump(log) == More::Ended {
+            if self.pump(log) == StreamState::Ended {
                 return;
             }
         }

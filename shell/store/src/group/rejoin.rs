@@ -101,7 +101,7 @@ fn copy_shared(
 
     let items = Items::new(Arc::new(RwLock::new(keyspace)), config.history_bytes);
     let pace = Pace::default();
-    pace.set(Tempo::Hurried);
+    pace.set(ThrottleSwitch::Hurried);
     let job = CheckpointJob::new(new.clone(), config.identity, 1, items, pace);
     let index = job.run().map_err(io_error("a checkpoint"))?;
     debug_assert_eq!(index, fork.index, "a state is of its last command");

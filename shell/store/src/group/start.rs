@@ -115,7 +115,7 @@ fn convert_to_group(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), Op
     let term = Term(1);
 
     let pace = Pace::default();
-    pace.set(Tempo::Hurried);
+    pace.set(ThrottleSwitch::Hurried);
     let job = CheckpointJob::new(disk.clone(), log.identity, 1, items, pace);
     let index = job.run().map_err(io_error("a checkpoint"))?;
 
