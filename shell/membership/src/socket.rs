@@ -108,7 +108,17 @@ pub async fn serve(local_store: LocalStore, data: PathBuf) {
         }
     };
 
-    while let Ok((stream, _)) = listener.accept().await {
+    loop {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                // A shortage of file descriptors passes.
+                warn!(%error, "failed to accept a connection on the admin socket; will retry");
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+                continue;
+            }
+        };
+
         let local_store = local_store.clone();
         tokio::spawn(async move {
             // The client may have disconnected.

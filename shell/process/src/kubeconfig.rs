@@ -306,7 +306,7 @@ fn edit_file(
     let text = knarr_yaml_core::decode_text(&bytes).map_err(|error| invalid(&error))?;
     let old = knarr_yaml_core::to_json(&bytes).map_err(|error| invalid(&error))?;
 
-    let merged = edit_file(if old.is_null() { json!({}) } else { old }, &admin_config)
+    let merged = change(if old.is_null() { json!({}) } else { old }, &admin_config)
         .ok_or_else(|| invalid(&"expected a mapping"))?;
     let text = match is_json(&file, &text) {
         true => format!("{merged:#}\n"),
