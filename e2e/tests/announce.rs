@@ -205,7 +205,7 @@ fn layer_2_address_fails_over_when_its_node_dies() {
 }
 
 /// Runs a client per address that requests pages from before a failure until all succeed again.
-/// Prints the longest gap; its bound is tested in `core/lb-speaker`.
+/// Prints the longest gap; its bound is tested in `lb-speaker-core`.
 fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
     let netns = File::open(format!("/proc/{}/ns/net", client.0.pid().as_raw_nonzero())).unwrap();
     // The start time of each successful request.

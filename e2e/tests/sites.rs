@@ -1,6 +1,6 @@
 //! Two nearby sites, a witness and a remote follower, each in its own network namespace: the impact
-//! of losing each, and what `knarr sites` reports. `shell/store/tests/group/failover.rs` checks the
-//! durations on a virtual clock.
+//! of losing each, and what `knarr sites` reports. `crates/store/store/tests/group/failover.rs`
+//! checks the durations on a virtual clock.
 
 use std::fs;
 use std::process::Command;

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-pub(crate) const OUTPUT: &str = "core/api/data/feature_gates.txt";
-/// The state of a new row. A test of `core/api` fails until it is replaced.
+pub(crate) const OUTPUT: &str = "crates/api/api-core/data/feature_gates.txt";
+/// The state of a new row. A test of `api-core` fails until it is replaced.
 const NO_STATE: &str = "?";
 const LEGEND: &str = "\
 # `cargo xtask upstream` writes all columns but the state, which is kept by hand.

@@ -208,9 +208,9 @@ mod tests {
     #[test]
     fn declared_name_is_accepted_only_in_its_files_and_must_be_used() {
         let mut checker = checker("# CNI\ncore/cni/\n  ipam gw");
-        assert_eq!(checker.check("core/cni/a.rs", r#"a["ipam"]["type"]"#), [""; 0]);
-        assert_eq!(checker.check("core/cni/a.rs", r#"a["ipam"]["tpye"]"#).len(), 1);
-        assert_eq!(checker.check("core/dns/a.rs", r#"a["ipam"]"#).len(), 1);
+        assert_eq!(checker.check("crates/network/cni-core/a.rs", r#"a["ipam"]["type"]"#), [""; 0]);
+        assert_eq!(checker.check("crates/network/cni-core/a.rs", r#"a["ipam"]["tpye"]"#).len(), 1);
+        assert_eq!(checker.check("crates/network/dns-core/a.rs", r#"a["ipam"]"#).len(), 1);
         let expected = [format!("{DECLARATIONS}: gw is not needed: remove it")];
         assert_eq!(Vec::from_iter(checker.unused()), expected);
     }

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::flag;
 
-pub(crate) const OUT: &str = "core/api/data/kinds.txt";
+pub(crate) const OUT: &str = "crates/api/api-core/data/kinds.txt";
 const HEAD: &str = "\
 # The kinds that a default server serves. Written by `cargo xtask kinds`.
 # resource group version kind singular scope verbs short-names categories type

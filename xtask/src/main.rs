@@ -33,10 +33,16 @@ const CHORES: &[Chore] = &[
     ("bench", "measure the release binary: [NAME…] [--knarr PATH] [--json FILE]", bench::run),
     ("image", "make an OCI archive of Debian's files: --out FILE [--name NAME] nginx", image::run),
     ("sim", "simulate consensus, or --stores: --seed N, traced, or --seeds FROM..TO", sim::run),
-    ("kinds", "write core/api/data/kinds.txt: --discovery DIR --swagger FILE", kinds::run),
-    ("types", "write core/schema/data/types.txt: --go-api DIR --go-apimachinery DIR", |args| {
-        types::run(args).map(|text| print!("{text}"))
-    }),
+    (
+        "kinds",
+        "write crates/api/api-core/data/kinds.txt: --discovery DIR --swagger FILE",
+        kinds::run,
+    ),
+    (
+        "types",
+        "write crates/api/schema-core/data/types.txt: --go-api DIR --go-apimachinery DIR",
+        |args| types::run(args).map(|text| print!("{text}")),
+    ),
     (
         "upstream",
         "regenerate kinds, types and feature gates, and print changes: DIR [OLD_DIR]",

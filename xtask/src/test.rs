@@ -6,7 +6,8 @@ use std::process::Command;
 
 /// Runs the chore.
 pub fn run(args: &[String]) -> Result<(), String> {
-    let (directory, rest) = args.split_first().ok_or("name a crate's directory, as core/dns")?;
+    let (directory, rest) =
+        args.split_first().ok_or("name a crate's directory, as crates/network/dns-core")?;
     let directory = Path::new(directory);
     let manifest = directory.join("Cargo.toml");
     let text = fs::read_to_string(&manifest);

@@ -55,7 +55,7 @@ fn check_features(root: &Path) -> Result<Vec<String>, String> {
     let name = |line: &String| line.split('|').next().map(str::to_owned);
     let lost: BTreeSet<_> = binary.difference(&all).map(name).collect();
     let differing = all.difference(&binary).filter(|line| lost.contains(&name(line)));
-    Ok(differing.map(|line| format!("shell/features: the tests build {line}")).collect())
+    Ok(differing.map(|line| format!("crates/dev/features: the tests build {line}")).collect())
 }
 
 /// `package|features` of each package in a dependency tree.

@@ -34,29 +34,50 @@ const PURE: &[&str] = &[
 ];
 
 /// The only crates that may contain `unsafe`.
-const UNSAFE: &[&str] =
-    &["shell/allocator", "shell/fuzz", "shell/sandbox", "shell/mount", "shell/net"];
+const UNSAFE: &[&str] = &[
+    "crates/base/allocator",
+    "crates/dev/fuzz",
+    "crates/runtime/sandbox",
+    "crates/base/mount",
+    "crates/network/net",
+];
 
 /// Edges that must not exist: (crate, what it may not depend on, why).
 const FORBIDDEN_EDGES: &[(&str, &str, &str)] = &[
-    ("core/api", "k8s-openapi", "typed structs live in core/typed"),
-    ("core/controllers", "knarr-mvcc-core", "controllers see the view, never the store"),
-    ("core/scheduler", "knarr-mvcc-core", "the scheduler sees the view, never the store"),
-    ("shell/controller-manager", "knarr-store", "only the API server touches the store"),
-    ("shell/kubelet", "knarr-store", "only the API server touches the store"),
-    ("shell/kubelet", "knarr-runtime", "a node knows its runtime by CRI"),
-    ("shell/kubelet", "knarr-sandbox", "a node knows containers by CRI"),
-    ("shell/kubelet", "knarr-images", "a node knows images by CRI"),
-    ("shell/kubelet", "knarr-net", "a node knows the network of Pods by CRI"),
-    ("shell/kubelet", "knarr-cni", "a node knows the network of Pods by CRI"),
-    ("shell/membership", "clap", "flags become typed configuration in shell/config"),
-    ("shell/components", "clap", "flags become typed configuration in shell/config"),
-    ("shell/backup", "clap", "flags become typed configuration in shell/config"),
-    ("shell/dashboard", "knarr-store", "the dashboard is an ordinary API client"),
-    ("shell/client", "knarr-store", "only the API server touches the store"),
-    ("shell/client", "knarr-apiserver", "every component would be rebuilt with the API server"),
+    ("crates/api/api-core", "k8s-openapi", "typed structs live in crates/api/typed-core"),
     (
-        "shell/client",
+        "crates/controllers/controllers-core",
+        "knarr-mvcc-core",
+        "controllers see the view, never the store",
+    ),
+    (
+        "crates/controllers/scheduler-core",
+        "knarr-mvcc-core",
+        "the scheduler sees the view, never the store",
+    ),
+    (
+        "crates/controllers/controller-manager",
+        "knarr-store",
+        "only the API server touches the store",
+    ),
+    ("crates/node/kubelet", "knarr-store", "only the API server touches the store"),
+    ("crates/node/kubelet", "knarr-runtime", "a node knows its runtime by CRI"),
+    ("crates/node/kubelet", "knarr-sandbox", "a node knows containers by CRI"),
+    ("crates/node/kubelet", "knarr-images", "a node knows images by CRI"),
+    ("crates/node/kubelet", "knarr-net", "a node knows the network of Pods by CRI"),
+    ("crates/node/kubelet", "knarr-cni", "a node knows the network of Pods by CRI"),
+    ("crates/ops/membership", "clap", "flags become typed configuration in crates/ops/config"),
+    ("crates/ops/components", "clap", "flags become typed configuration in crates/ops/config"),
+    ("crates/ops/backup", "clap", "flags become typed configuration in crates/ops/config"),
+    ("crates/diagnosis/dashboard", "knarr-store", "the dashboard is an ordinary API client"),
+    ("crates/client/client", "knarr-store", "only the API server touches the store"),
+    (
+        "crates/client/client",
+        "knarr-apiserver",
+        "every component would be rebuilt with the API server",
+    ),
+    (
+        "crates/client/client",
         "knarr-apiserver-core",
         "every component would be rebuilt with the API server",
     ),
@@ -64,7 +85,12 @@ const FORBIDDEN_EDGES: &[(&str, &str, &str)] = &[
 
 /// Calls that some crates must not make: (crates, call, what to use).
 const FORBIDDEN_CALLS: &[(&[&str], &str, &str)] = &[(
-    &["shell/images/src", "shell/kubelet/src", "shell/runtime/src", "shell/sandbox/src"],
+    &[
+        "crates/runtime/images/src",
+        "crates/node/kubelet/src",
+        "crates/runtime/runtime/src",
+        "crates/runtime/sandbox/src",
+    ],
     "fs::remove_dir_all(",
     "containers make trees too deep for it: knarr_mount::remove_dir_all",
 )];
@@ -262,10 +288,13 @@ mod tests {
 
     #[test]
     fn package_name_must_match_its_directory() {
-        assert_eq!(check_package_name("core/raft", "name = \"knarr-raft-core\""), None);
-        assert_eq!(check_package_name("shell/store", "name = \"knarr-store\""), None);
-        assert!(check_package_name("core/raft", "name = \"knarr-raft\"").is_some());
-        assert!(check_package_name("shell/kubelet", "name = \"knarr-node\"").is_some());
+        assert_eq!(
+            check_package_name("crates/store/raft-core", "name = \"knarr-raft-core\""),
+            None
+        );
+        assert_eq!(check_package_name("crates/store/store", "name = \"knarr-store\""), None);
+        assert!(check_package_name("crates/store/raft-core", "name = \"knarr-raft\"").is_some());
+        assert!(check_package_name("crates/node/kubelet", "name = \"knarr-node\"").is_some());
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! `cargo xtask types`: generates `core/schema/data/types.txt` from upstream's `types.go` files,
-//! which have what OpenAPI lacks (protobuf field numbers, pointers, omitempty), and prints where
-//! the two disagree.
+//! `cargo xtask types`: generates `crates/api/schema-core/data/types.txt` from upstream's
+//! `types.go` files, which have what OpenAPI lacks (protobuf field numbers, pointers, omitempty),
+//! and prints where the two disagree.
 mod check;
 mod go;
 mod resolve;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 const APIEXTENSIONS: &str = "k8s.io/apiextensions-apiserver/pkg/apis/apiextensions/v1";
 const AGGREGATOR: &str = "k8s.io/kube-aggregator/pkg/apis/apiregistration/v1";
 const META: &str = "k8s.io/apimachinery/pkg/apis/meta/v1";
-pub(crate) const OUTPUT: &str = "core/schema/data/types.txt";
+pub(crate) const OUTPUT: &str = "crates/api/schema-core/data/types.txt";
 
 /// Kinds that discovery does not list, but that appear as request or response bodies.
 const EXTRA: &[(&str, &str)] = &[

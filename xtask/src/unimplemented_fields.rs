@@ -10,15 +10,15 @@ use crate::tidy::rust_files;
 
 /// The directories whose code acts on Pod fields.
 const READERS: [&str; 9] = [
-    "core/pod-api/src/placement.rs",
-    "core/api/src/selector.rs",
-    "core/csi/src",
-    "core/kubelet/src",
-    "core/scheduler/src",
-    "core/oci/src",
-    "core/admission/src",
-    "shell/kubelet/src",
-    "shell/sandbox/src",
+    "crates/api/pod-api-core/src/placement.rs",
+    "crates/api/api-core/src/selector.rs",
+    "crates/runtime/csi-core/src",
+    "crates/node/kubelet-core/src",
+    "crates/controllers/scheduler-core/src",
+    "crates/api/oci-core/src",
+    "crates/apiserver/admission-core/src",
+    "crates/node/kubelet/src",
+    "crates/runtime/sandbox/src",
 ];
 
 /// Fields that need no reader, and why.
@@ -32,7 +32,7 @@ const EXCUSED: &[(&str, &str)] = &[
 /// Returns the violations.
 pub(crate) fn check(root: &Path) -> Vec<String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let table = read("core/admission/data/unimplemented_fields.txt");
+    let table = read("crates/apiserver/admission-core/data/unimplemented_fields.txt");
     let kept: BTreeSet<String> = table
         .lines()
         .filter_map(|line| line.split(" | ").next()?.strip_prefix("pods spec."))
@@ -45,7 +45,7 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
         .collect();
 
     let words = words(root);
-    let types = types(&read("core/schema/data/types.txt"));
+    let types = types(&read("crates/api/schema-core/data/types.txt"));
     let mut sweep = Sweep { types: &types, words: &words, kept: &kept, unread: Vec::new() };
     sweep.visit("io.k8s.api.core.v1.PodSpec", "", &mut BTreeSet::new());
 

@@ -64,9 +64,9 @@ fn add_open_api(schema: &Value, name: String, types: &mut Types) -> String {
 }
 
 fn crds(root: &Path) -> Result<Vec<Value>, Box<dyn Error>> {
-    let gateway_api = fs::read(root.join("shell/gateway/src/gateway-api.json.zst"))?;
+    let gateway_api = fs::read(root.join("crates/network/gateway/src/gateway-api.json.zst"))?;
     let mut crds: Vec<Value> = serde_json::from_slice(&zstd::decode_all(&gateway_api[..])?)?;
-    for file in files_with_extension(&root.join("core/apiserver/data"), "json") {
+    for file in files_with_extension(&root.join("crates/apiserver/apiserver-core/data"), "json") {
         match serde_json::from_slice(&fs::read(file)?)? {
             Value::Array(several) => crds.extend(several),
             one => crds.push(one),
@@ -91,7 +91,8 @@ pub(super) struct Schema {
 
 impl Schema {
     pub(super) fn load(root: &Path) -> Result<Self, Box<dyn Error>> {
-        let mut types = types(&fs::read_to_string(root.join("core/schema/data/types.txt"))?);
+        let mut types =
+            types(&fs::read_to_string(root.join("crates/api/schema-core/data/types.txt"))?);
         for crd in crds(root)? {
             for version in crd["spec"]["versions"].as_array().into_iter().flatten() {
                 let name = format!("{}.{}", crd["metadata"]["name"], version["name"]);

@@ -1,0 +1,20 @@
+//! The integration tests of this crate, linked into one executable.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod attachments;
+mod cron_job;
+mod golden;
+mod growth;
+mod network_policy;
+mod node_heartbeat;
+mod plan_size;
+mod pools;
+mod rollout;
+#[path = "../../../client/reconcile-core/tests/sim/mod.rs"]
+mod sim;
+mod simulation;
+mod stale_volumes;
+mod timeouts;
+mod unreachable;
+mod upstream;
+mod zones;

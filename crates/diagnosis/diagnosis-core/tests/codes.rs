@@ -1,0 +1,26 @@
+//! The reference page of the codes lists every code. A renamed code shows as a change of that page.
+
+use knarr_diagnosis_core::{CODES, Role};
+use knarr_test_runner::{golden, test_path};
+
+const INTRODUCTION: &str = "# Codes of `knarr why`
+
+Each finding in the JSON output of [`knarr why`](../troubleshooting.md#output-for-scripts) and
+`knarr trace` has a `code`. A code keeps its name and meaning in later releases, which may add codes
+and find a more specific one. The text of a finding may change.
+";
+
+#[test]
+fn reference_page_lists_every_code() {
+    let sections =
+        [(Role::Cause, "Causes"), (Role::Symptom, "Symptoms"), (Role::Detail, "Details")];
+    let tables = sections.map(|(role, title)| {
+        let codes = CODES.iter().filter(|(_, code_role, _)| *code_role == role);
+        let rows: String =
+            codes.map(|(name, _, title)| format!("| `{name}` | {title} |\n")).collect();
+        format!("\n## {title}\n\n| Code | Meaning |\n| --- | --- |\n{rows}")
+    });
+
+    let page = test_path!("../../../../docs/reference/why-codes.md");
+    golden::check(&page, &(INTRODUCTION.to_owned() + &tables.concat()));
+}
