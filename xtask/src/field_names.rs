@@ -52,7 +52,7 @@ pub(crate) fn check(root: &Path) -> Vec<String> {
     let mut checker = Checker::new(schema, &declarations);
 
     let mut violations = Vec::new();
-    for file in ["app", "core", "shell"].iter().flat_map(|dir| rust_files(&root.join(dir))) {
+    for file in ["app", "crates"].iter().flat_map(|dir| rust_files(&root.join(dir))) {
         let name = file.strip_prefix(root).unwrap_or(&file).display().to_string();
         if name.contains("/src/") && !name.contains("/tests/") && !name.ends_with("tests.rs") {
             match fs::read_to_string(&file) {

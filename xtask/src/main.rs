@@ -10,6 +10,7 @@ mod feature_tests;
 mod field_names;
 mod image;
 mod kinds;
+mod layout;
 mod sim;
 mod suite;
 mod test;

@@ -12,7 +12,7 @@ use crate::tidy::{children, rust_files};
 
 /// The broken rules.
 pub(crate) fn check(root: &Path) -> Vec<String> {
-    let mut crates = [children(&root.join("core")), children(&root.join("shell"))].concat();
+    let mut crates = crate::layout::crate_directories(root);
     crates.push(root.join("e2e"));
     let mut broken: Vec<String> = crates.iter().flat_map(|dir| check_crate(dir)).collect();
     broken.extend(check_features(root).unwrap_or_else(|error| vec![error]));

@@ -66,7 +66,7 @@ mod tests {
         ] {
             let lines = Vec::from_iter(line.lines());
             assert_eq!(check("e2e/tests/a.rs", &lines).len(), violations, "{line}");
-            assert_eq!(check("shell/a/src/lib.rs", &lines), [""; 0], "{line}");
+            assert_eq!(check("crates/base/a/src/lib.rs", &lines), [""; 0], "{line}");
         }
     }
 }

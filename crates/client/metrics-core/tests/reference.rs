@@ -32,7 +32,7 @@ fn reference() -> String {
 
 /// The Rust files of the product, each with its text up to the unit tests.
 fn sources() -> Vec<(PathBuf, String)> {
-    let mut pending = ["app", "core", "shell"].map(|dir| root().join(dir)).to_vec();
+    let mut pending = ["app", "crates"].map(|dir| root().join(dir)).to_vec();
     let mut sources = Vec::new();
     while let Some(path) = pending.pop() {
         if path.is_dir() && !path.ends_with("tests") {
