@@ -193,7 +193,10 @@ impl Network {
     /// [`NetError`].
     pub async fn ignore_redirects(&self, plan: &RoutePlan) -> Result<(), NetError> {
         for (link, subnet) in self.links_of_ranges().await? {
-            let uses_link = |route: &PodRoute| matches!(route.way, RouteKind::Gateway(hop) if subnet.contains(hop));
+            let uses_link = |route: &PodRoute| match route.way {
+                RouteKind::Gateway(hop) => subnet.contains(hop),
+                _ => false,
+            };
             if !plan.routes.iter().any(uses_link) {
                 continue;
             }
