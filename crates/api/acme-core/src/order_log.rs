@@ -150,13 +150,14 @@ impl OrderLog {
         let back_offs = wanted.hosts.iter().filter_map(|host| back_off(&ended, host));
         let delays =
             back_offs.chain(limits(&ended, wanted, need)).chain(full_share(&ended, wanted));
-        match delays.filter(|(until, _)| *until > now).max() {
-            Some((until, reason)) => {
-                let until = Timestamp::from_second(until).unwrap_or(Timestamp::MAX);
-                Some(Delay::BackOff(format!("{reason}; the next attempt is at {until}")))
-            }
-            None => self.attempts.iter().find(is_running).map(|_| Delay::Locked),
+        let longest_delay = delays.filter(|(until, _)| *until > now).max();
+        if let Some((until, reason)) = longest_delay {
+            let until = Timestamp::from_second(until).unwrap_or(Timestamp::MAX);
+            return Some(Delay::BackOff(format!("{reason}; the next attempt is at {until}")));
         }
+
+        let is_locked = self.attempts.iter().any(|attempt| is_running(&attempt));
+        is_locked.then_some(Delay::Locked)
     }
 
     /// Adds an unfinished attempt, and returns it. Storing the log then takes the lock.
@@ -201,23 +202,45 @@ fn limits(
     wanted: &Certificate,
     need: Need,
 ) -> impl Iterator<Item = (i64, String)> {
-    let limit = |max_count: usize, period: i64, what: &str, counts: &dyn Fn(&Attempt) -> bool| {
-        let oldest = attempts.iter().rev().filter(|it| counts(it)).nth(max_count - 1)?;
-        Some((oldest.time + period, format!("the limit of {max_count} {what} is reached")))
+    let duplicates = RateLimit {
+        max_count: MAX_DUPLICATES,
+        period: if need == Need::Renewal { 3 * HOUR } else { WEEK },
+        description: "certificates for the same names",
     };
+    let per_namespace = RateLimit {
+        max_count: MAX_NAMESPACE_ORDERS,
+        period: 3 * HOUR,
+        description: "orders in three hours for one namespace",
+    };
+    let overall =
+        RateLimit { max_count: MAX_ORDERS, period: 3 * HOUR, description: "orders in three hours" };
 
-    let period = if need == Need::Renewal { 3 * HOUR } else { WEEK };
-    let duplicates = "certificates for the same names";
-    let of_namespace = "orders in three hours for one namespace";
-
-    let limits = [
-        limit(MAX_DUPLICATES, period, duplicates, &|it| it.is_issued && it.hosts == wanted.hosts),
-        limit(MAX_NAMESPACE_ORDERS, 3 * HOUR, of_namespace, &|it| {
-            it.namespace == wanted.secret.namespace
-        }),
-        limit(MAX_ORDERS, 3 * HOUR, "orders in three hours", &|_| true),
+    let delays = [
+        duplicates.next_allowed(attempts, |it| it.is_issued && it.hosts == wanted.hosts),
+        per_namespace.next_allowed(attempts, |it| it.namespace == wanted.secret.namespace),
+        overall.next_allowed(attempts, |_| true),
     ];
-    limits.into_iter().flatten()
+    delays.into_iter().flatten()
+}
+
+/// At most `max_count` attempts in any `period` seconds.
+struct RateLimit {
+    max_count: usize,
+    period: i64,
+    description: &'static str,
+}
+
+impl RateLimit {
+    /// When the next attempt is allowed, and why. `None` if fewer than `max_count` are counted.
+    fn next_allowed(
+        self,
+        attempts: &[&Attempt],
+        is_counted: impl Fn(&Attempt) -> bool,
+    ) -> Option<(i64, String)> {
+        let Self { max_count, period, description } = self;
+        let oldest = attempts.iter().rev().filter(|it| is_counted(it)).nth(max_count - 1)?;
+        Some((oldest.time + period, format!("the limit of {max_count} {description} is reached")))
+    }
 }
 
 /// The time at which a namespace's attempts fit into its share of the log again.

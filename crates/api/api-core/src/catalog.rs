@@ -293,11 +293,13 @@ impl Catalog {
                     groups.len() - 1
                 }
             };
-            if !groups[index].1.contains(&kind.version.as_str()) {
-                groups[index].1.push(&kind.version);
+            let (_, versions) = &mut groups[index];
+            if !versions.contains(&kind.version.as_str()) {
+                versions.push(&kind.version);
             }
         }
 
+        // The preferred version comes first.
         for (group, versions) in &mut groups {
             match *group {
                 "autoscaling" => versions.reverse(),

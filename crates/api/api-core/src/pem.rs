@@ -29,23 +29,33 @@ pub fn blocks(text: &str) -> Vec<Block<'_>> {
 
     for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
         if let Some(rest) = line.strip_prefix("-----BEGIN ") {
-            open = rest.strip_suffix("-----").map(|label| (label, false, String::new()));
+            let label = rest.strip_suffix("-----");
+            open = label.map(|label| OpenBlock { label, has_headers: false, body: String::new() });
         } else if let Some(rest) = line.strip_prefix("-----END ") {
-            if let Some((label, has_headers, body)) = open.take()
+            if let Some(OpenBlock { label, has_headers, body }) = open.take()
                 && rest.strip_suffix("-----") == Some(label)
                 && let Ok(der) = STANDARD.decode(body)
             {
                 blocks.push(Block { label, has_headers, der });
             }
-        } else if let Some((_, has_headers, body)) = &mut open {
-            match body.is_empty() && line.contains(':') {
-                true => *has_headers = true,
-                false => body.extend(line.split_ascii_whitespace()),
+        } else if let Some(block) = &mut open {
+            let is_header = block.body.is_empty() && line.contains(':');
+            if is_header {
+                block.has_headers = true;
+            } else {
+                block.body.extend(line.split_ascii_whitespace());
             }
         }
     }
 
     blocks
+}
+
+/// A block whose END line has not been read yet.
+struct OpenBlock<'a> {
+    label: &'a str,
+    has_headers: bool,
+    body: String,
 }
 
 /// Encodes one block.

@@ -98,14 +98,7 @@ pub fn resized_pod_total(pod: &Value, requirement: Requirement) -> ResourceList 
     let is_infeasible = pending.is_some_and(|condition| condition["reason"] == "Infeasible");
 
     let mut total = total(&pod["spec"], requirement, |container| {
-        let lists = ["containerStatuses", "initContainerStatuses"];
-        let mut statuses =
-            lists.iter().flat_map(|list| status[list].as_array().into_iter().flatten());
-        let container_status =
-            statuses.find(|container_status| container_status["name"] == container["name"]);
-        let Some(container_status) =
-            container_status.filter(|container_status| container_status["resources"].is_object())
-        else {
+        let Some(container_status) = status_with_resources(status, container) else {
             return container_resources(container, requirement);
         };
 
@@ -123,6 +116,15 @@ pub fn resized_pod_total(pod: &Value, requirement: Requirement) -> ResourceList 
     total
 }
 
+/// The container's status, if it reports resources.
+fn status_with_resources<'a>(pod_status: &'a Value, container: &Value) -> Option<&'a Value> {
+    let lists = ["containerStatuses", "initContainerStatuses"];
+    let mut statuses =
+        lists.iter().flat_map(|list| pod_status[list].as_array().into_iter().flatten());
+    let status = statuses.find(|status| status["name"] == container["name"])?;
+    status["resources"].is_object().then_some(status)
+}
+
 fn container_resources(container: &Value, requirement: Requirement) -> ResourceList {
     resource_list(&container["resources"][requirement.field()])
 }
@@ -138,8 +140,9 @@ fn total(
     let mut total = ResourceList::new();
     containers("containers").for_each(|container| add(&mut total, &lasting(container)));
 
+    // Each init container runs beside the sidecars that started before it.
     let mut sidecars = ResourceList::new();
-    let mut peak = ResourceList::new();
+    let mut init_peak = ResourceList::new();
     for container in containers("initContainers") {
         let is_sidecar = container["restartPolicy"] == "Always";
         let amounts = if is_sidecar {
@@ -150,14 +153,14 @@ fn total(
 
         let mut running = sidecars.clone();
         add(&mut running, &amounts);
-        raise(&mut peak, &running);
+        raise(&mut init_peak, &running);
         if is_sidecar {
             sidecars = running;
         }
     }
 
     add(&mut total, &sidecars);
-    raise(&mut total, &peak);
+    raise(&mut total, &init_peak);
     total
 }
 

@@ -113,8 +113,9 @@ impl Checker<'_> {
         match &mut expr.node {
             Node::Select(select) => {
                 let Select { operand, field, test_only } = &mut **select;
-                let field = self.check_field(expr.id, operand, field, false);
-                if *test_only { Type::Bool } else { field }
+                let is_optional = false;
+                let field_type = self.check_field(expr.id, operand, field, is_optional);
+                if *test_only { Type::Bool } else { field_type }
             }
             _ => {
                 let name = expr.as_ident().map(|name| (**name).to_owned()).unwrap_or_default();
@@ -128,11 +129,11 @@ impl Checker<'_> {
         id: usize,
         operand: &mut Expr,
         field: &mut Arc<str>,
-        optional: bool,
+        is_optional_select: bool,
     ) -> Type {
         let operand = self.check(operand);
         let operand = self.substitution.resolve(&operand);
-        let is_optional = optional || operand.as_optional().is_some();
+        let yields_optional = is_optional_select || operand.as_optional().is_some();
 
         let field_type = match operand.as_optional().unwrap_or(&operand) {
             Type::Generic(Generic::Map, parts) => parts[1].clone(),
@@ -149,7 +150,7 @@ impl Checker<'_> {
         };
 
         let field_type = self.substitution.resolve(&field_type);
-        if is_optional { Type::optional(field_type) } else { field_type }
+        if yields_optional { Type::optional(field_type) } else { field_type }
     }
 
     /// Resolves a field. Reserved words are escaped in declarations but may be written plainly, so
@@ -221,28 +222,31 @@ impl Checker<'_> {
             return Type::Bool;
         }
 
-        let mut result: Option<Type> = None;
+        let mut common_type: Option<Type> = None;
         for overload in function.overloads.iter().filter(|o| o.member == call.member) {
             let Some(result_type) = self.match_overload(overload, &args) else { continue };
             call.overloads.push(overload);
-            result = Some(match result {
+            common_type = Some(match common_type {
                 None => result_type,
                 Some(previous) if previous.is_dyn() || previous == result_type => previous,
+                // The matching overloads disagree.
                 Some(_) => Type::Dyn,
             });
         }
+        if let Some(common_type) = common_type {
+            return common_type;
+        }
 
-        result.unwrap_or_else(|| {
-            args.iter_mut().for_each(|arg| *arg = self.substitution.finalize(arg));
-            let signature = match call.member {
-                true => format!("{}.({})", args[0], joined(&args[1..])),
-                false => format!("({})", joined(&args)),
-            };
-            let name = function.name;
-            let message =
-                format!("found no matching overload for '{name}' applied to '{signature}'");
-            self.report(id, message)
-        })
+        for arg in &mut args {
+            *arg = self.substitution.finalize(arg);
+        }
+        let signature = if call.member {
+            format!("{}.({})", args[0], joined(&args[1..]))
+        } else {
+            format!("({})", joined(&args))
+        };
+        let name = function.name;
+        self.report(id, format!("found no matching overload for '{name}' applied to '{signature}'"))
     }
 
     /// A call's result type, if the overload matches.
@@ -341,7 +345,7 @@ impl Checker<'_> {
         let accumulator = self.check(&mut loop_.accu_init);
         let range = self.substitution.resolve(&range);
 
-        let (key, value) = match &range {
+        let (first_variable, second_variable) = match &range {
             Type::Generic(Generic::List, parts) if loop_.iter_var2.is_some() => {
                 (Type::Int, parts[0].clone())
             }
@@ -360,10 +364,10 @@ impl Checker<'_> {
             }
         };
 
-        let depth = self.locals.len();
+        let outer_locals = self.locals.len();
         self.locals.push((loop_.accu_var.clone(), accumulator.clone()));
-        self.locals.push((loop_.iter_var.clone(), key));
-        self.locals.extend(loop_.iter_var2.clone().map(|name| (name, value)));
+        self.locals.push((loop_.iter_var.clone(), first_variable));
+        self.locals.extend(loop_.iter_var2.clone().map(|name| (name, second_variable)));
 
         for (expr, expected) in [(&mut loop_.condition, Type::Bool), (&mut loop_.step, accumulator)]
         {
@@ -375,9 +379,10 @@ impl Checker<'_> {
             }
         }
 
-        self.locals.truncate(depth + 1);
+        // The result sees the accumulator, but not the iteration variables.
+        self.locals.truncate(outer_locals + 1);
         let result = self.check(&mut loop_.result);
-        self.locals.truncate(depth);
+        self.locals.truncate(outer_locals);
         self.substitution.resolve(&result)
     }
 }

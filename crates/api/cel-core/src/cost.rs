@@ -133,27 +133,35 @@ impl Cost {
 
     /// The cost of the functions that allocate lists.
     fn allocation_cost(self, args: &[Value]) -> u64 {
-        let size = |index: usize| args.get(index).map_or(1, Value::size);
-        let int = |index: usize| match args.get(index) {
+        let arg_size = |index: usize| args.get(index).map_or(1, Value::size);
+        let int_arg = |index: usize| match args.get(index) {
             Some(Value::Int(value)) => u64::try_from(*value).unwrap_or(0),
             _ => 1,
         };
 
         match self {
-            Self::Slice => int(2).saturating_sub(int(1)),
-            Self::Flatten => size(0).saturating_mul(int(1)),
-            Self::Range => int(0),
+            Self::Slice => {
+                let start = int_arg(1);
+                let end = int_arg(2);
+                end.saturating_sub(start)
+            }
+            Self::Flatten => {
+                let depth = int_arg(1);
+                arg_size(0).saturating_mul(depth)
+            }
+            Self::Range => int_arg(0),
             Self::Sort(index) => {
-                let pairs = size(index).saturating_mul(size(index));
+                let pairs = arg_size(index).saturating_mul(arg_size(index));
                 let is_text = match &args[index] {
                     Value::List(list) => {
                         matches!(list.items.first(), Some(Value::String(_) | Value::Bytes(_)))
                     }
                     _ => false,
                 };
-                pairs.saturating_mul(2).saturating_add(if is_text { pairs / 10 } else { 0 })
+                let text_surcharge = if is_text { pairs / 10 } else { 0 };
+                pairs.saturating_mul(2).saturating_add(text_surcharge)
             }
-            _ => size(0),
+            _ => arg_size(0),
         }
     }
 }

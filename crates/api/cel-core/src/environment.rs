@@ -241,10 +241,11 @@ impl Program {
 
         // A result may be the next expression's variable, and so grow with each.
         let result = evaluator.eval(&self.expr).and_then(|value| {
-            match self.expr.value_depth > 0 && value.depth(&mut BTreeMap::new()) > MAX_VALUE_DEPTH {
-                true => Err(String::from(TOO_DEEP).into()),
-                false => Ok(value),
+            let adds_nesting = self.expr.value_depth > 0;
+            if adds_nesting && value.depth(&mut BTreeMap::new()) > MAX_VALUE_DEPTH {
+                return Err(String::from(TOO_DEEP).into());
             }
+            Ok(value)
         });
         Evaluation { result, cost: evaluator.cost }
     }

@@ -166,9 +166,10 @@ impl<'a> Estimator<'a> {
     ) -> Estimate {
         let mut cost = Estimate::exactly(base);
         let is_list = base == LIST;
+        // An inverted range, which the first `union` replaces.
         let initial = Estimate { min: if members.is_empty() { 0 } else { u64::MAX }, max: 0 };
-        let key = if is_list { Estimate::exactly(1) } else { initial };
-        let mut entry = EntrySize { is_list, key, value: initial };
+        let key_size = if is_list { Estimate::exactly(1) } else { initial };
+        let mut entry = EntrySize { is_list, key: key_size, value: initial };
 
         for (key, value) in members {
             if let Some(key) = key {
@@ -233,25 +234,23 @@ impl<'a> Estimator<'a> {
     }
 
     fn call(&mut self, expr: &Expr, call: &'a Call) -> Estimate {
-        let costs: Vec<Estimate> = call.args.iter().map(|arg| self.cost(arg)).collect();
-        let args_cost = costs.iter().copied().fold(Estimate::default(), Estimate::plus);
-        let Some(function) = call.function else { return args_cost };
+        let arg_costs: Vec<Estimate> = call.args.iter().map(|arg| self.cost(arg)).collect();
+        let args_total = arg_costs.iter().copied().fold(Estimate::default(), Estimate::plus);
+        let Some(function) = call.function else { return args_total };
         let name = function.name;
         let run = function.run;
-        let cost = function.cost;
+        let cost_model = function.cost;
 
         match (name, run) {
             ("dyn", _) => {
-                let size = self.size(&call.args[0]);
-                self.record_size(expr, size);
-                self.entries.extend(self.entry(&call.args[0]).map(|entry| (expr.id, entry)));
-                return args_cost.plus(Estimate::exactly(1));
+                self.inherit_sizes(expr, &call.args[0]);
+                return args_total.plus(Estimate::exactly(1));
             }
-            (_, Run::Logic(_)) => return Estimate { min: costs[0].min, max: args_cost.max },
-            ("_?_:_", _) => return self.conditional(expr, call, &costs),
+            (_, Run::Logic(_)) => return Estimate { min: arg_costs[0].min, max: args_total.max },
+            ("_?_:_", _) => return self.conditional(expr, call, &arg_costs),
             ("_[_]", _) => {
                 self.index(expr, call);
-                return args_cost.plus(Estimate::exactly(1));
+                return args_total.plus(Estimate::exactly(1));
             }
             _ => {}
         }
@@ -260,7 +259,7 @@ impl<'a> Estimator<'a> {
         let mut call_cost = Estimate { min: u64::MAX, max: 0 };
         let mut result_size: Option<Estimate> = None;
         for overload in &call.overloads {
-            let (overload_cost, size) = self.function(cost, overload, call);
+            let (overload_cost, size) = self.function(cost_model, overload, call);
             call_cost = call_cost.union(overload_cost);
             let joined = match (result_size, size) {
                 (Some(one), Some(other)) => Some(one.union(other)),
@@ -269,13 +268,22 @@ impl<'a> Estimator<'a> {
             result_size = joined.or_else(|| self.size(expr));
         }
 
-        if cost == Cost::Add
+        if cost_model == Cost::Add
             && let (Some(one), Some(other)) = (self.entry(&call.args[0]), self.entry(&call.args[1]))
         {
             self.entries.insert(expr.id, one.union(other));
         }
         self.record_size(expr, result_size);
-        args_cost.plus(call_cost)
+        args_total.plus(call_cost)
+    }
+
+    /// Gives `expr` the size and the entry sizes of `source`, whose value it passes on.
+    fn inherit_sizes(&mut self, expr: &Expr, source: &Expr) {
+        let size = self.size(source);
+        self.record_size(expr, size);
+        if let Some(entry) = self.entry(source) {
+            self.entries.insert(expr.id, entry);
+        }
     }
 
     fn conditional(&mut self, expr: &Expr, call: &Call, costs: &[Estimate]) -> Estimate {
@@ -317,8 +325,10 @@ impl<'a> Estimator<'a> {
             Cost::Join => {
                 let list = size(0);
                 let mut joined = list.times(self.element_size(&call.args[0]));
-                if call.args.len() > 1 {
-                    joined = joined.plus(size(1).times(list.map(|n| n.saturating_sub(1))));
+                let has_separator = call.args.len() > 1;
+                if has_separator {
+                    let separator_count = list.map(|length| length.saturating_sub(1));
+                    joined = joined.plus(size(1).times(separator_count));
                 }
                 (joined.scaled(1, 10), Some(joined))
             }
@@ -332,10 +342,10 @@ impl<'a> Estimator<'a> {
                 (size(0).times(per_element), None)
             }
             Cost::Slice | Cost::Flatten | Cost::Range | Cost::Reverse | Cost::Sort(_) => {
-                let ((numerator, denominator), size) =
+                let ((numerator, denominator), result_size) =
                     allocated(cost, overload, call, size(0), size(1));
-                let list = Estimate::exactly(1 + LIST);
-                (size.scaled(numerator, denominator).plus(list), Some(size))
+                let base_cost = Estimate::exactly(1 + LIST);
+                (result_size.scaled(numerator, denominator).plus(base_cost), Some(result_size))
             }
             _ => by_size(cost, overload, &size),
         }
@@ -369,7 +379,7 @@ impl<'a> Estimator<'a> {
             size: self.size(&loop_.accu_init),
             entry: self.entry(&loop_.accu_init),
         };
-        let depth = self.locals.len();
+        let outer_locals = self.locals.len();
         self.locals.push(accumulator);
 
         // `cel.bind` is a comprehension without iterations.
@@ -377,20 +387,21 @@ impl<'a> Estimator<'a> {
             && matches!(loop_.condition.as_literal(), Some(Value::Bool(false)));
         if is_bind {
             cost = cost.plus(self.cost(&loop_.result));
-            let size = self.size(&loop_.result);
-            self.record_size(expr, size);
-            self.entries.extend(self.entry(&loop_.result).map(|entry| (expr.id, entry)));
-            self.locals.truncate(depth);
+            self.inherit_sizes(expr, &loop_.result);
+            self.locals.truncate(outer_locals);
             return cost;
         }
 
         self.declare_variables(loop_);
         let iteration_cost = self.cost(&loop_.condition).plus(self.cost(&loop_.step));
-        self.locals.truncate(depth + 1);
+
+        // The result sees the accumulator, but not the iteration variables.
+        self.locals.truncate(outer_locals + 1);
         cost = cost.plus(self.cost(&loop_.result));
-        self.locals.truncate(depth);
+        self.locals.truncate(outer_locals);
 
         let iterations = self.size_or_unknown(&loop_.range);
+        // A scalar accumulator keeps its size; a collection grows by one entry per iteration.
         match &loop_.accu_init.node {
             Node::Literal(_) => {
                 let size = self.size(&loop_.accu_init);
@@ -414,6 +425,7 @@ impl<'a> Estimator<'a> {
             None => matches!(self.types[range.id], Type::Generic(Generic::List, _)),
         };
 
+        // Each is a path step below the range, and a size.
         let keys = (if is_list { "@indices" } else { "@keys" }, entry.map(|entry| entry.key));
         let values = (if is_list { "@items" } else { "@values" }, entry.map(|entry| entry.value));
         let variables = match &loop_.iter_var2 {
@@ -536,28 +548,28 @@ fn allocated(
     cost: Cost,
     overload: &Overload,
     call: &Call,
-    first: Estimate,
-    second: Estimate,
+    first_arg_size: Estimate,
+    second_arg_size: Estimate,
 ) -> ((u64, u64), Estimate) {
     match cost {
         Cost::Slice => {
             let start = int(call.args.get(1)).unwrap_or(0);
-            let end = int(call.args.get(2)).unwrap_or(first.max);
+            let end = int(call.args.get(2)).unwrap_or(first_arg_size.max);
             ((1, 1), Estimate::exactly(end.saturating_sub(start)))
         }
         Cost::Flatten => {
             let depth = call.args.get(1).map_or(1, |depth| int(Some(depth)).unwrap_or(u64::MAX));
-            ((depth, 1), first)
+            ((depth, 1), first_arg_size)
         }
         Cost::Range => ((1, 1), Estimate::exactly(int(call.args.first()).unwrap_or(u64::MAX))),
         Cost::Sort(index) => {
-            let size = if index == 0 { first } else { second };
+            let size = if index == 0 { first_arg_size } else { second_arg_size };
             let is_text = matches!(
                 overload.args[index].arguments().first(),
                 Some(Type::String | Type::Bytes)
             );
             (if is_text { (21, 10) } else { (2, 1) }, size.times(size))
         }
-        _ => ((1, 1), first),
+        _ => ((1, 1), first_arg_size),
     }
 }

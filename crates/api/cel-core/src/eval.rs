@@ -67,9 +67,11 @@ impl<'a> Evaluator<'a> {
                 let operand = self.operand(&select.operand)?;
                 let field = Value::String(select.field.clone());
                 if !select.test_only {
-                    return self.step(operand, &field, false);
+                    let is_optional = false;
+                    return self.step(operand, &field, is_optional);
                 }
 
+                // The `has()` macro.
                 self.charge(1)?;
                 let has_default = self.activation.default_entry(&operand).is_some();
                 Ok((has_default || has(&operand, &field)).into())
@@ -81,7 +83,8 @@ impl<'a> Evaluator<'a> {
             Node::Call(call) => {
                 let operand = self.operand(&call.args[0])?;
                 let key = self.operand(&call.args[1])?;
-                self.step(operand, &key, &*call.name != "_[_]")
+                let is_optional = &*call.name != "_[_]";
+                self.step(operand, &key, is_optional)
             }
             _ => self.eval(expr),
         }
@@ -101,23 +104,23 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Indexes a list, a map or an optional. A result that may be missing stays optional.
-    fn step(&mut self, operand: Value, key: &Value, optional: bool) -> Outcome {
-        let (value, is_optional) = match operand {
+    fn step(&mut self, operand: Value, key: &Value, is_optional_access: bool) -> Outcome {
+        let (container, yields_optional) = match operand {
             Value::Optional(None) => return Ok(Value::Optional(None)),
-            Value::Optional(Some(value)) => ((*value).clone(), true),
-            value => (value, optional),
+            Value::Optional(Some(container)) => ((*container).clone(), true),
+            container => (container, is_optional_access),
         };
 
-        let element = find(&value, key)?.or_else(|| self.activation.default_entry(&value));
-        match (element, is_optional) {
+        let element = find(&container, key)?.or_else(|| self.activation.default_entry(&container));
+        match (element, yields_optional) {
             (None, true) => Ok(Value::Optional(None)),
-            (None, false) => Err(match value {
+            (None, false) => Err(match container {
                 Value::List(_) => format!("index out of bounds: {key}").into(),
                 _ => format!("no such key: {key}").into(),
             }),
-            (Some(element), is_optional) => {
+            (Some(element), yields_optional) => {
                 self.charge(1)?;
-                Ok(if is_optional { Value::some(element) } else { element })
+                Ok(if yields_optional { Value::some(element) } else { element })
             }
         }
     }
@@ -125,14 +128,14 @@ impl<'a> Evaluator<'a> {
     fn eval_call(&mut self, call: &'a Call) -> Outcome {
         let function = call.function.ok_or(Error::NoSuchOverload)?;
         match function.run {
-            Run::Logic(end) => return self.logic(call, end),
+            Run::Logic(short_circuit) => return self.logic(call, short_circuit),
             Run::OptionalOr(stays) => return self.optional_or(call, stays),
             Run::NotStrictlyFalse => {
                 let value = self.eval(&call.args[0]);
                 self.charge(1)?;
                 return match value {
-                    Err(Error::CostLimit) => value,
-                    value => Ok((!matches!(value, Ok(Value::Bool(false)))).into()),
+                    Err(Error::CostLimit) | Ok(Value::Bool(false)) => value,
+                    _ => Ok(Value::Bool(true)),
                 };
             }
             _ => {}
@@ -300,7 +303,7 @@ impl<'a> Evaluator<'a> {
         &mut self,
         loop_: &'a Comprehension,
         range: &Value,
-        depth: usize,
+        accumulator_index: usize,
     ) -> Result<(), Error> {
         let has_two_variables = loop_.iter_var2.is_some();
         match range {
@@ -308,14 +311,14 @@ impl<'a> Evaluator<'a> {
                 for (index, item) in list.items.iter().enumerate() {
                     let first =
                         if has_two_variables { Value::Int(index as i64) } else { item.clone() };
-                    if !self.run_iteration(loop_, depth, first, item)? {
+                    if !self.run_iteration(loop_, accumulator_index, first, item)? {
                         break;
                     }
                 }
             }
             Value::Map(map) => {
                 for (key, value) in &**map {
-                    if !self.run_iteration(loop_, depth, key.into(), value)? {
+                    if !self.run_iteration(loop_, accumulator_index, key.into(), value)? {
                         break;
                     }
                 }
@@ -332,11 +335,12 @@ impl<'a> Evaluator<'a> {
     fn run_iteration(
         &mut self,
         loop_: &'a Comprehension,
-        depth: usize,
+        accumulator_index: usize,
         first: Value,
         second: &Value,
     ) -> Result<bool, Error> {
-        self.locals.truncate(depth + 1);
+        // Drop the variables of the previous iteration.
+        self.locals.truncate(accumulator_index + 1);
         self.locals.push((&*loop_.iter_var, Ok(first)));
         if let Some(name) = &loop_.iter_var2 {
             self.locals.push((&**name, Ok(second.clone())));
@@ -352,7 +356,9 @@ impl<'a> Evaluator<'a> {
         if next == Err(Error::CostLimit) {
             return Err(Error::CostLimit);
         }
-        self.locals[depth].1 = next;
+        // Other errors are stored: a later iteration may absorb them, as in `error || true`.
+        let (_, accumulator) = &mut self.locals[accumulator_index];
+        *accumulator = next;
         Ok(true)
     }
 }

@@ -77,6 +77,7 @@ fn write(f: &mut fmt::Formatter<'_>, source: &str, issue: &Issue) -> fmt::Result
     }
     write!(f, "\n | {}{}\n | ", before.replace('\t', " "), after.replace('\t', " "))?;
 
+    // As in cel-go, a non-ASCII character gets a full-width dot or caret.
     for c in before.chars() {
         f.write_str(if c.is_ascii() { "." } else { "\u{ff0e}" })?;
     }

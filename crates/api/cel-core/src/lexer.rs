@@ -182,6 +182,7 @@ fn scan_escape(text: &str) -> Result<usize, usize> {
         other => return Err(1 + other.len_utf8()),
     };
 
+    // The backslash and `kind`, which in an octal escape is the first of three digits.
     let mut length = 2;
     for _ in 0..digits {
         match text[length..].chars().next() {
@@ -251,7 +252,11 @@ fn parts(literal: &str) -> Vec<Part> {
 fn part(text: &str, is_raw: bool) -> Part {
     let mut chars = text.chars();
     let first = chars.next().unwrap_or_default();
-    let Some(kind) = chars.next().filter(|_| !is_raw) else { return Part::Char(first) };
+    // Only an escape sequence has a second character.
+    let kind = match chars.next() {
+        Some(kind) if !is_raw => kind,
+        _ => return Part::Char(first),
+    };
 
     let number = |from: usize, radix| u32::from_str_radix(&text[from..], radix).unwrap_or(u32::MAX);
     Part::Char(match kind {

@@ -135,8 +135,8 @@ impl Variables {
 const SIMPLE_NAME: &str = "argument must be a simple name";
 
 fn quantifier(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>) -> Expanded {
-    let count = args.len() - 1;
-    let variables = Variables::split_from(build, &mut args, count, SIMPLE_NAME)?;
+    let variable_count = args.len() - 1;
+    let variables = Variables::split_from(build, &mut args, variable_count, SIMPLE_NAME)?;
     let predicate = args.remove(0);
 
     let accumulator = build.ident(ACCUMULATOR);
@@ -155,14 +155,15 @@ fn quantifier(build: &mut Builder, name: &str, range: Expr, mut args: Vec<Expr>)
             (build.literal(false), [condition, step, build.ident(ACCUMULATOR)])
         }
         _ => {
+            // `exists_one` counts the matches.
             let one = build.literal(1_i64);
             let incremented = build.call("_+_", [accumulator, one]);
             let unchanged = build.ident(ACCUMULATOR);
             let step = build.call("_?_:_", [predicate, incremented, unchanged]);
 
-            let count = build.ident(ACCUMULATOR);
+            let match_count = build.ident(ACCUMULATOR);
             let one = build.literal(1_i64);
-            let result = build.call("_==_", [count, one]);
+            let result = build.call("_==_", [match_count, one]);
             (build.literal(0_i64), [build.literal(true), step, result])
         }
     };

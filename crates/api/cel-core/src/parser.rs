@@ -218,8 +218,9 @@ impl<'a> Parser<'a> {
 
     fn parse_unary(&mut self) -> Parsed {
         for (symbol, function) in [("!", "!_"), ("-", "-_")] {
-            let is_number = matches!(self.second().kind, Kind::Int | Kind::Float);
-            if !self.is_at(symbol) || symbol == "-" && is_number {
+            let is_negative_literal =
+                symbol == "-" && matches!(self.second().kind, Kind::Int | Kind::Float);
+            if !self.is_at(symbol) || is_negative_literal {
                 continue;
             }
 
@@ -230,6 +231,7 @@ impl<'a> Parser<'a> {
             }
 
             let operand = self.parse_member()?;
+            // Pairs of the operator cancel out.
             return Ok(match repeats % 2 {
                 0 => operand,
                 _ => self.build.at(offset).call(function, [operand]),
@@ -256,7 +258,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn parse_select(&mut self, operand: Expr, dot: usize) -> Parsed {
+    fn parse_select(&mut self, operand: Expr, dot_offset: usize) -> Parsed {
         let is_optional = self.eat("?").is_some();
         let token = self.peek();
         if token.kind != Kind::Identifier {
@@ -272,14 +274,14 @@ impl<'a> Parser<'a> {
         let name = self.next().text;
         if is_optional {
             let field = self.build.at(token.offset).literal(name);
-            return Ok(self.build.at(dot).call("_?._", [operand, field]));
+            return Ok(self.build.at(dot_offset).call("_?._", [operand, field]));
         }
 
         match self.eat("(") {
-            None => Ok(self.build.at(dot).select(operand, name)),
-            Some(open) => {
+            None => Ok(self.build.at(dot_offset).select(operand, name)),
+            Some(paren_offset) => {
                 let args = self.parse_arguments()?;
-                macros::expand(&mut self.build, open, name, Some(operand), args)
+                macros::expand(&mut self.build, paren_offset, name, Some(operand), args)
             }
         }
     }
@@ -394,8 +396,8 @@ impl<'a> Parser<'a> {
         (length % 2 == 1 && rest.get(length).is_some_and(|t| is(*t, "{"))).then_some(length)
     }
 
-    fn parse_object(&mut self, dot: &str, length: usize) -> Parsed {
-        let name: String = (0..length).map(|_| self.next().text).collect();
+    fn parse_object(&mut self, leading_dot: &str, name_token_count: usize) -> Parsed {
+        let name: String = (0..name_token_count).map(|_| self.next().text).collect();
         let brace = self.next().offset;
 
         let mut fields = Vec::new();
@@ -421,7 +423,7 @@ impl<'a> Parser<'a> {
         }
 
         self.expect("}")?;
-        Ok(self.build.at(brace).object(&format!("{dot}{name}"), fields))
+        Ok(self.build.at(brace).object(&format!("{leading_dot}{name}"), fields))
     }
 
     fn parse_list(&mut self) -> Parsed {
@@ -445,6 +447,7 @@ impl<'a> Parser<'a> {
             let optional = self.eat("?").is_some();
             let token = self.peek();
             if entries.is_empty() && !optional && !begins_expression(token) {
+                // The tokens that start an expression, plus `}`, `,` and `?`.
                 let wanted = EXPRESSION
                     .replace("'(', '.'", "'}', '(', '.', ','")
                     .replace("'!', ", "'!', '?', ");

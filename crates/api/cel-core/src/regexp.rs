@@ -199,10 +199,13 @@ fn translate_named_class<'p>(rest: &'p str, out: &mut String) -> Option<&'p str>
     };
     let class = rest.get(..end)?;
 
-    match class.split_at_checked(4) {
-        Some((r"\p{^", name)) => out.push_str(&format!(r"\P{{{name}")),
-        Some((r"\P{^", name)) => out.push_str(&format!(r"\p{{{name}")),
-        _ => out.push_str(class),
+    // Go's negation with `^` becomes the opposite class.
+    if let Some(name) = class.strip_prefix(r"\p{^") {
+        out.push_str(&format!(r"\P{{{name}"));
+    } else if let Some(name) = class.strip_prefix(r"\P{^") {
+        out.push_str(&format!(r"\p{{{name}"));
+    } else {
+        out.push_str(class);
     }
     Some(&rest[end..])
 }
@@ -233,28 +236,32 @@ fn character<'p>(rest: &'p str, out: &mut String) -> &'p str {
         return after;
     }
 
-    let length = |text: &str| text.chars().next().map_or(0, char::len_utf8);
-    match escaped {
-        Some(after) if after.starts_with(['<', '>']) => {
-            out.push_str(&after[..1]);
-            &after[1..]
-        }
-        Some(after) => {
-            let end = match after.strip_prefix("x{").and_then(|code| code.find('}')) {
-                Some(end) => end + 4,
-                None if after.starts_with('x') => rest.len().min(4),
-                None => 1 + length(after),
-            };
-            let end = if rest.is_char_boundary(end) { end } else { rest.len() };
-            out.push_str(&rest[..end]);
-            &rest[end..]
-        }
-        None => {
-            let end = length(rest);
-            out.push_str(&rest[..end]);
-            &rest[end..]
-        }
+    if let Some(after) = escaped
+        && after.starts_with(['<', '>'])
+    {
+        out.push_str(&after[..1]);
+        return &after[1..];
     }
+
+    // A truncated `\x` escape takes the rest of the pattern.
+    let (copied, after) = rest.split_at_checked(character_length(rest)).unwrap_or((rest, ""));
+    out.push_str(copied);
+    after
+}
+
+/// The expected length in bytes of the first character or escape sequence.
+fn character_length(pattern: &str) -> usize {
+    if pattern.starts_with(r"\x{")
+        && let Some(closing_brace) = pattern.find('}')
+    {
+        return closing_brace + 1;
+    }
+    if pattern.starts_with(r"\x") {
+        return r"\xFF".len();
+    }
+
+    let char_count = if pattern.starts_with('\\') { 2 } else { 1 };
+    pattern.chars().take(char_count).map(char::len_utf8).sum()
 }
 
 #[cfg(test)]

@@ -27,8 +27,9 @@ pub fn parse_timestamp(text: &str) -> Option<DateTime> {
         Some(digits) => 1 + digits.bytes().take_while(u8::is_ascii_digit).count(),
         None => 0,
     };
+    let has_empty_fraction = fraction_length == ".".len();
     let is_leap_second = head.ends_with("60");
-    if !head.bytes().zip(FORM).all(matches_form) || fraction_length == 1 || is_leap_second {
+    if !head.bytes().zip(FORM).all(matches_form) || has_empty_fraction || is_leap_second {
         return None;
     }
 

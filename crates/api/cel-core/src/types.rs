@@ -198,6 +198,7 @@ impl Type {
         let mut parts = Vec::new();
         if rest.starts_with('(') {
             while !rest.starts_with(')') {
+                // Skip the `(` or `,` before the argument.
                 let (part, after) = Self::read(rest[1..].trim_start());
                 parts.push(part);
                 rest = after;

@@ -48,10 +48,12 @@ impl Substitution {
         }
 
         if let Type::Variable(variable) = from {
-            match self.bind(to, *variable) {
-                Some(fits) => return fits,
-                None if matches!(to, Type::Variable(_)) => {}
-                None => return false,
+            if let Some(fits) = self.bind(to, *variable) {
+                return fits;
+            }
+            // The binding would be recursive. Two variables may still bind the other way round.
+            if !matches!(to, Type::Variable(_)) {
+                return false;
             }
         }
         if let Type::Variable(variable) = to {
@@ -74,7 +76,10 @@ impl Substitution {
             return Some(true);
         }
         let Some(bound) = self.bound[variable].clone() else {
-            return (!self.refers(to, variable)).then(|| self.set(variable, to.clone()));
+            if self.refers(to, variable) {
+                return None;
+            }
+            return Some(self.set(variable, to.clone()));
         };
 
         if *to == bound {
@@ -84,6 +89,7 @@ impl Substitution {
             return Some(false);
         }
 
+        // Widen the binding to the more general of the two types.
         let general = if is_as_general(to, &bound) { to.clone() } else { bound };
         if !self.refers(&general, variable) {
             self.set(variable, general);

@@ -62,6 +62,7 @@ fn parse_url(text: &str) -> Result<Url, String> {
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let mut url = Url { scheme: scheme.to_lowercase(), query: query.into(), ..Url::default() };
 
+    // An opaque URL, such as `mailto:user`, has no host and no path.
     if !rest.starts_with('/') {
         return match scheme {
             "" => Err("invalid URI for request".into()),
@@ -69,14 +70,14 @@ fn parse_url(text: &str) -> Result<Url, String> {
         };
     }
 
-    let authority = rest.strip_prefix("//").filter(|_| !scheme.is_empty());
-    let path = match authority {
-        None => rest,
-        Some(rest) => {
+    let path = match rest.strip_prefix("//") {
+        Some(rest) if !scheme.is_empty() => {
             let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            url.host = parse_host(authority.rsplit('@').next().unwrap_or_default())?;
+            let host_and_port = authority.rsplit('@').next().unwrap_or_default();
+            url.host = parse_host(host_and_port)?;
             path
         }
+        _ => rest,
     };
     url.path = escaped_path(path)?;
     Ok(url)

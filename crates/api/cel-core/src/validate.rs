@@ -66,6 +66,7 @@ impl Validator<'_> {
     }
 
     fn check_arguments(&mut self, expr: &Expr, call: &Call) {
+        // In a member call, the receiver precedes the first argument.
         let argument = call.args.get(usize::from(call.member));
         let literal = argument.and_then(Expr::as_literal);
 
@@ -76,7 +77,7 @@ impl Validator<'_> {
             ("matches", _, Some(Value::String(pattern))) => go_regex(pattern).is_err(),
             _ => false,
         };
-        if let Some(argument) = argument.filter(|_| is_invalid) {
+        if is_invalid && let Some(argument) = argument {
             self.report(argument, format!("invalid {} argument", call.name));
         }
 

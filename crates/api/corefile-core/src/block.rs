@@ -117,8 +117,11 @@ impl<'a> Reader<'a> {
             "template" => block.templates.push(Template::parse(directive, zones, self)?),
             "hosts" => {
                 let mut hosts = Hosts::parse(directive, zones, self)?;
-                // Without it, one line would end the resolution of all other names.
-                hosts.fallthrough.extend(block.is_default.then(String::new));
+                // Without fallthrough, one line would end the resolution of all other names.
+                if block.is_default {
+                    let root_zone = String::new();
+                    hosts.fallthrough.push(root_zone);
+                }
                 block.hosts.push(hosts);
             }
             "kubernetes" => block.has_cluster_zone = true,
@@ -126,7 +129,9 @@ impl<'a> Reader<'a> {
                 let arguments = directive.arguments();
                 let (path, file_zones) = arguments.split_first().ok_or("it names no file")?;
                 for zone in names::zones(file_zones, zones)? {
-                    let zone = Some(zone).filter(|it| !it.is_empty()).ok_or("it names no zone")?;
+                    if zone.is_empty() {
+                        return Err("it names no zone".into());
+                    }
                     block.files.push(ZoneFile::parse(self.file(path)?, &zone)?);
                 }
             }

@@ -36,8 +36,9 @@ pub(crate) struct Forward {
 impl Forward {
     pub(crate) fn parse(directive: &Directive, reader: &mut Reader<'_>) -> Result<Self, String> {
         let arguments = directive.arguments();
-        let Some((zone, servers)) = arguments.split_first().filter(|it| !it.1.is_empty()) else {
-            return Err("it needs a zone and a server".into());
+        let (zone, servers) = match &arguments[..] {
+            [zone, servers @ ..] if !servers.is_empty() => (zone, servers),
+            _ => return Err("it needs a zone and a server".into()),
         };
 
         let mut except = Vec::new();

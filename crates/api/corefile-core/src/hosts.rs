@@ -42,7 +42,8 @@ impl Hosts {
             _ => "",
         };
         for line in text.lines() {
-            let words = Vec::from_iter(line.split('#').take(1).flat_map(str::split_whitespace));
+            let without_comment = line.split('#').next().unwrap_or_default();
+            let words: Vec<&str> = without_comment.split_whitespace().collect();
             if let [address, names @ ..] = &words[..] {
                 hosts.add(address, names, directive, reader);
             }
@@ -86,21 +87,20 @@ impl Hosts {
 
     /// `None` passes the query to the next plugin.
     pub(crate) fn answer(&self, Question { name, kind, .. }: Question<'_>) -> Option<Action> {
-        let records: Vec<Record> = match self.addresses.get(name) {
-            _ if kind == PTR => {
-                let names = self.names.get(&names::reverse_address(name)?)?;
-                names.iter().map(|name| Record::pointer(name, self.ttl)).collect()
-            }
-            Some(addresses) => {
-                let records = addresses.iter().map(|address| Record::address(*address, self.ttl));
-                records.filter(|record| record.kind == kind).collect()
-            }
-            None => {
-                let fails =
-                    names::is_in(name, &self.zones) && !names::is_in(name, &self.fallthrough);
-                return fails.then(|| Action::empty(Rcode::ServFail));
-            }
+        if kind == PTR {
+            let host_names = self.names.get(&names::reverse_address(name)?)?;
+            let records = host_names.iter().map(|name| Record::pointer(name, self.ttl));
+            return Some(Action::Answer(Rcode::NoError, records.collect()));
+        }
+
+        let Some(addresses) = self.addresses.get(name) else {
+            let is_authoritative =
+                names::is_in(name, &self.zones) && !names::is_in(name, &self.fallthrough);
+            return is_authoritative.then(|| Action::empty(Rcode::ServFail));
         };
-        Some(Action::Answer(Rcode::NoError, records))
+
+        let records = addresses.iter().map(|address| Record::address(*address, self.ttl));
+        let records = records.filter(|record| record.kind == kind);
+        Some(Action::Answer(Rcode::NoError, records.collect()))
     }
 }

@@ -117,7 +117,10 @@ impl Custom {
             match syntax::parse(text.as_str().unwrap_or_default()) {
                 Ok(directives) if key.ends_with(".override") => {
                     let block = custom.default.get_or_insert_with(Block::of_cluster);
-                    directives.iter().for_each(|it| reader.add(block, it, &[String::new()]));
+                    let root_zone = [String::new()];
+                    for directive in &directives {
+                        reader.add(block, directive, &root_zone);
+                    }
                 }
                 Ok(blocks) => blocks.iter().for_each(|it| custom.add_server(it, &mut reader)),
                 Err(error) => reader.problems.push(format!("{key} is ignored: {error}")),
@@ -131,23 +134,27 @@ impl Custom {
 
     fn add_server(&mut self, server: &Directive, reader: &mut Reader<'_>) {
         let keys = server.words.iter().flat_map(|word| word.split_terminator(','));
-        let zones = keys.map(|key| self.new_zone(key)).collect::<Result<Vec<_>, _>>();
-        let has_view = server.body.iter().any(|directive| directive.name() == "view");
+        let zones = match keys.map(|key| self.new_zone(key)).collect::<Result<Vec<_>, _>>() {
+            Ok(zones) => zones,
+            Err(error) => return reader.report(server, &error),
+        };
 
-        match zones {
-            Ok(_) if PLUGINS_WITH_BLOCKS.contains(&server.name()) => {
-                reader.report(server, "a plugin needs a key that ends in .override");
-            }
-            Ok(_) if has_view => reader.report(server, "`view` is not supported"),
-            Ok(zones) if !server.body.is_empty() => {
-                let mut block = Block::default();
-                server.body.iter().for_each(|it| reader.add(&mut block, it, &zones));
-                let block = Arc::new(block);
-                self.servers.extend(zones.into_iter().map(|zone| (zone, block.clone())));
-            }
-            Ok(_) => reader.report(server, "a key that ends in .server needs server blocks"),
-            Err(error) => reader.report(server, &error),
+        if PLUGINS_WITH_BLOCKS.contains(&server.name()) {
+            return reader.report(server, "a plugin needs a key that ends in .override");
         }
+        if server.body.iter().any(|directive| directive.name() == "view") {
+            return reader.report(server, "`view` is not supported");
+        }
+        if server.body.is_empty() {
+            return reader.report(server, "a key that ends in .server needs server blocks");
+        }
+
+        let mut block = Block::default();
+        for directive in &server.body {
+            reader.add(&mut block, directive, &zones);
+        }
+        let block = Arc::new(block);
+        self.servers.extend(zones.into_iter().map(|zone| (zone, block.clone())));
     }
 
     /// The zone of a server block's key, such as `example.com:53`.

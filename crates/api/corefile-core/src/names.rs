@@ -67,7 +67,10 @@ pub fn reverse_address(name: &str) -> Option<IpAddr> {
     let mut number = 0_u128;
     let mut count = 0;
     for nibble in nibbles.split('.').rev() {
-        let digit = u8::from_str_radix(nibble, 16).ok().filter(|_| nibble.len() == 1)?;
+        if nibble.len() != 1 {
+            return None;
+        }
+        let digit = u8::from_str_radix(nibble, 16).ok()?;
         number = number << 4 | u128::from(digit);
         count += 1;
     }

@@ -34,8 +34,12 @@ impl Rewrite {
         let in_block = directive.body.iter().flat_map(|line| line.words.iter().map(String::as_str));
         let words: Vec<&str> = directive.arguments().into_iter().chain(in_block).collect();
 
-        let mode = words.first().filter(|word| ["stop", "continue"].contains(word));
-        let rule = words[usize::from(mode.is_some())..].split(|word| *word == "answer").next();
+        // The syntax is `[stop|continue] name [TYPE] FROM TO [answer ...]`.
+        let (continues, after_mode) = match &words[..] {
+            ["continue", rest @ ..] => (true, rest),
+            ["stop", rest @ ..] | rest => (false, rest),
+        };
+        let rule = after_mode.split(|word| *word == "answer").next();
         let (kind, from, to) = match rule.unwrap_or_default() {
             ["name", from, to] => ("exact", *from, *to),
             ["name", kind, from, to] => (*kind, *from, *to),
@@ -51,7 +55,7 @@ impl Rewrite {
             "regex" => Pattern::Regex(reader.regex(from)?),
             _ => return Err(format!("{kind:?} is not a match type")),
         };
-        Ok(Self { pattern, replacement: absolute(to), continues: mode == Some(&"continue") })
+        Ok(Self { pattern, replacement: absolute(to), continues })
     }
 
     fn apply(&self, name: &str) -> Option<String> {
@@ -63,9 +67,12 @@ impl Rewrite {
             Pattern::Substring(from) => name.contains(from).then(|| name.replace(from, to)),
             Pattern::Regex(regex) => {
                 let groups = regex.captures(name)?;
-                Some(groups.iter().enumerate().fold(to.clone(), |text, (index, group)| {
-                    text.replace(&format!("{{{index}}}"), group.map_or("", |it| it.as_str()))
-                }))
+                let mut rewritten = to.clone();
+                for (index, group) in groups.iter().enumerate() {
+                    let placeholder = format!("{{{index}}}");
+                    rewritten = rewritten.replace(&placeholder, group.map_or("", |it| it.as_str()));
+                }
+                Some(rewritten)
             }
         }
     }

@@ -54,7 +54,9 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive>, String> {
             Token::Open => open.push(core::mem::take(&mut current)),
             Token::LineEnd | Token::Close => {
                 let finished = core::mem::take(&mut current);
-                parent.body.extend((!finished.words.is_empty()).then_some(finished));
+                if !finished.words.is_empty() {
+                    parent.body.push(finished);
+                }
 
                 if matches!(token, Token::Close) {
                     let block = open.pop().expect("it has a last element");
@@ -87,11 +89,15 @@ fn tokenize(text: &str) -> Vec<(usize, Token)> {
             '"' => Token::Word(quoted(&mut chars)),
             _ if first.is_whitespace() => continue,
             _ => {
-                let rest = || chars.next_if(|it| !it.is_whitespace() && *it != '#');
-                match String::from_iter([first].into_iter().chain(core::iter::from_fn(rest))) {
-                    word if word == "{" => Token::Open,
-                    word if word == "}" => Token::Close,
-                    word => Token::Word(word),
+                let mut word = String::from(first);
+                while let Some(next) = chars.next_if(|it| !it.is_whitespace() && *it != '#') {
+                    word.push(next);
+                }
+
+                match word.as_str() {
+                    "{" => Token::Open,
+                    "}" => Token::Close,
+                    _ => Token::Word(word),
                 }
             }
         };

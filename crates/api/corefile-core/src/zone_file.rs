@@ -69,15 +69,15 @@ fn ancestors(name: &str) -> impl Iterator<Item = &str> {
 /// The words of each entry, and whether the first is its owner. Parentheses join lines.
 fn entries(text: &str) -> Vec<(bool, Vec<&str>)> {
     let mut entries = Vec::<(bool, Vec<&str>)>::new();
-    let mut is_open = false;
+    let mut is_in_parentheses = false;
 
     for line in text.lines() {
-        if !is_open {
+        if !is_in_parentheses {
             entries.push((!line.starts_with(char::is_whitespace), Vec::new()));
         }
         for word in record::words(line) {
             match (word, entries.last_mut()) {
-                ("(" | ")", _) => is_open = word == "(",
+                ("(" | ")", _) => is_in_parentheses = word == "(",
                 (_, Some((_, words))) => words.push(word),
                 (_, None) => {}
             }

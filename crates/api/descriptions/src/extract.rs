@@ -14,16 +14,23 @@ pub(crate) const TEXT: char = '\u{1f}';
 /// One type as it is packed: its name and description, then those of its fields. `None` where
 /// the source describes no type.
 pub(crate) fn record(source: &str) -> Option<String> {
+    // In the generated source, the indentation shows what a line belongs to.
+    const TYPE_INDENT: usize = 12;
+    const FIELD_NAME_INDENT: usize = 16;
+    const FIELD_INDENT: usize = 20;
+
     let mut lines = source.lines().skip_while(|line| !line.contains("fn schema_name()")).skip(1);
-    let mut out = format!("{TYPE}{}{TEXT}", literal(lines.next()?.trim_start())?.0);
+    let (type_name, _) = literal(lines.next()?.trim_start())?;
+    let mut out = format!("{TYPE}{type_name}{TEXT}");
 
     let mut field = None;
     for line in lines {
         let code = line.trim_start();
-        match (line.len() - code.len(), description(code)) {
-            (12, Some(text)) => out.push_str(&text),
-            (16, _) => field = literal(code).map(|(name, _)| name),
-            (20, Some(text)) => {
+        let indent = line.len() - code.len();
+        match (indent, description(code)) {
+            (TYPE_INDENT, Some(text)) => out.push_str(&text),
+            (FIELD_NAME_INDENT, _) => field = literal(code).map(|(name, _)| name),
+            (FIELD_INDENT, Some(text)) => {
                 let Some(name) = field.take() else { continue };
                 out.extend([FIELD.to_string(), name, TEXT.to_string(), text]);
             }

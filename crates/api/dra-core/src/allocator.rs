@@ -177,17 +177,17 @@ impl<'a> Allocator<'a> {
             return Err(format!("{}, selector #{index}: {problem}", context()).into());
         }
 
-        let class = &*request.device_class_name;
-        let class = match self.classes.get(class) {
+        let class_name = &*request.device_class_name;
+        let class = match self.classes.get(class_name) {
             Some(class) => class,
-            None if class.is_empty() => {
+            None if class_name.is_empty() => {
                 let problem = "missing device class name (unsupported request type?)";
                 return Err(format!("{}: {problem}", context()).into());
             }
             None => {
                 return Err(format!(
-                    "{}: could not retrieve device class {class}: deviceclass.resource.k8s.io \
-                     {class:?} not found",
+                    "{}: could not retrieve device class {class_name}: deviceclass.resource.k8s.io \
+                     {class_name:?} not found",
                     context()
                 )
                 .into());

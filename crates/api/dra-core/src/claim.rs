@@ -335,8 +335,12 @@ struct ClaimStatus {
 impl From<ClaimObject> for ResourceClaim {
     fn from(ClaimObject { metadata, spec, status }: ClaimObject) -> Self {
         let controller = metadata.owner_references.into_iter().find(|owner| owner.controller);
-        let is_extended = metadata.annotations.get(EXTENDED_CLAIM_ANNOTATION);
-        let is_extended = is_extended.is_some_and(|value| **value == *"true");
+        let annotation = metadata.annotations.get(EXTENDED_CLAIM_ANNOTATION);
+        let is_extended = annotation.is_some_and(|value| **value == *"true");
+        let extended_for = match &controller {
+            Some(owner) if is_extended => Some(owner.name.clone()),
+            _ => None,
+        };
 
         Self {
             namespace: metadata.namespace,
@@ -345,10 +349,7 @@ impl From<ClaimObject> for ResourceClaim {
             resource_version: metadata.resource_version,
             is_deleting: metadata.deletion_timestamp.is_some(),
             finalizers: metadata.finalizers,
-            extended_for: controller
-                .as_ref()
-                .filter(|_| is_extended)
-                .map(|owner| owner.name.clone()),
+            extended_for,
             controller: controller.map(|owner| owner.uid),
             devices: spec.devices,
             allocation: status.allocation,

@@ -50,8 +50,13 @@ impl<'a> Constraint<'a> {
         let Some(attribute) = name.and_then(|name| lookup(device, name)) else { return false };
 
         let is_comparable = *attribute != Attribute::Unsupported || self.chosen.is_empty();
-        let mut others = self.chosen.iter();
-        let fits = is_comparable && others.all(|other| (*other == attribute) == must_match);
+        let is_satisfied = if must_match {
+            self.chosen.iter().all(|other| *other == attribute)
+        } else {
+            !self.chosen.contains(&attribute)
+        };
+
+        let fits = is_comparable && is_satisfied;
         if fits {
             self.chosen.push(attribute);
         }

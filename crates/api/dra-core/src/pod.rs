@@ -83,23 +83,23 @@ pub fn drivers_to_prepare(
     let metadata = |object: &Value, key: &str| -> String {
         object["metadata"][key].as_str().unwrap_or_default().to_owned()
     };
-    let name = metadata(claim, "name");
-    let uid = metadata(pod, "uid");
+    let claim_name = metadata(claim, "name");
+    let pod_uid = metadata(pod, "uid");
 
     if is_generated {
         let mut owners = claim["metadata"]["ownerReferences"].as_array().into_iter().flatten();
         let controller = owners.find(|owner| owner["controller"] == true);
         let controller = controller.and_then(|owner| owner["uid"].as_str());
         is_for_pod(
-            (&metadata(pod, "namespace"), &metadata(pod, "name"), &uid),
-            (&name, controller),
+            (&metadata(pod, "namespace"), &metadata(pod, "name"), &pod_uid),
+            (&claim_name, controller),
         )?;
     }
 
     let mut consumers = claim["status"]["reservedFor"].as_array().into_iter().flatten();
-    if !consumers.any(|consumer| consumer["uid"] == *uid) {
+    if !consumers.any(|consumer| consumer["uid"] == *pod_uid) {
         return Err(format!(
-            "pod {} ({uid}) is not allowed to use ResourceClaim {name} ({})",
+            "pod {} ({pod_uid}) is not allowed to use ResourceClaim {claim_name} ({})",
             metadata(pod, "name"),
             metadata(claim, "uid")
         ));
@@ -107,7 +107,7 @@ pub fn drivers_to_prepare(
 
     let allocation = &claim["status"]["allocation"];
     if allocation.is_null() {
-        return Err(format!("ResourceClaim {name}: not allocated"));
+        return Err(format!("ResourceClaim {claim_name}: not allocated"));
     }
     let results = allocation["devices"]["results"].as_array().into_iter().flatten();
     Ok(results.filter_map(|result| result["driver"].as_str()).map(ToOwned::to_owned).collect())

@@ -102,6 +102,8 @@ impl<'a> Pool<'a> {
     ) -> Option<Self> {
         let generation = node_slices[0].generation;
         let slice_count = node_slices[0].slice_count;
+
+        // The pool may also have slices for other nodes.
         let mut pool_slices = node_slices.clone();
         if node_slices.len() as i64 != slice_count {
             if slices.of_pool(id).any(|slice| slice.generation > generation) {

@@ -89,14 +89,17 @@ fn config(claim: &ClaimData<'_>, chosen: &[ChosenDevice<'_>]) -> Vec<Value> {
         let of_request = chosen.iter().find(|chosen| chosen.request == index);
         let alternative = of_request.map_or(0, |chosen| chosen.alternative);
         let data = &alternatives[alternative];
-        let name = &*data.request.name;
+        let alternative_name = &*data.request.name;
 
         let class_index = *class_indexes.entry(&data.class.name).or_insert(classes.len());
-        match classes.get_mut(class_index) {
-            Some((_, requests)) => requests.push(name),
-            None => classes.push((&data.class.config, Vec::from([name]))),
+        if class_index == classes.len() {
+            classes.push((&data.class.config, Vec::new()));
         }
-        request_names.push((&*claim.claim.devices.requests[index].name, name));
+        let (_, class_requests) = &mut classes[class_index];
+        class_requests.push(alternative_name);
+
+        let request_name = &*claim.claim.devices.requests[index].name;
+        request_names.push((request_name, alternative_name));
     }
 
     let mut configurations = Vec::new();

@@ -152,7 +152,9 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             }));
         };
         let Some(alternative) = position.alternative else {
-            return Ok(self.try_alternative(position, 0, true, choices));
+            // Holds until an alternative fails for another reason.
+            let all_too_many = true;
+            return Ok(self.try_alternative(position, 0, all_too_many, choices));
         };
 
         let RequestData { num_devices, all_devices, .. } = &alternatives[alternative];
@@ -168,14 +170,17 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             };
             return Ok(Step::Forward(next));
         }
-        if self.chosen[position.claim].len() + num_devices - position.device > MAX_RESULTS {
+        let missing_devices = num_devices - position.device;
+        if self.chosen[position.claim].len() + missing_devices > MAX_RESULTS {
             return Ok(Step::Back(Failure::TooMany));
         }
 
-        let Some(candidate) = all_devices.as_ref().map(|all_devices| all_devices[position.device])
-        else {
+        let Some(all_devices) = all_devices else {
             return self.choose(position, Location::default(), choices, steps);
         };
+
+        // With `allocationMode: All`, the device is fixed and has no substitute.
+        let candidate = all_devices[position.device];
         if !self.choose_device(&position, candidate)? {
             return Ok(Step::Back(Failure::NoDevice));
         }
@@ -198,9 +203,9 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             }
             Choice::Device(position, next) => {
                 self.undo_choice(position.claim);
-                match next.filter(|_| failure == Failure::NoDevice) {
-                    Some(next) => self.choose(position, next, choices, steps),
-                    None => Ok(Step::Back(failure)),
+                match (failure, next) {
+                    (Failure::NoDevice, Some(next)) => self.choose(position, next, choices, steps),
+                    _ => Ok(Step::Back(failure)),
                 }
             }
         }
@@ -324,8 +329,8 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
 
         let mut shares = self.shares(&device.id);
         shares.extend(self.allocator.allocated.consumed(&device.id));
-        let is_shared = fields.allow_multiple_allocations;
-        let is_already_shared = is_shared && !shares.is_empty();
+        let is_shareable = fields.allow_multiple_allocations;
+        let is_already_shared = is_shareable && !shares.is_empty();
         let fits = capacity::fits(request.capacities(), device, &shares);
         if is_tainted || !fits || !self.is_free(position, &candidate) {
             return Ok(false);
@@ -354,14 +359,20 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             };
         }
 
-        let consumed = is_shared.then(|| capacity::consumed(request.capacities(), device));
-        if !is_shared {
+        let consumed = is_shareable.then(|| capacity::consumed(request.capacities(), device));
+        if !is_shareable {
             self.taken.entry(&device.id).or_default().insert(position.claim);
         }
 
-        let request = position.request;
+        let request_index = position.request;
         let alternative = position.alternative.unwrap_or_default();
-        let chosen = ChosenDevice { candidate, request, alternative, consumed, takes_counters };
+        let chosen = ChosenDevice {
+            candidate,
+            request: request_index,
+            alternative,
+            consumed,
+            takes_counters,
+        };
         self.chosen[position.claim].push(chosen);
         Ok(true)
     }

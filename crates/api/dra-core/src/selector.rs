@@ -43,15 +43,21 @@ fn environment() -> &'static Environment {
 
 /// The maximum size of the value at a path, for cost estimation.
 fn max_elements(path: &[Arc<str>]) -> Option<u64> {
-    let steps: Option<[&str; 3]> = match path {
-        [_, one] => Some([one, "", ""]),
-        [_, one, two] => Some([one, two, ""]),
-        [_, one, two, three] => Some([one, two, three]),
-        _ => None,
+    let (variable, steps) = path.split_first()?;
+    if **variable != *DEVICE {
+        return None;
+    }
+
+    // Padded, so that one `match` covers every depth.
+    let steps: [&str; 3] = match steps {
+        [field] => [field, "", ""],
+        [field, domain] => [field, domain, ""],
+        [field, domain, name] => [field, domain, name],
+        _ => return None,
     };
 
     let is_element = |step: &str| matches!(step, "@items" | "@values");
-    match steps.filter(|_| *path[0] == *DEVICE)? {
+    match steps {
         ["driver", "", ""] => Some(MAX_DOMAIN),
         ["allowMultipleAllocations", "", ""] => Some(1),
         ["attributes" | "capacity", "", ""] => Some(MAX_ENTRIES),

@@ -153,37 +153,47 @@ impl Review {
         // As in Traefik, any TLS option turns TLS on.
         self.traefik.is_tls |=
             !is_overridden && traefik_name.is_some_and(|name| name.starts_with("router.tls."));
+
         let nginx_name = key.strip_prefix(NGINX).or(key.strip_prefix(OLD_PREFIX));
         let nginx_setting = nginx_name.filter(|name| Settings::NAMES.contains(name));
         let traefik_setting = traefik_name.filter(|name| TraefikRouter::NAMES.contains(name));
-        let name = nginx_setting.or(traefik_setting);
+        let supported_setting = nginx_setting.or(traefik_setting);
 
-        match (meaning, name) {
-            (AccessEffect::Allow | AccessEffect::Deny, _) => match values::ranges(value) {
-                Err(_) => self.errors.push(format!(
-                    "{key} is not a comma-separated list of IP addresses and CIDRs: correct it"
-                )),
-                Ok(list) if meaning == AccessEffect::Allow => self.sources.allow.push(list),
-                Ok(list) => self.sources.deny.extend(list),
-            },
+        match (meaning, supported_setting) {
+            (AccessEffect::Allow | AccessEffect::Deny, _) => {
+                self.add_source_ranges(key, value, meaning)
+            }
             (_, Some(_)) if is_overridden => {
                 self.skipped.push(format!("knarr ignores {key} because of {IGNORE}"));
             }
-            (_, Some(name)) => match self.set(name, value) {
-                Ok(()) => self.applied.push(key.to_string()),
-                Err(error) if restricts => self.errors.push(format!("{key} is invalid: {error}")),
-                // The default allows every origin, so an invalid value must fail closed.
-                Err(error) if name == "cors-allow-origin" => {
-                    self.settings.cors_allow_origin = Some(Vec::new());
-                    self.skipped.push(format!("{key} is invalid and allows no origin: {error}"));
-                }
-                Err(error) => {
-                    self.skipped.push(format!("knarr ignores the invalid {key}: {error}"))
-                }
-            },
+            (_, Some(name)) => self.apply_setting(key, name, value, restricts),
             (AccessEffect::Off, None) => {}
-            _ if restricts && !is_overridden => self.unsupported.push(key.to_string()),
-            _ => self.ignored.push(key.to_string()),
+            (_, None) if restricts && !is_overridden => self.unsupported.push(key.to_string()),
+            (_, None) => self.ignored.push(key.to_string()),
+        }
+    }
+
+    fn add_source_ranges(&mut self, key: &str, value: &str, effect: AccessEffect) {
+        match values::ranges(value) {
+            Ok(list) if effect == AccessEffect::Allow => self.sources.allow.push(list),
+            Ok(list) => self.sources.deny.extend(list),
+            Err(_) => self.errors.push(format!(
+                "{key} is not a comma-separated list of IP addresses and CIDRs: correct it"
+            )),
+        }
+    }
+
+    /// An invalid value is an error if the setting `restricts` access, and is skipped otherwise.
+    fn apply_setting(&mut self, key: &str, name: &str, value: &str, restricts: bool) {
+        match self.set(name, value) {
+            Ok(()) => self.applied.push(key.to_string()),
+            Err(error) if restricts => self.errors.push(format!("{key} is invalid: {error}")),
+            // The default allows every origin, so an invalid value must fail closed.
+            Err(error) if name == "cors-allow-origin" => {
+                self.settings.cors_allow_origin = Some(Vec::new());
+                self.skipped.push(format!("{key} is invalid and allows no origin: {error}"));
+            }
+            Err(error) => self.skipped.push(format!("knarr ignores the invalid {key}: {error}")),
         }
     }
 

@@ -167,6 +167,7 @@ impl Settings {
         let verifies_client = self.auth_tls_verify_client.is_some_and(|it| it != VerifyClient::Off);
         let verifies_backend = self.proxy_ssl_verify == Some(true);
 
+        // Each row: an annotation, whether it is set, the one it needs, and whether that is set.
         let dependencies = [
             ("auth-type", self.auth_type.is_some(), "auth-secret", self.auth_secret.is_some()),
             ("auth-secret", self.auth_secret.is_some(), "auth-type", self.auth_type.is_some()),

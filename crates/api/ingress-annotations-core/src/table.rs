@@ -129,6 +129,7 @@ pub(super) fn meaning(key: &str, value: &str) -> Option<AccessEffect> {
     let value_is_one_of =
         |words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
     let rule = NAMES.iter().find(|(_, names)| is_listed(names, name)).map(|(rule, _)| *rule);
+    // An unknown annotation of a known controller is assumed to restrict access.
     Some(match rule {
         Some(Switch(_)) if value_is_one_of(&["false", "f", "0", "off"]) => AccessEffect::Off,
         Some(Always(meaning) | Switch(meaning)) => meaning,

@@ -275,19 +275,15 @@ impl From<Object> for IpPool {
             spec.bgp.local_preference.unwrap_or(BgpPath::default().local_preference);
 
         // An invalid selector must not select everything.
-        let mut selector = |name: &str, selector: &Value| match selector {
-            Value::Null => LabelSelector::default(),
-            selector => LabelSelector::from_object(selector).unwrap_or_else(|| {
-                error = Some(format!("{name} cannot be read"));
-                LabelSelector::default()
-            }),
-        };
+        let services = parse_selector("serviceSelector", &spec.service_selector, &mut error);
+        let namespaces = parse_selector("namespaceSelector", &spec.namespace_selector, &mut error);
+        let nodes = parse_selector("nodeSelector", &spec.node_selector, &mut error);
 
         Self {
             ranges,
-            services: selector("serviceSelector", &spec.service_selector),
-            namespaces: selector("namespaceSelector", &spec.namespace_selector),
-            nodes: selector("nodeSelector", &spec.node_selector),
+            services,
+            namespaces,
+            nodes,
             error,
             auto_assign: spec.auto_assign,
             avoid_buggy_ips: spec.avoid_buggy_ips,
@@ -296,6 +292,15 @@ impl From<Object> for IpPool {
             ready,
         }
     }
+}
+
+/// An absent selector selects everything. An invalid one sets the pool's `error`.
+fn parse_selector(name: &str, selector: &Value, error: &mut Option<String>) -> LabelSelector {
+    let parsed = LabelSelector::from_object(selector);
+    if parsed.is_none() && !selector.is_null() {
+        *error = Some(format!("{name} cannot be read"));
+    }
+    parsed.unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -128,15 +128,16 @@ impl ReservedPorts {
         service: &Value,
         is_node: impl Fn(&str) -> bool,
     ) -> impl Iterator<Item = String> {
-        let mut external = elements(&service["spec"]["externalIPs"]).filter_map(Value::as_str);
-        let has_external = !service["spec"]["externalIPs"][0].is_null();
-        let has_node = external.any(is_node);
+        let mut external_ips = elements(&service["spec"]["externalIPs"]).filter_map(Value::as_str);
+        let has_external_ip = !service["spec"]["externalIPs"][0].is_null();
+        let has_node_ip = external_ips.any(is_node);
 
         let mut problems = Vec::new();
         for port in elements(&service["spec"]["ports"]) {
             let protocol = protocol(port);
             if let Some(service_port) = number(&port["port"])
-                && (has_node || has_external && self.contains_everywhere(protocol, service_port))
+                && (has_node_ip
+                    || has_external_ip && self.contains_everywhere(protocol, service_port))
                 && let Some(refusal) = self.refusal(protocol, service_port)
             {
                 problems.push(format!("externalIPs: not forwarded: {refusal}"));

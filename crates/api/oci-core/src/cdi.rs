@@ -131,6 +131,7 @@ fn find<'s>(
 ) -> Result<Option<(&'s Spec, &'s Device)>, String> {
     let Some((kind, device_name)) = name.split_once('=') else { return Ok(None) };
 
+    // A later folder takes precedence.
     for specs in folders.iter().rev() {
         let matching = specs.iter().filter(|spec| spec.kind == kind).flat_map(|spec| {
             spec.devices
@@ -214,6 +215,7 @@ impl ContainerEdits {
             });
         }
 
+        // `add` has already rejected invalid mounts.
         spec.mounts.extend(self.mounts.iter().filter_map(|edit| mount_spec(edit).ok()));
         spec.process.user.additional_gids.extend_from_slice(&self.additional_gids);
         spec.hooks.extend(self.hooks.iter().map(|edit| edit.hook.clone()));

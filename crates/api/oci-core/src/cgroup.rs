@@ -78,6 +78,7 @@ pub fn huge_pages(resources: &LinuxContainerResources, is_v1: bool) -> Vec<Setti
 pub fn v2(resources: &LinuxContainerResources) -> Vec<Setting> {
     let r = resources;
     let period = positive(r.cpu_period).unwrap_or(DEFAULT_CPU_PERIOD);
+    // CRI limits memory plus swap, and cgroup v2 limits swap alone. -1 means unlimited.
     let swap = limit(r.memory_swap_limit_in_bytes).map(|total| match total {
         -1 => -1,
         total => (total - r.memory_limit_in_bytes.max(0)).max(0),

@@ -129,12 +129,12 @@ fn stall(text: Option<&String>) -> Stall {
 /// Reads a v2 cgroup. `read` returns the content of one of its files, if it exists.
 #[must_use]
 pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
-    let cpu = read("cpu.stat");
-    let memory = read("memory.stat");
+    let cpu_stat = read("cpu.stat");
+    let memory_stat = read("memory.stat");
     let events = read("memory.events");
 
-    let cpu = |key: &str| 1000 * number(cpu.as_ref(), key);
-    let memory = |key: &str| number(memory.as_ref(), key);
+    let cpu_nanos = |key: &str| 1000 * number(cpu_stat.as_ref(), key);
+    let memory = |key: &str| number(memory_stat.as_ref(), key);
 
     let usage = whole(read("memory.current").as_ref()).unwrap_or(0);
     let pressure = read("cpu.pressure").map(|text| Pressure {
@@ -144,13 +144,13 @@ pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
     });
 
     CgroupStats {
-        cpu: cpu("usage_usec"),
-        cpu_user: cpu("user_usec"),
-        cpu_system: cpu("system_usec"),
+        cpu: cpu_nanos("usage_usec"),
+        cpu_user: cpu_nanos("user_usec"),
+        cpu_system: cpu_nanos("system_usec"),
         throttling: Throttling {
-            periods: cpu("nr_periods") / 1000,
-            throttled: cpu("nr_throttled") / 1000,
-            time: cpu("throttled_usec"),
+            periods: number(cpu_stat.as_ref(), "nr_periods"),
+            throttled: number(cpu_stat.as_ref(), "nr_throttled"),
+            time: cpu_nanos("throttled_usec"),
         },
         memory_usage: usage,
         memory_working_set: usage.saturating_sub(memory("inactive_file")),
@@ -188,13 +188,13 @@ fn io_v2(line: &str) -> Io {
 pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
     const NO_LIMIT: u64 = 1 << 62;
 
-    let memory = |file: &str| whole(read("memory", file).as_ref());
-    let stat = read("memory", "memory.stat");
-    let cpu = read("cpu", "cpu.stat");
-    let stat = |key| number(stat.as_ref(), key);
-    let cpu = |key| number(cpu.as_ref(), key);
+    let memory_file = |file: &str| whole(read("memory", file).as_ref());
+    let memory_text = read("memory", "memory.stat");
+    let cpu_text = read("cpu", "cpu.stat");
+    let memory_stat = |key| number(memory_text.as_ref(), key);
+    let cpu_stat = |key| number(cpu_text.as_ref(), key);
 
-    let usage = memory("memory.usage_in_bytes").unwrap_or(0);
+    let usage = memory_file("memory.usage_in_bytes").unwrap_or(0);
     let time = |file: &str| whole(read("cpuacct", file).as_ref()).unwrap_or(0);
 
     CgroupStats {
@@ -202,21 +202,21 @@ pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
         cpu_user: time("cpuacct.usage_user"),
         cpu_system: time("cpuacct.usage_sys"),
         throttling: Throttling {
-            periods: cpu("nr_periods"),
-            throttled: cpu("nr_throttled"),
-            time: cpu("throttled_time"),
+            periods: cpu_stat("nr_periods"),
+            throttled: cpu_stat("nr_throttled"),
+            time: cpu_stat("throttled_time"),
         },
         memory_usage: usage,
-        memory_working_set: usage.saturating_sub(stat("total_inactive_file")),
-        memory_peak: memory("memory.max_usage_in_bytes").unwrap_or(0),
-        memory_limit_hits: memory("memory.failcnt").unwrap_or(0),
-        memory_rss: stat("total_rss"),
-        memory_cache: stat("total_cache"),
-        memory_mapped_file: stat("total_mapped_file"),
-        swap: stat("total_swap"),
-        page_faults: stat("total_pgfault"),
-        major_page_faults: stat("total_pgmajfault"),
-        memory_limit: memory("memory.limit_in_bytes").filter(|limit| *limit < NO_LIMIT),
+        memory_working_set: usage.saturating_sub(memory_stat("total_inactive_file")),
+        memory_peak: memory_file("memory.max_usage_in_bytes").unwrap_or(0),
+        memory_limit_hits: memory_file("memory.failcnt").unwrap_or(0),
+        memory_rss: memory_stat("total_rss"),
+        memory_cache: memory_stat("total_cache"),
+        memory_mapped_file: memory_stat("total_mapped_file"),
+        swap: memory_stat("total_swap"),
+        page_faults: memory_stat("total_pgfault"),
+        major_page_faults: memory_stat("total_pgmajfault"),
+        memory_limit: memory_file("memory.limit_in_bytes").filter(|limit| *limit < NO_LIMIT),
         tasks: whole(read("pids", "pids.current").as_ref()).unwrap_or(0),
         oom_kills: number(read("memory", "memory.oom_control").as_ref(), "oom_kill"),
         // No `blkio` cgroup is created, so there are no IO counters.

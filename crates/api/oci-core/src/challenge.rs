@@ -32,11 +32,13 @@ impl Challenge {
         let mut parameters = BTreeMap::new();
 
         for part in split_outside_quotes(header) {
+            // A part is `name=value`, or starts a challenge: `Scheme name=value` or `Scheme`.
             let (words, value) = part.split_once('=').unwrap_or((part, ""));
             let mut name = words.trim();
             if let Some((next_scheme, first_name)) = name.split_once(' ') {
                 challenges.extend(build_challenge(&scheme, &parameters));
-                (scheme, name) = (next_scheme.to_ascii_lowercase(), first_name.trim());
+                scheme = next_scheme.to_ascii_lowercase();
+                name = first_name.trim();
                 parameters.clear();
             } else if !part.contains('=') {
                 challenges.extend(build_challenge(&scheme, &parameters));

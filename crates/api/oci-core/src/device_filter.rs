@@ -89,19 +89,24 @@ fn compile_rule(rule: &DeviceRule) -> Vec<u64> {
         DeviceKind::Block => conditions.push((JUMP_UNEQUAL_NUMBER, KIND, 0, BLOCK)),
     }
     let numbers = [(MAJOR, rule.major), (MINOR, rule.minor)];
-    for (register, number) in numbers.into_iter().filter_map(|(r, n)| Some((r, n?))) {
-        conditions.push((JUMP_UNEQUAL_NUMBER, register, 0, number.cast_signed()));
+    for (register, number) in numbers {
+        if let Some(number) = number {
+            conditions.push((JUMP_UNEQUAL_NUMBER, register, 0, number.cast_signed()));
+        }
     }
 
     for (index, &(opcode, to, from, number)) in conditions.iter().enumerate() {
         // Jump over the remaining conditions and the verdict, to the next rule.
-        let skip = i16::try_from(conditions.len() - index - 1 + 2).expect("a rule is short");
+        let remaining = conditions.len() - index - 1;
+        let skip = i16::try_from(remaining + VERDICT_INSTRUCTIONS).expect("a rule is short");
         code.push(op(opcode, to, from, skip, number));
     }
 
     code.extend(answer(rule.allow));
     code
 }
+
+const VERDICT_INSTRUCTIONS: usize = 2;
 
 fn access_mask(text: &str) -> i32 {
     text.bytes().fold(0, |mask, byte| {

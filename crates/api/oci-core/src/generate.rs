@@ -171,11 +171,13 @@ fn time_offsets(
     let monotonic: Option<i64> = offset(monotonic_key)?;
     let boottime: Option<i64> = offset(boottime_key)?;
 
-    let offsets = TimeOffsets {
+    if monotonic.is_none() && boottime.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(TimeOffsets {
         monotonic: monotonic.unwrap_or_default(),
         boottime: boottime.unwrap_or_default(),
-    };
-    Ok(monotonic.or(boottime).map(|_| offsets))
+    }))
 }
 
 /// Whether a path is relative and has no empty, `.` or `..` component.
@@ -538,28 +540,26 @@ fn devices(config: &ContainerConfig) -> Vec<DeviceNode> {
 
 /// The default device cgroup rules: `mknod` and the standard devices, or everything if privileged.
 fn device_rules(privileged: bool) -> Vec<DeviceRule> {
-    let rule = |allow, kind, major, minor, access: &str| DeviceRule {
-        allow,
-        kind,
-        major,
-        minor,
-        access: access.to_string(),
+    let allow_all = DeviceRule {
+        allow: true,
+        kind: DeviceKind::All,
+        major: None,
+        minor: None,
+        access: "rwm".to_string(),
     };
     if privileged {
-        return vec![rule(true, DeviceKind::All, None, None, "rwm")];
+        return vec![allow_all];
     }
 
-    let mut rules = vec![
-        rule(false, DeviceKind::All, None, None, "rwm"),
-        rule(true, DeviceKind::Char, None, None, "m"),
-        rule(true, DeviceKind::Block, None, None, "m"),
-    ];
+    let deny_all = DeviceRule { allow: false, ..allow_all.clone() };
+    let allow_mknod = |kind| DeviceRule { kind, access: "m".to_string(), ..allow_all };
+    let mut rules = vec![deny_all, allow_mknod(DeviceKind::Char), allow_mknod(DeviceKind::Block)];
 
     // Pseudo-terminals, /dev/ptmx, and /dev/net/tun, which runc allows without creating it.
     let others = [(Some(136), None), (Some(5), Some(2)), (Some(10), Some(200))];
     let nodes = DEVICES.iter().map(|&(_, major, minor)| (Some(major), Some(minor)));
     for (major, minor) in nodes.chain(others) {
-        rules.push(rule(true, DeviceKind::Char, major, minor, "rwm"));
+        rules.push(DeviceRule { kind: DeviceKind::Char, major, minor, ..allow_all.clone() });
     }
     rules
 }

@@ -263,6 +263,10 @@ impl Platform {
     fn rank(&self, other: &Platform) -> Option<usize> {
         const ARM: [(&str, &str); 4] = [("arm", "8"), ("arm", "7"), ("arm", "6"), ("arm", "5")];
 
+        if !self.has_os(&other.os) {
+            return None;
+        }
+
         let (architecture, variant) = self.normalized();
         let native = (&*architecture, &*variant);
         let older: &[(&str, &str)] = match native {
@@ -275,7 +279,7 @@ impl Platform {
         let (image_architecture, image_variant) = other.normalized();
         let wanted = (&*image_architecture, &*image_variant);
         let mut runnable = core::iter::once(native).chain(older.iter().copied());
-        runnable.position(|platform| platform == wanted).filter(|_| self.has_os(&other.os))
+        runnable.position(|platform| platform == wanted)
     }
 
     fn has_os(&self, os: &str) -> bool {

@@ -27,22 +27,20 @@ impl LogStream {
             let room = MAX_LINE - self.pending.len();
             let window = &bytes[..bytes.len().min(room)];
 
-            match window.iter().position(|byte| *byte == b'\n') {
-                Some(end) => {
-                    self.write_line(&window[..end], 'F', time, out);
-                    bytes = &bytes[end + 1..];
-                }
+            if let Some(end) = window.iter().position(|byte| *byte == b'\n') {
+                self.write_line(&window[..end], FULL_LINE, time, out);
+                bytes = &bytes[end + 1..];
+            } else if bytes.len() <= room {
                 // A line of the maximum length is not partial if a newline follows, so wait for the
                 // next byte.
-                None if bytes.len() <= room => {
-                    self.pending.extend_from_slice(bytes);
-                    bytes = &[];
-                }
-                None => {
-                    let tag = if bytes[room] == b'\n' { 'F' } else { 'P' };
-                    self.write_line(window, tag, time, out);
-                    bytes = &bytes[room + usize::from(tag == 'F')..];
-                }
+                self.pending.extend_from_slice(bytes);
+                return;
+            } else if bytes[room] == b'\n' {
+                self.write_line(window, FULL_LINE, time, out);
+                bytes = &bytes[room + 1..];
+            } else {
+                self.write_line(window, PARTIAL_LINE, time, out);
+                bytes = &bytes[room..];
             }
         }
     }
@@ -50,7 +48,7 @@ impl LogStream {
     /// Flushes an unterminated last line at the end of the stream.
     pub fn finish(&mut self, time: &str, out: &mut Vec<u8>) {
         if !self.pending.is_empty() {
-            self.write_line(&[], 'P', time, out);
+            self.write_line(&[], PARTIAL_LINE, time, out);
         }
     }
 
@@ -66,30 +64,39 @@ impl LogStream {
     }
 }
 
+// The tags of the CRI log format.
+const FULL_LINE: char = 'F';
+const PARTIAL_LINE: char = 'P';
+
 /// A time in UTC as `YYYY-MM-DDThh:mm:ss.nnnnnnnnnZ`; `nanos` counts from the Unix epoch.
 #[must_use]
 pub fn rfc3339_nanos(nanos: i64) -> String {
     let seconds = nanos.div_euclid(1_000_000_000);
     let fraction = nanos.rem_euclid(1_000_000_000);
-    let days = seconds.div_euclid(86_400);
+    let (year, month, day) = civil_from_days(seconds.div_euclid(86_400));
+
     let second_of_day = seconds.rem_euclid(86_400);
-
-    // Days to civil date in the proleptic Gregorian calendar, years starting in March.
-    let shifted = days + 719_468;
-    let era = shifted.div_euclid(146_097);
-    let day_of_era = shifted.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * day_of_year + 2) / 153;
-    let date = day_of_year - (153 * from_march + 2) / 5 + 1;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    let year = year_of_era + era * 400 + i64::from(month <= 2);
-
     let hour = second_of_day / 3600;
     let minute = second_of_day / 60 % 60;
-    alloc::format!(
-        "{year:04}-{month:02}-{date:02}T{hour:02}:{minute:02}:{:02}.{fraction:09}Z",
-        second_of_day % 60
-    )
+    let second = second_of_day % 60;
+    alloc::format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fraction:09}Z")
 }
+
+/// The Gregorian year, month and day, `days` after the Unix epoch (Howard Hinnant's algorithm).
+/// It counts eras of 400 years from 0000-03-01, so that a leap day is the last of its year.
+fn civil_from_days(days: i64) -> (i64, i64, i64) {
+    let era = (days + DAYS_BEFORE_EPOCH).div_euclid(DAYS_PER_ERA);
+    let day_of_era = (days + DAYS_BEFORE_EPOCH).rem_euclid(DAYS_PER_ERA);
+    let leap_days = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
+    let year_of_era = (day_of_era - leap_days) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+
+    // From March on, every five months have 153 days.
+    let from_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * from_march + 2) / 5 + 1;
+    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
+    (year_of_era + era * 400 + i64::from(month <= 2), month, day)
+}
+
+const DAYS_BEFORE_EPOCH: i64 = 719_468;
+const DAYS_PER_ERA: i64 = 146_097;

@@ -63,6 +63,7 @@ impl Rule {
             return (prefix <= width).then_some(Self { hosts, port: None });
         }
 
+        // The last colon of a bare IPv6 address does not start a port.
         let (host, port) = match entry.rsplit_once(':') {
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
                 (host.trim_matches(['[', ']']), Some(port.parse().ok()?))
@@ -70,11 +71,17 @@ impl Rule {
             _ => (entry, None),
         };
 
-        let hosts = match (host.parse(), host.strip_prefix("*.").or(host.strip_prefix('.'))) {
-            _ if host.is_empty() => return None,
-            (Ok(address), _) => Hosts::Network(address, bits(address).1),
-            (_, Some(parent)) => Hosts::Subdomains(parent.into()),
-            (_, None) => Hosts::Domain(host.into()),
+        if host.is_empty() {
+            return None;
+        }
+
+        let hosts = if let Ok(address) = host.parse() {
+            let (_, width) = bits(address);
+            Hosts::Network(address, width)
+        } else if let Some(parent) = host.strip_prefix("*.").or(host.strip_prefix('.')) {
+            Hosts::Subdomains(parent.into())
+        } else {
+            Hosts::Domain(host.into())
         };
         Some(Self { hosts, port })
     }

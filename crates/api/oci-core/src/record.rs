@@ -93,18 +93,18 @@ impl ContainerRecord {
     /// It is damaged, or of a newer version.
     pub fn from_json(mut tree: Value) -> Result<Self, String> {
         // Version 1 stored the image as a plain name.
-        let name = tree["config"]["image"].as_str().map(String::from);
-        if let Some(name) = &name {
+        let v1_image_name = tree["config"]["image"].as_str().map(String::from);
+        if let Some(name) = &v1_image_name {
             let digest = tree["config"]["annotations"][IMAGE_REF].as_str().unwrap_or(name);
             tree["config"]["image"] = json!({"user_specified_image": name, "image_ref": digest});
         }
 
         if let Some(fields) = tree.as_object_mut() {
-            fields.entry("version").or_insert(json!(if name.is_some() { 1 } else { 2 }));
+            fields.entry("version").or_insert(json!(if v1_image_name.is_some() { 1 } else { 2 }));
         }
 
         let mut record: Self = parse(tree)?;
-        if let Some(name) = name {
+        if let Some(name) = v1_image_name {
             // The kubelet of version 1 set neither; they drive image updates and eviction messages.
             let config = &mut record.config;
             config.annotations.entry("io.knarr.image".into()).or_insert(name);

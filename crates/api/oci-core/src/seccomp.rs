@@ -237,6 +237,7 @@ impl Profile {
             }
 
             let mut ranges = self.ranges(column, default);
+            // The x32 ABI shares the audit architecture of x86-64, with numbers from `X32` on.
             push_range(&mut ranges, X32, Verdict { guarded: Vec::new(), settled: Some(foreign) });
             let mut body = alloc::vec![op(LOAD, OFFSET_NR)];
             body.extend(search(&ranges, default));
@@ -259,10 +260,14 @@ impl Profile {
             let value = action_value(rule.action, rule.errno_ret);
             for nr in rule.names.iter().filter_map(|name| numbers.get(name.as_str())) {
                 let verdict = verdicts.entry(*nr).or_default();
-                match (verdict.settled, rule.args.is_empty()) {
-                    (Some(_), _) => {}
-                    (None, true) => verdict.settled = Some(value),
-                    (None, false) => verdict.guarded.push((&rule.args, value)),
+                // The first rule without conditions hides all later ones.
+                if verdict.settled.is_some() {
+                    continue;
+                }
+                if rule.args.is_empty() {
+                    verdict.settled = Some(value);
+                } else {
+                    verdict.guarded.push((&rule.args, value));
                 }
             }
         }
@@ -346,29 +351,20 @@ fn leaf(verdict: &Verdict<'_>, default: u32) -> Vec<Instruction> {
 
 /// Code that falls through when the condition holds and jumps to `FAIL` when not.
 fn check(condition: &Condition) -> Vec<Instruction> {
+    // BPF compares 32 bits at a time. The high half decides unless it is equal.
     let arg_offset = OFFSET_ARGS + 8 * condition.index.min(5);
     let load_low = op(LOAD, arg_offset);
     let load_high = op(LOAD, arg_offset + 4);
     let halves = |value: u64| ((value >> 32) as u32, value as u32);
-    let (high, lower) = halves(condition.value);
+    let (high, low) = halves(condition.value);
 
-    // Ordered comparisons: decided by the high half unless it is equal.
-    let ordered = |code: u16, (if_true, if_false): (u8, u8), (if_above, if_below): (u8, u8)| {
-        alloc::vec![
-            load_high,
-            jump(JGT, high, if_above, 0),
-            jump(JEQ, high, 0, if_below),
-            load_low,
-            jump(code, lower, if_true, if_false),
-        ]
-    };
-
+    // The offsets 2 and 3 skip the rest of the check: the condition holds.
     match condition.op {
         Operator::Equal => {
-            alloc::vec![load_high, jump(JEQ, high, 0, FAIL), load_low, jump(JEQ, lower, 0, FAIL),]
+            alloc::vec![load_high, jump(JEQ, high, 0, FAIL), load_low, jump(JEQ, low, 0, FAIL)]
         }
         Operator::NotEqual => {
-            alloc::vec![load_high, jump(JEQ, high, 0, 2), load_low, jump(JEQ, lower, FAIL, 0),]
+            alloc::vec![load_high, jump(JEQ, high, 0, 2), load_low, jump(JEQ, low, FAIL, 0)]
         }
         Operator::MaskedEqual => {
             let (want_high, want_low) = halves(condition.value_two);
@@ -377,13 +373,29 @@ fn check(condition: &Condition) -> Vec<Instruction> {
                 op(AND, high),
                 jump(JEQ, want_high, 0, FAIL),
                 load_low,
-                op(AND, lower),
-                jump(JEQ, want_low, 0, FAIL),
+                op(AND, low),
+                jump(JEQ, want_low, 0, FAIL)
             ]
         }
-        Operator::Greater => ordered(JGT, (0, FAIL), (3, FAIL)),
-        Operator::GreaterOrEqual => ordered(JGE, (0, FAIL), (3, FAIL)),
-        Operator::Less => ordered(JGE, (FAIL, 0), (FAIL, 2)),
-        Operator::LessOrEqual => ordered(JGT, (FAIL, 0), (FAIL, 2)),
+        Operator::Greater | Operator::GreaterOrEqual => {
+            let holds_if = if matches!(condition.op, Operator::Greater) { JGT } else { JGE };
+            alloc::vec![
+                load_high,
+                jump(JGT, high, 3, 0),
+                jump(JEQ, high, 0, FAIL),
+                load_low,
+                jump(holds_if, low, 0, FAIL)
+            ]
+        }
+        Operator::Less | Operator::LessOrEqual => {
+            let fails_if = if matches!(condition.op, Operator::Less) { JGE } else { JGT };
+            alloc::vec![
+                load_high,
+                jump(JGT, high, FAIL, 0),
+                jump(JEQ, high, 0, 2),
+                load_low,
+                jump(fails_if, low, FAIL, 0)
+            ]
+        }
     }
 }

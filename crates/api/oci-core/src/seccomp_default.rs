@@ -32,6 +32,8 @@ pub fn runtime_default(bounding: u64) -> Profile {
         &["clone"],
         Condition { index: 0, value: NAMESPACE_FLAGS, value_two: 0, op: Operator::MaskedEqual },
     ));
+
+    // A filter cannot read the flags of `clone3`. ENOSYS makes libc fall back to `clone`.
     syscalls.push(Rule {
         action: Action::Errno,
         errno_ret: Some(ENOSYS),

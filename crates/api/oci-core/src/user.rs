@@ -50,16 +50,16 @@ fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
 ///
 /// # Errors
 /// A name that the files do not have, or an invalid ID, as a text for the user.
-pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, String> {
+pub fn resolve(spec: &UserSpec, passwd: &str, group_file: &str) -> Result<Identity, String> {
     let (user, wanted_group) = match spec.user.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
         None => (spec.user.as_str(), None),
     };
     let user = if user.is_empty() { "0" } else { user };
 
-    let number = user.parse::<u32>().ok();
-    let account = accounts(passwd).find(|a| a.name == user || number == Some(a.uid));
-    let uid = match (&account, number) {
+    let numeric_uid = user.parse::<u32>().ok();
+    let account = accounts(passwd).find(|a| a.name == user || numeric_uid == Some(a.uid));
+    let uid = match (&account, numeric_uid) {
         (_, Some(uid)) => uid,
         (Some(account), None) => account.uid,
         (None, None) => {
@@ -68,12 +68,12 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, S
     };
     let gid = match wanted_group {
         None => account.as_ref().map_or(0, |account| account.gid),
-        Some(name) => group_number(name, group)?,
+        Some(name) => group_number(name, group_file)?,
     };
 
     let mut gids: BTreeSet<u32> = spec.additional_gids.iter().copied().chain([gid]).collect();
     if let (SupplementalGroupsPolicy::Merge, Some(account)) = (spec.groups, &account) {
-        for (name, gid, members) in groups(group) {
+        for (name, gid, members) in groups(group_file) {
             let is_member = members.split(',').any(|member| member == account.name);
             // containerd skips the group named like the user, assuming that it is the primary one.
             if is_member && name != account.name {

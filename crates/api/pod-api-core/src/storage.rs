@@ -362,16 +362,16 @@ impl From<Object> for PersistentVolumeClaim {
         let mut owners = object.metadata.owner_references.iter();
         let controller = owners.find(|owner| owner.controller == Some(true));
 
+        let clone_source = if is_clone { source["name"].as_str() } else { None };
+        let resize_state = object.status.allocated_resource_statuses.get("storage");
+
         Self {
             controller: controller.map(|owner| owner.uid.clone()),
-            clone_source: source["name"].as_str().filter(|_| is_clone).map(Box::from),
+            clone_source: clone_source.map(Box::from),
             class: object.class(),
             terms: object.terms(&object.spec.resources.requests),
             capacity: size(&object.status.capacity),
-            is_infeasible_on_node: object
-                .status
-                .allocated_resource_statuses
-                .get("storage")
+            is_infeasible_on_node: resize_state
                 .is_some_and(|state| state == "NodeResizeInfeasible"),
             is_bound: object.metadata.annotations.contains_key(BIND_COMPLETED),
             selected_node: object.annotation(SELECTED_NODE),

@@ -169,6 +169,8 @@ fn command(words: &[String]) -> Paths {
             paths.extend(is_path(value).then(|| (value.to_owned(), Usage::Data)));
         } else if !word.starts_with('-') {
             paths.extend(is_path(word).then(|| (word.clone(), usage)));
+
+            // This word decides how the next one is used.
             usage = match usage {
                 Usage::Command if WRAPPERS.contains(&base_name(word)) => Usage::Command,
                 Usage::Command if is_shell(word) || word == "." || word == "source" => {

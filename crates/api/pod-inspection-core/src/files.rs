@@ -61,6 +61,8 @@ impl Examiner<'_> {
 
         let file = self.root.resolve(&path)?;
         let mount = self.mount_path(&file);
+
+        // Report a directory that blocks the lookup, else the file, else its parent.
         let inode = self.unsearchable(&file).cloned();
         let inode = inode.or_else(|| Some((path.clone(), file.entry.clone()?)));
 
@@ -84,19 +86,28 @@ impl Examiner<'_> {
 
         let mut existing = None;
         let mut hidden = None;
-        let mut absent = Ok(None);
+        let mut is_search_incomplete = false;
         for dir in self.search_path.ok_or(Unknown)?.split(':').take(MAX_SEARCH) {
             let path = self.absolute(&format!("{}/{name}", if dir.is_empty() { "." } else { dir }));
-            match self.root.resolve(&path) {
-                Ok(file) if self.is_executable(&file) => return Ok(Some(path)),
-                Ok(Resolved { entry: Some(_), .. }) => existing = existing.or(Some(path)),
-                Ok(file) if self.root.mount_of(&file).is_none() => {}
-                Ok(_) => hidden = hidden.or(self.root.image().has_content(&path).then_some(path)),
-                Err(Unknown) => absent = Err(Unknown),
+            let Ok(file) = self.root.resolve(&path) else {
+                is_search_incomplete = true;
+                continue;
+            };
+            if self.is_executable(&file) {
+                return Ok(Some(path));
+            }
+
+            if file.entry.is_some() {
+                existing.get_or_insert(path);
+            } else if self.root.mount_of(&file).is_some() && self.root.image().has_content(&path) {
+                hidden.get_or_insert(path);
             }
         }
 
-        existing.or(hidden).map_or(absent, |path| Ok(Some(path)))
+        match existing.or(hidden) {
+            None if is_search_incomplete => Err(Unknown),
+            best_match => Ok(best_match),
+        }
     }
 
     fn absolute(&self, path: &str) -> String {
@@ -137,25 +148,34 @@ impl Examiner<'_> {
 
     fn exec_error(&self, file: &Resolved, usage: Usage) -> Option<ExecError> {
         let is_directory = file.entry.as_ref()?.kind == FileKind::Directory;
-        let format = || self.format(file);
-
         match usage {
-            Usage::Data => None,
-            Usage::MaybeProgram if format()? == Format::Unknown => None,
-            _ if is_directory => Some(ExecError::Directory),
-            Usage::Script => {
-                (format()? == Format::CarriageReturn).then_some(ExecError::CarriageReturn)
-            }
-            _ if !self.is_executable(file) => Some(ExecError::NotExecutable),
-            _ => self
-                .format_error(format()?, 0)
-                .filter(|error| usage == Usage::Program || *error != ExecError::UnknownFormat),
+            Usage::Data => return None,
+            Usage::MaybeProgram if self.format(file)? == Format::Unknown => return None,
+            _ => {}
+        }
+        if is_directory {
+            return Some(ExecError::Directory);
+        }
+
+        // A shell reads a script, which therefore need not be executable.
+        if usage == Usage::Script {
+            let has_carriage_return = self.format(file)? == Format::CarriageReturn;
+            return has_carriage_return.then_some(ExecError::CarriageReturn);
+        }
+        if !self.is_executable(file) {
+            return Some(ExecError::NotExecutable);
+        }
+
+        match self.format_error(self.format(file)?, 0)? {
+            // A shell runs a file of unknown format as a script.
+            ExecError::UnknownFormat if usage != Usage::Program => None,
+            error => Some(error),
         }
     }
 
-    fn format_error(&self, format: Format, depth: usize) -> Option<ExecError> {
+    fn format_error(&self, format: Format, interpreter_depth: usize) -> Option<ExecError> {
         match format {
-            Format::Unknown => (depth == 0).then_some(ExecError::UnknownFormat),
+            Format::Unknown => (interpreter_depth == 0).then_some(ExecError::UnknownFormat),
             Format::CarriageReturn => Some(ExecError::CarriageReturn),
             Format::Binary { platform, .. }
                 if !executable::runs_on(platform, self.architecture) =>
@@ -168,8 +188,9 @@ impl Examiner<'_> {
             Format::Binary { loader, .. } => self.interpreter_error(&loader?, MAX_INTERPRETERS),
             Format::Script { interpreter, behind_env } => {
                 // The kernel does not search `PATH`.
-                let direct = self.interpreter_error(&self.absolute(&interpreter), depth);
-                direct.or_else(|| self.interpreter_error(&behind_env?, depth))
+                let direct =
+                    self.interpreter_error(&self.absolute(&interpreter), interpreter_depth);
+                direct.or_else(|| self.interpreter_error(&behind_env?, interpreter_depth))
             }
         }
     }

@@ -93,7 +93,9 @@ struct Word<'a> {
 pub(crate) fn paths(line: &str) -> Vec<(String, Usage)> {
     let line = plain(line);
     let lower = line.to_ascii_lowercase();
-    if !ERRORS.iter().any(|error| lower.contains(error)) || lower.contains(" http/1.") {
+    let is_error = ERRORS.iter().any(|error| lower.contains(error));
+    let is_access_log = lower.contains(" http/1.");
+    if !is_error || is_access_log {
         return Vec::new();
     }
 
@@ -133,43 +135,50 @@ fn words(mut rest: &str) -> Vec<Word<'_>> {
         let quote = rest[..start].chars().next_back().filter(|c| matches!(c, '"' | '\''));
         rest = &rest[start..];
 
-        let plain_end = rest.find(is_separator).unwrap_or(rest.len());
-        let closing = quote.and_then(|quote| rest.find(quote));
-        // Only a quoted absolute path may have spaces: any other quoted text is a message.
-        let is_whole = |end: &usize| {
-            *end == plain_end || rest.starts_with('/') && !rest[..*end].contains(": ")
-        };
-        let closing = closing.filter(is_whole);
-
-        let (text, after) = rest.split_at(closing.unwrap_or(plain_end));
-        let text = if closing.is_some() { text } else { text.trim_end_matches('.') };
-        words.push(Word { text, is_quoted: closing.is_some(), after });
-        rest = after;
+        let word = first_word(rest, quote, rest.find(is_separator).unwrap_or(rest.len()));
+        rest = word.after;
+        words.push(word);
     }
     words
 }
 
-fn is_path(word: &Word<'_>, before: &str) -> bool {
+/// The word that ends at the closing `quote`, or else at the separator at `plain_end`.
+fn first_word(line: &str, quote: Option<char>, plain_end: usize) -> Word<'_> {
+    if let Some(closing_quote) = quote.and_then(|quote| line.find(quote)) {
+        let (text, after) = line.split_at(closing_quote);
+        // Only a quoted absolute path may have spaces: any other quoted text is a message.
+        let is_absolute_path = line.starts_with('/') && !text.contains(": ");
+        if closing_quote == plain_end || is_absolute_path {
+            return Word { text, is_quoted: true, after };
+        }
+    }
+
+    let (text, after) = line.split_at(plain_end);
+    Word { text: text.trim_end_matches('.'), is_quoted: false, after }
+}
+
+fn is_path(word: &Word<'_>, previous_word: &str) -> bool {
     let text = word.text;
     if text.starts_with('/') {
         return !text.starts_with("//") && text.len() > 1;
     }
 
-    let is_name = text.chars().all(|c| c.is_alphanumeric() || "._-/@+".contains(c))
+    let is_file_name = text.chars().all(|c| c.is_alphanumeric() || "._-/@+".contains(c))
         && text.contains(char::is_alphabetic)
         && !PROSE.contains(&text.to_ascii_lowercase().as_str())
         && text != "fork/exec"
         && !text.ends_with("Exception");
 
-    let operation = before.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
+    let operation = previous_word.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
     let is_delimited = word.is_quoted || word.after.starts_with(':') || text.contains(['.', '/']);
-    let is_object = OPERATIONS.contains(&operation.as_str()) && is_delimited;
+    let follows_operation = OPERATIONS.contains(&operation.as_str()) && is_delimited;
 
     // Python puts the path after the message.
-    let is_last = word.is_quoted && word.after.len() == 1 && ["denied", "system"].contains(&before);
+    let ends_python_error =
+        word.is_quoted && word.after.len() == 1 && ["denied", "system"].contains(&previous_word);
     let is_explicit = text.starts_with("./") || text.starts_with("../");
 
-    is_name && (is_explicit || is_object || is_last || precedes_errno(word))
+    is_file_name && (is_explicit || follows_operation || ends_python_error || precedes_errno(word))
 }
 
 /// Whether a word is followed by the text of an error number, as in `cat: x: Is a directory`.

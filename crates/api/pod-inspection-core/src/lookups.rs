@@ -74,11 +74,13 @@ impl Lookups {
             return;
         }
 
+        // Drop the failures that were only this name with a search domain appended.
         let name = self.name_of(query);
         let search = &self.search;
         self.names.retain(|other, lookup| {
-            let suffix = other.strip_prefix(name).filter(|_| lookup.is_absolute);
-            !suffix.is_some_and(|suffix| search.iter().any(|it| it == suffix))
+            let suffix = other.strip_prefix(name);
+            let is_expansion = suffix.is_some_and(|suffix| search.iter().any(|it| it == suffix));
+            !(lookup.is_absolute && is_expansion)
         });
 
         for name in origins(&self.search, query) {
@@ -95,6 +97,7 @@ impl Lookups {
             return;
         }
 
+        // Ignore a query that continues an earlier lookup, or one that has been answered.
         let name = self.name_of(query);
         let is_earlier = |other: &str| other != name && self.is_recent(other, now);
         if origins(&self.search, query).any(|it| is_earlier(it) || self.was_answered(it, now)) {

@@ -68,6 +68,7 @@ impl Redactor {
         self.0.iter().for_each(|value| mark(&lower, value, &mut is_secret));
 
         let mut clean = String::new();
+
         for (index, character) in text.char_indices() {
             if !is_secret[index] {
                 clean.push(character);
@@ -139,16 +140,21 @@ fn mark(text: &str, value: &str, is_secret: &mut [bool]) {
     let text = text.as_bytes();
     let value = value.as_bytes();
     for start in 0..text.len() {
-        let length = value.len().min(text.len() - start);
-        let is_cut_at_delimiter = || {
-            !value[length].is_ascii_alphanumeric()
-                && value[..length].iter().any(u8::is_ascii_alphanumeric)
-        };
+        let overlap = value.len().min(text.len() - start);
+        let (shown, cut_off) = value.split_at(overlap);
+        if !text[start..].starts_with(shown) {
+            continue;
+        }
 
-        if text[start..start + length] == value[..length]
-            && (length == value.len() || is_cut_at_delimiter())
-        {
-            is_secret[start..start + length].fill(true);
+        // Where the text ends inside the value, only whole words of the value count.
+        let is_revealed = match cut_off.first() {
+            None => true,
+            Some(next) => {
+                !next.is_ascii_alphanumeric() && shown.iter().any(u8::is_ascii_alphanumeric)
+            }
+        };
+        if is_revealed {
+            is_secret[start..start + overlap].fill(true);
         }
     }
 }

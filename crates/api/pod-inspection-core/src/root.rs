@@ -217,6 +217,7 @@ impl Walk {
 
     fn run(&mut self, root: &Root<'_>) -> Result<(), Unknown> {
         let mut links = 0;
+        // Returning without setting `resolved.entry` means that the path leads to no file.
         for _ in 0..MAX_STEPS {
             let Some(entry) = root.entry(&self.resolved.physical)? else { return Ok(()) };
 

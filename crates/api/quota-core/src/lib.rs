@@ -151,18 +151,18 @@ impl<'a> Evaluator<'a> {
             return Ok(None);
         }
 
-        let name = text(quota, "/metadata/name");
+        let quota_name = text(quota, "/metadata/name");
         let hard = resource_list(&quota["status"]["hard"]);
         let used = resource_list(&quota["status"]["used"]);
         let limited: Vec<&String> = hard.keys().filter(|name| self.counts(name)).collect();
 
         if let Some(missing) = self.missing(&limited, object) {
-            return Err(format!("failed quota: {name}: {missing}"));
+            return Err(format!("failed quota: {quota_name}: {missing}"));
         }
         if limited.iter().any(|resource| !used.contains_key(*resource)) {
             let names: Vec<&str> = limited.iter().map(|name| name.as_str()).collect();
             let names = names.join(",");
-            return Err(format!("status unknown for quota: {name}, resources: {names}"));
+            return Err(format!("status unknown for quota: {quota_name}, resources: {names}"));
         }
 
         let mut requested = self.usage(object, now);
@@ -183,7 +183,7 @@ impl<'a> Evaluator<'a> {
         }
 
         Err(format!(
-            "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
+            "exceeded quota: {quota_name}, requested: {}, used: {}, limited: {}",
             format_amounts(&requested, &exceeded),
             format_amounts(&used, &exceeded),
             format_amounts(&hard, &exceeded)

@@ -18,9 +18,21 @@ const SELF_DESCRIBED: [u8; 3] = [0xd9, 0xd9, 0xf7];
 /// The maximum nesting depth, as for JSON.
 const MAX_DEPTH: usize = 127;
 
+// Major types.
+const UNSIGNED: u8 = 0;
+const NEGATIVE: u8 = 1;
 const BYTES: u8 = 2;
+const TEXT: u8 = 3;
 const ARRAY: u8 = 4;
 const MAP: u8 = 5;
+const TAG: u8 = 6;
+const SIMPLE: u8 = 7;
+
+const INDEFINITE_LENGTH: u8 = 31;
+
+// Tags.
+const DATE_TIME: u64 = 0;
+const EPOCH_TIME: u64 = 1;
 
 /// Encodes a value with the self-described CBOR tag.
 #[must_use]
@@ -72,8 +84,8 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
 
 fn put_number(out: &mut Vec<u8>, number: &Number) {
     match (number.as_u64(), number.as_i64()) {
-        (Some(number), _) => put_head(out, 0, number),
-        (_, Some(number)) => put_head(out, 1, !number as u64),
+        (Some(number), _) => put_head(out, UNSIGNED, number),
+        (_, Some(number)) => put_head(out, NEGATIVE, !number as u64),
         _ => put_float(out, number.as_f64().unwrap_or_default()),
     }
 }
@@ -100,6 +112,7 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
 
 /// The half-precision form of a float, if it is exact.
 fn to_half_precision(value: f32) -> Option<u16> {
+    // After the sign, f32 has 8 exponent bits (bias 127) and 23 fraction bits.
     let bits = value.to_bits();
     let sign = ((bits >> 16) & 0x8000) as u16;
     let exponent = ((bits >> 23) & 0xff) as i32 - 127;
@@ -108,6 +121,7 @@ fn to_half_precision(value: f32) -> Option<u16> {
         return Some(sign);
     }
 
+    // A half has 5 exponent bits (bias 15) and 10 fraction bits, which is 13 fewer.
     let (half_bits, lost_bits) = match exponent {
         -14..=15 => ((((exponent + 15) as u32) << 10) | (fraction >> 13), fraction & 0x1fff),
         // Subnormal numbers have no implicit leading one.
@@ -205,10 +219,11 @@ impl<'a> Reader<'a> {
         let argument = match info {
             0..24 => Some(u64::from(info)),
             24..=27 => {
+                // The argument follows in 1, 2, 4 or 8 bytes.
                 let bytes = self.take(1 << (info - 24))?;
                 Some(bytes.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
             }
-            31 if matches!(major, 2..=5 | 7) => None,
+            INDEFINITE_LENGTH if matches!(major, BYTES | TEXT | ARRAY | MAP | SIMPLE) => None,
             _ => return Err(format!("cbor: invalid additional information {info}")),
         };
         Ok(Head { major, info, argument })
@@ -228,19 +243,22 @@ impl<'a> Reader<'a> {
         }
 
         let head = self.read_head()?;
+        let signed = |number: u64| i64::try_from(number).map_err(|_| "cbor: overflow");
         let value = match (head.major, head.argument) {
-            (0, Some(number)) => i64::try_from(number).ok().map(Value::from).ok_or("overflow"),
-            (1, Some(number)) => i64::try_from(number).ok().map(|n| (!n).into()).ok_or("overflow"),
-            (2 | 3, length) => Ok(self.read_text(head.major, length, encoding)?.into()),
-            (4, length) => return self.read_array(length, encoding),
-            (5, length) => return self.read_map(length, encoding),
-            (6, Some(tag)) => return self.read_tagged(tag, encoding),
-            (7, Some(argument)) => simple(head.info, argument),
-            _ => Err("unexpected \"break\" code"),
+            (UNSIGNED, Some(number)) => Value::from(signed(number)?),
+            (NEGATIVE, Some(number)) => Value::from(-1_i64 - signed(number)?),
+            (BYTES | TEXT, length) => self.read_text(head.major, length, encoding)?.into(),
+            (ARRAY, length) => self.read_array(length, encoding)?,
+            (MAP, length) => self.read_map(length, encoding)?,
+            (TAG, Some(tag)) => self.read_tagged(tag, encoding)?,
+            (SIMPLE, Some(argument)) => {
+                simple(head.info, argument).map_err(|error| format!("cbor: {error}"))?
+            }
+            _ => return Err("cbor: unexpected \"break\" code".to_owned()),
         };
 
         self.depth -= 1;
-        value.map_err(|error| format!("cbor: {error}"))
+        Ok(value)
     }
 
     fn read_text(
@@ -269,14 +287,13 @@ impl<'a> Reader<'a> {
     fn read_array(
         &mut self,
         length: Option<u64>,
-        later: ExpectedEncoding,
+        encoding: ExpectedEncoding,
     ) -> Result<Value, String> {
         let mut items = Vec::new();
         // No preallocation, because the length is untrusted.
-        while length.map_or_else(|| !self.take_break(), |length| (items.len() as u64) < length) {
-            items.push(self.read_value(later)?);
+        while self.has_more_items(length, items.len()) {
+            items.push(self.read_value(encoding)?);
         }
-        self.depth -= 1;
         Ok(items.into())
     }
 
@@ -286,9 +303,9 @@ impl<'a> Reader<'a> {
         encoding: ExpectedEncoding,
     ) -> Result<Value, String> {
         let mut fields = Map::new();
-        while length.map_or_else(|| !self.take_break(), |length| (fields.len() as u64) < length) {
+        while self.has_more_items(length, fields.len()) {
             let key = match self.read_head()? {
-                Head { major: major @ (2 | 3), argument, .. } => {
+                Head { major: major @ (BYTES | TEXT), argument, .. } => {
                     self.read_text(major, argument, ExpectedEncoding::None)?
                 }
                 _ => return Err("cbor: a map key is not a string".to_owned()),
@@ -300,8 +317,15 @@ impl<'a> Reader<'a> {
             }
         }
 
-        self.depth -= 1;
         Ok(fields.into())
+    }
+
+    /// Whether a collection continues after `count` items. Consumes its break code, if any.
+    fn has_more_items(&mut self, length: Option<u64>, count: usize) -> bool {
+        match length {
+            Some(length) => (count as u64) < length,
+            None => !self.take_break(),
+        }
     }
 
     fn read_tagged(&mut self, tag: u64, encoding: ExpectedEncoding) -> Result<Value, String> {
@@ -314,14 +338,13 @@ impl<'a> Reader<'a> {
         };
 
         let value = self.read_value(encoding)?;
-        self.depth -= 1;
 
         let invalid_time = || "cbor: invalid time".to_owned();
         match (tag, &value) {
-            (0, Value::String(text)) => {
+            (DATE_TIME, Value::String(text)) => {
                 text.parse::<Timestamp>().map(|_| value).map_err(|_| invalid_time())
             }
-            (1, Value::Number(seconds)) => {
+            (EPOCH_TIME, Value::Number(seconds)) => {
                 let nanos = seconds.as_f64().unwrap_or_default() * 1e9;
                 let time = match seconds.as_i64() {
                     Some(seconds) => Timestamp::from_second(seconds),
@@ -329,7 +352,7 @@ impl<'a> Reader<'a> {
                 };
                 time.map(|time| time.to_string().into()).map_err(|_| invalid_time())
             }
-            (0 | 1, _) => Err(invalid_time()),
+            (DATE_TIME | EPOCH_TIME, _) => Err(invalid_time()),
             _ => Ok(value),
         }
     }

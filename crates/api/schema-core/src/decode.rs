@@ -234,7 +234,7 @@ impl<'s> Cx<'s> {
 
     /// Runs `f` one step deeper in the strict path.
     fn step<T>(&mut self, key: Step<'_>, f: impl FnOnce(&mut Self) -> T) -> T {
-        let length = self.strict_path.len();
+        let parent_length = self.strict_path.len();
         let parent = self.source;
 
         self.source = parent.and_then(|parent| match key {
@@ -242,7 +242,7 @@ impl<'s> Cx<'s> {
             Step::Index(index) => parent.get(index),
         });
         match key {
-            Step::Key(key) if length > 0 => {
+            Step::Key(key) if parent_length > 0 => {
                 self.strict_path.push('.');
                 self.strict_path.push_str(key);
             }
@@ -251,7 +251,7 @@ impl<'s> Cx<'s> {
         }
 
         let result = f(self);
-        self.strict_path.truncate(length);
+        self.strict_path.truncate(parent_length);
         self.source = parent;
         result
     }
@@ -418,8 +418,9 @@ impl<'de> Visitor<'de> for Seed<'_, '_, '_> {
         match self.shape {
             Shape::Ref(id) => decode_object(self.cx, *id, map),
             Shape::Map(element) => {
-                let go = self.go.and_then(|go| go.strip_prefix("map[")?.split_once(']'));
-                decode_string_map(self.cx, element, go.map(|(_, value)| value), map)
+                let go_map = self.go.and_then(|go| go.strip_prefix("map[")?.split_once(']'));
+                let go_element = go_map.map(|(_key_type, value_type)| value_type);
+                decode_string_map(self.cx, element, go_element, map)
             }
             Shape::Json(JsonKind::Free) => decode_string_map(self.cx, &FREE, None, map),
             Shape::Json(_) => any_map(map),

@@ -176,12 +176,13 @@ impl Schedule {
 
         let (month_days, any_day) = DAY.parse(day)?;
         let (week_days, any_weekday) = WEEKDAY.parse(weekday)?;
-        Ok(Self(Kind::Clock {
-            minutes: MINUTE.parse(minute)?.0,
-            hours: HOUR.parse(hour)?.0,
-            days: Days { month: month_days, week: week_days, either: !any_day && !any_weekday },
-            months: MONTH.parse(month)?.0,
-        }))
+        let (minutes, _) = MINUTE.parse(minute)?;
+        let (hours, _) = HOUR.parse(hour)?;
+        let (months, _) = MONTH.parse(month)?;
+
+        // When both day fields are restricted, a day needs to match only one.
+        let days = Days { month: month_days, week: week_days, either: !any_day && !any_weekday };
+        Ok(Self(Kind::Clock { minutes, hours, days, months }))
     }
 
     /// The first scheduled time after `after` in a time zone. Times in an hour skipped by daylight
@@ -196,8 +197,8 @@ impl Schedule {
         let has = |bits: u64, value: i8| bits & 1 << value != 0;
 
         let last_year = second.to_zoned(zone.clone()).year() + YEARS;
-        let mut candidate =
-            Timestamp::from_second(after.as_second().div_euclid(60) * 60 + 60).ok()?;
+        let next_minute = after.as_second().div_euclid(60) * 60 + 60;
+        let mut candidate = Timestamp::from_second(next_minute).ok()?;
         loop {
             let local = candidate.to_zoned(zone.clone());
             let date = local.date();

@@ -27,23 +27,29 @@ pub fn parse_nanos(text: &str) -> Option<i64> {
 /// Parses a duration that may exceed Go's range. No single term may exceed `max_term`.
 pub fn parse_wide(text: &str, max_term: SignedDuration) -> Option<SignedDuration> {
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if rest.is_empty() || rest == "0" {
-        return (!rest.is_empty()).then_some(SignedDuration::ZERO);
+    match rest {
+        "" => return None,
+        // Only zero needs no unit.
+        "0" => return Some(SignedDuration::ZERO),
+        _ => {}
     }
 
     let is_number = |c: char| c.is_ascii_digit() || c == '.';
     let mut total: i128 = 0;
     while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c| !is_number(c))?);
-        let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
-        let (_, unit) = UNITS.iter().find(|(name, _)| *name == unit)?;
-        let nanos = term(number, *unit).filter(|nanos| *nanos <= max_term.as_nanos())?;
+        let (number, after_number) = rest.split_at(rest.find(|c| !is_number(c))?);
+        let unit_length = after_number.find(is_number).unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_length);
+        rest = after_unit;
+
+        let (_, unit_nanos) = UNITS.iter().find(|(name, _)| *name == unit)?;
+        let nanos = term(number, *unit_nanos).filter(|nanos| *nanos <= max_term.as_nanos())?;
         total = total.checked_add(nanos)?;
-        rest = after;
     }
 
     let total = if text.starts_with('-') { -total } else { total };
-    Some(SignedDuration::new((total / SECOND).try_into().ok()?, (total % SECOND) as i32))
+    let seconds = (total / SECOND).try_into().ok()?;
+    Some(SignedDuration::new(seconds, (total % SECOND) as i32))
 }
 
 /// Parses a duration in a configuration file. Those also accept jiff's formats, such as `PT90S` and

@@ -20,10 +20,7 @@ pub fn sorted<T>(
 
 fn merge_sort<T>(mut items: Vec<T>, is_less: &mut impl FnMut(&T, &T) -> bool) -> Vec<T> {
     if items.len() <= SHORT {
-        for end in 1..items.len() {
-            let predecessor = (0..end).rfind(|index| !is_less(&items[end], &items[*index]));
-            items[predecessor.map_or(0, |index| index + 1)..=end].rotate_right(1);
-        }
+        insertion_sort(&mut items, is_less);
         return items;
     }
 
@@ -39,6 +36,14 @@ fn merge_sort<T>(mut items: Vec<T>, is_less: &mut impl FnMut(&T, &T) -> bool) ->
     }
     merged.extend(second_half);
     merged
+}
+
+fn insertion_sort<T>(items: &mut [T], is_less: &mut impl FnMut(&T, &T) -> bool) {
+    for next in 1..items.len() {
+        let predecessor = (0..next).rfind(|index| !is_less(&items[next], &items[*index]));
+        let position = predecessor.map_or(0, |index| index + 1);
+        items[position..=next].rotate_right(1);
+    }
 }
 
 #[cfg(test)]

@@ -49,7 +49,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
         while this.consumed == this.output.len() {
             // The caller's buffer serves as scratch space.
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
-            if buf.filled().len() == start {
+            let is_eof = buf.filled().len() == start;
+            if is_eof {
                 return Poll::Ready(Ok(()));
             }
 

@@ -87,6 +87,7 @@ impl Channel {
         let has_descriptor = [u8::from(descriptor.is_some())];
         let frame = [lengths.as_flattened(), &has_descriptor, message, payload].concat();
 
+        // The descriptor travels with the first bytes; the rest is an ordinary write.
         let send_start = || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
             let mut control = SendAncillaryBuffer::new(&mut space);

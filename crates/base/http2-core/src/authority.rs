@@ -46,14 +46,19 @@ impl BlockRewriter for Placeholder {
                     field.name,
                     Some(Literal::Plain(NAME) | Literal::Huffman(NAME_HUFFMAN))
                 );
-            let Some(value) = field.value.filter(|_| is_authority) else { continue };
+            if is_authority && let Some(value) = field.value {
+                let value_end = block.len() - rest.len();
+                let value_start = value_end - field.value_length;
+                output.extend(&block[copied..value_start]);
 
-            let end = block.len() - rest.len();
-            output.extend(&block[copied..end - field.value_length]);
-            write_string(&b"x".repeat(value.decode()?.len()), &mut output);
-            copied = end;
+                // The same length keeps the sizes of both dynamic tables equal.
+                let placeholder = b"x".repeat(value.decode()?.len());
+                write_string(&placeholder, &mut output);
+                copied = value_end;
+            }
         }
 
-        (copied > 0).then(|| [&output, &block[copied..]].concat())
+        let is_changed = copied > 0;
+        is_changed.then(|| [&output, &block[copied..]].concat())
     }
 }

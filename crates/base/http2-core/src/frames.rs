@@ -9,6 +9,9 @@ pub const MAX_BUFFERED: usize = 64 << 10;
 
 /// Length (3), type, flags, stream (4).
 const FRAME_HEADER: usize = 9;
+const KIND_OFFSET: usize = 3;
+const FLAGS_OFFSET: usize = 4;
+const STREAM_ID_OFFSET: usize = 5;
 /// The payload size that every server accepts.
 const MAX_PAYLOAD: usize = 16 << 10;
 const HEADERS: u8 = 0x1;
@@ -91,12 +94,15 @@ impl<B: BlockRewriter> Rewriter<B> {
     fn begin_frame(&mut self, start: usize, output: &mut Vec<u8>) -> State {
         let header = &self.buffer[start..];
         let length = payload_length(header);
-        let kind = header[3];
+        let kind = header[KIND_OFFSET];
         let end = self.buffer.len() + length;
 
-        let is_fragment = match start {
-            0 => kind == HEADERS,
-            _ => kind == CONTINUATION && header[5..] == self.buffer[5..FRAME_HEADER],
+        // The frames buffered before this one are the start of a header block.
+        let is_inside_block = start > 0;
+        let is_fragment = if is_inside_block {
+            kind == CONTINUATION && stream_id(header) == stream_id(&self.buffer)
+        } else {
+            kind == HEADERS
         };
         if is_fragment && end <= MAX_BUFFERED {
             return match length {
@@ -106,15 +112,19 @@ impl<B: BlockRewriter> Rewriter<B> {
         }
 
         output.append(&mut self.buffer);
+        if is_fragment || is_inside_block {
+            // The header block is too large, or another frame interrupts it: stop rewriting.
+            return State::Transparent;
+        }
+
         match length {
-            _ if is_fragment || start > 0 => State::Transparent,
             0 => State::FrameHeader(0),
             _ => State::Payload(length),
         }
     }
 
     fn end_fragment(&mut self, start: usize, output: &mut Vec<u8>) -> State {
-        if self.buffer[start + 4] & END_HEADERS == 0 {
+        if self.buffer[start + FLAGS_OFFSET] & END_HEADERS == 0 {
             return State::FrameHeader(self.buffer.len());
         }
         if rewrite(&self.buffer, &mut self.blocks, output).is_none() {
@@ -123,6 +133,10 @@ impl<B: BlockRewriter> Rewriter<B> {
         self.buffer.clear();
         State::FrameHeader(0)
     }
+}
+
+fn stream_id(frame: &[u8]) -> &[u8] {
+    &frame[STREAM_ID_OFFSET..FRAME_HEADER]
 }
 
 fn payload_length(header: &[u8]) -> usize {
@@ -137,35 +151,46 @@ fn split_frame(frames: &[u8]) -> (&[u8], &[u8]) {
 /// Writes the frames of one header block in its rewritten form and without padding. Writes
 /// nothing if the block needs no change or is malformed.
 fn rewrite(frames: &[u8], blocks: &mut impl BlockRewriter, output: &mut Vec<u8>) -> Option<()> {
-    let flags = frames[4];
-    let stream = &frames[5..FRAME_HEADER];
-    let (mut first, mut rest) = split_frame(frames);
+    let flags = frames[FLAGS_OFFSET];
+    let (mut first_payload, mut continuations) = split_frame(frames);
     if flags & PADDED != 0 {
-        let (padding, padded) = first.split_first()?;
-        first = &padded[..padded.len().checked_sub(usize::from(*padding))?];
+        first_payload = strip_padding(first_payload)?;
     }
-    let priority = if flags & PRIORITY == 0 { 0 } else { PRIORITY_LENGTH };
-    let (priority, first) = first.split_at_checked(priority)?;
-    let mut block = first.to_vec();
-    while !rest.is_empty() {
-        let (fragment, later) = split_frame(rest);
-        block.extend(fragment);
-        rest = later;
-    }
-    let payload = [priority, &blocks.rewrite(&block)?].concat();
+    let priority_length = if flags & PRIORITY == 0 { 0 } else { PRIORITY_LENGTH };
+    let (priority, first_fragment) = first_payload.split_at_checked(priority_length)?;
 
+    let mut block = first_fragment.to_vec();
+    while !continuations.is_empty() {
+        let (fragment, rest) = split_frame(continuations);
+        block.extend(fragment);
+        continuations = rest;
+    }
+
+    let payload = [priority, &blocks.rewrite(&block)?].concat();
+    write_header_frames(&payload, flags & !(PADDED | END_HEADERS), stream_id(frames), output);
+    Some(())
+}
+
+fn strip_padding(payload: &[u8]) -> Option<&[u8]> {
+    let (pad_length, padded) = payload.split_first()?;
+    let length = padded.len().checked_sub(usize::from(*pad_length))?;
+    Some(&padded[..length])
+}
+
+/// Writes a HEADERS frame, and as many CONTINUATION frames as `payload` needs.
+fn write_header_frames(payload: &[u8], first_flags: u8, stream: &[u8], output: &mut Vec<u8>) {
     // An empty block still needs its frame.
-    let last = payload.len().saturating_sub(1) / MAX_PAYLOAD;
     let pieces = payload.chunks(MAX_PAYLOAD).chain(payload.is_empty().then_some(&[][..]));
-    for (number, piece) in pieces.enumerate() {
-        let (kind, flags) = match number {
-            0 => (HEADERS, flags & !(PADDED | END_HEADERS)),
-            _ => (CONTINUATION, 0),
-        };
+    let last_index = payload.len().saturating_sub(1) / MAX_PAYLOAD;
+
+    for (index, piece) in pieces.enumerate() {
+        let (kind, mut flags) = if index == 0 { (HEADERS, first_flags) } else { (CONTINUATION, 0) };
+        if index == last_index {
+            flags |= END_HEADERS;
+        }
+
         let [.., high, middle, low] = piece.len().to_be_bytes();
-        let end = if number == last { END_HEADERS } else { 0 };
-        output.extend([high, middle, low, kind, flags | end]);
+        output.extend([high, middle, low, kind, flags]);
         output.extend(stream.iter().chain(piece));
     }
-    Some(())
 }

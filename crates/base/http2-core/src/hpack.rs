@@ -116,6 +116,7 @@ fn read_integer(rest: &mut &[u8], prefix_bits: u32) -> Option<usize> {
         return Some(value);
     }
 
+    // A full prefix is followed by 7-bit groups, lowest first. The top bit means "more".
     for shift in [0, 7, 14, 21] {
         let byte = next()?;
         value += (byte & 0x7f) << shift;
@@ -154,26 +155,35 @@ pub(crate) fn write_integer((pattern, bits): (u8, u32), value: usize, output: &m
 
 /// Decodes a Huffman-coded string; `None` if its padding is wrong or it has EOS.
 fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
-    // `first` is the lowest code with as many bits as `code` has.
+    const EOS: u32 = (1 << 30) - 1;
+
     let mut code = 0_u32;
-    let mut first = 0_u32;
-    let mut bits = 0;
+    // The code is canonical: the codes of one length are consecutive, from `first_code`.
+    let mut first_code = 0_u32;
+    let mut pending_bits = 0;
     let mut shorter_codes = 0;
     let mut symbols = Vec::with_capacity(bytes.len() * 8 / 5);
 
-    for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
+    let bits = bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1));
+    for bit in bits {
         code = code << 1 | u32::from(bit);
-        let count = CODES_BY_LENGTH.get(bits)?;
-        if code == (1 << 30) - 1 {
+        let codes_of_length = CODES_BY_LENGTH.get(pending_bits)?;
+        if code == EOS {
             return None;
-        } else if code < first + count {
-            symbols.push(SYMBOLS[(shorter_codes + code - first) as usize]);
-            (code, first, bits, shorter_codes) = (0, 0, 0, 0);
+        }
+
+        let is_complete = code < first_code + codes_of_length;
+        if is_complete {
+            symbols.push(SYMBOLS[(shorter_codes + code - first_code) as usize]);
+            (code, first_code, pending_bits, shorter_codes) = (0, 0, 0, 0);
         } else {
-            (first, bits) = ((first + count) << 1, bits + 1);
-            shorter_codes += count;
+            first_code = (first_code + codes_of_length) << 1;
+            pending_bits += 1;
+            shorter_codes += codes_of_length;
         }
     }
 
-    (bits < 8 && code == (1 << bits) - 1).then_some(symbols)
+    // Padding is at most seven one-bits.
+    let has_valid_padding = pending_bits < 8 && code == (1 << pending_bits) - 1;
+    has_valid_padding.then_some(symbols)
 }

@@ -105,14 +105,20 @@ impl ClientTable {
         };
 
         let bit = 1_u128.checked_shl(position.try_into().ok()?)?;
-        let newer = |mask: u128| (mask & (bit - 1)).count_ones() as usize;
-        Some(match (self.withheld & bit != 0, self.paths & bit != 0) {
-            (false, is_path) => Entry::Shared(name(is_path), index - newer(self.withheld)),
-            (true, true) => {
-                Entry::EscapedPath(self.escaped.get(newer(self.withheld & self.paths))?)
-            }
-            (true, false) => Entry::Dropped,
-        })
+        let count_newer = |mask: u128| (mask & (bit - 1)).count_ones() as usize;
+        let is_withheld = self.withheld & bit != 0;
+        let is_path = self.paths & bit != 0;
+
+        if !is_withheld {
+            // The server's table lacks the withheld entries.
+            let server_index = index - count_newer(self.withheld);
+            Some(Entry::Shared(name(is_path), server_index))
+        } else if is_path {
+            let escaped_index = count_newer(self.withheld & self.paths);
+            Some(Entry::EscapedPath(self.escaped.get(escaped_index)?))
+        } else {
+            Some(Entry::Dropped)
+        }
     }
 
     fn insert(&mut self, name: Name, escaped: Option<Vec<u8>>) {
@@ -176,24 +182,25 @@ impl Translator {
     }
 
     fn translate_literal(&mut self, field: &Field<'_>, output: &mut Vec<u8>) -> Option<()> {
-        let (name, index) = match (&field.name, self.table.get(field.index)?) {
+        // Index 0 means that the name is not in the server's table.
+        let (name, server_index) = match (&field.name, self.table.get(field.index)?) {
             (Some(name), _) => (self.classify(&name.decode()?), 0),
-            (None, Entry::Shared(name, index)) => (name, index),
+            (None, Entry::Shared(name, server_index)) => (name, server_index),
             (None, Entry::EscapedPath(_)) => (Name::Path, PATH[0]),
             (None, Entry::Dropped) => (Name::Dropped, 0),
         };
-        let escaped = match name {
+        let escaped_path = match name {
             Name::Path => (self.repairs.escape_path)(&field.value.as_ref()?.decode()?),
             _ => None,
         };
 
-        match &escaped {
+        match &escaped_path {
             Some(path) => write_path(path, output),
             None if name == Name::Dropped => {}
-            None => field.write(index, output),
+            None => field.write(server_index, output),
         }
         if field.representation == Representation::WithIndexing {
-            self.table.insert(name, escaped);
+            self.table.insert(name, escaped_path);
         }
         Some(())
     }

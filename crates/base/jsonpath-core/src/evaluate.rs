@@ -53,7 +53,8 @@ impl<'v> Evaluator<'v> {
         let path = self.path;
         let mut last_end = None;
         while let Some(action) = path.actions.get(at) {
-            if depth > 0 && has_identifier(action, "end") {
+            let is_inside_range = depth > 0;
+            if is_inside_range && has_identifier(action, "end") {
                 return Ok(Some(at));
             }
 
@@ -61,7 +62,9 @@ impl<'v> Evaluator<'v> {
             if !has_identifier(action, "range") {
                 self.results.push(values);
             } else if let Some(end) = self.range(at + 1, &values, depth + 1)? {
-                (at, last_end) = (end, Some(end));
+                // The range has run its body, so continue after it.
+                at = end;
+                last_end = Some(end);
             }
             at += 1;
         }

@@ -263,16 +263,16 @@ impl<'t> Parser<'t> {
 
 /// The offset of a filter's closing parenthesis. Only the first quoted string may contain one.
 fn filter_length(text: &str) -> Option<usize> {
-    let mut quote = None;
-    let mut is_closed = false;
+    let mut first_quote = None;
+    let mut is_quote_closed = false;
     let mut previous = '(';
 
     for (offset, c) in text.char_indices() {
         match c {
             '\n' => return None,
-            ')' if quote.is_none() || is_closed => return Some(offset),
-            '"' | '\'' if quote.is_none() => quote = Some(c),
-            _ if quote == Some(c) && previous != '\\' => is_closed = true,
+            ')' if first_quote.is_none() || is_quote_closed => return Some(offset),
+            '"' | '\'' if first_quote.is_none() => first_quote = Some(c),
+            _ if first_quote == Some(c) && previous != '\\' => is_quote_closed = true,
             _ => {}
         }
         previous = c;
@@ -319,31 +319,46 @@ fn unescape(text: &str, quote: char) -> Option<String> {
     while let Some((plain, escape)) = rest.split_once('\\') {
         bytes.extend_from_slice(plain.as_bytes());
 
-        let letter = escape.chars().next()?;
-        let (start, end, radix) = match letter {
-            'x' => (1, 3, 16),
-            'u' => (1, 5, 16),
-            'U' => (1, 9, 16),
-            '0'..='7' => (0, 3, 8),
-            _ => {
-                let named = go_format::ESCAPES.iter().find(|(_, name)| *name == letter);
-                let literal = (letter == quote || letter == '\\').then_some(letter);
-                bytes.push(u8::try_from(named.map(|(c, _)| *c).or(literal)?).ok()?);
-                rest = &escape[1..];
-                continue;
-            }
-        };
-
-        let digits = escape.get(start..end).filter(|digits| !digits.starts_with('+'))?;
-        let code = u32::from_str_radix(digits, radix).ok()?;
-        if matches!(letter, 'u' | 'U') {
-            bytes.extend_from_slice(char::from_u32(code)?.encode_utf8(&mut [0; 4]).as_bytes());
-        } else {
-            bytes.push(u8::try_from(code).ok()?);
-        }
-        rest = &escape[end..];
+        let length = decode_escape(escape, quote, &mut bytes)?;
+        rest = &escape[length..];
     }
 
     bytes.extend_from_slice(rest.as_bytes());
     Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Decodes the escape at the start of `text`, which follows a backslash. Returns its length.
+fn decode_escape(text: &str, quote: char, bytes: &mut Vec<u8>) -> Option<usize> {
+    let letter = text.chars().next()?;
+    let (digits_start, digits_end, radix) = match letter {
+        'x' => (1, 3, 16),
+        'u' => (1, 5, 16),
+        'U' => (1, 9, 16),
+        '0'..='7' => (0, 3, 8),
+        _ => {
+            let character = escaped_character(letter, quote)?;
+            bytes.push(u8::try_from(character).ok()?);
+            return Some(1);
+        }
+    };
+
+    // `from_str_radix` would accept a plus sign.
+    let digits = text.get(digits_start..digits_end).filter(|digits| !digits.starts_with('+'))?;
+    let code = u32::from_str_radix(digits, radix).ok()?;
+
+    if matches!(letter, 'u' | 'U') {
+        let character = char::from_u32(code)?;
+        bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+    } else {
+        bytes.push(u8::try_from(code).ok()?);
+    }
+    Some(digits_end)
+}
+
+/// The meaning of a one-letter escape such as `\n`.
+fn escaped_character(letter: char, quote: char) -> Option<char> {
+    match go_format::ESCAPES.iter().find(|(_, name)| *name == letter) {
+        Some((character, _)) => Some(*character),
+        None => (letter == quote || letter == '\\').then_some(letter),
+    }
 }

@@ -55,6 +55,7 @@ pub fn copy_tree(source: &Path, target: &Path, limit: u64, cancel: &AtomicBool) 
     };
 
     while let Some(entry) = copier.walk.next()? {
+        // Finish the directories that the walk has left. The source itself stays open.
         copier.leave_dirs(copier.walk.depth() + 1)?;
         copier.entry(entry.file_name())?;
     }
@@ -131,21 +132,23 @@ impl Copier<'_> {
         let inode = (stat.st_dev, stat.st_ino, stat.st_ctime, stat.st_ctime_nsec as i64);
         let kind = FileType::from_raw_mode(stat.st_mode);
 
-        let before = self.budget.left;
+        let budget_before = self.budget.left;
         match (kind, self.links.get(&inode)) {
             (FileType::Directory, _) => return self.enter(handle, path, stat),
-            (_, Some(first)) => {
-                fs::linkat(CWD, self.target.join(first), CWD, &target, AtFlags::empty())?;
+            (_, Some(first_link)) => {
+                fs::linkat(CWD, self.target.join(first_link), CWD, &target, AtFlags::empty())?;
                 return self.budget.spend(ENTRY_SIZE);
             }
             (FileType::RegularFile, _) => self.copy_file(handle, &target, &stat)?,
             (FileType::Symlink, _) => fs::symlink(fs::readlinkat(handle, "", [])?, &target)?,
             _ => fs::mknodat(CWD, &target, kind, Mode::empty(), stat.st_rdev)?,
         }
-        self.budget.spend(ENTRY_SIZE.saturating_sub(before - self.budget.left))?;
+        // Every entry costs at least `ENTRY_SIZE`.
+        let spent = budget_before - self.budget.left;
+        self.budget.spend(ENTRY_SIZE.saturating_sub(spent))?;
 
         if stat.st_nlink > 1 {
-            self.link_bytes += path.as_os_str().len() + 128;
+            self.link_bytes += path.as_os_str().len() + LINK_OVERHEAD_BYTES;
             if self.link_bytes > MAX_LINK_BYTES {
                 return Err(io::Error::other("it has too many files with hard links"));
             }
@@ -191,7 +194,9 @@ impl Copier<'_> {
         let group = Gid::from_raw(stat.st_gid);
         fs::chownat(CWD, to, Some(owner), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::Symlink {
-            from.map_or(Ok(()), |from| copy_xattrs(from, to, &mut self.buffer))?;
+            if let Some(from) = from {
+                copy_xattrs(from, to, &mut self.buffer)?;
+            }
             fs::chmod(to, Mode::from_raw_mode(stat.st_mode))?;
         }
 
@@ -205,6 +210,9 @@ impl Copier<'_> {
         Ok(fs::utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 }
+
+/// The estimated memory of one entry of `Copier::links`, without its path.
+const LINK_OVERHEAD_BYTES: usize = 128;
 
 fn by_descriptor(handle: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", handle.as_raw_fd())

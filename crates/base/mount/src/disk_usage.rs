@@ -71,6 +71,7 @@ fn measure(path: &Path) -> Result<DiskUsage, Errno> {
         };
 
         let is_dir = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+        // A file with several hard links counts once.
         if is_dir || stat.st_nlink == 1 || links.insert(stat.st_ino) {
             total.add(&stat);
         }
@@ -80,6 +81,7 @@ fn measure(path: &Path) -> Result<DiskUsage, Errno> {
 
         if is_dir {
             match walk.subfolder(name) {
+                // It was removed or replaced meanwhile, or is a mount point.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => {}
                 subfolder => walk.enter(subfolder?)?,
             }

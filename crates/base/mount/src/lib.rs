@@ -36,11 +36,12 @@ pub fn unmount_below(dir: &Path) -> io::Result<()> {
     };
 
     let table = fs::read_to_string("/proc/self/mountinfo")?;
-    let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape);
-    let mut ours: Vec<PathBuf> = points.filter(|point| point.starts_with(&dir)).collect();
-    ours.reverse();
+    let mount_points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape);
+    let mut mounts_below: Vec<PathBuf> =
+        mount_points.filter(|point| point.starts_with(&dir)).collect();
+    mounts_below.reverse();
 
-    ours.iter().try_for_each(|point| {
+    mounts_below.iter().try_for_each(|point| {
         match rustix::mount::unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
             // It was unmounted concurrently.
             Err(Errno::INVAL | Errno::NOENT) => Ok(()),

@@ -94,20 +94,26 @@ impl Walk {
     /// `ESTALE`: a directory was moved while the walk was deep inside it.
     pub(crate) fn next(&mut self) -> Result<Option<DirEntry>, Errno> {
         loop {
-            match self.here.read().transpose()? {
-                Some(entry) => {
-                    self.next = entry.offset();
-                    if ![c".", c".."].contains(&entry.file_name()) {
-                        return Ok(Some(entry));
-                    }
+            if let Some(entry) = self.here.read().transpose()? {
+                self.next = entry.offset();
+                if ![c".", c".."].contains(&entry.file_name()) {
+                    return Ok(Some(entry));
                 }
-                None if self.entered && self.passes == Passes::UntilNoneIsEntered => {
-                    // Reopen it: on ext4, a directory that was read and rewound may appear empty.
-                    self.here = Dir::new(open(self.here()?, Path::new("."))?)?;
-                    (self.entered, self.pass) = (false, Pass::Later);
-                }
-                None if !self.leave()? => return Ok(None),
-                None => {}
+                continue;
+            }
+
+            let needs_another_pass = self.entered && self.passes == Passes::UntilNoneIsEntered;
+            if needs_another_pass {
+                // Reopen it: on ext4, a directory that was read and rewound may appear empty.
+                self.here = Dir::new(open(self.here()?, Path::new("."))?)?;
+                self.entered = false;
+                self.pass = Pass::Later;
+                continue;
+            }
+
+            let has_parent = self.leave()?;
+            if !has_parent {
+                return Ok(None);
             }
         }
     }

@@ -69,10 +69,12 @@ pub async fn run(
     let mut child = child.map_err(|error| ExecError::Spawn(program.into(), error))?;
 
     let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-    let mut group = Group(id);
+    let mut kill_guard = Group(id);
     let output = tokio::time::timeout(timeout, communicate(&mut child, input)).await;
     let output = output.map_err(|_| ExecError::TimedOut(timeout))??;
-    group.0 = None;
+
+    // Disarm the guard: only a failure or a cancellation kills the process group.
+    kill_guard.0 = None;
     Ok(output)
 }
 

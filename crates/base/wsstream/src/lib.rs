@@ -71,9 +71,12 @@ where
 {
     let offered = offered_protocols(request.headers());
     let agreed = offered.iter().find_map(|name| known.iter().find(|(known, _)| known == name));
-    let Some((name, protocol)) = agreed.copied().filter(|_| is_wanted(request.headers())) else {
-        let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
-        return answer(StatusCode::BAD_REQUEST, refusal(request.headers(), &known));
+    let (name, protocol) = match agreed {
+        Some(agreed) if is_wanted(request.headers()) => *agreed,
+        _ => {
+            let names: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
+            return answer(StatusCode::BAD_REQUEST, refusal(request.headers(), &names));
+        }
     };
 
     let upgrading = hyper::upgrade::on(&mut *request);
@@ -116,17 +119,20 @@ fn accept<F: Future<Output = ()> + Send>(
     });
 
     let key = derive_accept_key(key.as_bytes());
-    let mut answer = answer(StatusCode::SWITCHING_PROTOCOLS, "");
+    let mut response = answer(StatusCode::SWITCHING_PROTOCOLS, "");
     for (name, value) in [
         (CONNECTION, "Upgrade"),
         (UPGRADE, "websocket"),
         (SEC_WEBSOCKET_PROTOCOL, protocol),
         (SEC_WEBSOCKET_ACCEPT, &key),
     ] {
-        let value = HeaderValue::from_str(value).ok().filter(|value| !value.is_empty());
-        answer.headers_mut().extend(value.map(|value| (name, value)));
+        if let Ok(value) = HeaderValue::from_str(value)
+            && !value.is_empty()
+        {
+            response.headers_mut().insert(name, value);
+        }
     }
-    answer
+    response
 }
 
 fn answer(code: StatusCode, text: impl Into<Bytes>) -> http::Response<Bytes> {
@@ -198,11 +204,13 @@ pub async fn copy_frames(
             127 => frame.extend(remaining.to_be_bytes()),
             _ => {}
         }
-        if second & 0x80 != 0 {
+        let is_masked = second & 0x80 != 0;
+        if is_masked {
             // When a frame is relayed, its mask counts as payload.
             remaining = remaining.saturating_add(4);
         }
 
+        // A long frame is written in pieces, the first of them with the header.
         loop {
             let piece = remaining.min(MAX_PIECE);
             let read = (&mut from).take(piece).read_to_end(&mut frame).await?;

@@ -16,6 +16,7 @@ const MAX_HEADERS: usize = 64 << 10;
 const HEAD: usize = 8;
 /// Version 3, marked as a control frame.
 const CONTROL: u16 = 0x8003;
+const STREAM_ID_MASK: u32 = 0x7fff_ffff;
 const LAST: u8 = 1;
 
 const SYN_STREAM: u16 = 1;
@@ -182,7 +183,7 @@ impl Reader {
     #[expect(clippy::should_implement_trait, reason = "more frames follow a `None`")]
     pub fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
         let Some(head) = self.buffer.first_chunk::<HEAD>() else { return Ok(None) };
-        let [first @ .., flags, high, middle, low] = *head;
+        let [first_word @ .., flags, high, middle, low] = *head;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         if length > MAX_FRAME {
             return Err(SpdyError::TooLong);
@@ -192,16 +193,18 @@ impl Reader {
         }
 
         let body = self.buffer.split_to(HEAD + length).freeze().slice(HEAD..);
-        let last = flags & LAST != 0;
-        if first[0] & 0x80 == 0 {
-            return Ok(Some(Frame::Data { stream: u32::from_be_bytes(first), bytes: body, last }));
+        let is_last = flags & LAST != 0;
+        let is_data_frame = first_word[0] & 0x80 == 0;
+        if is_data_frame {
+            let stream = u32::from_be_bytes(first_word);
+            return Ok(Some(Frame::Data { stream, bytes: body, last: is_last }));
         }
 
-        let [version @ .., kind_high, kind_low] = first;
+        let [version @ .., kind_high, kind_low] = first_word;
         if u16::from_be_bytes(version) != CONTROL {
             return Err(SpdyError::Version);
         }
-        self.parse_control_frame(u16::from_be_bytes([kind_high, kind_low]), body, last).map(Some)
+        self.parse_control_frame(u16::from_be_bytes([kind_high, kind_low]), body, is_last).map(Some)
     }
 
     fn parse_control_frame(
@@ -210,18 +213,18 @@ impl Reader {
         mut body: Bytes,
         last: bool,
     ) -> Result<Frame, SpdyError> {
-        let mut number = || body.try_get_u32().map_err(|_| SpdyError::Broken);
+        let mut read_u32 = || body.try_get_u32().map_err(|_| SpdyError::Broken);
         Ok(match kind {
             SYN_STREAM => {
-                let stream = number()? & 0x7fff_ffff;
+                let stream = read_u32()? & STREAM_ID_MASK;
                 // The associated stream, then priority and slot.
-                number()?;
+                read_u32()?;
                 body.try_get_u16().map_err(|_| SpdyError::Broken)?;
                 Frame::Open { stream, headers: self.headers(&body)?, last }
             }
-            SYN_REPLY => Frame::Reply(number()? & 0x7fff_ffff),
-            RST_STREAM => Frame::Reset(number()? & 0x7fff_ffff),
-            PING => Frame::Ping(number()?),
+            SYN_REPLY => Frame::Reply(read_u32()? & STREAM_ID_MASK),
+            RST_STREAM => Frame::Reset(read_u32()? & STREAM_ID_MASK),
+            PING => Frame::Ping(read_u32()?),
             GOAWAY => Frame::GoAway,
             _ => Frame::Other,
         })
@@ -243,28 +246,30 @@ impl Reader {
     /// Decompresses a header block. The zlib state carries over between blocks.
     fn decompress(&mut self, block: &[u8]) -> Result<Vec<u8>, SpdyError> {
         let mut plain = Vec::with_capacity(MAX_HEADERS);
-        let begin = self.inflate.total_in();
+        let block_start = self.inflate.total_in();
+        let mut consumed = 0;
 
         loop {
-            let used = usize::try_from(self.inflate.total_in() - begin).unwrap_or(block.len());
-            let before = (used, plain.len());
-            let rest = block.get(used..).unwrap_or_default();
-            match self.inflate.decompress_vec(rest, &mut plain, FlushDecompress::Sync) {
+            let progress_before = (consumed, plain.len());
+            let rest = block.get(consumed..).unwrap_or_default();
+            let status = self.inflate.decompress_vec(rest, &mut plain, FlushDecompress::Sync);
+            consumed =
+                usize::try_from(self.inflate.total_in() - block_start).unwrap_or(block.len());
+
+            match status {
                 Err(error) if error.needs_dictionary().is_some() => {
-                    let set = self.inflate.set_dictionary(&DICTIONARY);
-                    set.map_err(|_| SpdyError::Broken)?;
+                    self.inflate.set_dictionary(&DICTIONARY).map_err(|_| SpdyError::Broken)?;
                     continue;
                 }
-                Err(_) => return Err(SpdyError::Broken),
-                Ok(Status::StreamEnd) => return Err(SpdyError::Broken),
+                Err(_) | Ok(Status::StreamEnd) => return Err(SpdyError::Broken),
                 Ok(_) => {}
             }
 
-            let used = usize::try_from(self.inflate.total_in() - begin).unwrap_or(block.len());
             if plain.len() == plain.capacity() {
                 return Err(SpdyError::TooLong);
             }
-            if used == block.len() || (used, plain.len()) == before {
+            let is_stalled = (consumed, plain.len()) == progress_before;
+            if consumed == block.len() || is_stalled {
                 return Ok(plain);
             }
         }

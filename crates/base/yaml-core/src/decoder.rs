@@ -52,11 +52,16 @@ impl Document {
             let result = read(Decoder { node: &self.root, unknown: &unknown_keys });
             let result = result.map_err(|error| self.root.locate(&error));
 
-            match unknown_keys.borrow().len() {
-                0 => return result,
-                count if count == count_before => break result.err(),
-                MAX_UNKNOWN_KEYS.. => break None,
-                _ => {}
+            let count = unknown_keys.borrow().len();
+            if count == 0 {
+                return result;
+            }
+            if count == count_before {
+                // This pass found no new unknown key, so an error has another cause.
+                break result.err();
+            }
+            if count >= MAX_UNKNOWN_KEYS {
+                break None;
             }
         };
 

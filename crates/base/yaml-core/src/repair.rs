@@ -87,6 +87,7 @@ fn indent_flow_with_spaces(text: &str, offset: usize) -> Option<String> {
         spaced += content;
     }
 
+    // Both texts have the same offsets. Only the flow collections are taken from `spaced`.
     let mut repaired = String::new();
     for range in flow_collections(&spaced)? {
         repaired += text.get(repaired.len()..range.start)?;
@@ -101,28 +102,28 @@ fn indent_flow_with_spaces(text: &str, offset: usize) -> Option<String> {
 fn flow_collections(text: &str) -> Option<Vec<Range<usize>>> {
     let mut ranges = Vec::new();
     let mut start = 0;
-    let mut depth = 0_usize;
+    let mut flow_depth = 0_usize;
     let up_to = |start: usize, end: &Marker| Some(start..end.byte_offset()?.max(start));
 
     for event in parser(text) {
         match event {
             Ok((Event::SequenceStart(style, ..) | Event::MappingStart(style, ..), span)) => {
-                if depth == 0 {
+                if flow_depth == 0 {
                     start = span.start.byte_offset()?;
                 }
-                if depth > 0 || style == StructureStyle::Flow {
-                    depth += 1;
+                if flow_depth > 0 || style == StructureStyle::Flow {
+                    flow_depth += 1;
                 }
             }
             Ok((Event::SequenceEnd | Event::MappingEnd, span)) => {
-                if depth == 1 {
+                if flow_depth == 1 {
                     ranges.extend(up_to(start, &span.end));
                 }
-                depth = depth.saturating_sub(1);
+                flow_depth = flow_depth.saturating_sub(1);
             }
             Ok(_) => {}
             Err(error) => {
-                if depth > 0 {
+                if flow_depth > 0 {
                     ranges.extend(up_to(start, error.marker()));
                 }
                 break;

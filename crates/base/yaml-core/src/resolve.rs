@@ -95,13 +95,16 @@ fn parse_integer(text: &str) -> Option<Resolved> {
         [b'0', ..] => (8, unsigned),
         _ => (10, unsigned),
     };
+    // `from_str_radix` would accept a second sign.
     if digits.starts_with('+') {
         return None;
     }
 
     let magnitude = i128::from(u64::from_str_radix(digits, radix).ok()?);
     let number = if text.starts_with('-') { -magnitude } else { magnitude };
-    (unsigned == text || i64::try_from(number).is_ok()).then_some(Resolved::Int(number))
+    let has_sign = unsigned != text;
+    let is_in_range = !has_sign || i64::try_from(number).is_ok();
+    is_in_range.then_some(Resolved::Int(number))
 }
 
 fn float(text: &str) -> Option<Resolved> {
@@ -111,22 +114,23 @@ fn float(text: &str) -> Option<Resolved> {
 fn parse_timestamp(text: &str) -> Option<Resolved> {
     let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "0:0:0Z"));
     let [year, month, day] = three_numbers(date, '-', 4)?;
-    let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    let month_lengths = [31, 28 + u32::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
-    let last_day = *month_lengths.get(usize::try_from(month).ok()?.checked_sub(1)?)?;
+    let last_day = days_in_month(year, month)?;
 
-    let (time, zone) = match text.contains(' ') {
-        true => (time.trim_start_matches(' '), "Z"),
-        false => time.split_at(time.find(['Z', '+', '-'])?),
+    // The form with a space has no time zone.
+    let (local_time, zone) = if text.contains(' ') {
+        (time.trim_start_matches(' '), "Z")
+    } else {
+        time.split_at(time.find(['Z', '+', '-'])?)
     };
-    let (time, fraction) = time.split_once(['.', ',']).unwrap_or((time, "0"));
-    let [hour, minute, second] = three_numbers(time, ':', 2)?;
+    let (clock, fraction) = local_time.split_once(['.', ',']).unwrap_or((local_time, "0"));
+    let [hour, minute, second] = three_numbers(clock, ':', 2)?;
 
     let is_in_range = (1..=last_day).contains(&day) && hour < 24 && minute < 60 && second < 60;
     if !is_in_range || !is_digits(fraction) {
         return None;
     }
 
+    // Normalize to RFC 3339, with at most nanosecond precision.
     let fraction = fraction[..fraction.len().min(9)].trim_end_matches('0');
     let point = if fraction.is_empty() { "" } else { "." };
     let zone = match zone.as_bytes() {
@@ -138,6 +142,17 @@ fn parse_timestamp(text: &str) -> Option<Resolved> {
     Some(Resolved::Timestamp(format!(
         "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{point}{fraction}{zone}"
     )))
+}
+
+/// `None` unless `month` is 1 to 12.
+fn days_in_month(year: u32, month: u32) -> Option<u32> {
+    let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+    match month {
+        1 | 3 | 5 | 7 | 8 | 10 | 12 => Some(31),
+        4 | 6 | 9 | 11 => Some(30),
+        2 => Some(28 + u32::from(is_leap)),
+        _ => None,
+    }
 }
 
 /// Parses three numbers. The first has `width` digits; a two-digit number may omit its leading

@@ -83,22 +83,26 @@ pub fn sorted_members(members: &Map) -> Vec<(&Str, &Value)> {
 /// go-yaml's key order, which is not transitive.
 fn is_key_less(left: &str, right: &str) -> bool {
     let mut pairs = left.char_indices().zip(right.chars());
-    let Some(((offset, first), second)) = pairs.find(|((_, first), second)| first != second) else {
+    let first_difference = pairs.find(|((_, left_char), right_char)| left_char != right_char);
+    let Some(((offset, left_char), right_char)) = first_difference else {
         return left.len() < right.len();
     };
 
-    match (first.is_alphabetic(), second.is_alphabetic()) {
-        (true, true) => return first < second,
+    // Letters sort after all other characters.
+    match (left_char.is_alphabetic(), right_char.is_alphabetic()) {
+        (true, true) => return left_char < right_char,
+        (true, false) => return false,
+        (false, true) => return true,
         (false, false) => {}
-        (_, is_second_letter) => return is_second_letter,
     }
 
     // After a digit other than zero, a zero is not a leading one.
     let mut common_digits = left[..offset].bytes().rev().take_while(u8::is_ascii_digit);
-    let is_significant = (first == '0' || second == '0') && common_digits.any(|c| c != b'0');
+    let is_significant =
+        (left_char == '0' || right_char == '0') && common_digits.any(|c| c != b'0');
     let left_number = leading_number(&left[offset..], is_significant);
     let right_number = leading_number(&right[offset..], is_significant);
-    (left_number, first) < (right_number, second)
+    (left_number, left_char) < (right_number, right_char)
 }
 
 /// The value and the count of the digits that start `text`. A 1 is put before them if their

@@ -66,8 +66,12 @@ impl Writer {
                 self.write_flow(['{', '}'], entries.iter().map(|(k, v)| (Some(k), *v)), indent);
             }
             View::List(items, _) => {
+                // The dashes of a list under a key line up with that key.
                 let is_compact = place == Place::Value && !self.in_indentation;
-                let indent = parent.filter(|_| is_compact).unwrap_or(indent);
+                let indent = match parent {
+                    Some(parent) if is_compact => parent,
+                    _ => indent,
+                };
                 for item in items {
                     self.block_indicator('-', indent);
                     self.write_node(item.view(), Some(indent), Place::Item);
@@ -144,6 +148,7 @@ impl Writer {
         let mut after_break = false;
         for (offset, c) in text.char_indices() {
             if is_break(c) {
+                // A reader folds a single newline into a space, so the first one is doubled.
                 if c == '\n' && !after_break {
                     self.line_break('\n');
                 }

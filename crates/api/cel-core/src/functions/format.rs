@@ -49,20 +49,28 @@ fn pieces(text: &str) -> impl Iterator<Item = Result<Piece<'_>, Error>> {
             return None;
         }
 
-        let Some(after) = rest.strip_prefix('%') else {
-            let (text, after) = rest.split_at(rest.find('%').unwrap_or(rest.len()));
-            rest = after;
-            return Some(Ok(Piece::Text(text)));
+        let Some(after_percent) = rest.strip_prefix('%') else {
+            let (literal, after_literal) = rest.split_at(rest.find('%').unwrap_or(rest.len()));
+            rest = after_literal;
+            return Some(Ok(Piece::Text(literal)));
         };
 
-        if let Some(after) = after.strip_prefix('%') {
-            rest = after;
+        if let Some(after_escape) = after_percent.strip_prefix('%') {
+            rest = after_escape;
             return Some(Ok(Piece::Text("%")));
         }
 
-        let parsed = parse_clause(after);
-        rest = parsed.as_ref().map_or("", |(_, after)| after);
-        Some(parsed.map(|(clause, _)| Piece::Clause(clause)))
+        match parse_clause(after_percent) {
+            Ok((clause, after_clause)) => {
+                rest = after_clause;
+                Some(Ok(Piece::Clause(clause)))
+            }
+            Err(error) => {
+                // An error is the last item.
+                rest = "";
+                Some(Err(error))
+            }
+        }
     })
 }
 
@@ -238,16 +246,15 @@ fn inner(value: &Value) -> Option<String> {
 pub(crate) fn check(text: &str, args: &[&Type]) -> Result<(), (Option<usize>, String)> {
     let mut used = 0;
     for piece in pieces(text) {
-        let Piece::Clause((kind, _)) = piece.map_err(|message| (None, format!("{message}")))?
-        else {
-            continue;
-        };
+        let piece = piece.map_err(|message| (None, format!("{message}")))?;
+        let Piece::Clause((kind, _)) = piece else { continue };
         let Some(arg) = args.get(used) else {
             return Err((None, format!("index {used} out of range")));
         };
 
         let (types, message) = accepted_types(kind);
         let may_name_a_double = "fe".contains(kind) && **arg == Type::String;
+        // Only `%s` has no list of types.
         let is_accepted = match types {
             [] => !matches!(arg, Type::Object(_) | Type::Generic(Generic::Optional, _)),
             _ => types.contains(arg) || may_name_a_double || arg.is_dyn(),
@@ -259,11 +266,11 @@ pub(crate) fn check(text: &str, args: &[&Type]) -> Result<(), (Option<usize>, St
         used += 1;
     }
 
-    match args.len() {
-        given if given > used => Err((
-            None,
-            format!("too many arguments supplied to string.format (expected {used}, got {given})"),
-        )),
-        _ => Ok(()),
+    let given = args.len();
+    if given > used {
+        let message =
+            format!("too many arguments supplied to string.format (expected {used}, got {given})");
+        return Err((None, message));
     }
+    Ok(())
 }

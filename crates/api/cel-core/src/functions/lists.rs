@@ -270,7 +270,8 @@ fn sort(args: &[Value], keys: &[Value]) -> Outcome {
     }
 
     let Some(first) = keys.items.first() else { return Ok(args[0].clone()) };
-    if first.compare(first).is_err() {
+    let is_comparable = first.compare(first).is_ok();
+    if !is_comparable {
         return Err("list elements must be comparable".into());
     }
     if keys.items.iter().any(|key| key.type_of() != first.type_of()) {

@@ -186,10 +186,12 @@ fn substring(args: &[Value]) -> Outcome {
     };
 
     let length = text.chars().count();
-    let end = end.unwrap_or(length as i64);
-    if start > end && args.len() > 2 {
+    if let Some(end) = end
+        && start > end
+    {
         return Err(format!("invalid substring range. start: {start}, end: {end}").into());
     }
+    let end = end.unwrap_or(length as i64);
 
     let index = |position: i64| {
         usize::try_from(position)

@@ -41,24 +41,15 @@ impl Alphabet {
         let mut starts = BTreeSet::from(['\u{80}', '\u{800}', '\u{10000}']);
         for (first, last) in classes.iter().flatten() {
             starts.insert(*first);
-            starts.extend((*last..=char::MAX).nth(1));
+            let after_last = (*last..=char::MAX).nth(1);
+            starts.extend(after_last);
         }
         let starts: Vec<char> = starts.into_iter().filter(|start| !start.is_ascii()).collect();
 
         // Each class splits the groups into the runs inside and outside of it.
-        let mut groups: Vec<(usize, usize)> = starts.iter().map(|it| (0, it.len_utf8())).collect();
-        for (round, class) in classes.iter().enumerate() {
-            let mut inside = BTreeMap::new();
-            for (first, last) in class {
-                let from = starts.partition_point(|start| start < first);
-                let to = starts.partition_point(|start| start <= last);
-                for group in &mut groups[from..to] {
-                    let new = (round + 1, inside.len());
-                    *group = *inside.entry(*group).or_insert(new);
-                }
-            }
-        }
+        let groups = group_runs(&starts, &classes);
 
+        // The first character of a group stands for all its runs.
         let mut substitutes = BTreeMap::new();
         let runs = starts.into_iter().zip(groups);
         let runs = runs.map(|(start, group)| (start, *substitutes.entry(group).or_insert(start)));
@@ -77,6 +68,28 @@ impl Alphabet {
         let ranges = ranges.map(|(first, last)| ClassUnicodeRange::new(first, last));
         intersect(pattern, &ClassUnicode::new(ranges))
     }
+}
+
+/// The number of the class that last split a group, and a serial number within that split.
+type GroupId = (usize, usize);
+
+/// The group of each run. Runs share a group if they have the same UTF-8 length and classes.
+fn group_runs(starts: &[char], classes: &BTreeSet<Ranges>) -> Vec<GroupId> {
+    let mut groups: Vec<GroupId> = starts.iter().map(|start| (0, start.len_utf8())).collect();
+
+    for (class_number, class) in (1..).zip(classes) {
+        // The runs inside the class move to new groups, one for each old group.
+        let mut new_groups = BTreeMap::new();
+        for (first, last) in class {
+            let from = starts.partition_point(|start| start < first);
+            let to = starts.partition_point(|start| start <= last);
+            for group in &mut groups[from..to] {
+                let unused_id: GroupId = (class_number, new_groups.len());
+                *group = *new_groups.entry(*group).or_insert(unused_id);
+            }
+        }
+    }
+    groups
 }
 
 /// Collects a pattern's classes and literal characters that are not ASCII.

@@ -54,6 +54,7 @@ impl Declaration {
         environment: &mut Environment,
     ) -> Option<Self> {
         if schema["x-kubernetes-int-or-string"] == true {
+            // A character takes up to four bytes.
             let max_bytes = bound(schema, "maxLength").map(|max| max.saturating_mul(4));
             return Some(Self::scalar(Type::Dyn, max_bytes.unwrap_or(MAX_TEXT), 1));
         }
@@ -61,7 +62,8 @@ impl Declaration {
         Some(match schema["type"].as_str()? {
             "array" => {
                 let element = Self::inner(&schema["items"], &format!("{name}.@idx"), environment)?;
-                let max_in_request = (MAX_REQUEST - 2) / (element.min_size + 1);
+                let max_in_request =
+                    (MAX_REQUEST - size_of_text("[]")) / (element.min_size + size_of_text(","));
                 let max_elements = bound(schema, "maxItems").unwrap_or(max_in_request);
 
                 let ty = Type::list(element.ty.clone());
@@ -71,7 +73,10 @@ impl Declaration {
             "object" if schema["additionalProperties"].is_object() => {
                 let element = &schema["additionalProperties"];
                 let element = Self::inner(element, &format!("{name}.@elem"), environment)?;
-                let max_in_request = (MAX_REQUEST - 2) / (element.min_size + 6);
+                // Upstream's estimate for a key with its quotes, colon and comma.
+                let entry_overhead = 6;
+                let max_in_request =
+                    (MAX_REQUEST - size_of_text("{}")) / (element.min_size + entry_overhead);
                 let max_elements = bound(schema, "maxProperties").unwrap_or(max_in_request);
 
                 let ty = Type::map(Type::String, element.ty.clone());
@@ -125,18 +130,20 @@ impl Declaration {
         };
 
         let mut fields = BTreeMap::new();
-        let mut min_size = 2;
+        let mut min_size = size_of_text("{}");
         for (property, schema) in properties(schema, is_resource) {
             let key = field_key(property);
             let field = Self::inner(schema, &format!("{name}.{key}"), environment);
             let Some(field) = field else { continue };
 
             if is_required(property) && schema["default"].is_null() {
-                min_size += property.len() as u64 + field.min_size + 4;
+                let punctuation = size_of_text(r#""":,"#);
+                min_size += size_of_text(property) + field.min_size + punctuation;
             }
             fields.insert(key, (property.to_owned(), field));
         }
 
+        // A leading NUL marks a field without a valid CEL name.
         let named = fields.iter().filter(|(key, _)| !key.starts_with('\0'));
         let types = named.map(|(key, (_, field))| (key.to_string(), field.ty.clone()));
         *environment = mem::take(environment).object(name, types);
@@ -189,6 +196,10 @@ impl Declaration {
             _ => read(&self.ty, json).unwrap_or_else(|| json.into()),
         }
     }
+}
+
+fn size_of_text(json: &str) -> u64 {
+    json.len() as u64
 }
 
 /// In bytes; `None` if the schema has no `enum`.

@@ -90,6 +90,7 @@ impl Check {
             }
         }
 
+        // Without a declared bound, count as many comma-separated values as fit in a request.
         let cardinality = cardinality.unwrap_or(MAX_REQUEST / (declaration.min_size + 1));
         for (index, rule) in declaration.rules.iter().enumerate() {
             self.check_rule(

@@ -114,6 +114,8 @@ impl Rules {
         let place =
             Place { current: part(object), old: old.map(part), compared, path: path.into() };
         let mut findings = Findings { causes: Vec::new(), warnings: Vec::new(), budget: BUDGET };
+
+        // A break only ends the walk early; its cause is among the findings.
         let _ = findings.visit(schema, &self.0, place);
         findings
     }
@@ -134,12 +136,15 @@ impl Findings {
             self.evaluate_rules(schema, declaration, &mut place)?;
         }
 
-        let old = |name: &str, key: &str| place.old.as_ref().and_then(|old| old.field(name, key));
+        let old_field = |name: &str, cel_name: &str| {
+            place.old.as_ref().and_then(|old_field| old_field.field(name, cel_name))
+        };
         match (&declaration.inner, place.current.json) {
             (Inner::Object(fields), _) => {
-                for (key, (name, field)) in fields {
-                    let Some(current) = place.current.field(name, key) else { continue };
-                    let inner = place.inner(current, old(name, key), child(&place.path, name));
+                for (cel_name, (name, field)) in fields {
+                    let Some(current) = place.current.field(name, cel_name) else { continue };
+                    let inner =
+                        place.inner(current, old_field(name, cel_name), child(&place.path, name));
                     self.visit(&schema["properties"][name.as_str()], field, inner)?;
                 }
             }
@@ -147,27 +152,39 @@ impl Findings {
                 for name in entries.keys() {
                     let Some(current) = place.current.field(name, name) else { continue };
                     let path = format!("{}[{name}]", place.path);
-                    let inner = place.inner(current, old(name, name), path);
+                    let inner = place.inner(current, old_field(name, name), path);
                     self.visit(&schema["additionalProperties"], element, inner)?;
                 }
             }
             (Inner::List(element, _), Json::Array(items)) => {
-                let old_indexes = place.old.as_ref().map(|old| entries_by_key(schema, old.json));
-                let old_indexes = old_indexes.filter(|old_indexes| !old_indexes.is_empty());
-
-                for (index, item) in items.iter().enumerate() {
-                    let Some(current) = place.current.item(index) else { continue };
-                    let old_index = old_indexes
-                        .as_ref()
-                        .and_then(|indexes| indexes.get(&keys_of(schema, item).to_string()));
-                    let old = old_index.and_then(|index| place.old.as_ref()?.item(*index));
-                    let inner = place.inner(current, old, format!("{}[{index}]", place.path));
-                    self.visit(&schema["items"], element, inner)?;
-                }
+                self.visit_items(schema, element, items, &place)?;
             }
             _ => {}
         }
 
+        ControlFlow::Continue(())
+    }
+
+    /// Visits each item of a list together with the old item that has the same map keys, if any.
+    fn visit_items(
+        &mut self,
+        schema: &Json,
+        element: &Declaration,
+        items: &[Json],
+        place: &Place<'_>,
+    ) -> ControlFlow<()> {
+        let old_indexes = place.old.as_ref().map(|old| entries_by_key(schema, old.json));
+        let old_indexes = old_indexes.filter(|indexes| !indexes.is_empty());
+        let old_item = |item: &Json| {
+            let old_index = old_indexes.as_ref()?.get(&keys_of(schema, item).to_string())?;
+            place.old.as_ref()?.item(*old_index)
+        };
+
+        for (index, item) in items.iter().enumerate() {
+            let Some(current) = place.current.item(index) else { continue };
+            let inner = place.inner(current, old_item(item), format!("{}[{index}]", place.path));
+            self.visit(&schema["items"], element, inner)?;
+        }
         ControlFlow::Continue(())
     }
 
@@ -179,23 +196,27 @@ impl Findings {
     ) -> ControlFlow<()> {
         let current = place.current.value(declaration);
         let needs_old = declaration.rules.iter().any(Rule::uses_old_self);
-        let old = place.old.as_mut().filter(|old| needs_old && !old.json.is_null());
-        let old = old.map(|old| old.value(declaration));
+        let old = match &mut place.old {
+            Some(old) if needs_old && !old.json.is_null() => Some(old.value(declaration)),
+            _ => None,
+        };
 
         for rule in &declaration.rules {
             let is_optional = rule.source["optionalOldSelf"] == true;
-            let old = if is_optional {
+            let old_self = if is_optional {
                 Some(Value::Optional(old.clone().map(Into::into)))
             } else {
                 old.clone()
             };
-            if rule.uses_old_self() && old.is_none() {
+            if rule.uses_old_self() && old_self.is_none() {
                 continue;
             }
 
-            let variables = [("self", Some(current.clone())), ("oldSelf", old)];
-            let variables = variables.into_iter().filter_map(|(name, value)| Some((name, value?)));
-            self.evaluate_rule(rule, schema, place, &variables.collect())?;
+            let mut variables = BTreeMap::from([("self", current.clone())]);
+            if let Some(old_self) = old_self {
+                variables.insert("oldSelf", old_self);
+            }
+            self.evaluate_rule(rule, schema, place, &variables)?;
         }
         ControlFlow::Continue(())
     }
@@ -267,7 +288,7 @@ impl Findings {
                     message => message.trim().to_string(),
                 });
                 let is_scalar = !matches!(schema["type"].as_str(), Some("object" | "array"));
-                let value = Some(place.current.json).filter(|_| is_scalar);
+                let value = is_scalar.then_some(place.current.json);
                 (cause(rule.text("reason"), field, value, &detail), ControlFlow::Continue(()))
             }
             Err(detail) => {
@@ -276,9 +297,11 @@ impl Findings {
             }
         };
 
-        match place.is_unchanged() && !rule.uses_old_self() {
-            true => self.warnings.push(cause.to_string()),
-            false => self.causes.push(cause),
+        // Ratcheting: an update may keep an invalid value, except under a transition rule.
+        if place.is_unchanged() && !rule.uses_old_self() {
+            self.warnings.push(cause.to_string());
+        } else {
+            self.causes.push(cause);
         }
         flow
     }

@@ -124,7 +124,7 @@ impl Declaration {
         purpose: Purpose,
         environment: &Environment,
     ) -> Result<Expression, String> {
-        let (subject, instantiation, type_error, ty) = match purpose {
+        let (compile_prefix, instantiate_prefix, type_error, expected_type) = match purpose {
             Purpose::Rule => ("", "program ", "cel expression must evaluate to a bool", Type::Bool),
             Purpose::Message => {
                 let type_error = "messageExpression must evaluate to a string";
@@ -133,14 +133,15 @@ impl Declaration {
         };
 
         let ast = environment.compile(text);
-        let ast = ast.map_err(|issues| format!("{subject}compilation failed: {issues}"))?;
-        if *ast.output_type() != ty {
+        let ast = ast.map_err(|issues| format!("{compile_prefix}compilation failed: {issues}"))?;
+        if *ast.output_type() != expected_type {
             return Err(type_error.to_string());
         }
 
         let max_cost = ast.estimate(&|path, _| self.size(path)).max;
         let uses_old_self = ast.uses("oldSelf");
-        let instantiation_error = |error| format!("{instantiation}instantiation failed: {error}");
+        let instantiation_error =
+            |error| format!("{instantiate_prefix}instantiation failed: {error}");
         Ok(Expression {
             program: ast.program().map_err(instantiation_error)?,
             max_cost,
