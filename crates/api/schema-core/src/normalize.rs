@@ -37,6 +37,7 @@ impl Schema {
             true
         });
 
+        // Add the absent fields that Go serializes anyway.
         for field in def.fields.iter().filter(|field| !is_optional(field)) {
             if !entries.contains_key(&field.name)
                 && let Some(value) = self.normalize_field(Stage::Normalized, field, None)
@@ -53,11 +54,11 @@ impl Schema {
             return value;
         }
 
-        let is_pointer = matches!(field.presence, Presence::Pointer | Presence::Nullable);
-        let mut value = match value {
-            Some(value) if !value.is_null() => value,
-            _ if field.presence == Presence::Pointer => return None,
-            _ if is_pointer => Value::Null,
+        let mut value = match (value, &field.presence) {
+            (Some(value), _) if !value.is_null() => value,
+            // The field is absent or null.
+            (_, Presence::Pointer) => return None,
+            (_, Presence::Nullable) => Value::Null,
             _ => implicit(field),
         };
         self.normalize_shape(stage, &field.shape, &mut value);

@@ -230,10 +230,16 @@ impl Components<'_> {
 
     /// Adds a type and all it refers to.
     fn add(&mut self, id: Option<TypeId>) {
-        let Some(id) = id.filter(|id| self.done.insert(*id)) else { return };
+        let Some(id) = id else { return };
+        let is_new = self.done.insert(id);
+        if !is_new {
+            return;
+        }
+
         let schema = self.schema;
         let def = schema.get(id);
 
+        // A custom resource has a schema of its own.
         if let Some(validator) = &def.validator {
             self.add(schema.type_id(&format!("{META}.ObjectMeta")));
             let mut component = custom::component(&validator.read_schema(), self.form);

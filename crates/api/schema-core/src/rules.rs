@@ -302,13 +302,14 @@ impl Assign {
             return;
         }
 
+        // Absolute conditions are checked on the object, and relative ones on each element.
         let mut absolute = self.conditions.iter().filter(|c| !c.path.relative);
         if !absolute.all(|c| c.holds(object, object)) {
             return;
         }
         for_each(list_steps, object, &mut |element| {
-            let relative = self.conditions.iter().filter(|c| c.path.relative);
-            if relative.clone().all(|c| c.holds(element, element)) {
+            let mut relative = self.conditions.iter().filter(|c| c.path.relative);
+            if relative.all(|c| c.holds(element, element)) {
                 let source = self.source(element, element);
                 self.write(field_steps, element, source);
             }

@@ -141,7 +141,8 @@ impl<'s> Merger<'s> {
         if old.is_empty() && new.is_empty() {
             return Ok(Merged { list: old, before: new });
         }
-        if order::element_type(&[&old, &new])? != "map[string]interface {}" {
+        let has_objects = order::element_type(&[&old, &new])? == "map[string]interface {}";
+        if !has_objects {
             let list = order::arrange(order::union(&old, &new), &new, &old, "")?;
             return Ok(Merged { list, before: old });
         }

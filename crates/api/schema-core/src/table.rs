@@ -5,10 +5,10 @@
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
+use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use alloc::{format, vec};
 
 use knarr_json_core::Str;
 
@@ -460,7 +460,6 @@ fn parse_shape(text: &str, package: &str, names: &BTreeMap<String, TypeId>) -> S
 
 fn parse_extra(words: core::str::Split<'static, char>) -> Option<Box<Extra>> {
     let mut extra: Option<Box<Extra>> = None;
-    let mut keys = vec![];
 
     for word in words {
         let extra = extra.get_or_insert_default();
@@ -469,7 +468,7 @@ fn parse_extra(words: core::str::Split<'static, char>) -> Option<Box<Extra>> {
             "go" => extra.go = Some(value.into()),
             "list" if value == "atomic" => extra.list = ListKind::Atomic,
             "list" if value == "set" => extra.list = ListKind::Set,
-            "keys" => keys = value.split(',').map(Text::from).collect(),
+            "keys" => extra.list = ListKind::Map(value.split(',').map(Text::from).collect()),
             "map" => extra.map = Some(value.into()),
             "merge" => extra.merge_key = Some(value.into()),
             "patch" => extra.strategy = Some(value.into()),
@@ -479,9 +478,6 @@ fn parse_extra(words: core::str::Split<'static, char>) -> Option<Box<Extra>> {
             "req" => extra.required = Some(true),
             "gate" => extra.gate = Some(value.into()),
             _ => {}
-        }
-        if !keys.is_empty() {
-            extra.list = ListKind::Map(core::mem::take(&mut keys));
         }
     }
     extra

@@ -87,6 +87,7 @@ impl Fault {
 
 /// Seconds since 1970 and microseconds.
 fn parse(text: &str, precision: Precision) -> Result<(i64, u32), Fault> {
+    // The strings of digits are the elements of Go's time layout, which errors quote.
     let mut rest = text;
     let year = number(&mut rest, 4, "2006")?;
     literal(&mut rest, "-")?;

@@ -141,16 +141,19 @@ impl Validator {
             self.validate_value(self.schema(), Place { value, old: None, path: "" }).causes;
         causes.iter_mut().for_each(|cause| cause.field = joined(path, &cause.field));
 
-        let is_resource = self.schema()["x-kubernetes-embedded-resource"] == true;
-        if let Some(rules) = Rules::new(self.schema(), is_resource).filter(|_| causes.is_empty()) {
-            // A default may apply on an update or on creation.
-            for old in [Some(value), None] {
-                if causes.is_empty() {
-                    causes = rules.validate(self.schema(), value, old, path).causes;
-                }
-            }
+        if !causes.is_empty() {
+            return causes;
         }
-        causes
+
+        let is_resource = self.schema()["x-kubernetes-embedded-resource"] == true;
+        let Some(rules) = Rules::new(self.schema(), is_resource) else { return Vec::new() };
+
+        // A default may apply on an update or on creation.
+        let on_update = rules.validate(self.schema(), value, Some(value), path).causes;
+        if !on_update.is_empty() {
+            return on_update;
+        }
+        rules.validate(self.schema(), value, None, path).causes
     }
 
     fn all(&self, schema: &Value, place: Place<'_>, prefix: &str) -> Vec<Cause> {
@@ -170,6 +173,7 @@ impl Validator {
 
     fn validate_value(&self, schema: &Value, place: Place<'_>) -> Outcome {
         let mut out = Outcome::default();
+        // Ratcheting: an update may keep an invalid value.
         if place.old == Some(place.value) || !schema.is_object() {
             return out;
         }
@@ -274,6 +278,7 @@ impl Validator {
     }
 
     fn validate_items(&self, schema: &Value, items: &[Value], place: Place<'_>, out: &mut Outcome) {
+        // In a list of type `map`, an item's old value is the one with the same keys.
         let old_indexes = place.old.map(|old| entries_by_key(schema, old));
         let old_indexes = old_indexes.filter(|old_indexes| !old_indexes.is_empty());
         for (index, value) in items.iter().enumerate() {
@@ -497,12 +502,15 @@ fn validate_number(schema: &Value, place: Place<'_>, out: &mut Outcome) {
     let invalid = |detail: String| {
         Cause::invalid(path, place.value, &format!("{path} in body should be {detail}"))
     };
+
     if let Some(factor) = schema["multipleOf"].as_f64() {
         let ratio = if factor < 1.0 { 1.0 / factor * number } else { number / factor };
-        if ratio != (ratio as i64) as f64 {
+        let is_whole = ratio == (ratio as i64) as f64;
+        if !is_whole {
             out.causes.push(invalid(format!("a multiple of {factor}")));
         }
     }
+
     if let Some(max) = schema["maximum"].as_f64() {
         if schema["exclusiveMaximum"] == true && number >= max {
             out.causes.push(invalid(format!("less than {max}")));

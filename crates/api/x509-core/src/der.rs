@@ -14,13 +14,20 @@ pub(crate) struct Der<'a>(pub(crate) &'a [u8]);
 impl<'a> Der<'a> {
     /// The next element: its tag and its content. Tags of several bytes are rejected.
     pub(crate) fn next(&mut self) -> Option<(u8, &'a [u8])> {
-        let (tag, rest) = self.0.split_first().filter(|(tag, _)| *tag & 0x1F != 0x1F)?;
-        let (first, rest) = rest.split_first()?;
+        const MULTI_BYTE_TAG: u8 = 0x1F;
 
-        let (length, rest) = match first {
-            0..=0x7F => (usize::from(*first), rest),
+        let (tag, rest) = self.0.split_first()?;
+        if tag & MULTI_BYTE_TAG == MULTI_BYTE_TAG {
+            return None;
+        }
+
+        let (length_byte, rest) = rest.split_first()?;
+
+        let (length, rest) = match length_byte {
+            0..=0x7F => (usize::from(*length_byte), rest),
             0x81..=0x84 => {
-                let (bytes, rest) = rest.split_at_checked(usize::from(first & 0x7F))?;
+                // The long form: the low bits count the bytes of the length.
+                let (bytes, rest) = rest.split_at_checked(usize::from(length_byte & 0x7F))?;
                 (bytes.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)), rest)
             }
             _ => return None,

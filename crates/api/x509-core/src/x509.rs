@@ -104,19 +104,23 @@ impl<'a> PublicKey<'a> {
     pub fn from_der(der: &'a [u8]) -> Option<Self> {
         let mut info = Der(Der(der).take_last(SEQUENCE)?);
         let mut algorithm = Der(info.take(SEQUENCE)?);
-        let bits = info.bits().filter(|_| info.0.is_empty())?;
+        let key_bytes = info.bits()?;
+        if !info.0.is_empty() {
+            return None;
+        }
 
         match algorithm.take(OID)? {
-            ED25519 => (bits.len() == 32).then_some(Self::Ed25519(bits)),
+            ED25519 => (key_bytes.len() == 32).then_some(Self::Ed25519(key_bytes)),
             ECDSA => {
                 let curve = algorithm.take(OID)?;
-                let (_, size) = CURVES.into_iter().find(|(oid, _)| *oid == curve)?;
+                let (_, curve_bits) = CURVES.into_iter().find(|(oid, _)| *oid == curve)?;
                 // An uncompressed point: the byte 4, then both coordinates.
-                let is_point = bits.len() == 1 + 2 * size.div_ceil(8) && bits[0] == 4;
-                is_point.then_some(Self::Ecdsa(size, bits))
+                let is_point =
+                    key_bytes.len() == 1 + 2 * curve_bits.div_ceil(8) && key_bytes[0] == 4;
+                is_point.then_some(Self::Ecdsa(curve_bits, key_bytes))
             }
             RSA => {
-                let mut key = Der(Der(bits).take_last(SEQUENCE)?);
+                let mut key = Der(Der(key_bytes).take_last(SEQUENCE)?);
                 let modulus = positive(key.take(INTEGER)?)?;
                 let exponent = positive(key.take_last(INTEGER)?)?;
                 (exponent.len() <= 8).then_some(Self::Rsa(modulus, exponent))
@@ -142,10 +146,13 @@ impl<'a> Signed<'a> {
 impl<'a> Certificate<'a> {
     /// Reads the DER form; `None` if it is malformed.
     pub fn from_der(der: &'a [u8]) -> Option<Self> {
-        let mut fields = Der(Der(envelope(der)?.0).take(SEQUENCE)?);
+        let (to_be_signed, ..) = envelope(der)?;
+        let mut fields = Der(Der(to_be_signed).take(SEQUENCE)?);
         // Skip the version, serial number, signature algorithm and issuer.
         fields.optional(VERSION);
-        [INTEGER, SEQUENCE, SEQUENCE].into_iter().try_for_each(|tag| fields.take(tag).map(drop))?;
+        for tag in [INTEGER, SEQUENCE, SEQUENCE] {
+            fields.take(tag)?;
+        }
 
         let mut validity = Der(fields.take(SEQUENCE)?);
         let not_before = time(validity.next()?)?;
@@ -178,8 +185,13 @@ impl<'a> Certificate<'a> {
 
         while !extensions.0.is_empty() {
             let mut extension = Der(extensions.take(SEQUENCE)?);
-            let oid = extension.take(OID).filter(|oid| seen.insert(*oid))?;
-            extension.flag()?;
+            let oid = extension.take(OID)?;
+            let is_duplicate = !seen.insert(oid);
+            if is_duplicate {
+                return None;
+            }
+
+            let _is_critical = extension.flag()?;
             let mut value = Der(extension.take(OCTETS)?);
 
             match oid {
@@ -188,7 +200,9 @@ impl<'a> Certificate<'a> {
                     self.is_ca = constraints.flag()?;
                     // Skip the path length constraint.
                     constraints.optional(INTEGER);
-                    constraints.0.is_empty().then_some(())?;
+                    if !constraints.0.is_empty() {
+                        return None;
+                    }
                 }
                 ALTERNATIVE_NAMES => self.read_names(Der(value.take(SEQUENCE)?))?,
                 _ => {}

@@ -146,12 +146,16 @@ impl Connection {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            request = match error.take_message() {
-                // The connection closed before the request was written.
-                Some(unsent) if std::mem::take(&mut may_redial) => unsent,
-                Some(_) => return Err(SendError::NotSent(with_causes(&error.into_error()))),
-                None => return Err(SendError::Interrupted(with_causes(&error.into_error()))),
+            let Some(unsent) = error.take_message() else {
+                return Err(SendError::Interrupted(with_causes(&error.into_error())));
             };
+
+            // The connection closed before the request was written: redial once.
+            if !may_redial {
+                return Err(SendError::NotSent(with_causes(&error.into_error())));
+            }
+            may_redial = false;
+            request = unsent;
         }
     }
 

@@ -59,28 +59,29 @@ impl Client {
         let mut token = String::new();
 
         loop {
-            let query = format!("{query}&limit={PAGE_SIZE}&continue={}", encoded(&token));
-            let mut page = self.list(resource, namespace, &query).await?;
-            let revision = revision_of(&page).ok_or_else(|| {
+            let page_query = format!("{query}&limit={PAGE_SIZE}&continue={}", encoded(&token));
+            let mut page = self.list(resource, namespace, &page_query).await?;
+            let list_revision = revision_of(&page).ok_or_else(|| {
                 ClientError::Unknown(format!("the list of {resource} has no resource version"))
             })?;
 
-            let kind = page["kind"].as_str().unwrap_or_default();
-            let kind = kind.strip_suffix("List").unwrap_or(kind).to_owned();
+            let list_kind = page["kind"].as_str().unwrap_or_default();
+            let kind = list_kind.strip_suffix("List").unwrap_or(list_kind).to_owned();
             let objects = page["items"].as_array_mut().into_iter().flatten();
             for object in objects.filter(|object| object.is_object()) {
                 // Lists omit the type of built-in objects, and watches do not.
                 object["kind"] = kind.as_str().into();
                 object["apiVersion"] = resource.api_version.into();
-                let revision = revision_of(object).unwrap_or(revision);
+                let revision = revision_of(object).unwrap_or(list_revision);
                 let object = object.to_string().into();
                 items.push_back(StreamItem::Event { event: EventType::Added, object, revision });
             }
 
             page["metadata"]["continue"].as_str().unwrap_or_default().clone_into(&mut token);
             if token.is_empty() {
-                items.push_back(StreamItem::Bookmark { revision, initial_end: true });
-                return Ok((items, revision));
+                items
+                    .push_back(StreamItem::Bookmark { revision: list_revision, initial_end: true });
+                return Ok((items, list_revision));
             }
         }
     }

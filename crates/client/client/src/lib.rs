@@ -395,11 +395,14 @@ pub async fn fetch_ca(server: &str, hash: &str) -> Result<String, FetchCaError> 
     let connections = Connections::new(&tls, &Default::default()).map_err(unknown)?;
     let remote = Remote::new(Servers::new(server), Session::anonymous(connections));
 
+    // The request only serves to run the TLS handshake, which records the CA in `ca`.
     if let Err(error) = remote.send(Method::Get, "/version", (JSON, AGENT), Bytes::new()).await {
         let mismatches = ca.mismatches.load(std::sync::atomic::Ordering::Relaxed);
-        let is_other_cluster = mismatches >= server.split(',').count();
+        let server_count = server.split(',').count();
+        let is_other_cluster = mismatches >= server_count;
         return Err(if is_other_cluster { FetchCaError::OtherCa(error) } else { error.into() });
     }
+
     ca.pem
         .get()
         .cloned()

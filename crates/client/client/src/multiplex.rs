@@ -83,8 +83,10 @@ impl Multiplexer {
         remote: &Arc<Remote>,
         target: &str,
     ) -> Result<Option<Subscription>, ClientError> {
-        let stream = (target.len() <= MAX_TARGET).then(|| self.stream(remote));
-        let Some((commands, state)) = stream.flatten() else { return Ok(None) };
+        if target.len() > MAX_TARGET {
+            return Ok(None);
+        }
+        let Some((commands, state)) = self.stream(remote) else { return Ok(None) };
 
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let (reply, outcome) = oneshot::channel();
@@ -93,13 +95,19 @@ impl Multiplexer {
         commands.send(Command::Watch(id, entry)).ok();
         let subscription = Subscription { id, commands, data, consumed: 0 };
 
-        match (response(outcome, &state, RESPONSE_TIMEOUT).await, &*lock(&state)) {
-            (Ok(Ok(Outcome::Granted)), _) => Ok(Some(subscription)),
-            (Ok(Ok(Outcome::Refused(error))), _) => Err(error),
-            (Ok(Ok(Outcome::UseStandardWatch)), _) | (_, State::Unsupported(..)) => Ok(None),
-            (_, State::Connecting(Some(error))) => Err(ClientError::Unknown(error.clone())),
-            (Ok(Err(_)), _) => Err(ClientError::Unknown("the watch stream ended".to_owned())),
-            (Err(_), _) => Err(ClientError::Unknown("request timed out".to_owned())),
+        let failure = match response(outcome, &state, RESPONSE_TIMEOUT).await {
+            Ok(Ok(Outcome::Granted)) => return Ok(Some(subscription)),
+            Ok(Ok(Outcome::Refused(error))) => return Err(error),
+            Ok(Ok(Outcome::UseStandardWatch)) => return Ok(None),
+            Ok(Err(_)) => "the watch stream ended",
+            Err(_) => "request timed out",
+        };
+
+        // The stream's state may explain why there was no reply.
+        match &*lock(&state) {
+            State::Unsupported(..) => Ok(None),
+            State::Connecting(Some(error)) => Err(ClientError::Unknown(error.clone())),
+            _ => Err(ClientError::Unknown(failure.to_owned())),
         }
     }
 
@@ -121,7 +129,10 @@ impl Multiplexer {
                 }
                 State::Unsupported(..) => false,
             };
-            if let Some(commands) = commands.upgrade().filter(|it| is_usable && !it.is_closed()) {
+            if is_usable
+                && let Some(commands) = commands.upgrade()
+                && !commands.is_closed()
+            {
                 return Some((commands, state.clone()));
             }
         }

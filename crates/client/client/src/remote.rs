@@ -115,13 +115,14 @@ impl Remote {
             let code = answer.as_ref().ok().map(|answer| answer.status().as_u16());
             crate::metrics::record(&server.url, method, code, began);
 
-            let is_unavailable =
-                |it: &http::Response<_>| it.status() == StatusCode::SERVICE_UNAVAILABLE;
-            // A 503 to a read may come from an aggregated API, and then a failover does not help.
-            let is_in_doubt = server.server_count > 1 && answer.as_ref().is_ok_and(is_unavailable);
-            if answer.is_err()
-                || is_in_doubt && (method != Method::Get || !self.is_ready(&server).await)
-            {
+            let is_unavailable = code == Some(StatusCode::SERVICE_UNAVAILABLE.as_u16());
+            let should_fail_over = if is_unavailable && server.server_count > 1 {
+                // A 503 to a read may come from an aggregated API, where a failover does not help.
+                method != Method::Get || !self.is_ready(&server).await
+            } else {
+                answer.is_err()
+            };
+            if should_fail_over {
                 server.fail_over();
             }
 

@@ -53,10 +53,15 @@ impl WatchPacer {
         }
 
         let Ok(result) = timeout(self.max_turn, &mut attempt).await else {
+            // A slow attempt gives up its turn, so that it does not block the others.
             drop(backoff);
             return attempt.await;
         };
-        *backoff = is_throttled(&result).then(|| backoff.take().unwrap_or(BACKOFF));
+        if is_throttled(&result) {
+            backoff.get_or_insert(BACKOFF);
+        } else {
+            *backoff = None;
+        }
         result
     }
 }

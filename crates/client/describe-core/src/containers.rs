@@ -45,7 +45,7 @@ const GROUPS: [(&str, &str, &str); 3] = [
 ];
 
 pub(crate) fn write(page: &mut Page<'_>, pod: &Value, owner: Owner) {
-    for (title, field, statuses) in GROUPS {
+    for (title, field, status_field) in GROUPS {
         let containers = &pod["spec"][field];
         if is_set(containers) {
             page.line(format!("{}{title}:", owner.indent()));
@@ -54,7 +54,7 @@ pub(crate) fn write(page: &mut Page<'_>, pod: &Value, owner: Owner) {
         }
 
         for container in elements(containers) {
-            let mut statuses = elements(&pod["status"][statuses]);
+            let mut statuses = elements(&pod["status"][status_field]);
             let status = statuses.rfind(|status| status["name"] == container["name"]);
 
             page.lines(container, &[owner.name_line()]);
@@ -210,7 +210,7 @@ fn variable_value(
     }
 
     let (source, reference) = fields::members(value_from).find(|member| member.1.is_object())?;
-    let key = |kind: &str, location: &str| {
+    let describe_key_ref = |kind: &str, location: &str| {
         page.mention(kind, text(reference, "/name"));
         let key = page.fill(reference, "<set to the key '{key}'");
         format!(
@@ -234,8 +234,8 @@ fn variable_value(
             let value = resource_value(reference, container).unwrap_or_default();
             Some(format!("{value} ({})", text(reference, "/resource")))
         }
-        "secretKeyRef" => Some(key("Secret", "in secret")),
-        "configMapKeyRef" => Some(key("ConfigMap", "of config map")),
+        "secretKeyRef" => Some(describe_key_ref("Secret", "in secret")),
+        "configMapKeyRef" => Some(describe_key_ref("ConfigMap", "of config map")),
         _ => None,
     }
 }

@@ -36,11 +36,15 @@ pub(crate) fn write(page: &mut Page<'_>, object: &Value, search: Search) -> Outc
         Search::Object => Vec::from([page.list_or_empty(request(object, kind, uid))]),
         Search::Required => Vec::from([page.list(request(object, kind, uid))?]),
         Search::Pod => {
+            // A mirror Pod's events have the UID of its static Pod.
             let mirror = object["metadata"]["annotations"]["kubernetes.io/config.mirror"].as_str();
             Vec::from([page.list_or_empty(request(object, "", mirror.unwrap_or(uid)))])
         }
         Search::Node => {
-            Vec::from([uid, name(object)].map(|uid| page.list_or_empty(request(object, kind, uid))))
+            let by_uid = page.list_or_empty(request(object, kind, uid));
+            // The kubelet's events have the node's name in place of its UID.
+            let by_name = page.list_or_empty(request(object, kind, name(object)));
+            Vec::from([by_uid, by_name])
         }
     };
 

@@ -72,11 +72,12 @@ fn words(name: &str) -> Vec<String> {
     let mut words: Vec<String> = Vec::new();
     for (index, &c) in letters.iter().enumerate() {
         let is_before_lowercase = letters.get(index + 1).is_some_and(|next| next.is_lowercase());
-        let continues_word = letters[..index].last().is_some_and(|&previous| {
-            let is_same_run =
-                case_of(previous) == case_of(c) && !(c.is_uppercase() && is_before_lowercase);
-            is_same_run || (previous.is_uppercase() && c.is_lowercase())
-        });
+        let is_initial = c.is_uppercase() && is_before_lowercase;
+        let continues_word = match letters[..index].last() {
+            None => false,
+            Some(previous) if previous.is_uppercase() && c.is_lowercase() => true,
+            Some(previous) => case_of(*previous) == case_of(c) && !is_initial,
+        };
 
         match words.last_mut() {
             Some(word) if continues_word => word.push(c),

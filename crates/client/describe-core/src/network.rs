@@ -224,9 +224,9 @@ fn backend(page: &mut Page<'_>, namespace: &str, backend: &Value) -> String {
     }
 
     let name = text(backend, "/service/name");
-    let port = &backend["service"]["port"];
-    let (field, wanted) = match &port["number"] {
-        Value::Null => ("name", &port["name"]),
+    let backend_port = &backend["service"]["port"];
+    let (field, wanted) = match &backend_port["number"] {
+        Value::Null => ("name", &backend_port["name"]),
         number => ("port", number),
     };
 
@@ -235,8 +235,9 @@ fn backend(page: &mut Page<'_>, namespace: &str, backend: &Value) -> String {
     let endpoints = match (slices, service) {
         (Err(error), _) | (_, Err(error)) => format!("<error: {error}>"),
         (Ok(slices), Ok(service)) => {
-            let port = items(service, "/spec/ports").rfind(|port| port[field] == *wanted);
-            endpoint_summary(slices, port.map_or("", |port| string(&port["name"])))
+            let service_port =
+                items(service, "/spec/ports").rfind(|service_port| service_port[field] == *wanted);
+            endpoint_summary(slices, service_port.map_or("", |port| string(&port["name"])))
         }
     };
 

@@ -39,6 +39,7 @@ pub(crate) fn of_pod(page: &mut Page<'_>, spec: &Value, owner: Owner) {
 
 /// Writes the source that is a member of `holder`.
 pub(crate) fn write_source(page: &mut Page<'_>, holder: &Value, scope: Scope) {
+    // In `SOURCES`, a line `FIELD DESCRIPTION` is followed by its indented details.
     let mut lines = SOURCES.lines();
     let heading = lines.find_map(|line| {
         line.split_once(' ').filter(|&(field, _)| !field.is_empty() && holder[field].is_object())
@@ -51,7 +52,8 @@ pub(crate) fn write_source(page: &mut Page<'_>, holder: &Value, scope: Scope) {
     let source = &holder[field];
     page.line(format!("    Type:\t{description}"));
     for line in lines.map_while(|line| line.strip_prefix("  ")) {
-        if scope == Scope::PersistentVolume || !line.starts_with('+') {
+        let is_persistent_only = line.starts_with('+');
+        if scope == Scope::PersistentVolume || !is_persistent_only {
             write_detail(page, source, line.trim_start_matches('+'), scope);
         }
     }

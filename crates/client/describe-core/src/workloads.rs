@@ -166,17 +166,18 @@ fn write_replica_sets(page: &mut Page<'_>, deployment: &Value) {
     let collection = Collection::new("apps/v1", "replicasets", namespace(deployment));
     let selected = page.list_or_empty(collection.with_labels(&selector(deployment)));
     let created = |set: &Value| cells::timestamp(&set["metadata"]["creationTimestamp"]);
-    let mut old = sorted(selected, |set| (created(set), name(set)));
-    old.retain(|set| is_controlled_by(set, deployment));
-    if old.is_empty() {
+    let mut owned = sorted(selected, |set| (created(set), name(set)));
+    owned.retain(|set| is_controlled_by(set, deployment));
+    if owned.is_empty() {
         return;
     }
 
     let template = comparable_template(deployment);
-    let new_index = old.iter().position(|set| comparable_template(set) == template);
-    let new = Vec::from_iter(new_index.map(|index| old.remove(index)));
+    let new_index = owned.iter().position(|set| comparable_template(set) == template);
+    let new = Vec::from_iter(new_index.map(|index| owned.remove(index)));
+    let old = owned;
 
-    for (title, sets) in [("OldReplicaSets", old), ("NewReplicaSet", new)] {
+    for (title, sets) in [("OldReplicaSets", owned), ("NewReplicaSet", new)] {
         let summary = "{metadata.name@apps/ReplicaSet} ({status.replicas|0}/{spec.replicas|0} \
                        replicas created)";
         let sets: Vec<String> = sets.into_iter().map(|set| page.fill(set, summary)).collect();
@@ -230,6 +231,7 @@ pub(crate) fn job(page: &mut Page<'_>, job: &Value) -> Outcome {
 
     if job["spec"]["completionMode"] == "Indexed" {
         let indexes = or(text(status, "/completedIndexes"), "<none>");
+        // A long list is cut at the first comma after the limit.
         let comma = indexes.get(MAX_INDEXES..).and_then(|rest| rest.find(','));
         match comma.map(|offset| &indexes[..=MAX_INDEXES + offset]) {
             Some(first) => page.line(format!("Completed Indexes:\t{first}...")),

@@ -88,19 +88,18 @@ impl Connector {
     pub async fn connect(self, to: Uri) -> Result<Stream, BoxError> {
         let Options { connect_timeout, proxy, server_name, requires_tls, .. } = self.options;
         let host = to.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let name = match to.scheme_str() {
+        let tls_name = match to.scheme_str() {
             Some("https") => Some(server_name.map_or_else(|| host.try_into(), Ok)?),
             Some("http") if !requires_tls => None,
             Some(scheme) => return Err(format!("unsupported scheme {scheme}").into()),
             None => return Err("missing scheme".into()),
         };
 
-        let (stream, mut protocol) = proxy
-            .connect(to, Dialer(self.options.loopback, connect_timeout), self.handshake_timeout)
-            .await?;
-        let Some(name) = name else { return Ok(TokioIo::new(Filtered(stream, protocol))) };
+        let dialer = Dialer(self.options.loopback, connect_timeout);
+        let (stream, mut protocol) = proxy.connect(to, dialer, self.handshake_timeout).await?;
+        let Some(tls_name) = tls_name else { return Ok(TokioIo::new(Filtered(stream, protocol))) };
 
-        let handshake = TlsConnector::from(self.tls).connect(name, stream);
+        let handshake = TlsConnector::from(self.tls).connect(tls_name, stream);
         let stream = tls_handshake(self.handshake_timeout, handshake).await?;
         if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
             protocol = Protocol::Http2;

@@ -109,22 +109,20 @@ impl Proxy {
         mut dialer: Dialer,
         handshake_timeout: Duration,
     ) -> Result<(Box<dyn Io>, Protocol), BoxError> {
-        let timeout = dialer.1;
+        let connect_timeout = dialer.1;
         // A proxy answers only after it has connected to the server.
-        let limit = timeout.unwrap_or_default() + handshake_timeout;
+        let total_timeout = connect_timeout.unwrap_or_default() + handshake_timeout;
 
         if let Some(Source::Url(proxy, tls)) = self.0.as_deref() {
             let failed = |error: BoxError| format!("proxyconnect: {}", with_causes(&*error));
-            return Ok((
-                within(limit, tunnel(proxy, tls, &to, timeout)).await.map_err(failed)?,
-                Protocol::Http1,
-            ));
+            let stream = within(total_timeout, tunnel(proxy, tls, &to, connect_timeout)).await;
+            return Ok((stream.map_err(failed)?, Protocol::Http1));
         }
 
         let Some(proxy) = self.http_proxy(&to) else {
             return Ok((dialer.call(to).await?.into_inner(), Protocol::Http1));
         };
-        let connected = within(limit, connect_to_http_proxy(&proxy, to, dialer)).await;
+        let connected = within(total_timeout, connect_to_http_proxy(&proxy, to, dialer)).await;
         connected.map_err(|it| format!("via proxy {}: {}", proxy.uri(), with_causes(&*it)).into())
     }
 }

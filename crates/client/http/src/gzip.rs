@@ -54,6 +54,8 @@ pub fn compress(chunks: Vec<Bytes>) -> impl Iterator<Item = Bytes> + Send + Sync
         {
             input.extend_from_slice(&piece);
         }
+
+        // At the end of the input, yield the trailer once.
         if input.is_empty() {
             return Some(encoder.take()?.finish().expect("a Vec takes every write"));
         }

@@ -50,30 +50,31 @@ where
 {
     let requests = Requests::default();
     let activity = requests.clone();
-    let close = Arc::new(Notify::new());
-    let closed = close.clone();
+    let close_sender = Arc::new(Notify::new());
+    let close_requested = close_sender.clone();
 
     let service = service_fn(move |request: Request<Incoming>| {
-        let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
+        let is_http2_head =
+            request.method() == Method::HEAD && request.version() == Version::HTTP_2;
         let (request, unread) = LingeringBody::wrap(request);
+        let open_request = requests.open();
         // Boxed, so that a watch's task does not keep the handler's memory until it ends.
-        let open = requests.open();
         let response = Box::pin(handle(request));
-        let close = close.clone();
+        let close_sender = close_sender.clone();
 
         async move {
             let response = response.await;
             if response.extensions().get::<CloseConnection>().is_some() {
-                close.notify_one();
+                close_sender.notify_one();
             }
             unread.discard().await;
-            if is_head {
+            if is_http2_head {
                 return Ok(without_body(response).map(Either::Right));
             }
 
             // The request is open until its response is sent or dropped.
             let until_sent = move |frame| {
-                let _open = &open;
+                let _open = &open_request;
                 frame
             };
             Ok::<_, Infallible>(response.map(|body| Either::Left(body.map_frame(until_sent))))
@@ -92,7 +93,7 @@ where
             connection.as_mut().graceful_shutdown();
             tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
         }
-        () = closed.notified() => {
+        () = close_requested.notified() => {
             connection.as_mut().graceful_shutdown();
             tokio::select! {
                 result = connection => result,

@@ -125,6 +125,7 @@ type InProgress = BTreeMap<ObjectKey, Option<(Client, Recording)>>;
 async fn write_all(mut events: mpsc::Receiver<QueuedEvent>) {
     let mut correlator = EventCorrelator::default();
     let mut requests: JoinSet<ObjectKey> = JoinSet::new();
+    // One request at a time per Event. Only its latest update waits for that request.
     let mut in_progress = InProgress::new();
     let mut is_open = true;
 

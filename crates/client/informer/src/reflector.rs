@@ -106,40 +106,41 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
 
     let initial_backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
     // Separate back-offs for watches that are refused and for those that fail once open.
-    let mut backoff = initial_backoff.clone();
-    let mut reopening = initial_backoff.clone();
+    let mut refusal_backoff = initial_backoff.clone();
+    let mut reopen_backoff = initial_backoff.clone();
     let mut warned_at = None::<Instant>;
 
     while !send.is_closed() {
-        let (query, restarted) = cursor.begin(restart.asked());
+        let (query, restart_change) = cursor.begin(restart.asked());
         match client.watch(resource, scope.namespace, &format!("{query}{selector}")).await {
             Ok(stream) => {
-                backoff = initial_backoff.clone();
-                if let Some(change) = restarted
+                refusal_backoff = initial_backoff.clone();
+                if let Some(change) = restart_change
                     && send.send((resource, change)).await.is_err()
                 {
                     return;
                 }
 
                 let opened = Instant::now();
-                match forward_events(stream, resource, &mut cursor, &restart, &send).await {
-                    Some(min_duration) if opened.elapsed() < min_duration => {
-                        reopening.sleep().await
-                    }
-                    Some(_) => reopening = initial_backoff.clone(),
-                    None => return,
+                let forwarded = forward_events(stream, resource, &mut cursor, &restart, &send);
+                let Some(min_duration) = forwarded.await else { return };
+                if opened.elapsed() < min_duration {
+                    reopen_backoff.sleep().await;
+                } else {
+                    reopen_backoff = initial_backoff.clone();
                 }
             }
             Err(error) => {
+                // A custom resource without its CRD counts as synced and empty.
                 if scope.is_custom && error.is(Reason::NotFound) {
-                    for change in restarted.into_iter().chain([Change::Synced(0)]) {
+                    for change in restart_change.into_iter().chain([Change::Synced(0)]) {
                         send.send((resource, change)).await.ok();
                     }
                 } else if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                     warn!(%resource, %error, "failed to start a watch");
                     warned_at = Some(Instant::now());
                 }
-                backoff.sleep().await;
+                refusal_backoff.sleep().await;
             }
         }
     }

@@ -128,14 +128,14 @@ impl Informer {
         let (send, mut items) = mpsc::channel(MAX_ITEMS);
         let (notify, changed) = watch::channel(());
         let cache = Arc::<Mutex<SharedCache>>::default();
-        let filled = cache.clone();
+        let task_cache = cache.clone();
 
         let mut tasks = JoinSet::new();
         tasks.spawn(source(scope, send));
         tasks.spawn(async move {
             while let Some((resource, change)) = items.recv().await {
-                let handled = lock(&filled).handle(change);
-                match handled {
+                let has_changed = lock(&task_cache).handle(change);
+                match has_changed {
                     Ok(true) => notify.send_replace(()),
                     Ok(false) => {}
                     Err(error) => {

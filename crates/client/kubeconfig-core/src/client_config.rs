@@ -123,12 +123,16 @@ pub fn resolve(
         overrides.cluster.server.is_empty() && server == with_scheme(&overrides.default_server)
     };
 
-    match ClientConfig::new(host, &selection, &overrides.timeout) {
-        Ok(resolved) if !is_default(&resolved.server) || !is_in_cluster(host) => Ok(resolved),
-        Err(error) if error != Error::Empty || !is_in_cluster(host) => Err(error),
+    let resolved = ClientConfig::new(host, &selection, &overrides.timeout);
+    let is_unconfigured = match &resolved {
+        Ok(config) => is_default(&config.server),
+        Err(error) => *error == Error::Empty,
+    };
+    if is_unconfigured && is_in_cluster(host) {
         // Unlike upstream, which uses localhost:8080, stay in-cluster even with --as or a timeout.
-        _ => ClientConfig::for_pod(host, selection.context, overrides),
+        return ClientConfig::for_pod(host, selection.context, overrides);
     }
+    resolved
 }
 
 /// The connection of a Pod to its own cluster; [`Error::Empty`] outside a Pod.
@@ -252,7 +256,10 @@ impl ClientConfig {
         if let Some(provider) = &user.auth_provider {
             self.add_provider(provider)?;
         }
-        if let Some(exec) = user.exec.as_ref().filter(|_| self.is_anonymous()) {
+        // Any other credential takes precedence over the exec plugin.
+        if let Some(exec) = &user.exec
+            && self.is_anonymous()
+        {
             self.auth.plugin = Some(Plugin::new(exec, cluster, &self.ca)?);
         }
 

@@ -91,18 +91,27 @@ impl Kuberc {
 
         let text = match host.read(file) {
             Err(FileError::NotFound) if !is_explicit => return Ok(Self::default()),
-            read => read.map(|bytes| {
-                decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)).into_owned()
-            }),
+            Err(error) => Err(error.reading(file)),
+            Ok(bytes) => {
+                let decoded =
+                    decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes));
+                Ok(decoded.into_owned())
+            }
         };
-        let has_policy = text.as_ref().ok().is_none_or(|text| text.contains("credentialPlugin"));
-        let text = text.map_err(|error| error.reading(file));
+        let may_have_policy = match &text {
+            Ok(text) => text.contains("credentialPlugin"),
+            Err(_) => true,
+        };
 
         match text.and_then(|text| first_document(file, &text)) {
             Ok(document) => document.validate(),
             Err(error) if is_explicit => Err(format!("kuberc error kuberc: {error}").into()),
             Err(error) => Ok(Self {
-                policy: if has_policy { PluginPolicy::DenyAll } else { PluginPolicy::AllowAll },
+                policy: if may_have_policy {
+                    PluginPolicy::DenyAll
+                } else {
+                    PluginPolicy::AllowAll
+                },
                 warnings: alloc::vec![format!(
                     "kuberc: no preferences loaded from {file}: {error}"
                 )],

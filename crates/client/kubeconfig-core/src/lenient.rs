@@ -35,6 +35,8 @@ pub fn load_leniently(
     }
 
     let mut selection = Selection::new(&config, &Overrides::default())?;
+
+    // An unreadable entry is an error only if it is in use. The order is that of `SECTIONS`.
     let in_use = [&selection.context.cluster, &selection.context.user, &config.current_context];
     for entry in unreadable {
         let mut used_entries = SECTIONS.into_iter().zip(in_use);

@@ -112,6 +112,7 @@ fn is_special(file: &Path) -> bool {
 fn write_next(file: &Path, next: &Path, bytes: &[u8], mode: Mode) -> io::Result<()> {
     let mut output = OpenOptions::new().write(true).create_new(true).mode(0o600).open(next)?;
 
+    // Keep the file's owner. A new file gets the owner of its directory.
     let old = fs::metadata(file).or_else(|_| fs::metadata(file.parent().unwrap_or(file)))?;
     let new = output.metadata()?;
     if (new.uid(), new.gid()) != (old.uid(), old.gid()) {
@@ -168,21 +169,26 @@ fn lock_all(sources: &Sources) -> Result<Vec<Lock>, Error> {
         }
     }
 
-    // Lock the symlink's target too, as `knarr up` does. A file in a read-only directory needs no
-    // lock.
-    let targets = |is_symlink| {
-        let files =
-            files.clone().filter(|file| file.is_symlink() == is_symlink && !is_special(file));
-        BTreeSet::from_iter(files.filter_map(|file| target(file).ok()))
-    };
-    let link_targets = targets(true);
-    let locked = targets(false);
+    // Lock the symlink's target too, as `knarr up` does.
+    let mut link_targets = BTreeSet::new();
+    let mut locked = BTreeSet::new();
+    for file in files.filter(|file| !is_special(file)) {
+        let Ok(resolved) = target(file) else { continue };
+        if file.is_symlink() {
+            link_targets.insert(resolved);
+        } else {
+            locked.insert(resolved);
+        }
+    }
+
     for file in link_targets.difference(&locked) {
         match Lock::take(file) {
+            Ok(lock) => locks.push(lock),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 return Err(io_failure(&Lock::path(file), error));
             }
-            lock => locks.extend(lock),
+            // A file in a read-only directory needs no lock.
+            Err(_) => {}
         }
     }
     Ok(locks)

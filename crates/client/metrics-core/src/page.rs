@@ -68,7 +68,8 @@ impl Page {
         debug_assert_eq!(metric.labels.len(), labels.len(), "labels of {name}");
 
         // Writing to a string cannot fail.
-        if core::mem::replace(&mut self.current, name) != *name {
+        if self.current != *name {
+            self.current = metric.name;
             let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {}", kind.as_str());
         }
 
@@ -80,7 +81,11 @@ impl Page {
             let _ = write!(self.text, "{separator}{label}=\"{value}\"");
             separator = ',';
         }
-        let _ = writeln!(self.text, "{} {value}", if separator == ',' { "}" } else { "" });
+        let has_labels = separator == ',';
+        if has_labels {
+            self.text.push('}');
+        }
+        let _ = writeln!(self.text, " {value}");
     }
 }
 

@@ -99,13 +99,16 @@ impl Process {
         accept: &str,
         now: Timestamp,
     ) -> Option<ZPage> {
-        self.enabled().find(|page| *page == path)?;
+        if !self.enabled().any(|page| page == path) {
+            return None;
+        }
+
         let (kind, (text, mut object)) = match path {
             "/flagz" => ("Flagz", self.flagz(component)),
             _ => ("Statusz", self.statusz(component, now)),
         };
 
-        let mut typed = |version: &str| {
+        let mut versioned_object = |version: &str| {
             object["kind"] = kind.into();
             object["apiVersion"] = format!("{GROUP}/{version}").into();
             object["metadata"] = json!({"name": component.name});
@@ -121,9 +124,11 @@ impl Process {
                     format!("\n{} {}\nWarning: {warning}\n{text}", component.name, &path[1..]),
                 )
             }
-            Some(Format::Json(version)) => (200, "application/json", typed(version).to_string()),
+            Some(Format::Json(version)) => {
+                (200, "application/json", versioned_object(version).to_string())
+            }
             Some(Format::Yaml(version)) => {
-                (200, "application/yaml", knarr_yaml_core::to_string(&typed(version)))
+                (200, "application/yaml", knarr_yaml_core::to_string(&versioned_object(version)))
             }
             None => {
                 let structured = format!("application/json;g={GROUP};v=v1beta1;as={kind}");
@@ -174,7 +179,10 @@ fn negotiate<'a>(accept: &'a str, kind: &str) -> Option<Format<'a>> {
         let media = parts.next()?;
         let parameter = |name| parts.clone().find_map(|part| part.strip_prefix(name));
         let is_kind = parameter("g=") == Some(GROUP) && parameter("as=") == Some(kind);
-        let version = parameter("v=").filter(|it| is_kind && ["v1alpha1", "v1beta1"].contains(it));
+        let version = match parameter("v=") {
+            Some(version @ ("v1alpha1" | "v1beta1")) if is_kind => Some(version),
+            _ => None,
+        };
 
         match media {
             "" | "*/*" | "text/*" | "text/plain" => Some(Format::Text),

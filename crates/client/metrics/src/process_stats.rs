@@ -16,8 +16,8 @@ pub fn open_files() -> [Option<f64>; 2] {
 /// The metrics that could be read, in the text format.
 #[must_use]
 pub fn process_page() -> String {
-    let [open, max_fds] = open_files();
-    let space = limit("Max address space");
+    let [open_fds, max_fds] = open_files();
+    let max_address_space = limit("Max address space");
 
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The command name, in parentheses, may contain spaces.
@@ -25,6 +25,7 @@ pub fn process_page() -> String {
         stat.rsplit_once(") ").map_or(Vec::new(), |(_, fields)| fields.split(' ').collect());
     // Fields are numbered as in proc(5); the first after the name is 3.
     let field = |n: usize| fields.get(n - 3).and_then(|text| text.parse::<f64>().ok());
+
     let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / TICKS);
     let started = booted().zip(field(22)).map(|(boot, ticks)| boot + ticks / TICKS);
     let resident = field(24).map(|pages| pages * number(rustix::param::page_size()));
@@ -32,11 +33,11 @@ pub fn process_page() -> String {
     let samples = [
         (process::process_cpu_seconds_total, cpu),
         (process::process_max_fds, max_fds),
-        (process::process_open_fds, open),
+        (process::process_open_fds, open_fds),
         (process::process_resident_memory_bytes, resident),
         (process::process_start_time_seconds, started),
         (process::process_virtual_memory_bytes, field(23)),
-        (process::process_virtual_memory_max_bytes, space),
+        (process::process_virtual_memory_max_bytes, max_address_space),
     ];
 
     let mut page = Page::default();

@@ -34,10 +34,12 @@ pub(crate) fn parse(pem: &str) -> Result<(CertificateParams, SubjectPublicKeyInf
 fn subject(requested: &DistinguishedName, approved: &Request) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
     for (kind, value) in requested.iter() {
-        // rcgen panics when it writes an invalid OID, or some characters of a PrintableString.
         match (kind, value) {
+            // These are taken from the approved request below.
             (DnType::CommonName | DnType::OrganizationName, _) => {}
+            // rcgen panics when it writes an invalid OID.
             (DnType::CustomDnType(oid), _) if !matches!(oid[..], [0..=2, 0..40, ..]) => {}
+            // It also panics on some characters of a PrintableString, so use UTF-8.
             (_, DnValue::PrintableString(text)) => subject.push(kind.clone(), text.as_str()),
             _ => subject.push(kind.clone(), value.clone()),
         }

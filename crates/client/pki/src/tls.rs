@@ -38,10 +38,13 @@ pub fn certified_key(
     let leaf = chain.first().ok_or_else(|| material("no certificate found in the PEM data"))?;
     let leaf = Certificate::parse(leaf).map_err(|_| material("the certificate is malformed"))?;
 
-    let key = default_provider().key_provider.load_private_key(key).map_err(|error| {
-        rsa::unsupported_modulus(&leaf.der)
-            .map_or(material(error), |_| material(rsa::UNSUPPORTED_SIZE))
-    })?;
+    let key = match default_provider().key_provider.load_private_key(key) {
+        Ok(key) => key,
+        Err(_) if rsa::unsupported_modulus(&leaf.der).is_some() => {
+            return Err(material(rsa::UNSUPPORTED_SIZE));
+        }
+        Err(error) => return Err(material(error)),
+    };
     if key.public_key().is_some_and(|public| *public != *leaf.public_key_info) {
         return Err(material("the private key does not match the certificate"));
     }

@@ -43,21 +43,31 @@ fn next_word<'a>(rest: &mut &'a str) -> Option<&'a str> {
                 *rest = characters.as_str();
                 return None;
             }
-            '/' => characters = text.split_once("*/")?.1.chars(),
-            quote @ ('"' | '\'' | '`') => {
-                while let Some(c) = characters.next().filter(|c| *c != quote) {
-                    if c == '\\' && quote != '`' {
-                        characters.next();
-                    }
-                }
+            '/' => {
+                let (_comment, after) = text.split_once("*/")?;
+                characters = after.chars();
             }
+            quote @ ('"' | '\'' | '`') => skip_quoted(&mut characters, quote),
             c if is_word(c) => {
-                *rest = text.trim_start_matches(is_word);
-                return Some(&text[..text.len() - rest.len()]);
+                let (word, after) = text.split_at(text.find(|c| !is_word(c)).unwrap_or(text.len()));
+                *rest = after;
+                return Some(word);
             }
             _ => {}
         }
         *rest = characters.as_str();
+    }
+}
+
+/// Advances past the closing `quote`.
+fn skip_quoted(characters: &mut core::str::Chars<'_>, quote: char) {
+    let is_raw = quote == '`';
+    while let Some(c) = characters.next()
+        && c != quote
+    {
+        if c == '\\' && !is_raw {
+            characters.next();
+        }
     }
 }
 
@@ -70,7 +80,8 @@ struct Scopes<'a> {
 impl<'a> Scopes<'a> {
     fn visit(&mut self, previous: &str, word: &'a str, rest: &str) -> Result<(), String> {
         let name = word.split('.').next().unwrap_or_default();
-        let is_declared = [":=", "=", ","].iter().any(|next| rest.trim_start().starts_with(next));
+        let is_declaration =
+            [":=", "=", ","].iter().any(|next| rest.trim_start().starts_with(next));
         let is_variable = name.starts_with('$');
         let is_identifier = name.starts_with(|c: char| c.is_alphabetic() || c == '_');
 
@@ -87,7 +98,7 @@ impl<'a> Scopes<'a> {
             "else" => {}
             "break" | "continue" if self.blocks.iter().any(|(keyword, _)| *keyword == "range") => {}
             "break" | "continue" => return Err(format!("{{{{{name}}}}} outside {{{{range}}}}")),
-            _ if is_variable && is_declared => self.variables.push(name),
+            _ if is_variable && is_declaration => self.variables.push(name),
             _ if is_variable && !self.variables.contains(&name) => {
                 return Err(format!("undefined variable \"{name}\""));
             }

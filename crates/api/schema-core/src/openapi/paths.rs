@@ -204,7 +204,8 @@ pub(super) fn add(schema: &Schema, group: &str, version: &str, kind: &ApiKind, p
 
     if kind.scope == Scope::Namespaced {
         let all_namespaces = format!("/{}", kind.plural);
-        served.add(&COLLECTION[..1], verbs, target(&all_namespaces, &[]), paths);
+        let list_only = &COLLECTION[..1];
+        served.add(list_only, verbs, target(&all_namespaces, &[]), paths);
         served.add(&[&WATCH_LIST], verbs, target(&format!("/watch{all_namespaces}"), &[]), paths);
     }
 
@@ -223,13 +224,16 @@ impl<'a> Served<'a> {
     ) {
         let path = format!("{}/{name}", item.path);
         let is_stream = kind.ends_with("Options");
-        let options = if name == "log" { "PodLogOptions" } else { kind };
-        let options = self.schema.kind_type(group, version, options);
-        let options = options.filter(|_| is_stream || name == "log");
+        let options = match name.as_str() {
+            "log" => self.schema.kind_type(group, version, "PodLogOptions"),
+            _ if is_stream => self.schema.kind_type(group, version, kind),
+            _ => None,
+        };
         let target =
             Target { path, gvk: (group, version, kind), subresource: name, options, ..item };
 
         let connect: Vec<&Verb> = CONNECT.iter().collect();
+        let get_and_post = &connect[..2];
         match name.as_str() {
             "log" => self.add(&[&LOG], verbs, target, paths),
             "proxy" => {
@@ -241,7 +245,7 @@ impl<'a> Served<'a> {
                 self.add(&connect, verbs, Target { path, names, ..target.clone() }, paths);
                 self.add(&connect, verbs, target, paths);
             }
-            _ if is_stream => self.add(&connect[..2], verbs, target, paths),
+            _ if is_stream => self.add(get_and_post, verbs, target, paths),
             _ => self.add(&SUBRESOURCE, verbs, target, paths),
         }
     }
@@ -263,6 +267,28 @@ impl<'a> Served<'a> {
 
     fn operation(&self, verb: &Verb, target: &Target<'_>) -> Value {
         let (group, version, kind) = target.gvk;
+        let mut out = json!({
+            "operationId": self.operation_id(verb, target),
+            "tags": [format!("{}_{}", self.group_word(), self.version)],
+            "responses": self.responses(verb, target),
+            "x-kubernetes-action": verb.action,
+            "x-kubernetes-group-version-kind": gvk(group, version, kind),
+        });
+
+        let mut parameters: Vec<Value> = verb.parameters.iter().map(|name| query(name)).collect();
+        parameters.extend(target.options.into_iter().flat_map(|id| self.fields(id)));
+        // Go omits an empty list, so a document with one would not survive a round trip.
+        if !parameters.is_empty() {
+            out["parameters"] = parameters.into();
+        }
+
+        if let Some(body) = self.request_content(verb, target) {
+            out["requestBody"] = json!({"content": body});
+        }
+        out
+    }
+
+    fn responses(&self, verb: &Verb, target: &Target<'_>) -> Map {
         let returns_deleted = verb.name == "delete" && self.kind.returns_deleted;
         let response_type = match verb.answer {
             _ if returns_deleted => self.component(target.gvk, ""),
@@ -272,49 +298,34 @@ impl<'a> Served<'a> {
             Answer::Event => format!("{META}.WatchEvent"),
             Answer::Stream => String::new(),
         };
-
-        let mut parameters: Vec<Value> = verb.parameters.iter().map(|name| query(name)).collect();
-        parameters.extend(target.options.into_iter().flat_map(|id| self.fields(id)));
-
         let response_content = match (verb.answer, target.subresource) {
             (Answer::Stream, "log") => json!({"text/plain": {"schema": {"type": "string"}}}),
             (Answer::Stream, _) => json!({"*/*": {"schema": {"type": "string"}}}),
             _ => content(&MEDIA_TYPES, &response_type),
         };
+
         let response = |&Code(code, description): &Code| {
             (code.to_string(), json!({"description": description, "content": response_content}))
         };
         let mut responses: Map = verb.codes().iter().map(response).collect();
         responses.insert("401", json!({"description": "Unauthorized"}));
+        responses
+    }
 
-        let mut out = json!({
-            "operationId": self.operation_id(verb, target),
-            "tags": [format!("{}_{}", self.group_word(), self.version)],
-            "responses": responses,
-            "x-kubernetes-action": verb.action,
-            "x-kubernetes-group-version-kind": gvk(group, version, kind),
-        });
-
-        // Go omits an empty list, so a document with one would not survive a round trip.
-        if !parameters.is_empty() {
-            out["parameters"] = parameters.into();
-        }
-
-        let body = match verb.body {
-            Body::None => return out,
+    fn request_content(&self, verb: &Verb, target: &Target<'_>) -> Option<Value> {
+        Some(match verb.body {
+            Body::None => return None,
             Body::Object => content(&["*/*"], &self.component(target.gvk, "")),
             Body::DeleteOptions => content(&["*/*"], &format!("{META}.DeleteOptions")),
             Body::Patch => {
+                let mut types = PATCH_TYPES.to_vec();
                 // Custom resources have no strategic merge patch.
-                let is_supported = |media: &&&str| {
-                    self.kind.custom.is_none() || !media.contains("strategic-merge")
-                };
-                let types: Vec<&str> = PATCH_TYPES.iter().filter(is_supported).copied().collect();
+                if self.kind.custom.is_some() {
+                    types.retain(|media| !media.contains("strategic-merge"));
+                }
                 content(&types, &format!("{META}.Patch"))
             }
-        };
-        out["requestBody"] = json!({"content": body});
-        out
+        })
     }
 
     /// The fields of options, as parameters.

@@ -41,22 +41,24 @@ impl Schema {
         let api_version = text("apiVersion");
         let kind = text("kind");
 
-        let items = match (items, kind.strip_suffix("List"), tree["items"].as_array()) {
-            (None, Some(kind), Some(items)) => {
-                let id = self.message_type(api_version, kind)?;
-                let mut out = Vec::new();
-                items.iter().for_each(|item| self.put_item(id, item, &mut out));
-                Some(out)
+        let mut encoded_items = items;
+        if encoded_items.is_none()
+            && let Some(item_kind) = kind.strip_suffix("List")
+            && let Some(list) = tree["items"].as_array()
+        {
+            let item_type = self.message_type(api_version, item_kind)?;
+            let out = encoded_items.insert(Vec::new());
+            for item in list {
+                self.put_item(item_type, item, out);
             }
-            (items, ..) => items,
-        };
+        }
 
-        let raw = match items {
-            Some(items) => {
-                let mut raw = Vec::with_capacity(items.len() + 64);
+        let raw = match encoded_items {
+            Some(encoded_items) => {
+                let mut raw = Vec::with_capacity(encoded_items.len() + 64);
                 let metadata = self.type_id(LIST_META).expect("the table has lists' metadata");
                 put_bytes(&mut raw, 1, &self.encode_protobuf(metadata, &tree["metadata"]));
-                raw.extend(items);
+                raw.extend(encoded_items);
                 raw
             }
             None => self.encode_protobuf(self.message_type(api_version, kind)?, tree),

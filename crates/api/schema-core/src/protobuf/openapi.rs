@@ -13,6 +13,7 @@ pub fn openapi_v2_protobuf(document: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     let text = |path: &str| document.pointer(path).and_then(Value::as_str).unwrap_or_default();
 
+    // The field numbers are those of gnostic's `openapi.v2.Document`.
     put_bytes(&mut out, 1, text("/swagger").as_bytes());
     put_message(&mut out, 2, |out| {
         put_bytes(out, 1, text("/info/title").as_bytes());
@@ -43,6 +44,7 @@ fn put_path_item(out: &mut Vec<u8>, item: &Value) {
 }
 
 fn put_operation(out: &mut Vec<u8>, operation: &Value) {
+    // The field numbers are those of gnostic's `openapi.v2.Operation`.
     put_texts(out, 1, &operation["tags"]);
     put_texts(out, 3, &operation["description"]);
     put_texts(out, 5, &operation["operationId"]);
@@ -135,6 +137,7 @@ fn put_named(out: &mut Vec<u8>, schemas: &Value) {
 }
 
 fn put_schema(out: &mut Vec<u8>, schema: &Value) {
+    // The field numbers are those of gnostic's `openapi.v2.Schema`.
     for (key, value) in schema.as_object().into_iter().flatten() {
         match (key.as_str(), value) {
             ("$ref", Value::String(text)) => put_bytes(out, 1, text.as_bytes()),

@@ -183,6 +183,7 @@ impl Message<'_> {
         let mut items = Vec::new();
         let mut allows = false;
 
+        // The fields are `allows = 1, schema = 2` with a boolean, else `schema = 1, list = 2`.
         let mut reader = Reader(bytes);
         while let Some((number, wire)) = reader.next()? {
             match (shape, number) {

@@ -62,9 +62,12 @@ impl<'a> Reader<'a> {
         let mut group_depth = 0_usize;
         while !self.0.is_empty() {
             let tag = self.varint()?;
+            // A tag is a field number of 29 bits, then a wire type of 3 bits.
             let number = u32::try_from(tag >> 3).ok().filter(|n| (1..1 << 29).contains(n));
             let number = number.ok_or(ProtobufError::Tag)?;
             let wire_type = (tag & 7) as u8;
+
+            // Only the markers that start and end a group have no value.
             match self.wire(wire_type)? {
                 Some(wire) if group_depth == 0 => return Ok(Some((number, wire))),
                 Some(_) => {}

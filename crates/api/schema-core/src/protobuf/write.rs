@@ -43,7 +43,9 @@ impl Schema {
             let end = range.partition_point(|index| field(*index).proto[level] <= number);
             let (group, rest) = range.split_at(end);
 
-            if first.proto.get(level + 1).is_some_and(|inner| *inner != 0) {
+            // A path of field numbers is padded with zeros.
+            let is_nested = first.proto.get(level + 1).is_some_and(|inner| *inner != 0);
+            if is_nested {
                 put_message(out, number, |out| {
                     self.put_fields(def, group, level + 1, tree, out);
                 });
@@ -107,6 +109,7 @@ impl Schema {
         match shape {
             Shape::Quantity => put_bytes(out, 1, text.unwrap_or("0").as_bytes()),
             Shape::IntOrString => {
+                // The fields are `type` (1 for a string), `intVal` and `strVal`.
                 put_varint(out, 1, text.is_some().into());
                 put_varint(out, 2, value.as_i64().unwrap_or_default().cast_unsigned());
                 put_bytes(out, 3, text.unwrap_or_default().as_bytes());
@@ -119,7 +122,8 @@ impl Schema {
             }
             Shape::Json(_) if !value.is_null() => put_bytes(out, 1, value.to_string().as_bytes()),
             Shape::SchemaOrBool(id) => {
-                put_varint(out, 1, (value != false).into());
+                let allows = value != false;
+                put_varint(out, 1, allows.into());
                 if value.is_object() {
                     put_bytes(out, 2, &self.encode_protobuf(*id, value));
                 }

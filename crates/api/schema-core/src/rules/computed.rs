@@ -105,12 +105,12 @@ fn empty_dir(volume: &mut Object) {
 fn default_pod_level_resources(pod: &mut Object) {
     let spec = pod.get_mut("spec").filter(|spec| spec["resources"].is_object());
     let Some(spec) = spec else { return };
-    let limits = containers_total(spec, Requirement::Limits);
-    let requests = containers_total(spec, Requirement::Requests);
+    let container_limits = containers_total(spec, Requirement::Limits);
+    let container_requests = containers_total(spec, Requirement::Requests);
     let Some(resources) = spec.get_mut("resources").and_then(Value::as_object_mut) else { return };
 
     if count(resources, "limits") + count(resources, "requests") > 0 {
-        for (name, sum) in limits.iter().filter(|(name, _)| is_huge_page(name)) {
+        for (name, sum) in container_limits.iter().filter(|(name, _)| is_huge_page(name)) {
             if resources.get("requests").and_then(|r| r.get(name)).is_none() {
                 add_missing(resources, "limits", name, sum.to_string().into());
             }
@@ -121,13 +121,15 @@ fn default_pod_level_resources(pod: &mut Object) {
         return;
     }
 
-    for (name, sum) in requests.iter().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
+    for (name, sum) in
+        container_requests.iter().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
     {
         add_missing(resources, "requests", name, sum.to_string().into());
     }
 
-    let limits = resources.get("limits").and_then(Value::as_object).cloned().unwrap_or_default();
-    for (name, limit) in limits {
+    let pod_limits =
+        resources.get("limits").and_then(Value::as_object).cloned().unwrap_or_default();
+    for (name, limit) in pod_limits {
         if is_huge_page(&name) || matches!(name.as_str(), "cpu" | "memory") {
             add_missing(resources, "requests", &name, limit);
         }

@@ -95,6 +95,7 @@ impl Driver {
             *lock(state) = State::Connecting(Some(error));
             backoff.sleep().await;
 
+            // Forget the watches that were cancelled meanwhile: the server never saw them.
             self.apply_queued();
             self.unsent.retain(|id| self.watches.contains_key(id));
             self.out.clear();
@@ -126,8 +127,12 @@ impl Driver {
                     None => return Ok(()),
                 },
                 frame = body.frame() => {
-                    let frame = frame.and_then(|it| it.inspect_err(|_| server.fail_over()).ok());
                     let Some(frame) = frame else { return Ok(()) };
+                    let Ok(frame) = frame else {
+                        server.fail_over();
+                        return Ok(());
+                    };
+
                     let mut chunk = frame.into_data().unwrap_or_default();
                     while let Some(frame) = decoder.next(&mut chunk)? {
                         self.receive(frame)?;
@@ -165,9 +170,13 @@ impl Driver {
         self.apply_queued();
 
         if self.paused_until.is_none() {
-            let pending = |id| Some((id, &self.watches.get(&id)?.pending.as_ref()?.0));
-            let mut unsent: Vec<_> =
-                std::mem::take(&mut self.unsent).into_iter().filter_map(pending).collect();
+            let with_target = |id| {
+                let (target, _reply) = self.watches.get(&id)?.pending.as_ref()?;
+                Some((id, target))
+            };
+            let unsent_ids = std::mem::take(&mut self.unsent);
+            let mut unsent: Vec<_> = unsent_ids.into_iter().filter_map(with_target).collect();
+
             // A batch waits for a seat at each change of flow, and Nodes have a flow of their own.
             unsent.sort_by_key(|(_, target)| !target.starts_with("/api/v1/nodes"));
             for (id, target) in unsent {
