@@ -16,7 +16,10 @@ pub(crate) fn validate(
 ) -> Result<(), Status> {
     let is_update = (attributes.operation, attributes.target())
         == (Operation::Update, ("", "persistentvolumeclaims", ""));
-    let Some(old) = attributes.old.filter(|_| is_update) else { return Ok(()) };
+    if !is_update {
+        return Ok(());
+    }
+    let Some(old) = attributes.old else { return Ok(()) };
 
     let size = |claim: &Value| -> Quantity {
         text(claim, "/spec/resources/requests/storage").parse().unwrap_or_default()

@@ -82,14 +82,16 @@ impl SortBy {
             return Err(Error::Sort(message));
         }
 
-        let mut failure: Option<String> = None;
+        // A comparison cannot abort the sort, so its error is reported afterwards.
+        let mut first_error: Option<String> = None;
         let keys = sorted(keys, |left, right| {
-            let result = is_less(left, right);
-            failure = failure.take().or_else(|| result.clone().err());
-            result.unwrap_or_default()
+            is_less(left, right).unwrap_or_else(|error| {
+                first_error.get_or_insert(error);
+                false
+            })
         });
 
-        match failure {
+        match first_error {
             None => Ok(keys.iter().map(|key| key.position).collect()),
             Some(cause) => Err(Error::Sort(format!(
                 "Field {template} in *unstructured.Unstructured is an unsortable type: interface, \

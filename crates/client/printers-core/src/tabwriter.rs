@@ -91,6 +91,8 @@ impl TabWriter {
         let mut column_of_cell = Vec::new();
 
         for line in text.split('\n') {
+            // A column spans consecutive lines, and ends at one without a tab-terminated cell in
+            // it.
             let cell_count = line.matches(TABS).count();
             open_columns.truncate(cell_count);
 

@@ -125,6 +125,7 @@ impl Engine {
         }
 
         let queues = controllers.iter().map(|_| Queue::default()).collect();
+        // The default guard catches no panic.
         let guard: Guard = |function| {
             function();
             true
@@ -276,24 +277,24 @@ impl Engine {
         }
 
         let (old, new) = self.definitions.put(&definition.latest().key, definition.new);
-        let before = old.as_ref().map(|kind| kind.resource);
-        let after = new.as_ref().map(|kind| kind.resource);
+        let old_resource = old.as_ref().map(|kind| kind.resource);
+        let new_resource = new.as_ref().map(|kind| kind.resource);
 
-        if before != after {
+        if old_resource != new_resource {
             // Drop the cached objects of the previous kind.
-            if let Some(resource) = before {
+            if let Some(resource) = old_resource {
                 self.cache.unwatch(resource);
                 self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.cache));
             }
-            if let Some(resource) = after {
+            if let Some(resource) = new_resource {
                 self.cache.watch(resource, &self.custom_indexes);
             }
         }
 
         // A CRD replaces an aggregated API's resource.
-        self.definitions.aggregated.retain(|kind| Some(kind.resource) != after);
+        self.definitions.aggregated.retain(|kind| Some(kind.resource) != new_resource);
         let kinds = &mut self.config.kinds;
-        kinds.retain(|kind| ![before, after].contains(&Some(kind.resource)));
+        kinds.retain(|kind| ![old_resource, new_resource].contains(&Some(kind.resource)));
         kinds.extend(new);
     }
 
@@ -357,15 +358,18 @@ impl Engine {
         None
     }
 
-    fn poll_controller(&mut self, at: usize, now: Timestamp, seed: u64) -> Option<WorkItem> {
-        let controller = &self.controllers[at];
-        let queue = &mut self.queues[at];
+    fn poll_controller(&mut self, index: usize, now: Timestamp, seed: u64) -> Option<WorkItem> {
+        let controller = &self.controllers[index];
+        let queue = &mut self.queues[index];
         let since = *self.since.get_or_insert(now);
+
         while let Some(key) = queue.pop() {
             let state = queue.state(&key);
             let answers = core::mem::take(&mut state.answers);
             // The answers to queries may predate a change that woke the key since.
-            state.has_changed &= !answers.is_empty();
+            if answers.is_empty() {
+                state.has_changed = false;
+            }
             let has_stale_answers = state.has_changed;
 
             let ctx = Ctx {
@@ -378,9 +382,8 @@ impl Engine {
                 answers: &answers,
                 soft_state: state.soft_state.as_ref(),
             };
-            let mut plan = Plan::none();
-            let ended =
-                (self.guard)(&mut || plan = (controller.reconcile)(&self.cache, &key, &ctx));
+            let (mut plan, has_panicked) =
+                run_guarded(self.guard, || (controller.reconcile)(&self.cache, &key, &ctx));
             state.soft_state = plan.soft_state.take();
 
             // A resync that finds nothing to do does not repeat the key's Events.
@@ -389,16 +392,16 @@ impl Engine {
                 plan.events.clear();
             }
 
-            if !ended {
+            if has_panicked {
                 plan = panic_report(controller.name, &self.cache, &key);
                 state.failures = (state.failures + 1).max(PANIC_FAILURES);
                 let failures = state.failures;
                 back_off(queue, &key, failures, now);
             } else if plan.has_requests() {
                 state.phase = Phase::Running;
-            } else if let Some(first) = plan.back_off {
-                let at = later(now, set_back(state, first));
-                queue.retry(&key, at, &self.cache);
+            } else if let Some(initial_delay) = plan.back_off {
+                let retry_at = later(now, set_back(state, initial_delay));
+                queue.retry(&key, retry_at, &self.cache);
             } else {
                 queue.make_idle(&key, plan.retry_after.map(|wait| later(now, wait)));
                 if has_stale_answers {
@@ -407,11 +410,11 @@ impl Engine {
             }
 
             if let Some(observe) = self.observer {
-                let activity = Activity::Planned { controller: at, key: &key, plan: &plan };
+                let activity = Activity::Planned { controller: index, key: &key, plan: &plan };
                 observe(&self.controllers, &self.cache, activity);
             }
             if plan.has_requests() || !plan.events.is_empty() {
-                return Some(WorkItem { controller: at, key, plan });
+                return Some(WorkItem { controller: index, key, plan });
             }
         }
         None
@@ -422,38 +425,35 @@ impl Engine {
         if !job.plan.has_requests() {
             return;
         }
+
         let queue = &mut self.queues[job.controller];
         let state = queue.state(&job.key);
-        let (written, failed, refused) = match outcome {
+        let (written, has_failed, refused) = match outcome {
             Outcome::Answered(answers) => {
                 state.answers = job.plan.asks.iter().cloned().zip(answers).collect();
                 state.rounds += 1;
                 // Back off a key that keeps making queries.
                 return match state.rounds.checked_sub(FREE_ROUNDS) {
                     None | Some(0) => queue.run_when_seen(job.key.clone(), &self.cache),
-                    Some(more) => back_off(queue, &job.key, more, now),
+                    Some(excess_rounds) => back_off(queue, &job.key, excess_rounds, now),
                 };
             }
             Outcome::Done(written) => (written, false, None),
-            Outcome::Failed(written, why) => (written, true, why),
+            Outcome::Failed(written, refusal) => (written, true, refusal),
             // The driver relists those resources, and this controller waits for that.
             Outcome::Unknown(written, _) => (written, true, None),
         };
+
         for write in &written {
             if let Written::At(resource, revision) = write {
                 self.cache.note_write(*resource, *revision);
             }
         }
-        state.refused = refused;
         // Unchanged revisions mean a no-op: the server drops or reverts what the plan writes.
         let is_futile = !written.is_empty() && state.written == written;
-        state.written.clone_from(&written);
-        state.gate = Gate::new(written);
-        // Also after a failure: otherwise a retry would back off between its queries and its
-        // writes, and act on old answers.
-        state.rounds = 0;
+        record_writes(state, written, refused);
 
-        if failed {
+        if has_failed {
             state.failures += 1;
             // A write that keeps failing does not postpone the key's other work, such as a
             // CronJob's next run.
@@ -462,15 +462,17 @@ impl Engine {
             return queue.back_off(&job.key, now, later(now, wait));
         }
         state.failures = 0;
-        if let Some(first) = job.plan.back_off {
-            let at = later(now, set_back(state, first));
-            return queue.retry(&job.key, at, &self.cache);
+
+        if let Some(initial_delay) = job.plan.back_off {
+            let retry_at = later(now, set_back(state, initial_delay));
+            return queue.retry(&job.key, retry_at, &self.cache);
         }
         if is_futile {
             let wait =
                 set_back(state, FUTILE_WRITE).min(job.plan.retry_after.unwrap_or(LAST_RETRY));
             return queue.retry(&job.key, later(now, wait), &self.cache);
         }
+
         // Reconcile again once the cache shows the writes: plans proceed in steps.
         queue.run_when_seen(job.key.clone(), &self.cache);
         queue.set_timer(&job.key, job.plan.retry_after.map(|wait| later(now, wait)));
@@ -486,6 +488,24 @@ impl Engine {
     pub fn queue_stats(&self) -> Vec<QueueStats> {
         self.controllers.iter().zip(&self.queues).map(|(c, q)| q.stats(c.name)).collect()
     }
+}
+
+/// The plan of `reconcile`, and whether it panicked. The plan is then empty.
+fn run_guarded(guard: Guard, reconcile: impl Fn() -> Plan) -> (Plan, bool) {
+    let mut plan = Plan::none();
+    let has_returned = guard(&mut || plan = reconcile());
+    (plan, !has_returned)
+}
+
+/// Makes the key's next run wait until the cache shows `written`.
+fn record_writes(state: &mut State, written: Vec<Written>, refusal: Option<String>) {
+    state.refused = refusal;
+    state.written.clone_from(&written);
+    state.gate = Gate::new(written);
+
+    // Also after a failure: otherwise a retry would back off between its queries and its
+    // writes, and act on old answers.
+    state.rounds = 0;
 }
 
 /// Whether the key's own object has a new generation. This ends a back-off: the new spec may

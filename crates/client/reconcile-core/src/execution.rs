@@ -137,9 +137,10 @@ impl Execution {
     }
 
     fn handle_writes(&mut self, answers: Vec<Result<Value, ClientError>>) {
-        let mut unknown = BTreeSet::new();
-        let mut failed = false;
-        let mut refused = None;
+        let mut resources_to_relist = BTreeSet::new();
+        let mut has_stage_failed = false;
+        let mut last_refusal = None;
+
         for (write, answer) in self.job.plan.stages[self.stage].iter().zip(answers) {
             let error = match answer {
                 Ok(answer) => {
@@ -151,28 +152,31 @@ impl Execution {
                 }
                 Err(error) => error,
             };
+
             match classify_failure(write, &error) {
                 Verdict::Done => {}
-                Verdict::Late => failed = true,
-                Verdict::Refused => refused = Some(refusal_message(write, &error)),
-                Verdict::Unknown => drop(unknown.insert(write.resource())),
+                Verdict::Late => has_stage_failed = true,
+                Verdict::Refused => last_refusal = Some(refusal_message(write, &error)),
+                Verdict::Unknown => drop(resources_to_relist.insert(write.resource())),
             }
         }
 
         let plan = &self.job.plan;
+        // An independent stage has its own refusal Event, and its failure stops no later stage.
         let independent = plan.independent_stages.get(self.stage);
-        if let Some(why) = refused {
+        if let Some(message) = last_refusal {
             let event = independent.unwrap_or(&plan.on_refusal).clone();
-            self.refusal_events.extend(event.map(|event| refusal(event, &why)));
-            self.refused = Some(why);
-            failed = true;
+            self.refusal_events.extend(event.map(|event| refusal(event, &message)));
+            self.refused = Some(message);
+            has_stage_failed = true;
         }
-        self.has_failed |= failed;
+        self.has_failed |= has_stage_failed;
 
-        if !unknown.is_empty() {
+        if !resources_to_relist.is_empty() {
             let written = core::mem::take(&mut self.written);
-            self.outcome = Some(Outcome::Unknown(written, unknown.into_iter().collect()));
-        } else if failed && independent.is_none() {
+            self.outcome =
+                Some(Outcome::Unknown(written, resources_to_relist.into_iter().collect()));
+        } else if has_stage_failed && independent.is_none() {
             self.stage = plan.stages.len();
         } else {
             self.stage += 1;
@@ -188,13 +192,13 @@ impl Execution {
             None => Outcome::Done(written),
         };
 
-        let reports = core::mem::take(&mut job.plan.write_events).into_iter();
-        let reports = reports.filter(|report| succeeded.contains(&report.target));
-        let others = match &outcome {
+        let write_events = core::mem::take(&mut job.plan.write_events).into_iter();
+        let write_events = write_events.filter(|report| succeeded.contains(&report.target));
+        let other_events = match &outcome {
             Outcome::Done(_) => core::mem::take(&mut job.plan.events),
             _ => self.refusal_events,
         };
-        let events = reports.map(|report| report.event).chain(others).collect();
+        let events = write_events.map(|report| report.event).chain(other_events).collect();
         Finished { job, outcome, events }
     }
 }

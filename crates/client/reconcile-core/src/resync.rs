@@ -32,8 +32,12 @@ impl Resync {
     /// The objects that are due.
     pub(crate) fn next_batch(&mut self, cache: &InformerCache, now: Timestamp) -> Vec<Key> {
         let after = |wait| now.saturating_add(wait).ok();
-        if self.deadline.is_none_or(|deadline| now < deadline) {
-            self.deadline = self.deadline.or(after(PERIOD));
+        let Some(deadline) = self.deadline else {
+            // The first call starts the period.
+            self.deadline = after(PERIOD);
+            return Vec::new();
+        };
+        if now < deadline {
             return Vec::new();
         }
 

@@ -120,6 +120,7 @@ impl SharedCache {
             Some(new) => objects.insert(key.clone(), (new.clone(), revision)),
             None => objects.remove(key),
         };
+        // Subscribers see nothing of an incomplete list.
         if is_listing {
             return;
         }
@@ -133,7 +134,10 @@ impl SharedCache {
             } else if old.as_ref().is_some_and(|(old, _)| subset.contains(key, old)) {
                 queue.push_back(Change::Deleted(last.clone(), revision));
             }
-            backlog.take_if(|queue| queue.len() > limit);
+            // A subscriber that is this far behind starts over from the cached objects.
+            if queue.len() > limit {
+                *backlog = None;
+            }
         }
     }
 

@@ -354,6 +354,7 @@ impl InformerCache {
         match change {
             Change::Restarted(began) => {
                 table.began = *began;
+                // An object stays stale until the new list has it.
                 table.stale =
                     table.objects.iter().map(|Entry(object)| object.key.clone()).collect();
                 table.synced = false;
@@ -366,6 +367,7 @@ impl InformerCache {
                 };
 
                 let new = Arc::new(object);
+                // Another UID means that the object was deleted and created again.
                 match table.put(new.clone()) {
                     Some(old) if old.meta.uid != new.meta.uid => {
                         [(Some(old), None), (None, Some(new))].into()
@@ -383,6 +385,7 @@ impl InformerCache {
                 if !table.synced {
                     table.written = table.written.max(*revision);
                 }
+                // A list that began before the last requested restart does not count.
                 table.synced = table.began >= table.asked;
 
                 let stale = core::mem::take(&mut table.stale);

@@ -67,6 +67,7 @@ impl Kubelet {
         let mut tunnels = JoinSet::new();
         loop {
             let offered = self.offer_until_answered(&server).await;
+            // Reap the tunnels that have ended.
             while tunnels.try_join_next().is_some() {}
 
             let mut renewal = RENEWAL;
@@ -78,15 +79,16 @@ impl Kubelet {
             if tunnels.is_empty() {
                 info!(server, "opened a tunnel, as the server cannot connect to the kubelet");
             }
-            let (ended, has_ended) = tokio::sync::oneshot::channel();
+            let (result_sender, tunnel_result) = tokio::sync::oneshot::channel();
             let serving = self.clone().serve(stream, KEEPALIVE);
-            tunnels.spawn(async move { ended.send(serving.await).ok() });
+            tunnels.spawn(async move { result_sender.send(serving.await).ok() });
 
             tokio::select! {
                 () = renewal.sleep() => {}
-                result = has_ended => {
+                result = tunnel_result => {
                     info!(server, ?result, "the tunnel ended; will reconnect");
-                    { RETRY }.sleep().await;
+                    let mut retry = RETRY;
+                    retry.sleep().await;
                 }
             }
         }

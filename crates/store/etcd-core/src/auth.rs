@@ -501,15 +501,16 @@ pub fn range(start: Bytes, end: Bytes) -> KeyRange {
 /// Whether ranges, sorted by their starts, cover a range without a gap.
 fn covers_range(ranges: &[KeyRange], wanted: &KeyRange) -> bool {
     let mut covered_to = wanted.start.to_vec();
-    let end = end_of(wanted);
+    let wanted_end = end_of(wanted);
 
     for range in ranges {
         if range.start[..] > covered_to[..] {
             return false;
         }
-        match (end_of(range), &end) {
+        // An end of `None` is unbounded.
+        match (end_of(range), &wanted_end) {
             (None, _) => return true,
-            (Some(reached), Some(end)) if reached >= *end => return true,
+            (Some(reached), Some(wanted_end)) if reached >= *wanted_end => return true,
             (Some(reached), _) => covered_to = covered_to.max(reached),
         }
     }

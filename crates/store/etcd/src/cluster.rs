@@ -170,6 +170,7 @@ impl EtcdServer {
                     ..pb::Member::default()
                 }
             });
+            // A learner with a priority was added as a voter, and is only catching up.
             let is_learner = member.role == Role::Learner && member.priority == 0;
             pb::Member { is_learner, ..record }
         };
@@ -239,7 +240,8 @@ impl EtcdServer {
         self.write_settings_if(facts, || self.promoted_after() == epoch, refusal).await
     }
 
-    /// The same; fails with `refusal` unless the condition holds, also after each conflict.
+    /// Writes the settings that differ. Fails with `refusal` unless `condition` holds before each
+    /// attempt.
     async fn write_settings_if(
         &self,
         updates: Vec<SettingUpdate>,
@@ -363,24 +365,24 @@ impl EtcdServer {
         let published = published_member(&self.store, id).unwrap_or_default();
         let record = pb::Member { id, name: named.name, peer_ur_ls: named.peer_urls, ..published };
 
+        // This member's view of the membership may be stale.
         if !self.is_member(id) {
             self.store.fresh().await?;
         }
-        match self.is_member(id) {
-            // A member that has not replayed its log yet asks without knowing its name and site.
-            true if has_joined && record.name.is_empty() => return Ok(()),
-            // Record changes once there is a leader. Until then, the peers get them directly.
-            true if has_joined => {
-                let facts = member_settings(id, Some((&record, &site)));
-                if self.raft_status().leader.is_some() {
-                    self.update_member(id, facts).await?;
-                }
-                return Ok(());
-            }
-            false if has_joined => {
+        let is_member = self.is_member(id);
+
+        if has_joined {
+            if !is_member {
                 return Err(JoinError::Removed);
             }
-            _ => {}
+
+            // A member that has not replayed its log yet asks without knowing its name and site.
+            let has_attributes = !record.name.is_empty();
+            // Record changes once there is a leader. Until then, the peers get them directly.
+            if has_attributes && self.raft_status().leader.is_some() {
+                self.update_member(id, member_settings(id, Some((&record, &site)))).await?;
+            }
+            return Ok(());
         }
 
         self.remove_url_conflicts(&record).await?;
@@ -565,8 +567,11 @@ impl Cluster for EtcdServer {
 
             let moved = pb::Member { peer_ur_ls, ..member };
             let setting = (setting_key(MEMBERS, id), Some(moved.encode_to_vec().into()));
-            let updated = self.update_member(id, vec![setting]).await;
-            updated.map_err(|error| self.find_member(id).err().unwrap_or_else(|| failed(error)))?;
+            if let Err(error) = self.update_member(id, vec![setting]).await {
+                // If the member was removed meanwhile, report that instead.
+                self.find_member(id)?;
+                return Err(failed(error));
+            }
         }
 
         let header = self.header_now();

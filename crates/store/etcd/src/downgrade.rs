@@ -29,6 +29,7 @@ impl EtcdServer {
     /// Validates, enables or cancels a downgrade job. Returns the cluster version.
     pub(crate) async fn downgrade(&self, request: &pb::DowngradeRequest) -> Result<String, Status> {
         self.fresh().await?;
+        // Retry if the settings change between the checks and the write.
         loop {
             let expect = self.store.read(|keyspace, _| keyspace.settings().version());
             let version = format!("{}.0", self.agreed().unwrap_or_default());

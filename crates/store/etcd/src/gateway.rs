@@ -136,24 +136,24 @@ pub(crate) async fn answer(services: &Services, request: Request<Body>) -> Respo
     }
 
     let limit = services.server.config.max_request_bytes * 2;
-    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    let grpc_path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     // As with etcd's gateway, count the gRPC bytes between the gateway and the server.
-    let request_metrics = services.server.metrics.calls(&path).cloned().unwrap_or_default();
+    let request_metrics = services.server.metrics.calls(&grpc_path).cloned().unwrap_or_default();
     let response_metrics = request_metrics.clone();
-    let count = move |frame: &Bytes| request_metrics.received(frame.len() - PREFIX);
+    let count_received = move |frame: &Bytes| request_metrics.received(frame.len() - PREFIX);
 
     let (head, body) = request.into_parts();
     let framed = if method.is_client_streaming() {
-        let frames = frames(method.input(), body, limit).inspect_ok(count);
+        let frames = frames(method.input(), body, limit).inspect_ok(count_received);
         Body::new(StreamBody::new(frames.map_ok(Frame::data)))
     } else {
-        match whole(&method.input(), body, limit).await.inspect(count) {
+        match whole(&method.input(), body, limit).await.inspect(count_received) {
             Ok(frame) => Body::new(Full::from(frame)),
             Err(status) => return failure(&status),
         }
     };
 
-    let mut call = Request::post(path).body(framed).expect("a path of ours");
+    let mut call = Request::post(grpc_path).body(framed).expect("a path of ours");
     *call.extensions_mut() = head.extensions;
     pass_on(&head.headers, call.headers_mut());
 
@@ -220,6 +220,7 @@ fn frames(
                 None => break malformed("the last message is truncated"),
             }
         };
+        // The empty body and buffer end the stream after this error.
         Some((Err(error), (Body::empty(), BytesMut::new(), input)))
     })
 }
@@ -308,29 +309,36 @@ fn streamed(
 /// The messages of a response, followed by its status unless that is OK.
 fn messages(response: Response<Body>) -> impl Stream<Item = Result<Bytes, Status>> + Send {
     let (head, body) = response.into_parts();
-    let state = (status(&head.headers), Some(body), BytesMut::new());
-    stream::unfold(state, |(failed, mut body, mut buffer)| async move {
-        if let Some(status) = failed {
-            return Some((Err(status), (None, None, buffer)));
-        }
+    let state = Some((status(&head.headers), body, BytesMut::new()));
 
-        loop {
-            if let Some(message) = unframe(&mut buffer) {
-                return Some((Ok(message), (None, body, buffer)));
-            }
+    stream::unfold(state, |state| async move {
+        let (header_error, mut body, mut buffer) = state?;
+        let item = match header_error {
+            Some(error) => Err(error),
+            None => read_message(&mut body, &mut buffer).await?,
+        };
 
-            match body.as_mut()?.frame().await? {
-                Err(status) => return Some((Err(status), (None, None, buffer))),
-                Ok(frame) => match frame.into_data() {
-                    Ok(data) => buffer.extend_from_slice(&data),
-                    Err(frame) => {
-                        let status = frame.trailers_ref().and_then(status)?;
-                        return Some((Err(status), (None, None, buffer)));
-                    }
-                },
-            }
-        }
+        let next_state = item.is_ok().then_some((None, body, buffer));
+        Some((item, next_state))
     })
+}
+
+/// The next gRPC message, or the error in the trailers. `None` at the end of a successful call.
+async fn read_message(body: &mut Body, buffer: &mut BytesMut) -> Option<Result<Bytes, Status>> {
+    loop {
+        if let Some(message) = unframe(buffer) {
+            return Some(Ok(message));
+        }
+
+        let frame = match body.frame().await? {
+            Ok(frame) => frame,
+            Err(error) => return Some(Err(error)),
+        };
+        match frame.into_data() {
+            Ok(data) => buffer.extend_from_slice(&data),
+            Err(trailers) => return trailers.trailers_ref().and_then(status).map(Err),
+        }
+    }
 }
 
 fn problem(status: &Status) -> knarr_json_core::Value {

@@ -49,29 +49,31 @@ pub(crate) async fn serve(
     drained: impl Future<Output = ()>,
 ) -> Result<(), Broken> {
     let outbox = Outbox::default();
-    let pulse = Arc::<ConnectionActivity>::default();
+    let activity = Arc::<ConnectionActivity>::default();
     let mut connection = Builder::new()
         .initial_window_size(WINDOWS.0)
         .initial_connection_window_size(WINDOWS.1)
         .max_header_list_size(HEADERS)
         .max_concurrent_streams(services.server.config.max_streams)
-        .handshake(tokio::io::join(PulseReader(read, pulse.clone()), outbox.clone()))
+        .handshake(tokio::io::join(PulseReader(read, activity.clone()), outbox.clone()))
         .await?;
     let pings = connection.ping_pong().expect("nobody else takes it");
 
     let mut calls = FuturesUnordered::new();
     let mut drained = pin!(drained);
-    let mut draining = false;
+    let mut is_draining = false;
     let task_waker = Arc::<TaskWaker>::default();
-    let served = unconstrained(poll_fn(|cx| {
+
+    let serving = unconstrained(poll_fn(|cx| {
         task_waker.task.register(cx.waker());
         let waker = Waker::from(task_waker.clone());
-        let inner = &mut Context::from_waker(&waker);
+        let round_cx = &mut Context::from_waker(&waker);
+
         for _ in 0..ROUNDS {
             task_waker.mark_busy();
-            let cx = &mut *inner;
-            if !draining && drained.as_mut().poll(cx).is_ready() {
-                draining = true;
+            let cx = &mut *round_cx;
+            if !is_draining && drained.as_mut().poll(cx).is_ready() {
+                is_draining = true;
                 connection.graceful_shutdown();
             }
 
@@ -85,37 +87,44 @@ pub(crate) async fn serve(
             }
 
             // Poll all calls before writing, so that their responses share one write.
-            let (mut has_progress, committed) = services.server.store.together(|| {
-                let mut has_progress = false;
-                while let Poll::Ready(Some(_)) = calls.poll_next_unpin(cx) {
-                    has_progress = true;
-                }
-                has_progress
-            });
-            has_progress |= committed;
-            has_progress |= outbox.poll_send(&mut write, cx)?;
+            let store = &services.server.store;
+            let (has_finished, has_committed) = store.together(|| poll_calls(&mut calls, cx));
+            let has_sent = outbox.poll_send(&mut write, cx)?;
+
+            let has_progress = has_finished || has_committed || has_sent;
             if !has_progress && task_waker.mark_idle() {
                 return Poll::Pending;
             }
         }
+
         // Yield to other tasks.
         cx.waker().wake_by_ref();
         Poll::Pending
     }));
 
-    let served = tokio::select! {
+    let result = tokio::select! {
         biased;
-        served = served => served,
+        serving = serving => serving,
         // The peer is dead, so skip the final flush.
-        error = services.server.config.keepalive.wait_for_timeout(&pulse, pings) => {
+        error = services.server.config.keepalive.wait_for_timeout(&activity, pings) => {
             return Err(error);
         }
     };
+
     // Flush the remaining output; the client may be gone.
     let rest = mem::take(&mut *outbox.held());
     let _ = write.write_all(&rest).await;
     let _ = write.shutdown().await;
-    served
+    result
+}
+
+/// Polls the calls that were woken, and returns whether any has finished.
+fn poll_calls<F: Future>(calls: &mut FuturesUnordered<F>, cx: &mut Context<'_>) -> bool {
+    let mut has_finished = false;
+    while let Poll::Ready(Some(_)) = calls.poll_next_unpin(cx) {
+        has_finished = true;
+    }
+    has_finished
 }
 
 /// The waker of a connection's task. While the task runs it only sets a flag, because most wake-ups
@@ -268,18 +277,21 @@ async fn send(
     loop {
         let frame =
             poll_fn(|cx| unless_reset(poll_next(&mut body, &mut out, cx), || out.poll_reset(cx)));
-        match frame.await??.map(Frame::into_data) {
-            None => return out.send_data(Bytes::new(), true),
-            Some(Ok(data)) => {
-                if let Some(calls) = &calls {
-                    meter.take(&data, |length| calls.sent(length));
-                }
-                out.send_data(data, body.is_end_stream())?;
+        let Some(frame) = frame.await?? else {
+            let is_end_of_stream = true;
+            return out.send_data(Bytes::new(), is_end_of_stream);
+        };
+        let data = match frame.into_data() {
+            Ok(data) => data,
+            Err(trailers) => {
+                return out.send_trailers(trailers.into_trailers().unwrap_or_default());
             }
-            Some(Err(frame)) => {
-                return out.send_trailers(frame.into_trailers().unwrap_or_default());
-            }
+        };
+
+        if let Some(calls) = &calls {
+            meter.take(&data, |length| calls.sent(length));
         }
+        out.send_data(data, body.is_end_stream())?;
 
         if body.is_end_stream() {
             return Ok(());
@@ -301,10 +313,8 @@ fn poll_next(
         }
     }
 
-    Pin::new(body).poll_frame(cx).map(|frame| match frame {
-        Some(Err(_)) => Err(h2::Reason::INTERNAL_ERROR.into()),
-        other => Ok(other.and_then(Result::ok)),
-    })
+    let frame = ready!(Pin::new(body).poll_frame(cx)).transpose();
+    Poll::Ready(frame.map_err(|_| h2::Reason::INTERNAL_ERROR.into()))
 }
 
 /// Returns the awaited result, or an error if the client has reset the stream.

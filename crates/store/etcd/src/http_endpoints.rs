@@ -107,14 +107,15 @@ impl EtcdServer {
     }
 
     /// Runs all checks but the excluded ones, or only the named one. Failures are always listed.
-    fn run_checks(&self, checks: &[Check], named: &str, query: &str) -> Option<Page> {
-        let is_excluded = |name: &str| match named {
+    fn run_checks(&self, checks: &[Check], requested: &str, query: &str) -> Option<Page> {
+        let is_excluded = |name: &str| match requested {
             "" => values(query, "exclude").any(|value| value == name),
-            named => named != name,
+            requested => requested != name,
         };
-        if !named.is_empty() && checks.iter().all(|(name, _)| *name != named) {
+        if !requested.is_empty() && checks.iter().all(|(name, _)| *name != requested) {
             return None;
         }
+
         let mut is_healthy = true;
         let mut text = String::new();
         for (name, check) in checks.iter().filter(|(name, _)| !is_excluded(name)) {
@@ -126,11 +127,15 @@ impl EtcdServer {
             });
         }
 
-        if is_healthy {
-            let is_verbose = values(query, "verbose").next().is_some();
-            text = if is_verbose { text + "ok\n" } else { "ok\n".to_owned() };
-        }
-        Some((if is_healthy { 200 } else { 503 }, "text/plain; charset=utf-8", text))
+        let is_verbose = values(query, "verbose").next().is_some();
+        let (code, body) = if !is_healthy {
+            (503, text)
+        } else if is_verbose {
+            (200, text + "ok\n")
+        } else {
+            (200, "ok\n".to_owned())
+        };
+        Some((code, "text/plain; charset=utf-8", body))
     }
 }
 

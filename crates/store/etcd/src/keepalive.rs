@@ -57,25 +57,25 @@ impl Keepalive {
     /// Completes when the peer has missed a keep-alive ping.
     pub(crate) async fn wait_for_timeout(
         self,
-        pulse: &ConnectionActivity,
+        activity: &ConnectionActivity,
         mut pings: PingPong,
     ) -> Broken {
         let mut pinged_at = None;
         loop {
-            let (deadline, due) = self.due(pulse.last(), pinged_at);
-            let is_early = pulse.now() < deadline;
+            let (deadline, due) = self.due(activity.last(), pinged_at);
+            let is_early = activity.now() < deadline;
 
             match due {
-                Due::Ping if is_early => sleep_until(pulse.began + deadline).await,
+                Due::Ping if is_early => sleep_until(activity.began + deadline).await,
                 Due::Ping => {
-                    pinged_at = Some(pulse.now());
+                    pinged_at = Some(activity.now());
                     // This fails if a ping is still in flight, whose pong serves the same purpose.
                     let _ = pings.send_ping(Ping::opaque());
                 }
                 Due::Close if is_early => {
                     let pong = poll_fn(|cx| pings.poll_pong(cx));
                     // A pong counts as received data.
-                    let _ = timeout_at(pulse.began + deadline, pong).await;
+                    let _ = timeout_at(activity.began + deadline, pong).await;
                 }
                 Due::Close => return "keepalive ping timed out".into(),
             }

@@ -91,6 +91,7 @@ impl Lease for Leases {
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let caller = self.0.caller(&request)?;
         let pb::LeaseTimeToLiveRequest { id, keys: wants_keys } = *request.get_ref();
+        // There is one entry for each key of the lease, so the response's keys come from it too.
         let needs: Vec<Need> =
             if wants_keys { self.0.lease_needs(LeaseId(id), Right::Read) } else { Vec::new() };
         self.0.authorize(&self.0.auth(), &caller, &needs)?;

@@ -46,19 +46,19 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<pb::AlarmResponse>, Status> {
         self.administrator(&request)?;
         let pb::AlarmRequest { action, member_id, alarm } = request.into_inner();
-        let is_none = alarm == i32::from(pb::AlarmType::None);
+        let is_type_unset = alarm == i32::from(pb::AlarmType::None);
 
         let alarms = match AlarmAction::try_from(action) {
             Ok(AlarmAction::Get) => self
                 .0
                 .alarms()
                 .into_iter()
-                .filter(|active| is_none || active.alarm == alarm)
+                .filter(|active| is_type_unset || active.alarm == alarm)
                 .collect(),
             Ok(AlarmAction::Deactivate) => {
                 self.0.disarm(pb::AlarmMember { member_id, alarm }).await?
             }
-            Ok(AlarmAction::Activate) if is_none => Vec::new(),
+            Ok(AlarmAction::Activate) if is_type_unset => Vec::new(),
             Ok(AlarmAction::Activate) | Err(_) => {
                 return Err(Status::unimplemented(
                     "etcdserver: alarms cannot be activated manually",
@@ -194,6 +194,7 @@ impl EtcdServer {
             format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
         });
         let no_leader = group.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+        let downgrade_target = if self.is_downgrading() { self.agreed() } else { None };
 
         pb::StatusResponse {
             header: self.header_now(),
@@ -208,8 +209,9 @@ impl EtcdServer {
             is_learner: group.is_learner,
             raft_term: self.store.term(),
             storage_version: ETCD_VERSION.rsplit_once('.').map_or("", |(minor, _)| minor).into(),
-            downgrade_info: self.agreed().filter(|_| self.is_downgrading()).map(|version| {
-                pb::DowngradeInfo { enabled: true, target_version: format!("{version}.0.0") }
+            downgrade_info: downgrade_target.map(|version| pb::DowngradeInfo {
+                enabled: true,
+                target_version: format!("{version}.0.0"),
             }),
         }
     }

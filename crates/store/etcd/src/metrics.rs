@@ -110,49 +110,49 @@ impl Metrics {
             page.sample(etcd::grpc_server_started_total, &labels(path), read(&calls.started));
         }
 
-        for (metric, counters) in [
-            (etcd::grpc_server_msg_received_total, Calls::received_counters as CounterSelector),
-            (etcd::grpc_server_msg_sent_total, Calls::sent_counters as CounterSelector),
-        ] {
-            for (path, calls) in &self.calls {
-                page.sample(metric, &labels(path), read(&counters(calls)[0]));
-            }
-        }
-
-        for (metric, counters) in [
-            (
-                etcd::etcd_network_client_grpc_received_bytes_total,
-                Calls::received_counters as CounterSelector,
-            ),
-            (
-                etcd::etcd_network_client_grpc_sent_bytes_total,
-                Calls::sent_counters as CounterSelector,
-            ),
-        ] {
-            let sum: u64 = self.calls.values().map(|calls| read(&counters(calls)[1])).sum();
-            page.sample(metric, &[], sum);
-        }
-
-        for (path, calls) in &self.calls {
-            let [service, method, kind] = labels(path);
-            for (code, count) in (0..CODES).zip(&calls.handled) {
-                let code = Code::from_i32(code);
-                let count = read(count);
-                if code == Code::Ok || count > 0 {
-                    let code = match code {
-                        Code::Ok => "OK".to_owned(),
-                        Code::Cancelled => "Canceled".to_owned(),
-                        other => format!("{other:?}"),
-                    };
-                    let labels = [service, method, kind, &code];
-                    page.sample(etcd::grpc_server_handled_total, &labels, count);
-                }
-            }
-        }
+        self.write_traffic(page);
+        self.write_handled(page);
 
         for (path, calls) in &self.calls {
             if let Some(durations) = &calls.took {
                 histogram(page, etcd::grpc_server_handling_seconds, &labels(path), durations);
+            }
+        }
+    }
+
+    fn write_traffic(&self, page: &mut Page) {
+        let mut received_bytes: u64 = 0;
+        for (path, calls) in &self.calls {
+            let [messages, bytes] = &calls.received;
+            page.sample(etcd::grpc_server_msg_received_total, &labels(path), read(messages));
+            received_bytes += read(bytes);
+        }
+
+        let mut sent_bytes: u64 = 0;
+        for (path, calls) in &self.calls {
+            let [messages, bytes] = &calls.sent;
+            page.sample(etcd::grpc_server_msg_sent_total, &labels(path), read(messages));
+            sent_bytes += read(bytes);
+        }
+
+        page.sample(etcd::etcd_network_client_grpc_received_bytes_total, &[], received_bytes);
+        page.sample(etcd::etcd_network_client_grpc_sent_bytes_total, &[], sent_bytes);
+    }
+
+    /// Writes the finished calls by status code. Errors that never occurred are left out.
+    fn write_handled(&self, page: &mut Page) {
+        for (path, calls) in &self.calls {
+            let [service, method, kind] = labels(path);
+            for (number, counter) in (0..CODES).zip(&calls.handled) {
+                let count = read(counter);
+                let code = match Code::from_i32(number) {
+                    Code::Ok => "OK".to_owned(),
+                    _ if count == 0 => continue,
+                    Code::Cancelled => "Canceled".to_owned(),
+                    other => format!("{other:?}"),
+                };
+                let labels = [service, method, kind, &code];
+                page.sample(etcd::grpc_server_handled_total, &labels, count);
             }
         }
     }
@@ -174,23 +174,12 @@ fn read(counter: &AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
-/// Selects the counters of one direction.
-type CounterSelector = fn(&Calls) -> &[AtomicU64; 2];
-
 fn add([messages, sum]: &[AtomicU64; 2], bytes: usize) {
     messages.fetch_add(1, Ordering::Relaxed);
     sum.fetch_add(bytes as u64, Ordering::Relaxed);
 }
 
 impl Calls {
-    fn received_counters(&self) -> &[AtomicU64; 2] {
-        &self.received
-    }
-
-    fn sent_counters(&self) -> &[AtomicU64; 2] {
-        &self.sent
-    }
-
     pub(crate) fn received(&self, bytes: usize) {
         add(&self.received, bytes);
     }
@@ -252,7 +241,9 @@ impl EtcdServer {
 
         self.metrics.write(&mut page);
         for (metric, value) in [etcd::os_fd_used, etcd::os_fd_limit].into_iter().zip(open_files()) {
-            value.into_iter().for_each(|value| page.sample(metric, &[], value));
+            if let Some(value) = value {
+                page.sample(metric, &[], value);
+            }
         }
         page.into_text() + &process_page()
     }
@@ -278,7 +269,7 @@ impl EtcdServer {
         let ranges = counters.ranges.get();
         let puts = counters.puts.get();
         let deletes = counters.deletes.get();
-        let [healthy, unhealthy] = [0, 1].map(|index| read(&self.metrics.healthy[index]));
+        let [healthy, unhealthy] = self.metrics.healthy.each_ref().map(read);
 
         let group = self.raft_status();
         let is_leader = group.leader == Some(self.store.identity().member);

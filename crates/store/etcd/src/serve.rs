@@ -272,15 +272,19 @@ impl Services {
 
         let path = request.uri().path();
         let query = request.uri().query().unwrap_or_default();
-        match self.server.page(path, query) {
-            Some(page) if gzip::is_wanted_for_metrics(&request) => {
-                gzip::compress_page(gateway::page(page), Body::new).await
+        if let Some(page) = self.server.page(path, query) {
+            if gzip::is_wanted_for_metrics(&request) {
+                return gzip::compress_page(gateway::page(page), Body::new).await;
             }
-            Some(page) if !self.pages_only || path != "/version" => gateway::page(page),
-            _ if self.pages_only || !self.server.config.gateway => gateway::not_found(),
-            // Boxed, so that this large future does not enlarge that of every call.
-            _ => Box::pin(gateway::answer(self, request)).await,
+            let is_hidden = self.pages_only && path == "/version";
+            return if is_hidden { gateway::not_found() } else { gateway::page(page) };
         }
+
+        if self.pages_only || !self.server.config.gateway {
+            return gateway::not_found();
+        }
+        // Boxed, so that this large future does not enlarge that of every call.
+        Box::pin(gateway::answer(self, request)).await
     }
 
     /// The method of a request, if it has a fast path.
@@ -303,7 +307,9 @@ impl Services {
         let answer = method.answer(&self.server, request, largest(&self.server)).await;
         if let Some(calls) = calls {
             calls.ended(answer.as_ref().map_or_else(Status::code, |_| Code::Ok));
-            answer.iter().for_each(|message| calls.sent(message.len() - PREFIX));
+            if let Ok(message) = &answer {
+                calls.sent(message.len() - PREFIX);
+            }
         }
         answer
     }

@@ -58,13 +58,16 @@ impl ReloadingTls {
     /// The settings for a new connection.
     pub fn config(&self) -> Arc<ServerConfig> {
         let mut current = lock(&self.current);
+        let (loaded_stamps, config) = &mut *current;
+
         match self.files.stamps() {
-            Ok(stamps) if stamps == current.0 => {}
+            Ok(stamps) if stamps == *loaded_stamps => {}
             Ok(stamps) => match self.files.load() {
-                Ok(config) => {
+                Ok(reloaded) => {
                     let file = self.files.certificate.display();
                     tracing::info!(%file, "reloaded certificates");
-                    *current = (stamps, config);
+                    *loaded_stamps = stamps;
+                    *config = reloaded;
                 }
                 Err(error) => {
                     tracing::warn!(
@@ -75,7 +78,7 @@ impl ReloadingTls {
             },
             Err(error) => tracing::warn!(%error, "failed to check the certificate files"),
         }
-        current.1.clone()
+        Arc::clone(config)
     }
 }
 

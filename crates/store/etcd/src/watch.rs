@@ -180,6 +180,7 @@ impl Session {
     }
 
     fn open(&mut self, id: i64, request: &pb::WatchCreateRequest, now: Revision) -> u64 {
+        // The token is the watch ID as an unsigned number.
         let token = revision(id).0;
         let from = revision(request.start_revision);
         let after = if from == Revision(0) { now } else { from.previous() };
@@ -292,9 +293,12 @@ impl Session {
             self.drain(token).await?;
             let Some(watched) = self.watches.get_mut(&token) else { continue };
 
+            // Sending events postpones `progress_at`.
             let has_sent_events = watched.progress_at.is_some_and(|at| at > now);
             watched.progress_at = Some(now + self.server.config.progress_interval);
-            if let Some(reached) = watched.progress().filter(|_| !has_sent_events) {
+            if let Some(reached) = watched.progress()
+                && !has_sent_events
+            {
                 let header = Some(self.server.header(reached));
                 let watch_id = signed(token);
                 self.send(pb::WatchResponse { header, watch_id, ..Default::default() }).await?;
@@ -350,7 +354,7 @@ impl Watched {
             return None;
         }
 
-        let prev_kv = event.old.filter(|_| self.prev_kv).map(key_value);
+        let prev_kv = if self.prev_kv { event.old.map(key_value) } else { None };
         Some(match event.new {
             Some(kv) => {
                 mvccpb::Event { r#type: EventType::Put.into(), kv: Some(key_value(kv)), prev_kv }

@@ -259,7 +259,7 @@ pub(crate) fn op_response(
 ) -> Response {
     match (request, answer) {
         (Request::RequestPut(op), OpResponse::Put(old)) => {
-            let prev_kv = old.filter(|_| op.prev_kv).map(|old| key_value(old.kv()));
+            let prev_kv = if op.prev_kv { old.map(|old| key_value(old.kv())) } else { None };
             Response::ResponsePut(pb::PutResponse { header: Some(header), prev_kv })
         }
         (Request::RequestDeleteRange(op), OpResponse::Delete(removed)) => {

@@ -36,9 +36,10 @@ impl Keyspace {
             return true;
         }
 
-        let grows = |key: &[u8], len| self.grows(key, len);
-        let Some(growth) = growth(command, &grows) else { return true };
+        let growth_of_key = |key: &[u8], len| self.grows(key, len);
+        let Some(growth) = growth(command, &growth_of_key) else { return true };
 
+        // Only a command that creates nothing may use the reserve above the quota.
         let limit = if growth.fresh { budget } else { budget.saturating_add(budget / RESERVE) };
         let fits = used.saturating_add(growth.bytes) <= limit;
         if fits {

@@ -304,27 +304,28 @@ impl History {
         &self,
         after: Revision,
         newest: Revision,
-        bytes: usize,
+        max_bytes: usize,
         select: Selection<'_>,
     ) -> Piece<'_> {
         let mut changes = self.after(after).enumerate().peekable();
         let first = changes.peek().map_or(newest, |(_, change)| change.revision);
         let mut piece = Piece { changes: Vec::new(), omitted: None, first, upto: after, weight: 0 };
-        let mut len = 0;
+        let mut piece_bytes = 0;
 
         while let Some((scanned, change)) = changes.next() {
             let revision = change.revision;
             let starts_revision = revision > piece.upto;
-            if starts_revision && (len >= bytes || scanned >= PIECE_CHANGES) {
+            // A piece ends only between two revisions.
+            if starts_revision && (piece_bytes >= max_bytes || scanned >= PIECE_CHANGES) {
                 return piece;
             }
 
             piece.upto = revision;
             piece.weight += change.weight();
 
-            let is_alone =
+            let is_only_change_of_revision =
                 starts_revision && changes.peek().is_none_or(|(_, it)| it.revision > revision);
-            let is_renewal = |prefix| is_alone && change.updates(prefix);
+            let is_renewal = |prefix| is_only_change_of_revision && change.updates(prefix);
             match select {
                 Selection::WithoutRenewals(prefix) if is_renewal(prefix) => {
                     let omitted = piece.omitted.get_or_insert_with(|| Omitted {
@@ -336,7 +337,7 @@ impl History {
                 }
                 Selection::Renewals(prefix) if !is_renewal(prefix) => {}
                 _ => {
-                    len += change.weight() + change.new.value().len();
+                    piece_bytes += change.weight() + change.new.value().len();
                     piece.changes.push(change);
                 }
             }
@@ -381,7 +382,9 @@ impl History {
             }
 
             let is_full = bytes >= budget || scanned >= SCAN_LIMIT;
-            if is_full && scanned > 0 && change.revision > last_revision {
+            // A batch holds whole revisions, and at least one.
+            let starts_later_revision = scanned > 0 && change.revision > last_revision;
+            if is_full && starts_later_revision {
                 batch.next = last_revision;
                 break;
             }

@@ -345,6 +345,7 @@ impl Keyspace {
             }
         }
 
+        // First the changes are released, then evicted from the cache.
         let (cache_bytes, expired) = self.cache_limits(limits);
         let expired = expired.max(releasable);
         for _ in 0..limit {

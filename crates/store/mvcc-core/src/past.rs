@@ -61,21 +61,23 @@ impl Undo {
 
 /// Merges two sequences in key order.
 fn overlay(
-    after: impl IntoIterator<Item = KeyValue>,
-    before: impl IntoIterator<Item = (Bytes, Option<KeyValue>)>,
+    current: impl IntoIterator<Item = KeyValue>,
+    old_versions: impl IntoIterator<Item = (Bytes, Option<KeyValue>)>,
 ) -> Vec<KeyValue> {
     let mut state = Vec::new();
-    let mut before = before.into_iter().peekable();
+    let mut old_versions = old_versions.into_iter().peekable();
 
-    for kv in after {
+    for kv in current {
         let mut is_changed = false;
-        while let Some((key, old)) = before.next_if(|(key, _)| *key <= kv.key) {
+        while let Some((key, old)) = old_versions.next_if(|(key, _)| *key <= kv.key) {
             is_changed = key == kv.key;
             state.extend(old);
         }
-        state.extend((!is_changed).then_some(kv));
+        if !is_changed {
+            state.push(kv);
+        }
     }
 
-    state.extend(before.filter_map(|(_, old)| old));
+    state.extend(old_versions.filter_map(|(_, old)| old));
     state
 }

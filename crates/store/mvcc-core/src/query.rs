@@ -25,6 +25,7 @@ impl Query {
         }
 
         let limit = if self.limit == 0 { usize::MAX } else { self.limit };
+        // Sorting and filtering by revision need all matches before the limit applies.
         let read_limit = if self.order.is_some() || self.bounded() { usize::MAX } else { limit };
         let mut kvs: Vec<KeyValue> = matches.by_ref().take(read_limit).map(read).collect();
         let count = kvs.len() + matches.count();

@@ -44,22 +44,19 @@ impl Keyspace {
         let mut puts = Vec::new();
 
         for version in then.live(&every_key).filter(|version| !policy.stays(version.key())) {
+            let current_value = self.live_key(version.key()).map(Version::value);
             let has_valid_lease =
                 version.lease() == LeaseId(0) || self.lease(version.lease()).is_some();
-            let replaces = match self.live_key(version.key()).map(Version::value) {
-                Some(value) if value == version.value() => continue,
-                Some(value) => !policy.is_same(value, version.value()),
-                None => false,
-            };
-            if !has_valid_lease {
+            if current_value == Some(version.value()) || !has_valid_lease {
                 continue;
             }
 
-            if self.live_key(version.key()).is_some() {
-                revert.changed += 1;
-            } else {
-                revert.created += 1;
+            match current_value {
+                Some(_) => revert.changed += 1,
+                None => revert.created += 1,
             }
+            let replaces =
+                current_value.is_some_and(|value| !policy.is_same(value, version.value()));
             puts.push(Put { created: version.created(), kv: version.kv(), replaces });
         }
 
@@ -108,6 +105,7 @@ impl Revert {
     }
 
     fn put(&mut self, puts: Vec<Put>, max_bytes: usize) {
+        // One transaction cannot both delete and put a key, so each batch has two.
         let mut deletions = Vec::new();
         let mut writes = Vec::new();
         let mut weight = 0;
@@ -121,7 +119,9 @@ impl Revert {
             }
 
             weight += put_weight;
-            deletions.extend(replaces.then(|| deletion(&kv)));
+            if replaces {
+                deletions.push(deletion(&kv));
+            }
             writes.push(Op::Put { key: kv.key, value: kv.value, lease: kv.lease });
         }
 

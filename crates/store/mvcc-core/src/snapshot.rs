@@ -184,7 +184,10 @@ impl Keyspace {
             }
             Stage::Base(after) => {
                 let (versions, last) = self.part(after.as_ref(), walk.meta.floor, PIECE_KEYS);
-                walk.stage = last.map_or(Stage::Changes(walk.meta.floor), |k| Stage::Base(Some(k)));
+                walk.stage = match last {
+                    Some(last_key) => Stage::Base(Some(last_key)),
+                    None => Stage::Changes(walk.meta.floor),
+                };
                 Some(versions.into_iter().map(Item::Base).collect())
             }
             Stage::Changes(after) if *after >= walk.meta.revision => None,
@@ -256,8 +259,8 @@ impl Restore {
                 state.begin_with(version);
             }
             Item::Change { revision, key, new } => {
-                let newest = state.history.newest().max(Revision(meta.floor.0 + 1));
-                require(revision >= newest && revision <= meta.revision)?;
+                let earliest_allowed = state.history.newest().max(Revision(meta.floor.0 + 1));
+                require(revision >= earliest_allowed && revision <= meta.revision)?;
                 let new = match &new {
                     Some(kv) => {
                         require(kv.key == key && kv.mod_revision == revision && kv.version > 0)?;

@@ -116,8 +116,19 @@ async fn serve_handshake(
         return introduced.map_err(|_| io::ErrorKind::TimedOut)?;
     }
 
+    serve_member(peers, inbox, greeting, stream).await
+}
+
+/// Serves a caller that claims to be a member, or refuses it.
+async fn serve_member(
+    peers: &Peers,
+    inbox: &impl Inbox,
+    greeting: Greeting,
+    mut stream: BufReader<impl AsyncRead + AsyncWrite + Unpin>,
+) -> io::Result<()> {
     let Greeting { from, to, caller } = greeting;
-    let is_for_this_member = (LocalMember { member: to, ..from }) == peers.identity;
+    let callee = LocalMember { cluster: from.cluster, member: to };
+    let is_for_this_member = callee == peers.identity;
     if is_for_this_member
         && let Some(AcceptedCaller { from, number, ended }) =
             peers.accept_caller(from.member, &caller)
@@ -131,19 +142,21 @@ async fn serve_handshake(
             }
         };
     }
-    let refused = if is_for_this_member { Reply::Stranger } else { Reply::WrongNumber };
 
     // A known member that dialled the wrong address is not an outsider. That includes this member,
     // which dials itself if it has taken the address of a removed one.
     let is_foreign = from.cluster != peers.identity.cluster;
-    if is_foreign || from != peers.identity && !peers.lock().links.contains_key(&from.member) {
+    let is_known =
+        !is_foreign && (from == peers.identity || peers.lock().links.contains_key(&from.member));
+    if !is_known {
         peers.record_outsider(Outsider { urls: caller.urls, is_foreign });
     }
 
-    refused.write_to(&mut stream).await?;
+    let refusal = if is_for_this_member { Reply::Stranger } else { Reply::WrongNumber };
+    refusal.write_to(&mut stream).await?;
     let LocalMember { cluster, member } = from;
     Err(io::Error::other(format!(
-        "refused member {member:x} of cluster {cluster:x} connecting to {to:x}: {refused:?}"
+        "refused member {member:x} of cluster {cluster:x} connecting to {to:x}: {refusal:?}"
     )))
 }
 

@@ -323,11 +323,14 @@ impl Peers {
     ) {
         let mut table = self.lock();
         let PeerTable { links, gone: removed, guests, .. } = &mut *table;
+
+        // Close the links whose addresses have changed; they are reopened below.
         links.retain(|id, link| {
             members.get(id).is_none_or(|addresses| addresses == link.addresses())
         });
         guests.retain(|id| !members.contains_key(id));
 
+        // The link to a removed member stays open for a grace period.
         for id in links.keys().filter(|id| !members.contains_key(id) && !guests.contains(id)) {
             removed.entry(*id).or_insert_with(Instant::now);
         }
@@ -337,7 +340,9 @@ impl Peers {
             let peers = Arc::downgrade(self);
             tokio::spawn(async move {
                 sleep(REMOVAL_GRACE).await;
-                peers.upgrade().inspect(|peers| peers.lock().drop_removed());
+                if let Some(peers) = peers.upgrade() {
+                    peers.lock().drop_removed();
+                }
             });
         }
 
@@ -368,8 +373,11 @@ impl Peers {
         if !table.links.contains_key(&from) {
             table.stranger.clone_from(&caller.urls);
             self.met.notify_one();
-            let addresses =
-                announced.clone().filter(|_| table.admits_strangers || table.may_lead(from))?;
+            let may_be_member = table.admits_strangers || table.may_lead(from);
+            if !may_be_member {
+                return None;
+            }
+            let addresses = announced.clone()?;
             table.links.insert(from, self.open(from, addresses));
             table.guests.insert(from);
         }

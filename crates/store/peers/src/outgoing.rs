@@ -91,10 +91,11 @@ impl Drop for Link {
 
 impl Dialer {
     async fn run(self, mut frames: mpsc::Receiver<Bytes>, is_connected: Arc<AtomicBool>) {
-        let mut logged = BTreeMap::new();
+        let mut last_logged_errors = BTreeMap::new();
         loop {
             let candidates = self.hints.lock().candidates(self.greeting.to, &self.addresses);
-            logged.retain(|index, _| *index < candidates.len());
+            last_logged_errors.retain(|index, _| *index < candidates.len());
+
             for (index, address) in candidates.iter().enumerate() {
                 let error = match self.call(address, &mut frames, &is_connected).await {
                     Ok(()) => return,
@@ -104,11 +105,13 @@ impl Dialer {
                 let was_connected = is_connected.swap(false, Ordering::AcqRel);
                 // Discard the frames that were queued for the broken connection.
                 while frames.try_recv().is_ok() {}
-                if was_connected || logged.get(&index) != Some(&error) {
+
+                // Log a repeated error only once for each address.
+                if was_connected || last_logged_errors.get(&index) != Some(&error) {
                     let member = self.greeting.to;
                     let member = format!("{member:x}");
                     tracing::warn!(member, %address, error, "failed to connect to a member");
-                    logged.insert(index, error);
+                    last_logged_errors.insert(index, error);
                 }
             }
 
@@ -140,6 +143,7 @@ impl Dialer {
                 return Ok(());
             }
 
+            // Write all queued frames before the flush.
             while let Some(frame) = next {
                 let len = u32::try_from(frame.len()).map_err(io::Error::other)?;
                 stream.write_u32_le(len).await?;

@@ -109,14 +109,15 @@ fn evaluate_round(
     alarms: &mut BTreeMap<MemberId, Alarm>,
 ) {
     let reports = || round.iter().filter(|(id, _)| members.contains_key(id));
-    let votes = || data_voters(members).filter_map(|id| Some(round.get(&id)?.hash));
+    let voter_hashes = || data_voters(members).filter_map(|id| Some(round.get(&id)?.hash));
     let quorum = data_voters(members).count() / 2 + 1;
-    let majority = votes().find(|hash| votes().filter(|other| other == hash).count() >= quorum);
+    let majority_hash =
+        voter_hashes().find(|hash| voter_hashes().filter(|other| other == hash).count() >= quorum);
 
     for (id, report) in reports() {
-        if majority == Some(report.hash) {
+        if majority_hash == Some(report.hash) {
             alarms.remove(id);
-        } else if majority.is_some() {
+        } else if majority_hash.is_some() {
             alarms.insert(*id, Alarm::Corrupt);
         } else {
             // Without a majority, it is unknown which side of a disagreement is corrupt.

@@ -47,6 +47,7 @@ impl Raft {
             }
         }
 
+        // Its own real vote also counts only once it is durable, so it is sent as a reply.
         match campaign {
             Campaign::PreVote => self.count_vote(self.config.id, campaign, true),
             Campaign::Vote => self.reply(self.config.id, Body::Vote { campaign, granted: true }),

@@ -120,9 +120,13 @@ impl Raft {
     pub(crate) fn learn_fence(&mut self, epochs: &[EpochStart]) {
         let local_epochs = &self.membership().epochs;
         let unknown_epochs = epochs.iter().filter(|start| !local_epochs.contains(start));
-        let remote_forks = unknown_epochs.map(|start| match self.log.holds(start.last) {
-            true => start.last.index,
-            false => start.committed.min(self.commit),
+        let remote_forks = unknown_epochs.map(|start| {
+            // Without the entry that the epoch began from, only committed ones are surely shared.
+            if self.log.holds(start.last) {
+                start.last.index
+            } else {
+                start.committed.min(self.commit)
+            }
         });
 
         // After two concurrent promotions, this member's own epoch may have diverged earlier.
@@ -130,7 +134,8 @@ impl Raft {
             .iter()
             .filter(|start| !epochs.contains(start))
             .map(|start| start.committed);
-        let shared = remote_forks.chain(local_forks).min().unwrap_or(0).min(self.log.last().index);
+        let earliest_fork = remote_forks.chain(local_forks).min().unwrap_or(0);
+        let shared = earliest_fork.min(self.log.last().index);
 
         let fork_index = shared.min(self.applied);
         let fork = self.log.position(fork_index).unwrap_or_default();

@@ -32,6 +32,7 @@ impl Raft {
         match message.body {
             Body::Append { prev, entries, commit } => self.append(from, prev, entries, commit),
             Body::Heartbeat { commit, .. } if commit > self.log.last().index => {
+                // This member has lost entries that it had acknowledged.
                 self.outbox.amnesia = Some(commit);
             }
             Body::Heartbeat { beat, commit, leader_commit, .. } => {
@@ -77,27 +78,29 @@ impl Raft {
             return self.reply(from, Body::Matched { index: position.index });
         }
 
-        let offset = match self.received {
+        let expected_offset = match self.received {
             Some(received) if (received.from, received.position) == (from, position) => {
                 received.offset
             }
             _ => 0,
         };
-        if piece.offset != offset || piece.data.is_empty() && !piece.is_last {
-            return self.reply(from, Body::SnapshotReceived { position, offset });
+        let makes_progress = !piece.data.is_empty() || piece.is_last;
+        if piece.offset != expected_offset || !makes_progress {
+            return self.reply(from, Body::SnapshotReceived { position, offset: expected_offset });
         }
 
-        let offset = offset + piece.data.len() as u64;
-        self.received = Some(Received { from, position, offset });
+        let next_offset = expected_offset + piece.data.len() as u64;
+        self.received = Some(Received { from, position, offset: next_offset });
         let is_last = piece.is_last;
         if is_last {
             self.install(&piece);
         }
         self.outbox.pieces.push(ReceivedPiece { from, piece });
+
         let response = if is_last {
             Body::Matched { index: position.index }
         } else {
-            Body::SnapshotReceived { position, offset }
+            Body::SnapshotReceived { position, offset: next_offset }
         };
         self.reply(from, response);
     }

@@ -76,18 +76,18 @@ impl Raft {
         }
     }
 
-    /// Sends AppendEntries up to the member's in-flight limit; with `even_none`, even if empty.
+    /// Sends AppendEntries up to the member's in-flight limit; with `send_if_empty`, even if empty.
     /// Sends a snapshot (InstallSnapshot) instead if the entries it needs have been compacted.
-    pub(crate) fn send_entries(&mut self, to: MemberId, mut even_none: bool) {
+    pub(crate) fn send_entries(&mut self, to: MemberId, mut send_if_empty: bool) {
         let window = self.config.window();
         let last = self.log.last().index;
 
         while to != self.config.id
             && let Some(progress) = self.lead.progress.get_mut(&to)
             && !progress.is_paused(window)
-            && (progress.next_index <= last || even_none)
+            && (progress.next_index <= last || send_if_empty)
         {
-            even_none = false;
+            send_if_empty = false;
             let prev = self.log.position(progress.next_index - 1);
             let Some(prev) = prev.filter(|prev| prev.index >= self.log.trimmed()) else {
                 return self.begin_snapshot(to);
@@ -165,11 +165,13 @@ impl Raft {
             local_progress.observe(last, now);
         }
 
+        // CheckQuorum: a leader that has lost contact with a quorum steps down.
         if self.last_quorum_contact() + self.config.election_timeout <= now {
             self.ballot.leader = None;
             return self.step_down();
         }
 
+        // Abandon a leadership transfer that has timed out.
         if self.lead.transfer.is_some_and(|(_, until)| until <= now) {
             self.lead.transfer = None;
             self.lead.transfers += 1;
@@ -220,13 +222,15 @@ impl Raft {
                 if has_advanced {
                     self.advance_commit();
                 }
-                self.send_entries(from, false);
+                let send_if_empty = false;
+                self.send_entries(from, send_if_empty);
                 self.continue_transfer();
             }
             Body::Rejected { index, hint } => {
                 let hint = self.log.last_up_to(hint).index;
                 if progress.rejected(index, hint) {
-                    self.send_entries(from, true);
+                    let send_if_empty = true;
+                    self.send_entries(from, send_if_empty);
                 }
             }
             Body::HeartbeatResponse { beat } => {
@@ -248,7 +252,8 @@ impl Raft {
                     && snapshot.position == position
                     && *offset != wanted
                 {
-                    (*offset, *sent_at) = (wanted, None);
+                    *offset = wanted;
+                    *sent_at = None;
                     self.send_piece(from);
                 }
             }
@@ -262,9 +267,10 @@ impl Raft {
     /// longer a voter. The leader stays in office until the transfer, because its log may be the
     /// only one that the remaining voters would elect.
     fn hand_over(&mut self) {
-        let (since, membership) = self.log.membership();
-        let has_left = !membership.may_lead(self.config.id) && since <= self.commit;
-        if membership.is_joint() || self.now < self.lead.handover_at && !has_left {
+        let (membership_index, membership) = self.log.membership();
+        let has_left = !membership.may_lead(self.config.id) && membership_index <= self.commit;
+        let is_due = has_left || self.now >= self.lead.handover_at;
+        if membership.is_joint() || !is_due {
             return;
         }
 

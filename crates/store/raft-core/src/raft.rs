@@ -162,6 +162,7 @@ impl Raft {
         if let Body::RequestVote { .. } = message.body {
             return self.answer_request(&message);
         }
+        // A granted pre-vote carries a hypothetical term, which must not be adopted.
         if is_pre_vote(&message) {
             if message.term == self.term().next() {
                 self.count_vote(message.from, Campaign::PreVote, true);

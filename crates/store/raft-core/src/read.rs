@@ -67,6 +67,7 @@ impl Raft {
             }
         }
 
+        // The reads that still wait need another round of heartbeats.
         if !done.is_empty() && !self.lead.reads.is_empty() {
             self.send_heartbeats();
         }

@@ -61,15 +61,18 @@ impl StartOptions {
     /// since, with the writes that only they have; and it would make an empty cluster of a
     /// superseded member.
     pub fn decide(self, data: DataDir) -> Start {
-        let Self { force, is_superseded, joins, was_added, has_site, named } = self;
+        let Self { force, is_superseded, joins, was_added, has_site, named: named_members } = self;
         let force = force && !is_superseded;
+
+        let wants_cluster = named_members >= 2 || joins || is_superseded || has_site;
+        let founds_first_site = named_members == 0 && has_site && !joins;
 
         match data {
             DataDir::Member { was_forced: false } if force => Start::Force,
             DataDir::Member { .. } => Start::Resume,
-            _ if force => Start::Found,
-            _ if named < 2 && !(joins || is_superseded || has_site) => Start::Standalone,
-            DataDir::Standalone if named == 0 && has_site && !joins => Start::Found,
+            DataDir::Standalone | DataDir::Empty if force => Start::Found,
+            DataDir::Standalone | DataDir::Empty if !wants_cluster => Start::Standalone,
+            DataDir::Standalone if founds_first_site => Start::Found,
             DataDir::Standalone => Start::Refuse,
             DataDir::Empty if is_superseded => Start::Rejoin,
             DataDir::Empty if joins => Start::Join,

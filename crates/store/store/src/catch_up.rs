@@ -82,6 +82,7 @@ impl Store {
         after: Revision,
         upto: Revision,
     ) -> Result<EventBatch, WatchError> {
+        // Try memory first: through the key index for a long span, and otherwise by a scan.
         let is_far = upto.0.saturating_sub(after.0) > Segment::LEN;
         if is_far && KeyHash::of_range(range).is_some() {
             self.check_compacted(after)?;
@@ -164,6 +165,7 @@ impl<'a> Read<'a> {
 
     fn events(&self, after: Revision) -> Result<EventBatch, PastError> {
         let Some(hash) = KeyHash::of_range(self.range) else { return self.scan(after, self.upto) };
+        // The caches do not expire while they are in use.
         self.caches().expires_at = None;
 
         let mut batch = EventBatch { events: Vec::new(), next: after };
@@ -247,6 +249,7 @@ impl<'a> Read<'a> {
         last: Revision,
     ) -> Result<EventBatch, PastError> {
         let key = |revision| (self.generation, hash, revision);
+        // The last batch that starts at or before `first` may cover it.
         let earlier = key(Revision(0))..=key(first);
         let cached = self.caches().batches.range(earlier).next_back().map(|(_, it)| it.clone());
         if let Some((range, batch)) = cached.as_deref()

@@ -21,7 +21,7 @@ use crate::io_throttle::{Pace, SYNC_EVERY};
 use crate::items::Items;
 use crate::log::{TEMPORARY, parse_indexed};
 use crate::read_ahead::ReadAheadThread;
-use crate::record::{FILE_HEADER, FileHeader, Magic, RECORD_HEADER, Record};
+use crate::record::{FILE_HEADER, FileHeader, INDEX_OFFSET, Magic, RECORD_HEADER, Record};
 
 const CHECKPOINT: &str = "checkpoint-";
 /// A record is closed once its payload is this long.
@@ -98,27 +98,28 @@ impl CheckpointJob {
         let header = FileHeader { magic: Magic::Checkpoint, identity, index };
         out.file.put().extend_from_slice(&header.encode());
 
-        let mut start = Record::begin(out.file.put());
-        let mut number = 1;
+        let mut record_start = Record::begin(out.file.put());
+        let mut record_number = 1;
         for item in &mut self.items {
             let bytes = out.file.put();
             write_item(bytes, |out| item.encode_to(out));
-            if bytes.len() - start >= CHUNK {
-                Record::seal(bytes, start, number, self.term, 0);
-                number += 1;
+            if bytes.len() - record_start >= CHUNK {
+                Record::seal(bytes, record_start, record_number, self.term, 0);
+                record_number += 1;
                 out.throttle(&self.pace)?;
-                start = Record::begin(out.file.put());
+                record_start = Record::begin(out.file.put());
             }
         }
 
         let bytes = out.file.put();
-        if bytes.len() > start + RECORD_HEADER {
-            Record::seal(bytes, start, number, self.term, 0);
-            number += 1;
-            start = Record::begin(bytes);
+        let has_unsealed_items = bytes.len() > record_start + RECORD_HEADER;
+        if has_unsealed_items {
+            Record::seal(bytes, record_start, record_number, self.term, 0);
+            record_number += 1;
+            record_start = Record::begin(bytes);
         }
         // An empty record marks the end.
-        Record::seal(bytes, start, number, self.term, 0);
+        Record::seal(bytes, record_start, record_number, self.term, 0);
 
         out.file.write()?;
         out.file.sync()
@@ -187,7 +188,7 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
     let header = FileHeader::decode(header, Magic::Checkpoint)
         .map_err(|error| OpenError::header(&name, error))?;
     if header.index != index {
-        return Err(damaged(32, "the index does not match the file name"));
+        return Err(damaged(INDEX_OFFSET as u64, "the index does not match the file name"));
     }
 
     let mut restore = Restore::new();

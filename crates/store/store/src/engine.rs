@@ -243,9 +243,9 @@ impl Engine {
         match self.log.reserve(payloads.clone().map(<[u8]>::len)) {
             Ok(()) => (self.refused, self.shed_at) = (0, None),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                let starved = self.refused.is_multiple_of(STARVED_EVERY);
-                self.starved |= starved;
-                if starved {
+                // Try to free space at the first refusal, and then at intervals.
+                if self.refused.is_multiple_of(STARVED_EVERY) {
+                    self.starved = true;
                     self.shed();
                 }
                 self.refused = self.refused.wrapping_add(1);
@@ -422,18 +422,23 @@ impl Engine {
     /// The archive job that is due, to be run on any thread; its result goes to
     /// [`Engine::end_archive`].
     pub fn begin_archive(&mut self) -> Option<ArchiveJob> {
-        let Archiving::Idle(not_before) = self.archiving else { return None };
-        let archive = self.archive.clone().filter(|_| self.failed.get().is_none())?;
+        let Archiving::Idle(min_history_bytes) = self.archiving else { return None };
+        if self.failed.get().is_some() {
+            return None;
+        }
+        let archive = self.archive.clone()?;
         let budget = self.config.history_bytes;
 
         let keyspace = read_lock(&self.keyspace);
-        let bytes = keyspace.history_bytes();
-        let end = archive.end();
-        let is_behind_compaction = keyspace.compacted().0 > end.0 + 1 && keyspace.floor() <= end;
-        let is_over_budget = bytes > budget + budget / 4 && end < keyspace.revision();
+        let history_bytes = keyspace.history_bytes();
+        let archive_end = archive.end();
+        let is_behind_compaction =
+            keyspace.compacted().0 > archive_end.0 + 1 && keyspace.floor() <= archive_end;
+        let is_over_budget =
+            history_bytes > budget + budget / 4 && archive_end < keyspace.revision();
         drop(keyspace);
 
-        if bytes < not_before || !(is_behind_compaction || is_over_budget) {
+        if history_bytes < min_history_bytes || !(is_behind_compaction || is_over_budget) {
             return None;
         }
         self.archiving = Archiving::Running;
@@ -469,6 +474,7 @@ impl Engine {
             }
         }
 
+        // Retry at once if space was freed, and otherwise when the history has grown.
         self.archiving = Archiving::Idle(if has_freed_space { 0 } else { bytes + budget / 4 });
         self.pin_history();
     }

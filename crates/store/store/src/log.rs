@@ -165,22 +165,23 @@ impl Log {
     /// # Errors
     /// The disk's; nothing is lost and the call may be repeated.
     pub(crate) fn reserve(&mut self, payloads: impl Iterator<Item = usize>) -> io::Result<()> {
-        let size: usize = payloads.map(Record::size).sum();
-        if self.segment.file.end() + size as u64 <= self.segment.size {
+        let records_bytes: usize = payloads.map(Record::size).sum();
+        if self.segment.file.end() + records_bytes as u64 <= self.segment.size {
             return Ok(());
         }
 
-        let bytes = self.segment_bytes.max((FILE_HEADER + size) as u64);
+        let segment_bytes = self.segment_bytes.max((FILE_HEADER + records_bytes) as u64);
         let Self { magic, identity, next: index, .. } = *self;
         let header = FileHeader { magic, identity, index };
 
         let (segment, temporary) = match std::mem::replace(&mut self.spare, Spare::Due) {
-            Spare::Ready(segment) if segment.size >= bytes => (segment, SPARE),
+            Spare::Ready(segment) if segment.size >= segment_bytes => (segment, SPARE),
             other => {
+                // A spare that was refused is due again; any other state stays.
                 if !matches!(other, Spare::Refused) {
                     self.spare = other;
                 }
-                (Segment::make(&*self.disk, MADE, bytes)?, MADE)
+                (Segment::make(&*self.disk, MADE, segment_bytes)?, MADE)
             }
         };
 

@@ -193,6 +193,7 @@ impl Past {
         let mut cursor = at;
         let mut window = limit.max(1);
 
+        // Read a window of keys at the nearest revision in memory, and undo the changes since `at`.
         let mut kvs = loop {
             let keyspace = read_lock(&self.keyspace);
             if at > keyspace.revision() {
@@ -207,15 +208,18 @@ impl Past {
             }
 
             self.collect_undo(&mut undo, range, cursor, base)?;
-            if base_kvs.len() < window {
+            let is_whole_range = base_kvs.len() < window;
+            if is_whole_range {
                 break undo.finish(base_kvs);
             }
             let kvs = undo.page(base_kvs);
             if kvs.len() >= limit {
                 break kvs;
             }
+
             // Some keys of the window were created later.
-            (cursor, window) = (base, window.saturating_mul(2));
+            cursor = base;
+            window = window.saturating_mul(2);
         };
 
         kvs.truncate(limit);
@@ -341,6 +345,7 @@ impl Past {
         let gone = |oldest| Err(PastError::Gone { oldest, since });
 
         let mut archived = None;
+        // A time before the first mark in memory is looked up in the archive.
         if since.is_none_or(|since| since > wall_ms) {
             let archive = self.archive.as_ref().filter(|archive| archive.oldest().is_some());
             match archive {

@@ -88,8 +88,12 @@ impl Queue {
         }
 
         let is_quiet = mem::take(&mut waiting.turns) <= FEW;
-        let [Message::Write(_)] = waiting.messages.make_contiguous() else { return None };
-        let acquired = is_quiet.then(try_acquire)??;
+        let is_lone_write = matches!(waiting.messages.make_contiguous(), [Message::Write(_)]);
+        if !is_quiet || !is_lone_write {
+            return None;
+        }
+
+        let acquired = try_acquire()?;
         match waiting.messages.pop_front() {
             Some(Message::Write(job)) => Some((job, acquired)),
             _ => None,

@@ -25,6 +25,7 @@ impl ReadAheadThread {
         let (sender, pieces) = mpsc::channel();
         let (recycle, free) = mpsc::channel();
 
+        // Two buffers circulate: the consumer returns each through `recycle`.
         let work = move || {
             for mut piece in [Aligned::default(), Aligned::default()].into_iter().chain(free) {
                 let Some(result) = read(&mut piece) else { return };

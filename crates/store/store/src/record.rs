@@ -21,6 +21,15 @@ pub(crate) const FORMAT: u32 = 1;
 const OLDEST_READER: u32 = 1;
 /// Size of a file header.
 pub(crate) const FILE_HEADER: usize = 64;
+
+// The fields of a file header, after its magic number.
+const FORMAT_OFFSET: usize = 8;
+const OLDEST_READER_OFFSET: usize = 12;
+const CLUSTER_OFFSET: usize = 16;
+const MEMBER_OFFSET: usize = 24;
+pub(crate) const INDEX_OFFSET: usize = 32;
+const CHECKSUM_OFFSET: usize = 60;
+
 /// Size of a record without its payload.
 pub(crate) const RECORD_HEADER: usize = 40;
 
@@ -73,13 +82,13 @@ impl FileHeader {
     pub(crate) fn encode(&self) -> [u8; FILE_HEADER] {
         let mut out = [0; FILE_HEADER];
         out[..8].copy_from_slice(self.magic.bytes());
-        out[8..12].copy_from_slice(&FORMAT.to_le_bytes());
-        out[12..16].copy_from_slice(&OLDEST_READER.to_le_bytes());
-        out[16..24].copy_from_slice(&self.identity.cluster.to_le_bytes());
-        out[24..32].copy_from_slice(&self.identity.member.to_le_bytes());
-        out[32..40].copy_from_slice(&self.index.to_le_bytes());
-        let crc = crc32fast::hash(&out[..60]);
-        out[60..].copy_from_slice(&crc.to_le_bytes());
+        out[FORMAT_OFFSET..][..4].copy_from_slice(&FORMAT.to_le_bytes());
+        out[OLDEST_READER_OFFSET..][..4].copy_from_slice(&OLDEST_READER.to_le_bytes());
+        out[CLUSTER_OFFSET..][..8].copy_from_slice(&self.identity.cluster.to_le_bytes());
+        out[MEMBER_OFFSET..][..8].copy_from_slice(&self.identity.member.to_le_bytes());
+        out[INDEX_OFFSET..][..8].copy_from_slice(&self.index.to_le_bytes());
+        let crc = crc32fast::hash(&out[..CHECKSUM_OFFSET]);
+        out[CHECKSUM_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
@@ -94,16 +103,19 @@ impl FileHeader {
             }));
         }
 
-        if u32_at(bytes, 60) != crc32fast::hash(&bytes[..60]) {
+        if u32_at(bytes, CHECKSUM_OFFSET) != crc32fast::hash(&bytes[..CHECKSUM_OFFSET]) {
             return Err(HeaderError::Damaged("the header's checksum is wrong"));
         }
-        let oldest_reader = u32_at(bytes, 12);
+        let oldest_reader = u32_at(bytes, OLDEST_READER_OFFSET);
         if oldest_reader > FORMAT {
             return Err(HeaderError::TooNew(oldest_reader));
         }
 
-        let identity = Identity { cluster: u64_at(bytes, 16), member: u64_at(bytes, 24) };
-        Ok(Self { magic, identity, index: u64_at(bytes, 32) })
+        let identity = Identity {
+            cluster: u64_at(bytes, CLUSTER_OFFSET),
+            member: u64_at(bytes, MEMBER_OFFSET),
+        };
+        Ok(Self { magic, identity, index: u64_at(bytes, INDEX_OFFSET) })
     }
 }
 

@@ -242,6 +242,7 @@ impl Replay {
             }
         }
 
+        // A log that is complete from its first record needs no checkpoint.
         if log_starts == 1 {
             return Ok(Self::at(None));
         }
@@ -303,21 +304,21 @@ impl Records {
     fn read_segment(
         &mut self,
         bytes: &[u8],
-        first: u64,
+        first_index: u64,
         place: Place,
-        take: &mut impl FnMut(Record<'_>) -> Result<(), String>,
+        apply_record: &mut impl FnMut(Record<'_>) -> Result<(), String>,
     ) -> Result<End, OpenError> {
-        let name = segment_name(first);
-        self.check_header(&name, bytes, first)?;
+        let name = segment_name(first_index);
+        self.check_header(&name, bytes, first_index)?;
         // The first segment may overlap the checkpoint; later ones must be contiguous.
-        if first > self.next() {
+        if first_index > self.next() {
             return Err(OpenError::corrupt(&name, 0, "the log has a gap before this segment"));
         }
 
-        let mut expected = first;
+        let mut expected_index = first_index;
         let mut offset = FILE_HEADER;
         while let Some(record) = Record::decode(&bytes[offset..]) {
-            if record.index != expected {
+            if record.index != expected_index {
                 return Err(OpenError::corrupt(
                     &name,
                     offset as u64,
@@ -326,21 +327,23 @@ impl Records {
             }
 
             let size = Record::size(record.payload.len());
+            // Skip the records that the checkpoint already covers.
             if record.index > self.last {
                 (self.last, self.term) = (record.index, record.term);
                 self.log_bytes += size as u64;
-                take(record).map_err(|reason| OpenError::corrupt(&name, offset as u64, &reason))?;
+                apply_record(record)
+                    .map_err(|reason| OpenError::corrupt(&name, offset as u64, &reason))?;
             }
             offset += size;
-            expected += 1;
+            expected_index += 1;
         }
 
         if let Some(oldest_reader) = Record::newer_format(&bytes[offset..]) {
             return Err(OpenError::TooNew { file: name, oldest_reader });
         }
-        let torn = judge_tail(&bytes[offset..], expected, place)
+        let torn = judge_tail(&bytes[offset..], expected_index, place)
             .map_err(|reason| OpenError::corrupt(&name, offset as u64, reason))?;
-        if self.last >= expected {
+        if self.last >= expected_index {
             return Err(OpenError::corrupt(
                 &name,
                 offset as u64,

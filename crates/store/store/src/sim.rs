@@ -441,6 +441,7 @@ impl SimFile {
                 }
                 Pending::Grow(len) => disk.trace_operation(operation, &[id, *len as u64], &[]),
             }
+            // A write that fails here is still recorded, and may survive the crash.
             let spent = disk.spend();
 
             let free = disk.capacity.saturating_sub(disk.used());

@@ -174,9 +174,11 @@ impl Store {
             frames: frames.clone(),
             leaving: None,
         };
-        let (desk, writer) = run(writer).unzip();
-        let desk = desk.filter(|_| config.senders_commit && group.is_none());
-        let writer = Mutex::new(writer);
+
+        let (desk, writer_thread) = run(writer).unzip();
+        let senders_may_commit = config.senders_commit && group.is_none();
+        let desk = if senders_may_commit { desk } else { None };
+        let writer = Mutex::new(writer_thread);
 
         let log = Log { group, checks, frames, room, queue, desk, archive, usage, failure, writer };
         let backend = Backend::Log(log);

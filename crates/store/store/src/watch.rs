@@ -177,7 +177,7 @@ impl Watched {
         change: impl FnOnce(&mut Listeners) -> Option<Listener>,
     ) {
         let start = range.start.clone();
-        let is_emptied = |listeners: &mut Listeners| {
+        let apply_and_is_empty = |listeners: &mut Listeners| {
             change(listeners);
             listeners.is_empty()
         };
@@ -187,15 +187,15 @@ impl Watched {
             _ if is_directory(range) => &mut self.directories,
             end => {
                 let end = if let RangeEnd::Before(end) = end { Some(end.clone()) } else { None };
-                let range = (start, end);
-                if is_emptied(self.ranges.entry(range.clone()).or_default()) {
-                    self.ranges.remove(&range);
+                let bounds = (start, end);
+                if apply_and_is_empty(self.ranges.entry(bounds.clone()).or_default()) {
+                    self.ranges.remove(&bounds);
                 }
                 return;
             }
         };
 
-        if is_emptied(by_start.entry(start.clone()).or_default()) {
+        if apply_and_is_empty(by_start.entry(start.clone()).or_default()) {
             by_start.remove(&start);
         }
     }
@@ -274,17 +274,22 @@ impl Watch {
         let published = self.store.hub().published();
         {
             let mut signals = lock(&self.notifier.signals);
-            self.is_caught_up &= !self.store.hub().has_skipped(self.cursor);
-            match signals.first.remove(&self.token) {
-                // No earlier change matches the range, so skip ahead.
-                Some(first) if self.is_caught_up => self.cursor = self.cursor.max(first.previous()),
-                Some(_) => {}
-                None if signals.closed => return Err(WatchError::Closed),
-                None if self.is_caught_up => {
+            if self.store.hub().has_skipped(self.cursor) {
+                self.is_caught_up = false;
+            }
+
+            let first_signalled = signals.first.remove(&self.token);
+            if first_signalled.is_none() && signals.closed {
+                return Err(WatchError::Closed);
+            }
+
+            // A watch that is caught up can skip ahead: only signalled changes match its range.
+            if self.is_caught_up {
+                let Some(first) = first_signalled else {
                     self.cursor = self.cursor.max(published);
                     return Ok(None);
-                }
-                None => {}
+                };
+                self.cursor = self.cursor.max(first.previous());
             }
         }
 

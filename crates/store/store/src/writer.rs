@@ -254,11 +254,11 @@ impl Writer {
             return end(&mut self.engine, Err(error));
         }
 
-        let end = move |engine: &mut Engine| {
+        let join_job = move |engine: &mut Engine| {
             let panicked = || Err(io::Error::other("the thread panicked"));
             end(engine, result.recv().unwrap_or_else(|_| panicked()));
         };
-        self.background_jobs.insert(kind, (number, Box::new(end)));
+        self.background_jobs.insert(kind, (number, Box::new(join_job)));
     }
 
     /// Handles a finished job, unless the writer has already waited for it.
@@ -405,15 +405,16 @@ impl Writer {
         }
 
         let dir = self.engine.disk().path().display();
-        let is_member = self.group.is_some();
-        match (was_full, has_space) {
-            (false, false) if is_member => tracing::error!(
+        let has_become_full = !was_full && !has_space;
+        if has_become_full && self.group.is_some() {
+            tracing::error!(
                 "no space left on {dir}: this member pauses until space is freed, and the \
-                 others continue without it"
-            ),
-            (false, false) => tracing::error!("no space left on {dir}: writes are rejected"),
-            (true, true) => tracing::info!("{dir} has free space again: writes resume"),
-            _ => {}
+                         others continue without it"
+            );
+        } else if has_become_full {
+            tracing::error!("no space left on {dir}: writes are rejected");
+        } else if was_full && has_space {
+            tracing::info!("{dir} has free space again: writes resume");
         }
     }
 

@@ -208,6 +208,8 @@ impl<'a> Elements<'a> {
         if flags & NESTED == 0 {
             return Ok(Element::Pair(key, value));
         }
+
+        // A bucket's header starts with its root page. With 0, the page follows inline.
         let (root, inline) = u64_at(value, 0)
             .zip(value.get(HEADER..))
             .ok_or(page.fault("has a truncated bucket"))?;

@@ -139,8 +139,8 @@ impl Writer {
 
     fn encode_front_pages(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(FRONT as usize * PAGE);
-        for page in 0..2 {
-            put_header(&mut out, page, METAS, 0, 1);
+        for meta_page in 0..2 {
+            put_header(&mut out, meta_page, METAS, 0, 1);
             let start = out.len();
             let words = [MAGIC, VERSION, PAGE as u32, 0];
             out.extend(words.into_iter().flat_map(u32::to_le_bytes));
@@ -148,7 +148,7 @@ impl Writer {
             let root = self.nodes.last().map_or(0, |node| node.page);
             // The root page, its sequence, the freelist page, the high-water mark and the
             // transaction id.
-            let words = [root, 0, FRONT - 1, self.pages, page];
+            let words = [root, 0, FRONT - 1, self.pages, meta_page];
             out.extend(words.into_iter().flat_map(u64::to_le_bytes));
 
             let checksum = fnv64a(&out[start..]);
@@ -165,11 +165,14 @@ impl Writer {
         let mut out = Vec::with_capacity(node.pages as usize * PAGE);
         let mut data = Vec::with_capacity(out.capacity());
 
+        // The element headers precede `data`. A position counts from its element's header.
         match &node.content {
             Content::Leaf(bucket, pairs) => {
                 put_header(&mut out, node.page, LEAF, pairs.len(), node.pages);
                 let source = &self.buckets[*bucket];
-                let nested = if bucket + 1 == self.buckets.len() { NESTED } else { 0 };
+                // The last bucket is the root, whose values are the other buckets.
+                let is_root = bucket + 1 == self.buckets.len();
+                let nested = if is_root { NESTED } else { 0 };
                 for (remaining, pair) in (1..=pairs.len()).rev().zip(pairs.clone()) {
                     let (key_len, value_len) = source.sizes(pair);
                     let position = ELEMENT * remaining + data.len();
@@ -222,16 +225,15 @@ fn pack(
     let mut runs = Vec::from([(0..0, HEADER)]);
     for index in 0..count {
         let item_size = ELEMENT + size(index);
-        match runs.last_mut() {
-            Some((run, filled))
-                if *filled + item_size <= PAGE
-                    || run.len() < min_items
-                    || count - index < min_items =>
-            {
-                run.end += 1;
-                *filled += item_size;
-            }
-            _ => runs.push((index..index + 1, HEADER + item_size)),
+        let (run, filled) = runs.last_mut().expect("there is a first group");
+        let fits = *filled + item_size <= PAGE;
+        let may_split = run.len() >= min_items && count - index >= min_items;
+
+        if fits || !may_split {
+            run.end += 1;
+            *filled += item_size;
+        } else {
+            runs.push((index..index + 1, HEADER + item_size));
         }
     }
     runs

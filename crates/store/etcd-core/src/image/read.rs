@@ -130,10 +130,13 @@ fn read_settings(root: Bucket<'_>, mut room: usize) -> Result<Vec<Item>, ReadErr
     let mut settings = Vec::new();
     for element in root.elements() {
         let Element::Bucket(name, bucket) = element? else { continue };
-        for pair in bucket.pairs().filter(|_| is_setting(name)) {
+        if !is_setting(name) {
+            continue;
+        }
+
+        for pair in bucket.pairs() {
             let (key, value) = pair?;
-            let rest = room.checked_sub(key.len() + value.len());
-            room = rest.ok_or(ReadError::Twice)?;
+            room = room.checked_sub(key.len() + value.len()).ok_or(ReadError::Twice)?;
 
             let key = [name, b"/", key].concat().into();
             settings.push(Item::Setting { key, value: Bytes::copy_from_slice(value) });

@@ -51,19 +51,21 @@ impl ArchiveJob {
 
     fn append(&self, series: &Series, select: Selection<'_>) -> io::Result<()> {
         let mut unarchived_bytes = read_lock(&self.keyspace).history_bytes();
-        let mut start = Instant::now();
+        let mut work_started_at = Instant::now();
 
         series.append(|after, out| {
-            self.pace.throttle(start);
+            self.pace.throttle(work_started_at);
             let keyspace = read_lock(&self.keyspace);
-            if unarchived_bytes <= self.budget && after.0 + 1 >= keyspace.compacted().0 {
+            // A change is due once it is compacted, or exceeds the memory budget.
+            let is_next_compacted = after.0 + 1 < keyspace.compacted().0;
+            if unarchived_bytes <= self.budget && !is_next_compacted {
                 return None;
             }
 
             let piece = keyspace.piece(after, self.pace.piece(), select)?;
             let began = write_piece(&keyspace, after, &piece, out);
             unarchived_bytes = unarchived_bytes.saturating_sub(piece.weight);
-            start = Instant::now();
+            work_started_at = Instant::now();
             Some(Added { upto: piece.upto, began })
         })
     }
@@ -77,8 +79,7 @@ fn write_piece(
     out: &mut Vec<u8>,
 ) -> Option<u64> {
     let marks = keyspace.marks();
-    let mut write_mark =
-        |write_mark: Mark| write_item(out, |out| Item::Mark(write_mark).encode_to(out));
+    let mut write_mark = |mark: Mark| write_item(out, |out| Item::Mark(mark).encode_to(out));
 
     // Of the marks before the piece, only the latest is written.
     let mut preceding = None::<Mark>;
@@ -86,11 +87,15 @@ fn write_piece(
         if next.revision < after {
             preceding = Some(next);
         } else {
-            preceding.take().into_iter().for_each(&mut write_mark);
+            if let Some(mark) = preceding.take() {
+                write_mark(mark);
+            }
             write_mark(next);
         }
     }
-    preceding.into_iter().for_each(write_mark);
+    if let Some(mark) = preceding {
+        write_mark(mark);
+    }
 
     if let Some(omitted) = piece.omitted.clone() {
         write_item(out, |out| Item::Omitted(omitted).encode_to(out));

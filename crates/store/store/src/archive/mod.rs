@@ -161,14 +161,15 @@ impl Archive {
             let from = batch.next;
             let to = chunk.upto.min(upto);
 
+            // Renewals that the chunk omits come from their own series.
             if let Some(omitted) = chunk.omitted.filter(|it| it.affects(range, from, to)) {
-                let from = from.max(omitted.first.previous());
-                let to = to.min(omitted.last);
-                match self.read_renewals(range, from, to) {
+                let renewals_after = from.max(omitted.first.previous());
+                let renewals_upto = to.min(omitted.last);
+                match self.read_renewals(range, renewals_after, renewals_upto) {
                     Ok(renewals) => chunk.events.extend(renewals),
                     Err(error) if !self.is_expiry(&error) => return Err(error),
                     Err(_) if expired == ExpiredRenewals::Skip => {}
-                    Err(_) => return Err(self.renewals_expired(to)),
+                    Err(_) => return Err(self.renewals_expired(renewals_upto)),
                 }
                 // A renewal is alone in its revision, so a stable sort restores the order.
                 chunk.events.sort_by_key(|event| event.revision);
@@ -225,6 +226,7 @@ impl Archive {
     ) -> Result<(), PastError> {
         let mut chunks = self.changes.chunks(after)?;
         loop {
+            // The filter sees every key. It selects nothing, so that no value is decoded.
             let chunk = chunks.read(&mut |revision, key| {
                 segment.push(revision, key);
                 false

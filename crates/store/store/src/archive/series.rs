@@ -85,33 +85,34 @@ impl Series {
         access: Access,
     ) -> io::Result<Self> {
         let files = Mutex::new(Files { entries: Vec::new(), end: floor });
-        let archive = Self { disk, identity, prefix, config, files };
+        let series = Self { disk, identity, prefix, config, files };
 
         let mut first_revisions: Vec<Revision> =
-            archive.disk.list()?.iter().filter_map(|name| archive.parse(name)).collect();
+            series.disk.list()?.iter().filter_map(|name| series.parse(name)).collect();
         first_revisions.sort_unstable();
         let last = first_revisions.last().copied();
 
         for first in first_revisions {
-            let tail = if Some(first) == last { Some(access) } else { None };
-            match archive.scan(first, tail) {
-                Ok((entry, end, torn)) => {
-                    if torn > 0 && tail == Some(Access::Owner) {
-                        archive.cut(&entry, torn)?;
+            let tail_access = if Some(first) == last { Some(access) } else { None };
+            match series.scan(first, tail_access) {
+                Ok((entry, end, torn_bytes)) => {
+                    if torn_bytes > 0 && tail_access == Some(Access::Owner) {
+                        series.cut(&entry, torn_bytes)?;
                     }
-                    archive.lock().join(entry, end);
+                    series.lock().join(entry, end);
                 }
                 Err(error) => {
                     tracing::warn!(
                         %error,
                         "failed to read the history archive; older history is lost"
                     );
-                    archive.lock().entries.clear();
+                    series.lock().entries.clear();
                 }
             }
         }
 
-        let mut files = archive.lock();
+        // A series that does not reach the in-memory history has a gap, and starts anew.
+        let mut files = series.lock();
         if files.entries.is_empty() || files.end < floor {
             if let Some(last) = files.entries.last() {
                 let error = PastError::Damaged { file: last.name(), offset: last.len };
@@ -124,7 +125,7 @@ impl Series {
             *files = Files { entries: Vec::new(), end: floor };
         }
         drop(files);
-        Ok(archive)
+        Ok(series)
     }
 
     /// Returns a file's entry, its last revision and the length of its torn tail. Only in the last
@@ -141,15 +142,19 @@ impl Series {
 
         let mut reader = self.reader(HistoryFile { len, ..entry.clone() })?;
         reader.check_header(self.identity)?;
+        // The first chunk gives the time at which the file begins.
         let chunk = reader.read_chunk(&mut |_, _| false).ok().flatten();
         let begins = chunk.and_then(|chunk| chunk.began(after));
 
         reader.offset = FILE_HEADER as u64;
         let mut end = after;
         while let Some(((record_after, record_upto), size)) = reader.peek_header()? {
-            if record_after != end || tail_access.is_some() && reader.record()?.is_none() {
+            let is_contiguous = record_after == end;
+            let is_last_file = tail_access.is_some();
+            if !is_contiguous || (is_last_file && reader.record()?.is_none()) {
                 break;
             }
+
             entry.note_record(end, reader.offset);
             end = record_upto;
             reader.offset += size;
@@ -214,10 +219,10 @@ impl Series {
         self.remove_before(Revision(u64::MAX))
     }
 
-    /// Appends the records that `next` fills, and makes them durable with one sync.
+    /// Appends the records that `fill_record` fills, and makes them durable with one sync.
     pub(super) fn append(
         &self,
-        mut next: impl FnMut(Revision, &mut Vec<u8>) -> Option<Added>,
+        mut fill_record: impl FnMut(Revision, &mut Vec<u8>) -> Option<Added>,
     ) -> io::Result<()> {
         let mut after = self.end();
         let mut bytes = Vec::new();
@@ -227,7 +232,7 @@ impl Series {
         while written < SYNC_EVERY && tail.as_ref().is_none_or(|(entry, _)| !self.is_long(entry)) {
             bytes.clear();
             let start = Record::begin(&mut bytes);
-            let Some(added) = next(after, &mut bytes) else { break };
+            let Some(added) = fill_record(after, &mut bytes) else { break };
             Record::seal(&mut bytes, start, added.upto.0, after.0, after.0);
 
             let (entry, file) = match &mut tail {
@@ -242,7 +247,8 @@ impl Series {
             entry.note_record(after, entry.len);
             file.put().extend_from_slice(&bytes);
             written += file.write()?;
-            (entry.len, after) = (file.end(), added.upto);
+            entry.len = file.end();
+            after = added.upto;
         }
 
         let Some((entry, mut file)) = tail else { return Ok(()) };
@@ -267,7 +273,8 @@ impl Series {
         let is_full =
             |file: &HistoryFile| self.is_long(file) || age(file) > self.config.file_age_ms();
         if let Some(mut last) = last.filter(|last| !is_full(last)) {
-            if last.len == FILE_HEADER as u64 {
+            let has_no_records = last.len == FILE_HEADER as u64;
+            if has_no_records {
                 last.begins = begins;
             }
             return Ok(last);

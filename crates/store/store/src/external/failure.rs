@@ -74,14 +74,18 @@ pub(crate) fn refusal(status: &Status) -> StoreError {
     if text == "etcdserver: mvcc: database space exceeded" {
         return StoreError::NoSpace;
     }
+
     let text = text.trim_start_matches("etcdserver: ").trim_start_matches("mvcc: ");
-    let ours = REFUSALS.into_iter().find(|refusal| refusal.to_string().starts_with(text));
-    match ours.filter(|_| !text.is_empty()) {
-        Some(refusal) => StoreError::Refused(refusal),
-        None if status.code() == Code::PermissionDenied => {
-            StoreError::EtcdPermissionDenied(Arc::from(text))
-        }
-        None => StoreError::Etcd(Arc::from(text)),
+    let matching = REFUSALS.into_iter().find(|refusal| refusal.to_string().starts_with(text));
+    if !text.is_empty()
+        && let Some(refusal) = matching
+    {
+        return StoreError::Refused(refusal);
+    }
+
+    match status.code() {
+        Code::PermissionDenied => StoreError::EtcdPermissionDenied(Arc::from(text)),
+        _ => StoreError::Etcd(Arc::from(text)),
     }
 }
 

@@ -40,21 +40,21 @@ pub(crate) async fn load(link: &Link) -> Result<Loaded, StoreError> {
 async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
     let scope = &link.scope;
     let (key, range_end) = named(&scope.range());
-    let mut page = pb::RangeRequest { key, range_end, ..Default::default() };
+    let mut request = pb::RangeRequest { key, range_end, ..Default::default() };
 
     let mut restore = Restore::new();
     let mut first_header = None;
     let mut anchor = None;
-    let mut size = MIN_PAGE;
-    let mut max_size = MAX_PAGE;
+    let mut page_keys = MIN_PAGE;
+    let mut max_page_keys = MAX_PAGE;
 
     loop {
-        page.limit = wire::signed(size as u64);
-        let answer = match link.range(page.clone()).await {
+        request.limit = wire::signed(page_keys as u64);
+        let answer = match link.range(request.clone()).await {
             // Large values may follow small ones: the page timed out or was refused.
-            Err(StoreError::Unreachable(_) | StoreError::Etcd(_)) if size > MIN_PAGE => {
-                max_size = MIN_PAGE.max(size / 4);
-                size = MIN_PAGE;
+            Err(StoreError::Unreachable(_) | StoreError::Etcd(_)) if page_keys > MIN_PAGE => {
+                max_page_keys = MIN_PAGE.max(page_keys / 4);
+                page_keys = MIN_PAGE;
                 continue;
             }
             answer => answer?,
@@ -62,15 +62,18 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
 
         // Size the next page by the values seen in this one.
         let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        size = (PAGE_BYTES.saturating_mul(size) / bytes.max(1))
-            .min(size * 4)
-            .clamp(MIN_PAGE, max_size);
+        page_keys = (PAGE_BYTES.saturating_mul(page_keys) / bytes.max(1))
+            .min(page_keys * 4)
+            .clamp(MIN_PAGE, max_page_keys);
 
+        // The newest write, by which the mirror recognizes a restored etcd.
         anchor = answer.kvs.iter().chain(&anchor).max_by_key(|kv| kv.mod_revision).cloned();
+
+        // The first page fixes the revision of all later ones.
         let header = answer.header.unwrap_or_default();
         if first_header.is_none() {
             let revision = wire::revision(header.revision);
-            page.revision = header.revision;
+            request.revision = header.revision;
             first_header = Some(header);
             push(&mut restore, Item::Meta(Meta { revision, floor: revision, ..Meta::default() }))?;
         }
@@ -80,7 +83,7 @@ async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
             push(&mut restore, Item::Base(Version::of(&kv)))?;
         }
         match last_key {
-            Some(last_key) if answer.more => page.key = [&last_key[..], b"\0"].concat().into(),
+            Some(last_key) if answer.more => request.key = [&last_key[..], b"\0"].concat().into(),
             _ => break,
         }
     }

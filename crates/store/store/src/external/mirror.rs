@@ -74,6 +74,12 @@ enum End {
 /// A revision and its changes.
 type Step = (Revision, Vec<(Bytes, Option<KeyValue>)>);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Consistency {
+    Serializable,
+    Linearizable,
+}
+
 impl Mirror {
     /// Follows etcd until it is restored from a snapshot.
     pub(crate) async fn run(mut self) {
@@ -111,7 +117,9 @@ impl Mirror {
             );
             peers.fail_over(turn);
 
-            failures = if *self.announce.borrow() == start_revision { failures + 1 } else { 1 };
+            // Pause once every member has failed without progress.
+            let has_progressed = *self.announce.borrow() != start_revision;
+            failures = if has_progressed { 1 } else { failures + 1 };
             if failures >= peers.count() {
                 failures = 0;
                 sleep(ANSWER / 10).await;
@@ -140,8 +148,8 @@ impl Mirror {
             let responses = responses.map_err(|status| End::Broken(chain(&status)))?;
             // A serializable read needs no leader, but only a linearizable read can tell a lagging
             // member from a restored one.
-            if self.check_history(&channel, true).await.is_err() {
-                self.check_history(&channel, false).await?;
+            if self.check_history(&channel, Consistency::Serializable).await.is_err() {
+                self.check_history(&channel, Consistency::Linearizable).await?;
             }
             Ok(responses)
         };
@@ -175,7 +183,8 @@ impl Mirror {
 
     /// Checks that a member has the mirror's revision and its newest write. The revision alone
     /// would not do: after a restore others may have written past it.
-    async fn check_history(&self, channel: &Channel, serializable: bool) -> Result<(), End> {
+    async fn check_history(&self, channel: &Channel, consistency: Consistency) -> Result<(), End> {
+        let serializable = consistency == Consistency::Serializable;
         let get = async |key: Bytes, revision: i64| {
             let mut client = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
             let request = pb::RangeRequest { key, revision, serializable, ..Default::default() };

@@ -143,16 +143,18 @@ impl Peers {
             let (turn, name, channel) = self.current();
             let start = Instant::now();
             let timeout = self.response_timeout();
-            let limit = match repeat {
+            let attempt_deadline = match repeat {
                 Repeat::Always => deadline.min(start + timeout),
                 Repeat::Large => deadline.min(start + LARGE),
                 Repeat::Undone => deadline,
             };
 
             let timed_out = |_| Err(Status::new(Code::DeadlineExceeded, "request timed out"));
-            let answer = timeout_at(limit, call(channel)).await.unwrap_or_else(timed_out);
+            let answer =
+                timeout_at(attempt_deadline, call(channel)).await.unwrap_or_else(timed_out);
             let status = match answer {
                 Ok(response) => {
+                    // The timeout is a moving average of three times the latency.
                     if repeat == Repeat::Always {
                         self.adapt(|timeout| (timeout * 7 + start.elapsed() * 3) / 8);
                     }
@@ -166,8 +168,11 @@ impl Peers {
                 return Err(refusal(&status));
             }
 
+            // If a round over all members had a timeout, the timeout may be too short.
+            let is_end_of_round = attempt % self.count() == 0;
             was_slow |= status.code() == Code::DeadlineExceeded;
-            if attempt % self.count() == 0 && std::mem::take(&mut was_slow) {
+            if is_end_of_round && was_slow {
+                was_slow = false;
                 self.adapt(|current| current.max(timeout * 2));
             }
             self.fail_over(turn);
@@ -178,7 +183,7 @@ impl Peers {
                 return Err(StoreError::Unknown(cause));
             }
 
-            if attempt % self.count() == 0 {
+            if is_end_of_round {
                 sleep(PAUSE).await;
             }
             if Instant::now() >= deadline {

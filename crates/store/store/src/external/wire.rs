@@ -114,6 +114,8 @@ impl Scope {
             OrderBy::Value => SortTarget::Value,
         });
 
+        let (min_modified, max_modified) = query.modified;
+        let (min_created, max_created) = query.created;
         pb::RangeRequest {
             key,
             range_end,
@@ -124,10 +126,10 @@ impl Scope {
             serializable: false,
             keys_only: query.part == Part::Keys,
             count_only: query.part == Part::Count,
-            min_mod_revision: signed(query.modified.0.0),
-            max_mod_revision: signed(query.modified.1.0),
-            min_create_revision: signed(query.created.0.0),
-            max_create_revision: signed(query.created.1.0),
+            min_mod_revision: signed(min_modified.0),
+            max_mod_revision: signed(max_modified.0),
+            min_create_revision: signed(min_created.0),
+            max_create_revision: signed(max_created.0),
         }
     }
 

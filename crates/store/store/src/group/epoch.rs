@@ -96,12 +96,13 @@ pub(super) fn first_commands(
     shared: Revision,
     wall_ms: u64,
 ) -> Vec<Command> {
-    let epoch = Bytes::from(format!("{EPOCHS}{:016x}", start.term.0));
-    let advance = Bytes::from(format!("{ADVANCES}{:016x}", start.term.0));
+    let epoch_key = Bytes::from(format!("{EPOCHS}{:016x}", start.term.0));
+    let advance_key = Bytes::from(format!("{ADVANCES}{:016x}", start.term.0));
     let setting = |key: &Bytes| state.settings().get(key).and_then(number::<u64>);
-    let recorded_shared = setting(&epoch);
+    let recorded_shared = setting(&epoch_key);
 
-    let target = setting(&advance).or(recorded_shared.map(|shared| shared + BUMP));
+    // Nothing is left to do once the revision has reached this epoch's recorded target.
+    let target = setting(&advance_key).or(recorded_shared.map(|shared| shared + BUMP));
     if target.is_some_and(|target| state.revision().0 >= target) {
         return Vec::new();
     }
@@ -109,8 +110,8 @@ pub(super) fn first_commands(
     let revision = state.revision().after_recovery(wall_ms);
     let version = agreed(state).unwrap_or(0).max(KNOWS_ADVANCE);
     let mut entries = vec![
-        (epoch, Some(recorded_shared.unwrap_or(shared.0).to_string().into())),
-        (advance, Some(revision.0.to_string().into())),
+        (epoch_key, Some(recorded_shared.unwrap_or(shared.0).to_string().into())),
+        (advance_key, Some(revision.0.to_string().into())),
         (VERSION, Some(version.to_string().into())),
     ];
 

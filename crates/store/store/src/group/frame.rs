@@ -129,8 +129,9 @@ fn put_response(out: &mut Output, response: &LeaderResponse) {
             .numbers(&[4, *leader, *commit])
             .list(members, |out, member| {
                 let MemberStatus { id, role, match_index, lag, is_late } = *member;
-                let lag = [u64::from(lag.is_some()), lag.unwrap_or(0)];
-                out.numbers(&[id, role as u64, match_index, lag[0], lag[1], is_late.into()]);
+                out.numbers(&[id, role as u64, match_index]);
+                out.numbers(&[u64::from(lag.is_some()), lag.unwrap_or(0)]);
+                out.numbers(&[u64::from(is_late)]);
             })
             .list(losses, |out, loss| {
                 out.numbers(&match loss {

@@ -248,7 +248,8 @@ impl Member {
     /// Appends commands that another member forwarded, skipping duplicates.
     fn append_forwarded(&mut self, now: u64, from: MemberId, proposal: Proposal, engine: &Engine) {
         let Proposal { term, session, .. } = proposal;
-        if mem::replace(&mut self.forwarded_term, self.raft.term()) != self.raft.term() {
+        if self.forwarded_term != self.raft.term() {
+            self.forwarded_term = self.raft.term();
             self.forwarded.clear();
         }
 
@@ -258,13 +259,13 @@ impl Member {
             return;
         }
 
-        let new = self.forwarded.deduplicate(from, proposal);
-        if new.is_empty() {
+        let new_commands = self.forwarded.deduplicate(from, proposal);
+        if new_commands.is_empty() {
             return;
         }
 
-        let tickets = tickets_of(&new);
-        if self.takes_commands(engine) && self.raft.propose(now, new).is_ok() {
+        let tickets = tickets_of(&new_commands);
+        if self.takes_commands(engine) && self.raft.propose(now, new_commands).is_ok() {
             return;
         }
 
@@ -283,6 +284,7 @@ impl Member {
         self.raft.handle_timeout(now);
         self.fence_former(now, engine);
 
+        // A partial turn returns early to answer its waiters, and leaves this to the next one.
         if self.advance(now, engine, &mut turn).is_err() || !turn.is_partial {
             self.record_checkpoint(now, engine);
             self.request_checkpoint(now, engine);
@@ -457,16 +459,18 @@ impl Member {
         entries: Vec<Entry>,
         turn: &mut TurnOutcome,
     ) -> Result<(), StoreError> {
-        let fork = self.raft.membership().epochs.last().map(|start| start.committed);
-        let is_same_batch = |a: &Entry, b: &Entry| {
-            a.position.term == b.position.term && Some(a.position.index) != fork && !is_marker(a)
+        let fork_index = self.raft.membership().epochs.last().map(|start| start.committed);
+        // A batch ends where the state is read: at the epoch's fork and at a hash marker.
+        let is_same_batch = |entry: &Entry, next: &Entry| {
+            let ends_batch = Some(entry.position.index) == fork_index || is_marker(entry);
+            entry.position.term == next.position.term && !ends_batch
         };
 
-        for entries in entries.chunk_by(is_same_batch) {
-            if Some(self.applied.index) == fork {
+        for batch in entries.chunk_by(is_same_batch) {
+            if Some(self.applied.index) == fork_index {
                 self.shared = engine.revision();
             }
-            self.apply_batch(now, engine, entries, turn)?;
+            self.apply_batch(now, engine, batch, turn)?;
         }
         Ok(())
     }
@@ -649,6 +653,7 @@ impl Member {
         // followers that lag slightly.
         self.raft.compact(snapshot, mem::replace(&mut self.disk.checkpoint, index));
 
+        // Retire the log records whose entries are all in the checkpoint.
         let first_new_record = engine.next_record() - records.len() as u64;
         while self.disk.written.front().is_some_and(|(highest, _)| *highest <= index) {
             self.disk.written.pop_front();
@@ -704,15 +709,17 @@ impl Member {
         let commit = raft.commit();
 
         let leader_commit = raft.leader_commit();
-        let synced_at = if self.is_leader() { Some(now) } else { self.last_heartbeat_at };
-        let synced_at = synced_at.filter(|_| applied >= leader_commit);
+        let contact_at = if self.is_leader() { Some(now) } else { self.last_heartbeat_at };
+        let is_caught_up = applied >= leader_commit;
 
         self.status.send_if_modified(|status| {
             let Membership { members, epochs, .. } = raft.membership();
             let is_superseded = raft.is_fenced();
-            let has_changed = (status.term, status.leader, status.settings)
-                != (term, leader, settings)
-                || (status.is_superseded, &status.members) != (is_superseded, members);
+            let has_changed = status.term != term
+                || status.leader != leader
+                || status.settings != settings
+                || status.is_superseded != is_superseded
+                || status.members != *members;
             if has_changed {
                 *status = GroupStatus {
                     term,
@@ -726,11 +733,15 @@ impl Member {
                 };
             }
 
-            (status.commit, status.applied, status.leader_commit) =
-                (commit, applied, leader_commit);
+            // Progress is updated without waking the receivers.
+            status.commit = commit;
+            status.applied = applied;
+            status.leader_commit = leader_commit;
             status.log_bytes = raft.log_bytes();
             status.leads_until = self.is_leader().then_some(now + 2 * self.election_timeout);
-            status.synced_at = synced_at.or(status.synced_at);
+            if is_caught_up && contact_at.is_some() {
+                status.synced_at = contact_at;
+            }
             has_changed
         });
     }
@@ -789,6 +800,7 @@ impl Writes {
             self.hard_state = hard_state;
         }
 
+        // Each record has the index of its log entry, or 0 if it is not an entry.
         let hard_state =
             hard_state.map(|state| Write::Record(0, Record::HardState(state).encode()));
         let pieces = pieces.into_iter().map(Write::Piece);

@@ -20,14 +20,17 @@ pub(crate) fn committed(
     let (mut recovered, mut restored) =
         restore::recover(disk.clone(), config, &Membership::default(), Versions::OWN)?;
     let hard_state = restored.hard_state;
-    let count = restored.entries.partition_point(|it| it.position.index <= hard_state.commit);
-    let uncommitted = restored.entries.split_off(count);
+    let committed_count =
+        restored.entries.partition_point(|it| it.position.index <= hard_state.commit);
+    let uncommitted = restored.entries.split_off(committed_count);
 
     for (index, command) in restored.entries.iter().filter_map(waiting::command) {
         // Replay is deterministic: a refused command is refused again.
         let _ = recovered.keyspace.apply(index, &command);
     }
+
     let position = restored.entries.last().map_or(restored.snapshot.position, |it| it.position);
+    // A temporary Raft instance derives the membership at the commit index.
     let membership = Raft::new(Config::new(0, 0), restored, 0).membership().clone();
 
     let head =

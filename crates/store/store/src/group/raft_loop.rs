@@ -37,6 +37,7 @@ impl Writer {
                 Some(Message::Group(input)) => self.handle_input(input),
                 Some(Message::Write(job)) => self.submit(*job),
                 other => {
+                    // Any other message is left to the writer's main loop.
                     self.held = other;
                     break;
                 }
@@ -79,7 +80,8 @@ impl Writer {
 
     /// Admits a command and queues it for the leader.
     pub(crate) fn submit(&mut self, job: Job) {
-        let Some(job) = self.admitted(job, &mut 0) else { return };
+        let mut pending_bytes = 0;
+        let Some(job) = self.admitted(job, &mut pending_bytes) else { return };
         let now = self.clock.now();
         let has_room = self.has_room();
 

@@ -73,28 +73,29 @@ fn copy_shared(
         return Ok(None);
     }
 
-    let restored = journal(old)?.1;
+    let (_, restored) = journal(old)?;
     let Some(fence) = fence(restored.clone(), epochs) else { return Ok(None) };
 
     let config = config.clone().fitted();
     let mut keyspace = state(&**old, &restored, &config)?;
     let mut fork = restored.snapshot.position;
     for entry in &restored.entries {
-        let is_command = has_command(entry);
-        match waiting::command(entry) {
-            _ if entry.position.index > fence.received => break,
-            Some((index, command)) => {
-                // Replay is deterministic: a refused command is refused again.
-                let _ = keyspace.apply(index, &command);
-                fork = entry.position;
-            }
+        if entry.position.index > fence.received {
+            break;
+        }
+
+        if let Some((index, command)) = waiting::command(entry) {
+            // Replay is deterministic: a refused command is refused again.
+            let _ = keyspace.apply(index, &command);
+            fork = entry.position;
+        } else if has_command(entry) {
             // A command of an unknown version: copy the state from the other members instead.
-            None if is_command => return Ok(None),
-            None => {}
+            return Ok(None);
         }
     }
 
-    if fork == Position::default() {
+    let is_nothing_shared = fork == Position::default();
+    if is_nothing_shared {
         return Ok(None);
     }
     let revision = keyspace.revision();
@@ -125,6 +126,7 @@ fn fence(mut restored: Restored, epochs: &[EpochStart]) -> Option<Fence> {
     restored.hard_state.term = last.term;
     let mut raft = Raft::new(Config::new(local_id, 0), restored, 0);
 
+    // A simulated heartbeat from the newer epoch makes the core compute its fence.
     let body = Body::Heartbeat {
         beat: Beat::default(),
         commit: 0,
@@ -133,7 +135,8 @@ fn fence(mut restored: Restored, epochs: &[EpochStart]) -> Option<Fence> {
     };
     raft.step(0, Message { from: leader_id, to: local_id, term, body });
     let fence = raft.ready().fence?;
-    raft.position(fence.received).map(|_| fence)
+    let is_in_log = raft.position(fence.received).is_some();
+    is_in_log.then_some(fence)
 }
 
 /// Begins the new member's log after its checkpoint.

@@ -217,9 +217,10 @@ pub(crate) fn recover(
     let obsolete = take_obsolete(&*disk, &mut files.segments)?;
 
     let mut journal = Journal::default();
-    let end = if !files.segments.is_empty() {
+    let log_end = if !files.segments.is_empty() {
         Some(journal.read(&disk, files.segments)?)
     } else if files.checkpoints.is_empty() {
+        // A new member starts from an empty state.
         let snapshot = Snapshot { membership: initial_members.clone(), ..Snapshot::default() };
         journal.apply_record(Record::Checkpoint(snapshot));
         None
@@ -235,9 +236,9 @@ pub(crate) fn recover(
         disk.remove(&segment_name(first)).map_err(io_error("the log"))?;
     }
     let segment_bytes = config.segment_bytes as u64;
-    let log_bytes = end.as_ref().map_or(0, |end| end.records.log_bytes);
-    let log = match end {
-        Some(end) => end.open(disk.clone(), segment_bytes)?,
+    let log_bytes = log_end.as_ref().map_or(0, |log_end| log_end.records.log_bytes);
+    let log = match log_end {
+        Some(log_end) => log_end.open(disk.clone(), segment_bytes)?,
         None => {
             let record = Record::Checkpoint(restored.snapshot.clone()).encode();
             let header = FileHeader { magic: Magic::GroupLog, identity: config.identity, index: 1 };

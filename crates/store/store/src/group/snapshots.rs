@@ -59,11 +59,13 @@ impl Snapshots {
     pub(super) fn write(&mut self, disk: &dyn Disk, received: &ReceivedPiece) -> io::Result<()> {
         let SnapshotPiece { snapshot, offset, data, is_last } = &received.piece;
         let index = snapshot.position.index;
-        if *is_last && self.whole == Some(index) {
+        let is_already_complete = *is_last && self.whole == Some(index);
+        if is_already_complete {
             return Ok(());
         }
 
         let temporary = format!("{TEMPORARY}received");
+        // The first chunk starts a new file.
         let file = match &mut self.incoming {
             Some(file) if *offset > 0 => file,
             incoming => incoming.insert(disk.create(&temporary)?),

@@ -189,12 +189,12 @@ impl Commands {
         let is_due = |waiting: &Waiting| {
             waiting.sent.is_some_and(|sent| sent.term == term && sent.at + ASK_AGAIN <= now)
         };
-        let due = self.waiting.values_mut().filter(|waiting| is_due(waiting));
-        due.map(|waiting| {
+        let mut payloads = Vec::new();
+        for waiting in self.waiting.values_mut().filter(|waiting| is_due(waiting)) {
             waiting.sent = Some(SentToLeader { term, at: now, again: true });
-            waiting.payload.clone()
-        })
-        .collect()
+            payloads.push(waiting.payload.clone());
+        }
+        payloads
     }
 
     /// Marks the first `count` unsent commands as sent to the leader of a term.

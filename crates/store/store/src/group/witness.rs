@@ -73,6 +73,7 @@ impl WitnessStore {
                 let last = first - 1;
                 let mut records =
                     Records { magic: Magic::Witness, identity: None, term: 1, last, log_bytes: 0 };
+                // Each record holds the whole state, so the last one counts.
                 let end = records.read(&disk, &files.segments, |record| {
                     let state = decode(Bytes::copy_from_slice(record.payload));
                     durable = state.ok_or("the record is invalid")?;

@@ -4,7 +4,7 @@
 //! survives a leader change and is applied once.
 
 use knarr_mvcc_core::LeaseId;
-use knarr_raft_core::{MemberId, ProposeError};
+use knarr_raft_core::{MemberId, Members, ProposeError};
 
 use super::{Member, TurnOutcome};
 use crate::engine::Engine;
@@ -19,7 +19,9 @@ impl Member {
     /// Sends the due requests and ReadIndex queries to the leader.
     pub(super) fn send_due_requests(&mut self, now: u64, engine: &Engine) {
         let from = self.raft.id();
-        if let Some(leader) = self.raft.leader().filter(|_| self.questions.are_waiting()) {
+        if let Some(leader) = self.raft.leader()
+            && self.questions.are_waiting()
+        {
             for (ticket, question) in self.questions.due(now) {
                 if leader == from {
                     self.take_request(now, engine, Request { from, ticket, question });
@@ -155,31 +157,40 @@ impl Member {
                 is_current.then(|| LeaderResponse::Refused(MEMBER_NOT_FOUND.into()))
             }
             Question::Member(id, member) => {
-                let membership = self.raft.membership();
-                let mut members = membership.members.clone();
+                let mut members = self.raft.membership().members.clone();
                 match member {
                     Some(member) => members.insert(id, member),
                     None => members.remove(&id),
                 };
-                if membership.members == members && self.raft.is_settled() {
-                    return Some(LeaderResponse::Done);
-                }
-
-                match self.raft.change_membership(now, members) {
-                    Err(
-                        error @ (ProposeError::NotCaughtUp(_)
-                        | ProposeError::NoVoter
-                        | ProposeError::Unhealthy
-                        | ProposeError::OtherKind(_)),
-                    ) => Some(LeaderResponse::Refused(error.to_string())),
-                    Ok(_) => {
-                        self.change = Some(request);
-                        None
-                    }
-                    // This change or another is in progress.
-                    Err(_) => None,
-                }
+                self.propose_members(now, members, request)
             }
+        }
+    }
+
+    /// Starts a membership change. `None` while one is in progress.
+    fn propose_members(
+        &mut self,
+        now: u64,
+        members: Members,
+        request: Request,
+    ) -> Option<LeaderResponse> {
+        if self.raft.membership().members == members && self.raft.is_settled() {
+            return Some(LeaderResponse::Done);
+        }
+
+        match self.raft.change_membership(now, members) {
+            Ok(_) => {
+                self.change = Some(request);
+                None
+            }
+            Err(
+                error @ (ProposeError::NotCaughtUp(_)
+                | ProposeError::NoVoter
+                | ProposeError::Unhealthy
+                | ProposeError::OtherKind(_)),
+            ) => Some(LeaderResponse::Refused(error.to_string())),
+            // This change or another is in progress.
+            Err(_) => None,
         }
     }
 }
