@@ -69,13 +69,12 @@ fn mutate(
 
     let internal = |error| Failure::Status(Status::internal(error));
     let decoded = read(ctx, id, &patched).map_err(internal)?;
-    match &decoded.issues[..] {
-        [_, ..] if !uses.kind.custom => {
-            let issues: Vec<String> = decoded.issues.iter().map(|i| format!("{i}")).collect();
-            Err(internal(format!("strict decoding error: {}", issues.join(", "))))
-        }
-        _ => Ok(decoded.tree),
+    if decoded.issues.is_empty() || uses.kind.custom {
+        return Ok(decoded.tree);
     }
+
+    let issues: Vec<String> = decoded.issues.iter().map(|issue| format!("{issue}")).collect();
+    Err(internal(format!("strict decoding error: {}", issues.join(", "))))
 }
 
 fn to_json(value: &knarr_cel_core::Value) -> Result<Value, String> {
@@ -189,14 +188,14 @@ impl Mutating {
         let uses = invocation.uses.as_ref().map_err(|error| misconfigured(error.clone()))?;
 
         let request_kind = attributes.kind;
-        let kind = &uses.kind;
+        let policy_kind = &uses.kind;
         // The object and the old object, in the version that the policy matched.
         let trees = [object.clone(), attributes.old.cloned().unwrap_or_default()];
-        let trees = in_version(exchange, attributes, (request_kind, kind), trees).await;
+        let trees = in_version(exchange, attributes, (request_kind, policy_kind), trees).await;
         let mut trees = trees.map_err(|status| misconfigured(status.message))?;
 
         let key = reinvocation_key(invocation, &uses.params);
-        let before = trees[0].clone();
+        let original = trees[0].clone();
 
         {
             let ctx = exchange.context();
@@ -208,18 +207,21 @@ impl Mutating {
                 return Ok(());
             }
 
-            for mutation in policy.rules.mutations.iter().filter(|_| before.is_object()) {
+            let [current, _old] = &mut trees;
+            let mutations: &[Mutation] =
+                if original.is_object() { &policy.rules.mutations } else { &[] };
+            for mutation in mutations {
                 let mut budget = BUDGET;
-                variables.set("object", &trees[0]);
+                variables.set("object", &*current);
                 let defined = policy.define(&mut variables, &mut budget).map_err(Failure::from);
                 let context = (&ctx, attributes, uses);
                 let patched = defined
-                    .and_then(|()| mutate(mutation, context, &variables, &mut budget, &trees[0]));
+                    .and_then(|()| mutate(mutation, context, &variables, &mut budget, current));
 
                 match patched {
                     Ok(tree) => {
                         outcome.patched = true;
-                        trees[0] = tree;
+                        *current = tree;
                     }
                     Err(failure) => {
                         outcome.record_failure(invocation, failure).map_err(Failure::Status)?;
@@ -229,9 +231,10 @@ impl Mutating {
         }
 
         let [patched, _] = trees;
-        if patched != before {
+        if patched != original {
             self.reinvocation.require();
-            let converted = in_version(exchange, attributes, (kind, request_kind), [patched]).await;
+            let converted =
+                in_version(exchange, attributes, (policy_kind, request_kind), [patched]).await;
             let [mut tree] = converted.map_err(Failure::Status)?;
             restore_if_invalid(attributes, object, &mut tree);
             *object = tree;

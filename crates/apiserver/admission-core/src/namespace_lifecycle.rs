@@ -29,7 +29,7 @@ pub(crate) fn admit(
     object: &mut Value,
 ) -> Result<(), Status> {
     let (group, resource, _) = attributes.target();
-    let name = attributes.namespace;
+    let namespace = attributes.namespace;
     match (attributes.operation, group, resource) {
         (Operation::Delete, "", "namespaces") if IMMORTAL.contains(&attributes.name) => {
             let message = "this namespace may not be deleted";
@@ -38,22 +38,23 @@ pub(crate) fn admit(
         (_, "", "namespaces") | (Operation::Delete | Operation::Connect, ..) => return Ok(()),
         // Do not reveal whether a namespace exists to a user who may only review access.
         (_, "authorization.k8s.io", "localsubjectaccessreviews") => return Ok(()),
-        _ if name.is_empty() => return Ok(()),
+        _ if namespace.is_empty() => return Ok(()),
         _ => {}
     }
 
-    let phase = find_field(ctx, "namespaces", name, &["status", "phase"]);
-    let phase = phase.ok_or_else(|| namespace_missing(name))?;
+    let phase = find_field(ctx, "namespaces", namespace, &["status", "phase"]);
+    let phase = phase.ok_or_else(|| namespace_missing(namespace))?;
     if attributes.operation != Operation::Create || phase != "Terminating" {
         return Ok(());
     }
 
-    let message =
-        format!("unable to create new content in namespace {name} because it is being terminated");
+    let message = format!(
+        "unable to create new content in namespace {namespace} because it is being terminated"
+    );
     let mut status = attributes.forbidden(object, &message);
     if let Some(details) = &mut status.details {
         details["causes"] = json!([{"reason": "NamespaceTerminating", "field": "metadata.namespace",
-            "message": format!("namespace {name} is being terminated")}]);
+            "message": format!("namespace {namespace} is being terminated")}]);
     }
     Err(status)
 }

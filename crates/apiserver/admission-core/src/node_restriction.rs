@@ -220,8 +220,8 @@ impl Check<'_> {
             "PodCertificateRequest for pod {key:?} contains serviceAccountName ({account:?}) that \
              differs from running pod ({pod_account:?})"
         );
-        let account = ("serviceaccounts", namespace, account);
-        self.named_object("service account", account, field("serviceAccountUID")).map(drop)
+        let account_ref = ("serviceaccounts", namespace, account);
+        self.named_object("service account", account_ref, field("serviceAccountUID")).map(drop)
     }
 
     /// Looks up an object that a PodCertificateRequest refers to. As upstream, a mismatch is a 500:
@@ -381,7 +381,7 @@ impl Check<'_> {
         let is_unchanged =
             |pointer: &str| filled(self.object.pointer(pointer)) == filled(old.pointer(pointer));
         let has_config_source = self.object["spec"]["configSource"].is_object();
-        let labels =
+        let refused_labels =
             forbidden_labels(&self.object["metadata"]["labels"], &old["metadata"]["labels"]);
 
         if self.attributes.operation == Operation::Create {
@@ -390,8 +390,8 @@ impl Check<'_> {
                 "node {node:?} is not allowed to create pods with a non-nil configSource"
             );
             require!(
-                labels.is_empty(),
-                "node {node:?} is not allowed to set the following labels: {labels}"
+                refused_labels.is_empty(),
+                "node {node:?} is not allowed to set the following labels: {refused_labels}"
             );
             return Ok(());
         }
@@ -405,7 +405,7 @@ impl Check<'_> {
             is_unchanged("/metadata/ownerReferences"),
             "node {node:?} is not allowed to modify ownerReferences"
         );
-        require!(labels.is_empty(), "is not allowed to modify labels: {labels}");
+        require!(refused_labels.is_empty(), "is not allowed to modify labels: {refused_labels}");
 
         let key = node_key::recorded(self.object).unwrap_or_default();
         require!(!node_key::is_bound_to_other(old, key), "{}", node_key::name_taken(node));

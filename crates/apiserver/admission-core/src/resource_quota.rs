@@ -49,12 +49,12 @@ fn charges_in(
     object: &Value,
 ) -> Result<Vec<Charge>, Status> {
     let evaluator = Evaluator::of(attributes.resource);
-    let kind = core(ctx, "resourcequotas").filter(|_| !attributes.namespace.is_empty());
-    let Some(kind) =
-        kind.filter(|_| evaluator.handles(attributes.subresource, object, attributes.old))
-    else {
+    let Some(kind) = core(ctx, "resourcequotas") else { return Ok(Vec::new()) };
+    let is_charged = !attributes.namespace.is_empty()
+        && evaluator.handles(attributes.subresource, object, attributes.old);
+    if !is_charged {
         return Ok(Vec::new());
-    };
+    }
 
     let mut charges = Vec::new();
     for kv in ctx.snapshot.prefix(&kind.namespace_prefix(attributes.namespace)) {

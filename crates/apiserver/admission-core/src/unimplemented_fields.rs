@@ -48,10 +48,12 @@ pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
     for Row { target: row_target, field, text } in rows() {
         let is_container_field = field.starts_with(CONTAINERS);
         let is_pod_row = row_target == "pods";
-        let applies = row_target == target || is_pod_row && is_container_field && adds_ephemeral;
+        let applies_to_object =
+            row_target == target || is_pod_row && is_container_field && adds_ephemeral;
+        // A row for a field of Pods also applies to a workload's Pod template.
         let (root, prefix) = match template {
             Some((prefix, template)) if is_pod_row && !field.is_empty() => (template, prefix),
-            _ if applies => (object, ""),
+            _ if applies_to_object => (object, ""),
             _ => continue,
         };
 

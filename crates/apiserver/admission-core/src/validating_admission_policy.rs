@@ -76,6 +76,7 @@ fn evaluate(
         evaluation.refusals.extend(failed.map(|refusal| Refusal { index, ..refusal }));
     }
 
+    // Audit annotations have a budget of their own.
     let mut budget = BUDGET;
     for (key, expression) in &policy.rules.audit_annotations {
         match expression.evaluate(variables, &mut budget)? {
@@ -95,17 +96,32 @@ fn refusal(
     variables: &Variables<'_>,
     budget: &mut u64,
 ) -> Result<Refusal, String> {
-    let text = validation.message_expression.as_ref().map(|text| text.evaluate(variables, budget));
-    let text = text.transpose().map_err(|error| format!("failed messageExpression: {error}"))?;
-    let text = text.and_then(Result::ok);
-    let text = text.as_ref().and_then(|text| text.as_str()).unwrap_or_default().trim();
-
-    let is_usable = text.len() <= MAX_MESSAGE_LEN && !text.contains('\n');
-    let message = match (if is_usable { text } else { "" }, validation.message.trim()) {
-        ("", "") => format!("failed expression: {}", validation.expression.text.trim()),
-        ("", message) | (message, _) => message.to_owned(),
+    let message = match evaluate_message(validation, variables, budget)? {
+        Some(message) => message,
+        None => match validation.message.trim() {
+            "" => format!("failed expression: {}", validation.expression.text.trim()),
+            message => message.to_owned(),
+        },
     };
     Ok(Refusal { reason: validation.reason, message, index: 0 })
+}
+
+/// The result of `messageExpression`, if it is a usable message. Fails if the budget is exhausted.
+fn evaluate_message(
+    validation: &Validation,
+    variables: &Variables<'_>,
+    budget: &mut u64,
+) -> Result<Option<String>, String> {
+    let Some(expression) = &validation.message_expression else { return Ok(None) };
+    let outcome = expression
+        .evaluate(variables, budget)
+        .map_err(|error| format!("failed messageExpression: {error}"))?;
+    // After an evaluation error, the static message is used.
+    let Ok(value) = outcome else { return Ok(None) };
+
+    let text = value.as_str().unwrap_or_default().trim();
+    let is_usable = !text.is_empty() && text.len() <= MAX_MESSAGE_LEN && !text.contains('\n');
+    Ok(is_usable.then(|| text.to_owned()))
 }
 
 /// Evaluates all bound policies. All of them warn and audit; the first denial is returned.
@@ -132,7 +148,7 @@ pub(crate) async fn validate(
         };
 
         let uses = match invocation.uses {
-            Ok(uses) => versions.get(&uses.kind).await.map(|trees| (uses, trees)),
+            Ok(uses) => uses,
             Err(error) => {
                 if first_denial.is_none() {
                     first_denial = evaluation_error(policy, error).map(|denial| (source, denial));
@@ -140,19 +156,16 @@ pub(crate) async fn validate(
                 continue;
             }
         };
-        let evaluation = match uses {
-            Ok((uses, trees)) => {
+
+        let evaluation = match versions.get(&uses.kind).await {
+            Ok(trees) => {
                 let ctx = exchange.context();
                 evaluate(policy, &mut policy_variables(&ctx, attributes, &uses, &trees)?)
             }
             Err(status) => Err(status.message),
         };
         let Evaluation { refusals, faults, annotations: added } =
-            evaluation.unwrap_or_else(|error| Evaluation {
-                refusals: evaluation_error(policy, error).into_iter().collect(),
-                ..Evaluation::default()
-            });
-
+            evaluation.unwrap_or_else(|error| failed_evaluation(policy, error));
         merge_audit_annotations(&mut annotations, &invocation.name, added);
 
         let has_action = |action: &str| actions.iter().any(|it| it == action);
@@ -173,7 +186,9 @@ pub(crate) async fn validate(
             }
         }
 
-        let denial = refusals.into_iter().filter(|_| has_action("Deny")).chain(faults).next();
+        // A fault denies the request whatever the binding's actions are.
+        let refusal = if has_action("Deny") { refusals.into_iter().next() } else { None };
+        let denial = refusal.or(faults.into_iter().next());
         first_denial = first_denial.or(denial.map(|denial| (source, denial)));
     }
 
@@ -182,6 +197,11 @@ pub(crate) async fn validate(
     }
     let Some((source, refusal)) = first_denial else { return Ok(()) };
     Err(refusal.status(&source, attributes, object))
+}
+
+fn failed_evaluation(policy: &Policy<Validations>, error: String) -> Evaluation {
+    let refusals = evaluation_error(policy, error).into_iter().collect();
+    Evaluation { refusals, ..Evaluation::default() }
 }
 
 /// Adds a policy's annotations, leaving out empty and repeated values.

@@ -68,6 +68,7 @@ pub(crate) async fn in_version<const N: usize>(
 ) -> Result<[Value; N], Status> {
     let is_whole = ["", "status"].contains(&attributes.subresource);
     let by_webhook = is_whole && from.definition.has_webhook && from != to;
+    // A conversion webhook gets the objects with their current version.
     let (api_version, kind) = attributes.shown_as(if by_webhook { from } else { to });
 
     let mut objects: Vec<&mut Value> = trees.iter_mut().filter(|tree| tree.is_object()).collect();

@@ -67,8 +67,12 @@ impl ApiServices {
     /// Adds, replaces or removes (`None`) an APIService.
     pub(crate) fn put(&mut self, name: String, object: Option<Value>) {
         let service = object.as_ref().and_then(|tree| {
+            let is_aggregated = tree["spec"]["service"].is_object();
+            if !is_aggregated {
+                return None;
+            }
+
             let previous = self.0.get(&name);
-            tree["spec"]["service"].as_object()?;
             Some(ApiService {
                 is_available: condition(tree)
                     .is_some_and(|available| available["status"] == "True"),
@@ -78,6 +82,7 @@ impl ApiServices {
             })
         });
 
+        // The built-in metrics API returns when no APIService replaces it.
         let metrics = Some(ApiService::metrics()).filter(|builtin| builtin.name() == name);
         match service.or(metrics) {
             Some(service) => drop(self.0.insert(name, service)),

@@ -55,6 +55,7 @@ pub(crate) async fn convert(
             Status::new(Reason::Unknown, "no supported conversion review versions")
         })?;
 
+    // The seed is inverted, so that the UID differs from others made from it.
     let uid = metadata::uid(!ctx.seed);
     let review = json!({"kind": "ConversionReview", "apiVersion": format!("{GROUP}/{version}"),
         "request": {"uid": uid, "desiredAPIVersion": api_version, "objects": objects}});
@@ -125,6 +126,7 @@ fn check(
     index: usize,
     is_alone: bool,
 ) -> Result<Value, String> {
+    // Upstream words its errors differently for a single object and for a list.
     let object = if is_alone { "object" } else { "converted object" };
     let invalid = |problem: String| format!("invalid {object} at index {index}: {problem}");
     let type_fields =

@@ -54,12 +54,12 @@ pub(crate) fn declared_by(crd: &Value, since: u64, old: &[Declared]) -> Vec<Decl
 fn kind_of(crd: &Value, version: &Value, since: u64) -> Kind {
     let names = &crd["status"]["acceptedNames"];
     let group = text(crd, "/spec/group").to_owned();
-    let name = text(version, "/name").to_owned();
+    let version_name = text(version, "/name").to_owned();
     let kind = text(names, "/kind").to_owned();
-    let api_version = format!("{group}/{name}");
+    let api_version = format!("{group}/{version_name}");
 
     let verbs = |list: &str| list.split(',').map(str::to_owned).collect::<Vec<String>>();
-    let sub = |name: &str, api_version: &str, kind: &str| Subresource {
+    let subresource = |name: &str, api_version: &str, kind: &str| Subresource {
         name: name.to_owned(),
         api_version: api_version.to_owned(),
         kind: kind.to_owned(),
@@ -67,14 +67,14 @@ fn kind_of(crd: &Value, version: &Value, since: u64) -> Kind {
     };
     let mut subresources = Vec::new();
     if version["subresources"]["status"].is_object() {
-        subresources.push(sub("status", &api_version, &kind));
+        subresources.push(subresource("status", &api_version, &kind));
     }
     if version["subresources"]["scale"].is_object() {
-        subresources.push(sub("scale", "autoscaling/v1", "Scale"));
+        subresources.push(subresource("scale", "autoscaling/v1", "Scale"));
     }
 
     Kind {
-        type_name: knarr_schema_core::custom_type_name(&group, &name, &kind),
+        type_name: knarr_schema_core::custom_type_name(&group, &version_name, &kind),
         list_kind: text(names, "/listKind").to_owned(),
         plural: text(names, "/plural").to_owned(),
         singular: text(names, "/singular").to_owned(),
@@ -88,7 +88,7 @@ fn kind_of(crd: &Value, version: &Value, since: u64) -> Kind {
         selectable: selectable(version),
         subresources,
         definition: Arc::new(definition_version(crd, version, since)),
-        version: name,
+        version: version_name,
         group,
         kind,
         custom: true,

@@ -64,6 +64,7 @@ fn find(schema: &Schema, kind: &Kind, kv: &KeyValue) -> LocalConversion {
     let served_version = kind.api_version();
     let head = format!("{{\"kind\":\"{}\",\"apiVersion\":\"{served_version}\",", kind.kind);
     let is_served_version = kv.value.starts_with(head.as_bytes());
+    // An object written in this version since the schema last changed needs no conversion.
     if is_served_version && kv.mod_revision.0 > kind.definition.since {
         return LocalConversion::Served(kv.value.clone());
     }
@@ -164,9 +165,11 @@ pub async fn store(
     stored: Option<&mut Bytes>,
 ) -> Result<Option<Bytes>, Status> {
     let storage = &kind.definition.storage_version;
-    let Some(stored) = stored.filter(|_| kind.custom && *storage != kind.api_version()) else {
+    let needs_conversion = kind.custom && *storage != kind.api_version();
+    if !needs_conversion {
         return Ok(None);
-    };
+    }
+    let Some(stored) = stored else { return Ok(None) };
 
     let mut object = tree(stored)?;
     if kind.definition.has_webhook {
@@ -178,6 +181,7 @@ pub async fn store(
     coerce(ctx.schema(), storage, &mut object, Defaults::Leave);
     *stored = encode(kind, storage, &object);
 
+    // The highest revision marks the object as written under the current schema.
     let kv =
         KeyValue { value: stored.clone(), mod_revision: Revision(u64::MAX), ..empty_key_value() };
     let read_back = convert_to_served(exchange, &ctx, kind, [kv].into()).await?;

@@ -28,6 +28,7 @@ pub fn objects(features: Features) -> Vec<Value> {
     let gated = GATED_RBAC.iter().filter(|(gate, _)| features.has(*gate));
     let lines = RBAC.lines().chain(gated.flat_map(|(_, table)| table.lines()));
     for line in lines.filter(|line| !line.starts_with('#')) {
+        // An indented line is a rule of the current role.
         if let Some(line) = line.strip_prefix("  ") {
             objects[current]["rules"].as_array_mut().expect("roles have rules").push(rule(line));
             continue;
@@ -97,6 +98,7 @@ fn object(line: &str) -> Value {
     }
 
     if kind.ends_with("Binding") {
+        // A binding's words are its name, `[KIND/]ROLE` and its subjects.
         let (role_kind, role) = words[1].split_once('/').unwrap_or(("ClusterRole", words[1]));
         object["roleRef"] = json!({"apiGroup": API, "kind": role_kind, "name": role});
         object["subjects"] = words[2..].iter().map(|word| subject(word)).collect();
@@ -104,6 +106,7 @@ fn object(line: &str) -> Value {
     }
 
     object["rules"] = json!([]);
+    // `+LABEL` labels the role. With another sign, it aggregates the roles with that label.
     for word in &words[1..] {
         match word.split_at(1) {
             ("+", label) => object["metadata"]["labels"][format!("{API}/{label}")] = "true".into(),

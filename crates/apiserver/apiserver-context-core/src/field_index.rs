@@ -44,6 +44,7 @@ impl FieldIndex {
         let is_unreadable = stored.is_some_and(|stored| !stored.starts_with(b"{"));
         let text = stored.and_then(|stored| json::raw(stored, field.path));
         let text = text.and_then(|text| text.strip_prefix(b"\"")?.strip_suffix(b"\""));
+        // A hash of the key picks the shard.
         let shard = key.iter().fold(0, |hash: u8, byte| hash.wrapping_mul(31).wrapping_add(*byte));
 
         for value in field.values {

@@ -123,7 +123,8 @@ impl Placement {
         };
 
         let parts = referring_parts(new);
-        let node = field(parts[0].unwrap_or_default(), &["nodeName"]);
+        let [spec, ..] = parts;
+        let node = field(spec.unwrap_or_default(), &["nodeName"]);
         let Some(node) = node.as_str().filter(|node| !node.is_empty()) else { return };
 
         let recorded = this.node(node).and_then(|pods| pods.get(&key));

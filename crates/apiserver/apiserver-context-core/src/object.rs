@@ -222,12 +222,12 @@ impl Iterator for Pieces<'_> {
         if let Some(keys) = self.only.take() {
             let keys = keys.into_iter().filter(|key| range.contains(key));
             let read = |key| self.snapshot.storage.range(&KeyRange::single(key), self.at, 1);
-            return Some(
-                keys.map(read).collect::<Result<Vec<_>, _>>().map(|batches| batches.concat()),
-            );
+            let batches: Result<Vec<_>, _> = keys.map(read).collect();
+            return Some(batches.map(|batches| batches.concat()));
         }
 
         let piece = self.snapshot.storage.range(&range, self.at, PIECE);
+        // A full piece may not be the last: continue just after its last key.
         if let Ok(kvs) = &piece
             && kvs.len() == PIECE
         {

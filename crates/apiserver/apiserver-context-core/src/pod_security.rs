@@ -102,6 +102,7 @@ impl Policy {
         let mut policy = defaults;
         let mut labels = Labels { labels, causes: Vec::new() };
 
+        // Each level is `None` without a label, and `Some(None)` with an invalid one.
         let enforce = labels.read("enforce", Level::parse);
         labels.read_version("enforce-version", &mut policy.enforce);
         let audit = labels.read("audit", Level::parse);

@@ -98,20 +98,21 @@ pub(crate) fn volume_secrets(volume: &Value) -> impl Iterator<Item = (&str, &str
     const REFERENCES: [&str; 4] =
         ["secretRef", "nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
 
-    let claim_namespace = text(volume, "/spec/claimRef/namespace");
-    let or_claim_namespace =
-        move |namespace| if str::is_empty(namespace) { claim_namespace } else { namespace };
-
     let sources = volume["spec"].as_object().into_iter().flatten().map(|(_, source)| source);
     let secrets = sources.flat_map(move |source| {
         let references = REFERENCES.into_iter().map(move |field| &source[field]);
-        let named =
+        let referenced =
             references.map(|reference| (text(reference, "/namespace"), text(reference, "/name")));
-        named.chain([(text(source, "/secretNamespace"), text(source, "/secretName"))])
+        let azure_file = (text(source, "/secretNamespace"), text(source, "/secretName"));
+        referenced.chain([azure_file])
     });
-    secrets
-        .filter(|(_, name)| !name.is_empty())
-        .map(move |(namespace, name)| (or_claim_namespace(namespace), name))
+
+    let claim_namespace = text(volume, "/spec/claimRef/namespace");
+    secrets.filter_map(move |secret| match secret {
+        (_, "") => None,
+        ("", name) => Some((claim_namespace, name)),
+        qualified => Some(qualified),
+    })
 }
 
 /// The ConfigMaps that a Pod names.

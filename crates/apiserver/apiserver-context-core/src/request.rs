@@ -175,13 +175,13 @@ impl RequestInfo {
     pub fn parse(request: &Request, catalog: &Catalog) -> Self {
         let query = Query::parse(&request.query);
         let path = percent::decode(&request.path).into_owned();
-        let parts: Vec<String> = request
+        let decoded_parts: Vec<String> = request
             .path
             .split('/')
             .filter(|part| !part.is_empty())
             .map(|part| percent::decode(part).into_owned())
             .collect();
-        let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
+        let parts: Vec<&str> = decoded_parts.iter().map(String::as_str).collect();
 
         let mut info = Self {
             verb: plain_verb(request.method),

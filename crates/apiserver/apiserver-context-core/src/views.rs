@@ -242,25 +242,25 @@ impl Views {
     /// gone.
     pub fn advance(&mut self, snapshot: &Snapshot) {
         for (kind, range, put) in &*self.sources.clone() {
-            let is_initialized = self.revision != Revision(0);
-            match snapshot.changes(range, self.revision).filter(|_| is_initialized) {
-                Some(events) => {
-                    for Event { key, old, new, revision, .. } in events {
-                        let old = old.map(|kv| kv.value);
-                        let new = new.map(|kv| kv.value);
-                        self.note_undecryptable_policy(kind, new.as_deref());
-                        put(self, kind, key_of(kind, &key), &Change { old, new, revision });
-                    }
+            let is_first_load = self.revision == Revision(0);
+            if is_first_load {
+                for kv in snapshot.all(range) {
+                    let revision = kv.mod_revision;
+                    self.note_undecryptable_policy(kind, Some(&kv.value));
+                    let change = Change { old: None, new: Some(kv.value), revision };
+                    put(self, kind, key_of(kind, &kv.key), &change);
                 }
-                None if is_initialized => return self.rebuild(snapshot),
-                None => {
-                    for kv in snapshot.all(range) {
-                        let revision = kv.mod_revision;
-                        self.note_undecryptable_policy(kind, Some(&kv.value));
-                        let change = Change { old: None, new: Some(kv.value), revision };
-                        put(self, kind, key_of(kind, &kv.key), &change);
-                    }
-                }
+                continue;
+            }
+
+            let Some(events) = snapshot.changes(range, self.revision) else {
+                return self.rebuild(snapshot);
+            };
+            for Event { key, old, new, revision, .. } in events {
+                let old = old.map(|kv| kv.value);
+                let new = new.map(|kv| kv.value);
+                self.note_undecryptable_policy(kind, new.as_deref());
+                put(self, kind, key_of(kind, &key), &Change { old, new, revision });
             }
         }
 
@@ -306,10 +306,12 @@ impl Views {
         let stored = stored.map(|stored| served_builtin(kind, stored));
         let Some((mut object_tree, stored)) = stored.and_then(|it| Some((tree(&it).ok()?, it)))
         else {
+            // The CRD is deleted or unreadable.
             self.undeclared |= definitions.remove(&object.name).is_some();
             return;
         };
 
+        // `since` is the revision at which the versions last changed.
         let revision = change.revision;
         let old = definitions.get(&object.name);
         let versions = &object_tree["spec"]["versions"];
@@ -322,6 +324,7 @@ impl Views {
         }
         let declared = declared_by(&object_tree, since.0, old.map_or(&[], |old| &old.declared));
 
+        // The schemas are in `declared`, so the tree need not hold them too.
         object_tree["spec"]["versions"].take();
         self.undeclared = true;
         let definition = Definition { tree: object_tree, stored, revision, since, declared };

@@ -109,9 +109,9 @@ impl Availability {
 ///
 /// # Errors
 /// If the server cannot be probed.
-pub fn discovery_check(ctx: &Context, name: &str) -> Result<ProxyTarget, Availability> {
+pub fn discovery_check(ctx: &Context, api_service_name: &str) -> Result<ProxyTarget, Availability> {
     let not_found = || Availability::missing("ServiceNotFound", String::new());
-    let api_service = ctx.views.api_services.named(name).ok_or_else(not_found)?;
+    let api_service = ctx.views.api_services.named(api_service_name).ok_or_else(not_found)?;
     let ServiceReference { namespace, name, port, .. } =
         api_service.service.as_ref().ok_or_else(not_found)?;
     let service = format!("service/{name} in {namespace:?}");

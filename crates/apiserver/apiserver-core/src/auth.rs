@@ -70,7 +70,7 @@ fn authenticate_service_account(ctx: &Context, claims: &Claims) -> Result<User, 
     let token_namespace = claims.namespace.as_str();
     let account = Some((claims.name.clone(), claims.uid.clone()));
     // A Pod-bound token stays valid if the Pod's node is deleted.
-    let node = claims.node.as_ref().filter(|_| claims.pod.is_none());
+    let node = if claims.pod.is_some() { None } else { claims.node.as_ref() };
     for (resource, namespace, bound) in [
         ("serviceaccounts", token_namespace, account.as_ref()),
         ("secrets", token_namespace, claims.secret.as_ref()),

@@ -11,6 +11,7 @@ use knarr_apiserver_context_core::proxy::{TUNNEL_PATH, WATCH_STREAM_PATH};
 use knarr_apiserver_context_core::rbac::Attributes;
 use knarr_apiserver_context_core::request::{Request, RequestInfo};
 use knarr_apiserver_context_core::{Exchange, User, usage};
+use knarr_flowcontrol_core::Flow;
 use knarr_gostd_core::duration::parse_nanos;
 
 use crate::read::{self, Rendering};
@@ -28,40 +29,52 @@ const MAX_ROUNDS: usize = 32;
 /// Serves a request. The body is not read until the request is authorized.
 pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response {
     request.strip_time_prefix();
-    let mut flow = None;
-    let mut labels = RequestLabels::default();
-    let mut is_unauthenticated = true;
+    let mut facts = RequestFacts::default();
+    let answer = handle_request(&exchange, &request, &mut facts).await;
 
-    let answer = async {
-        let (info, user) = authenticate_request(&exchange, &request).await?;
-        is_unauthenticated = auth::is_anonymous(&user);
-        let user = resolve_impersonation(&exchange, &request, &info, user).await?;
-        labels = RequestLabels::of(&request, &info);
-
-        let seated;
-        (flow, seated) = flow::acquire_seats(&exchange, &info, &user).await;
-        if let Err(refusal) = seated {
-            return Ok(refusal);
-        }
-
-        // An attempt may need webhook verdicts that it lacks; it is repeated once they are in.
-        for _ in 0..MAX_ROUNDS {
-            let answer = authorize_and_dispatch(&exchange, &request, info.clone(), &user).await;
-            if !exchange.resolve_verdicts().await {
-                return answer;
-            }
-        }
-        Err(Status::internal("authorization checks changed on every attempt"))
-    };
-
-    let mut response = answer.await.unwrap_or_else(Response::from);
+    let mut response = answer.unwrap_or_else(Response::from);
+    let RequestFacts { is_authenticated, labels, flow } = facts;
+    response.is_unauthenticated = !is_authenticated;
+    response.flow = flow;
     // A forbidden request must not create metric series for its resource.
-    let labels = if response.code == 403 { labels.without_resource() } else { labels };
-    (response.flow, response.labels) = (flow, labels);
-    response.is_unauthenticated = is_unauthenticated;
+    response.labels = if response.code == 403 { labels.without_resource() } else { labels };
 
     audit::record_response(&exchange.context(), &response);
     response
+}
+
+/// What is known of a request so far. The response carries it even if a later step fails.
+#[derive(Default)]
+struct RequestFacts {
+    is_authenticated: bool,
+    labels: RequestLabels,
+    flow: Option<Flow>,
+}
+
+async fn handle_request(
+    exchange: &Exchange,
+    request: &Request,
+    facts: &mut RequestFacts,
+) -> Result<Response, Status> {
+    let (info, user) = authenticate_request(exchange, request).await?;
+    facts.is_authenticated = !auth::is_anonymous(&user);
+    let user = resolve_impersonation(exchange, request, &info, user).await?;
+    facts.labels = RequestLabels::of(request, &info);
+
+    let (flow, seated) = flow::acquire_seats(exchange, &info, &user).await;
+    facts.flow = flow;
+    if let Err(refusal) = seated {
+        return Ok(refusal);
+    }
+
+    // An attempt may need webhook verdicts that it lacks; it is repeated once they are in.
+    for _ in 0..MAX_ROUNDS {
+        let answer = authorize_and_dispatch(exchange, request, info.clone(), &user).await;
+        if !exchange.resolve_verdicts().await {
+            return answer;
+        }
+    }
+    Err(Status::internal("authorization checks changed on every attempt"))
 }
 
 /// Parses and authenticates a request.
@@ -149,12 +162,7 @@ async fn dispatch(
     if !serves(&kind, &info) {
         return Err(unserved(&kind, &info));
     }
-    let is_table = !kind.serves("get") && Rendering::of(&request.accept) != Rendering::Object;
-    if is_table || !flow::is_session(&info) && !Rendering::is_known(&request.accept) {
-        let message = "only the following media types are accepted: application/json, \
-                       application/yaml, application/vnd.kubernetes.protobuf";
-        return Err(Status::new(Reason::NotAcceptable, message));
-    }
+    check_accept(request, &info, &kind)?;
 
     if let Some(response) = bindings::serve(exchange, request, &info, &kind, user).await? {
         return Ok(response);
@@ -171,6 +179,7 @@ async fn dispatch(
     };
     let mut response = answer.unwrap_or_else(Response::from);
 
+    // A watch that starts in the past shows only the history that the user may read.
     if let Body::Watch(spec) = &mut response.body
         && let WatchStart::After(after) = spec.start
     {
@@ -179,6 +188,19 @@ async fn dispatch(
     }
     response.warnings.extend(kind.definition.deprecation_warning.clone());
     Ok(response)
+}
+
+/// Refuses an `Accept` header that the resource cannot satisfy.
+fn check_accept(request: &Request, info: &RequestInfo, kind: &Kind) -> Result<(), Status> {
+    let lacks_rendering =
+        !kind.serves("get") && Rendering::of(&request.accept) != Rendering::Object;
+    let is_unknown_type = !flow::is_session(info) && !Rendering::is_known(&request.accept);
+    if lacks_rendering || is_unknown_type {
+        let message = "only the following media types are accepted: application/json, \
+                       application/yaml, application/vnd.kubernetes.protobuf";
+        return Err(Status::new(Reason::NotAcceptable, message));
+    }
+    Ok(())
 }
 
 /// Rejects a `timeout` parameter that is not a duration. Long-running requests are exempt.

@@ -72,28 +72,28 @@ impl DeleteOptions {
             }
         };
 
-        let queried = |key: &str| Some(info.query.get(key)).filter(|value| !value.is_empty());
+        let query_value = |key: &str| Some(info.query.get(key)).filter(|value| !value.is_empty());
         let grace = info.query.int("gracePeriodSeconds")?.or(tree["gracePeriodSeconds"].as_i64());
-        let policy = queried("propagationPolicy").or(tree["propagationPolicy"].as_str());
+        let policy = query_value("propagationPolicy").or(tree["propagationPolicy"].as_str());
 
-        // As upstream, query parameters are ignored if the request has a body.
-        let in_query = |key: &str| body.is_empty() && info.query.has(key);
-        let orphan = if in_query("orphanDependents") {
+        // As upstream, the other query parameters are ignored if the request has a body.
+        let comes_from_query = |key: &str| body.is_empty() && info.query.has(key);
+        let orphan = if comes_from_query("orphanDependents") {
             Some(info.query.flag("orphanDependents"))
         } else {
             tree["orphanDependents"].as_bool()
         };
         let propagation = parse_propagation(policy, orphan)?;
 
-        let ignores_read_error = if in_query(IGNORE_READ_ERROR) {
+        let ignores_read_error = if comes_from_query(IGNORE_READ_ERROR) {
             info.query.flag(IGNORE_READ_ERROR)
         } else {
             tree[IGNORE_READ_ERROR] == true
         };
         let precondition = |key: &str| {
-            let is_from_query = in_query(key) && info.verb == "delete";
+            let is_from_query = comes_from_query(key) && info.verb == "delete";
             let value =
-                if is_from_query { queried(key) } else { tree["preconditions"][key].as_str() };
+                if is_from_query { query_value(key) } else { tree["preconditions"][key].as_str() };
             value.map(str::to_owned)
         };
 
@@ -226,6 +226,7 @@ pub(crate) fn deletion(
         return Deletion::Marked(tree);
     }
 
+    // A repeated delete can only shorten the grace period.
     let is_shorter =
         tree["metadata"]["deletionGracePeriodSeconds"].as_i64().is_none_or(|g| grace < g);
     if !is_marked || is_shorter {

@@ -116,6 +116,7 @@ fn group_versions(ctx: &Context) -> Vec<(&str, Vec<&str>)> {
     let views = &*ctx.views;
     let mut groups = views.catalog.groups();
     let is_built_in = |group| views.catalog.kinds().any(|kind| kind.group == group && !kind.custom);
+    // `None` sorts first, and the stable sort keeps the order of the built-in groups.
     groups.sort_by_cached_key(|(group, _)| Some(*group).filter(|group| !is_built_in(*group)));
 
     let services = views.api_services.by_priority().into_iter();

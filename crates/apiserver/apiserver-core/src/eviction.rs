@@ -93,10 +93,9 @@ fn check_disruption_allowed(kind: &Kind, name: &str, budget: &Value) -> Result<(
         return Ok(());
     }
 
-    let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
-    let allowed_conditions: Vec<&Value> =
-        conditions.filter(|it| it["type"] == "DisruptionAllowed").collect();
-    let failed = allowed_conditions.iter().find(|it| it["reason"] == "SyncFailed");
+    let mut conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
+    let failed =
+        conditions.find(|it| it["type"] == "DisruptionAllowed" && it["reason"] == "SyncFailed");
     let healthy = number(budget, "currentHealthy");
     let desired = number(budget, "desiredHealthy");
     let message = match failed {

@@ -75,9 +75,11 @@ impl Filter {
         range: &KeyRange,
         revision: Revision,
     ) -> Option<Vec<Bytes>> {
-        let mut keys: Vec<Bytes> = match self.node(kind).filter(|_| kind.plural == "pods") {
-            Some(node) => views.pods_of(node, revision)?.map(|pod| kind.key(pod).into()).collect(),
-            None => views.keys_by_field(kind, |path| self.exact(path), revision)?,
+        let mut keys: Vec<Bytes> = match self.node(kind) {
+            Some(node) if kind.plural == "pods" => {
+                views.pods_of(node, revision)?.map(|pod| kind.key(pod).into()).collect()
+            }
+            _ => views.keys_by_field(kind, |path| self.exact(path), revision)?,
         };
 
         keys.retain(|key| range.contains(key));
@@ -207,17 +209,24 @@ impl<'de> Visitor<'de> for Reader<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        // The top level stops once it has all fields. A nested object must be read to its end.
         while self.reads_on || self.found.len() < self.fields.0.len() {
             let Some(key) = map.next_key::<Cow<'_, str>>()? else { break };
-            let Some((name, inner)) = self.fields.0.iter().find(|(name, _)| *name == key) else {
+            let Some((name, subfields)) = self.fields.0.iter().find(|(name, _)| *name == key)
+            else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let value = if inner.0.is_empty() {
+
+            let value = if subfields.0.is_empty() {
                 map.next_value()?
             } else {
                 let mut nested = Map::new();
-                map.next_value_seed(Reader { fields: inner, found: &mut nested, reads_on: true })?;
+                map.next_value_seed(Reader {
+                    fields: subfields,
+                    found: &mut nested,
+                    reads_on: true,
+                })?;
                 Value::Object(nested)
             };
             self.found.insert(name.clone(), value);

@@ -80,22 +80,25 @@ fn cost(ctx: &Context, info: &RequestInfo) -> Cost {
 /// A list's seats grow with the bytes it loads, estimated from its first object's size.
 fn list_seats(ctx: &Context, info: &RequestInfo) -> u32 {
     let is_named = !info.attributes(&User::default()).name.is_empty();
-    let Some(kind) = info.kind.as_ref().filter(|_| !is_named) else { return 1 };
+    let kind = match &info.kind {
+        Some(kind) if !is_named => kind,
+        _ => return 1,
+    };
     let filter = Filter::parse(info, kind).unwrap_or_default();
 
     let snapshot = &ctx.snapshot;
     let revision = ctx.snapshot.revision();
     let range = KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes());
-    let size = snapshot.first(&range).map_or(1, |kv| kv.value.len().max(1));
+    let object_bytes = snapshot.first(&range).map_or(1, |kv| kv.value.len().max(1));
 
-    let limit = info.query.get("limit").parse().ok().filter(|limit| *limit > 0);
-    let limit = MAX_LOADED.div_ceil(size).min(limit.unwrap_or(usize::MAX));
+    let page_limit = info.query.get("limit").parse().ok().filter(|page_limit| *page_limit > 0);
+    let limit = MAX_LOADED.div_ceil(object_bytes).min(page_limit.unwrap_or(usize::MAX));
     let count = match filter.indexed_keys(&ctx.views, kind, &range, revision) {
         Some(keys) => keys.len().min(limit),
         None => snapshot.count(&range, revision, limit).unwrap_or_default(),
     };
 
-    let loaded = (count * size).min(MAX_LOADED);
+    let loaded = (count * object_bytes).min(MAX_LOADED);
     loaded.div_ceil(BYTES_PER_SEAT).max(1) as u32
 }
 

@@ -104,7 +104,7 @@ pub(crate) fn impersonate(
 ) -> Result<Option<User>, Status> {
     let Some(wanted) = requested_user(headers)? else { return Ok(None) };
 
-    let mut refusal = None;
+    let mut first_refusal = None;
     for mode in MODES.into_iter().filter(|mode| mode.applies_to(&wanted, requestor)) {
         let check = Check { ctx, requestor, mode };
         match check.on_request(request).and_then(|()| check.check_user(&wanted)) {
@@ -112,10 +112,10 @@ pub(crate) fn impersonate(
                 audit::impersonated(ctx, &user, &check.attributes("", "").verb);
                 return Ok(Some(user));
             }
-            Err(status) => refusal = refusal.or(Some(status)),
+            Err(status) => first_refusal = first_refusal.or(Some(status)),
         }
     }
-    Err(refusal.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
+    Err(first_refusal.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
 }
 
 fn service_account(name: &str) -> Option<(&str, &str)> {
@@ -226,7 +226,9 @@ impl Check<'_> {
     /// Checks the name. Nodes and service accounts get their own groups.
     fn check_name(&self, user: &mut User) -> Result<(), Status> {
         let mut request = self.attributes("users", &user.name);
-        if let Some(node) = node(&user.name).filter(|_| self.constrained()) {
+        if self.constrained()
+            && let Some(node) = node(&user.name)
+        {
             let is_associated = self.mode == Mode::AssociatedNode;
             request = self.attributes("nodes", if is_associated { "*" } else { node });
             user.groups = ["system:nodes".to_owned()].into();
@@ -255,6 +257,7 @@ impl Check<'_> {
                 return refuse("system:masters", reason);
             }
 
+            // One wildcard check can replace many single ones.
             let any_group = self.attributes("groups", "*");
             if groups.len() >= MANY && self.allowed(&any_group).is_ok() {
                 return Ok(());
@@ -273,6 +276,7 @@ impl Check<'_> {
             if let Some(reason) = extra.iter().find_map(|(key, values)| extra_fault(key, values)) {
                 return Err(self.attributes("userextras", "").forbidden(self.requestor, &reason));
             }
+            // One wildcard check can replace many single ones.
             let has_many = extra.values().map(Vec::len).sum::<usize>() >= MANY;
             if has_many && check_value("*", "*").is_ok() {
                 return Ok(());

@@ -160,8 +160,10 @@ impl Conversions {
         exchange: &Exchange,
         is_apply: bool,
     ) -> Result<bool, Status> {
-        let missing = self.missing.get_mut().take().filter(|_| !self.failed);
-        let Some((object, kind)) = missing else { return Ok(false) };
+        let Some((object, kind)) = self.missing.get_mut().take() else { return Ok(false) };
+        if self.failed {
+            return Ok(false);
+        }
 
         match custom::converted(exchange, &kind, [object.clone()].into()).await {
             Ok(mut converted) => {

@@ -141,6 +141,7 @@ impl Lookup<'_> {
             return Ok(Response { time, ..response });
         }
 
+        // Selectors may leave the page short: retry with a wider scan, then an unlimited one.
         let (range, mut limit) = read::scan_bounds(info, kind)?;
         let mut next_limit = limit.saturating_mul(SCAN_GROWTH);
         loop {
@@ -154,7 +155,8 @@ impl Lookup<'_> {
             if reached_end || page.has_more {
                 return Ok(Response { time, ..page.response });
             }
-            (limit, next_limit) = (next_limit, usize::MAX);
+            limit = next_limit;
+            next_limit = usize::MAX;
         }
     }
 

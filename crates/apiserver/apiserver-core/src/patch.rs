@@ -90,7 +90,9 @@ impl Patch {
 
 /// Strict decoding errors of the patch itself, in upstream's wording.
 pub(crate) fn issues(schema: &Schema, patch: &Patch, body: &[u8]) -> Vec<String> {
-    if matches!(patch, Patch::Merge(it) | Patch::Strategic(it) if !has_duplicate_names(body, it)) {
+    if let Patch::Merge(tree) | Patch::Strategic(tree) = patch
+        && !has_duplicate_names(body, tree)
+    {
         return Vec::new();
     }
 

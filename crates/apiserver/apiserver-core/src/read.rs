@@ -223,21 +223,25 @@ impl ContinueToken {
 
     /// Parses a request's `continue` parameter, if it has one.
     fn of(query: &Query) -> Result<Option<Self>, Status> {
-        let token = query.get("continue");
-        if token.is_empty() {
+        let encoded = query.get("continue");
+        if encoded.is_empty() {
             return Ok(None);
         }
 
-        let json = URL_SAFE_NO_PAD.decode(token).map_err(|_| bad_token())?;
+        let json = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| bad_token())?;
         let token: Value = serde_json::from_slice(&json).map_err(|_| bad_token())?;
 
+        // -1 continues at the current revision, for which an earlier count does not hold.
         let revision = match token["rv"].as_i64() {
             Some(-1) => None,
             _ => Some(Revision(token["rv"].as_u64().filter(|rv| *rv > 0).ok_or_else(bad_token)?)),
         };
         let after = token["start"].as_str().ok_or_else(bad_token)?.to_owned();
         let since = token["since"].as_i64().unwrap_or(i64::MAX);
-        let remaining = revision.and(token["remaining"].as_u64()).and_then(|it| it.try_into().ok());
+        let remaining = match (revision, token["remaining"].as_u64()) {
+            (Some(_), Some(count)) => count.try_into().ok(),
+            _ => None,
+        };
         Ok(Some(Self { at: revision, after, since, remaining }))
     }
 
@@ -350,7 +354,8 @@ pub(crate) fn continued(info: &RequestInfo) -> Result<Option<Revision>, Status> 
 
 /// The revision at which to list.
 pub(crate) fn list_revision(ctx: &Context, info: &RequestInfo) -> Result<Revision, Status> {
-    check_options(&info.query, false)?;
+    let is_watch = false;
+    check_options(&info.query, is_watch)?;
     info.query.int("timeoutSeconds")?;
 
     let current = ctx.snapshot.revision();
@@ -447,28 +452,35 @@ pub(crate) async fn list(
     }
 
     let mut metadata = json!({"resourceVersion": page.at.0.to_string()});
-    if let Some(last) = objects.last().filter(|_| has_more) {
-        let after = String::from_utf8_lossy(&last.key).into_owned();
+    if has_more && let Some(last) = objects.last() {
         let mut remaining = None;
         if filter.is_empty() {
-            let total = match page.count {
-                Some(count) => count,
-                None => ctx
-                    .snapshot
-                    .count(&page.range, page.at, 0)
-                    .map_err(|error| gone(&error, info))?,
-            };
-            // The count may come from the client's continue token, so it cannot be trusted.
-            remaining = Some(total.saturating_sub(objects.len()).max(1));
+            remaining = Some(remaining_items(ctx, info, &page, objects.len())?);
             metadata["remainingItemCount"] = remaining.into();
         }
 
+        let after = String::from_utf8_lossy(&last.key).into_owned();
         let token = ContinueToken { at: Some(page.at), after, since: page.since, remaining };
         metadata["continue"] = token.encode().into();
     }
 
     let rendering = Rendering::requested(request, info)?;
     Ok(ListPage { response: list_response(kind, rendering, &objects, metadata, ctx.now), has_more })
+}
+
+/// The number of objects that follow a page of `returned` ones, which is not the last.
+fn remaining_items(
+    ctx: &Context,
+    info: &RequestInfo,
+    page: &Page,
+    returned: usize,
+) -> Result<usize, Status> {
+    let total = match page.count {
+        Some(count) => count,
+        None => ctx.snapshot.count(&page.range, page.at, 0).map_err(|error| gone(&error, info))?,
+    };
+    // The count may come from the client's continue token, so it cannot be trusted.
+    Ok(total.saturating_sub(returned).max(1))
 }
 
 fn list_response(
@@ -503,16 +515,17 @@ fn list_response(
         kind.list_kind,
         kind.api_version(),
     );
-    let skip = item_skip(kind);
+    let prefix_length = item_skip(kind);
     let mut chunks = Vec::with_capacity(objects.len() * 5 + 2);
     chunks.push(Bytes::from(head));
 
+    // Items reuse the stored bytes, without the opening brace and the type fields that lists omit.
     for (index, kv) in objects.iter().enumerate() {
         chunks.push(Bytes::from_static(if index == 0 { b"{" } else { b",{" }));
-        let first = chunks.len();
+        let first_chunk = chunks.len();
         pieces(&kv.value, kv.mod_revision, &mut chunks);
-        let skip = skip.min(chunks[first].len());
-        chunks[first] = chunks[first].slice(skip..);
+        let skip = prefix_length.min(chunks[first_chunk].len());
+        chunks[first_chunk] = chunks[first_chunk].slice(skip..);
     }
 
     chunks.push(Bytes::from_static(b"]}\n"));
@@ -536,17 +549,20 @@ fn watch(
 ) -> Result<Response, Status> {
     let query = &info.query;
     let filter = Filter::parse(info, kind)?;
-    let wanted = revision_of(query.get("resourceVersion"))?;
+    let requested_revision = revision_of(query.get("resourceVersion"))?;
     let send_initial = query.flag("sendInitialEvents");
-    check_options(query, true)?;
+    let is_watch = true;
+    check_options(query, is_watch)?;
     let timeout = query.int("timeoutSeconds")?.filter(|seconds| *seconds != 0);
-    let is_unset = wanted == Revision(0);
+
+    // Without a resourceVersion, initial events are sent unless the client declines them.
+    let is_unset = requested_revision == Revision(0);
     let start = if send_initial || is_unset && !query.has("sendInitialEvents") {
         WatchStart::Initial
     } else if is_unset {
         WatchStart::After(ctx.snapshot.revision())
     } else {
-        WatchStart::After(wanted)
+        WatchStart::After(requested_revision)
     };
 
     let mut spec = WatchSpec {

@@ -26,7 +26,8 @@ pub(crate) fn review_access(
     requestor: &User,
 ) -> Result<Response, Status> {
     let namespace = text(&review, "/metadata/namespace");
-    if ![namespace, &info.object.namespace].contains(&"") && namespace != info.object.namespace {
+    let has_both_namespaces = !namespace.is_empty() && !info.object.namespace.is_empty();
+    if has_both_namespaces && namespace != info.object.namespace {
         return Err(Status::bad_request(OTHER_NAMESPACE));
     }
     let causes = validate_access_review(info, &review);
@@ -55,13 +56,14 @@ pub(crate) fn review_access(
 fn validate_access_review(info: &RequestInfo, review: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
     let spec = &review["spec"];
-    let [resource, path] = ["resourceAttributes", "nonResourceAttributes"].map(|name| &spec[name]);
+    let resource = &spec["resourceAttributes"];
+    let non_resource = &spec["nonResourceAttributes"];
 
-    if resource.is_object() && path.is_object() {
+    if resource.is_object() && non_resource.is_object() {
         let detail = "cannot be specified in combination with resourceAttributes";
-        causes.push(Cause::invalid("spec.nonResourceAttributes", path, detail));
+        causes.push(Cause::invalid("spec.nonResourceAttributes", non_resource, detail));
     }
-    if !resource.is_object() && !path.is_object() {
+    if !resource.is_object() && !non_resource.is_object() {
         let detail = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
         causes.push(Cause::invalid("spec.resourceAttributes", &Value::Null, detail));
     }
@@ -85,28 +87,29 @@ fn validate_access_review(info: &RequestInfo, review: &Value) -> Vec<Cause> {
         let detail = "must match metadata.namespace";
         causes.push(Cause::invalid("spec.resourceAttributes.namespace", &namespace.into(), detail));
     }
-    if path.is_object() {
+    if non_resource.is_object() {
         let detail = "disallowed on this kind of request";
-        causes.push(Cause::invalid("spec.nonResourceAttributes", path, detail));
+        causes.push(Cause::invalid("spec.nonResourceAttributes", non_resource, detail));
     }
     causes
 }
 
 fn selector_fault(selector: &Value, path: &str) -> Option<Cause> {
-    let raw = text(selector, "/rawSelector");
-    match (raw.is_empty(), items(selector, "requirements").next().is_none()) {
-        _ if !selector.is_object() => None,
-        (false, false) => {
-            let detail = "may not specified at the same time as requirements";
-            Some(Cause::invalid(format!("{path}.rawSelector"), &raw.into(), detail))
-        }
-        (true, true) => {
-            let detail =
-                format!("when {path} is specified, requirements or rawSelector is required");
-            Some(Cause::required(format!("{path}.requirements"), &detail))
-        }
-        _ => None,
+    if !selector.is_object() {
+        return None;
     }
+
+    let raw = text(selector, "/rawSelector");
+    let has_requirements = items(selector, "requirements").next().is_some();
+    if !raw.is_empty() && has_requirements {
+        let detail = "may not specified at the same time as requirements";
+        return Some(Cause::invalid(format!("{path}.rawSelector"), &raw.into(), detail));
+    }
+    if raw.is_empty() && !has_requirements {
+        let detail = format!("when {path} is specified, requirements or rawSelector is required");
+        return Some(Cause::required(format!("{path}.requirements"), &detail));
+    }
+    None
 }
 
 fn attributes(spec: &Value) -> Attributes {

@@ -96,6 +96,7 @@ fn prepare_token(
         audiences.clone_from(&policy.audiences);
     }
 
+    // The token that a Pod mounts by default stays valid for longer than the response says.
     let has_own_audiences = audiences.iter().all(|audience| policy.audiences.contains(audience));
     let is_extended = policy.extends_expiration
         && has_own_audiences

@@ -29,9 +29,12 @@ pub struct TunnelOffer {
 pub(crate) fn offer(ctx: &Context, request: &Request, user: &User) -> Result<Response, Status> {
     let has_own_certificate = matches!(request.credential, Credential::Certificate { .. })
         && request.impersonate.is_empty();
-    let Some(name) = node_of(user).filter(|_| has_own_certificate) else {
-        let message = "only a node can open a tunnel, with its own client certificate";
-        return Err(Status::new(Reason::Forbidden, message));
+    let name = match node_of(user) {
+        Some(name) if has_own_certificate => name,
+        _ => {
+            let message = "only a node can open a tunnel, with its own client certificate";
+            return Err(Status::new(Reason::Forbidden, message));
+        }
     };
 
     // With address types, a kubelet is known by an address, and any node can report any address.

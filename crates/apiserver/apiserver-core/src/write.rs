@@ -141,6 +141,7 @@ impl Write {
         let subresource =
             Subresource::of(&kind, &info.subresource).ok_or_else(Status::no_such_path)?;
 
+        // The object of a create or an update is decoded below, once the options are known.
         let operation = match info.verb {
             "create" => Operation::Create(Value::Null),
             "update" => Operation::Update(Value::Null),
@@ -255,34 +256,37 @@ impl Write {
 
     /// Decides and commits, and retries on a conflict. Returns the decision and its revision.
     async fn execute(&mut self, exchange: &Exchange) -> Result<(WritePlan, Revision), Status> {
-        let mut conflicting = None;
+        let mut live_after_conflict = None;
         for _ in 0..MAX_ATTEMPTS {
-            let live = conflicting.take().unwrap_or_else(|| self.live(&exchange.context()));
+            let live = live_after_conflict.take().unwrap_or_else(|| self.live(&exchange.context()));
             let served = custom::live(exchange, &self.kind, live.as_ref()).await?;
-            let mut decided = self.decide(exchange, served.as_ref()).await?;
+            let mut plan = self.decide(exchange, served.as_ref()).await?;
             exchange.context().verdicts.settled()?;
 
-            let shown = custom::store(exchange, &self.kind, decided.stored.as_mut()).await?;
-            decided.shown = shown.unwrap_or_else(|| served_builtin(&self.kind, &decided.shown));
+            let shown = custom::store(exchange, &self.kind, plan.stored.as_mut()).await?;
+            plan.shown = shown.unwrap_or_else(|| served_builtin(&self.kind, &plan.shown));
 
-            let unchanged = live.as_ref().filter(|kv| decided.stored.as_ref() == Some(&kv.value));
-            let is_stale = |kv: &KeyValue| exchange.context().snapshot.is_stale(&kv.key);
-            if unchanged.is_some_and(|kv| !is_stale(kv)) || self.dry_run {
+            // A stale value is rewritten even if the object is unchanged.
+            let is_no_op = live.as_ref().is_some_and(|kv| {
+                plan.stored.as_ref() == Some(&kv.value)
+                    && !exchange.context().snapshot.is_stale(&kv.key)
+            });
+            if is_no_op || self.dry_run {
                 let revision = live.map_or(Revision(0), |kv| kv.mod_revision);
-                return Ok((decided, revision));
+                return Ok((plan, revision));
             }
 
-            let mut txn = self.txn(&exchange.context(), &decided, live.as_ref());
-            if !self.claim(exchange, &mut decided.claims).await {
+            let mut txn = self.txn(&exchange.context(), &plan, live.as_ref());
+            if !self.claim(exchange, &mut plan.claims).await {
                 continue;
             }
-            decided.claims.join(&mut txn);
+            plan.claims.join(&mut txn);
 
             let response = exchange.commit(txn).await;
             if response.succeeded {
-                return Ok((decided, response.revision));
+                return Ok((plan, response.revision));
             }
-            conflicting = Some(self.conflicting_object(response)?);
+            live_after_conflict = Some(self.conflicting_object(response)?);
         }
 
         let message = "the object has been modified; please apply your changes to the latest \
@@ -334,29 +338,25 @@ impl Write {
         exchange: &Exchange,
         live: Option<&KeyValue>,
     ) -> Result<WritePlan, Status> {
-        match &self.operation {
-            Operation::Create(tree) => {
-                let tree = tree.clone();
-                self.create(exchange, tree, live.is_some()).await
-            }
-            Operation::Update(tree) if live.is_none() && self.strategy().creates_on_update => {
-                let tree = tree.clone();
-                self.create(exchange, tree, false).await
-            }
+        let exists = live.is_some();
+        let new_object = match &self.operation {
+            Operation::Create(tree) => tree.clone(),
+            Operation::Update(tree) if !exists && self.strategy().creates_on_update => tree.clone(),
             Operation::Apply(config, mode)
-                if live.is_none() && self.subresource == Subresource::Object =>
+                if !exists && self.subresource == Subresource::Object =>
             {
                 let config = config.clone();
                 let mode = *mode;
-                let tree = self.apply_configuration(&exchange.context(), None, &config, mode)?;
-                self.create(exchange, tree, false).await
+                self.apply_configuration(&exchange.context(), None, &config, mode)?
             }
             Operation::Delete(options) | Operation::Evict(options) => {
                 let options = options.clone();
-                self.delete(exchange, self.found(live)?, &options).await
+                return self.delete(exchange, self.found(live)?, &options).await;
             }
-            _ => self.update(exchange, self.found(live)?).await,
-        }
+            _ => return self.update(exchange, self.found(live)?).await,
+        };
+
+        self.create(exchange, new_object, exists).await
     }
 
     /// The requested object, in the subresource's form.
@@ -437,6 +437,7 @@ impl Write {
         let mut compare = [Compare { range: range.clone(), op: CompareOp::Equal, target }].to_vec();
         let mut failure = [Op::Range(Query::of(range.clone()))].to_vec();
 
+        // A create also requires that its namespace still exists.
         if live.is_none()
             && self.kind.namespaced()
             && let Some(namespace) = admission::namespace_key(ctx, &self.target.namespace)
@@ -477,13 +478,13 @@ impl Write {
         }
 
         let namespace = &self.target.namespace;
-        let given = managed_fields::take(&mut tree);
+        let sent_managed_fields = managed_fields::take(&mut tree);
         meta::prepare_create(&self.kind, &mut tree, namespace, ctx.now, ctx.object_seed);
 
         let id = self.object_type(ctx)?;
         codec::apply_defaults(ctx, id, &mut tree)?;
         ctx.schema().normalize(id, &mut tree);
-        self.update_managed_fields(ctx, None, &mut tree, given);
+        self.update_managed_fields(ctx, None, &mut tree, sent_managed_fields);
         Ok(tree)
     }
 
@@ -493,18 +494,13 @@ impl Write {
         sent: Value,
         is_name_taken: bool,
     ) -> Result<WritePlan, Status> {
-        let name = text(&sent, "/metadata/name").to_owned();
-        let version = text(&sent, "/metadata/resourceVersion").parse::<u64>().unwrap_or_default();
+        let sent_name = text(&sent, "/metadata/name").to_owned();
+        let sent_revision =
+            text(&sent, "/metadata/resourceVersion").parse::<u64>().unwrap_or_default();
 
-        let sent_for_retry = self.kind.definition.has_webhook.then(|| sent.clone());
-        let mut tree = self.new_object(&exchange.context(), sent, is_name_taken)?;
-        while let Some(sent) = &sent_for_retry
-            && self.conversions.complete(exchange, false).await?
-        {
-            tree = self.new_object(&exchange.context(), sent.clone(), false)?;
-        }
+        let mut tree = self.new_object_with_conversions(exchange, sent, is_name_taken).await?;
 
-        let object = ObjectKey::new(&*self.target.namespace, name);
+        let object = ObjectKey::new(&*self.target.namespace, sent_name);
         let kind = self.kind.clone();
         let user = self.user.clone();
         let options = self.options.clone();
@@ -526,7 +522,8 @@ impl Write {
 
         let mut causes = strategies::validate(ctx, &attributes, &tree);
         let id = self.object_type(ctx)?;
-        let warnings = ctx.schema().validate(id, &tree, None, false, &mut causes);
+        let status_only = false;
+        let warnings = ctx.schema().validate(id, &tree, None, status_only, &mut causes);
         warnings.into_iter().for_each(|text| attributes.warn(text));
         let name = text(&tree, "/metadata/name").to_owned();
         if !causes.is_empty() {
@@ -536,7 +533,7 @@ impl Write {
         self.authorize_create(ctx)?;
         admission::validate(exchange, &mut attributes, &tree).await?;
         // Upstream checks this in storage, so validation and admission answer first.
-        if version != 0 {
+        if sent_revision != 0 {
             let message = "resourceVersion should not be set on objects to be created";
             return Err(Status::bad_request(message));
         }
@@ -549,6 +546,26 @@ impl Write {
         ctx.views.written.put(&self.kind, &key, &stored, tree);
         let shown = stored.clone();
         Ok(WritePlan { shown, stored: Some(stored), code: 201, key, claims })
+    }
+
+    /// Repeats [`Self::new_object`] until field management has all its webhook conversions.
+    async fn new_object_with_conversions(
+        &mut self,
+        exchange: &Exchange,
+        sent: Value,
+        is_name_taken: bool,
+    ) -> Result<Value, Status> {
+        let sent_for_retry = self.kind.definition.has_webhook.then(|| sent.clone());
+        let mut tree = self.new_object(&exchange.context(), sent, is_name_taken)?;
+        let Some(sent) = sent_for_retry else { return Ok(tree) };
+
+        let is_apply = false;
+        // The first attempt has counted the taken name.
+        let is_name_taken = false;
+        while self.conversions.complete(exchange, is_apply).await? {
+            tree = self.new_object(&exchange.context(), sent.clone(), is_name_taken)?;
+        }
+        Ok(tree)
     }
 
     /// Checks the `create` permission for an update or apply that creates the object.
@@ -579,7 +596,7 @@ impl Write {
         meta::check_target(&self.kind, &mut sent, &self.target)?;
         meta::check_expectations(&self.kind, &sent, live)?;
 
-        let given = managed_fields::take(&mut sent);
+        let sent_managed_fields = managed_fields::take(&mut sent);
         // Normalize first: an omitted empty field is no change.
         let sent_type = self.type_id(ctx)?;
         codec::apply_defaults(ctx, sent_type, &mut sent)?;
@@ -588,11 +605,11 @@ impl Write {
         match self.subresource {
             // The server's own changes have no manager.
             Subresource::Whole => {
-                if let Some(given) = given {
-                    set(&mut sent, &["metadata", "managedFields"], given);
+                if let Some(sent_managed_fields) = sent_managed_fields {
+                    set(&mut sent, &["metadata", "managedFields"], sent_managed_fields);
                 }
             }
-            _ => self.update_managed_fields(ctx, Some(&shown), &mut sent, given),
+            _ => self.update_managed_fields(ctx, Some(&shown), &mut sent, sent_managed_fields),
         }
         Ok(sent)
     }
@@ -645,6 +662,7 @@ impl Write {
         }
         let mut claims = self.strategy().allocate(ctx, &self.kind, &mut tree, Some(&live))?;
 
+        // An invalid object must still be able to lose its finalizers.
         if !only_finalizes {
             causes.extend(strategies::validate(ctx, &attributes, &tree));
         }
@@ -662,13 +680,25 @@ impl Write {
         }
         self.admission_warnings = attributes.into_warnings();
 
+        self.plan_update(&exchange.context(), &live, tree, claims)
+    }
+
+    /// Stores a validated update, or removes the object if the update completes its deletion.
+    fn plan_update(
+        &self,
+        ctx: &Context,
+        live: &Value,
+        mut tree: Value,
+        mut claims: Claims,
+    ) -> Result<WritePlan, Status> {
         let key = self.kind.key(&self.target);
-        let ctx = &exchange.context();
-        let bytes = self.encode(ctx, Some(&live), &mut tree)?;
+        let bytes = self.encode(ctx, Some(live), &mut tree)?;
+
         let is_finalized = delete::finished(&self.kind, &tree);
         if is_finalized {
-            claims = self.strategy().release(ctx, &live)?;
+            claims = self.strategy().release(ctx, live)?;
         }
+
         ctx.views.written.put(&self.kind, &key, &bytes, tree);
         let stored = (!is_finalized).then(|| bytes.clone());
         Ok(WritePlan { stored, shown: bytes, code: 200, key, claims })
@@ -683,6 +713,7 @@ impl Write {
         let tree = tree_at(&self.kind, live)?;
         delete::check_preconditions(&self.kind, &tree, options)?;
 
+        // An eviction was already admitted as a request of its own.
         if let Operation::Delete(_) = self.operation {
             let mut no_object = Value::Null;
             let mut attributes = Attributes::new(
@@ -706,7 +737,6 @@ impl Write {
 
         let ctx = &exchange.context();
         let key = self.kind.key(&self.target);
-        let decided = |stored, shown, claims| WritePlan { stored, shown, code: 200, key, claims };
         let is_eviction = matches!(self.operation, Operation::Evict(_));
         let charges = if is_eviction { eviction::charge_budget(ctx, &tree)? } else { None };
         let charges: Vec<Charge> = charges.into_iter().collect();
@@ -715,16 +745,17 @@ impl Write {
             Deletion::Gone => {
                 self.answer_deletion(self.strategy().returns_deleted);
                 let claims = Claims { charges, ..self.strategy().release(ctx, &tree)? };
-                Ok(decided(None, live.value.clone(), claims))
+                Ok(WritePlan { stored: None, shown: live.value.clone(), code: 200, key, claims })
             }
             Deletion::Marked(mut tree) => {
-                self.answer_deletion(true);
+                let returns_object = true;
+                self.answer_deletion(returns_object);
                 if is_eviction {
                     eviction::mark(&mut tree, ctx.now);
                 }
                 let bytes = self.encode(ctx, None, &mut tree)?;
                 let claims = Claims { charges, ..Claims::default() };
-                Ok(decided(Some(bytes.clone()), bytes, claims))
+                Ok(WritePlan { stored: Some(bytes.clone()), shown: bytes, code: 200, key, claims })
             }
         }
     }

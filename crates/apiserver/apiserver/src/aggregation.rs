@@ -84,10 +84,12 @@ impl Server {
     pub async fn register_api_services(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         while !*drain.borrow() {
             let since = self.store().durable();
-            let [mut services, mut definitions] = [API_SERVICES, DEFINITIONS].map(|resource| {
+            let watch_resource = |resource| {
                 let prefix = self.views().catalog.preferred(resource).expect("built in").prefix();
                 self.store().watch(KeyRange::prefix(prefix.into_bytes()), since)
-            });
+            };
+            let mut services = watch_resource(API_SERVICES);
+            let mut definitions = watch_resource(DEFINITIONS);
 
             let writes = local_api_service_writes(&self.context());
             let codes = writes.into_iter().map(|(method, path, body)| {

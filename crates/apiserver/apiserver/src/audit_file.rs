@@ -100,10 +100,11 @@ impl AuditLog {
             .filter(|path| {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 let time = name.strip_prefix(&*prefix).and_then(|rest| rest.strip_suffix(&*suffix));
-                time.is_some_and(|time| time.len() == 23 && time.as_bytes()[10] == b'T')
+                time.is_some_and(is_backup_time)
             })
             .collect();
 
+        // Newest first: the names sort by time.
         backups.sort_unstable_by(|a, b| b.cmp(a));
         let max_count = if self.max_backups == 0 { usize::MAX } else { self.max_backups };
         for (index, path) in backups.iter().enumerate() {
@@ -116,6 +117,11 @@ impl AuditLog {
         }
         Ok(())
     }
+}
+
+/// Whether a text has the form of the time in a backup's name.
+fn is_backup_time(text: &str) -> bool {
+    text.len() == "2006-01-02T15-04-05.000".len() && text.as_bytes()["2006-01-02".len()] == b'T'
 }
 
 #[cfg(test)]

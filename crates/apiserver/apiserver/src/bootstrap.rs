@@ -34,9 +34,11 @@ impl Server {
         // Create namespaces and ServiceCIDRs before their contents. The rest is written
         // in parallel, to share fsyncs.
         let mut refusals = Vec::new();
-        let count = prerequisites.len();
+        let prerequisite_count = prerequisites.len();
         let mut created = self.ensure_all(prerequisites, FirstRequest::Get, &mut refusals).await;
-        let is_new_cluster = created + refusals.len() == count;
+
+        // If no prerequisite existed, the other objects need no lookup before their creation.
+        let is_new_cluster = created + refusals.len() == prerequisite_count;
         let first = if is_new_cluster { FirstRequest::Create } else { FirstRequest::Get };
         created += self.ensure_all(others, first, &mut refusals).await;
 
@@ -47,9 +49,11 @@ impl Server {
         }
 
         let mut is_complete = self.publish_authentication().await;
-        let address = self.pipeline().advertise.parse::<SocketAddr>().map(|it| it.ip());
         if !self.store().is_shared() {
-            is_complete &= self.set_service_endpoints(&address.into_iter().collect()).await;
+            // Without an IP address to advertise, the set is empty.
+            let advertised = self.pipeline().advertise.parse::<SocketAddr>().ok();
+            let servers = advertised.iter().map(SocketAddr::ip).collect();
+            is_complete &= self.set_service_endpoints(&servers).await;
         }
 
         if created > 0 {

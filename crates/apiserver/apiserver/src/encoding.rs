@@ -62,6 +62,7 @@ impl Encoding {
         });
 
         let Some((encoding, clause)) = chosen else { return Self::Json };
+        // The pipeline gets the chosen clause as JSON, and its response is transcoded.
         *accept = clause;
         encoding
     }

@@ -188,21 +188,10 @@ fn not_on_windows(pod: PodLike<'_>, check: CheckPod) -> Option<Violation> {
 }
 
 fn app_armor_profile(pod: PodLike<'_>) -> Option<Violation> {
-    let mut values = Words::new();
-    let mut is_forbidden = |holder: &Value| {
-        let Some(profile) = holder.pointer("/securityContext/appArmorProfile") else {
-            return false;
-        };
-        let kind = text(profile, "/type");
-        let is_bad = !["RuntimeDefault", "Localhost"].contains(&kind);
-        if is_bad {
-            values.insert(kind.into());
-        }
-        is_bad
-    };
-
-    let on_pod = is_forbidden(pod.spec);
-    let containers = pod.containers_where(is_forbidden);
+    let on_pod = forbidden_app_armor_type(pod.spec).is_some();
+    let containers = pod.containers_where(|it| forbidden_app_armor_type(it).is_some());
+    let holders = pod.containers().chain([pod.spec]);
+    let values: Words = holders.filter_map(forbidden_app_armor_type).map(String::from).collect();
 
     let annotations = forbidden_app_armor_annotations(&pod);
 
@@ -223,6 +212,12 @@ fn app_armor_profile(pod: PodLike<'_>) -> Option<Violation> {
             quoted(values)
         ),
     )
+}
+
+/// The AppArmor profile type of a Pod spec or a container, unless it is allowed.
+fn forbidden_app_armor_type(holder: &Value) -> Option<&str> {
+    let kind = text(holder.pointer("/securityContext/appArmorProfile")?, "/type");
+    (!["RuntimeDefault", "Localhost"].contains(&kind)).then_some(kind)
 }
 
 fn forbidden_app_armor_annotations(pod: &PodLike<'_>) -> Words {
@@ -313,29 +308,43 @@ fn host_path_volumes(pod: PodLike<'_>) -> Option<Violation> {
 }
 
 fn host_ports(pod: PodLike<'_>) -> Option<Violation> {
-    let mut ports = Words::new();
-    let containers = pod.containers_where(|container| {
-        let declared = container["ports"].as_array().into_iter().flatten();
-        let host: Vec<i64> = declared
-            .filter_map(|port| port["hostPort"].as_i64())
-            .filter(|port| *port != 0)
-            .collect();
-        ports.extend(host.iter().map(ToString::to_string));
-        !host.is_empty()
-    });
-
+    let containers = pod.containers_where(|it| declared_host_ports(it).next().is_some());
     if containers.is_empty() {
         return None;
     }
 
-    let ports: Vec<String> = ports.into_iter().collect();
+    let ports = pod.containers().flat_map(declared_host_ports);
+    let distinct_ports: Words = ports.map(|port| port.to_string()).collect();
+    let ports = Vec::from_iter(distinct_ports);
+
     let uses = uses(containers.len());
     let noun = plural("hostPort", ports.len());
     let detail = format!("{} {uses} {noun} {}", named("container", containers), ports.join(", "));
     violation("hostPort", detail)
 }
 
+fn declared_host_ports(container: &Value) -> impl Iterator<Item = i64> {
+    let ports = container["ports"].as_array().into_iter().flatten();
+    ports.filter_map(|port| port["hostPort"].as_i64()).filter(|port| *port != 0)
+}
+
 fn host_probes_and_lifecycle(pod: PodLike<'_>) -> Option<Violation> {
+    let violators = pod.containers_where(|it| handler_hosts(it).next().is_some());
+    if violators.is_empty() {
+        return None;
+    }
+
+    let containers: Words = violators.into_iter().map(String::from).collect();
+    let hosts: Words = pod.containers().flat_map(handler_hosts).map(String::from).collect();
+
+    let uses = uses(containers.len());
+    let reason = "probe or lifecycle host";
+    let detail = format!("{} {uses} {}", named("container", &containers), named(reason, &hosts));
+    violation(reason, detail)
+}
+
+/// The hosts that a container's probes and lifecycle hooks name.
+fn handler_hosts(container: &Value) -> impl Iterator<Item = &str> {
     const HANDLERS: [&str; 5] = [
         "/livenessProbe",
         "/readinessProbe",
@@ -344,25 +353,10 @@ fn host_probes_and_lifecycle(pod: PodLike<'_>) -> Option<Violation> {
         "/lifecycle/preStop",
     ];
 
-    let mut hosts = Words::new();
-    let violators = pod.containers_where(|container| {
-        let handlers = HANDLERS.iter().filter_map(|handler| container.pointer(handler));
-        let given: Vec<&str> = handlers
-            .flat_map(|handler| [text(handler, "/httpGet/host"), text(handler, "/tcpSocket/host")])
-            .filter(|host| !host.is_empty())
-            .collect();
-        hosts.extend(given.iter().map(ToString::to_string));
-        !given.is_empty()
-    });
-    let containers: Words = violators.into_iter().map(Into::into).collect();
-
-    if containers.is_empty() {
-        return None;
-    }
-    let uses = uses(containers.len());
-    let reason = "probe or lifecycle host";
-    let detail = format!("{} {uses} {}", named("container", &containers), named(reason, &hosts));
-    violation(reason, detail)
+    let handlers = HANDLERS.into_iter().filter_map(move |handler| container.pointer(handler));
+    handlers
+        .flat_map(|handler| [text(handler, "/httpGet/host"), text(handler, "/tcpSocket/host")])
+        .filter(|host| !host.is_empty())
 }
 
 fn privileged(pod: PodLike<'_>) -> Option<Violation> {
@@ -391,38 +385,29 @@ const SELINUX: [&str; 4] = ["", "container_t", "container_init_t", "container_kv
 const SELINUX_31: &[&str] = &["container_engine_t"];
 
 fn selinux(pod: PodLike<'_>, extra_types: &[&str]) -> Option<Violation> {
-    let mut types = Words::new();
-    let mut has_user = false;
-    let mut has_role = false;
-    let mut is_forbidden = |holder: &Value| {
-        let Some(options) = holder.pointer("/securityContext/seLinuxOptions") else {
-            return false;
-        };
-        let kind = text(options, "/type");
-        let bad_type = !SELINUX.contains(&kind) && !extra_types.contains(&kind);
-        if bad_type {
-            types.insert(kind.into());
-        }
-
-        let sets_user = !text(options, "/user").is_empty();
-        let sets_role = !text(options, "/role").is_empty();
-        has_user |= sets_user;
-        has_role |= sets_role;
-        bad_type || sets_user || sets_role
+    let is_allowed_type = |kind: &str| SELINUX.contains(&kind) || extra_types.contains(&kind);
+    let sets_user = |options: &Value| !text(options, "/user").is_empty();
+    let sets_role = |options: &Value| !text(options, "/role").is_empty();
+    let is_forbidden = |holder: &Value| {
+        selinux_options(holder).is_some_and(|options| {
+            !is_allowed_type(text(options, "/type")) || sets_user(options) || sets_role(options)
+        })
     };
+    let who = setters(is_forbidden(pod.spec), &pod.containers_where(is_forbidden))?;
 
-    let on_pod = is_forbidden(pod.spec);
-    let containers = pod.containers_where(is_forbidden);
-    let who = setters(on_pod, &containers)?;
+    let all_options = || pod.containers().chain([pod.spec]).filter_map(selinux_options);
+    let types = all_options().map(|options| text(options, "/type"));
+    let forbidden_types: Words =
+        types.filter(|kind| !is_allowed_type(kind)).map(String::from).collect();
 
     let mut problems: Vec<String> = Vec::new();
-    if !types.is_empty() {
-        problems.push(named("type", types));
+    if !forbidden_types.is_empty() {
+        problems.push(named("type", forbidden_types));
     }
-    if has_user {
+    if all_options().any(sets_user) {
         problems.push("user may not be set".into());
     }
-    if has_role {
+    if all_options().any(sets_role) {
         problems.push("role may not be set".into());
     }
 
@@ -431,6 +416,11 @@ fn selinux(pod: PodLike<'_>, extra_types: &[&str]) -> Option<Violation> {
         "seLinuxOptions",
         format!("{who} set forbidden securityContext.seLinuxOptions: {problems}"),
     )
+}
+
+/// The SELinux options of a Pod spec or a container.
+fn selinux_options(holder: &Value) -> Option<&Value> {
+    holder.pointer("/securityContext/seLinuxOptions")
 }
 
 /// Checks the legacy seccomp annotations, which preceded `seccompProfile`.

@@ -53,40 +53,36 @@ pub(crate) fn validate(
         return Ok(());
     };
 
-    let annotate = |key: &str, text: &dyn Fn() -> String| {
-        ctx.audit.annotate(&format!("pod-security.kubernetes.io/{key}"), text);
-    };
     if let Some(detail) = exempt(ctx, attributes) {
-        annotate("exempt", &|| detail.to_owned());
+        annotate_audit(ctx, "exempt", &|| detail.to_owned());
         return Ok(());
     }
 
     let policy = policy_of(ctx, attributes.namespace);
-    let is_unchanged = is_pod && attributes.old.is_some_and(|old| !is_significant(object, old));
-    if is_unchanged && !policy.is_privileged() {
-        return Ok(());
-    }
-    if !policy.is_privileged() && has_exempt_class(ctx, pod) {
-        annotate("exempt", &|| "runtimeClass".to_owned());
-        return Ok(());
+    if !policy.is_privileged() {
+        let is_unchanged = is_pod && attributes.old.is_some_and(|old| !is_significant(object, old));
+        if is_unchanged {
+            return Ok(());
+        }
+        if has_exempt_class(ctx, pod) {
+            annotate_audit(ctx, "exempt", &|| "runtimeClass".to_owned());
+            return Ok(());
+        }
     }
 
     if is_pod {
-        annotate("enforce-policy", &|| policy.enforce.to_string());
+        annotate_audit(ctx, "enforce-policy", &|| policy.enforce.to_string());
     }
     if policy.is_privileged() {
         return Ok(());
     }
 
     let pod = PodLike::of(pod);
-    let violations = evaluate(policy.audit, pod);
-    if !violations.is_empty() {
-        let detail = details(&violations);
-        annotate("audit-violations", &|| {
-            format!("would violate PodSecurity \"{}\": {detail}", policy.audit)
-        });
+    if let Some(message) = would_violate(policy.audit, pod) {
+        annotate_audit(ctx, "audit-violations", &|| message.clone());
     }
 
+    // A template is never refused: the Pods made from it are.
     let violations = if is_pod { evaluate(policy.enforce, pod) } else { Vec::new() };
     if !violations.is_empty() {
         let message =
@@ -95,12 +91,23 @@ pub(crate) fn validate(
         return Err(Status::forbidden(attributes.resource, name, &message));
     }
 
-    let violations = evaluate(policy.warn, pod);
-    if !violations.is_empty() {
-        let detail = details(&violations);
-        attributes.warn(format!("would violate PodSecurity \"{}\": {detail}", policy.warn));
+    if let Some(message) = would_violate(policy.warn, pod) {
+        attributes.warn(message);
     }
     Ok(())
+}
+
+fn annotate_audit(ctx: &Context, key: &str, text: &dyn Fn() -> String) {
+    ctx.audit.annotate(&format!("pod-security.kubernetes.io/{key}"), text);
+}
+
+/// The message of the `audit` and `warn` modes, if the Pod violates `level`.
+fn would_violate(level: LevelVersion, pod: PodLike<'_>) -> Option<String> {
+    let violations = evaluate(level, pod);
+    if violations.is_empty() {
+        return None;
+    }
+    Some(format!("would violate PodSecurity \"{level}\": {}", details(&violations)))
 }
 
 fn policy_of(ctx: &Context, namespace: &str) -> Policy {
@@ -162,14 +169,17 @@ fn validate_namespace(
         && (new.version != old.version || new.level > old.level);
 
     let is_update = attributes.operation == Operation::Update;
-    if config.exempt_namespaces.iter().any(|exempt| exempt == name) {
-        if is_stricter || !is_update {
-            exempt_warning(object, policy, config)
-                .into_iter()
-                .for_each(|text| attributes.warn(text));
+    let is_exempt = config.exempt_namespaces.iter().any(|exempt| exempt == name);
+    if is_exempt
+        && (is_stricter || !is_update)
+        && let Some(warning) = exempt_warning(object, policy, config)
+    {
+        attributes.warn(warning);
+    }
+    if !is_exempt && is_stricter && is_update {
+        for warning in violating_pods(ctx, name, new) {
+            attributes.warn(warning);
         }
-    } else if is_stricter && is_update {
-        violating_pods(ctx, name, new).into_iter().for_each(|text| attributes.warn(text));
     }
     Ok(())
 }

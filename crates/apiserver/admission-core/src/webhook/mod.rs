@@ -222,7 +222,8 @@ async fn mutate(
     drop(ctx);
 
     let answer = post(exchange, [request].into()).await.remove(0);
-    let response = invocation.read_response(answer, true, attributes)?;
+    let is_mutating = true;
+    let response = invocation.read_response(answer, is_mutating, attributes)?;
     let patched = invocation.apply_patch(&response, attributes, &exchange.context())?;
     let Some(tree) = patched else { return Ok(None) };
 
@@ -258,8 +259,9 @@ pub(crate) async fn validate(
     drop(ctx);
 
     let answers = post(exchange, requests).await;
+    let is_mutating = false;
     for (invocation, answer) in invocations.iter().zip(answers) {
-        if let Err(failure) = invocation.read_response(answer, false, attributes) {
+        if let Err(failure) = invocation.read_response(answer, is_mutating, attributes) {
             failure.apply_policy(&invocation.webhook)?;
         }
     }

@@ -161,7 +161,8 @@ impl AdmissionResponse {
         let patch = STANDARD.decode(patch).map_err(|error| undecodable(error.to_string()))?;
         let patch: Value =
             serde_json::from_slice(&patch).map_err(|error| undecodable(error.to_string()))?;
-        Ok(Some(patch).filter(|patch| patch.as_array().is_none_or(|steps| !steps.is_empty())))
+        let is_empty = patch.as_array().is_some_and(|operations| operations.is_empty());
+        Ok((!is_empty).then_some(patch))
     }
 
     /// The Status for a denial.

@@ -99,6 +99,7 @@ impl Side {
             let has_average = averages.iter().any(|name| metric[source].get(name).is_some());
             for (path, name, _) in self.fields(source) {
                 let value = &metric[source][&name];
+                // v1 requires the plain value, which is zero if the average is meant.
                 let is_placeholder = has_average && *value == "0";
                 if !value.is_null() && !is_placeholder {
                     let path: Vec<&str> = path.iter().map(String::as_str).collect();
@@ -107,17 +108,25 @@ impl Side {
             }
 
             if let Self::Spec = self {
-                let target = &out[source]["target"];
-                let has = |field: &str| !target[field].is_null();
-                let by_value = has("value") && (*source != "object" || !has("averageValue"));
-                out[source]["target"]["type"] = match has("averageUtilization") {
-                    true => "Utilization".into(),
-                    false if by_value => "Value".into(),
-                    false => "AverageValue".into(),
-                };
+                let target_type = target_type(source, &out[source]["target"]);
+                out[source]["target"]["type"] = target_type.into();
             }
         }
         out
+    }
+}
+
+/// Infers the `type` of a v2 metric target from the fields that are set.
+fn target_type(source: &str, target: &Value) -> &'static str {
+    let has = |field: &str| !target[field].is_null();
+    let is_object_average = source == "object" && has("averageValue");
+
+    if has("averageUtilization") {
+        "Utilization"
+    } else if has("value") && !is_object_average {
+        "Value"
+    } else {
+        "AverageValue"
     }
 }
 
@@ -161,18 +170,19 @@ fn renamed(value: &Value, letter: fn(&char) -> char) -> Value {
 
 /// Turns autoscaling/v1 into autoscaling/v2.
 pub(super) fn to_stored(tree: &mut Value) {
-    let metrics = take_json_annotation(tree, METRICS);
+    let annotated_metrics = take_json_annotation(tree, METRICS);
     let behavior = take_json_annotation(tree, BEHAVIOR);
-    let current = take_json_annotation(tree, CURRENT_METRICS);
+    let annotated_current = take_json_annotation(tree, CURRENT_METRICS);
     let conditions = take_json_annotation(tree, CONDITIONS);
     forget_empty_annotations(tree);
 
     let mut metrics: Vec<Value> =
-        items(metrics).iter().map(|m| Side::Spec.metric_to_v2(m)).collect();
-    let target_cpu = remove(tree, &["spec", "targetCPUUtilizationPercentage"]);
-    let target_cpu = target_cpu.filter(|percent| !percent.is_null());
-    let target_cpu = target_cpu.or_else(|| metrics.is_empty().then(|| DEFAULT_PERCENTAGE.into()));
-    metrics.extend(target_cpu.map(|percent| cpu(&percent, Side::Spec)));
+        items(annotated_metrics).iter().map(|m| Side::Spec.metric_to_v2(m)).collect();
+    match remove(tree, &["spec", "targetCPUUtilizationPercentage"]) {
+        Some(percent) if !percent.is_null() => metrics.push(cpu(&percent, Side::Spec)),
+        _ if metrics.is_empty() => metrics.push(cpu(&DEFAULT_PERCENTAGE.into(), Side::Spec)),
+        _ => {}
+    }
     set(tree, &["spec", "metrics"], metrics.into());
 
     let behavior = behavior.map(|behavior| renamed(&behavior, char::to_ascii_lowercase));
@@ -181,7 +191,7 @@ pub(super) fn to_stored(tree: &mut Value) {
     }
 
     let current_cpu = remove(tree, &["status", "currentCPUUtilizationPercentage"]);
-    let current: Vec<Value> = match current {
+    let current: Vec<Value> = match annotated_current {
         Some(current) => {
             items(Some(current)).iter().map(|m| Side::Status.metric_to_v2(m)).collect()
         }

@@ -117,6 +117,7 @@ impl MatchResources {
             return None;
         }
 
+        // Kinds with the same storage prefix are versions of one resource.
         let prefix = requested.prefix();
         for rule in rules {
             for kind in catalog.kinds() {

@@ -76,8 +76,11 @@ impl<R: Rules> Policies<R> {
     ) -> Vec<Invocation<R>> {
         let mut invocations = Vec::new();
         let ctx = exchange.context();
+        if self.bindings.is_empty() || is_exempt(attributes.kind) {
+            return invocations;
+        }
 
-        for (name, bindings) in self.bindings.iter().filter(|_| !is_exempt(attributes.kind)) {
+        for (name, bindings) in &self.bindings {
             let Some(policy) = self.policies.get(name) else { continue };
             let invocation = |binding, uses| Invocation {
                 name: name.clone(),

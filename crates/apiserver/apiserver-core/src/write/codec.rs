@@ -84,6 +84,7 @@ impl Write {
         let decoded = ctx.schema().decode(id, body);
         let decoded =
             decoded.map_err(|error| decode_errors::of_body(&api_version, &kind, body, &error))?;
+
         let sent_version = text(&decoded.tree, "/apiVersion");
         if !sent_version.is_empty() && sent_version != api_version {
             return Err(Status::bad_request(format!(

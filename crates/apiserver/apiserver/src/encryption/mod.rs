@@ -184,7 +184,11 @@ impl Encryption {
         let providers = self.providers(&current, key).into_iter();
         let mut matching = providers.filter_map(|provider| {
             let prefix = provider.prefix();
-            Some((provider, value.strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?))
+            let is_identity = prefix.is_empty();
+            if is_identity {
+                return None;
+            }
+            Some((provider, value.strip_prefix(prefix.as_bytes())?))
         });
         let (provider, sealed) = matching.next().ok_or("no matching prefix found")?;
         let text = current.open(provider, key, sealed)?;
@@ -216,18 +220,20 @@ impl Encryption {
     /// Whether a write would use another provider or key than the value has.
     pub(crate) fn is_stale(&self, kv: &KeyValue) -> bool {
         let current = self.current.load();
-        let Some(first) = self.providers(&current, &kv.key).first().copied() else {
+        let Some(write_provider) = self.providers(&current, &kv.key).first().copied() else {
             return kv.value.starts_with(MARK);
         };
 
-        let prefix = first.prefix();
-        match (first, first.keys(), kv.value.strip_prefix(prefix.as_bytes())) {
-            (_, _, None) => true,
-            (Provider::Kms(kms), _, Some(rest)) => {
-                current.service(&kms.name).is_ok_and(|service| service.is_stale(rest))
-            }
-            (_, [key, ..], Some(rest)) => !rest.starts_with(format!("{}:", key.name).as_bytes()),
-            (_, [], Some(rest)) => rest.starts_with(MARK),
+        let prefix = write_provider.prefix();
+        let Some(rest) = kv.value.strip_prefix(prefix.as_bytes()) else { return true };
+        if let Provider::Kms(kms) = write_provider {
+            return current.service(&kms.name).is_ok_and(|service| service.is_stale(rest));
+        }
+
+        match write_provider.keys().first() {
+            Some(key) => !rest.starts_with(format!("{}:", key.name).as_bytes()),
+            // With the identity provider, every encrypted value is stale.
+            None => rest.starts_with(MARK),
         }
     }
 }
