@@ -266,8 +266,8 @@ fn receive(
     peer: &Peer,
     mut request: http::Request<LingeringBody>,
 ) -> (Result<Request, Status>, Option<LingeringBody>, ForwardableParts) {
-    let upgrade = request.headers().contains_key(http::header::UPGRADE);
-    let upgrade = upgrade.then(|| hyper::upgrade::on(&mut request));
+    let wants_upgrade = request.headers().contains_key(http::header::UPGRADE);
+    let upgrade = wants_upgrade.then(|| hyper::upgrade::on(&mut request));
     let (mut parts, body) = request.into_parts();
     // Before the headers are copied for a backend.
     let token = websocket_token::take(&mut parts.headers);
@@ -413,7 +413,7 @@ async fn send(
         code, mut content_type, warnings, location, retry_after, time, flow, body, ..
     } = response;
     let credential = peer.identity.credential(&arrived.headers);
-    let node = credential.filter(|credential| node_certificate(credential).is_some());
+    let node_credential = credential.filter(|credential| node_certificate(credential).is_some());
 
     let body = match body {
         Body::Chunks(chunks) if compress => {
@@ -426,17 +426,19 @@ async fn send(
             let is_cut_off = server.is_cut_off.subscribe();
             let watcher = server.watch(spec).remote(flow.as_ref());
             let stream = WatchStream { watcher, drain, is_cut_off, encoding, schema };
-            let is_websocket = node.is_none() && knarr_wsstream::is_wanted(&arrived.headers);
-            match arrived.upgrade.filter(|_| is_websocket) {
-                Some(upgrading) => return stream.websocket(&arrived.headers, upgrading),
-                None => until_replaced(server, node, stream.body()),
+            // A node's watch must end when the node is replaced, so it is never upgraded.
+            let is_websocket =
+                node_credential.is_none() && knarr_wsstream::is_wanted(&arrived.headers);
+            if is_websocket && let Some(upgrading) = arrived.upgrade {
+                return stream.websocket(&arrived.headers, upgrading);
             }
+            until_replaced(server, node_credential, stream.body())
         }
         Body::WatchStream => {
             content_type = frames::MEDIA_TYPE;
             let head = StreamHead::new(peer, arrived.headers);
             let body = multiplex::serve(server, head, (arrived.body, arrived.audit), drain);
-            until_replaced(server, node, body)
+            until_replaced(server, node_credential, body)
         }
         Body::Proxy(target) => return Box::pin(nodes::dispatch(server, target, arrived)).await,
         Body::Tunnel(offer) => return Box::pin(tunnel::answer(server, offer, arrived)).await,

@@ -8,7 +8,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use knarr_api_core::Catalog;
 use knarr_apiserver_core::{Body, Response};
 use knarr_gostd_core::hex;
-use knarr_metrics::{Page, apiserver, component_page, count, observe, replication, retain};
+use knarr_metrics::{Metric, Page, apiserver, component_page, count, observe, replication, retain};
 use knarr_mvcc_core::KeyRange;
 use knarr_store::Store;
 
@@ -75,26 +75,38 @@ impl RequestTimer {
 
     pub(crate) fn finish(&self, response: &Response) {
         let status = http::StatusCode::from_u16(response.code).unwrap_or_default();
-        let mut labels = [status.as_str(); 9];
-        labels[..8].copy_from_slice(&response.labels.values());
-        count(apiserver::apiserver_request_total, &labels);
+        let labels = response.labels.values();
+        let [without_dry_run @ .., _] = labels;
+        count_with_code(apiserver::apiserver_request_total, &labels, status.as_str());
 
         if !matches!(response.body, Body::Watch(_) | Body::WatchStream | Body::Proxy(_)) {
             let duration = self.began.elapsed();
-            observe(
-                apiserver::apiserver_request_duration_seconds,
-                &labels[..8],
-                duration.as_secs_f64(),
-            );
+            observe(apiserver::apiserver_request_duration_seconds, &labels, duration.as_secs_f64());
             let sli_seconds = duration.saturating_sub(self.excluded).as_secs_f64();
-            observe(apiserver::apiserver_request_sli_duration_seconds, &labels[..7], sli_seconds);
+            observe(
+                apiserver::apiserver_request_sli_duration_seconds,
+                &without_dry_run,
+                sli_seconds,
+            );
         }
 
         if self.is_rejected || status == http::StatusCode::GATEWAY_TIMEOUT {
-            labels[7] = status.as_str();
-            count(apiserver::apiserver_request_terminations_total, &labels[..8]);
+            count_with_code(
+                apiserver::apiserver_request_terminations_total,
+                &without_dry_run,
+                status.as_str(),
+            );
         }
     }
+}
+
+/// Counts a request with `code` as its last label, without allocating.
+fn count_with_code(metric: &Metric, labels: &[&str], code: &str) {
+    const MAX_LABELS: usize = 9;
+
+    let mut with_code = [code; MAX_LABELS];
+    with_code[..labels.len()].copy_from_slice(labels);
+    count(metric, &with_code[..=labels.len()]);
 }
 
 fn write_object_counts(store: &Store, catalog: &Catalog, page: &mut Page) {
@@ -104,12 +116,8 @@ fn write_object_counts(store: &Store, catalog: &Catalog, page: &mut Page) {
     {
         counts.entry(kind.group_resource().to_string()).or_insert_with(|| {
             let range = KeyRange::prefix(kind.prefix());
-            (
-                kind,
-                store.read(|keyspace, revision| {
-                    keyspace.count(&range, revision).unwrap_or_default()
-                }),
-            )
+            let count = store.read(|keyspace, revision| keyspace.count(&range, revision));
+            (kind, count.unwrap_or_default())
         });
     }
 

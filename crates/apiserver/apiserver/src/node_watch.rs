@@ -169,6 +169,7 @@ impl State {
         }
         self.position = position;
 
+        // Trim the index to its span once it covers twice as much.
         if position.0.saturating_sub(self.indexed_after.0) > 2 * INDEX_SPAN {
             let after = Revision(position.0 - INDEX_SPAN);
             self.indexed_after = after;
@@ -259,6 +260,7 @@ impl NodeWatch {
         let revisions = state.revisions(&node, after, end);
         drop(state);
 
+        // If the index does not reach back to `after`, extend it, unless the gap is too long.
         let backlog = match revisions {
             Some(revisions) if revisions.is_empty() => None,
             Some(revisions) => Some(Backlog::Revisions(revisions)),
@@ -282,22 +284,26 @@ impl NodeWatch {
 
         match backlog {
             Backlog::Backfill(task) => {
+                // After a failed backfill, the index still lacks the revisions.
                 let _ = task.await;
                 let indexed = lock(&self.dispatcher.state).revisions(&self.node, self.cursor, *end);
                 *backlog = indexed.map_or_else(|| scan(self.cursor), Backlog::Revisions);
             }
-            Backlog::Revisions(revisions) => match revisions.front().copied() {
-                None => self.backlog = None,
-                Some(next) => match server.store().events(&self.range, next.previous(), next).await
-                {
+            Backlog::Revisions(revisions) => {
+                let Some(next) = revisions.front().copied() else {
+                    self.backlog = None;
+                    return Ok(Vec::new());
+                };
+
+                match server.store().events(&self.range, next.previous(), next).await {
                     Ok(batch) if batch.next == next => {
                         revisions.pop_front();
                         self.cursor = next;
                         return Ok(batch.events);
                     }
                     _ => *backlog = scan(self.cursor),
-                },
-            },
+                }
+            }
             Backlog::Scan(watch) => {
                 let batch = watch.try_next().await?;
                 self.cursor = watch.progress();

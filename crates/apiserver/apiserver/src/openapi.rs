@@ -44,8 +44,9 @@ impl Documents {
             *cache = DocumentCache { catalog, aggregated, packed: VecDeque::new() };
         }
 
+        // Least recently used first: the entry moves to the back.
         let entry = match cache.packed.iter().position(|(cached_path, _)| cached_path == path) {
-            Some(at) => cache.packed.remove(at).expect("at is its position"),
+            Some(index) => cache.packed.remove(index).expect("the index was just found"),
             None => (path.to_owned(), build_on_own_thread(views, path)?),
         };
         if cache.packed.len() == KEPT {

@@ -8,7 +8,6 @@
 //! share a cache of projections, because thousands of them start together.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::mem::replace;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -67,6 +66,7 @@ impl Projections {
         #[cfg(test)]
         self.computed.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let projected = project_node(&kv.value);
+        // Equal projections share one allocation.
         let equal = versions.iter().map(|(_, cached)| cached).find(|cached| **cached == projected);
         let projected = equal.cloned().unwrap_or(projected);
 
@@ -280,9 +280,13 @@ impl ProjectedWatch {
                 Some(_) => {}
                 None if self.log.borrow().can_reach(self.cursor) => {
                     // Ask the dispatcher to backfill the log down to the cursor.
-                    let lower =
-                        |wanted: &mut _| replace(wanted, self.cursor.min(*wanted)) != *wanted;
-                    self.dispatcher.wanted.send_if_modified(lower);
+                    self.dispatcher.wanted.send_if_modified(|wanted| {
+                        let is_lower = self.cursor < *wanted;
+                        if is_lower {
+                            *wanted = self.cursor;
+                        }
+                        is_lower
+                    });
                 }
                 None => break,
             }

@@ -48,15 +48,7 @@ pub(crate) struct Links {
 impl Links {
     /// The rewritten link; `None` if it is relative, external or already rewritten.
     pub(crate) fn through_proxy(&self, link: &str) -> Option<String> {
-        let after_scheme =
-            link.find("//").filter(|slashes| *slashes == 0 || link[..*slashes].ends_with(':'));
-        let (origin, path) = match after_scheme {
-            Some(slashes) => {
-                let rest = &link[slashes + 2..];
-                link.split_at(slashes + 2 + rest.find(['/', '?', '#']).unwrap_or(rest.len()))
-            }
-            None => ("", link),
-        };
+        let (origin, path) = split_origin(link);
 
         let host = origin.rsplit('/').next().unwrap_or_default();
         let is_external = !host.is_empty() && host != self.server && host != self.asked;
@@ -82,10 +74,12 @@ impl Links {
 
         for token in tokens.map(|Ok(token)| token) {
             let Token::StartTag(tag) = token else { continue };
-            let urls = URLS.iter().find(|(name, _)| name.as_bytes() == &**tag.name);
-            let urls = urls.map_or(&[][..], |(_, attributes)| attributes);
-            let mut values: Vec<&Spanned<_, usize>> =
-                urls.iter().filter_map(|name| tag.attributes.get(name.as_bytes())).collect();
+            let tag_entry = URLS.iter().find(|(name, _)| name.as_bytes() == &**tag.name);
+            let url_attributes = tag_entry.map_or(&[][..], |(_, attributes)| attributes);
+            let mut values: Vec<&Spanned<_, usize>> = url_attributes
+                .iter()
+                .filter_map(|name| tag.attributes.get(name.as_bytes()))
+                .collect();
             values.sort_by_key(|value| value.span.start);
 
             for value in values {
@@ -101,6 +95,17 @@ impl Links {
 
         out.extend_from_slice(&page[copied_up_to..]);
         out
+    }
+}
+
+/// Splits a link after `scheme://host` or `//host`. Without a host, the origin is empty.
+fn split_origin(link: &str) -> (&str, &str) {
+    match link.split_once("//") {
+        Some((scheme, rest)) if scheme.is_empty() || scheme.ends_with(':') => {
+            let host_length = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+            link.split_at(scheme.len() + "//".len() + host_length)
+        }
+        _ => ("", link),
     }
 }
 

@@ -67,6 +67,7 @@ impl Meter {
             return metrics.clone();
         }
 
+        // A rate needs two readings.
         let previous =
             match last.take().filter(|(reading, _)| reading.at.elapsed() < MAX_READING_AGE) {
                 Some((reading, _)) => reading,
@@ -151,16 +152,18 @@ fn label_value(labels: &str, wanted: &str) -> String {
 fn rates(before: &Reading, now: &Reading) -> ResourceMetrics {
     let window = (now.at - before.at).as_secs_f64();
     let mut metrics = ResourceMetrics { timestamp: now.time, window, ..<_>::default() };
-    let usage = |before: Option<&Counter>, now: &Counter| usage_between(before?, now, window);
-
     for (node, counters) in &now.nodes {
-        let Some(before) = before.nodes.get(node) else { continue };
-        let node_usage = usage(Some(&before.node), &counters.node);
-        metrics.nodes.extend(node_usage.map(|usage| (node.clone(), usage)));
+        let Some(earlier) = before.nodes.get(node) else { continue };
+        if let Some(usage) = usage_between(&earlier.node, &counters.node, window) {
+            metrics.nodes.insert(node.clone(), usage);
+        }
 
         for (key, counter) in &counters.containers {
-            if let Some(usage) = usage(before.containers.get(key), counter) {
-                metrics.pods.entry(key.0.clone()).or_default().insert(key.1.clone(), usage);
+            if let Some(earlier_counter) = earlier.containers.get(key)
+                && let Some(usage) = usage_between(earlier_counter, counter, window)
+            {
+                let (pod, container) = key.clone();
+                metrics.pods.entry(pod).or_default().insert(container, usage);
             }
         }
     }

@@ -436,31 +436,32 @@ impl Server {
             labels: line.labels(&self.views().catalog),
             ..refused(error)
         };
-        if (is_withheld || !request.accepts_stale(self.store.durable()))
-            && let Err(error) = batch.fresh(self).await
-        {
+        // On a corrupt member, the freshness check fails.
+        let needs_fresh_state = is_withheld || !request.accepts_stale(self.store.durable());
+        if needs_fresh_state && let Err(error) = batch.fresh(self).await {
             return failed(&error);
         }
 
         let accept = (!request.is_for_api()).then(|| request.accept.clone());
-        match self.drive_call(Call::new(request), body, is_remote, timer, batch).await {
-            Ok(Response { body: Body::Watch(_) | Body::WatchStream, .. })
-                if *self.is_cut_off.borrow() =>
-            {
-                failed(&StoreError::NoLeader)
-            }
-            Ok(mut response) => {
-                if matches!(response.body, Body::Own(_)) {
-                    // Rendering a page may wait for the store's other members.
-                    *batch = Batch::default();
-                }
-                let labels = std::mem::take(&mut response.labels);
-                let is_unauthenticated = response.is_unauthenticated;
-                let page = self.own_pages(response, accept.as_deref().unwrap_or_default()).await;
-                Response { labels, is_unauthenticated, ..page }
-            }
-            Err(error) => failed(&error),
+        let mut response =
+            match self.drive_call(Call::new(request), body, is_remote, timer, batch).await {
+                Ok(response) => response,
+                Err(error) => return failed(&error),
+            };
+
+        let is_watch = matches!(response.body, Body::Watch(_) | Body::WatchStream);
+        if is_watch && *self.is_cut_off.borrow() {
+            return failed(&StoreError::NoLeader);
         }
+        if matches!(response.body, Body::Own(_)) {
+            // Rendering a page may wait for the store's other members.
+            *batch = Batch::default();
+        }
+
+        let labels = std::mem::take(&mut response.labels);
+        let is_unauthenticated = response.is_unauthenticated;
+        let page = self.own_pages(response, accept.as_deref().unwrap_or_default()).await;
+        Response { labels, is_unauthenticated, ..page }
     }
 
     /// Stored objects of a custom kind as they are served.
@@ -494,10 +495,12 @@ impl Server {
             let queue = batch.level.as_ref().map(|level| level.requests(is_remote));
             let step = call.step(self.context(), answer);
 
+            // A request gives up its run slot while it waits for IO.
             let keeps_slot = matches!(step, Step::Reply(_) | Step::Ask(Ask::Body | Ask::Seat(..)));
             if !keeps_slot {
                 batch.slot = None;
             }
+            // A quota turn is held only for the commit that directly follows it.
             if !matches!(step, Step::Ask(Ask::Commit(_))) {
                 drop(quota_turn.take());
             }

@@ -50,7 +50,9 @@ fn ecdsa(curve: usize, hash: u16) -> Option<&'static dyn VerificationAlgorithm> 
 /// RSASSA-PSS with SHA-256 (RFC 8017, 8.1.2 and 9.1.2). aws-lc-rs accepts only salts as long as the
 /// digest, but Go signs with the longest that fits. All inputs are public.
 fn is_pss(n: &[u8], e: &[u8], signed: &Signed<'_>) -> Option<bool> {
-    let [modulus, exponent, signature] = [n, e, signed.signature].map(BigUint::from_bytes_be);
+    let modulus = BigUint::from_bytes_be(n);
+    let exponent = BigUint::from_bytes_be(e);
+    let signature = BigUint::from_bytes_be(signed.signature);
     if signed.signature.len() != n.len() || signature >= modulus || exponent.bits() < 2 {
         return None;
     }
@@ -58,16 +60,21 @@ fn is_pss(n: &[u8], e: &[u8], signed: &Signed<'_>) -> Option<bool> {
     // Recover the encoded message: masked block, hash, 0xBC.
     let bits = usize::try_from(modulus.bits() - 1).ok()?;
     let number = signature.modpow(&exponent, &modulus);
+    if number.bits() >= modulus.bits() {
+        return None;
+    }
+
     let mut encoded = number.to_bytes_le();
     encoded.resize(bits.div_ceil(8), 0);
     encoded.reverse();
-    let encoded = encoded.strip_suffix(&[0xBC]).filter(|_| number.bits() < modulus.bits())?;
+    let encoded = encoded.strip_suffix(&[0xBC])?;
     let (masked, hash) = encoded.split_at(encoded.len().checked_sub(SHA256_OUTPUT_LEN)?);
 
     // Unmask the block with MGF1.
     let sha256 = |parts: &[&[u8]]| digest(&SHA256, &parts.concat()).as_ref().to_vec();
     let mask = (0u32..).flat_map(|counter| sha256(&[hash, &counter.to_be_bytes()]));
     let mut block: Vec<u8> = masked.iter().zip(mask).map(|(byte, mask)| byte ^ mask).collect();
+    // Clear the bits that only pad the message to whole bytes.
     *block.first_mut()? &= 0xFF >> (bits.next_multiple_of(8) - bits);
 
     // The block is zeros, 0x01 and the salt, of any length.

@@ -145,15 +145,20 @@ impl PublicKey {
     /// Parses a SubjectPublicKeyInfo.
     fn parse(der: &[u8]) -> Option<Self> {
         let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
-        let number = |bytes: &[u8]| BASE64.encode(bytes.strip_prefix(&[0]).unwrap_or(bytes));
+        let encode_unsigned =
+            |bytes: &[u8]| BASE64.encode(bytes.strip_prefix(&[0]).unwrap_or(bytes));
 
         let (algorithm, mut jwk) = match info.parsed().ok()? {
             Parsed::RSA(key) if key.modulus.len() >= 256 => {
-                let jwk =
-                    json!({"kty": "RSA", "n": number(key.modulus), "e": number(key.exponent)});
+                let jwk = json!({
+                    "kty": "RSA",
+                    "n": encode_unsigned(key.modulus),
+                    "e": encode_unsigned(key.exponent),
+                });
                 (Algorithm::RS256, jwk)
             }
             Parsed::EC(point) => {
+                // An uncompressed point: the byte 4, then both coordinates.
                 let (algorithm, curve, coordinates) = match point.data() {
                     [4, rest @ ..] if rest.len() == 64 => (Algorithm::ES256, "P-256", rest),
                     [4, rest @ ..] if rest.len() == 96 => (Algorithm::ES384, "P-384", rest),

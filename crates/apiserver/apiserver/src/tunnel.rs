@@ -57,7 +57,7 @@ pub(crate) async fn answer(
     let header = |name| arrived.headers.get(name).and_then(|value| value.to_str().ok());
     let protocol = header(UPGRADE);
     let host = header(HOST).unwrap_or_default().to_owned();
-    let Some(upgrade) = arrived.upgrade.filter(|_| protocol == Some(PROTOCOL)) else {
+    let (Some(upgrade), Some(PROTOCOL)) = (arrived.upgrade, protocol) else {
         return failed(&Status::bad_request(format!("an upgrade to {PROTOCOL} is required")));
     };
     let Some(_guard) = ProbeGuard::acquire(&server.tunnels, &offer.node) else {

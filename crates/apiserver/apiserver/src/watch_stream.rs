@@ -59,7 +59,7 @@ impl WatchStream {
 
     /// Runs until the watch ends or the client closes.
     async fn send_messages(mut self, socket: &mut Socket) -> Option<()> {
-        let mut unyielded = 0;
+        let mut bytes_since_yield = 0;
         let end = loop {
             let next = tokio::select! {
                 next = self.next() => next,
@@ -73,13 +73,13 @@ impl WatchStream {
             let mut out = Vec::new();
             let format = (self.encoding, &*self.schema);
             match next {
-                Ok(next) => unyielded += self.watcher.encode(&next, format, &mut out),
+                Ok(next) => bytes_since_yield += self.watcher.encode(&next, format, &mut out),
                 Err(end) => break end,
             }
             socket.send(self.message(out.concat().into())?).await.ok()?;
 
-            if unyielded >= FRAME {
-                unyielded = 0;
+            if bytes_since_yield >= FRAME {
+                bytes_since_yield = 0;
                 self.watcher.yield_to_others().await;
             }
         };

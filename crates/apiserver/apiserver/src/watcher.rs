@@ -210,7 +210,8 @@ impl Watcher {
 
     /// Queues the existing objects, and returns the revision at which they were read.
     async fn queue_initial_objects(&mut self) -> Result<Revision, WatcherEnd> {
-        if self.spec.node().is_none() && self.spec.range.end != RangeEnd::Single {
+        let may_be_large = self.spec.node().is_none() && self.spec.range.end != RangeEnd::Single;
+        if may_be_large {
             self.yield_to_others().await;
         }
 
@@ -237,7 +238,8 @@ impl Watcher {
         }
 
         if self.spec.mark_initial {
-            self.queue.push_back(Next::Bookmark(revision, true));
+            let is_initial_end = true;
+            self.queue.push_back(Next::Bookmark(revision, is_initial_end));
         }
         Ok(revision)
     }
@@ -338,8 +340,10 @@ impl Watcher {
     /// Reads ahead and drops superseded versions, if the client allows it. An error recurs on the
     /// next read.
     async fn coalesce_backlog(&mut self) {
-        let source = self.watch.as_mut().filter(|_| self.spec.allows_coalescing);
-        let Some(Source::Store(watch)) = source else { return };
+        if !self.spec.allows_coalescing {
+            return;
+        }
+        let Some(Source::Store(watch)) = self.watch.as_mut() else { return };
         coalesce(&mut self.events);
 
         for _ in 0..READ_AHEAD_BATCHES {
@@ -391,18 +395,18 @@ impl Watcher {
         out: &mut Vec<Bytes>,
     ) -> usize {
         let first_chunk = out.len();
-        let json = |out: &mut Vec<Bytes>| match next {
+        let write_json = |out: &mut Vec<Bytes>| match next {
             Next::Seen(seen) => self.spec.encode(seen, now(), out),
             Next::Bookmark(revision, initial) => self.spec.bookmark(*revision, *initial, out),
         };
         let transcode = || {
             let mut chunks = Vec::new();
-            json(&mut chunks);
+            write_json(&mut chunks);
             encoding.event(schema, &chunks)
         };
 
         match next {
-            _ if encoding == Encoding::Json => json(out),
+            _ if encoding == Encoding::Json => write_json(out),
             Next::Seen(seen) if self.spec.sends_objects() => {
                 out.push(self.server.event_cache.frame(seen, encoding, transcode));
             }

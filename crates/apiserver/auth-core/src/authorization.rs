@@ -269,19 +269,20 @@ impl Webhook {
     pub fn matches_conditions(&self, spec: &Value) -> Result<bool, knarr_cel_core::Error> {
         let activation = BTreeMap::from([("request", knarr_cel_core::Value::from(spec))]);
         let mut budget = LIMIT;
-        let mut failure = None;
+        let mut first_error = None;
 
+        // A false condition takes precedence over the errors of others.
         for condition in &self.conditions {
             let evaluation = condition.evaluate(&activation, budget);
             budget = budget.saturating_sub(evaluation.cost);
             match evaluation.result {
                 Ok(knarr_cel_core::Value::Bool(true)) => {}
                 Ok(_) => return Ok(false),
-                Err(error) => failure = failure.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
 
-        failure.map_or(Ok(true), Err)
+        first_error.map_or(Ok(true), Err)
     }
 }
 

@@ -117,14 +117,17 @@ fn reads(expression: &str, claim: &str) -> bool {
 }
 
 impl ClaimOrExpression {
-    fn source(&self, has_prefix: bool) -> Result<Option<Source>, String> {
+    fn source(&self, prefix_rule: Prefix) -> Result<Option<Source>, String> {
+        let requires_prefix = prefix_rule == Prefix::Required;
         match (&*self.claim, &*self.expression) {
             ("", "") => Ok(None),
             (name, "") => match &self.prefix {
-                None if has_prefix => Err("prefix: Required value: prefix is required when claim \
-                                           is set. It can be set to an empty string to disable \
-                                           prefixing"
-                    .to_string()),
+                None if requires_prefix => {
+                    Err("prefix: Required value: prefix is required when claim \
+                         is set. It can be set to an empty string to disable \
+                         prefixing"
+                        .to_string())
+                }
                 prefix => {
                     let prefix = prefix.clone().unwrap_or_default();
                     Ok(Some(Source::Claim { name: name.to_owned(), prefix }))
@@ -192,34 +195,22 @@ impl Authenticator {
         claim_rules: Vec<ClaimValidationRule>,
         user_rules: Vec<UserValidationRule>,
     ) -> Result<Self, String> {
-        let in_mapping =
-            |field: &'static str| move |error: String| format!("claimMappings.{field}.{error}");
-        let ClaimMappings { username, groups, uid, extra } = mappings;
-
-        let verifies = |text: &String| reads(text, "email_verified");
-        let is_verified = verifies(&username.expression)
-            || extra.iter().any(|extra| verifies(&extra.value_expression))
-            || claim_rules.iter().any(|rule| verifies(&rule.expression));
-        if reads(&username.expression, "email") && !is_verified {
-            return Err(in_mapping("username")(
-                "expression: Invalid value: claims.email_verified must be used in \
-                 claimMappings.username.expression or claimMappings.extra[*].valueExpression or \
-                 claimValidationRules[*].expression when claims.email is used in \
-                 claimMappings.username.expression"
-                    .to_string(),
-            ));
-        }
+        check_email_is_verified(&mappings, &claim_rules)?;
 
         for (index, rule) in claim_rules.iter().enumerate() {
             rule.check().map_err(|error| format!("claimValidationRules[{index}].{error}"))?;
         }
 
+        let ClaimMappings { username, groups, uid, extra } = mappings;
+        let in_mapping =
+            |field: &'static str| move |error: String| format!("claimMappings.{field}.{error}");
         let username = username
-            .source(true)
+            .source(Prefix::Required)
             .map_err(in_mapping("username"))?
             .ok_or("claimMappings.username: Required value: claim or expression is required")?;
-        let groups = groups.source(true).map_err(in_mapping("groups"))?;
-        let uid = uid.source(false).map_err(in_mapping("uid"))?;
+        let groups = groups.source(Prefix::Required).map_err(in_mapping("groups"))?;
+        let uid = uid.source(Prefix::Optional).map_err(in_mapping("uid"))?;
+
         let mut extra_programs = Vec::new();
         for mapping in &extra {
             mapping.check().map_err(in_mapping("extra"))?;
@@ -287,10 +278,14 @@ impl Authenticator {
         }
 
         let groups = match &self.groups {
+            None => Vec::new(),
             Some(Source::Claim { name, .. }) if claims.get(name).is_none() => Vec::new(),
-            groups => groups.as_ref().map(read).transpose()?.unwrap_or_default(),
+            Some(source) => read(source)?,
         };
-        let uid = self.uid.as_ref().map(read).transpose()?.unwrap_or_default().concat();
+        let uid = match &self.uid {
+            Some(source) => read(source)?.concat(),
+            None => String::new(),
+        };
 
         let mut extra = BTreeMap::new();
         if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
@@ -338,6 +333,33 @@ impl Authenticator {
             _ => Err(format!("oidc: {}", rule.message)),
         })
     }
+}
+
+/// Whether a mapping from a claim must set `prefix`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Prefix {
+    Required,
+    Optional,
+}
+
+/// A username may come from `claims.email` only if an expression reads `claims.email_verified`.
+fn check_email_is_verified(
+    mappings: &ClaimMappings,
+    claim_rules: &[ClaimValidationRule],
+) -> Result<(), String> {
+    let ClaimMappings { username, extra, .. } = mappings;
+    let verifies = |text: &String| reads(text, "email_verified");
+    let is_verified = verifies(&username.expression)
+        || extra.iter().any(|extra| verifies(&extra.value_expression))
+        || claim_rules.iter().any(|rule| verifies(&rule.expression));
+    if is_verified || !reads(&username.expression, "email") {
+        return Ok(());
+    }
+
+    let detail = "claims.email_verified must be used in claimMappings.username.expression or \
+                  claimMappings.extra[*].valueExpression or claimValidationRules[*].expression \
+                  when claims.email is used in claimMappings.username.expression";
+    Err(format!("claimMappings.username.expression: Invalid value: {detail}"))
 }
 
 fn compile_rule(

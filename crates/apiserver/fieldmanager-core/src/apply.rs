@@ -78,6 +78,7 @@ impl FieldManager<'_> {
 
         let applied = match self.merge(old, config, entries.clone(), manager, mode) {
             Err(conflicts) if manager == KUBECTL => {
+                // kubectl takes over the fields of its own client-side apply without a conflict.
                 let remaining = self.left_by_client_side_apply(old, conflicts);
                 if !remaining.is_empty() {
                     return Err(refusal(remaining));
@@ -154,6 +155,7 @@ impl FieldManager<'_> {
         self.remove_from_managers(live, &new, &mut others, mode)?;
 
         strip(&mut applier.fields);
+        // An apply that changes nothing keeps the manager's time.
         applier.time = match new == *live {
             true => previous.and_then(|previous| previous.time),
             false => Some(self.now.to_owned()),
@@ -182,12 +184,13 @@ impl FieldManager<'_> {
 
         // Add back the fields that others own, version by version. The pruned version comes first,
         // so that conversions have the fields that they need.
-        let mut owned: BTreeMap<(bool, &str), Node> = BTreeMap::new();
+        let mut owned_by_version: BTreeMap<(bool, &str), Node> = BTreeMap::new();
         for entry in others.iter().chain([applier]) {
-            let key = (entry.api_version != *version, entry.api_version.as_str());
-            set::union(owned.entry(key).or_default(), &entry.fields);
+            let is_other_version = entry.api_version != *version;
+            let key = (is_other_version, entry.api_version.as_str());
+            set::union(owned_by_version.entry(key).or_default(), &entry.fields);
         }
-        for ((_, owned_version), owned) in owned {
+        for ((_, owned_version), owned) in owned_by_version {
             pruned = self.with_owned(&merged, &pruned, (version, owned_version), owned);
         }
 

@@ -113,11 +113,13 @@ fn compare_items(form: Form<'_>, values: [Option<&Value>; 2], out: &mut Comparis
                 nested
             }
             (2.., _) => {
+                // The item is no longer duplicated.
                 let mut nested = compare(inner, None, new.first().copied());
                 mark(&mut nested.removed);
                 nested
             }
             _ => {
+                // The item has become duplicated.
                 let mut nested = compare(inner, old.first().copied(), None);
                 mark(&mut nested.changed);
                 nested
@@ -143,8 +145,14 @@ pub(crate) fn fields_of(ty: Type<'_>, value: &Value) -> Node {
         Form::Struct(_) | Form::Map(_) => {
             for (name, value) in entries(Some(value)).into_iter().flatten() {
                 let mut nested = fields_of(ty.entry(form, name), value);
-                let is_field = matches!(form, Form::Struct(def) if def.field(name).is_some());
-                if !is_field || value.is_null() || value.as_object().is_some_and(|o| o.is_empty()) {
+                let is_struct_field =
+                    matches!(form, Form::Struct(def) if def.field(name).is_some());
+                // Map keys and empty values are members themselves, not only through their
+                // children.
+                if !is_struct_field
+                    || value.is_null()
+                    || value.as_object().is_some_and(|o| o.is_empty())
+                {
                     mark(&mut nested);
                 }
                 put(&mut out, field_element(name), nested);
@@ -171,6 +179,8 @@ pub(crate) fn name_members(ty: Option<Type<'_>>, node: &mut Node) {
         let Some(nested) = nested.as_object_mut().filter(|nested| !nested.is_empty()) else {
             continue;
         };
+
+        // `f:` starts a field name, and `k:` the keys of a list item.
         let inner = match (form, element.split_at(2)) {
             (Some((ty, form @ (Form::Struct(_) | Form::Map(_)))), ("f:", name)) => {
                 if matches!(form, Form::Struct(def) if def.field(name).is_some()) {

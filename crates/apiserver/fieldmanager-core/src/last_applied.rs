@@ -41,7 +41,9 @@ pub(crate) fn renew(object: &mut Value, config: &Value) {
 
     let mut config = config.clone();
     let annotations = config.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut);
-    annotations.map(|annotations| annotations.remove(ANNOTATION));
+    if let Some(annotations) = annotations {
+        annotations.remove(ANNOTATION);
+    }
     let text: String = go_json(&config) + "\n";
 
     let Some(annotations) = object["metadata"]["annotations"].as_object_mut() else { return };

@@ -161,20 +161,17 @@ pub(crate) fn cap(entries: &mut Vec<Entry>, max: usize) {
     // The index of the merged entry for each version.
     let mut buckets: BTreeMap<String, usize> = BTreeMap::new();
     for entry in entries.drain(..) {
-        let bucket = buckets.get(&entry.api_version).copied();
-        match bucket.filter(|_| !entry.applied && update_count > max) {
-            Some(index) => {
-                let bucket = &mut capped[index];
-                bucket.manager = OLD_UPDATES_MANAGER.to_owned();
-                bucket.subresource.clear();
-                bucket.time = entry.time;
-                set::union(&mut bucket.fields, &entry.fields);
-                update_count -= 1;
-            }
-            None => {
-                buckets.entry(entry.api_version.clone()).or_insert(capped.len());
-                capped.push(entry);
-            }
+        let must_merge = !entry.applied && update_count > max;
+        if must_merge && let Some(&index) = buckets.get(&entry.api_version) {
+            let bucket = &mut capped[index];
+            bucket.manager = OLD_UPDATES_MANAGER.to_owned();
+            bucket.subresource.clear();
+            bucket.time = entry.time;
+            set::union(&mut bucket.fields, &entry.fields);
+            update_count -= 1;
+        } else {
+            buckets.entry(entry.api_version.clone()).or_insert(capped.len());
+            capped.push(entry);
         }
     }
 

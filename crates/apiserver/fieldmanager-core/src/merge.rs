@@ -50,57 +50,53 @@ fn merge_items(form: Form<'_>, old: &[Value], new: &[Value]) -> Vec<Value> {
     let old = elements(keys, inner, old);
     let new = elements(keys, inner, new);
 
-    let mut live: BTreeMap<&str, &Value> = BTreeMap::new();
+    let mut live_by_key: BTreeMap<&str, &Value> = BTreeMap::new();
     for (element, item) in &old {
         // A duplicate item is replaced, not merged.
-        live.entry(element).and_modify(|item| *item = &Value::Null).or_insert(item);
+        live_by_key.entry(element).and_modify(|item| *item = &Value::Null).or_insert(item);
     }
 
-    let applied: BTreeSet<&str> = new.iter().map(|(element, _)| element.as_str()).collect();
-    let mut shared = new.iter().map(|(element, _)| element).filter(|e| live.contains_key(&***e));
-    let mut next_shared = shared.next();
+    let applied_keys: BTreeSet<&str> = new.iter().map(|(element, _)| element.as_str()).collect();
+    let mut shared_keys =
+        new.iter().map(|(element, _)| element).filter(|e| live_by_key.contains_key(&***e));
+    let mut next_shared = shared_keys.next();
 
-    let mut merged: BTreeSet<&str> = BTreeSet::new();
+    let mut merged_keys: BTreeSet<&str> = BTreeSet::new();
     let mut out = Vec::with_capacity(old.len().max(new.len()));
     let mut live_items = old.iter().peekable();
     let mut applied_items = new.iter().peekable();
 
     while live_items.peek().is_some() || applied_items.peek().is_some() {
-        // Skip a shared item that is out of order: it is merged at its applied position.
-        if let (Some((element, _)), Some((next_applied, _))) =
-            (live_items.peek(), applied_items.peek())
-        {
-            let is_applied = applied.contains(element.as_str());
-            if is_applied
-                && element != next_applied
-                && next_shared.is_some_and(|next| next != element)
-            {
-                live_items.next();
-                continue;
-            }
-        }
-
-        // An item that is only in the live list keeps its position.
-        if let Some((element, item)) = live_items.peek() {
-            if !applied.contains(element.as_str()) {
+        if let Some((element, item)) = live_items.peek().copied() {
+            // An item that is only in the live list keeps its position.
+            if !applied_keys.contains(element.as_str()) {
                 out.push((*item).clone());
                 live_items.next();
                 continue;
             }
 
-            let is_next =
-                applied_items.peek().is_some_and(|(next_applied, _)| next_applied == element);
-            if is_next || merged.contains(element.as_str()) {
+            // Skip a shared item that is out of order: it is merged at its applied position.
+            let next_applied = applied_items.peek().copied().map(|(key, _)| key);
+            let is_out_of_order = next_applied.is_some_and(|next| next != element)
+                && next_shared.is_some_and(|next| next != element);
+            if is_out_of_order {
+                live_items.next();
+                continue;
+            }
+
+            if next_applied == Some(element) || merged_keys.contains(element.as_str()) {
                 live_items.next();
             }
         }
 
         if let Some((element, item)) = applied_items.next() {
-            let live = live.get(element.as_str());
-            out.push(live.map_or_else(|| (*item).clone(), |live| merge(inner, live, item)));
-            merged.insert(element);
+            out.push(match live_by_key.get(element.as_str()) {
+                Some(live_item) => merge(inner, live_item, item),
+                None => (*item).clone(),
+            });
+            merged_keys.insert(element);
             if next_shared == Some(element) {
-                next_shared = shared.next();
+                next_shared = shared_keys.next();
             }
         }
     }
@@ -133,11 +129,12 @@ pub(crate) fn remove(ty: Type<'_>, value: &mut Value, set: &Node) {
         (Form::List(keys, inner), Value::Array(list)) => list.retain_mut(|item| {
             let element = inner.element(keys, item).ok();
             let nested = element.and_then(|element| set.get(&element)?.as_object());
-            if let Some(nested) = nested.filter(|nested| !is_member(nested)) {
-                remove(inner, item, nested);
-                return true;
+            let Some(nested) = nested else { return true };
+            if is_member(nested) {
+                return false;
             }
-            nested.is_none()
+            remove(inner, item, nested);
+            true
         }),
         _ => {}
     }

@@ -30,22 +30,24 @@ impl Scale<'_> {
 
     /// The object's `metadata.managedFields`, with the owners of the replicas taken from its Scale.
     pub fn to_object(&self, object_fields: &Value, scale_fields: &Value) -> Value {
-        let mut scale = managers::trusted(scale_fields.clone());
+        let mut scale_entries = managers::trusted(scale_fields.clone());
         let mut entries = self.known(object_fields);
 
+        // An owner of the replicas keeps them only if the Scale still lists it.
         for entry in &mut entries {
             if !set::has(&entry.fields, &REPLICAS) {
                 continue;
             }
             let as_scale = Entry { api_version: SCALE.to_owned(), ..entry.clone() };
-            match scale.iter().position(|entry| entry.has_same_manager(&as_scale)) {
-                Some(index) => drop(scale.remove(index)),
+            match scale_entries.iter().position(|entry| entry.has_same_manager(&as_scale)) {
+                Some(index) => drop(scale_entries.remove(index)),
                 None => set::subtract(&mut entry.fields, &replicas()),
             }
         }
         entries.retain(|entry| !entry.fields.is_empty());
 
-        let new_owners = scale.into_iter().filter(|entry| set::has(&entry.fields, &REPLICAS));
+        let new_owners =
+            scale_entries.into_iter().filter(|entry| set::has(&entry.fields, &REPLICAS));
         // As upstream, entries taken from the Scale have no timestamp.
         entries.extend(
             new_owners

@@ -126,13 +126,16 @@ impl Level {
         };
 
         match self.limited.as_ref().map(Limited::queuing) {
+            // An exempt level.
             None => occupant.started_at = Some(now),
+            // A limited level without queues.
             Some(None) if self.has_room(seats, limit) => occupant.started_at = Some(now),
             Some(None) => return Err(Refusal::ConcurrencyLimit),
             Some(Some(queuing)) => {
                 self.advance_time(now, limit);
                 let index = self.queue_of(flow, queuing).ok_or(Refusal::QueueFull)?;
                 let queue = &mut self.queues[index];
+                // An idle queue earns no credit for the time that it was idle.
                 if queue.is_idle() {
                     queue.next = self.virtual_time;
                 }
@@ -187,6 +190,7 @@ impl Level {
         self.waiting -= 1;
 
         if let Some(occupant) = self.occupants.get_mut(&ticket) {
+            // Charge the queue an estimate of the work, which `leave` corrects.
             let Work { initial, last, lingers } = occupant.work;
             queue.next += GUESS * f64::from(initial) + lingers * f64::from(last);
             occupant.started_at = Some(now);
@@ -200,17 +204,20 @@ impl Level {
         self.advance_time(now, limit);
         let occupant = self.occupants.get_mut(&ticket)?;
         let mut queue = occupant.queue.map(|index| &mut self.queues[index]);
-        let Work { initial, lingers, .. } = occupant.work;
+        let Work { initial: initial_seats, lingers: linger_seconds, .. } = occupant.work;
         let seats = occupant.work.seats();
 
         match occupant.started_at {
             Some(started_at) => {
+                // On the first call, correct the duration that `dispatch` has charged.
                 if !occupant.lingers {
-                    let estimate_error = (now - started_at - GUESS) * f64::from(initial);
-                    queue.iter_mut().for_each(|queue| queue.next += estimate_error);
-                    occupant.lingers = lingers > 0.0;
+                    let estimate_error = (now - started_at - GUESS) * f64::from(initial_seats);
+                    if let Some(queue) = &mut queue {
+                        queue.next += estimate_error;
+                    }
+                    occupant.lingers = linger_seconds > 0.0;
                     if occupant.lingers {
-                        return Some(lingers);
+                        return Some(linger_seconds);
                     }
                 }
 
@@ -221,6 +228,7 @@ impl Level {
                 }
             }
             None => {
+                // The request was still waiting.
                 if let Some(queue) = queue {
                     queue.waiting.retain(|(other, _)| *other != ticket);
                     queue.waiting_seats -= seats;

@@ -32,8 +32,11 @@ pub(crate) fn validate_role(tree: &Value, namespaced: bool, out: &mut Vec<Cause>
 }
 
 fn validate_policy_rule(rule: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
-    let [verbs, urls, groups, resources] =
-        ["verbs", "nonResourceURLs", "apiGroups", "resources"].map(|name| rule.get(name));
+    let verbs = rule.get("verbs");
+    let urls = rule.get("nonResourceURLs");
+    let groups = rule.get("apiGroups");
+    let resources = rule.get("resources");
+
     if verbs.is_empty() {
         verbs.required("verbs must contain at least one value", out);
     }
@@ -82,8 +85,9 @@ pub(crate) fn validate_binding(
 }
 
 fn validate_subject(subject: &Part<'_>, namespaced: bool, out: &mut Vec<Cause>) {
-    let [name, group, namespace] =
-        ["name", "apiGroup", "namespace"].map(|field| subject.get(field));
+    let name = subject.get("name");
+    let group = subject.get("apiGroup");
+    let namespace = subject.get("namespace");
     name.require(out);
 
     match subject.get("kind").text() {

@@ -115,19 +115,18 @@ fn validate_metric(part: &Part<'_>, out: &mut Vec<Cause>) {
 
     let populated = SOURCES.iter().filter(|(_, source)| part.get(source).is_set());
     let populated: Vec<&str> = populated.map(|(_, source)| *source).collect();
-    for other in populated.iter().filter(|other| populated.len() > 1 && Some(**other) != field) {
-        part.get(other).forbidden("must populate the given metric source only", out);
+    if populated.len() > 1 {
+        for other in populated.into_iter().filter(|other| Some(*other) != field) {
+            part.get(other).forbidden("must populate the given metric source only", out);
+        }
     }
 }
 
 fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
-    let target = source.get("target");
-    let [value, average, utilization] =
-        ["value", "averageValue", "averageUtilization"].map(|name| target.get(name));
-
     if field == "object" {
         validate_reference(&source.get("describedObject"), out);
-        validate_version(&source.get("describedObject").get("apiVersion"), true, out);
+        let may_be_core = true;
+        validate_version(&source.get("describedObject").get("apiVersion"), may_be_core, out);
     }
     if field == "containerResource" {
         source.get("container").require_valid(names::dns1123_label, out);
@@ -148,7 +147,12 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
         }
     }
 
+    let target = source.get("target");
     check_target(&target, out);
+
+    let value = target.get("value");
+    let average = target.get("averageValue");
+    let utilization = target.get("averageUtilization");
     match field {
         "resource" | "containerResource" => {
             if !utilization.is_set() && !average.is_set() {

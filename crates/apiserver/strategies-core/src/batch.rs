@@ -93,14 +93,21 @@ fn validate_generated_selector(root: &Part<'_>, prefixed: bool, out: &mut Vec<Ca
     let name = metadata.get("name").value;
 
     let mut expected = Map::new();
-    let keys = [(JOB_UID[1], uid), (JOB_NAME[1], name), (JOB_UID[0], uid), (JOB_NAME[0], name)];
-    for (key, value) in keys.into_iter().take(if prefixed { 4 } else { 2 }) {
+    let [uid_key, legacy_uid_key] = JOB_UID;
+    let [name_key, legacy_name_key] = JOB_NAME;
+    let mut required = Vec::from([(legacy_uid_key, uid), (legacy_name_key, name)]);
+    if prefixed {
+        required.extend([(uid_key, uid), (name_key, name)]);
+    }
+
+    for (key, value) in required {
         expected.insert(key.to_owned(), value.clone());
         let detail = format!("must be '{}'", value.as_str().unwrap_or_default());
-        match labels.key(key) {
-            label if !label.is_set() => label.required(&detail, out),
-            label if label.value != value => label.invalid_as(labels.value, &detail, out),
-            _ => {}
+        let label = labels.key(key);
+        if !label.is_set() {
+            label.required(&detail, out);
+        } else if label.value != value {
+            label.invalid_as(labels.value, &detail, out);
         }
     }
 
@@ -274,28 +281,28 @@ fn validate_completion_mode(spec: &Part<'_>, out: &mut Vec<Cause>) {
 fn validate_indexed(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let completions = spec.get("completions");
     let parallelism = spec.get("parallelism");
-    let failed = spec.get("maxFailedIndexes");
+    let max_failed = spec.get("maxFailedIndexes");
 
     if !completions.is_set() {
         completions.required("when completion mode is Indexed", out);
     }
     at_most(&parallelism, MAX_PARALLELISM, " when completion mode is Indexed", out);
-    if failed.int() > completions.int() && completions.is_set() {
-        failed.invalid("must be less than or equal to completions", out);
+    if max_failed.int() > completions.int() && completions.is_set() {
+        max_failed.invalid("must be less than or equal to completions", out);
     }
-    at_most(&failed, MAX_FAILED_INDEXES, "", out);
+    at_most(&max_failed, MAX_FAILED_INDEXES, "", out);
 
     let has_many_completions = completions.int().is_some_and(|count| count > MANY_COMPLETIONS);
     if has_many_completions && spec.get("backoffLimitPerIndex").is_set() {
-        if !failed.is_set() {
+        if !max_failed.is_set() {
             let detail = format!("must be specified when completions is above {MANY_COMPLETIONS}");
-            failed.required(&detail, out);
+            max_failed.required(&detail, out);
         }
         let when = format!(
             " when completions are above {MANY_COMPLETIONS} and used with backoff limit per index"
         );
         at_most(&parallelism, MAX_OF_MANY, &when, out);
-        at_most(&failed, MAX_OF_MANY, &when, out);
+        at_most(&max_failed, MAX_OF_MANY, &when, out);
     }
 }
 
@@ -409,10 +416,10 @@ pub(crate) fn index_interval(interval: &str, completions: i64) -> Result<(i64, i
 
 fn validate_failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let pod = spec.get("template").get("spec");
-    let names = ["containers", "initContainers"].map(|list| {
+    let container_names = ["containers", "initContainers"].map(|list| {
         pod.get(list).items().map(|container| container.get("name").text()).collect::<Vec<_>>()
     });
-    let names = names.concat();
+    let container_names = container_names.concat();
 
     validate_max_items(&spec.get("podFailurePolicy").get("rules"), MAX_RULES, out);
     for rule in spec.get("podFailurePolicy").get("rules").items() {
@@ -430,7 +437,7 @@ fn validate_failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
         let codes = rule.get("onExitCodes");
         let conditions = rule.get("onPodConditions");
         if codes.is_set() {
-            validate_exit_codes(&codes, &names, out);
+            validate_exit_codes(&codes, &container_names, out);
         }
         validate_max_items(&conditions, MAX_RULES, out);
         for condition in conditions.items() {
@@ -438,16 +445,13 @@ fn validate_failure_policy(spec: &Part<'_>, out: &mut Vec<Cause>) {
             validate_enum_value(&condition.get("status"), &["False", "True", "Unknown"], out);
         }
 
-        match (codes.is_set(), conditions.is_empty()) {
-            (true, false) => {
-                let detail = "specifying both OnExitCodes and OnPodConditions is not supported";
-                rule.invalid_struct("", detail, out);
-            }
-            (false, true) => {
-                let detail = "specifying one of OnExitCodes and OnPodConditions is required";
-                rule.invalid_struct("", detail, out);
-            }
-            _ => {}
+        let has_conditions = !conditions.is_empty();
+        if codes.is_set() && has_conditions {
+            let detail = "specifying both OnExitCodes and OnPodConditions is not supported";
+            rule.invalid_struct("", detail, out);
+        } else if !codes.is_set() && !has_conditions {
+            let detail = "specifying one of OnExitCodes and OnPodConditions is required";
+            rule.invalid_struct("", detail, out);
         }
     }
 }

@@ -66,15 +66,16 @@ pub(crate) fn prepare(attributes: &Attributes<'_>, request: &mut Value, now: Tim
             *condition = previous.unwrap_or(condition).clone();
         }
 
-        let since = previous.filter(|previous| previous["status"] == condition["status"]);
-        let since = since.map(|previous| previous["lastTransitionTime"].clone());
-        let since = since.filter(|time| !time.is_null()).unwrap_or_else(|| seconds(now).into());
-        for (field, time) in
-            [("lastUpdateTime", seconds(now).into()), ("lastTransitionTime", since)]
-        {
-            if condition[field].is_null() {
-                condition[field] = time;
-            }
+        if condition["lastUpdateTime"].is_null() {
+            condition["lastUpdateTime"] = seconds(now).into();
+        }
+        if condition["lastTransitionTime"].is_null() {
+            let unchanged = previous.filter(|previous| previous["status"] == condition["status"]);
+            condition["lastTransitionTime"] =
+                match unchanged.map(|previous| &previous["lastTransitionTime"]) {
+                    Some(time) if !time.is_null() => time.clone(),
+                    _ => seconds(now).into(),
+                };
         }
     }
 

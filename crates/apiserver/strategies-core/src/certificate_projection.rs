@@ -59,8 +59,11 @@ fn validate_selection(bundle: &Part<'_>, out: &mut Vec<Cause>) {
                 name.required("must be a valid object name", out);
             }
 
-            let signer = name.text().rsplit_once(':').map_or("", |(signer, _)| signer);
-            if let Err(detail) = cluster_trust_bundle::name(&signer.replace(':', "/"), name.text())
+            // A bundle's name may start with its signer's, with colons for slashes.
+            let signer_prefix =
+                name.text().rsplit_once(':').map_or("", |(signer_prefix, _)| signer_prefix);
+            if let Err(detail) =
+                cluster_trust_bundle::name(&signer_prefix.replace(':', "/"), name.text())
             {
                 for detail in detail.lines() {
                     name.invalid(&format!("not a valid clustertrustbundlename: {detail}"), out);

@@ -20,8 +20,10 @@ pub(crate) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
     let signer = spec.get("signerName");
     let bundle = spec.get("trustBundle");
 
-    for (field, suffix) in [(metadata.get("generateName"), "a"), (metadata.get("name"), "")] {
-        let suffix = if field.text().ends_with('-') { suffix } else { "" };
+    let prefix = metadata.get("generateName");
+    // A generated suffix will follow a trailing dash.
+    let sample_suffix = if prefix.text().ends_with('-') { "a" } else { "" };
+    for (field, suffix) in [(prefix, sample_suffix), (metadata.get("name"), "")] {
         if !field.is_empty()
             && let Err(detail) = name(signer.text(), &[field.text(), suffix].concat())
         {

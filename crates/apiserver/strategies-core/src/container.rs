@@ -48,17 +48,17 @@ pub(crate) fn validate_lifecycle_and_probes(part: &Part<'_>, out: &mut Vec<Cause
     }
 
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        let checked = part.get(name);
-        if !checked.is_set() {
+        let probe = part.get(name);
+        if !probe.is_set() {
             continue;
         }
-        validate_probe(&checked, out);
+        validate_probe(&probe, out);
 
-        let grace = checked.get("terminationGracePeriodSeconds");
+        let grace = probe.get("terminationGracePeriodSeconds");
         if name == "readinessProbe" && grace.is_set() {
             grace.invalid("must not be set for readinessProbes", out);
         }
-        let successes = checked.get("successThreshold");
+        let successes = probe.get("successThreshold");
         if name != "readinessProbe" && successes.int() != Some(1) {
             successes.invalid("must be 1", out);
         }
@@ -118,6 +118,7 @@ pub(crate) fn validate_ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
     ];
 
     let mut refuse = |field: Part<'_>| {
+        // These are pointers in Go, so even an empty value counts as set.
         let is_pointer = ["lifecycle", "restartPolicy"].iter().any(|n| field.path().ends_with(n));
         if !field.is_empty() || is_pointer && field.is_set() {
             field.forbidden(WHY, out);
@@ -457,34 +458,34 @@ type NameRule = fn(&Part<'_>, &str, &mut Vec<Cause>);
 /// Validates requests and limits.
 pub(crate) fn validate_requirements(
     part: &Part<'_>,
-    resource_name: NameRule,
+    validate_name: NameRule,
     out: &mut Vec<Cause>,
 ) {
     let limits = part.get("limits");
     let requests = part.get("requests");
-    let read = |part: &Part<'_>| part.text().parse::<Quantity>().unwrap_or_default();
+    let quantity_of = |part: &Part<'_>| part.text().parse::<Quantity>().unwrap_or_default();
 
     for (name, amount) in limits.entries() {
-        resource_name(&amount, name, out);
-        validate_quantity(&amount, name, &read(&amount), out);
+        validate_name(&amount, name, out);
+        validate_quantity(&amount, name, &quantity_of(&amount), out);
         validate_whole_pages(&amount, name, out);
     }
 
     for (name, amount) in requests.entries() {
-        let requested = read(&amount);
-        resource_name(&amount, name, out);
+        let requested = quantity_of(&amount);
+        validate_name(&amount, name, out);
         validate_quantity(&amount, name, &requested, out);
 
         let limit = limits.key(name);
-        let overcommits = formats::is_overcommitted(name);
+        let allows_overcommit = formats::is_overcommitted(name);
         if !limit.is_set() {
-            if !overcommits {
+            if !allows_overcommit {
                 limits.required("Limit must be set for non overcommitable resources", out);
             }
-        } else if requested != read(&limit) && !overcommits {
+        } else if requested != quantity_of(&limit) && !allows_overcommit {
             let detail = format!("must be equal to {name} limit of {}", limit.text());
             requests.invalid_as(amount.value, &detail, out);
-        } else if requested > read(&limit) {
+        } else if requested > quantity_of(&limit) {
             let detail = format!("must be less than or equal to {name} limit of {}", limit.text());
             requests.invalid_as(amount.value, &detail, out);
         }

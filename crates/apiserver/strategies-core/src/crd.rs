@@ -32,14 +32,17 @@ pub(crate) fn prepare(ctx: &Context, attributes: &Attributes<'_>, crd: &mut Valu
     }
 
     let storage = versions(crd).find(|version| version["storage"] == true);
-    let storage = storage.map(|version| text(version, "/name").to_owned());
+    let storage_name = storage.map(|version| text(version, "/name").to_owned());
     let mut stored_versions = strings(crd, "/status/storedVersions");
     if attributes.subresource.is_empty() && attributes.old.is_some_and(|live| is_unused(ctx, live))
     {
         stored_versions.clear();
     }
-    let storage = storage.filter(|storage| !stored_versions.contains(storage));
-    stored_versions.extend(storage);
+    if let Some(name) = storage_name
+        && !stored_versions.contains(&name)
+    {
+        stored_versions.push(name);
+    }
     set(crd, &["status", "storedVersions"], stored_versions.into());
 
     definition_status::update(crd, &ctx.views.definitions, ctx.now);

@@ -47,17 +47,24 @@ pub(crate) fn validate(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<
         }
     }
 
+    warn_of_unqualified_finalizers(attributes, tree);
+}
+
+fn warn_of_unqualified_finalizers(attributes: &Attributes<'_>, tree: &Value) {
     let old_finalizers =
         attributes.old.map(|old| strings(old, "/metadata/finalizers")).unwrap_or_default();
-    let finalizers = strings(tree, "/metadata/finalizers").into_iter();
-    for name in finalizers.filter(|name| !old_finalizers.contains(name) && !name.contains('/')) {
-        if !STANDARD_FINALIZERS.contains(&name.as_str()) {
-            let form = if name.contains('.') { " including a path (/)" } else { "" };
-            attributes.warn(format!(
-                "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{form} to \
-                 avoid accidental conflicts with other finalizer writers"
-            ));
+
+    for name in strings(tree, "/metadata/finalizers") {
+        let is_well_formed = name.contains('/') || STANDARD_FINALIZERS.contains(&name.as_str());
+        if is_well_formed || old_finalizers.contains(&name) {
+            continue;
         }
+
+        let form = if name.contains('.') { " including a path (/)" } else { "" };
+        attributes.warn(format!(
+            "metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{form} to \
+             avoid accidental conflicts with other finalizer writers"
+        ));
     }
 }
 

@@ -119,13 +119,14 @@ impl UsedNames {
     fn beside(subject: &Value, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
         let mut taken = Self::default();
         let group = text(subject, "/spec/group");
-        let trees = definitions.values().map(|definition| &definition.tree).filter(|crd| {
-            crd["metadata"]["name"] != subject["metadata"]["name"]
-                || crd["status"]["acceptedNames"] == subject["status"]["acceptedNames"]
-        });
-
-        for crd in trees.filter(|crd| text(crd, "/spec/group") == group) {
+        for crd in definitions.values().map(|definition| &definition.tree) {
             let names = &crd["status"]["acceptedNames"];
+            let is_subject = crd["metadata"]["name"] == subject["metadata"]["name"];
+            let is_overwritten = is_subject && *names != subject["status"]["acceptedNames"];
+            if is_overwritten || text(crd, "/spec/group") != group {
+                continue;
+            }
+
             let name_of = |name: &str| names[name].as_str().map(str::to_owned);
             taken.resources.extend(["plural", "singular"].into_iter().filter_map(name_of));
             taken.resources.extend(strings(names, "/shortNames"));

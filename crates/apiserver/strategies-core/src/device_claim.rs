@@ -135,8 +135,13 @@ impl<'v> RequestNames<'v> {
             }
         }
 
-        let subrequests = self.0.get(segments[0]);
-        if !subrequests.is_some_and(|subs| segments.get(1).is_none_or(|sub| subs.contains(sub))) {
+        let exists = match part.text().split_once('/') {
+            Some((request, subrequest)) => {
+                self.0.get(request).is_some_and(|subrequests| subrequests.contains(&subrequest))
+            }
+            None => self.0.contains_key(part.text()),
+        };
+        if !exists {
             part.invalid(WRONG_REQUEST, out);
         }
     }

@@ -59,6 +59,7 @@ pub fn drop_disabled(features: Features, attributes: &Attributes<'_>, tree: &mut
 
     let resource = attributes.resource.resource;
     let template = template_path(attributes.resource.group, resource);
+    // A Pod is its own template.
     let template = template.or((resource == "pods").then_some(""));
 
     let disabled = SWITCHABLE.into_iter().filter(|(.., gate)| !features.has(*gate));
@@ -67,11 +68,9 @@ pub fn drop_disabled(features: Features, attributes: &Attributes<'_>, tree: &mut
     let other_fields = OTHERS.map(|(owner, path)| (owner, path, None));
 
     for (owner, path, gate) in pod_fields.into_iter().chain(disabled).chain(other_fields) {
-        let prefix = match template {
-            Some(template) if owner == POD_TEMPLATE => template,
-            _ if owner != POD_TEMPLATE && owner == resource => "",
-            _ => continue,
-        };
+        let prefix =
+            if owner == POD_TEMPLATE { template } else { (owner == resource).then_some("") };
+        let Some(prefix) = prefix else { continue };
         let steps = prefix.split_terminator('.').chain(path.split('.'));
 
         // A field that the stored object already uses is kept.

@@ -99,28 +99,34 @@ fn go_reference(part: &Part<'_>) -> String {
 
 fn validate_shared_fields(
     tree: &Value,
-    [object, controller, note]: [&str; 3],
+    [object_field, controller_field, note_field]: [&str; 3],
     out: &mut Vec<Cause>,
 ) {
     let root = Part::root(tree);
     let event_namespace = root.get("metadata").get("namespace").text();
     let path = "involvedObject.namespace".into();
-    let namespace = root.get(object).get("namespace").shown_at(path);
+    let object_namespace = root.get(object_field).get("namespace").shown_at(path);
+
+    // Only new-style Events have `eventTime`. A cluster-scoped object has no namespace.
     let has_event_time = !root.get("eventTime").is_empty();
-    let is_matching = match namespace.text() {
+    let is_matching = match object_namespace.text() {
         "" if has_event_time => FREE.contains(&event_namespace),
         "" => event_namespace == FREE[0],
         other => has_event_time || event_namespace == other,
     };
     if !is_matching {
-        namespace.invalid_as(&namespace.text().into(), "does not match event.namespace", out);
+        object_namespace.invalid_as(
+            &object_namespace.text().into(),
+            "does not match event.namespace",
+            out,
+        );
     }
 
     if !has_event_time {
         return;
     }
-    root.get(controller).require(out);
-    root.get(controller).validate_with(names::qualified_name, out);
+    root.get(controller_field).require(out);
+    root.get(controller_field).validate_with(names::qualified_name, out);
     for (field, max) in TEXTS {
         let part = root.get(field);
         part.require(out);
@@ -129,7 +135,7 @@ fn validate_shared_fields(
         }
     }
 
-    let note = root.get(note).shown_at("message".into());
+    let note = root.get(note_field).shown_at("message".into());
     if note.text().len() > MAX_NOTE {
         note.invalid_as(&"".into(), &format!("can have at most {MAX_NOTE} characters"), out);
     }

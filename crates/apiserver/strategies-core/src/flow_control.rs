@@ -152,9 +152,9 @@ fn validate_path(url: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// Validates a subject, which must set only the field that its `kind` names.
 fn validate_subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
-    let kind = subject.get("kind");
-    let Some((kind, field)) = SUBJECTS.iter().find(|(name, _)| *name == kind.text()) else {
-        return kind.not_supported(&SUBJECTS.map(|(name, _)| name), out);
+    let kind_field = subject.get("kind");
+    let Some((kind, field)) = SUBJECTS.iter().find(|(name, _)| *name == kind_field.text()) else {
+        return kind_field.not_supported(&SUBJECTS.map(|(name, _)| name), out);
     };
 
     let member = subject.get(field);
@@ -173,11 +173,13 @@ fn validate_subject(subject: &Part<'_>, out: &mut Vec<Cause>) {
         }
     }
 
-    for (kind, other) in SUBJECTS.iter().filter(|(_, other)| other != field) {
+    for (other_kind, other) in SUBJECTS.iter().filter(|(_, other)| other != field) {
         let stray = subject.get(other);
         if stray.is_set() {
-            stray
-                .forbidden(&format!("{other} is forbidden when subject kind is not '{kind}'"), out);
+            stray.forbidden(
+                &format!("{other} is forbidden when subject kind is not '{other_kind}'"),
+                out,
+            );
         }
     }
 }

@@ -74,22 +74,24 @@ fn validate_path(part: &Part<'_>, out: &mut Vec<Cause>) {
     let path = part.get("path");
     let text = path.text();
     let shown = &Value::from(text);
-    let is_compared = ["Exact", "Prefix"].contains(&kind.text());
+    let is_exact_or_prefix = ["Exact", "Prefix"].contains(&kind.text());
 
     if !kind.is_set() {
         return kind.required("pathType must be specified", out);
     }
-    if !is_compared && kind.text() != "ImplementationSpecific" {
+    if !is_exact_or_prefix && kind.text() != "ImplementationSpecific" {
         kind.not_supported(&["Exact", "ImplementationSpecific", "Prefix"], out);
-    } else if !text.starts_with('/') && (is_compared || !text.is_empty()) {
+    } else if !text.starts_with('/') && (is_exact_or_prefix || !text.is_empty()) {
         path.invalid_as(shown, "must be an absolute path", out);
     }
 
-    for sequence in SEQUENCES.iter().filter(|it| is_compared && text.contains(**it)) {
-        path.invalid_as(shown, &format!("must not contain '{sequence}'"), out);
-    }
-    for suffix in SUFFIXES.iter().filter(|it| is_compared && text.ends_with(**it)) {
-        path.invalid_as(shown, &format!("cannot end with '{suffix}'"), out);
+    if is_exact_or_prefix {
+        for sequence in SEQUENCES.iter().filter(|it| text.contains(**it)) {
+            path.invalid_as(shown, &format!("must not contain '{sequence}'"), out);
+        }
+        for suffix in SUFFIXES.iter().filter(|it| text.ends_with(**it)) {
+            path.invalid_as(shown, &format!("cannot end with '{suffix}'"), out);
+        }
     }
 
     validate_backend(&part.get("backend"), out);
@@ -112,13 +114,17 @@ fn validate_backend(backend: &Part<'_>, out: &mut Vec<Cause>) {
             service.get("name").require_valid(names::dns1123_label, out);
             let name = service.get("port").get("name");
             let number = service.get("port").get("number");
-            match (name.is_empty(), number.int().unwrap_or_default()) {
-                (true, 0) => backend.required("port name or number is required", out),
-                (true, _) => number.within(1, 65_535, out),
-                (false, 0) => formats::validate_port(&name, out),
-                (false, _) => {
-                    backend.invalid_as(empty, "cannot set both port name & port number", out);
-                }
+            let has_number = number.int().is_some_and(|number| number != 0);
+            let has_name = !name.is_empty();
+
+            if has_name && has_number {
+                backend.invalid_as(empty, "cannot set both port name & port number", out);
+            } else if has_name {
+                formats::validate_port(&name, out);
+            } else if has_number {
+                number.within(1, 65_535, out);
+            } else {
+                backend.required("port name or number is required", out);
             }
         }
     }

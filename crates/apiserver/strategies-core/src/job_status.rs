@@ -166,10 +166,10 @@ impl Update<'_> {
         let spec = &self.new["spec"];
         let [completed, failed] =
             ["completedIndexes", "failedIndexes"].map(|field| status.get(field));
-        let done_changes = self.changes("completedIndexes");
-        let failed_changes = self.changes("failedIndexes");
+        let is_completed_changed = self.changes("completedIndexes");
+        let is_failed_changed = self.changes("failedIndexes");
         let completions = spec["completions"].as_i64();
-        let per_index = spec["backoffLimitPerIndex"].is_i64();
+        let has_limit_per_index = spec["backoffLimitPerIndex"].is_i64();
 
         let check_syntax = |list: &Part<'_>, what: &str, out: &mut Vec<Cause>| {
             let count = completions.map(|completions| count_indexes(list.text(), completions));
@@ -177,23 +177,23 @@ impl Update<'_> {
                 list.invalid(&format!("error parsing {what}: {detail}"), out);
             }
         };
-        if done_changes {
+        if is_completed_changed {
             check_syntax(&completed, "completedIndexes", out);
         }
-        if failed_changes && per_index && failed.is_set() {
+        if is_failed_changed && has_limit_per_index && failed.is_set() {
             check_syntax(&failed, "failedIndexes", out);
         }
 
-        if done_changes && !completed.is_empty() && spec["completionMode"] != "Indexed" {
+        if is_completed_changed && !completed.is_empty() && spec["completionMode"] != "Indexed" {
             let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
             completed.invalid(detail, out);
         }
-        if failed_changes && !per_index && failed.is_set() {
+        if is_failed_changed && !has_limit_per_index && failed.is_set() {
             let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
             failed.invalid(detail, out);
         }
 
-        if (done_changes || failed_changes)
+        if (is_completed_changed || is_failed_changed)
             && let Some(completions) = completions
             && let Some(index) = overlap(completed.text(), failed.text(), completions)
         {
@@ -256,6 +256,7 @@ impl Update<'_> {
         for counter in ["failed", "succeeded"] {
             let current = status.get(counter);
             let before = self.old["status"][counter].as_i64().unwrap_or(0);
+            // Scaling down an elastic Indexed Job may drop succeeded indexes.
             if count(&current) < before && !(counter == "succeeded" && is_elastic) {
                 let detail = format!("cannot decrease the {counter} counter");
                 current.invalid_as(&count(&current).into(), &detail, out);

@@ -113,6 +113,7 @@ fn validate_amounts(limit: &Part<'_>, out: &mut Vec<Cause>) {
             (request, "default request"),
             (default, "default limit"),
         );
+        // As upstream, these two errors show the bound, not the default.
         require_order("default", min, (min, "min"), (default, "default"));
         require_order("default", max, (default, "default"), (max, "max"));
 

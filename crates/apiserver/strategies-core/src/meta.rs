@@ -202,10 +202,14 @@ fn validate_finalizers(kind: &Kind, list: &Value, causes: &mut Vec<Cause>) {
 
 /// Removes owner references that repeat an earlier one exactly; returns upstream's warning if so.
 pub fn deduplicate_owners(tree: &mut Value) -> Option<String> {
-    let owners = tree.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut();
+    let owners = tree.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut()?;
+    if owners.len() < 2 {
+        return None;
+    }
+
     let mut seen = BTreeSet::new();
     let mut repeated = Vec::new();
-    owners.filter(|owners| owners.len() > 1)?.retain(|owner| {
+    owners.retain(|owner| {
         let is_new = seen.insert(owner.to_string());
         if !is_new {
             repeated.push(text(owner, "/uid").to_owned());

@@ -335,13 +335,14 @@ pub(crate) fn validate_pod_cidrs(spec: &Part<'_>, live: Option<&Value>, out: &mu
 
 pub(crate) fn validate_service_cidr(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let list = Part::root(tree).get("spec").get("cidrs");
-    let before =
+    let old_cidrs =
         live.map(|live| knarr_apiserver_context_core::object::strings(live, "/spec/cidrs"));
     let cidrs = list.texts();
-    if let Some(before) = before {
-        let adds_family = before.len() == 1 && cidrs.len() == 2;
-        if before.len() == cidrs.len() || adds_family {
-            for (item, _) in list.items().zip(&before).filter(|(item, old)| item.text() != *old) {
+    if let Some(old_cidrs) = old_cidrs {
+        let adds_family = old_cidrs.len() == 1 && cidrs.len() == 2;
+        if old_cidrs.len() == cidrs.len() || adds_family {
+            for (item, _) in list.items().zip(&old_cidrs).filter(|(item, old)| item.text() != *old)
+            {
                 item.invalid("field is immutable", out);
             }
         } else {
@@ -364,9 +365,11 @@ pub(crate) fn validate_service_cidr(tree: &Value, live: Option<&Value>, out: &mu
             Err(detail) => item.invalid(&format!("{detail}"), out),
             Ok(range) => {
                 families.insert(range.family());
-                let detail = range.unusable();
-                detail.into_iter().for_each(|detail| item.invalid(&detail, out));
-                if !item.text().starts_with(&format!("{}/", range.network())) {
+                if let Some(detail) = range.unusable() {
+                    item.invalid(&detail, out);
+                }
+                let has_host_bits = !item.text().starts_with(&format!("{}/", range.network()));
+                if has_host_bits {
                     item.invalid(BITS, out);
                 }
             }

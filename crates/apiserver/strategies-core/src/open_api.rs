@@ -144,7 +144,9 @@ fn validate_keywords(schema: &Part<'_>, context: &Position, out: &mut Vec<Cause>
     if !ty.is_empty() && !TYPES.contains(&ty.text()) {
         ty.not_supported(&TYPES, out);
     }
-    if let Some(detail) = context.no_defaults.as_ref().filter(|_| default.is_set()) {
+    if default.is_set()
+        && let Some(detail) = &context.no_defaults
+    {
         default.forbidden(&format!("must not be set {detail}"), out);
     }
 
@@ -187,36 +189,37 @@ fn validate_collection_types(schema: &Part<'_>, out: &mut Vec<Cause>) {
         ("x-kubernetes-map-type", "object", &["atomic", "granular"][..]),
         ("x-kubernetes-list-type", "array", &["atomic", "set", "map"]),
     ] {
-        let kind = schema.get(name);
+        let extension = schema.get(name);
         let ty = schema.get("type");
-        if kind.is_set() && ty.text() != wanted {
+        if extension.is_set() && ty.text() != wanted {
             let detail = format!("must be {wanted} if {name} is specified");
             match ty.text() {
                 "" => ty.required(&detail, out),
                 _ => ty.invalid(&detail, out),
             }
         }
-        if kind.is_set() && !allowed.contains(&kind.text()) {
-            kind.not_supported(allowed, out);
+        if extension.is_set() && !allowed.contains(&extension.text()) {
+            extension.not_supported(allowed, out);
         }
     }
 
-    let kind = schema.get("x-kubernetes-list-type");
+    let list_type = schema.get("x-kubernetes-list-type");
     let keys = "x-kubernetes-list-map-keys";
-    if !schema.get(keys).is_empty() && kind.text() != "map" {
+    if !schema.get(keys).is_empty() && list_type.text() != "map" {
         let detail = format!("must be map if {keys} is non-empty");
-        match kind.is_set() {
-            true => kind.invalid(&detail, out),
-            false => kind.required(&detail, out),
+        match list_type.is_set() {
+            true => list_type.invalid(&detail, out),
+            false => list_type.required(&detail, out),
         }
     }
 
     let items = schema.get("items");
-    if ["set", "map"].contains(&kind.text()) && items.value["nullable"] == true {
-        let detail = format!("cannot be nullable when x-kubernetes-list-type is {}", kind.text());
+    if ["set", "map"].contains(&list_type.text()) && items.value["nullable"] == true {
+        let detail =
+            format!("cannot be nullable when x-kubernetes-list-type is {}", list_type.text());
         items.get("nullable").forbidden(&detail, out);
     }
-    match kind.text() {
+    match list_type.text() {
         "set" => validate_set(&items, out),
         "map" => validate_map_list(&schema.get(keys), &items, out),
         _ => {}

@@ -99,9 +99,12 @@ pub(crate) fn validate_label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
         }
     }
 
-    let mut seen: BTreeSet<&str> = selector.get("matchLabels").entries().map(|e| e.0).collect();
-    let keys = selector.get("matchExpressions").items().map(|rule| rule.get("key").text());
-    let repeated: BTreeSet<&str> = keys.filter(|key| !seen.insert(key)).collect();
+    let mut selector_keys: BTreeSet<&str> =
+        selector.get("matchLabels").entries().map(|e| e.0).collect();
+    let expression_keys =
+        selector.get("matchExpressions").items().map(|rule| rule.get("key").text());
+    let repeated: BTreeSet<&str> =
+        expression_keys.filter(|key| !selector_keys.insert(key)).collect();
     let excluded: BTreeSet<&str> = mismatching.items().map(|key| key.text()).collect();
 
     for (index, key) in matching.items().enumerate() {
@@ -181,8 +184,10 @@ fn validate_claim_requests(list: &Part<'_>, out: &mut Vec<Cause>) {
         let request = claim.get("request").text();
         claim.get("request").validate_unless_empty(names::dns1123_label, out);
 
-        let is_used = !claims.insert(name);
-        if seen.contains(&(name, "")) || is_used && request.is_empty() {
+        let is_claim_repeated = !claims.insert(name);
+        let is_whole_claim = request.is_empty();
+        let follows_whole_claim = seen.contains(&(name, ""));
+        if follows_whole_claim || (is_claim_repeated && is_whole_claim) {
             claim.duplicate(&name.into(), out);
         } else if !seen.insert((name, request)) {
             claim.duplicate(&format!("{name}/{request}").into(), out);

@@ -94,21 +94,28 @@ fn validate_identity(spec: &Part<'_>, out: &mut Vec<Cause>) {
 }
 
 fn validate_proof(spec: &Part<'_>, verify: VerifySignature, out: &mut Vec<Cause>) {
-    let fields = ["stubPKCS10Request", "pkixPublicKey", "proofOfPossession"].map(|it| spec.get(it));
-    let is_given = fields.each_ref().map(|field| !field.is_empty());
-    if !matches!(is_given, [true, false, false] | [false, true, true]) {
+    let stub = spec.get("stubPKCS10Request");
+    let key = spec.get("pkixPublicKey");
+    let proof = spec.get("proofOfPossession");
+
+    let has_only_stub = !stub.is_empty() && key.is_empty() && proof.is_empty();
+    let has_only_key_and_proof = stub.is_empty() && !key.is_empty() && !proof.is_empty();
+    if !has_only_stub && !has_only_key_and_proof {
         let detail =
             "exactly one of (stubPKCS10Request) or (pkixPublicKey, proofOfPossession) must be set";
         return spec.invalid_struct("", detail, out);
     }
 
-    if let Some(field) = fields.iter().find(|field| bytes(field).len() > MAX_PROOF_BYTES) {
-        return field.too_long(MAX_PROOF_BYTES, out);
+    for field in [&stub, &key, &proof] {
+        if bytes(field).len() > MAX_PROOF_BYTES {
+            return field.too_long(MAX_PROOF_BYTES, out);
+        }
     }
 
-    match is_given[0] {
-        true => validate_stub_request(&fields[0], verify, out),
-        false => validate_signed_uid(spec, verify, out),
+    if has_only_stub {
+        validate_stub_request(&stub, verify, out);
+    } else {
+        validate_signed_uid(spec, verify, out);
     }
 }
 

@@ -90,21 +90,29 @@ fn validate_transition(
     now: Timestamp,
     out: &mut Vec<Cause>,
 ) {
-    let detail = match text(status.value, "/conditions/0/type") {
-        _ if !old.get("conditions").is_empty() => {
-            "immutable after PodCertificateRequest is issued, denied, or failed"
+    let had_outcome = !old.get("conditions").is_empty();
+    if had_outcome {
+        let detail = "immutable after PodCertificateRequest is issued, denied, or failed";
+        return status.invalid_struct("", detail, out);
+    }
+
+    let has_other_fields =
+        status.entries().any(|(name, field)| name != "conditions" && !field.is_empty());
+    match text(status.value, "/conditions/0/type") {
+        "" => {
+            let detail =
+                r#"status is immutable unless transitioning to "Issued", "Denied", or "Failed""#;
+            status.invalid_struct("", detail, out);
         }
-        "" => r#"status is immutable unless transitioning to "Issued", "Denied", or "Failed""#,
-        "Issued" => return validate_issued(spec, status, now, out),
-        _ if status.entries().all(|(name, field)| name == "conditions" || field.is_empty()) => {
-            return;
+        "Issued" => validate_issued(spec, status, now, out),
+        // The request is denied or has failed.
+        _ if has_other_fields => {
+            let detail = "non-condition status fields must be empty when denying or failing the \
+                              PodCertificateRequest";
+            status.invalid_struct("", detail, out);
         }
-        _ => {
-            "non-condition status fields must be empty when denying or failing the \
-             PodCertificateRequest"
-        }
-    };
-    status.invalid_struct("", detail, out);
+        _ => {}
+    }
 }
 
 fn validate_issued(spec: &Part<'_>, status: &Part<'_>, now: Timestamp, out: &mut Vec<Cause>) {

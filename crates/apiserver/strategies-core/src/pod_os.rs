@@ -114,24 +114,24 @@ fn is_domain(domain: &str) -> bool {
 /// Either all containers are HostProcess containers, on the host's network, or none.
 fn validate_host_processes(spec: &Part<'_>, contexts: &[Part<'_>], out: &mut Vec<Cause>) {
     let pod_flag = spec.value["securityContext"]["windowsOptions"]["hostProcess"].as_bool();
-    let mut count = 0;
+    let mut host_process_count = 0;
     for flag in contexts.iter().map(|context| context.get("windowsOptions").get("hostProcess")) {
         let container_flag = flag.value.as_bool();
-        if let Some(pod_flag) = pod_flag.filter(|pod_flag| {
-            container_flag.is_some_and(|container_flag| container_flag != *pod_flag)
-        }) {
+        if let (Some(pod_flag), Some(container_flag)) = (pod_flag, container_flag)
+            && container_flag != pod_flag
+        {
             let detail = "pod hostProcess value must be identical if both are specified, was";
             flag.invalid(&format!("{detail} {pod_flag}"), out);
         }
-        count += usize::from(container_flag.or(pod_flag) == Some(true));
+        host_process_count += usize::from(container_flag.or(pod_flag) == Some(true));
     }
 
-    if count > 0 && count < contexts.len() {
+    if host_process_count > 0 && host_process_count < contexts.len() {
         let detail = "If pod contains any hostProcess containers then all containers must be \
                       HostProcess containers";
         spec.invalid_as(&"".into(), detail, out);
     }
-    if count > 0 && spec.value["hostNetwork"] != true {
+    if host_process_count > 0 && spec.value["hostNetwork"] != true {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
         spec.get("hostNetwork").invalid_as(&false.into(), detail, out);
     }

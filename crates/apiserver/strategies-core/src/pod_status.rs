@@ -21,6 +21,7 @@ pub(crate) fn validate(status: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(live).get("spec");
     for condition in status.get("conditions").items() {
         validate_generation(&condition, out);
+        // Upstream capitalizes the field in this error's path.
         let kind = condition.get("type").shown_at(condition.get("Type").path());
         kind.validate_with(names::qualified_name, out);
     }

@@ -99,26 +99,26 @@ fn validate_mutating_operations(rules: &Part<'_>, out: &mut Vec<Cause>) {
 fn validate_mutation(mutation: &Part<'_>, environment: &Environment, out: &mut Vec<Cause>) {
     let tag = mutation.get("patchType");
     tag.one_of(&PATCH_TYPES, out);
-    let (field, other) = match tag.text() {
+    let (field, other_field) = match tag.text() {
         "JSONPatch" => ("jsonPatch", "applyConfiguration"),
         "ApplyConfiguration" => ("applyConfiguration", "jsonPatch"),
         _ => return,
     };
 
     let patch = mutation.get(field);
-    let stray = mutation.get(other);
-    let text = patch.get("expression");
+    let stray = mutation.get(other_field);
+    let expression = patch.get("expression");
     if !patch.is_set() {
         patch.required(&format!("must be specified when patchType is {}", tag.text()), out);
-    } else if text.text().trim().is_empty() {
-        text.required("", out);
+    } else if expression.text().trim().is_empty() {
+        expression.required("", out);
     } else {
-        validate_expression(&text, environment, patch_type(tag.text()).as_slice(), out);
+        validate_expression(&expression, environment, patch_type(tag.text()).as_slice(), out);
     }
 
     if stray.is_set() {
         let detail = format!("must not be specified when patchType is {}", tag.text());
-        stray.invalid_as(&format!("{{{other}}}").into(), &detail, out);
+        stray.invalid_as(&format!("{{{other_field}}}").into(), &detail, out);
     }
 }
 
@@ -312,13 +312,12 @@ fn check_param_ref(params: &Part<'_>, out: &mut Vec<Cause>) {
     name.validate_unless_empty(names::path_segment, out);
     selector.label_selector(out);
 
-    match (name.is_empty(), selector.is_set()) {
-        (false, true) => {
-            name.forbidden("name and selector are mutually exclusive", out);
-            selector.forbidden("name and selector are mutually exclusive", out);
-        }
-        (true, false) => params.required("one of name or selector must be specified", out),
-        _ => {}
+    let has_name = !name.is_empty();
+    if has_name && selector.is_set() {
+        name.forbidden("name and selector are mutually exclusive", out);
+        selector.forbidden("name and selector are mutually exclusive", out);
+    } else if !has_name && !selector.is_set() {
+        params.required("one of name or selector must be specified", out);
     }
 
     params.get("parameterNotFoundAction").one_of(&["Deny", "Allow"], out);

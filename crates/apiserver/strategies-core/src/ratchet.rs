@@ -49,11 +49,11 @@ fn all_causes(attributes: &Attributes<'_>, tree: &Value) -> Vec<Cause> {
 /// to updates, so it is validated both as a new object and as an update of itself.
 fn existing_errors(attributes: &Attributes<'_>, live: &Value) -> BTreeMap<Identity, usize> {
     let key = ObjectKey::new(attributes.namespace, attributes.name);
-    let status = if attributes.subresource == "status" { "status" } else { "" };
+    let update_subresource = if attributes.subresource == "status" { "status" } else { "" };
 
     let mut max_counts = BTreeMap::new();
     for (operation, subresource, old) in
-        [(Operation::Create, "", None), (Operation::Update, status, Some(live))]
+        [(Operation::Create, "", None), (Operation::Update, update_subresource, Some(live))]
     {
         let writer = (attributes.user, attributes.options);
         let target = (attributes.kind, subresource);

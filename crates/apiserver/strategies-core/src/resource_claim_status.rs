@@ -178,6 +178,7 @@ fn authorize_device_status(
     out: &mut Vec<Cause>,
 ) {
     let mut drivers = drivers_of_added_statuses(tree, live);
+    // With the arguments swapped, these are the removed statuses.
     drivers.extend(drivers_of_added_statuses(live, tree));
     drivers.sort_unstable();
     drivers.dedup();

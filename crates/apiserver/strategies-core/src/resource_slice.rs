@@ -118,7 +118,7 @@ pub(crate) fn warn(attributes: &Attributes<'_>, tree: &Value) {
 fn selections(
     part: &Part<'_>,
     fields: &[&str],
-    empty_name: &str,
+    empty_name_detail: &str,
     out: &mut Vec<Cause>,
 ) -> Vec<String> {
     let mut used = Vec::new();
@@ -131,7 +131,7 @@ fn selections(
                 continue;
             }
             Value::String(name) if name.is_empty() => {
-                value.invalid(empty_name, out);
+                value.invalid(empty_name_detail, out);
                 continue;
             }
             Value::String(_) => value.validate_with(names::dns1123_subdomain, out),
@@ -223,11 +223,11 @@ fn validate_device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>)
 
     let attributes = device.get("attributes");
     let capacity = device.get("capacity");
-    let values = attributes.entries().count();
-    let count = values + capacity.entries().count();
+    let attribute_count = attributes.entries().count();
+    let entry_count = attribute_count + capacity.entries().count();
     for (count, max, what) in [
-        (count, MAX_ENTRIES, "attributes and capacities"),
-        (values, MAX_ATTRIBUTE_VALUES, "attribute values"),
+        (entry_count, MAX_ENTRIES, "attributes and capacities"),
+        (attribute_count, MAX_ATTRIBUTE_VALUES, "attribute values"),
     ] {
         if count > max {
             let detail = format!("the total number of {what} must not exceed {max}");
@@ -244,10 +244,10 @@ fn validate_device(device: &Part<'_>, is_per_device: bool, out: &mut Vec<Cause>)
     for (name, amount) in capacity.entries() {
         validate_qualified_name(&capacity, name, out);
         let policy = amount.get("requestPolicy");
-        match policy.is_set() {
-            true if is_shared => validate_request_policy(&amount.get("value"), &policy, out),
-            true => policy.forbidden("allowMultipleAllocations must be true", out),
-            false => {}
+        if policy.is_set() && is_shared {
+            validate_request_policy(&amount.get("value"), &policy, out);
+        } else if policy.is_set() {
+            policy.forbidden("allowMultipleAllocations must be true", out);
         }
     }
 
@@ -427,6 +427,7 @@ pub(crate) fn validate_binding_conditions(device: &Part<'_>, out: &mut Vec<Cause
             it.validate_with(names::qualified_name, out)
         });
     }
+
     for (part, is_failure) in [(&conditions, false), (&failures, true)] {
         let items: Vec<Part<'_>> = part.items().collect();
         for (index, item) in items.iter().enumerate() {

@@ -29,15 +29,11 @@ pub(crate) fn validate_class(tree: &Value, live: Option<&Value>, out: &mut Vec<C
 
     validate_provisioner(&root.get("provisioner"), out);
     validate_parameters(&root.get("parameters"), out);
-    for (field, allowed) in [
-        ("reclaimPolicy", ["Delete", "Retain"]),
-        ("volumeBindingMode", ["Immediate", "WaitForFirstConsumer"]),
-    ] {
-        let part = root.get(field);
-        if field != "reclaimPolicy" || !part.is_empty() {
-            part.if_given_one_of(&allowed, out);
-        }
+    let reclaim_policy = root.get("reclaimPolicy");
+    if !reclaim_policy.is_empty() {
+        reclaim_policy.if_given_one_of(&["Delete", "Retain"], out);
     }
+    root.get("volumeBindingMode").if_given_one_of(&["Immediate", "WaitForFirstConsumer"], out);
 
     let mut seen = BTreeSet::new();
     for term in root.get("allowedTopologies").items() {
@@ -167,7 +163,9 @@ pub(crate) fn validate_node(attributes: &Attributes<'_>, tree: &Value, out: &mut
     let drivers = Part::root(tree).get("spec").get("drivers");
     // Nodes are exempt: when a driver registers again, knarr's kubelet replaces its entry in one
     // write.
-    if let Some(live) = attributes.old.filter(|_| authz::node_of(attributes.user).is_none()) {
+    if let Some(live) = attributes.old
+        && authz::node_of(attributes.user).is_none()
+    {
         validate_driver_updates(&drivers, &live["spec"]["drivers"], out);
     }
 

@@ -84,10 +84,11 @@ fn validate_invariants(schema: &Part<'_>, level: Level, out: &mut Vec<Cause>) {
 
     // Both int-or-string patterns may name types.
     let is_int_or_string = |any: &Value| *any == json!([{"type": "integer"}, {"type": "string"}]);
-    let is_first_int_or_string = schema.value["allOf"]
-        .get(0)
-        .is_some_and(|is_first_int_or_string| is_int_or_string(&is_first_int_or_string["anyOf"]));
-    validate_values(schema, is_int_or_string(&schema.value["anyOf"]), is_first_int_or_string, out);
+    let is_any_of_exempt = is_int_or_string(&schema.value["anyOf"]);
+    let first_all_of = schema.value["allOf"].get(0);
+    let is_first_all_of_exempt =
+        first_all_of.is_some_and(|first| is_int_or_string(&first["anyOf"]));
+    validate_values(schema, is_any_of_exempt, is_first_all_of_exempt, out);
 
     check_type(schema, level, out);
     validate_metadata(schema, level, out);

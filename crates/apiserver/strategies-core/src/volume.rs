@@ -168,6 +168,7 @@ pub(crate) fn validate_resource_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
         _ => return,
     };
 
+    // `units` is the list as the message words it.
     let is_known = units.replace(" and ", ", ").split(", ").any(|unit| unit == divisor.text());
     if !is_known && !["", "0"].contains(&divisor.text()) {
         let detail =

@@ -219,7 +219,8 @@ fn validate_iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
         Owner::Pod => (volume.get("name").text(), volume.get("name")),
         Owner::PersistentVolume(name) => (name, portal.shown_at(source.get("targetportal").path())),
     };
-    if initiator.is_set() && name.len() + 1 + portal.text().len() > MAX_INTERFACE {
+    let interface_length = name.len() + ":".len() + portal.text().len();
+    if initiator.is_set() && interface_length > MAX_INTERFACE {
         reported_field.invalid(LONG_INTERFACE, out);
     }
 
@@ -245,7 +246,7 @@ fn validate_iscsi(volume: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
 fn validate_iscsi_name(name: &Part<'_>, owner: Owner<'_>, out: &mut Vec<Cause>) {
     let text = name.text();
     let has_digits = |count: usize| {
-        let digits = text.get(4..).unwrap_or_default();
+        let digits = text.get("eui.".len()..).unwrap_or_default();
         digits.len() == count && digits.bytes().all(|b| b.is_ascii_alphanumeric())
     };
 

@@ -362,6 +362,7 @@ fn warn_of_overlapping_paths(volumes: &Part<'_>, out: &mut Vec<String>) {
             format!("{kind} {:?}", source.get(key).text())
         };
 
+        // Only the paths of a projected volume name their source.
         let map = volume.get("configMap");
         let secret = volume.get("secret");
         report(name, &describe(&map, "name", "ConfigMap"), paths(&map, ""), out);

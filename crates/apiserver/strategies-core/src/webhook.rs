@@ -138,32 +138,32 @@ pub(crate) fn validate_rule(rule: &Part<'_>, out: &mut Vec<Cause>) {
 fn validate_resources(list: &Part<'_>, out: &mut Vec<Cause>) {
     list.require(out);
 
-    let mut all_subresources = BTreeSet::new();
-    let mut all_resources = BTreeSet::new();
-    let mut is_named = false;
+    let mut resources_with_wildcard = BTreeSet::new();
+    let mut subresources_with_wildcard = BTreeSet::new();
+    let mut is_last_resource_named = false;
     for entry in list.items() {
         let text = entry.text();
         if !entry.require(out) {
             continue;
         }
         let Some((resource, sub)) = text.split_once('/') else {
-            is_named = text != "*";
+            is_last_resource_named = text != "*";
             continue;
         };
 
         let wildcards = [
-            (all_subresources.contains(resource), format!("{resource}/*")),
-            (all_resources.contains(sub), format!("*/{sub}")),
+            (resources_with_wildcard.contains(resource), format!("{resource}/*")),
+            (subresources_with_wildcard.contains(sub), format!("*/{sub}")),
         ];
         for (_, other) in wildcards.iter().filter(|(is_present, _)| *is_present) {
             entry.invalid(&format!("if '{other}' is present, must not specify {text}"), out);
         }
 
         if sub == "*" {
-            all_subresources.insert(resource);
+            resources_with_wildcard.insert(resource);
         }
         if resource == "*" {
-            all_resources.insert(sub);
+            subresources_with_wildcard.insert(sub);
         }
     }
 
@@ -172,7 +172,7 @@ fn validate_resources(list: &Part<'_>, out: &mut Vec<Cause>) {
     if texts.len() > 1 && has("*/*") {
         list.invalid("if '*/*' is present, must not specify other resources", out);
     }
-    if has("*") && is_named {
+    if has("*") && is_last_resource_named {
         let detail = "if '*' is present, must not specify other resources without subresources";
         list.invalid(detail, out);
     }

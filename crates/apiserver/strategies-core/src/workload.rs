@@ -56,7 +56,7 @@ fn validate_selector_update(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec
 fn validate_selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mut Vec<Cause>) {
     let selector = spec.get("selector");
     let template = spec.get("template");
-    let is_daemon = workload_kind == "DaemonSet";
+    let is_daemon_set = workload_kind == "DaemonSet";
 
     let causes_before = out.len();
     selector.label_selector(out);
@@ -65,7 +65,7 @@ fn validate_selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mu
     let is_empty =
         selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty();
     let labels = template.get("metadata").get("labels");
-    let matcher = LabelSelector::from_object(selector.value).filter(|_| selector.is_set());
+    let matcher = if selector.is_set() { LabelSelector::from_object(selector.value) } else { None };
     let matches = matcher.is_some_and(|matcher| matcher.matches(labels.value));
 
     // A DaemonSet reports the mismatch before an empty selector; the other kinds, after it.
@@ -73,10 +73,10 @@ fn validate_selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mu
     if is_selector_valid && !matches {
         labels.invalid("`selector` does not match template `labels`", &mut mismatch);
     }
-    if is_daemon {
+    if is_daemon_set {
         out.append(&mut mismatch);
     }
-    if !selector.is_set() && !is_daemon {
+    if !selector.is_set() && !is_daemon_set {
         selector.required("", out);
     } else if selector.is_set() && is_empty {
         let kind = if workload_kind == "ReplicaSet" { "Deployment" } else { workload_kind };
@@ -84,7 +84,7 @@ fn validate_selector_and_template(spec: &Part<'_>, workload_kind: &str, out: &mu
     }
     out.append(&mut mismatch);
 
-    if !is_selector_valid && !is_daemon {
+    if !is_selector_valid && !is_daemon_set {
         let detail = if workload_kind == "ReplicaSet" { "invalid label selector" } else { "" };
         selector.invalid_struct(&selector.go_selector(), detail, out);
     } else {
@@ -370,9 +370,9 @@ fn validate_stateful_set_update(spec: &Part<'_>, live: &Value, out: &mut Vec<Cau
 
     let immutable_fields = |tree: &Value| {
         let mut tree = tree.clone();
-        CHANGEABLE.iter().for_each(|field| {
-            drop(knarr_apiserver_context_core::object::remove(&mut tree, &[*field]))
-        });
+        for field in CHANGEABLE {
+            knarr_apiserver_context_core::object::remove(&mut tree, &[field]);
+        }
         tree
     };
 

@@ -296,6 +296,7 @@ fn pod_cells(pod: &Value, now: Timestamp) -> PodCells {
         status = reason.clone();
     }
     if initializing.is_none() || condition(pod, "Initialized") == Some("True") {
+        // Once the Pod is initialized, only the restarts of sidecars still count.
         let ready = tally.ready;
         tally = Tally { ready, ..sidecar_tally };
         tally_app_containers(pod, &mut tally, &mut status);
@@ -356,6 +357,7 @@ fn tally_app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
     let mut is_running = false;
     let mut error = String::new();
 
+    // In reverse, so that the first container's state wins.
     for container in items(pod, "/status/containerStatuses").rev() {
         tally.add(container);
         let state = &container["state"];
@@ -373,6 +375,7 @@ fn tally_app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
         }
     }
 
+    // One completed container does not make the Pod complete.
     if status == "Completed" {
         if is_running && condition(pod, "Ready") == Some("True") {
             *status = "Running".to_owned();
@@ -548,11 +551,10 @@ fn external_ip(service: &Value) -> String {
         "ExternalName" => text(service, "/spec/externalName").to_owned(),
         "LoadBalancer" => {
             let assigned = load_balancer(service);
-            let addresses: Vec<_> = (!assigned.is_empty())
-                .then_some(assigned)
-                .into_iter()
-                .chain(external_ips)
-                .collect();
+            let mut addresses = external_ips;
+            if !assigned.is_empty() {
+                addresses.insert(0, assigned);
+            }
             if addresses.is_empty() { "<pending>".to_owned() } else { addresses.join(",") }
         }
         _ => joined(external_ips.into_iter()),
@@ -655,15 +657,15 @@ fn node_role_list(node: &Value) -> String {
 }
 
 fn event_cell(column: &str, event: &Value, now: Timestamp) -> String {
-    let first = first_non_empty(event, &["/firstTimestamp", "/eventTime"]);
-    let last = match first_non_empty(event, &["/series/lastObservedTime", "/lastTimestamp"]) {
-        "" => first,
+    let first_seen = first_non_empty(event, &["/firstTimestamp", "/eventTime"]);
+    let last_seen = match first_non_empty(event, &["/series/lastObservedTime", "/lastTimestamp"]) {
+        "" => first_seen,
         time => time,
     };
 
     match column {
-        "last_seen" => since(last, now),
-        "first_seen" => since(first, now),
+        "last_seen" => since(last_seen, now),
+        "first_seen" => since(first_seen, now),
         "object" => {
             let kind = text(event, "/involvedObject/kind").to_ascii_lowercase();
             match text(event, "/involvedObject/name") {

@@ -240,9 +240,9 @@ pub(crate) fn human_duration(seconds: i64) -> String {
     let hours = seconds / 3600;
     let days = hours / 24;
     let years = hours / 24 / 365;
-    let two_units = |a: i64, unit: &str, b: i64, small: &str| match b {
-        0 => format!("{a}{unit}"),
-        b => format!("{a}{unit}{b}{small}"),
+    let two_units = |major: i64, major_unit: &str, minor: i64, minor_unit: &str| match minor {
+        0 => format!("{major}{major_unit}"),
+        _ => format!("{major}{major_unit}{minor}{minor_unit}"),
     };
 
     match seconds {

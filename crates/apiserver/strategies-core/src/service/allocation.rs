@@ -41,6 +41,7 @@ pub(crate) fn allocate(
 
     let is_settled = families::is_settled(service, live);
     families::set_families(service, live, &pool.offered).map_err(invalid)?;
+    // The outer error is a Status already, and the inner one has validation causes.
     if !is_settled {
         pool.allocate_addresses(service, live)?.map_err(invalid)?;
     }
@@ -224,6 +225,7 @@ impl<'a> Pool<'a> {
         for range in self.ranges.clone().iter().filter(|range| range.family() == family) {
             let host_bits = u32::from(family.bits() - range.prefix());
             let size = 1u128.checked_shl(host_bits).unwrap_or(u128::MAX);
+            // The low addresses are meant for explicit requests, and are tried last.
             let static_band = static_band_size(size, 256, 16);
 
             let offsets = order(size, static_band, self.ctx.seed >> 64);
@@ -271,10 +273,12 @@ impl<'a> Pool<'a> {
         let taken = AllocatedKey { key: self.address_key(address), value };
 
         // A transaction writes only one object per resource: see `claims`.
-        let addresses = self.addresses.prefix();
-        match self.claims.take.iter().any(|taken| taken.key.starts_with(&addresses)) {
-            true => self.claims.before.push(taken),
-            false => self.claims.take.push(taken),
+        let prefix = self.addresses.prefix();
+        let is_second_address = self.claims.take.iter().any(|other| other.key.starts_with(&prefix));
+        if is_second_address {
+            self.claims.before.push(taken);
+        } else {
+            self.claims.take.push(taken);
         }
     }
 

@@ -160,9 +160,10 @@ fn complete(service: &mut Value, offered: &[Family]) -> Result<(), Vec<Cause>> {
     if family_names.is_empty() {
         family_names.push(primary.word().to_owned());
     }
-    if family_names.len() == 1
-        && policy(service) != SINGLE
-        && (allows_any_family || offered.len() == 2)
+    let wants_second_family = family_names.len() == 1 && policy(service) != SINGLE;
+    let allows_both_families = allows_any_family || offered.len() == 2;
+    if wants_second_family
+        && allows_both_families
         && let Some(family) = Family::parse(&family_names[0])
     {
         family_names.push(family.other().word().to_owned());

@@ -107,6 +107,7 @@ fn preserve_node_ports(service: &mut Value, live: &Value) {
         .map(|port| (text(port, "/name"), port["nodePort"].as_u64().unwrap_or_default()))
         .collect();
 
+    // A port without a node port gets the one that it had, unless another port now names it.
     let ports = service["spec"]["ports"].as_array_mut().into_iter().flatten();
     for port in ports.filter(|port| port["nodePort"].as_u64().unwrap_or_default() == 0) {
         let previous = by_name.get(text(port, "/name")).copied().unwrap_or_default();

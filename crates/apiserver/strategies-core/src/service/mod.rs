@@ -71,8 +71,9 @@ fn validate_by_type(spec: &Part<'_>, is_headless: bool, out: &mut Vec<Cause>) {
     match spec.get("type").text() {
         service_type @ ("LoadBalancer" | "NodePort") if is_headless => {
             let detail = format!("may not be set to 'None' for {service_type} services");
-            let first = spec.get("clusterIPs").items().next();
-            first.into_iter().for_each(|first| first.invalid(&detail, out));
+            if let Some(first) = spec.get("clusterIPs").items().next() {
+                first.invalid(&detail, out);
+            }
         }
         "ExternalName" => {
             for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
@@ -289,24 +290,15 @@ fn validate_immutable_fields(tree: &Value, live: &Value, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
     let is_external_name = |service: &Value| service["spec"]["type"] == "ExternalName";
     if !is_external_name(tree) && !is_external_name(live) {
-        let headless = (intent::is_headless(tree), intent::is_headless(live));
-        if headless != (true, true) {
-            validate_dual_stack_update(
-                &spec,
-                live,
-                "clusterIPs",
-                "primary clusterIP can not be unset",
-                out,
-            );
+        let is_headless = intent::is_headless(tree);
+        let was_headless = intent::is_headless(live);
+        if !(is_headless && was_headless) {
+            let unset_detail = "primary clusterIP can not be unset";
+            validate_dual_stack_update(&spec, live, "clusterIPs", unset_detail, out);
         }
-        if headless == (false, false) {
-            validate_dual_stack_update(
-                &spec,
-                live,
-                "ipFamilies",
-                "primary ipFamily can not be unset",
-                out,
-            );
+        if !is_headless && !was_headless {
+            let unset_detail = "primary ipFamily can not be unset";
+            validate_dual_stack_update(&spec, live, "ipFamilies", unset_detail, out);
         }
     }
 
@@ -334,15 +326,15 @@ fn validate_dual_stack_update(
     spec: &Part<'_>,
     live: &Value,
     field: &str,
-    unset: &str,
+    unset_detail: &str,
     out: &mut Vec<Cause>,
 ) {
     let list = spec.get(field);
     let old = knarr_apiserver_context_core::object::strings(live, &format!("/spec/{field}"));
     let new = list.texts();
     if new.is_empty() && !old.is_empty() {
-        let first = Part::root(spec.value).get("spec").get(field).path();
-        out.push(Cause::invalid(format!("{first}[0]"), list.value, unset));
+        let list_path = Part::root(spec.value).get("spec").get(field).path();
+        out.push(Cause::invalid(format!("{list_path}[0]"), list.value, unset_detail));
     }
 
     for (item, old) in list.items().zip(&old) {
