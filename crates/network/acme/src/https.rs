@@ -55,27 +55,27 @@ impl Https {
 
     async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, BoxError> {
         let uri = request.uri().clone();
-        let failed = |error| {
+        let response = self.pool.request(request).await.map_err(|error| {
             let causes = with_causes(&error);
-            let remedy = "; for a private CA, set --acme-ca-file";
-            let remedy = if causes.contains("UnknownIssuer") { remedy } else { "" };
+            let is_unknown_ca = causes.contains("UnknownIssuer");
+            let remedy = if is_unknown_ca { "; for a private CA, set --acme-ca-file" } else { "" };
             format!("failed to reach {uri}: {causes}{remedy}")
-        };
+        })?;
 
-        let response = self.pool.request(request).await.map_err(failed)?;
-        let mut copy = Response::new(());
-        *copy.status_mut() = response.status();
-        *copy.headers_mut() = response.headers().clone();
+        // Reading the body consumes the response.
+        let mut head = Response::new(());
+        *head.status_mut() = response.status();
+        *head.headers_mut() = response.headers().clone();
 
-        let retry_after = copy.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-        if !copy.status().is_success()
+        let retry_after = head.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+        if !head.status().is_success()
             && let Some(time) = retry_after.and_then(end_of)
         {
             self.retry_at.store(time, Ordering::Relaxed);
         }
 
         let body = read_body(response, MAX_RESPONSE).await?;
-        Ok(copy.map(|()| body))
+        Ok(head.map(|()| body))
     }
 }
 

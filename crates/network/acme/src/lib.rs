@@ -97,7 +97,7 @@ impl Issuer {
         reports: &mut Reports,
     ) -> Result<Duration, BoxError> {
         let log = self.objects.read_log().await?;
-        self.needs.retain(|_, (_, need, read)| read.elapsed() < pause_after(*need));
+        self.needs.retain(|_, (_, need, read_at)| read_at.elapsed() < pause_after(*need));
 
         let mut states = Vec::new();
         let mut due = Vec::new();
@@ -106,11 +106,10 @@ impl Issuer {
             let need = self.need(wanted).await?;
             let (state, delay) = self.state(wanted, need, &log);
 
-            pause = pause.min(if delay == Some(Delay::Locked) {
-                WHILE_LOCKED
-            } else {
-                pause_after(need)
-            });
+            let is_locked = delay == Some(Delay::Locked);
+            let next_check = if is_locked { WHILE_LOCKED } else { pause_after(need) };
+            pause = pause.min(next_check);
+
             if state == State::Pending && delay.is_none() && !wanted.is_pending {
                 due.push((need, log.attempts_of(&wanted.secret.namespace), wanted));
             }
@@ -131,6 +130,7 @@ impl Issuer {
         // other server has written the Secret since.
         self.needs.remove(&wanted.secret);
         if self.need(wanted).await? == need {
+            // The attempt may write the Secret, which outdates the cached need.
             self.needs.remove(&wanted.secret);
             self.attempt(wanted, log).await?;
         }

@@ -32,11 +32,12 @@ pub(crate) async fn order(
     let status = order.poll_ready(&POLLING).await;
     if !matches!(status, Ok(OrderStatus::Ready)) {
         let order = account.order(order.url().to_owned()).await?;
-        let reason = validation_error(order, failed).await?;
-        let reason = reason.or_else(|| status.err().map(|error| error.to_string()));
-        return Err(reason
-            .unwrap_or_else(|| "the CA has declared the order invalid".into())
-            .into());
+        let reason = match (validation_error(order, failed).await?, status) {
+            (Some(validation_error), _) => validation_error,
+            (None, Err(poll_error)) => poll_error.to_string(),
+            (None, Ok(_)) => "the CA has declared the order invalid".to_owned(),
+        };
+        return Err(reason.into());
     }
 
     let key = order.finalize().await?;

@@ -36,8 +36,11 @@ pub(crate) fn in_version(version: &str, mut result: Value) -> Value {
         }
     }
 
-    if result["ips"].is_null() {
-        result.as_object_mut().into_iter().for_each(|fields| drop(fields.remove("ips")));
+    // Mutable indexing has inserted a null if there were no `ips`.
+    if result["ips"].is_null()
+        && let Some(fields) = result.as_object_mut()
+    {
+        fields.remove("ips");
     }
     result
 }

@@ -229,7 +229,7 @@ impl Attachment {
             Verb::Del => self.list.undoes_with_result(),
             Verb::Status | Verb::Gc => false,
         };
-        if let Some(result) = self.result.as_ref().filter(|_| needs_previous_result) {
+        if needs_previous_result && let Some(result) = &self.result {
             config.insert("prevResult", result.clone());
         }
 

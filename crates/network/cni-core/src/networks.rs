@@ -127,6 +127,7 @@ impl List {
             config.insert("name", name.clone().into());
         }
 
+        // `decode` tells a list from a single plugin by the file extension.
         let file = if config.contains_key("plugins") { "x.conflist" } else { "x.conf" };
         let text = serde_json::to_vec(&config).expect("keys are strings");
         let list = Self::decode(file, &text).map_err(|refused| invalid(&refused.to_string()))?;

@@ -246,6 +246,7 @@ impl Call {
         // chain are still undone.
         if self.command != Command::Del && !supported_versions.contains(&&*version) {
             let failure = Failure::new(Failure::VERSION, "incompatible CNI versions");
+            // Go prints a list without commas.
             let details = format!("config is {version:?}, plugin supports {supported_versions:?}");
             return Err(Failure { details: details.replace(", \"", " \""), ..failure });
         }
@@ -296,25 +297,30 @@ impl Call {
     /// # Errors
     /// If an argument is not a pair, or is unknown.
     pub fn arguments(&self, known: &[&str]) -> Result<BTreeMap<String, String>, Failure> {
+        if self.args.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+
         let mut arguments = BTreeMap::new();
         let mut unknown = Vec::new();
         let mut ignores_unknown = false;
-
-        for pair in self.args.split(';').filter(|_| !self.args.is_empty()) {
+        for pair in self.args.split(';') {
             let Some((key, value)) = pair.split_once('=').filter(|(_, v)| !v.contains('=')) else {
                 return Err(format!("ARGS: invalid pair {pair:?}").into());
             };
-            match key {
-                "IgnoreUnknown" => ignores_unknown = matches!(&*value.to_lowercase(), "1" | "true"),
-                key if known.contains(&key) => drop(arguments.insert(key.into(), value.into())),
-                _ => unknown.push(pair),
+            if key == "IgnoreUnknown" {
+                ignores_unknown = matches!(&*value.to_lowercase(), "1" | "true");
+            } else if known.contains(&key) {
+                arguments.insert(key.into(), value.into());
+            } else {
+                unknown.push(pair);
             }
         }
 
-        match unknown.is_empty() || ignores_unknown {
-            true => Ok(arguments),
-            false => Err(format!("ARGS: unknown args {unknown:?}").into()),
+        if !unknown.is_empty() && !ignores_unknown {
+            return Err(format!("ARGS: unknown args {unknown:?}").into());
         }
+        Ok(arguments)
     }
 
     /// The attachments still in use, as passed to GC.

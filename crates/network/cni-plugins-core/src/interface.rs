@@ -338,9 +338,10 @@ pub struct SourceRoutingConfig {
 /// addresses that the bridge needs.
 pub fn default_gateways(result: &mut Success, config: &BridgeConfig) -> Vec<IpNet> {
     let mut gateways = Vec::new();
-    let mut routed = Vec::new();
+    let mut routed_families = Vec::new();
 
     for ip in &mut result.ips {
+        // The container's interface comes after the bridge and the host end of the veth pair.
         ip.interface = Some(2);
         if !config.is_gateway {
             continue;
@@ -352,8 +353,8 @@ pub fn default_gateways(result: &mut Success, config: &BridgeConfig) -> Vec<IpNe
         let family = Family::of(ip.address.address);
         let dst = IpNet::everything(family);
         let is_default = |route: &Route| route.dst == dst && route.gw.is_some();
-        if config.is_default_gateway && !routed.contains(&family) {
-            routed.push(family);
+        if config.is_default_gateway && !routed_families.contains(&family) {
+            routed_families.push(family);
             if !result.routes.iter().any(is_default) {
                 let plain = Route::to(dst);
                 result.routes.push(Route { gw: Some(gateway), ..plain });

@@ -79,28 +79,7 @@ pub fn port_map_chains(network: &str, container: &str) -> [String; 2] {
 pub fn port_map(call: &Call, previous: &Success) -> Result<Option<PortMap>, Failure> {
     let config: Config = call.decode()?;
     let mappings = &config.runtime_config.port_mappings;
-    if config.mark_masq_bit.is_some() && config.external_set_mark_chain.is_some() {
-        return Err("Cannot specify externalSetMarkChain and markMasqBit".into());
-    }
-    if config.mark_masq_bit.is_some_and(|bit| bit > 31) {
-        return Err("MasqMarkBit must be between 0 and 31".into());
-    }
-
-    match config.backend.as_deref() {
-        None | Some("iptables") => {}
-        Some("nftables") => {
-            let message = "backend \"nftables\" is not supported: only iptables is";
-            return Err(Failure::new(Failure::UNSUPPORTED, message));
-        }
-        Some(other) => return Err(format!("unrecognized backend {other:?}").into()),
-    }
-
-    let port = |port: i32| u16::try_from(port).ok().filter(|port| *port > 0);
-    for Mapping { host_port, container_port, .. } in mappings {
-        port(*container_port)
-            .ok_or_else(|| format!("Invalid container port number: {container_port}"))?;
-        port(*host_port).ok_or_else(|| format!("Invalid host port number: {host_port}"))?;
-    }
+    config.validate()?;
     if mappings.is_empty() {
         return Ok(None);
     }
@@ -116,8 +95,42 @@ pub fn port_map(call: &Call, previous: &Success) -> Result<Option<PortMap>, Fail
     }
 
     let udp = mappings.iter().filter(|mapping| mapping.protocol.eq_ignore_ascii_case("udp"));
-    planned.udp = udp.filter_map(|mapping| port(mapping.host_port)).collect();
+    planned.udp = udp.filter_map(|mapping| valid_port(mapping.host_port)).collect();
     Ok(Some(planned))
+}
+
+impl Config {
+    fn validate(&self) -> Result<(), Failure> {
+        if self.mark_masq_bit.is_some() && self.external_set_mark_chain.is_some() {
+            return Err("Cannot specify externalSetMarkChain and markMasqBit".into());
+        }
+        if self.mark_masq_bit.is_some_and(|bit| bit > 31) {
+            return Err("MasqMarkBit must be between 0 and 31".into());
+        }
+
+        match self.backend.as_deref() {
+            None | Some("iptables") => {}
+            Some("nftables") => {
+                let message = "backend \"nftables\" is not supported: only iptables is";
+                return Err(Failure::new(Failure::UNSUPPORTED, message));
+            }
+            Some(other) => return Err(format!("unrecognized backend {other:?}").into()),
+        }
+
+        for Mapping { host_port, container_port, .. } in &self.runtime_config.port_mappings {
+            if valid_port(*container_port).is_none() {
+                return Err(format!("Invalid container port number: {container_port}").into());
+            }
+            if valid_port(*host_port).is_none() {
+                return Err(format!("Invalid host port number: {host_port}").into());
+            }
+        }
+        Ok(())
+    }
+}
+
+fn valid_port(port: i32) -> Option<u16> {
+    u16::try_from(port).ok().filter(|port| *port > 0)
 }
 
 /// The container's first address of a family.
@@ -215,6 +228,7 @@ fn entries(
     dnat_chain: &str,
 ) -> Result<Vec<Rule>, Failure> {
     let comment = format!("dnat name: {:?} id: {:?}", call.network, call.container);
+    // iptables limits the length of a comment.
     let comment = match comment.len() {
         ..=255 => comment,
         _ => format!("{}...", &comment[..253]),
@@ -273,6 +287,7 @@ fn translations(config: &Config, mapping: &Mapping, ip: IpNet) -> Result<Vec<Rul
     };
 
     let mut rules = Vec::new();
+    // Mark hairpin and localhost traffic, or all traffic, for masquerading.
     if config.snat != Some(false) {
         let chain = config.external_set_mark_chain.as_deref().unwrap_or(SET_MARK);
         let mark = || Target::Jump(chain.into());

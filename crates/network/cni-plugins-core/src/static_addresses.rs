@@ -66,12 +66,15 @@ pub fn static_addresses(call: &Call) -> Result<Success, Failure> {
         text.split(',').map(str::trim).filter(|item| !item.is_empty())
     };
 
+    // Upstream words the error differently for each source of addresses.
     let mut ips = Vec::new();
     for entry in &ipam.addresses {
-        ips.push(ip("the 'address' field is expected to be", &entry.address, entry.gateway)?);
+        let error_prefix = "the 'address' field is expected to be";
+        ips.push(ip(error_prefix, &entry.address, entry.gateway)?);
     }
     for text in items("IP") {
-        ips.push(ip("the 'ip' field is expected to be", text, None)?);
+        let error_prefix = "the 'ip' field is expected to be";
+        ips.push(ip(error_prefix, text, None)?);
     }
 
     for text in items("GATEWAY") {
@@ -86,8 +89,8 @@ pub fn static_addresses(call: &Call) -> Result<Success, Failure> {
 
     for overrides in [config.args.cni.ips, config.runtime.ips] {
         if !overrides.is_empty() {
-            let parsed =
-                overrides.iter().map(|text| ip("an entry in the 'ips' field is NOT", text, None));
+            let error_prefix = "an entry in the 'ips' field is NOT";
+            let parsed = overrides.iter().map(|text| ip(error_prefix, text, None));
             ips = parsed.collect::<Result<_, _>>()?;
         }
     }

@@ -69,12 +69,9 @@ fn put_limit(host: &mut Netns, dev: &Link, limit: &Limit) -> Result<(), Failure>
         });
     };
 
-    let created = host.netlink.exchange(
-        (NEW_QDISC, F_CREATE | F_EXCL),
-        &header(dev, 1 << 16, ROOT, 0),
-        fill,
-        |_| {},
-    );
+    let handle = 1 << 16; // `1:` in tc's notation.
+    let root_qdisc = header(dev, handle, ROOT, 0);
+    let created = host.netlink.exchange((NEW_QDISC, F_CREATE | F_EXCL), &root_qdisc, fill, |_| {});
     created.map_err(during("create qdisc"))
 }
 

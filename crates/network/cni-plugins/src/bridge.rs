@@ -63,6 +63,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     if let Some(ipam) = ipam {
         let allocated = ipam.add()?;
         let connected = connect(call, (&config, &bridge), (&mut host, &mut netns), allocated);
+        // Release the addresses on failure.
         result = connected.inspect_err(|_| drop(ipam.act(Command::Del)))?;
     } else if !config.disable_container_interface {
         netns.up(&container_end)?;
@@ -252,9 +253,11 @@ fn check(call: &Call) -> Result<(), Failure> {
 
     let container_end = Netns::open(&call.netns)?.link(&call.interface)?;
     let is_port = |port: &Link| port.master == bridge.index && port.name != bridge.name;
-    let host_end = host.link_at(container_end.peer)?.filter(is_port);
-    match host_end.filter(|host_end| result.interface(&host_end.name, "").is_some()) {
-        Some(_) => Ok(()),
-        None => Err(format!("CNI veth created for bridge {} was not found", bridge.name).into()),
+    if let Some(host_end) = host.link_at(container_end.peer)?
+        && is_port(&host_end)
+        && result.interface(&host_end.name, "").is_some()
+    {
+        return Ok(());
     }
+    Err(format!("CNI veth created for bridge {} was not found", bridge.name).into())
 }

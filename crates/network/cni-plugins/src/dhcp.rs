@@ -65,20 +65,25 @@ fn forward_to_daemon(call: &Call) -> Result<Success, Failure> {
         Failure { details: "start one: knarr cni dhcp".into(), ..Failure::from(message) }
     })?;
 
-    let exchange = || -> io::Result<Vec<u8>> {
-        if call.command == Command::Del {
-            stream.set_read_timeout(Some(PATIENCE))?;
-        }
-        (&stream).write_all(&serde_json::to_vec(call)?)?;
-        stream.shutdown(Shutdown::Write)?;
-        let mut answer = Vec::new();
-        (&stream).read_to_end(&mut answer)?;
-        Ok(answer)
-    };
+    let response =
+        round_trip(&stream, call).map_err(during(format!("ask the DHCP daemon at {path}")))?;
+    match serde_json::from_slice::<Result<Success, Failure>>(&response) {
+        Ok(outcome) => outcome,
+        Err(_) => Err(format!("the process listening on {path} is not knarr's DHCP daemon").into()),
+    }
+}
 
-    let answer = exchange().map_err(during(format!("ask the DHCP daemon at {path}")))?;
-    let answer: Result<Result<Success, Failure>, _> = serde_json::from_slice(&answer);
-    answer.map_err(|_| format!("the process listening on {path} is not knarr's DHCP daemon"))?
+/// Sends a call to the daemon, and reads its whole response.
+fn round_trip(mut stream: &UnixStream, call: &Call) -> io::Result<Vec<u8>> {
+    if call.command == Command::Del {
+        stream.set_read_timeout(Some(PATIENCE))?;
+    }
+    stream.write_all(&serde_json::to_vec(call)?)?;
+    stream.shutdown(Shutdown::Write)?;
+
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    Ok(response)
 }
 
 /// A lease, its owner, and its start as system uptime.
@@ -282,6 +287,8 @@ impl LeaseDaemon {
                     warn!(lease = id, %error, "failed to renew a DHCP lease; will retry");
                 }
                 _ => {
+                    // The server has refused, the lease has expired, or the network namespace is
+                    // gone.
                     leases.remove(id);
                     return self.handle_lost_lease(&record.call);
                 }

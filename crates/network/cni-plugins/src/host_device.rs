@@ -101,6 +101,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         result.dns = config.link.dns;
         if !without_link {
             let configured = configure(&mut netns, &call.interface, &result, Duplicates::Sought);
+            // Release the addresses on failure.
             configured.inspect_err(|_| drop(ipam.act(Command::Del)))?;
         }
     }

@@ -92,26 +92,20 @@ impl Store {
 
     /// Reserves an address; false if it is taken.
     fn reserve(&self, call: &Call, ip: IpAddr, set: usize) -> Result<bool, Failure> {
-        let write = |path: PathBuf, is_exclusive: bool, text: &str| -> io::Result<()> {
-            let mut options = OpenOptions::new();
-            options
-                .write(true)
-                .create_new(is_exclusive)
-                .create(true)
-                .truncate(!is_exclusive)
-                .mode(0o600);
-            let written = options.open(&path)?.write_all(text.as_bytes());
-            written.inspect_err(|_| drop(fs::remove_file(&path)))
-        };
-
         let [owner, _] = owner(&call.container, &call.interface);
-        match write(self.dir.join(ip.to_string()), true, &owner) {
+        let reservation = self.dir.join(ip.to_string());
+        match write_or_remove(&reservation, OpenOptions::new().create_new(true), &owner) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(false),
             written => written.map_err(during(format!("reserve {ip}")))?,
         }
 
-        let last = write(self.dir.join(format!("{LAST}{set}")), false, &ip.to_string());
-        last.map_err(during("save the last reserved address"))?;
+        let last_reserved = self.dir.join(format!("{LAST}{set}"));
+        write_or_remove(
+            &last_reserved,
+            OpenOptions::new().create(true).truncate(true),
+            &ip.to_string(),
+        )
+        .map_err(during("save the last reserved address"))?;
         Ok(true)
     }
 
@@ -144,6 +138,12 @@ impl Store {
         let set = addresses.describe(set);
         Err(format!("no IP addresses available in range set: {set}").into())
     }
+}
+
+/// Writes a private file. A partly written file is removed.
+fn write_or_remove(path: &Path, options: &mut OpenOptions, text: &str) -> io::Result<()> {
+    let mut file = options.write(true).mode(0o600).open(path)?;
+    file.write_all(text.as_bytes()).inspect_err(|_| drop(fs::remove_file(path)))
 }
 
 fn add(call: &Call) -> Result<Success, Failure> {

@@ -361,7 +361,7 @@ impl Batch {
 
     /// Creates the table, its base chains, and our missing chains.
     fn create_chains(&mut self, chains: &[Chain]) {
-        let (_, purpose, hooks) = base(self.table);
+        let (_, chain_type, hooks) = base(self.table);
         self.begin(NEW_TABLE, F_CREATE);
         self.out.end();
 
@@ -372,7 +372,7 @@ impl Batch {
                 out.number(NFTA_HOOK_HOOKNUM, *hook);
                 out.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
             });
-            self.out.text(NFTA_CHAIN_TYPE, purpose);
+            self.out.text(NFTA_CHAIN_TYPE, chain_type);
             self.out.end();
         }
 
@@ -484,21 +484,22 @@ impl Expressions {
 
     /// Matches a CIDR. A prefix of whole bytes is compared directly, and others through a mask.
     fn address(&mut self, sense: Sense, offset: u32, net: IpNet) {
-        let network = octets(net.network().network());
-        let length = usize::from(net.prefix).div_ceil(8);
+        if net.prefix == 0 {
+            // Every address matches.
+            return;
+        }
 
-        match (net.prefix, net.prefix % 8) {
-            (0, _) => {}
-            (_, 0) => {
-                self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length);
-                self.compare(sense, &network[..length]);
-            }
-            _ => {
-                let netmask = IpNet { prefix: net.prefix, address: ones(net.address) };
-                self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, network.len());
-                self.mask(&octets(netmask.network().network()));
-                self.compare(sense, &network);
-            }
+        let network = octets(net.network().network());
+        if net.prefix.is_multiple_of(8) {
+            let length = usize::from(net.prefix / 8);
+            self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length);
+            self.compare(sense, &network[..length]);
+        } else {
+            let all_ones = IpNet { prefix: net.prefix, address: ones(net.address) };
+            let netmask = octets(all_ones.network().network());
+            self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, network.len());
+            self.mask(&netmask);
+            self.compare(sense, &network);
         }
     }
 
@@ -513,6 +514,7 @@ impl Expressions {
     }
 
     fn match_(&mut self, family: Family, condition: &Match) {
+        // Where the addresses are in the IP header.
         let (source_offset, destination_offset) =
             if family == Family::V4 { (12, 16) } else { (8, 24) };
 
@@ -532,6 +534,7 @@ impl Expressions {
             Match::Source(sense, net) => self.address(*sense, source_offset, *net),
             Match::Destination(sense, net) => self.address(*sense, destination_offset, *net),
             Match::Port(port) => {
+                // The destination port: two bytes at offset 2.
                 self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2);
                 self.compare(Sense::Is, &port.to_be_bytes());
             }
@@ -541,6 +544,7 @@ impl Expressions {
                 self.compare(Sense::Is, &bits.to_ne_bytes());
             }
             Match::Comment(text) => {
+                // A NUL-terminated string in a field of 256 bytes.
                 let mut data = text.as_bytes().to_vec();
                 data.truncate(255);
                 data.resize(256, 0);
@@ -587,6 +591,7 @@ impl Expressions {
                 self.extension(("target", "DNAT", 2), translation(*ip, *port));
             }
             Target::Mark(bits) => {
+                // The same bits are both the mark and the mask.
                 let bits = bits.to_ne_bytes();
                 self.extension(("target", "MARK", 2), [bits, bits].concat());
             }

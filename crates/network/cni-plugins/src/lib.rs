@@ -108,24 +108,18 @@ impl Plugin {
     /// Runs the CNI call given by the environment and standard input, and prints the result.
     pub fn main(&self) -> ExitCode {
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
-        let mut stdin = Vec::new();
-        let input = match &*variable("CNI_COMMAND") {
-            // Run by hand, without a command: print what this is.
-            "" => {
-                let versions = knarr_cni_plugins_core::supported(self.since).join(", ");
-                let text =
-                    format!("CNI {} plugin of knarr\nCNI protocol versions supported: ", self.name);
-                let _ = writeln!(std::io::stderr(), "{text}{versions}");
-                return ExitCode::SUCCESS;
-            }
-            "VERSION" => Ok(0),
-            _ => std::io::stdin().take(MAX_CONFIG).read_to_end(&mut stdin),
-        };
-        let read = input.map_err(|error| {
-            Failure::new(Failure::IO, format!("error reading from stdin: {error}"))
-        });
+        let command = variable("CNI_COMMAND");
+        // Run by hand, without a command: print what this is.
+        if command.is_empty() {
+            let versions = knarr_cni_plugins_core::supported(self.since).join(", ");
+            let text =
+                format!("CNI {} plugin of knarr\nCNI protocol versions supported: ", self.name);
+            let _ = writeln!(std::io::stderr(), "{text}{versions}");
+            return ExitCode::SUCCESS;
+        }
 
-        let answer = read.and_then(|_| self.answer(variable, &stdin));
+        let stdin = if command == "VERSION" { Ok(Vec::new()) } else { read_stdin() };
+        let answer = stdin.and_then(|stdin| self.answer(variable, &stdin));
         let (text, code) = match answer {
             Ok(None) => return ExitCode::SUCCESS,
             Ok(Some(answer)) => (serde_json::to_string_pretty(&answer), ExitCode::SUCCESS),
@@ -160,5 +154,13 @@ impl Plugin {
             Command::Status => self.status,
         };
         act(call).map(|()| None)
+    }
+}
+
+fn read_stdin() -> Result<Vec<u8>, Failure> {
+    let mut input = Vec::new();
+    match std::io::stdin().take(MAX_CONFIG).read_to_end(&mut input) {
+        Ok(_) => Ok(input),
+        Err(error) => Err(Failure::new(Failure::IO, format!("error reading from stdin: {error}"))),
     }
 }

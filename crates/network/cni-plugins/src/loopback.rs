@@ -37,11 +37,11 @@ fn add(call: &Call) -> Result<Success, Failure> {
     });
 
     let addresses = netns.addresses(&dev)?;
-    for is_ipv4 in [true, false] {
-        let mut nets = addresses.iter().map(|address| address.net);
-        let first = nets.find(|net| net.address.is_ipv4() == is_ipv4);
-        let ip = |address| Ip { interface: Some(0), address, gateway: None };
-        result.ips.extend(first.map(ip));
+    let nets = || addresses.iter().map(|address| address.net);
+    let first_ipv4 = nets().find(|net| net.address.is_ipv4());
+    let first_ipv6 = nets().find(|net| net.address.is_ipv6());
+    for address in first_ipv4.into_iter().chain(first_ipv6) {
+        result.ips.push(Ip { interface: Some(0), address, gateway: None });
     }
     Ok(result)
 }

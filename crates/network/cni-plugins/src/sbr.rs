@@ -49,25 +49,26 @@ fn add(call: &Call) -> Result<Success, Failure> {
         return Ok(result);
     }
 
+    // Without a configured table, each address gets a free one, to which the link's routes move.
     let dev = netns.link(&call.interface)?;
     let mut used_tables = Vec::new();
-    let mut routes = Vec::new();
+    let mut link_routes = Vec::new();
     for family in Family::ALL {
         used_tables.extend(netns.rules(family)?.into_iter().map(|(_, table)| table));
         for existing in netns.routes(family)? {
             used_tables.extend(existing.route.table);
             if existing.route.table == Some(MAIN_TABLE) && existing.dev == dev.index {
-                routes.push(existing);
+                link_routes.push(existing);
             }
         }
     }
 
-    let mut free = (FIRST_TABLE..).filter(|table| !used_tables.contains(table));
+    let mut free_tables = (FIRST_TABLE..).filter(|table| !used_tables.contains(table));
     for ip in &ips {
-        let table = free.next().ok_or("no routing table is free")?;
-        add_source_table(&mut netns, &dev, ip, &config, (table, &routes))?;
+        let table = free_tables.next().ok_or("no routing table is free")?;
+        add_source_table(&mut netns, &dev, ip, &config, (table, &link_routes))?;
     }
-    clean_main_table(&mut netns, &dev, &ips, &config, &routes)?;
+    clean_main_table(&mut netns, &dev, &ips, &config, &link_routes)?;
     Ok(result)
 }
 

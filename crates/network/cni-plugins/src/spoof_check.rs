@@ -120,6 +120,7 @@ pub(crate) fn set_up(call: &Call, port: &str, mac: &str) -> Result<(), Failure> 
     batch.rule(&names.chain, &names, |rule| rule.verdict(JUMP, Some(&names.mac_chain)));
 
     batch.rule(&names.mac_chain, &names, |rule| {
+        // The source MAC follows the six bytes of the destination MAC.
         rule.payload(NFT_PAYLOAD_LL_HEADER, 6, mac.len());
         rule.compare(Sense::Is, &mac);
         rule.verdict(RETURN, None);

@@ -94,15 +94,16 @@ fn add(call: &Call, kind: &str, put_data: PutData) -> Result<Success, Failure> {
 
     let mut netns = Netns::open(&call.netns)?;
     let dev = create_link(call, kind, &config, &mut netns, (&data, previous.as_ref()))?;
-    let connected = match (&ipam, previous) {
-        (Some(ipam), _) => ipam.add().and_then(|result| {
-            let connected = connect(call, kind, &mut netns, &dev, result);
-            connected.inspect_err(|_| drop(ipam.act(Command::Del)))
+    let connected = match &ipam {
+        Some(ipam) => ipam.add().and_then(|allocated| {
+            // Release the addresses on failure.
+            connect(call, kind, &mut netns, &dev, allocated)
+                .inspect_err(|_| drop(ipam.act(Command::Del)))
         }),
-        (None, Some(previous)) => connect(call, kind, &mut netns, &dev, previous),
-        (None, None) => connect(call, kind, &mut netns, &dev, Success::default()),
+        None => connect(call, kind, &mut netns, &dev, previous.unwrap_or_default()),
     };
 
+    // Delete the link on failure.
     let mut result = connected.inspect_err(|_| drop(netns.delete(&call.interface)))?;
     result.dns = config.link.dns;
     Ok(result)
@@ -116,9 +117,9 @@ fn create_link(
     netns: &mut Netns,
     (data, previous): (&Messages, Option<&Success>),
 ) -> Result<Link, Failure> {
-    let parent_path = if config.link_in_container { call.netns.as_str() } else { "" };
+    let is_parent_in_container = config.link_in_container && !call.netns.is_empty();
     let mut parent_netns =
-        if parent_path.is_empty() { Netns::host()? } else { Netns::open(parent_path)? };
+        if is_parent_in_container { Netns::open(&call.netns)? } else { Netns::host()? };
     let parent = find_parent_link(&mut parent_netns, &config.master, previous)?;
 
     let mtu = config.link.mtu;
@@ -128,7 +129,7 @@ fn create_link(
     }
 
     let mac = if config.mac.is_empty() { None } else { Some(read_mac(&config.mac)?) };
-    let name = random_name()?;
+    let temporary_name = random_name()?;
     let fd = netns.fd();
     let fill = |out: &mut Messages| {
         out.put(link::PEER, &parent.index.to_ne_bytes());
@@ -141,14 +142,15 @@ fn create_link(
         }
     };
 
-    let created =
-        parent_netns.netlink.create_link((&name, kind), 0, fill, |out| out.raw(data.bytes()));
+    let created = parent_netns
+        .netlink
+        .create_link((&temporary_name, kind), 0, fill, |out| out.raw(data.bytes()));
     created.map_err(during(format!("failed to create {kind}")))?;
 
-    let dev = netns.link(&name)?;
+    let dev = netns.link(&temporary_name)?;
     // Rename it only now, because its name may be in use on the host.
     let renamed = netns.change(&dev, (0, 0), |out| out.text(link::NAME, &call.interface));
-    renamed.inspect_err(|_| drop(netns.delete(&name)))?;
+    renamed.inspect_err(|_| drop(netns.delete(&temporary_name)))?;
     netns.link(&call.interface)
 }
 

@@ -35,17 +35,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let tuning = Tuning::read(call)?;
     let mut result = call.chained()?;
 
-    match fs::read_to_string(ALLOWED) {
-        Ok(list) => {
-            for key in tuning.sysctl.keys() {
-                if !is_allowed(&list, key)? {
-                    return Err(format!("Sysctl {key} is not allowed by {ALLOWED}").into());
-                }
-            }
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(during(ALLOWED)(error)),
-    }
+    check_sysctls_allowed(&tuning)?;
 
     let mut netns = Netns::open(&call.netns)?;
     for (key, value) in &tuning.sysctl {
@@ -57,14 +47,8 @@ fn add(call: &Call) -> Result<Success, Failure> {
     }
 
     let dev = netns.link(&call.interface)?;
-    let path = backup(call, &tuning);
-    let before =
-        serde_json::to_vec(&current_settings(&dev, &tuning.wanted)).expect("keys are strings");
-    let write = || {
-        fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
-        fs::write(&path, before)
-    };
-    write().map_err(during::<io::Error>("failed to create backup"))?;
+    let original = current_settings(&dev, &tuning.wanted);
+    write_backup(&backup(call, &tuning), &original).map_err(during("failed to create backup"))?;
 
     change(&mut netns, &dev, &tuning.wanted)?;
     if let Some(mac) = &tuning.wanted.mac {
@@ -72,6 +56,27 @@ fn add(call: &Call) -> Result<Success, Failure> {
         interfaces.for_each(|link| link.mac.clone_from(mac));
     }
     Ok(result)
+}
+
+/// Without an allowlist file, every sysctl is allowed.
+fn check_sysctls_allowed(tuning: &Tuning) -> Result<(), Failure> {
+    let allowlist = match fs::read_to_string(ALLOWED) {
+        Ok(allowlist) => allowlist,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(during(ALLOWED)(error)),
+    };
+
+    for key in tuning.sysctl.keys() {
+        if !is_allowed(&allowlist, key)? {
+            return Err(format!("Sysctl {key} is not allowed by {ALLOWED}").into());
+        }
+    }
+    Ok(())
+}
+
+fn write_backup(path: &Path, settings: &LinkSettings) -> io::Result<()> {
+    fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
+    fs::write(path, serde_json::to_vec(settings).expect("keys are strings"))
 }
 
 /// The link's current values of the settings that are to be changed.

@@ -78,12 +78,12 @@ fn add(call: &Call) -> Result<Success, Failure> {
     // Save the link's routes and addresses, which the kernel may drop when it joins a VRF.
     let mut routes = Vec::new();
     for family in Family::ALL {
-        let family_routes = netns.routes(family)?.into_iter();
-        let is_beyond_link = |scope: u8| scope < SCOPE_LINK;
-        let link_routes = family_routes.filter(|saved| {
-            saved.dev == dev.index && saved.route.scope.is_some_and(is_beyond_link)
-        });
-        routes.extend(link_routes.filter(|saved| saved.route.gw.is_some()));
+        for saved in netns.routes(family)? {
+            let is_beyond_link = saved.route.scope.is_some_and(|scope| scope < SCOPE_LINK);
+            if saved.dev == dev.index && is_beyond_link && saved.route.gw.is_some() {
+                routes.push(saved);
+            }
+        }
     }
     let before = netns.addresses(&dev)?;
 

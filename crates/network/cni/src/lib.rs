@@ -287,10 +287,10 @@ impl Cni {
         for plugin in attachment.list.plugins.iter().rev() {
             // Uninstalling a service mesh removes its plugin, but its Pods must still be able to
             // terminate.
-            if let (true, Err(why)) =
-                (attachment.list.is_chained, find(&plugin.kind, &attachment.bin_dirs))
+            if attachment.list.is_chained
+                && let Err(error) = find(&plugin.kind, &attachment.bin_dirs)
             {
-                tracing::warn!(why, "skipping DEL of a chained CNI plugin");
+                tracing::warn!(why = error, "skipping DEL of a chained CNI plugin");
                 continue;
             }
             self.call(&attachment, plugin, Verb::Del).await?;

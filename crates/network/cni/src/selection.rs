@@ -83,6 +83,7 @@ pub(crate) fn select(config: &Config) -> Result<(Option<List>, Selection), CniEr
             engine = Some("Multus");
         }
         let Some(engine) = engine else {
+            // Not a container engine's network, so it is the provider's.
             let list = List::decode(&name, &content);
             let list = list.map_err(|error| CniError::Config(path.clone(), error.into()))?;
             return Ok((Some(list), Selection { chosen: Some(path), ..selection }));
@@ -96,9 +97,10 @@ pub(crate) fn select(config: &Config) -> Result<(Option<List>, Selection), CniEr
         selection.skipped.push((path, engine));
     }
 
-    let Some((name, content)) = built_in.filter(|_| !config.wait_for_config) else {
+    if config.wait_for_config {
         return Ok((None, selection));
-    };
+    }
+    let Some((name, content)) = built_in else { return Ok((None, selection)) };
     let chain = List::decode_chain(&name, &content);
     let chain = chain.map_err(|error| CniError::Config(dir.join(&name), error.into()))?;
     if let Some(chain) = &chain {

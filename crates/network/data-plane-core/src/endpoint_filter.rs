@@ -119,12 +119,15 @@ impl EndpointFilter {
         }
 
         let local = |(position, endpoint): (usize, RawEndpoint)| {
-            endpoint.node_name.filter(|name| *name == self.node_name)?;
+            if endpoint.node_name? != self.node_name {
+                return None;
+            }
             let address = endpoint.addresses.first()?.parse().ok()?;
             let Target { kind, namespace, name } = endpoint.target_ref?;
             let is_pod = kind == "Pod" && !namespace.is_empty();
             is_pod.then_some((position, address, Name { namespace, name }))
         };
+
         let slice: RawSlice = serde_json::from_slice(object).unwrap_or_default();
         slice.endpoints.into_iter().enumerate().filter_map(local).collect()
     }

@@ -33,7 +33,11 @@ impl LocalPods {
         addresses: Vec<IpAddr>,
         new: impl FnOnce() -> LocalPod,
     ) -> bool {
-        if self.0.get(uid).map_or(addresses.is_empty(), |pod| pod.addresses == addresses) {
+        let is_unchanged = match self.0.get(uid) {
+            Some(pod) => pod.addresses == addresses,
+            None => addresses.is_empty(),
+        };
+        if is_unchanged {
             return false;
         }
 

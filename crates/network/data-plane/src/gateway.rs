@@ -34,12 +34,13 @@ pub(crate) async fn run(
     scrapes: mpsc::Receiver<oneshot::Sender<String>>,
 ) -> Result<(), Failure> {
     let GatewaySettings { gateway, agent, acme } = settings;
-    let [client, issuer] = &state.clients[..] else { return Err(unexpected().into()) };
+    let [client, acme_client] = &state.clients[..] else { return Err(unexpected().into()) };
     let client = client.clone().named("knarr-gateway");
     let phase = state.phase.subscribe();
 
     let mut source = sources::direct(client.clone(), state.link.subscribe());
     let mut tasks = JoinSet::new();
+    // The local Pods come from an agent's data plane if there is one, and otherwise from knarr.
     if let Some((node_name, dir)) = agent {
         let (sender, pods) = watch::channel(LocalPods::default());
         tasks.spawn(follow_pods(ControlSocket::new(&dir, Role::Node), sender));
@@ -48,7 +49,7 @@ pub(crate) async fn run(
         source = sources::without_reused_addresses(source, node_name, state.pods.subscribe());
     }
 
-    let (demand, wanted) = watch::channel(Default::default());
+    let (demand, demand_receiver) = watch::channel(Default::default());
     let controller = Controller {
         config: gateway.config.clone(),
         client: client.clone(),
@@ -59,14 +60,14 @@ pub(crate) async fn run(
         is_released: state.is_released.clone(),
     };
 
-    let issue = async {
+    let issue_certificates = async {
         Phase::Serving.reached(&phase).await;
-        knarr_acme::run(acme, issuer.clone().named("knarr-acme"), wanted).await;
+        knarr_acme::run(acme, acme_client.clone().named("knarr-acme"), demand_receiver).await;
     };
     let follow_servers = state.follow_servers(|known| known.follow(client.clone()));
     let while_serving = async {
         tokio::select! {
-            _ = async { tokio::join!(issue, follow_servers) } => {}
+            _ = async { tokio::join!(issue_certificates, follow_servers) } => {}
             _ = Phase::Draining.reached(&phase) => {}
         }
         Ok(())

@@ -73,30 +73,34 @@ async fn serve(
 ) -> Result<(), Failure> {
     let NodeSettings { node_name, dns, ports } = settings;
     let ports = ports.bind();
-    if let Some(error) = ports.error().filter(|_| occasion == Occasion::FirstStart) {
+    if let Some(error) = ports.error()
+        && occasion == Occasion::FirstStart
+    {
         let is_blocked_by_predecessor = error.cause.kind() == ErrorKind::AddrInUse
             && knarr_handover::conflicts_with_inherited(error.address);
         return Err(Failure { message: error.to_string(), is_blocked_by_predecessor });
     }
 
-    let (ports_ready, are_ports_ready) = oneshot::channel();
-    let ports = async {
-        ports.run(informers.clone(), node_name.clone(), ports_ready, phase.clone()).await;
+    let (ports_ready_tx, ports_ready_rx) = oneshot::channel();
+    let serve_ports = async {
+        ports.run(informers.clone(), node_name.clone(), ports_ready_tx, phase.clone()).await;
         Ok(())
     };
 
-    let (dns_ready, is_dns_ready) = oneshot::channel();
-    let dns = async {
+    let (dns_ready_tx, dns_ready_rx) = oneshot::channel();
+    let serve_dns = async {
         let Some(config) = dns else {
-            dns_ready.send(()).ok();
+            dns_ready_tx.send(()).ok();
             return Ok(());
         };
         let lookups = state.lookups.clone();
-        Ok(knarr_dns::run(config, lookups, informers.clone(), dns_ready, phase.clone()).await?)
+        Ok(knarr_dns::run(config, lookups, informers.clone(), dns_ready_tx, phase.clone()).await?)
     };
 
-    let ready = async {
-        state.is_ready.send_replace(are_ports_ready.await.and(is_dns_ready.await).is_ok());
+    let report_readiness = async {
+        let are_ports_ready = ports_ready_rx.await.is_ok();
+        let is_dns_ready = dns_ready_rx.await.is_ok();
+        state.is_ready.send_replace(are_ports_ready && is_dns_ready);
         Ok(())
     };
 
@@ -112,11 +116,11 @@ async fn serve(
 
     // Forwarded connections may outlast the other two.
     let dns_and_speaker = async {
-        let ended: Result<_, Failure> = tokio::try_join!(dns, speaker);
+        let ended: Result<_, Failure> = tokio::try_join!(serve_dns, speaker);
         state.is_released.send_replace(ended.is_ok());
         ended
     };
-    tokio::try_join!(ports, ready, dns_and_speaker).map(drop)
+    tokio::try_join!(serve_ports, report_readiness, dns_and_speaker).map(drop)
 }
 
 /// Keeps the snapshot current, and passes the phases on to the servers. Their caches end with them,
@@ -125,6 +129,7 @@ async fn write_snapshots(state: &State, mut writer: Writer, servers: watch::Send
     let phase = state.phase.subscribe();
     let mut link = state.link.subscribe();
 
+    // `reached` returns the current phase, which may be a later one.
     if Phase::Serving.reached(&phase).await == Phase::Serving {
         servers.send_replace(Phase::Serving);
         let write = async {
@@ -137,6 +142,7 @@ async fn write_snapshots(state: &State, mut writer: Writer, servers: watch::Send
                 writer.write().await;
             }
         };
+        // Draining ends the writes at once. Stopping leaves time for a last one.
         let deadline = async {
             if Phase::Draining.reached(&phase).await == Phase::Stopping {
                 tokio::time::sleep(LAST_WRITE_TIMEOUT).await;

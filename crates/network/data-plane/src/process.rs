@@ -126,7 +126,7 @@ async fn serve(
     let predecessor = within(HANG_SECONDS, inherit_sockets(&config.socket)).await?;
     let (listener, inode) = listen(&config.socket, predecessor.is_some())?.unzip();
 
-    let (scrapes, scraped) = mpsc::channel(MAX_SCRAPES);
+    let (scrapes, scrape_requests) = mpsc::channel(MAX_SCRAPES);
     let state = Arc::new(State {
         config,
         description: Description { fingerprint: start.fingerprint, network: own_network()? },
@@ -149,13 +149,13 @@ async fn serve(
     let servers = async {
         match start.settings {
             Settings::Node(settings) => {
-                drop(scraped);
+                drop(scrape_requests);
                 node::run(settings, &state, start.occasion).await
             }
-            Settings::Gateway(settings) => gateway::run(settings, &state, scraped).await,
+            Settings::Gateway(settings) => gateway::run(settings, &state, scrape_requests).await,
         }
     };
-    let stop = async {
+    let stop_deadline = async {
         let reason = tokio::select! {
             _ = terminate.recv() => "SIGTERM",
             reason = until_orphaned(&state) => reason,
@@ -165,7 +165,7 @@ async fn serve(
         state.advance(Phase::Stopping);
         sleep(STOP_TIMEOUT).await;
     };
-    let drain = async {
+    let drain_deadline = async {
         Phase::Draining.reached(&state.phase.subscribe()).await;
         state.is_released.subscribe().wait_for(|it| *it).await.ok();
         sleep(DRAIN_TIMEOUT).await;
@@ -174,8 +174,8 @@ async fn serve(
     tokio::select! {
         result = servers => return result,
         () = serve_sessions(&state, listener, starter) => {}
-        () = stop => {}
-        () = drain => {}
+        () = stop_deadline => {}
+        () = drain_deadline => {}
     }
     warn!("the data plane's drain has timed out; closing the remaining connections");
     Ok(())
@@ -274,6 +274,7 @@ async fn accept(state: &Arc<State>, listener: Option<UnixListener>) {
 /// Advances the phase as the control socket changes hands. Returns the reason to stop.
 async fn follow_socket(state: &State, mut predecessor: Option<Channel>) -> &'static str {
     let Some(bound_inode) = state.inode else {
+        // Without a control socket, this process lives only as long as its starter.
         while state.has_starter.load(Ordering::Relaxed) {
             if *state.is_ready.borrow() {
                 state.advance(Phase::Serving);
@@ -289,6 +290,7 @@ async fn follow_socket(state: &State, mut predecessor: Option<Channel>) -> &'sta
         let is_starting = *state.phase.borrow() == Phase::Starting;
 
         match socket.inode() {
+            // The control socket has just become ours.
             Ok(inode) if inode == Some(bound_inode) && is_starting => {
                 if let Some(mut predecessor) = predecessor.take() {
                     timeout(STOP_TIMEOUT, predecessor.closed()).await.ok();
@@ -296,18 +298,21 @@ async fn follow_socket(state: &State, mut predecessor: Option<Channel>) -> &'sta
                 state.advance(Phase::Serving);
             }
             Ok(inode) if inode == Some(bound_inode) => {}
+            // The starter may still promote this process.
             _ if is_starting && state.has_starter.load(Ordering::Relaxed) => {}
             // A failing disk is no reason to stop serving.
             Err(_) => {}
+            // The socket is gone, or belongs to another process.
             Ok(_) => break,
         }
     }
 
-    if !matches!(socket.pid(), Ok(None)) {
+    let may_have_successor = || !matches!(socket.pid(), Ok(None));
+    if may_have_successor() {
         info!(role = socket.role.name(), "the data plane is replaced; draining");
         state.advance(Phase::Draining);
     }
-    while !matches!(socket.pid(), Ok(None)) {
+    while may_have_successor() {
         sleep(SOCKET_CHECK_INTERVAL).await;
     }
     "it has no control socket and no successor"

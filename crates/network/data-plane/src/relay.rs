@@ -52,6 +52,7 @@ impl Relay {
         let scope = scopes().find(|it| it.resource.plural == resource).ok_or_else(unexpected)?;
         while self.tasks.try_join_next().is_some() {}
 
+        // A subscription that matches no object keeps the informer's cache between connections.
         if self.kept.insert(scope.clone()) {
             let (sender, mut changes) = mpsc::channel(1);
             let nothing = Subset::Named(ObjectKey::new("", ""));

@@ -61,6 +61,7 @@ impl<'a> Session<'a> {
         let state = self.state;
         match frame.message {
             Request::Describe => {
+                // A request after a silence restores the link.
                 if self.is_attached && state.link.borrow().is_none() {
                     state.link.send_replace(Some(self.link.clone()));
                 }

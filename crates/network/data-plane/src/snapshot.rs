@@ -172,6 +172,7 @@ impl Writer {
             lists.push([b"\"", resource.plural.as_bytes(), b"\":[", &objects, b"]"].concat());
         }
 
+        // The header line, then a JSON object with one array per resource.
         let header = serde_json::to_vec(&self.header).expect("it came as JSON");
         [&header[..], b"\n{", &lists.join(&b','), b"}"].concat()
     }

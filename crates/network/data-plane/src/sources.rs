@@ -26,7 +26,11 @@ pub(crate) fn relayed(
     Arc::new(move |scope, sender| {
         let client = client.clone();
         let mut link = link.clone();
-        let stored = stored.take(scope.resource).filter(|_| link.borrow().is_none());
+        // The stored list is used at most once, and only while knarr is not attached.
+        let mut stored = stored.take(scope.resource);
+        if link.borrow().is_some() {
+            stored = None;
+        }
 
         Box::pin(async move {
             if let Some(objects) = stored {

@@ -137,6 +137,7 @@ impl Supervisor {
         &self,
         supervision: &mut Supervision,
     ) -> Result<std::convert::Infallible, Failure> {
+        // An earlier attempt may have left a process that never got the control socket.
         if let Some(process) = supervision.unpromoted.clone() {
             spawn_blocking(move || process.kill()).await??;
         }
@@ -145,14 +146,16 @@ impl Supervisor {
         let fingerprint = fnv64a(&serde_json::to_vec(&(&self.environment, &desired.settings))?);
 
         let mut connection = match self.find().await? {
-            Some((running, found)) if desired.is_offline || found.fingerprint == fingerprint => {
+            Some((running, description))
+                if desired.is_offline || description.fingerprint == fingerprint =>
+            {
                 let process = running.process.pid.as_raw_nonzero();
                 info!(role = self.socket.role.name(), process, "adopted the data plane");
                 self.health.send_replace(Health::Ready);
                 running
             }
-            other => {
-                let predecessor = other.map(|(running, _)| running.channel);
+            outdated_or_absent => {
+                let predecessor = outdated_or_absent.map(|(running, _)| running.channel);
                 Connection { predecessor, ..self.start(supervision, fingerprint).await? }
             }
         };
@@ -234,14 +237,14 @@ impl Supervisor {
 
         let mut heartbeats = tokio::time::interval(HEARTBEAT);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut unanswered = 0;
+        let mut unanswered_heartbeats = 0;
         loop {
             let Frame { message, descriptor, .. } = tokio::select! {
                 biased;
                 frame = channel.receive() => frame?,
                 _ = heartbeats.tick() => {
-                    unanswered += 1;
-                    if unanswered > HANG_SECONDS {
+                    unanswered_heartbeats += 1;
+                    if unanswered_heartbeats > HANG_SECONDS {
                         return Err(io::Error::new(ErrorKind::TimedOut, "it does not respond"));
                     }
                     send(channel, Request::Log).await?;
@@ -260,9 +263,9 @@ impl Supervisor {
                 }
             };
 
-            match (message, relay.as_mut().zip(descriptor)) {
-                (Reply::Description(_), _) => unanswered = 0,
-                (Reply::Ready { has_control_socket }, _) => {
+            match message {
+                Reply::Description(_) => unanswered_heartbeats = 0,
+                Reply::Ready { has_control_socket } => {
                     if has_control_socket {
                         self.socket.promote_successor()?;
                         **unpromoted = None;
@@ -271,11 +274,12 @@ impl Supervisor {
                     *predecessor = None;
                     heartbeats.reset_immediately();
                 }
-                (Reply::Failed(failure), _) => return Ok(failure),
-                (Reply::Watch(resource), Some((relay, socket))) => {
-                    relay.serve(&resource, socket)?
+                Reply::Failed(failure) => return Ok(failure),
+                Reply::Watch(resource) => {
+                    let (relay, socket) = relay.as_mut().zip(descriptor).ok_or_else(unexpected)?;
+                    relay.serve(&resource, socket)?;
                 }
-                (Reply::PodRouters(routers), _) => drop(self.pod_routers.send_replace(routers)),
+                Reply::PodRouters(routers) => drop(self.pod_routers.send_replace(routers)),
                 _ => return Err(unexpected()),
             }
         }

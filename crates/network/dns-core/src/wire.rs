@@ -112,12 +112,14 @@ impl Query {
             return Err(Malformed::Refuse(Code::Refused));
         }
 
-        let question = message.get(HEADER..name_end + 4).ok_or(format_error)?.to_vec();
+        let question_end = name_end + 4;
+        let question = message.get(HEADER..question_end).ok_or(format_error)?.to_vec();
+
+        // ARCOUNT: an EDNS record may follow the question.
         let has_additional = header(10).unwrap_or(0) > 0;
-        let size = if has_additional { edns_size(message, name_end + 4) } else { None };
-        let limit = size.unwrap_or(PLAIN_UDP).clamp(PLAIN_UDP, MAX_UDP);
-        let udp_limit = usize::from(limit);
-        let edns = size.is_some();
+        let advertised_size = if has_additional { edns_size(message, question_end) } else { None };
+        let udp_limit = usize::from(advertised_size.unwrap_or(PLAIN_UDP).clamp(PLAIN_UDP, MAX_UDP));
+        let edns = advertised_size.is_some();
         Ok(Self { id, name, kind, udp_limit, edns, flags, question })
     }
 

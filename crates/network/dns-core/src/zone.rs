@@ -90,26 +90,27 @@ impl Zone {
     /// Updates a Service's reverse names.
     fn relist(&mut self, key: Key) {
         let addresses = self.addresses(&key);
-        let old = match self.services.get(&key).is_none() {
-            true => self.listed.remove(&key),
-            false => self.listed.insert(key.clone(), addresses.clone()),
+        let exists = self.services.get(&key).is_some();
+        let old_addresses = if exists {
+            self.listed.insert(key.clone(), addresses.clone())
+        } else {
+            self.listed.remove(&key)
         };
 
-        match (&old, self.services.get(&key).is_some()) {
-            (None, true) => *self.namespaces.entry(key.namespace.clone()).or_default() += 1,
-            (Some(_), false) => {
-                if let Some(count) = self.namespaces.get_mut(&key.namespace) {
-                    *count -= 1;
-                    if *count == 0 {
-                        self.namespaces.remove(&key.namespace);
-                    }
-                }
+        // Count the Services of each namespace.
+        let is_added = exists && old_addresses.is_none();
+        let is_removed = !exists && old_addresses.is_some();
+        if is_added {
+            *self.namespaces.entry(key.namespace.clone()).or_default() += 1;
+        } else if is_removed && let Some(count) = self.namespaces.get_mut(&key.namespace) {
+            *count -= 1;
+            if *count == 0 {
+                self.namespaces.remove(&key.namespace);
             }
-            _ => {}
         }
 
         let key = Arc::new(key);
-        for address in old.into_iter().flatten() {
+        for address in old_addresses.into_iter().flatten() {
             self.reverse.remove(&(address, key.clone()));
         }
         self.reverse.extend(addresses.into_iter().map(|address| (address, key.clone())));
@@ -291,6 +292,7 @@ impl Zone {
             return (records, hosts.collect());
         }
 
+        // A headless Service has one target for each ready endpoint and selected port.
         let mut targets = BTreeSet::new();
         let mut hosts = BTreeSet::new();
         let mut remaining = MAX_SRV_RECORDS;
@@ -309,6 +311,7 @@ impl Zone {
             }
         }
 
+        // The targets share a weight of 100 equally.
         let weight = u16::try_from(100 / targets.len().max(1)).unwrap_or(1).max(1);
         let records = targets.into_iter();
         let records = records.map(|(target, port)| Record::Service { weight, port, target });

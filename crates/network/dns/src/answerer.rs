@@ -262,7 +262,8 @@ impl Answerer {
             reply.answer(None, &Record::Raw(kind, data), ttl);
         }
 
-        if let Some((target, ttl)) = alias.filter(|_| matches!(query.kind, kind::A | kind::AAAA)) {
+        let wants_addresses = matches!(query.kind, kind::A | kind::AAAA);
+        if wants_addresses && let Some((target, ttl)) = alias {
             let addresses = self.addresses(&target, query.kind, origin).await.flatten();
             for address in addresses.unwrap_or_default() {
                 reply.answer(Some(&target), &Record::Address(address), ttl.min(ALIAS_TTL));
@@ -283,20 +284,27 @@ impl Answerer {
             return Some(Reply::new(query, Code::NxDomain, UNLIMITED).finish());
         }
 
-        let host = &self.forwarder.resolvers.host_addresses;
-        let upstream = match HostName::of(&query.name).filter(|_| !host.is_empty()) {
-            None => return self.node_or_upstream(query, servers).await,
-            Some(HostName::Own) => None,
-            Some(HostName::Alias) => {
+        let host_addresses = &self.forwarder.resolvers.host_addresses;
+        let host_name = if host_addresses.is_empty() { None } else { HostName::of(&query.name) };
+        let Some(host_name) = host_name else {
+            return self.node_or_upstream(query, servers).await;
+        };
+
+        let upstream_reply = match host_name {
+            HostName::Own => None,
+            HostName::Alias => {
                 // In a task, so that a late answer still reaches the cache.
                 let forwarder = self.forwarder.clone();
                 let query = query.clone();
-                let asked =
+                let lookup =
                     tokio::spawn(async move { forwarder.ask_servers(&query, servers).await });
-                timeout(HOST_ALIAS_TIMEOUT, asked).await.ok().and_then(Result::ok).flatten()
+                match timeout(HOST_ALIAS_TIMEOUT, lookup).await {
+                    Ok(Ok(reply)) => reply,
+                    Ok(Err(_)) | Err(_) => None,
+                }
             }
         };
-        Some(host_reply(query, upstream, host))
+        Some(host_reply(query, upstream_reply, host_addresses))
     }
 
     /// Whether it is the full name of a Service or of the host, with a search domain of the node.

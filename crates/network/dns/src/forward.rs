@@ -202,34 +202,39 @@ impl Forwarder {
 
     /// Queries upstream, and falls back to the stale answer.
     async fn renew(&self, query: &Query, key: &QuestionKey) -> Option<Message> {
-        let old = lock(&self.cache).stale(key, Instant::now());
-        let servers = match &key.3 {
+        let stale = lock(&self.cache).stale(key, Instant::now());
+        let (_, _, _, custom_servers) = key;
+        let servers = match custom_servers {
             Some(servers) => servers.iter().filter_map(Server::of).collect(),
             None => self.resolvers.servers_for(&query.name),
         };
         let servers = self.upstreams.responsive_first(servers);
 
-        let Some(mut old) = old else {
-            let asked = servers.iter().cycle().take(servers.len() * ROUNDS);
-            return self.fetch(query, key, asked, PATIENCE).await;
+        let Some(mut stale) = stale else {
+            let attempts = servers.iter().cycle().take(servers.len() * ROUNDS);
+            return self.fetch(query, key, attempts, PATIENCE).await;
         };
 
         // Split the timeout, so that a silent server does not keep the others from being queried.
         let share = STALE_PATIENCE / u32::try_from(servers.len().max(1)).unwrap_or(u32::MAX);
-        let found = self.fetch(query, key, servers.iter(), share);
-        let found = timeout(STALE_PATIENCE, found).await.ok().flatten();
-        if let Some(found) = found.filter(|message| !is_failure(message)) {
-            return Some(found);
+        let fetch = self.fetch(query, key, servers.iter(), share);
+        if let Ok(Some(fresh)) = timeout(STALE_PATIENCE, fetch).await
+            && !is_failure(&fresh)
+        {
+            return Some(fresh);
         }
 
-        let mut message = old.message.to_vec();
-        let more = least_ttl(&message).unwrap_or(0).saturating_sub(STALE_LIFE);
-        set_ttls(&mut message, more);
-        (old.message, old.ttl_started_at, old.ttl) =
-            (Arc::new(message), Instant::now(), STALE_LIFE);
-        old.is_prefetching = false;
-        lock(&self.cache).put(key.clone(), old.clone());
-        Some(old.message)
+        // Serve the stale answer for another `STALE_LIFE`.
+        let mut message = stale.message.to_vec();
+        let excess_ttl = least_ttl(&message).unwrap_or(0).saturating_sub(STALE_LIFE);
+        set_ttls(&mut message, excess_ttl);
+
+        stale.message = Arc::new(message);
+        stale.ttl_started_at = Instant::now();
+        stale.ttl = STALE_LIFE;
+        stale.is_prefetching = false;
+        lock(&self.cache).put(key.clone(), stale.clone());
+        Some(stale.message)
     }
 
     /// Queries the servers in turn, each with this timeout.

@@ -141,11 +141,11 @@ pub async fn run(
     phase: watch::Receiver<Phase>,
 ) -> Result<(), DnsError> {
     let zone = Zone::new(&config.domain, config.ranges.clone());
-    let known = Arc::new(RwLock::new(ClusterState::new(zone)));
+    let cluster = Arc::new(RwLock::new(ClusterState::new(zone)));
     let mut tasks = JoinSet::new();
     tokio::select! {
         // Serve only after the initial sync, so that no existing name gets NXDOMAIN.
-        () = sync(&known, &informers, &mut tasks) => {}
+        () = sync(&cluster, &informers, &mut tasks) => {}
         _ = Phase::Draining.reached(&phase) => return Ok(()),
     }
 
@@ -153,10 +153,12 @@ pub async fn run(
         let network = Network::open().map_err(DnsError::Link)?;
         network.anchor(link, &config.addresses).await.map_err(DnsError::Link)?;
     }
+
     let forwarder = Forwarder::new(Resolvers::new(&config), Trust::System);
-    let mut answerer = Answerer::new(known, forwarder.map_err(DnsError::Tls)?);
+    let mut answerer = Answerer::new(cluster, forwarder.map_err(DnsError::Tls)?);
     answerer.lookups = lookups;
     let answerer = Arc::new(answerer);
+
     let threads = Threads::start().map_err(DnsError::Threads)?;
     let mut rewrites = Vec::new();
     for address in &config.addresses {
@@ -185,28 +187,28 @@ pub async fn run(
 }
 
 /// Starts the watches, and waits for their initial lists.
-async fn sync(known: &Arc<RwLock<ClusterState>>, informers: &Informers, tasks: &mut JoinSet<()>) {
-    let [of_zone @ .., of_custom] = scopes();
+async fn sync(cluster: &Arc<RwLock<ClusterState>>, informers: &Informers, tasks: &mut JoinSet<()>) {
+    let [zone_scopes @ .., custom_scope] = scopes();
 
-    let (send, items) = mpsc::channel(MAX_ITEMS);
-    for scope in of_zone {
-        tasks.spawn(informers.subscribe(scope, send.clone()));
+    let (sender, items) = mpsc::channel(MAX_ITEMS);
+    for scope in zone_scopes {
+        tasks.spawn(informers.subscribe(scope, sender.clone()));
     }
     let (synced, mut is_zone_synced) = watch::channel(false);
-    tasks.spawn(apply_changes(known.clone(), items, synced));
+    tasks.spawn(apply_changes(cluster.clone(), items, synced));
 
-    let (send, items) = mpsc::channel(1);
-    tasks.spawn(informers.subscribe(of_custom, send));
+    let (sender, items) = mpsc::channel(1);
+    tasks.spawn(informers.subscribe(custom_scope, sender));
     let (synced, mut is_custom_synced) = watch::channel(false);
-    tasks.spawn(follow_custom(known.clone(), items, synced));
+    tasks.spawn(follow_custom(cluster.clone(), items, synced));
 
     // That watch never syncs if it is forbidden, as by an older server.
-    let forbidden = async {
+    let poll_custom = async {
         let key = ObjectKey::new(custom::NAMESPACE, custom::NAME);
         loop {
             tokio::time::sleep(ACCESS_CHECK_INTERVAL).await;
             match informers.client().get(CONFIG_MAPS, &key).await {
-                Ok(config_map) => return set_custom(known, &config_map),
+                Ok(config_map) => return set_custom(cluster, &config_map),
                 Err(error) if error.is(Reason::Forbidden) || error.is(Reason::NotFound) => return,
                 Err(_) => {}
             }
@@ -215,7 +217,7 @@ async fn sync(known: &Arc<RwLock<ClusterState>>, informers: &Informers, tasks: &
     tokio::select! {
         biased;
         _ = is_custom_synced.changed() => {}
-        () = forbidden => {}
+        () = poll_custom => {}
     }
     is_zone_synced.changed().await.ok();
 }
@@ -229,19 +231,20 @@ fn listen_beside_resolvers(
 ) -> io::Result<Option<PortRewrite>> {
     let ports = threads.serve(answerer, SocketAddr::new(public.ip(), 0))?;
     match PortRewrite::install(public, ports) {
-        Ok(rewrite) => Ok(Some(rewrite)),
-        // Recent kernels refuse the rules themselves in a user namespace.
-        Err(NetfilterError::Refused(position, Errno::PERM)) => {
-            match PortRewrite::is_table(position) {
-                true => Err(ErrorKind::AddrInUse.into()),
-                false => threads.serve(answerer, public).map(|_| None),
-            }
+        Ok(rewrite) => return Ok(Some(rewrite)),
+        // Another process owns the table.
+        Err(NetfilterError::Refused(position, Errno::PERM)) if PortRewrite::is_table(position) => {
+            return Err(ErrorKind::AddrInUse.into());
         }
+        // Recent kernels refuse the rules themselves in a user namespace.
+        Err(NetfilterError::Refused(_, Errno::PERM)) => {}
         Err(error) => {
             warn!(%error, "failed to add nftables rules for DNS; binding {public} instead");
-            threads.serve(answerer, public).map(|_| None)
         }
     }
+
+    threads.serve(answerer, public)?;
+    Ok(None)
 }
 
 /// Applies watch events to the zone.
@@ -268,10 +271,11 @@ async fn apply_changes(
 
 /// Applies each change of `coredns-custom`.
 async fn follow_custom(
-    known: Arc<RwLock<ClusterState>>,
+    cluster: Arc<RwLock<ClusterState>>,
     mut changes: mpsc::Receiver<(Resource, Change)>,
     synced: watch::Sender<bool>,
 ) {
+    // A list that ends without the ConfigMap counts as its deletion.
     let mut is_listed = false;
     while let Some((_, change)) = changes.recv().await {
         if matches!(change, Change::Synced(_)) {
@@ -282,10 +286,10 @@ async fn follow_custom(
             Change::Restarted(_) => is_listed = false,
             Change::Put(bytes, _) => {
                 is_listed = true;
-                set_custom(&known, &serde_json::from_slice(&bytes).unwrap_or_default());
+                set_custom(&cluster, &serde_json::from_slice(&bytes).unwrap_or_default());
             }
             Change::Synced(_) if is_listed => {}
-            Change::Synced(_) | Change::Deleted(..) => set_custom(&known, &Value::Null),
+            Change::Synced(_) | Change::Deleted(..) => set_custom(&cluster, &Value::Null),
         }
     }
 }

@@ -142,6 +142,7 @@ impl Table {
         (protocol, side, port): (u8, Side, u16),
         action: impl FnOnce(&mut Messages),
     ) {
+        // Where the address is in the IP header.
         let (offset, length) = match (self.address, side) {
             (IpAddr::V4(_), Side::Source) => (12, 4),
             (IpAddr::V4(_), Side::Destination) => (16, 4),

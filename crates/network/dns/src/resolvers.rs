@@ -47,23 +47,24 @@ impl std::str::FromStr for Server {
     /// certificate must be for the address.
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || format!("{text:?} is not a valid server address");
-        let (rest, port) = match text.strip_prefix("tls://") {
-            Some(rest) => (rest, TLS_PORT),
-            None => (text, PORT),
-        };
+        let is_tls = text.starts_with("tls://");
+        let rest = text.strip_prefix("tls://").unwrap_or(text);
         let (host, name) = match rest.split_once('#') {
             Some((host, name)) => (host, Some(name.to_owned())),
             None => (rest, None),
         };
 
-        let plain = host.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, port));
-        let address = plain.or_else(|_| host.parse()).map_err(|_| invalid())?;
+        let default_port = if is_tls { TLS_PORT } else { PORT };
+        let address = match host.parse::<IpAddr>() {
+            Ok(ip) => SocketAddr::new(ip, default_port),
+            Err(_) => host.parse().map_err(|_| invalid())?,
+        };
 
-        let tls = match (port, name) {
-            (PORT, None) => None,
-            (PORT, Some(_)) => return Err(invalid()),
-            (_, None) => Some(ServerName::from(address.ip())),
-            (_, Some(name)) => Some(ServerName::try_from(name).map_err(|_| invalid())?),
+        let tls = match name {
+            Some(name) if is_tls => Some(ServerName::try_from(name).map_err(|_| invalid())?),
+            None if is_tls => Some(ServerName::from(address.ip())),
+            Some(_) => return Err(invalid()),
+            None => None,
         };
         Ok(Self { address, tls })
     }

@@ -59,6 +59,7 @@ impl Threads {
         let tcp = listener.local_addr()?.port();
         receivers.spawn(tcp::serve(answerer.clone(), listener));
 
+        // For port 0, all sockets share the port that the first one gets.
         let mut bound = address;
         for number in 0.. {
             // The kernel spreads queries over all sockets, also if a predecessor had more threads.
@@ -72,9 +73,9 @@ impl Threads {
             let socket = UdpSocket::from_std(for_successor.try_clone()?.into())?;
             bound = socket.local_addr()?;
 
-            let receiving = receive(answerer.clone(), Arc::new(socket));
+            let receive_loop = receive(answerer.clone(), Arc::new(socket));
             receivers.spawn(async move {
-                receiving.await;
+                receive_loop.await;
                 drop(for_successor);
             });
         }

@@ -68,8 +68,9 @@ pub(crate) fn wanted_certificates<'a, C>(
     let (metadata, listeners) = match kind {
         Kind::Ingress => {
             let ingress = cluster.ingresses.get(key)?;
-            ingress.metadata.annotations.get(OPT_IN).filter(|value| *value == "true")?;
-            return Some((&ingress.metadata, ingress.certificates()));
+            let opts_in =
+                ingress.metadata.annotations.get(OPT_IN).is_some_and(|value| value == "true");
+            return opts_in.then(|| (&ingress.metadata, ingress.certificates()));
         }
         Kind::Gateway => cluster.gateways.get(key).map(|it| (&it.metadata, &it.spec.listeners))?,
         Kind::ListenerSet => {
@@ -120,21 +121,37 @@ pub(crate) fn requests<C: Clone + PartialEq>(
         uid: metadata.uid.clone(),
     };
 
-    let ownership = |host: &str| match candidates(host).find_map(|it| Some((it, owners.get(it)?))) {
-        None => Ownership::Unclaimed,
-        Some((_, owner)) if !owner.includes(&key.namespace) => Ownership::Foreign,
-        Some((name, _)) if claims.is_recorded(name, &key.namespace) => Ownership::Owned,
-        Some(_) => Ownership::Pending,
-    };
-
-    let request = |(secret, hosts): DesiredCertificate<'_>| {
+    let mut requests = Vec::new();
+    for (secret, hosts) in certificates {
         let stored_secret = cluster.secrets.get(&Key::new(&key.namespace, secret));
-        Request {
+        let hosts = hosts
+            .into_iter()
+            .map(|host| (host.into(), host_ownership(host, &key.namespace, claims, owners)));
+        requests.push(Request {
             requester: requester.clone(),
             secret: secret.into(),
             has_key_pair: stored_secret.is_some_and(|secret| secret.key_pair().is_ok()),
-            hosts: hosts.into_iter().map(|host| (host.into(), ownership(host))).collect(),
-        }
-    };
-    certificates.into_iter().map(request).collect()
+            hosts: hosts.collect(),
+        });
+    }
+    requests
+}
+
+/// Whether a namespace owns a host, according to the closest name that has an owner.
+fn host_ownership(
+    host: &str,
+    namespace: &str,
+    claims: &Owners,
+    owners: &Shards<Owner>,
+) -> Ownership {
+    let closest = candidates(host).find_map(|name| Some((name, owners.get(name)?)));
+    let Some((name, owner)) = closest else { return Ownership::Unclaimed };
+
+    if !owner.includes(namespace) {
+        Ownership::Foreign
+    } else if claims.is_recorded(name, namespace) {
+        Ownership::Owned
+    } else {
+        Ownership::Pending
+    }
 }

@@ -97,6 +97,7 @@ impl<C> Router<C> {
         };
 
         let Some((table, target)) = self.auth_rule(auth, arrival, head) else {
+            // The authentication request bypasses the routing table.
             if is_protected_backend(&auth.backend) {
                 return Some(Conflict::OwnBackend);
             }
@@ -122,8 +123,12 @@ impl<C> Router<C> {
         arrival: LocalPort,
         head: &RequestHead<'_>,
     ) -> Option<(&HostTable<C>, &Entry)> {
+        if auth.is_service {
+            return None;
+        }
+
         let host = auth.url.host.as_deref().unwrap_or(head.host);
-        let port = self.auth_port(auth, arrival, host).filter(|_| !auth.is_service)?;
+        let port = self.auth_port(auth, arrival, host)?;
         let table = self.host(port, host)?;
 
         let request = RequestHead {
@@ -159,6 +164,7 @@ impl<C> Router<C> {
                 continue;
             };
 
+            // Probe with a made-up request for this host.
             let is_wildcard = name.is_empty() || name.starts_with('.');
             let host = &format!("{}{name}", if is_wildcard { "_" } else { "" });
             let client = [0; 4].into();
@@ -179,6 +185,7 @@ impl<C> Router<C> {
                 }
 
                 let conflict = self.auth_conflict(check, &entry.rule, *port, &head);
+                // The problem is total if every protected rule has a conflict.
                 is_total &= conflict.is_some();
                 failure = failure.or(conflict);
                 warning = warning.or_else(|| self.longer_foreign_path(check, *port, &head));
@@ -212,10 +219,12 @@ fn rule_conflict<C>(
     auth: &ExternalAuth,
 ) -> Option<Conflict> {
     let matches = |entry: &Entry, path: &str| entry.path.matches(path, &Steps::default());
-    let mut protected = table.protected.iter().filter(|(_, other)| Arc::ptr_eq(other, check));
-    if !matches(target, UNRELATED_PATH) {
-        let mut paths = protected.filter_map(|(entry, _)| entry.ingress_path.as_ref());
-        return paths.any(|(path, _)| matches(target, path)).then_some(Conflict::Application);
+    let mut protected_rules = table.protected.iter().filter(|(_, other)| Arc::ptr_eq(other, check));
+    let is_catch_all = matches(target, UNRELATED_PATH);
+    if !is_catch_all {
+        let mut paths = protected_rules.filter_map(|(entry, _)| entry.ingress_path.as_ref());
+        let serves_protected_path = paths.any(|(path, _)| matches(target, path));
+        return serves_protected_path.then_some(Conflict::Application);
     }
 
     // Other namespaces' expressions share one budget.
@@ -227,5 +236,6 @@ fn rule_conflict<C>(
         return Some(Conflict::ForeignPath);
     }
 
-    (auth.url.host.is_none() || protected.next().is_some()).then_some(Conflict::Application)
+    let is_protected_host = auth.url.host.is_none() || protected_rules.next().is_some();
+    is_protected_host.then_some(Conflict::Application)
 }

@@ -78,14 +78,14 @@ pub(crate) fn is_served(kind: Kind, definitions: &Objects<Definition>) -> bool {
 
 /// A GatewayClass's status; `None` for the class of another controller.
 pub(crate) fn status(class: &Class, definitions: &Objects<Definition>) -> Option<Value> {
-    let accepted = match class.has_parameters {
-        true => invalid_parameters(),
-        false => Condition::good("Accepted"),
-    };
+    let generation = class.own_generation?;
+    let accepted =
+        if class.has_parameters { invalid_parameters() } else { Condition::good("Accepted") };
 
     let mut crd_keys = Kind::GATEWAY_API.iter().map(|(kind, _)| definition(*kind));
-    let version = match crd_keys.find(|key| definitions.get(key).is_some_and(|it| !it.is_supported))
-    {
+    let unsupported_crd =
+        crd_keys.find(|key| definitions.get(key).is_some_and(|it| !it.is_supported));
+    let version = match unsupported_crd {
         None => Condition::good("SupportedVersion"),
         Some(key) => {
             let message = format!("the bundle version of {} is not {SUPPORTED}x", key.name);
@@ -94,8 +94,10 @@ pub(crate) fn status(class: &Class, definitions: &Objects<Definition>) -> Option
     };
 
     let features: Value = FEATURES.iter().map(|name| json!({"name": name})).collect();
-    Some(json!({"conditions": conditions(&[accepted, version], class.own_generation?),
-        "supportedFeatures": features}))
+    Some(json!({
+        "conditions": conditions(&[accepted, version], generation),
+        "supportedFeatures": features,
+    }))
 }
 
 pub(crate) fn invalid_parameters() -> Condition {

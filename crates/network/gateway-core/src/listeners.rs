@@ -198,42 +198,35 @@ pub(crate) fn resolve_listener_set<C: Clone + PartialEq>(
     dedicated_ip: Option<IpAddr>,
 ) -> ResolvedListenerSet<C> {
     let namespace = &*set.metadata.namespace;
-    let key = gateway.metadata.key();
+    let gateway_key = gateway.metadata.key();
     let mut references: BTreeSet<Id> = [(Kind::Namespace, Key::new("", namespace))].into();
-    let refused = |accepted, programmed, message: &str, references| {
-        let accepted = Condition::bad("Accepted", accepted, message);
-        let programmed = Condition::bad("Programmed", programmed, message);
-        ResolvedListenerSet {
-            listeners: Vec::new(),
-            conditions: vec![accepted, programmed],
-            references,
-        }
-    };
 
     let allowed = &gateway.spec.allowed_listeners.namespaces;
-    if !cluster.selects(allowed, "None", &key.namespace, namespace) {
+    if !cluster.selects(allowed, "None", &gateway_key.namespace, namespace) {
         let message = "the Gateway does not allow ListenerSets from this namespace";
-        return refused("NotAllowed", "NotAllowed", message, references);
+        return refused_set("NotAllowed", "NotAllowed", message, references);
     }
 
-    let of_gateway = cluster.listeners.get(&(Kind::Gateway, key.clone()));
-    if !accepted_condition(gateway, of_gateway.map_or(&[][..], Vec::as_slice), cluster).is_true {
+    let gateway_listeners = cluster.listeners.get(&(Kind::Gateway, gateway_key.clone()));
+    if !accepted_condition(gateway, gateway_listeners.map_or(&[][..], Vec::as_slice), cluster)
+        .is_true
+    {
         let message = "the Gateway is not accepted";
-        return refused("ParentNotAccepted", "ParentNotProgrammed", message, references);
+        return refused_set("ParentNotAccepted", "ParentNotProgrammed", message, references);
     }
 
     let origin = set.metadata.origin();
-    if !cluster.sets.has_place(&key, &origin) {
+    if !cluster.sets.has_place(&gateway_key, &origin) {
         let message = format!(
             "the Gateway's limit of {MAX_SETS} ListenerSets is reached; older ones and those from \
              namespaces with fewer take precedence"
         );
-        return refused("TooManyListenerSets", "TooManyListenerSets", &message, references);
+        return refused_set("TooManyListenerSets", "TooManyListenerSets", &message, references);
     }
 
     let mut earlier = Listeners::default();
     earlier.add(&gateway.spec.listeners);
-    for older in cluster.sets.of(&key).take_while(|other| **other < *origin) {
+    for older in cluster.sets.of(&gateway_key).take_while(|other| **other < *origin) {
         if let Some(older_set) = cluster.listener_sets.get(&older.object) {
             earlier.add(&older_set.spec.listeners);
         }
@@ -248,6 +241,20 @@ pub(crate) fn resolve_listener_set<C: Clone + PartialEq>(
     let listeners: Vec<_> = listeners.collect();
     let conditions = conditions_of_set(&listeners);
     ResolvedListenerSet { listeners, conditions, references }
+}
+
+/// A ListenerSet that is neither accepted nor programmed, and so has no listeners.
+fn refused_set<C>(
+    accepted_reason: &'static str,
+    programmed_reason: &'static str,
+    message: &str,
+    references: BTreeSet<Id>,
+) -> ResolvedListenerSet<C> {
+    let conditions = vec![
+        Condition::bad("Accepted", accepted_reason, message),
+        Condition::bad("Programmed", programmed_reason, message),
+    ];
+    ResolvedListenerSet { listeners: Vec::new(), conditions, references }
 }
 
 fn conditions_of_set<C>(listeners: &[Listener<C>]) -> Vec<Condition> {
@@ -294,6 +301,7 @@ fn accepted_condition<C: Clone + PartialEq>(
 
     let message = format!("listeners that are not accepted: {}", rejected.join(", "));
     let condition = Condition::bad("Accepted", "ListenersNotValid", message);
+    // The Gateway is still accepted if any listener is.
     Condition { is_true: rejected.len() < listeners.len(), ..condition }
 }
 
@@ -347,39 +355,43 @@ fn resolve_listener<C: Clone + PartialEq>(
     let needs_certificate = support.is_some_and(|support| support.mode == "Terminate");
 
     let mut certificate = None;
-    let mut resolved = Condition::good("ResolvedRefs");
+    // The condition reports the last problem that is found.
+    let mut resolved_refs = Condition::good("ResolvedRefs");
     if has_unknown_kinds {
         let message = "a route kind is not supported by this listener";
-        resolved = Condition::bad("ResolvedRefs", "InvalidRouteKinds", message);
+        resolved_refs = Condition::bad("ResolvedRefs", "InvalidRouteKinds", message);
     }
     if needs_certificate {
         match find_certificate(owner, spec, cluster, references) {
             Ok(key_pair) => certificate = Some(key_pair),
-            Err((reason, message)) => resolved = Condition::bad("ResolvedRefs", reason, message),
+            Err((reason, message)) => {
+                resolved_refs = Condition::bad("ResolvedRefs", reason, message)
+            }
         }
     }
 
-    let clients = match &*spec.protocol {
+    let client_tls = match &*spec.protocol {
         "HTTPS" => clients::resolve(owner.gateway, spec.port, cluster, references),
         _ => clients::ResolvedClientTls::default(),
     };
-    let refuses_all = clients.problem.is_some() && clients.clients.is_none();
-    if let Some((reason, message)) = &clients.problem {
-        resolved = Condition::bad("ResolvedRefs", reason, message.clone());
+    let refuses_all_clients = client_tls.problem.is_some() && client_tls.clients.is_none();
+    if let Some((reason, message)) = &client_tls.problem {
+        resolved_refs = Condition::bad("ResolvedRefs", reason, message.clone());
     }
 
     references.insert((Kind::Service, reserved_ports_key()));
-    let reserved = support.and_then(|it| reserved(cluster, (config.port(spec.port), it.protocol)));
-    let mut accepted = match &reserved {
+    let reservation =
+        support.and_then(|it| reserved(cluster, (config.port(spec.port), it.protocol)));
+    let mut accepted = match &reservation {
         Some(message) => Condition::bad("Accepted", "PortUnavailable", message.clone()),
         None => accepted_listener(spec, support, conflict, config),
     };
-    if accepted.is_true && refuses_all {
+    if accepted.is_true && refuses_all_clients {
         let message = "no valid CA certificate to verify clients";
         accepted = Condition::bad("Accepted", "NoValidCACertificate", message);
     }
 
-    let programmed = if accepted.is_true && resolved.is_true {
+    let programmed = if accepted.is_true && resolved_refs.is_true {
         Condition::good("Programmed")
     } else {
         Condition::bad("Programmed", conflict.unwrap_or("Invalid"), "see the other conditions")
@@ -396,9 +408,9 @@ fn resolve_listener<C: Clone + PartialEq>(
         kinds,
         is_passthrough,
         certificate,
-        clients: clients.clients,
-        is_served: has_port && reserved.is_none() && has_certificate && !refuses_all,
-        conditions: vec![accepted, conflicted(conflict), resolved, programmed],
+        clients: client_tls.clients,
+        is_served: has_port && reservation.is_none() && has_certificate && !refuses_all_clients,
+        conditions: vec![accepted, conflicted(conflict), resolved_refs, programmed],
     }
 }
 

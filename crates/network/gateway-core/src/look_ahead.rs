@@ -45,13 +45,13 @@ pub(crate) fn split(pattern: &str) -> (String, Vec<LookAhead<String>>) {
 
 fn try_split(pattern: &str) -> Option<(String, Vec<LookAhead<String>>)> {
     let mut main = String::new();
-    let mut literal = String::new();
+    let mut literal_prefix = String::new();
     let mut look_aheads = Vec::new();
     let mut rest = pattern.strip_prefix('^').unwrap_or(pattern);
 
     while rest.contains("(?!") || rest.contains("(?=") {
         let is_negative = rest.starts_with("(?!");
-        let length = if is_negative || rest.starts_with("(?=") {
+        let consumed = if is_negative || rest.starts_with("(?=") {
             let end = closing_parenthesis(rest)?;
             let body = &rest["(?=".len()..end];
             let groups = capture_groups(body);
@@ -59,7 +59,8 @@ fn try_split(pattern: &str) -> Option<(String, Vec<LookAhead<String>>)> {
                 return None;
             }
 
-            let expression = format!("{literal}(?:{body})");
+            // Each look-ahead becomes an expression of its own, after the literal text before it.
+            let expression = format!("{literal_prefix}(?:{body})");
             look_aheads.push(LookAhead { expression, is_negative });
             // Later groups keep their numbers.
             main.push_str(&"()".repeat(groups));
@@ -67,10 +68,10 @@ fn try_split(pattern: &str) -> Option<(String, Vec<LookAhead<String>>)> {
         } else {
             let token = fixed_token(rest)?;
             main.push_str(token);
-            literal.push_str(if token.starts_with('(') { "" } else { token });
+            literal_prefix.push_str(if token.starts_with('(') { "" } else { token });
             token.len()
         };
-        rest = &rest[length..];
+        rest = &rest[consumed..];
     }
 
     (!look_aheads.is_empty() && is_unconditional(rest)).then(|| (main + rest, look_aheads))

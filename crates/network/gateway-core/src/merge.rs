@@ -28,25 +28,28 @@ pub(crate) fn build_table<C: Clone>(
         let other = &claim.claimant.namespace;
         other == namespace || owner.is_some_and(|owner| owner.includes(other))
     };
-    let merged = claims.iter().copied().filter(|claim| is_merged(claim));
-    let namespaces = merged.clone().map(|claim| &claim.claimant.namespace);
+    let admitted = claims.iter().copied().filter(|claim| is_merged(claim));
+    let namespaces = admitted.clone().map(|claim| &claim.claimant.namespace);
     let sharers = namespaces.filter(|other| *other != namespace).cloned().collect();
 
+    // Followers and canaries count only on a host that an Ingress serves.
     let is_ingress = |claim: &Claim<C>| claim.terms.listener.is_none();
-    let has_ingress =
-        is_implicit || merged.clone().any(|claim| claim.role == Role::Primary && is_ingress(claim));
-    let (canaries, merged): (Vec<_>, Vec<_>) = merged
+    let has_ingress = is_implicit
+        || admitted.clone().any(|claim| claim.role == Role::Primary && is_ingress(claim));
+    let (canary_claims, merged): (Vec<_>, Vec<_>) = admitted
         .filter(|claim| claim.role == Role::Primary || has_ingress)
         .partition(|claim| claim.role == Role::Canary);
-    let stream = if is_ingress(first) {
+
+    let stream_terms = if is_ingress(first) {
         passthrough(&merged).map(|claim| &claim.terms)
     } else {
         Some(&first.terms)
     };
-    let terms = merge_terms(&merged, stream);
+    let terms = merge_terms(&merged, stream_terms);
 
     let mut entries: Vec<_> = merged.iter().flat_map(|claim| &claim.entries).cloned().collect();
-    let canaries = canary::attach(&mut entries, canaries.iter().flat_map(|claim| &claim.entries));
+    let canary_entries = canary_claims.iter().flat_map(|claim| &claim.entries);
+    let canaries = canary::attach(&mut entries, canary_entries);
     let has_only_challenges = merged.iter().any(|claim| is_solver(claim))
         && merged.iter().all(|claim| is_solver(claim) || claim.terms.alias_of.is_some());
 
@@ -55,6 +58,7 @@ pub(crate) fn build_table<C: Clone>(
     table.is_implicit = is_implicit;
     table.sharers = sharers;
     table.has_only_challenges = has_only_challenges;
+
     let foreign = all_claims.iter().filter(|claim| !is_merged(claim));
     table.foreign = foreign.flat_map(|claim| &claim.entries).cloned().collect();
     Some(table)

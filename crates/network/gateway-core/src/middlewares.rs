@@ -207,6 +207,7 @@ fn path_step(name: &str, options: &Value) -> Option<PathStep> {
         }
         "addPrefix" => PathStep::Add(prefix(&options["prefix"]).filter(|it| !it.is_empty())?),
         _ => {
+            // `replacePath`.
             let path = encode(&options["path"], &format!("{PATH_DELIMITERS}%"))?;
             let path = format!("/{}", path.trim_start_matches('/'));
             PathStep::Replace(normalised_path(&path)?.into())

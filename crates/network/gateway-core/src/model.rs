@@ -313,27 +313,32 @@ impl<C: Clone + PartialEq> Model<C> {
             let had_status = self.offers.get(&id).is_some_and(|offer| offer.has_status);
             offer.has_status = status.is_some();
 
+            let (kind, key) = &id;
             if offer.has_auth_url {
-                self.auth_problems.insert(id.1.clone(), None);
-            } else if id.0 == Kind::Ingress {
-                self.auth_problems.remove(&id.1);
+                self.auth_problems.insert(key.clone(), None);
+            } else if *kind == Kind::Ingress {
+                self.auth_problems.remove(key);
             }
 
             places.extend(self.replace(&id, offer));
+
+            let is_route = *kind > Kind::ListenerSet;
             if let Some(status) = status {
                 self.statuses.insert(id, status);
-            } else if had_status && id.0 > Kind::ListenerSet {
+            } else if had_status && is_route {
                 // Clear the status of a route that no longer refers to this controller.
                 self.statuses.insert(id, json!({"parents": []}));
             }
         }
 
+        // A host whose owner has changed is merged again at all its ports.
         for host in self.owners.settle(&mut self.router.owners) {
             let first_place = (host.clone(), (None, (0, Protocol::Http)));
             let from_host = self.claimants.range(first_place..).map(|(place, _)| place);
             places.extend(from_host.take_while(|(name, _)| *name == host).cloned());
         }
 
+        // A merge affects the namespaces that serve the host before it and after it.
         let mut namespaces = BTreeSet::new();
         for (host, port) in places {
             namespaces.extend(self.serving_namespaces(port, &host));
@@ -412,6 +417,7 @@ impl<C: Clone + PartialEq> Model<C> {
                 (Offer { references, ..Offer::default() }, Some(Value::Null))
             }
             _ => {
+                // The remaining kinds with a status are routes.
                 let route = cluster.routes.get(kind).and_then(|routes| routes.get(key));
                 let Some(route) = route else { return Default::default() };
                 Context { kind: *kind, route, cluster, config }.offer(&mut self.expressions)
@@ -503,9 +509,11 @@ impl<C: Clone + PartialEq> Model<C> {
         let mut offer = Offer::default();
         offer.references.insert((Kind::Gateway, gateway_key.clone()));
 
-        let gateway = self.cluster.gateways.get(&gateway_key);
         let is_ours = self.cluster.listeners.contains_key(&(Kind::Gateway, gateway_key.clone()));
-        let Some(gateway) = gateway.filter(|_| is_ours) else { return (offer, None) };
+        if !is_ours {
+            return (offer, None);
+        }
+        let Some(gateway) = self.cluster.gateways.get(&gateway_key) else { return (offer, None) };
 
         let dedicated_ip = self.assigned.get(&gateway_key).copied();
         let resolved = listeners::resolve_listener_set(
@@ -522,6 +530,7 @@ impl<C: Clone + PartialEq> Model<C> {
             self.cluster.sets.insert(gateway_key, set.metadata.origin());
         }
         self.cluster.listeners.insert((Kind::ListenerSet, key.clone()), resolved.listeners);
+        // The status counts attached routes, and is filled in later.
         (offer, Some(Value::Null))
     }
 
@@ -635,6 +644,7 @@ impl<C: Clone + PartialEq> Model<C> {
         for place in old.claims.keys().filter(|place| !offer.claims.contains_key(place)) {
             leave(&mut self.claimants, place, id);
         }
+
         for reference in offer.references.difference(&old.references) {
             self.dependents.entry(reference.clone()).or_default().insert(id.clone());
         }
@@ -646,17 +656,18 @@ impl<C: Clone + PartialEq> Model<C> {
 
         let services = old.references.union(&offer.references).cloned();
         let services: Vec<Id> = services.filter(|(kind, _)| *kind == Kind::Service).collect();
-        let has_moved = offer.attached != old.attached;
+        let attachments_changed = offer.attached != old.attached;
         if !offer.references.is_empty() || offer.has_status {
             self.offers.insert(id.clone(), offer);
         }
 
         let is_policy = id.0 == Kind::BackendTlsPolicy;
+        // A policy changes its Services' backends. Its status lists the Gateways of their routes.
         for (_, service) in services {
             if is_policy {
                 self.resolve(&service);
             }
-            if is_policy || has_moved {
+            if is_policy || attachments_changed {
                 self.invalidate_policy_statuses(&service);
             }
         }
@@ -770,8 +781,10 @@ impl<C: Clone + PartialEq> Model<C> {
 
         let policy =
             policies::of_port(self.policies(key).map(|(_, policy)| policy), (key, service_port));
-        let tls = policy.map(|policy| policies::settings(policy, &self.cluster));
-        let tls = tls.transpose().ok()?.map(Arc::new);
+        let tls = match policy {
+            Some(policy) => Some(Arc::new(policies::settings(policy, &self.cluster).ok()?)),
+            None => None,
+        };
 
         let endpoints = endpoints(&self.cluster.services, key, &service_port.name);
         let is_http2 = service_port.app_protocol == "kubernetes.io/h2c";
@@ -807,8 +820,9 @@ impl<C: Clone + PartialEq> Model<C> {
 
         let table = merge::build_table(&claims, &all_claims, owner);
         let hosts = self.router.ports.entry(port).or_default();
-        let old = hosts.get(host).map(|table| ingress::outcome(table));
-        if old != table.as_ref().map(ingress::outcome) {
+        let old_outcome = hosts.get(host).map(|table| ingress::outcome(table));
+        if old_outcome != table.as_ref().map(ingress::outcome) {
+            // Queue the statuses of the host's Ingresses.
             let ids = self.claimants.get(&place).into_iter().flatten();
             let ingresses = ids.filter(|(kind, _)| *kind == Kind::Ingress);
             self.statuses.extend(ingresses.map(|id| (id.clone(), Value::Null)));

@@ -205,12 +205,15 @@ impl Owners {
         self.is_unrecorded |= !changed.is_empty();
         changed.iter().for_each(|name| self.forget_released(name));
 
-        let is_below = |name: &str| candidates(name).any(|above| changed.contains(above));
+        // A change of a wildcard domain also affects the names below it.
+        let is_below_changed = |name: &str| candidates(name).any(|above| changed.contains(above));
         let has_domain = changed.iter().any(|name| is_domain(name));
-        let subdomains = has_domain.then(|| self.claims.keys().filter(|name| is_below(name)));
+        let subdomains =
+            has_domain.then(|| self.claims.keys().filter(|name| is_below_changed(name)));
 
         let mut hosts = BTreeSet::new();
         for name in changed.iter().chain(subdomains.into_iter().flatten()) {
+            // A claim on a whole port affects the table without a hostname.
             if name.starts_with(':') {
                 hosts.insert(Box::default());
                 continue;
@@ -257,13 +260,18 @@ impl Owners {
             return None;
         }
 
+        let (namespace, name) = RECORD;
         let maps = Kind::ConfigMap.resource();
-        let key = ObjectKey::new(RECORD.0, RECORD.1);
-        let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"claims": text},
-            "metadata": {"namespace": RECORD.0, "name": RECORD.1}});
+        let key = ObjectKey::new(namespace, name);
+        let mut map = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "data": {"claims": text},
+            "metadata": {"namespace": namespace, "name": name},
+        });
 
         let Some(record) = self.record() else {
-            return Some(ApiRequest::new(Method::Post, maps.path(RECORD.0), Some(map)));
+            return Some(ApiRequest::new(Method::Post, maps.path(namespace), Some(map)));
         };
         map["metadata"]["resourceVersion"] = record.resource_version.clone();
         Some(ApiRequest::patch(maps, &key, "", PatchType::Merge, map))
@@ -285,13 +293,16 @@ impl Owners {
 
         lines.sort_unstable();
         let share = fair_share(sizes.into_values().collect(), max_bytes);
-        let mut used: BTreeMap<&str, usize> = BTreeMap::new();
-        let fitting = lines.into_iter().filter_map(|(_, namespace, line)| {
-            let used = used.entry(namespace).or_default();
+        let mut used_bytes: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut record = String::new();
+        for (_, namespace, line) in lines {
+            let used = used_bytes.entry(namespace).or_default();
             *used += line.len();
-            (*used <= share).then_some(line)
-        });
-        fitting.collect()
+            if *used <= share {
+                record.push_str(&line);
+            }
+        }
+        record
     }
 }
 

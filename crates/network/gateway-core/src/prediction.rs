@@ -106,6 +106,7 @@ pub fn predict<C: Clone + PartialEq>(
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut model = build_model(objects, settings, &mut problems);
+    // Building the router queues the statuses.
     model.router();
 
     let statuses = model.statuses().into_iter();

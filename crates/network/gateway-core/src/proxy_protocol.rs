@@ -57,18 +57,20 @@ fn parse_v2(bytes: &[u8]) -> ProxyHeader {
     let length = usize::from(u16::from_be_bytes([*high, *low]));
     let Some(addresses) = rest.get(..length) else { return ProxyHeader::Incomplete };
 
-    let port = |offset: usize| {
+    // The block has the source and destination addresses, and then the source port.
+    let port_at = |offset: usize| {
         Some(u16::from_be_bytes([*addresses.get(offset)?, *addresses.get(offset + 1)?]))
     };
+
     // Command 0x21 is PROXY and 0x20 is LOCAL. Family 1 is IPv4 and 2 is IPv6.
     let client = match (command, family >> 4) {
         (0x21, 1) => addresses
             .first_chunk::<4>()
-            .zip(port(8))
+            .zip(port_at(8))
             .map(|(ip, port)| SocketAddr::new(Ipv4Addr::from(*ip).into(), port)),
         (0x21, 2) => addresses
             .first_chunk::<16>()
-            .zip(port(32))
+            .zip(port_at(32))
             .map(|(ip, port)| SocketAddr::new(Ipv6Addr::from(*ip).into(), port)),
         (0x20 | 0x21, _) => None,
         _ => return ProxyHeader::Invalid,

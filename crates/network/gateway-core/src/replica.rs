@@ -116,9 +116,11 @@ impl Replica {
         changed.retain(|id| self.is_disclosed(id));
 
         if may_refer {
-            let of =
+            // The proxy has a confidential object only while something refers to it.
+            let referenced_ids =
                 |kind| model.referenced(kind).map(move |it| (Topic::Objects(kind), it.clone()));
-            let referenced: BTreeSet<Id> = CONFIDENTIAL.into_iter().flat_map(of).collect();
+            let referenced: BTreeSet<Id> =
+                CONFIDENTIAL.into_iter().flat_map(referenced_ids).collect();
             changed.extend(referenced.symmetric_difference(&self.referenced).cloned());
             self.referenced = referenced;
         }

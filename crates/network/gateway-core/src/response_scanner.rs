@@ -38,7 +38,8 @@ impl ResponseScanner {
             }
 
             // A final response may follow an informational one.
-            self.is_in_head = self.partial.len() > 1 || input.starts_with(b"HTTP/1.");
+            let is_blank_line = self.partial.len() <= "\r".len();
+            self.is_in_head = !is_blank_line || input.starts_with(b"HTTP/1.");
             self.partial.clear();
         }
         dropped

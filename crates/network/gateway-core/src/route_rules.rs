@@ -77,22 +77,22 @@ impl Rules {
         }
 
         let count = context.route.spec.rules.len();
-        let dropped = (0..count).filter_map(|index| {
-            let error = rules.add(context, index, expressions).err()?;
-            Some(format!("spec.rules[{index}]: {:.1000}", error.message))
-        });
-        let dropped: Vec<_> = dropped.collect();
+        let mut dropped = Vec::new();
+        for index in 0..count {
+            if let Err(error) = rules.add(context, index, expressions) {
+                dropped.push(format!("spec.rules[{index}]: {:.1000}", error.message));
+            }
+        }
+        if dropped.is_empty() {
+            return rules;
+        }
 
-        match dropped.len() {
-            0 => {}
-            dropped_count if dropped_count == count => {
-                rules.unsupported = Some(unsupported(dropped.join("; ")))
-            }
-            _ => {
-                let condition = unsupported(format!("Dropped Rule {}", dropped.join("; ")));
-                rules.partially_invalid =
-                    Some(Condition { kind: PARTIALLY_INVALID, is_true: true, ..condition });
-            }
+        if dropped.len() == count {
+            rules.unsupported = Some(unsupported(dropped.join("; ")));
+        } else {
+            let condition = unsupported(format!("Dropped Rule {}", dropped.join("; ")));
+            rules.partially_invalid =
+                Some(Condition { kind: PARTIALLY_INVALID, is_true: true, ..condition });
         }
         rules
     }
@@ -114,19 +114,27 @@ impl Rules {
 
         let everything = [RouteMatch::default()];
         let matches = if spec.matches.is_empty() { &everything } else { &spec.matches[..] };
-        let matches: Vec<_> =
-            matches.iter().map(|wanted| compile_match(wanted, expressions)).collect();
-        let match_error = matches.iter().find_map(|it| it.as_ref().err().cloned());
-        let rule = match_error.map_or(rule, Err);
+        let mut valid_matches = Vec::new();
+        let mut first_error = None;
+        for route_match in matches {
+            match compile_match(route_match, expressions) {
+                Ok(compiled) => valid_matches.push(compiled),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+
+        let (served, result) = match (first_error, rule) {
+            (None, Ok(rule)) => (rule, Ok(())),
+            (Some(error), _) | (None, Err(error)) => (Arc::new(Rule::default()), Err(error)),
+        };
 
         let origin = context.route.metadata.origin();
-        let served = rule.clone().unwrap_or_default();
-        for (match_index, (path, conditions)) in matches.into_iter().flatten().enumerate() {
+        for (match_index, (path, conditions)) in valid_matches.into_iter().enumerate() {
             let entry =
                 Entry::new(path, conditions, (&origin, (index, match_index)), served.clone());
             self.entries.push(Arc::new(entry));
         }
-        rule.map(drop)
+        result
     }
 
     fn rule<C: Clone + PartialEq>(
@@ -187,6 +195,7 @@ impl Rules {
         };
 
         if let Some((reason, message)) = problem {
+            // The condition reports the first problem.
             if self.resolved.is_true {
                 self.resolved = Condition::bad("ResolvedRefs", reason, message);
             }

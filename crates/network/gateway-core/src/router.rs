@@ -185,18 +185,20 @@ impl<C> Router<C> {
     pub fn ports(&self) -> BTreeSet<LocalPort> {
         let mut ports: BTreeSet<LocalPort> = self.ports.keys().map(socket).collect();
 
-        let https_port = |protocol| (None, (self.ingress_ports.1, protocol));
+        let (http, https) = self.ingress_ports;
+        let https_port = |protocol| (None, (https, protocol));
         let has_listener = ports.contains(&https_port(Protocol::Tcp))
             || ports.contains(&https_port(Protocol::Http));
-        let is_unwanted = has_listener && self.is_https_implicit()
-            || self.is_https_port_contested && self.is_https_optional();
-        if is_unwanted {
+        let yields_to_listener = has_listener && self.is_https_implicit();
+        let yields_to_service = self.is_https_port_contested && self.is_https_optional();
+        if yields_to_listener || yields_to_service {
             ports.remove(&https_port(Protocol::Tls));
         }
 
-        let (http, _) = self.ingress_ports;
-        let for_challenges = self.challenges.are_expected() && http != 0;
-        ports.extend(for_challenges.then_some((None, (http, Protocol::Http))));
+        // ACME challenges arrive on the HTTP port, unless that is disabled.
+        if self.challenges.are_expected() && http != 0 {
+            ports.insert((None, (http, Protocol::Http)));
+        }
         ports
     }
 
@@ -256,20 +258,27 @@ impl<C> Router<C> {
     /// do not ask for TLS.
     pub(crate) fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
         let mut tables = self.tables(port, host);
-        let mut first = tables.next()?;
+        let mut table = tables.next()?;
 
         // The solver of an ACME challenge does not hide the rules that served its host before.
-        if first.has_only_challenges && first.terms.alias_of.is_none() {
-            let listener = &first.terms.listener;
+        if table.has_only_challenges && table.terms.alias_of.is_none() {
+            let listener = &table.terms.listener;
             let next =
                 tables.next().filter(|it| listener.is_none() || it.terms.listener == *listener);
-            first = next.unwrap_or(first);
+            table = next.unwrap_or(table);
         }
 
-        let explicit = first.is_implicit.then(|| tables.find(|it| !it.is_implicit)).flatten();
-        let table = explicit.filter(|it| it.terms.listener.is_some()).unwrap_or(first);
-        let Some(name) = &table.terms.alias_of else { return Some(table) };
-        let target = self.ports.get(&(None, port.1))?.get(name)?;
+        if table.is_implicit
+            && let Some(explicit) = tables.find(|it| !it.is_implicit)
+            && explicit.terms.listener.is_some()
+        {
+            table = explicit;
+        }
+
+        // An alias leads to its target's table, if that serves the same namespace.
+        let Some(target_name) = &table.terms.alias_of else { return Some(table) };
+        let (_, shared_port) = port;
+        let target = self.ports.get(&(None, shared_port))?.get(target_name)?;
         target.serves(&table.claimant.namespace).then_some(target)
     }
 
@@ -306,12 +315,14 @@ impl<C> Router<C> {
         }
         let (rule, prefix) = matched.ok_or(NoRoute::NotFound)?;
 
-        if !head.is_https && self.redirects_to_https(port.0, head.host, table, rule) {
+        let (address, (_, protocol)) = port;
+        if !head.is_https && self.redirects_to_https(address, head.host, table, rule) {
             let rule = to_https(rule);
             return Ok(Decision { rule, prefix, checks: Vec::new(), backend: None });
         }
 
-        if port.1.1 == Protocol::Http && rule.https_redirect == HttpsRedirect::Exempt {
+        // An ACME challenge comes over plain HTTP, so it has no client certificate.
+        if protocol == Protocol::Http && rule.https_redirect == HttpsRedirect::Exempt {
             checks.retain(|check| !matches!(**check, Check::Certificate(_)));
         }
         let mut conflicts = checks.iter().filter_map(|it| self.auth_conflict(it, rule, port, head));

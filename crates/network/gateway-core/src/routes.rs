@@ -61,14 +61,16 @@ impl<C: Clone + PartialEq> Context<'_, C> {
                 Err(condition) => condition,
             };
 
-            let dropped = rules.partially_invalid.clone().filter(|_| accepted.is_true);
+            let is_accepted = accepted.is_true;
             let mut parent_conditions = Vec::from([accepted, rules.resolved.clone()]);
-            parent_conditions.extend(dropped);
-            let parent_conditions = conditions(&parent_conditions, self.generation());
-            parents.push(
-                json!({"parentRef": parent_ref_json(parent), "conditions": parent_conditions,
-                "controllerName": GATEWAY_CONTROLLER}),
-            );
+            if is_accepted {
+                parent_conditions.extend(rules.partially_invalid.clone());
+            }
+            parents.push(json!({
+                "parentRef": parent_ref_json(parent),
+                "conditions": conditions(&parent_conditions, self.generation()),
+                "controllerName": GATEWAY_CONTROLLER,
+            }));
         }
 
         if !offer.claims.is_empty() {
@@ -161,9 +163,11 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         hosts: &BTreeSet<Box<str>>,
         rules: &Rules,
     ) {
-        let Some(protocol) = listener.protocol.filter(|_| !listener.is_conflicted()) else {
+        let Some(protocol) = listener.protocol else { return };
+        if listener.is_conflicted() {
             return;
-        };
+        }
+
         let port = (listener.address, (self.config.port(listener.port), protocol));
         let origin = self.route.metadata.origin();
 

@@ -112,8 +112,9 @@ impl Credentials {
         // Reversed, because the first line for a user counts.
         let user_file = htpasswd(&file).rev();
 
-        let short = raw.data.iter().filter(|(_, value)| value.len() <= 256);
-        let user_map = short.filter_map(|(user, value)| {
+        // In the map format, each key is a user and its value a password hash.
+        let short_entries = raw.data.iter().filter(|(_, value)| value.len() <= 256);
+        let user_map = short_entries.filter_map(|(user, value)| {
             let hash = decode(value).filter(|hash| hash.starts_with(['$', '{']))?;
             Some((user.as_str().into(), hash.trim_end().into()))
         });

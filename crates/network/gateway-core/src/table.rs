@@ -206,11 +206,13 @@ impl<C> HostTable<C> {
     ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
         self.terms.check.iter().try_for_each(|check| add_check(check, checks))?;
 
-        for path in self.is_restricted.then(|| backend_readings(head.path)).iter().flatten() {
-            let header = &|name: &str| (head.header)(name);
+        if self.is_restricted {
             let RequestHead { client, is_https, host, query, method, .. } = *head;
-            let reading = RequestHead { client, is_https, host, path, query, method, header };
-            self.allowed_match(&reading, steps, checks)?;
+            for path in &backend_readings(head.path) {
+                let header = &|name: &str| (head.header)(name);
+                let reading = RequestHead { client, is_https, host, path, query, method, header };
+                self.allowed_match(&reading, steps, checks)?;
+            }
         }
 
         self.allowed_match(head, steps, checks)
@@ -223,13 +225,18 @@ impl<C> HostTable<C> {
         checks: &mut Vec<Arc<Check>>,
     ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
         let best = self.best_match(head, steps);
-        let length = best.map(|(entry, prefix)| entry.regex_length().unwrap_or(prefix));
+        let match_length = best.map(|(entry, prefix)| entry.regex_length().unwrap_or(prefix));
+
+        // A guard applies its rule's restrictions, unless the best match is at least as long.
         for entry in &self.guarded {
             let Some(guard) = &entry.guard else { continue };
-            if length.is_none_or(|length| length < guard.length) && guard.covers(head.path) {
+            if match_length.is_none_or(|match_length| match_length < guard.length)
+                && guard.covers(head.path)
+            {
                 restrict(&entry.rule, head, checks)?;
             }
         }
+
         let Some((entry, prefix)) = best else { return Ok(None) };
         restrict(&entry.rule, head, checks)?;
         Ok(Some((&entry.rule, prefix)))
@@ -254,14 +261,17 @@ impl<C> HostTable<C> {
                 && entry.look_aheads.iter().all(|it| it.holds(path, &entry.rule, steps))
                 && fits(entry)
         });
+
+        // An expression without a length precedes every prefix.
         if let Some(entry) = regex.filter(|entry| entry.regex_length().is_none()) {
             return Some((entry, 0));
         }
 
         let prefix = self.longest_prefix(head, &decoded, steps);
         let Some(regex) = regex else { return prefix };
-        let outranks_prefix = prefix.is_none_or(|(entry, end)| {
-            (Some(end), &regex.rank) < (regex.regex_length(), &entry.rank)
+        // The longer match wins, and then the lower rank.
+        let outranks_prefix = prefix.is_none_or(|(prefix_entry, prefix_length)| {
+            (Some(prefix_length), &regex.rank) < (regex.regex_length(), &prefix_entry.rank)
         });
         if outranks_prefix { Some((&**regex, 0)) } else { prefix }
     }
@@ -281,8 +291,10 @@ impl<C> HostTable<C> {
         let Some((location, length)) = self.location(decoded, steps) else { return prefix };
 
         // In nginx, a prefix of whole segments is a location with a final slash.
-        let is_location_better =
-            prefix.is_none_or(|(entry, end)| (end + 1, &location.rank) < (length, &entry.rank));
+        let is_location_better = prefix.is_none_or(|(prefix_entry, end)| {
+            let prefix_length = end + 1;
+            length > prefix_length || (length == prefix_length && location.rank < prefix_entry.rank)
+        });
         if !is_location_better {
             return prefix;
         }

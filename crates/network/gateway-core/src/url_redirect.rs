@@ -69,15 +69,16 @@ impl UrlRedirect {
         match &self.edit {
             UrlEdit::Scheme(scheme, port) => {
                 let request_port = from.authority.strip_prefix(from.host)?.trim_start_matches(':');
-                let new = origin(scheme, from.host, *port);
-                (new != origin(from.scheme, from.host, request_port.parse().ok()))
-                    .then(|| new + &uri)
+                let old_origin = origin(from.scheme, from.host, request_port.parse().ok());
+                let new_origin = origin(scheme, from.host, *port);
+                (new_origin != old_origin).then(|| new_origin + &uri)
             }
             UrlEdit::Replace(expression, replacement) => {
                 let old = format!("{}://{}{uri}", from.scheme, from.authority);
-                let new =
-                    expression.fits(&old, steps).then(|| expression.replace(&old, replacement));
-                new.flatten().filter(|new| *new != old)
+                if !expression.fits(&old, steps) {
+                    return None;
+                }
+                expression.replace(&old, replacement).filter(|new| *new != old)
             }
         }
     }

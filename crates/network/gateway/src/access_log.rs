@@ -32,9 +32,10 @@ impl Observation {
         count(gateway::knarr_gateway_requests_total, &[kind, namespace, name, class]);
         observe(gateway::knarr_gateway_request_duration_seconds, &[kind, namespace, name], seconds);
 
-        let Some(request) = self.request.filter(|_| route.is_none_or(|it| it.is_logged)) else {
+        if route.is_some_and(|route| !route.is_logged) {
             return;
-        };
+        }
+        let Some(request) = self.request else { return };
         let (method, uri, host) = *request;
         let host = uri.host().or_else(|| host.as_ref()?.to_str().ok());
         let path = uri.path();

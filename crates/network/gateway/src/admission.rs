@@ -108,9 +108,11 @@ impl RequestPermit {
         let request = proxy.pool.quotas.client_requests.acquire(holder)?;
 
         let account = Account::new(&proxy.pool.quotas, holder);
-        let target = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
-        let kept = rule.retry.as_ref().map_or(0, |_| body.size_hint().lower().min(MAX_KEPT));
-        let bytes = 2 * target + header_bytes(&head.headers) + kept as usize;
+        let target_bytes =
+            head.uri.path_and_query().map_or(0, |target_bytes| target_bytes.as_str().len());
+        let retry_buffer_bytes =
+            rule.retry.as_ref().map_or(0, |_| body.size_hint().lower().min(MAX_KEPT));
+        let bytes = 2 * target_bytes + header_bytes(&head.headers) + retry_buffer_bytes as usize;
         let buffers = account.charge(Claim::Client, bytes)?;
 
         Ok(Self {

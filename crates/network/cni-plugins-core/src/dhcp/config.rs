@@ -87,9 +87,12 @@ impl DhcpConfig {
         }
 
         let skips_default = raw.request.iter().any(|request| request.skip_default);
-        let defaults = WANTED.into_iter().filter(|_| !skips_default).map(Ok);
-        let named = raw.request.iter().map(|request| number(&request.option));
-        config.request = defaults.chain(named).collect::<Result<_, _>>()?;
+        if !skips_default {
+            config.request.extend(WANTED);
+        }
+        for request in &raw.request {
+            config.request.push(number(&request.option)?);
+        }
         config.request.sort_unstable();
         config.request.dedup();
         Ok(config)

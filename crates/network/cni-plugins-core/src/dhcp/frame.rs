@@ -52,12 +52,12 @@ impl ClientMessage<'_> {
         let flags = if self.wants_broadcast { ANSWERS_TO_ALL } else { 0 };
         // The fixed fields of RFC 2131, section 2, in order.
         let head = [
-            &[REQUEST, 1, 6, 0][..],
+            &[REQUEST, 1, 6, 0][..], // op, htype (Ethernet), hlen, hops
             &self.transaction.to_be_bytes(),
-            &[0; 2],
+            &[0; 2], // secs
             &flags.to_be_bytes(),
             &self.client_address.octets(),
-            &[0; 12],
+            &[0; 12], // yiaddr, siaddr, giaddr
             &self.mac,
             &[0; NAMES],
             &MAGIC,
@@ -104,12 +104,17 @@ pub(super) struct Answer {
 impl Answer {
     /// Parses a frame; `None` unless it is a reply to this transaction and link.
     pub(super) fn decode(frame: &[u8], mac: [u8; 6], transaction: u32) -> Option<Self> {
-        let packet = frame.get(14..).filter(|_| frame[12..14] == IPV4)?;
-        let ip_header_len = usize::from(packet.first()? & 0x0F) * 4;
-        let (udp, message) = packet.get(ip_header_len..)?.split_first_chunk::<8>()?;
-        let destination_port = u16::from_be_bytes([udp[2], udp[3]]);
-        if packet.get(9) != Some(&UDP) || destination_port != CLIENT_PORT || message.len() < OPTIONS
-        {
+        let (ethernet_header, packet) = frame.split_first_chunk::<14>()?;
+        let ether_type = &ethernet_header[12..];
+        let ip_protocol = *packet.get(9)?;
+        if *ether_type != IPV4 || ip_protocol != UDP {
+            return None;
+        }
+
+        let ip_header_len = usize::from(packet[0] & 0x0F) * 4;
+        let (udp_header, message) = packet.get(ip_header_len..)?.split_first_chunk::<8>()?;
+        let destination_port = u16::from_be_bytes([udp_header[2], udp_header[3]]);
+        if destination_port != CLIENT_PORT || message.len() < OPTIONS {
             return None;
         }
 

@@ -31,7 +31,9 @@ pub(super) fn build_checks<C: Clone + PartialEq>(
     let mut errors = Vec::new();
 
     let mode = settings.auth_tls_verify_client.unwrap_or(VerifyClient::On);
-    if let Some(secret) = settings.auth_tls_secret.as_ref().filter(|_| mode != VerifyClient::Off) {
+    if let Some(secret) = &settings.auth_tls_secret
+        && mode != VerifyClient::Off
+    {
         // An unreadable CA fails closed: it also rejects the clients of the host's other Ingresses.
         let authorities = lookup.authorities(secret).unwrap_or_else(|error| {
             errors.push(format!("auth-tls-secret: {error}"));

@@ -174,7 +174,8 @@ impl Ingress {
                 }
                 let (number, protocol) = port;
                 let local_port = config.port(number);
-                if local_port != 0 {
+                let is_port_enabled = local_port != 0;
+                if is_port_enabled {
                     offer.claims.insert((host.clone(), (None, (local_port, protocol))), claim);
                 }
             }
@@ -207,7 +208,8 @@ impl Ingress {
         // An Ingress without an entry point is refused, and keeps its paths at both ports.
         let is_refused = !review.traefik.serves_http() && !review.traefik.serves_https();
 
-        let claim = |port: Port, terms, is_primary: bool, is_served: bool| {
+        [(http, http_terms), (https, https_terms)].map(|(port, terms)| {
+            let is_primary = port == http || has_https;
             let role = if review.is_canary {
                 Role::Canary
             } else if is_primary {
@@ -219,6 +221,11 @@ impl Ingress {
             let claimed_port = if is_primary { port } else { http };
             let claimant = Claimant::new(host, claimed_port, &self.metadata.namespace, None);
 
+            let is_served = if port == http {
+                review.traefik.serves_http()
+            } else {
+                review.traefik.serves_https()
+            };
             let entries = if is_served || is_refused {
                 entries.clone()
             } else if review.is_canary {
@@ -227,12 +234,7 @@ impl Ingress {
                 entries.iter().filter_map(|entry| guard_only(entry)).collect()
             };
             (port, Claim { claimant, role, origin: self.metadata.origin(), terms, entries })
-        };
-
-        [
-            claim(http, http_terms, true, review.traefik.serves_http()),
-            claim(https, https_terms, has_https, review.traefik.serves_https()),
-        ]
+        })
     }
 
     /// The names of `server-alias`, each without entries and with the host that it stands for. As
@@ -315,19 +317,12 @@ impl Ingress {
     ) -> Hosts {
         let mut hosts = Hosts::new();
         let asks_for_regex = self.asks_for_regex();
-        let new_entry = |path, position, rule| {
-            Entry::new(path, Conditions::default(), (origin, position), rule)
-        };
-        let fallback = |rule| {
-            let mut entry = new_entry(PathMatch::prefix("/"), (usize::MAX, 0), rule);
-            entry.rank.is_default = true;
-            entry
-        };
 
         for (rule_index, rule) in self.spec.rules.iter().enumerate() {
             for (path_index, path) in rule.http.paths.iter().enumerate() {
-                let entry =
-                    path_entry(path, (origin, (rule_index + 1, path_index)), review, rules, lookup);
+                // Rules count from 1: position 0 is for the `app-root` redirect.
+                let position = (rule_index + 1, path_index);
+                let entry = path_entry(path, (origin, position), review, rules, lookup);
                 let entries = hosts.entry(hostname(&rule.host)).or_default();
                 entries.extend(slash_redirect(&entry, rules));
                 entries.push(Arc::new(Entry { asks_for_regex, ..entry }));
@@ -335,7 +330,7 @@ impl Ingress {
         }
 
         if let Some(backend) = &self.spec.default_backend {
-            let entry = fallback(rules.of_backend(backend, "/", None, lookup));
+            let entry = fallback_entry(origin, rules.of_backend(backend, "/", None, lookup));
             let entry = Arc::new(Entry { ingress_path: Some(Default::default()), ..entry });
             let rule_hosts = self.spec.rules.iter().map(|rule| hostname(&rule.host));
             for host in rule_hosts.chain([Box::default()]).collect::<BTreeSet<_>>() {
@@ -346,17 +341,30 @@ impl Ingress {
         if let Some(url) = rules.settings.app_root.clone() {
             let rule =
                 rules.redirect(Redirect { url: Some(url), code: 302, ..Redirect::default() });
-            let root = Arc::new(new_entry(PathMatch::exact("/"), (0, 0), rule));
+            let root =
+                Entry::new(PathMatch::exact("/"), Conditions::default(), (origin, (0, 0)), rule);
+            let root = Arc::new(root);
             hosts.values_mut().for_each(|entries| entries.push(root.clone()));
         }
 
         if rules.settings.from_to_www_redirect == Some(true) {
             for (alias, rule) in www_redirects(&hosts, rules) {
-                hosts.entry(alias).or_insert_with(|| Vec::from([Arc::new(fallback(rule))]));
+                hosts
+                    .entry(alias)
+                    .or_insert_with(|| Vec::from([Arc::new(fallback_entry(origin, rule))]));
             }
         }
         hosts
     }
+}
+
+/// An entry that matches every path, and ranks after all others.
+fn fallback_entry(origin: &Arc<Origin>, rule: Arc<Rule>) -> Entry {
+    let last_position = (usize::MAX, 0);
+    let mut entry =
+        Entry::new(PathMatch::prefix("/"), Conditions::default(), (origin, last_position), rule);
+    entry.rank.is_default = true;
+    entry
 }
 
 fn path_entry<C: Clone + PartialEq>(

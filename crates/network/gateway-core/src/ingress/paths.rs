@@ -46,16 +46,16 @@ impl HttpPath {
         lookup: &mut Lookup<'_, C>,
     ) -> (PathMatch, Vec<LookAhead>) {
         let text = &self.path;
-        match self.is_regex(settings).then(|| self.compile(lookup)) {
-            Some(Ok((main, look_aheads))) => return (PathMatch::Regex(main), look_aheads),
-            Some(Err(error)) => {
-                lookup.warn(format!("The path {text:.100} is matched literally: {error}"))
+        if self.is_regex(settings) {
+            match self.compile(lookup) {
+                Ok((main, look_aheads)) => return (PathMatch::Regex(main), look_aheads),
+                Err(error) => {
+                    lookup.warn(format!("The path {text:.100} is matched literally: {error}"));
+                }
             }
-            None if is_nginx && !self.is_typed() => {
-                let path = if text.is_empty() { "/" } else { text }.into();
-                return (PathMatch::Location { path, is_exact: false }, Vec::new());
-            }
-            None => {}
+        } else if is_nginx && !self.is_typed() {
+            let path = if text.is_empty() { "/" } else { text }.into();
+            return (PathMatch::Location { path, is_exact: false }, Vec::new());
         }
 
         let is_exact = self.path_type == "Exact";

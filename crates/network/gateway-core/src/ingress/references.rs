@@ -155,9 +155,11 @@ impl<'a, C: Clone + PartialEq> Lookup<'a, C> {
 
         let service_port =
             alias.ports.iter().find(|it| it.name == port || it.port.to_string() == port);
-        let number =
-            service_port.map(|it| it.target.parse().unwrap_or(it.port)).or(port.parse().ok());
-        let number = number.ok_or_else(|| format!("Service {key} has no port {port}"))?;
+        let number = match service_port {
+            // The target port if it is a number, or else the Service's port.
+            Some(service_port) => service_port.target.parse().unwrap_or(service_port.port),
+            None => port.parse().map_err(|_| format!("Service {key} has no port {port}"))?,
+        };
 
         let host = alias.external_name.trim_end_matches('.');
         let backend = self.host(host, number)?;

@@ -90,17 +90,18 @@ impl<'a> Rules<'a> {
         };
 
         let is_refused = review.is_refused() || !errors.is_empty();
-        let access = |sources| if is_refused { Access::Refused } else { Access::of(sources) };
         // The causes of a refusal do not count towards the limit of warnings.
         lookup.offer.warnings.splice(..0, errors.iter().cloned().map(Warning::NotServed));
 
         let mut filters = filters(settings, lookup);
         chain.move_filters(&mut filters);
 
+        // ACME challenges skip authentication, so the source lists always apply to them.
         let mut all_sources = chain.sources.clone();
         if checks::replaces_source_lists(settings) {
             all_sources.extend(&review.sources);
         }
+        let access = |sources| if is_refused { Access::Refused } else { Access::of(sources) };
 
         let shared = Rule {
             route: Some(route),
@@ -136,16 +137,7 @@ impl<'a> Rules<'a> {
 
         // An Ingress written for both controllers must not be rewritten twice.
         let has_steps = rule.filters.as_ref().is_some_and(|it| !it.path_steps.is_empty());
-        let target = self.settings.rewrite_target.clone().filter(|_| !has_steps);
-        // As in ingress-nginx, a target that equals the path rewrites nothing.
-        let target =
-            target.filter(|it| it.query.is_some() || it.path.expand(|_| "$".into()) != path);
-
-        let prefix = self.settings.x_forwarded_prefix.clone();
-        let forwarded_prefix = prefix.filter(|prefix| prefix.literal().is_none());
-        let is_decoded = rule.is_nginx;
-        let rewrite =
-            target.map(|target| Rewrite { expression, is_decoded, target, forwarded_prefix });
+        let rewrite = if has_steps { None } else { self.path_rewrite(path, expression) };
         let filters =
             rewrite.is_some().then(|| Arc::new(Filters { rewrite, ..Filters::default() }));
 
@@ -158,6 +150,20 @@ impl<'a> Rules<'a> {
             }
         }
         Arc::new(rule)
+    }
+
+    /// The effect of `rewrite-target` on a path.
+    fn path_rewrite(&self, path: &str, expression: Option<Arc<Expression>>) -> Option<Rewrite> {
+        let target = self.settings.rewrite_target.clone()?;
+        // As in ingress-nginx, a target that equals the path rewrites nothing.
+        if target.query.is_none() && target.path.expand(|_| "$".into()) == path {
+            return None;
+        }
+
+        // A literal prefix is already a header in the shared filters.
+        let prefix = self.settings.x_forwarded_prefix.clone();
+        let forwarded_prefix = prefix.filter(|prefix| prefix.literal().is_none());
+        Some(Rewrite { expression, is_decoded: self.shared.is_nginx, target, forwarded_prefix })
     }
 
     /// A rule that only redirects.

@@ -40,15 +40,20 @@ pub(crate) fn status<C>(
 ) -> Value {
     let mut is_served = offer.claims.is_empty();
     let mut problem = None;
-    for ((host, port), claim) in offer.claims.iter().filter(|it| it.1.role != Role::Follower) {
+    for ((host, port), claim) in &offer.claims {
+        if claim.role == Role::Follower {
+            continue;
+        }
+
         let table = router.ports.get(port).and_then(|hosts| hosts.get(host));
         let serving_table = table.filter(|table| table.serves(&claim.claimant.namespace));
-        let is_used = |table: &HostTable<C>| {
-            claim.role == Role::Primary || table.canaries.contains(&claim.origin.object)
-        };
-        is_served |= serving_table.is_some_and(|table| is_used(table));
-        problem = problem
-            .or_else(|| host_problem(host, claim, serving_table.map(|table| &**table), shared));
+        if let Some(table) = serving_table {
+            let is_merged_canary = table.canaries.contains(&claim.origin.object);
+            is_served |= claim.role == Role::Primary || is_merged_canary;
+        }
+        if problem.is_none() {
+            problem = host_problem(host, claim, serving_table.map(|table| &**table), shared);
+        }
     }
 
     warnings.extend(offer.warnings.iter().cloned());

@@ -28,9 +28,10 @@ impl<C: Clone + PartialEq> Model<C> {
         };
 
         let old = &self.cluster.published;
+        let has_taken_ports = !self.config.taken_ports.is_empty();
         let affects_statuses = published.addresses != old.addresses
             || published.host_addresses != old.host_addresses
-            || published.bound_ports != old.bound_ports && !self.config.taken_ports.is_empty();
+            || (has_taken_ports && published.bound_ports != old.bound_ports);
 
         self.cluster.published = published;
         if affects_statuses {

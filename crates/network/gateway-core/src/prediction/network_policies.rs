@@ -56,11 +56,14 @@ pub(super) fn problems<C>(objects: &[&Value], settings: &PredictionSettings<C>) 
     }
 
     let gateway = Pod::new("kube-system", json!({"k8s-app": "knarr-gateway"}), objects);
+    // Policies add up, so any policy that covers the same Pods may admit the gateway.
     let admits_gateway = |object: &Value, policy: &NetworkPolicy| {
-        policies.iter().any(|(other, rules)| {
-            other["metadata"]["namespace"] == object["metadata"]["namespace"]
-                && rules.pods.as_ref().is_some_and(|it| it.is_empty() || rules.pods == policy.pods)
-                && gateway.is_admitted(other, rules)
+        policies.iter().any(|(other_object, other)| {
+            let is_same_namespace =
+                other_object["metadata"]["namespace"] == object["metadata"]["namespace"];
+            let covers_pods =
+                other.pods.as_ref().is_some_and(|it| it.is_empty() || other.pods == policy.pods);
+            is_same_namespace && covers_pods && gateway.is_admitted(other_object, other)
         })
     };
 

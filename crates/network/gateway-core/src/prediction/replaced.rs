@@ -33,19 +33,31 @@ fn of_object<C>(
     settings: &PredictionSettings<C>,
     (replaces_traefik, replaces_nginx): (bool, bool),
 ) -> Vec<Problem> {
-    let mut findings = Vec::from_iter(traefik(object).filter(|_| replaces_traefik));
-    if is(object, "", "ConfigMap") {
-        let has_proxies = !settings.config.trusted_proxies.is_empty();
-        let messages = unhonoured_settings(object).into_iter();
-        let messages = messages.filter(|it| !(has_proxies && it.contains("--trusted-proxies")));
-        findings.extend(messages.map(|message| match replaces_nginx {
-            true if message.contains("hsts") => (Effect::Warning, message),
-            true => (Effect::LosesProtection, message),
-            false => (Effect::Warning, format!("with --ingress-classes nginx, {message}")),
-        }));
+    let mut problems = Vec::new();
+    if replaces_traefik && let Some((effect, message)) = traefik(object) {
+        problems.push(Problem::new(object, effect, message));
+    }
+    if !is(object, "", "ConfigMap") {
+        return problems;
     }
 
-    findings.into_iter().map(|(effect, message)| Problem::new(object, effect, message)).collect()
+    let has_proxies = !settings.config.trusted_proxies.is_empty();
+    for message in unhonoured_settings(object) {
+        let is_remedied = has_proxies && message.contains("--trusted-proxies");
+        if is_remedied {
+            continue;
+        }
+
+        let (effect, message) = if !replaces_nginx {
+            (Effect::Warning, format!("with --ingress-classes nginx, {message}"))
+        } else if message.contains("hsts") {
+            (Effect::Warning, message)
+        } else {
+            (Effect::LosesProtection, message)
+        };
+        problems.push(Problem::new(object, effect, message));
+    }
+    problems
 }
 
 fn traefik(object: &Value) -> Option<(Effect, String)> {

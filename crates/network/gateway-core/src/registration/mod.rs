@@ -126,6 +126,8 @@ impl Registrar {
             *entry = Instance { renewals: entry.renewals, ..instance.clone() };
             next.registered = Some(instance.clone());
         }
+
+        // Whether the entry still differs from `instance`, apart from its renewal count.
         let is_outdated = Instance { renewals: instance.renewals, ..entry.clone() } != *instance;
 
         if is_due {

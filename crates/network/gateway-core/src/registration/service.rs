@@ -45,6 +45,7 @@ pub enum Writer {
 /// The request that updates the Service, which is null if it does not exist.
 pub fn service_request(live: &Value, registry: &Registry, writer: Writer) -> Option<ApiRequest> {
     if !has_ports(registry) {
+        // No gateway needs the Service. Leave it alone unless it is ours.
         if live["spec"]["loadBalancerClass"] != GATEWAY_CONTROLLER {
             return None;
         }
@@ -177,11 +178,13 @@ fn ports(registry: &Registry) -> Value {
 
 fn annotations(live: &Value, registry: &Registry, writer: Writer) -> Value {
     let listed = listed(registry);
-    let bound = listed.iter().flat_map(|instance| {
-        let ports = instance.ports.tcp.difference(&instance.ports.unbound_tcp);
-        ports.map(|port| (instance.listener_port(*port), *port))
-    });
-    let bound = BTreeSet::from_iter(bound).into_iter().map(|(port, host)| format!("{port}={host}"));
+    let mut port_pairs = BTreeSet::new();
+    for instance in listed.iter() {
+        for &host_port in instance.ports.tcp.difference(&instance.ports.unbound_tcp) {
+            port_pairs.insert((instance.listener_port(host_port), host_port));
+        }
+    }
+    let bound = port_pairs.into_iter().map(|(port, host_port)| format!("{port}={host_port}"));
     let has_certificate = listed.iter().any(|instance| instance.ports.has_default_certificate);
 
     let mut annotations =
