@@ -73,8 +73,9 @@ impl TimedBody {
         {
             ready!(bind_upload(exchange));
         }
-        let response = self.exchange.as_ref().map(|exchange| exchange.response_state(cx.waker()));
-        if response == Some(ResponseState::Aborted) {
+        let response_state =
+            self.exchange.as_ref().map(|exchange| exchange.response_state(cx.waker()));
+        if response_state == Some(ResponseState::Aborted) {
             return Poll::Ready(Some(Err("the response was aborted".into())));
         }
 
@@ -87,7 +88,7 @@ impl TimedBody {
                         if self.body.is_end_stream() { Phase::Sent } else { Phase::Sending };
                     (phase, frame.data_ref().map_or(0, Bytes::len))
                 }
-                Poll::Ready(_) => (Phase::Sent, 0),
+                Poll::Ready(None | Some(Err(_))) => (Phase::Sent, 0),
             };
             if !upload.advance(phase, bytes) {
                 return Poll::Ready(Some(Err("the request body is too large".into())));
@@ -102,13 +103,14 @@ impl TimedBody {
             return Poll::Ready(frame.map(|frame| self.charge(frame?)));
         }
 
+        // No frame is ready.
         if let Some(meter) = &mut self.meter {
             meter.release();
         }
 
         // While a response is streaming, its own timeout covers both directions.
         while self.poll_silence(cx).is_ready() {
-            if response != Some(ResponseState::Streaming) {
+            if response_state != Some(ResponseState::Streaming) {
                 return Poll::Ready(timed_out());
             }
             self.silent_until = None;

@@ -84,20 +84,21 @@ impl Proxy {
         admission: &mut Admission,
     ) -> Result<(), Rejection> {
         let is_exempt = self.is_exempt(auth.exempt.as_deref());
-        let password = match &auth.alternative {
+        let basic_result = match &auth.alternative {
             Some(alternative) if !is_exempt => {
                 Some(check_basic_auth(alternative, self.client, head).await)
             }
             _ => None,
         };
-        if is_exempt || matches!(password, Some(Ok(()))) {
+        if is_exempt || matches!(basic_result, Some(Ok(()))) {
             // The backend takes these headers for the service's.
             auth.response_headers.iter().for_each(|name| replace(&mut head.headers, name, []));
             return Ok(());
         }
 
         let result = self.authenticate(auth, verdict, head, admission).await;
-        result.map_err(|rejection| match password {
+        // If both refuse the client, it gets the password prompt.
+        result.map_err(|rejection| match basic_result {
             Some(Err(challenge)) if rejection.status().is_client_error() => challenge,
             _ => rejection,
         })

@@ -47,16 +47,22 @@ async fn sync(client: &Client, names: &[String]) -> Result<(), ClientError> {
         let name = class["metadata"]["name"].as_str().unwrap_or_default();
         let key = ObjectKey::new("", name);
         let is_listed = names.iter().any(|listed| listed == name);
-        let mark = match class["metadata"]["annotations"][SERVED_CLASS].as_str() {
-            Some("created") if !is_listed => {
-                let version = &class["metadata"]["resourceVersion"];
-                let options = json!({"preconditions": {"resourceVersion": version}});
-                client.delete(INGRESS_CLASSES, &key, &options).await?;
-                continue;
-            }
-            Some(_) if !is_listed => Value::Null,
-            _ if is_listed && !is_served(class) => "adopted".into(),
-            _ => continue,
+        let current_mark = class["metadata"]["annotations"][SERVED_CLASS].as_str();
+
+        if !is_listed && current_mark == Some("created") {
+            let version = &class["metadata"]["resourceVersion"];
+            let options = json!({"preconditions": {"resourceVersion": version}});
+            client.delete(INGRESS_CLASSES, &key, &options).await?;
+            continue;
+        }
+
+        let mark = if !is_listed && current_mark.is_some() {
+            // An adopted class is released, not deleted.
+            Value::Null
+        } else if is_listed && !is_served(class) {
+            "adopted".into()
+        } else {
+            continue;
         };
 
         let patch = json!({"metadata": {"annotations": {SERVED_CLASS: mark}}});

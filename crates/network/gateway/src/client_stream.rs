@@ -55,6 +55,7 @@ impl Activity {
         loop {
             match self.scanner.scan(&input[consumed..]) {
                 Scanned::Pass(count) if unchanged == consumed => {
+                    // Nothing is replaced yet, so these bytes need no copy.
                     unchanged += count;
                     consumed += count;
                 }
@@ -195,7 +196,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
             }
 
             ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
-            if buffer.filled().len() == start {
+            let is_end_of_stream = buffer.filled().len() == start;
+            if is_end_of_stream {
                 return Poll::Ready(Ok(()));
             }
 
@@ -240,15 +242,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         if linger.is_none() {
             ready!(Pin::new(&mut *stream).poll_shutdown(cx))?;
             let activity = lock(activity);
-            if activity.is_upgraded || !(activity.is_http2 || activity.is_receiving()) {
+            let may_still_send = activity.is_http2 || activity.is_receiving();
+            if activity.is_upgraded || !may_still_send {
                 return Poll::Ready(Ok(()));
             }
         }
 
         let begin = || (Instant::now() + LINGER_TOTAL, Box::pin(sleep(LINGER_PAUSE)));
-        let (end, pause) = linger.get_or_insert_with(begin);
+        let (deadline, pause) = linger.get_or_insert_with(begin);
         let mut space = [MaybeUninit::uninit(); 8 << 10];
-        while Instant::now() < *end {
+        while Instant::now() < *deadline {
             let mut discarded = ReadBuf::uninit(&mut space);
             match Pin::new(&mut *stream).poll_read(cx, &mut discarded) {
                 Poll::Pending => return pause.as_mut().poll(cx).map(Ok),

@@ -54,11 +54,11 @@ impl AcceptedConnection {
         let Ok(stream) = TcpStream::from_std(stream) else { return };
         let mut opening = Opening::new(stream);
         if self.is_balanced {
-            let named = tokio::time::timeout(HANDSHAKE, opening.balanced_client()).await;
-            let Ok(Some(named)) = named else {
+            let header = tokio::time::timeout(HANDSHAKE, opening.balanced_client()).await;
+            let Ok(Some(original_client)) = header else {
                 return debug!(balancer = %self.client, "connection has no PROXY protocol header");
             };
-            self.client = named.unwrap_or(self.client);
+            self.client = original_client.unwrap_or(self.client);
 
             // From here on, the connection counts towards its client's share.
             drop(self.open.slot);

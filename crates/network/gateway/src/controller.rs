@@ -181,7 +181,8 @@ impl Controller {
             let router = model.router();
             let ports = HostPorts::of(&router, &listeners.taken);
             let updated = self.update_proxy(&model, router, &listeners, &demand.thumbprint).await;
-            if let (Err(error), None) = (&updated, &*host_ports.borrow()) {
+            let is_first_update = host_ports.borrow().is_none();
+            if is_first_update && let Err(error) = &updated {
                 return Err(io::Error::other(format!("failed to start the proxy: {error}")));
             }
 

@@ -51,6 +51,7 @@ pub(crate) async fn serve(
     quotas.start_gauges();
 
     let listener = Arc::new(Listener { socket, answer: vec![0; MAX_DATAGRAM].into() });
+    let (_, (port_number, _)) = port;
     let pool = Pool::new(quotas.clone());
     let mut flows: HashMap<SocketAddr, (Arc<Flow>, AbortHandle)> = HashMap::new();
     let mut tasks = JoinSet::new();
@@ -68,16 +69,19 @@ pub(crate) async fn serve(
             }
         };
         let Ok((length, client)) = received else { continue };
+
+        // Drop a flow that has ended, or whose endpoint is no longer routed.
         if let Some((flow, task)) = flows.get(&client)
             && (task.is_finished() || !current.load().leads_to(port, flow.endpoint))
         {
             task.abort();
             flows.remove(&client);
         }
+
         if !flows.contains_key(&client)
             && let Some(target) = endpoint(&current, port, &pool)
-            && let Ok(of_client) = quotas.udp_client_flows.acquire(Holder::client(client.ip()))
-            && let Ok(of_port) = quotas.udp_port_flows.acquire(Holder::Port(port.1.0))
+            && let Ok(client_slot) = quotas.udp_client_flows.acquire(Holder::client(client.ip()))
+            && let Ok(port_slot) = quotas.udp_port_flows.acquire(Holder::Port(port_number))
             && let Ok(socket) = target.udp()
         {
             let flow = Arc::new(Flow {
@@ -85,13 +89,12 @@ pub(crate) async fn serve(
                 endpoint: target.address,
                 socket,
                 used: Notify::new(),
-                _slots: [of_client, of_port],
+                _slots: [client_slot, port_slot],
             });
-            flows.insert(
-                client,
-                (flow.clone(), tasks.spawn(forward_replies(flow, listener.clone()))),
-            );
+            let task = tasks.spawn(forward_replies(flow.clone(), listener.clone()));
+            flows.insert(client, (flow, task));
         }
+
         if let Some((flow, _)) = flows.get(&client) {
             // `try_send` fails until the reactor has seen a new socket.
             send(&flow.socket, &datagram[..length], SendFlags::empty()).ok();

@@ -71,6 +71,7 @@ impl Exchange<'_> {
     async fn with_retries(&self, mut request: Request<RequestBody>) -> Outcome {
         let Some(retry) = &self.rule.retry else { return self.forward_attempts(request).await };
 
+        // Buffer a small body, so that it can be sent again.
         let length = request.body().size_hint().upper();
         if length.is_some_and(|length| length <= MAX_KEPT) {
             let (head, body) = request.into_parts();
@@ -107,6 +108,7 @@ impl Exchange<'_> {
     /// Sends a request to an endpoint, and tries the next if it does not accept it.
     async fn send(&self, mut request: Request<RequestBody>) -> Outcome {
         let endpoints = &self.backend.endpoints;
+        // Scale the 32-bit `turn` to an index.
         let sampled = ((u64::from(self.turn) * endpoints.len() as u64) >> 32) as usize;
         let sticky = endpoints.iter().position(|endpoint| self.is_session_endpoint(*endpoint));
         let first = sticky.unwrap_or(sampled);
@@ -167,9 +169,10 @@ impl Exchange<'_> {
                     let retry = error.take_message().or(copy);
                     debug!(?endpoint, error = %error.error(), "no response from an endpoint");
                     let is_full = error.error().source().is_some_and(|it| it.is::<BuffersFull>());
+                    // A stale idle connection is retried here, a new one at the next endpoint.
                     match retry {
-                        Some(again) if was_idle => request = again,
-                        Some(again) => return Err(Failure::Retriable(again)),
+                        Some(unsent) if was_idle => request = unsent,
+                        Some(unsent) => return Err(Failure::Retriable(unsent)),
                         None if is_full => return Err(Failure::Final(OVERLOADED)),
                         None => return Err(Failure::Final(NO_RESPONSE)),
                     }
@@ -221,6 +224,7 @@ fn adapt_to_endpoint(
         }
         return request;
     }
+
     *request.version_mut() = Version::HTTP_2;
     let host = request.headers_mut().remove(HOST);
     if let Some(host) = host {

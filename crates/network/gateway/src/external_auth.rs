@@ -34,14 +34,7 @@ impl Proxy {
         head: &mut Parts,
         admission: &mut Admission,
     ) -> Result<(), Rejection> {
-        let failed = |(code, reason): Refusal| {
-            if (code, reason) == OVERLOADED {
-                return reject(code, reason);
-            }
-            let route = &verdict.decision.rule.route;
-            debug!(?route, why = reason, "external authentication failed");
-            reject(StatusCode::INTERNAL_SERVER_ERROR, FAILED)
-        };
+        let failed = |refusal: Refusal| subrequest_failure(refusal, verdict);
 
         let uri = head.uri.clone();
         let place = self.place(verdict, &uri);
@@ -104,7 +97,9 @@ impl Proxy {
         let text = host.to_str().unwrap_or_default();
         let name = normalised(text).unwrap_or_else(|| text.to_owned());
 
-        if let Some(port) = router.auth_port(auth, self.port, &name).filter(|_| !auth.is_service) {
+        if !auth.is_service
+            && let Some(port) = router.auth_port(auth, self.port, &name)
+        {
             let target = self.decide(&router, port, host, request)?;
             let is_met = |check: &Arc<Check>| match **check {
                 Check::Limit(_) => true,
@@ -117,6 +112,7 @@ impl Proxy {
             return Ok(target);
         }
 
+        // The routing table does not serve this name: call the configured backend directly.
         let transport = Some(Arc::new(Transport { tls: auth.tls.clone(), ..Transport::default() }));
         let rule =
             Arc::new(Rule { backends: vec![auth.backend.clone()], transport, ..Rule::default() });
@@ -127,6 +123,17 @@ impl Proxy {
         let (_, turn) = self.pool.next_sample();
         Ok(Verdict { host, method, decision, turn, chosen: Some(0), backend })
     }
+}
+
+/// The response when the subrequest fails. The client learns the cause only if it is overload.
+fn subrequest_failure((code, reason): Refusal, verdict: &Verdict) -> Rejection {
+    if (code, reason) == OVERLOADED {
+        return reject(code, reason);
+    }
+
+    let route = &verdict.decision.rule.route;
+    debug!(?route, why = reason, "external authentication failed");
+    reject(StatusCode::INTERNAL_SERVER_ERROR, FAILED)
 }
 
 /// Builds the authentication subrequest: the client's headers without a body, plus headers that

@@ -119,7 +119,8 @@ impl HttpServer {
         }
 
         let state = self.state(self.opened_at);
-        if !state.was_used && !state.is_http2 {
+        let is_unused_http1 = !state.was_used && !state.is_http2;
+        if is_unused_http1 {
             return Err("timed out waiting for a request".into());
         }
         shut_down(connection.as_mut());
@@ -139,21 +140,28 @@ impl HttpServer {
 
     /// Waits until the connection should take no more requests.
     async fn until_closing(&self) {
-        let until_idle = async |since, interval, is_draining| {
-            while !(KeepAlive { is_draining, ..self.state(since) }).should_close() {
-                sleep(interval).await;
-            }
-        };
         let mut drain = self.proxy.open.drain.clone();
         let mut outdated = pin!(self.proxy.outdated.notified());
 
+        let idle = async {
+            while !(KeepAlive { is_draining: false, ..self.state(self.opened_at) }).should_close() {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
         tokio::select! {
-            () = until_idle(self.opened_at, CHECK_INTERVAL, false) => return,
+            () = idle => return,
             () = &mut outdated => return,
             () = drained(&mut drain) => {}
         }
+
+        let drain_began_at = Instant::now();
+        let idle_while_draining = async {
+            while !(KeepAlive { is_draining: true, ..self.state(drain_began_at) }).should_close() {
+                sleep(DRAIN_CHECK_INTERVAL).await;
+            }
+        };
         tokio::select! {
-            () = until_idle(Instant::now(), DRAIN_CHECK_INTERVAL, true) => {}
+            () = idle_while_draining => {}
             () = outdated => {}
         }
     }

@@ -65,12 +65,14 @@ pub(crate) fn admit(limit: &RateLimit, address: IpAddr) -> Result<Option<Permit>
         filled.push((key, next));
     }
 
+    // Keep two generations of buckets, which bounds their memory.
     if state.buckets.len() >= MAX_BUCKETS {
         state.previous = std::mem::take(&mut state.buckets);
     }
     state.buckets.extend(filled);
-    Ok(limit.connections.map(|_| {
-        state.requests.insert(client.clone(), in_flight + 1);
-        Permit(client)
-    }))
+    if limit.connections.is_none() {
+        return Ok(None);
+    }
+    state.requests.insert(client.clone(), in_flight + 1);
+    Ok(Some(Permit(client)))
 }

@@ -51,7 +51,8 @@ impl Listeners {
 
         for port in wanted {
             let is_optional = router.optional_port() == Some(port);
-            if self.bound.contains_key(&port) || is_optional && self.taken.contains(&port) {
+            let is_given_up = is_optional && self.taken.contains(&port);
+            if self.bound.contains_key(&port) || is_given_up {
                 continue;
             }
 

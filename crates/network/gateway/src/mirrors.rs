@@ -84,6 +84,7 @@ impl Proxy {
         let pause = Some(TIMEOUT);
         let limits = Transport { send_timeout: pause, read_timeout: pause, ..Transport::default() };
         let upload = Upload::begin(&limits, request.body())?;
+        // A streamed body cannot be cloned, so the original feeds its chunks to the mirror.
         let body = request.body().try_clone().unwrap_or_else(|| {
             let (sender, chunks) = mpsc::channel(MAX_CHUNKS);
             request.body_mut().add_mirror(MirrorFeed { chunks: sender, account });

@@ -63,6 +63,7 @@ pub(crate) async fn verify(
     let queue = queue(&auth.namespace);
     let slot = queue.waiting.acquire(Holder::client(client)).map_err(|_| Busy)?;
     let permit = queue.turn.clone().acquire_owned().await.map_err(|_| Busy)?;
+    // Another request may have verified the same password meanwhile.
     if is_known() {
         return Ok(true);
     }
@@ -140,6 +141,8 @@ fn md5_crypt(prefix: &str, salt: &str, password: &[u8]) -> Vec<u8> {
     let alternate = Md5::digest([password, salt, password].concat());
     let mut first = [password, prefix.as_bytes(), salt].concat();
     first.extend(alternate.iter().cycle().take(password.len()));
+
+    // One byte for each bit of the password's length, lowest first.
     let bits = (0..usize::BITS).map(|index| password.len() >> index).take_while(|rest| *rest > 0);
     first.extend(bits.map(|rest| if rest & 1 == 1 { 0 } else { password[0] }));
 

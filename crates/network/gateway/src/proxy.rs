@@ -253,15 +253,22 @@ impl Proxy {
         request: &Request<B>,
     ) -> Result<Verdict, Refusal> {
         let text = host.to_str().unwrap_or_default();
-        let lower = normalised(text);
+        let normalised_host = normalised(text);
         let header = |name: &str| joined_values(request.headers(), name);
+
+        // An authentication subrequest may be routed at another port than the client's.
+        let (_, (number, protocol)) = port;
+        let (_, arrival_port) = self.port;
+        let is_https = if (number, protocol) == arrival_port {
+            self.forwarded.scheme() == "https"
+        } else {
+            protocol == Protocol::Tls
+        };
+
         let head = RequestHead {
             client: self.client,
-            is_https: match port.1 == self.port.1 {
-                true => self.forwarded.scheme() == "https",
-                false => port.1.1 == Protocol::Tls,
-            },
-            host: lower.as_deref().unwrap_or(text),
+            is_https,
+            host: normalised_host.as_deref().unwrap_or(text),
             path: request.uri().path(),
             query: request.uri().query().unwrap_or_default(),
             method: request.method().as_str(),
@@ -281,12 +288,10 @@ impl Proxy {
         let mut backend = find_backend(router, chosen.map(|index| &rule.backends[index]));
 
         // As in ingress-nginx, the primary stands in for a canary without endpoints.
-        if rule.canary.is_some()
-            && chosen == Some(1)
-            && backend.is_err()
-            && rule.backends[1].external.is_none()
-        {
-            (chosen, backend) = (Some(0), find_backend(router, rule.backends.first()));
+        let is_canary_chosen = rule.canary.is_some() && chosen == Some(1);
+        if is_canary_chosen && backend.is_err() && rule.backends[1].external.is_none() {
+            chosen = Some(0);
+            backend = find_backend(router, rule.backends.first());
         }
         Ok(Verdict { host, method: request.method().clone(), decision, turn, chosen, backend })
     }
@@ -369,9 +374,15 @@ impl Proxy {
         }
 
         let place = self.place(verdict, uri);
-        let target = UrlRedirect::find(redirects, &place).map_err(refusal)?;
-        let target = target.or_else(|| fixed.map(|to| (to.code, to.location(&place))));
-        Ok(target.or_else(|| Some((302, rewrite?.apply(&place)?))))
+        if let Some(target) = UrlRedirect::find(redirects, &place).map_err(refusal)? {
+            return Ok(Some(target));
+        }
+        if let Some(fixed) = fixed {
+            return Ok(Some((fixed.code, fixed.location(&place))));
+        }
+
+        let location = rewrite.and_then(|rewrite| rewrite.apply(&place));
+        Ok(location.map(|location| (302, location)))
     }
 
     fn put_forwarding_headers(&self, verdict: &Verdict, headers: &mut HeaderMap) {
@@ -390,7 +401,7 @@ impl Proxy {
         verdict: &Verdict,
         mut request: Request<LingeringBody>,
     ) -> Result<Response<ResponseBody>, Refusal> {
-        let client = hyper::upgrade::on(&mut request);
+        let client_upgrade = hyper::upgrade::on(&mut request);
         let (mut head, body) = request.into_parts();
         let limits = upload_limits(verdict.rule(), &body);
         let transport = limits.as_ref();
@@ -398,9 +409,10 @@ impl Proxy {
         let request_permit = RequestPermit::new(self, verdict.rule(), &head, &body)?;
         let mut body = Box::new(request_permit.request_body(verdict.rule(), head.version, body)?);
 
-        let protocol = remove_hop_by_hop(&mut head.headers);
+        let upgrade_protocol = remove_hop_by_hop(&mut head.headers);
         self.put_forwarding_headers(verdict, &mut head.headers);
         head.uri = origin_form(&head.uri);
+
         let mut admission = Admission::default();
         // Boxed, so that requests without checks do not carry their state.
         if !verdict.decision.checks.is_empty() {
@@ -409,9 +421,10 @@ impl Proxy {
                 Err(rejection) => return Ok(*rejection),
             };
         }
-        if let Some(protocol) = &protocol {
+
+        if let Some(upgrade_protocol) = &upgrade_protocol {
             head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-            head.headers.insert(UPGRADE, protocol.clone());
+            head.headers.insert(UPGRADE, upgrade_protocol.clone());
         }
 
         body.upload.clone_from(&upload);
@@ -426,11 +439,14 @@ impl Proxy {
         for cookie in admission.cookies {
             response.headers_mut().append(SET_COOKIE, cookie);
         }
+
         let answer = response.body_mut();
         answer.route_timeout = longest_timeout(verdict.rule());
         answer.permits = admission.permits;
-        answer.timed.idle = transport.and_then(|it| it.read_timeout).unwrap_or(answer.timed.idle);
-        self.finish(response, protocol.map(|_| client))
+        if let Some(read_timeout) = transport.and_then(|it| it.read_timeout) {
+            answer.timed.idle = read_timeout;
+        }
+        self.finish(response, upgrade_protocol.is_some().then_some(client_upgrade))
     }
 
     /// Sends a request to the chosen backend, as the filters change it.
@@ -448,11 +464,13 @@ impl Proxy {
 
         let session = rule.session.as_ref();
         let session_token = session.and_then(|it| sessions::read_token(it, request.headers()));
-        let stays = session_token.map(ToOwned::to_owned);
+        let owned_token = session_token.map(ToOwned::to_owned);
 
         let (mut head, body) = request.into_parts();
-        let rewrite = rule.filters.as_ref().and_then(|it| it.response_rewrite.as_ref());
-        let rewrite = rewrite.map(|rewrite| (rewrite, head.uri.clone()));
+        let response_rewrite = rule.filters.as_ref().and_then(|it| it.response_rewrite.as_ref());
+        // The response is rewritten for the URI that the client sent, which filters may change.
+        let response_rewrite =
+            response_rewrite.map(|response_rewrite| (response_rewrite, head.uri.clone()));
         for filters in verdict.filters() {
             self.apply(filters, verdict, &mut head)?;
         }
@@ -463,7 +481,7 @@ impl Proxy {
             backend,
             rule,
             turn: verdict.turn,
-            session_token: stays,
+            session_token: owned_token,
         };
         let mut request = Request::from_parts(head, body);
         for mirror in verdict.filters().flat_map(|filters| &filters.mirrors) {
@@ -474,10 +492,16 @@ impl Proxy {
         }
 
         let (endpoint, mut response) = exchange.forward(request).await?;
-        if let Some((rewrite, uri)) = &rewrite {
-            nginx_headers::rewrite(response.headers_mut(), rewrite, &self.place(verdict, uri));
+        if let Some((response_rewrite, original_uri)) = &response_rewrite {
+            nginx_headers::rewrite(
+                response.headers_mut(),
+                response_rewrite,
+                &self.place(verdict, original_uri),
+            );
         }
-        if let Some(session) = session.filter(|_| !exchange.is_session_endpoint(endpoint)) {
+        if let Some(session) = session
+            && !exchange.is_session_endpoint(endpoint)
+        {
             let is_secure = rule.is_nginx && self.handshake.is_some();
             sessions::write_token(session, endpoint, is_secure, response.headers_mut());
         }

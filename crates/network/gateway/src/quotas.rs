@@ -125,6 +125,7 @@ impl Quota {
         claim: Claim,
         amount: u64,
     ) -> Result<Slot, Shortage> {
+        // A count-min sketch: a holder has a counter in each of two rows, and the lower one counts.
         let counters = (!matches!(holder, Holder::Exempt)).then(|| {
             let hash = self.hasher.hash_one(holder) as usize;
             [hash % ROW, ROW + hash / ROW % ROW]
@@ -136,6 +137,7 @@ impl Quota {
         let usage = PoolUsage { size: self.size, used, held: held.min().unwrap_or(0) };
         let slot = Slot { quota: self.clone(), counters, amount };
 
+        // On a refusal, dropping the slot undoes the counting.
         usage.admit(claim, amount).map(|()| slot)
     }
 

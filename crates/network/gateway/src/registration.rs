@@ -91,6 +91,7 @@ async fn run(
     let mut reconciler = Reconciler::new(client, instance.id(), send);
 
     loop {
+        // One reconciliation covers all queued events.
         while events.try_recv().is_ok() {}
         let current_ports = ports.borrow_and_update().clone();
         let is_serving = *serves.borrow_and_update();
@@ -103,7 +104,11 @@ async fn run(
 
         // A gateway that renews reads the Lease anyway, and need not follow the others' renewals.
         let relevant_event = async {
-            while events.recv().await.is_some_and(|(of, _)| of == LEASES && deadline.is_some()) {}
+            while events
+                .recv()
+                .await
+                .is_some_and(|(resource, _)| resource == LEASES && deadline.is_some())
+            {}
         };
         tokio::select! {
             Ok(()) = ports.changed() => {}
@@ -201,11 +206,12 @@ impl Reconciler {
             write_service(&self.client, live, &registry, Writer::Unregistered).await?;
         }
 
-        if self.unregistered.replace(instance.clone()).is_none() {
+        let is_first_sync = self.unregistered.replace(instance.clone()).is_none();
+        if is_first_sync {
             warn!(
                 "the gateway may not read the Lease {NAMESPACE}/{NAME}, so it is no endpoint of \
-                 {NAME}.{NAMESPACE}.svc; allow it to manage that Lease and EndpointSlices in \
-                 {NAMESPACE}"
+                         {NAME}.{NAMESPACE}.svc; allow it to manage that Lease and EndpointSlices in \
+                         {NAMESPACE}"
             );
         }
         Ok(())

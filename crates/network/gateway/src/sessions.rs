@@ -55,7 +55,9 @@ pub(crate) fn write_token(
         if is_secure && !session.attributes.ends_with("; Secure") {
             value.push_str("; Secure");
         }
-        if let Some(timeout) = session.timeout.filter(|_| session.is_permanent) {
+        if session.is_permanent
+            && let Some(timeout) = session.timeout
+        {
             value.push_str(&format!("; Max-Age={}", timeout.as_secs()));
         }
     }

@@ -98,6 +98,7 @@ impl<S: Unpin> WriteTimeout<S> {
             }
         };
 
+        // Report the error after the wait. A running timer is only ever brought forward.
         let deadline = Instant::now() + wait;
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
         if deadline < timer.deadline() {

@@ -89,7 +89,8 @@ impl Upload {
             let next = Instant::now() + shortest;
             let wake = self.deadline(transport).map_or(next, |deadline| deadline.min(next));
             if let Ok(result) = tokio::time::timeout_at(wake, &mut response).await {
-                return if lock(&self.0).left.is_some() { result } else { Err(TOO_LARGE) };
+                let is_within_size_limit = lock(&self.0).left.is_some();
+                return if is_within_size_limit { result } else { Err(TOO_LARGE) };
             }
             if self.deadline(transport).is_some_and(|deadline| deadline <= Instant::now()) {
                 return Err(TIMED_OUT);

@@ -79,9 +79,12 @@ async fn follow_until_closed(config: &HostNetworkConfig) -> zbus::Result<()> {
 
         let period = if failures.is_empty() { host.resync_period() } else { RECONNECT };
         reported = failures;
-        if let Ok(signal) = tokio::time::timeout(period, signals.next()).await {
-            let Some(signal) = signal else { return Ok(()) };
-            signal?;
+        match tokio::time::timeout(period, signals.next()).await {
+            Ok(Some(Ok(_signal))) => {}
+            Ok(Some(Err(error))) => return Err(error),
+            // The bus has closed the connection.
+            Ok(None) => return Ok(()),
+            Err(_elapsed) => {}
         }
     }
 }

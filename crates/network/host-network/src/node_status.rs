@@ -60,13 +60,15 @@ pub(crate) async fn sync_condition(client: &Client, node: &str) -> Infallible {
         let messages: Vec<String> = failures.iter().map(describe).chain(bridge_failure).collect();
 
         // Keep the previous process's condition until this one has a result.
-        if (written || !messages.is_empty())
-            && let Err(error) = set_condition(client, node, &messages.join("; ")).await
-        {
+        let has_result = written || !messages.is_empty();
+        if has_result && let Err(error) = set_condition(client, node, &messages.join("; ")).await {
             // Usual at the first start, before the Node is registered.
             debug!(%error, "failed to update the condition {CONDITION}; will retry");
             tokio::time::sleep(RETRY).await;
-        } else if tables.changed().await.is_err() {
+            continue;
+        }
+
+        if tables.changed().await.is_err() {
             return std::future::pending().await;
         }
     }
@@ -83,15 +85,20 @@ async fn set_condition(client: &Client, node: &str, failure: &str) -> Result<(),
         "" => ("False", "RulesLoaded", "network policies are enforced"),
         _ => ("True", "RulesNotLoaded", failure),
     };
-    if old.map_or(failure.is_empty(), |old| old["message"] == message) {
+    let is_current = match old {
+        Some(old) => old["message"] == message,
+        // A Node gets the condition only with its first failure.
+        None => failure.is_empty(),
+    };
+    if is_current {
         return Ok(());
     }
 
     let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
-    let at = json!(Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX).to_string());
+    let now = json!(Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX).to_string());
     let since = old.filter(|old| old["status"] == status).map(|old| &old["lastTransitionTime"]);
     let condition = json!({"type": CONDITION, "status": status, "reason": reason,
-        "message": message, "lastHeartbeatTime": at, "lastTransitionTime": since.unwrap_or(&at)});
+        "message": message, "lastHeartbeatTime": now, "lastTransitionTime": since.unwrap_or(&now)});
 
     let patch = json!({"status": {"conditions": [condition]}});
     client.patch(NodeTable::NODES, &key, "status", PatchType::Strategic, &patch).await.map(drop)

@@ -152,15 +152,15 @@ pub async fn run(
 
     let network = Network::open()?;
     let mut kernel = RouteWatch::open()?;
-    let table = network.watch_tunnel_rules(&config.instance)?;
+    let tunnel_rules = network.watch_tunnel_rules(&config.instance)?;
     let mut routes = Routes::start(config, network, informers.client(), &mut tasks).await?;
 
     loop {
-        let waits = routes.nodes.is_synced() && !routes.done;
+        let needs_retry = routes.nodes.is_synced() && !routes.done;
         tokio::select! {
             Some((_, change)) = items.recv() => {
                 match routes.nodes.apply(&change) {
-                    Ok(any) => routes.done &= !any,
+                    Ok(has_changed) => routes.done &= !has_changed,
                     Err(error) => warn!(%error, "failed to decode a Node; ignoring it"),
                 }
                 if items.is_empty() {
@@ -185,11 +185,11 @@ pub async fn run(
                 }
                 routes.commit().await;
             }
-            () = table.drifted() => {
+            () = tunnel_rules.drifted() => {
                 routes.done = false;
                 routes.commit().await;
             }
-            () = tokio::time::sleep(RETRY), if waits => routes.commit().await,
+            () = tokio::time::sleep(RETRY), if needs_retry => routes.commit().await,
             () = drained(&mut drain) => return Ok(()),
         }
     }
@@ -344,6 +344,7 @@ impl Routes {
     /// Updates the routes and returns the connected subnets.
     async fn sync(&mut self) -> Result<Vec<Cidr>, NetError> {
         let (links, wanted) = self.plan().await?;
+        // Drift is only meaningful while the plan is unchanged.
         self.applied.take_if(|applied| *applied != wanted);
         let (plan, mtu) = wanted;
         // A commit for another reason may be the first to see that routes were changed.
@@ -351,23 +352,24 @@ impl Routes {
             self.drifted = self.network.drifted_pod_routes(&self.config.instance, &plan).await?;
         }
 
-        let applied = self.network.set_pod_routes(&self.config.instance, &plan).await;
-        if applied.is_ok() {
+        let result = self.network.set_pod_routes(&self.config.instance, &plan).await;
+        if result.is_ok() {
             self.configure_uplinks(&plan).await;
             self.open_tunnel_for_probes(&plan).await;
         }
         // Also after a failure, which a changed setting or a probe result may be needed to end.
         self.publish(&plan, &links).await?;
-        let done = applied?;
+        let counts = result?;
 
         let has_peers = plan.routes.iter().any(|route| !plan.own_pods.contains(&route.pods));
-        if done.removed > 0 || (done.added > 0 && has_peers) {
+        if counts.removed > 0 || (counts.added > 0 && has_peers) {
             info!(
-                added = done.added,
-                removed = done.removed,
+                added = counts.added,
+                removed = counts.removed,
                 "updated routes to other nodes' Pods"
             );
         }
+
         if let [first, rest @ ..] = &std::mem::take(&mut self.drifted)[..] {
             let more =
                 if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
@@ -416,7 +418,8 @@ impl Routes {
 
         let mut report = self.probe_results.borrow().1.clone();
         report.tunnel_error.clone_from(&self.tunnel_error);
-        let routing = self.config.routing.filter(|_| self.key.is_none());
+        let is_encrypted = self.key.is_some();
+        let routing = if is_encrypted { None } else { self.config.routing };
         let annotations = json!({
             LINKS: links_annotation(links),
             POD_ROUTING: routing.map(PodRouting::name),

@@ -283,9 +283,14 @@ pub(crate) fn frame(config: &Config) -> Vec<Chain> {
         let named = family_chains.map(|(name, rules)| chain(frame.name(name), family, rules));
         chains.extend(named);
     }
-    for (name, purpose, hook, priority, new, targets) in HOOKS.iter() {
+
+    for (name, purpose, hook, priority, only_new, targets) in HOOKS.iter() {
         let base = Some((*purpose, *hook, *priority));
-        chains.push(Chain { name: (*name).to_string(), base, rules: hook_rules(*new, targets) });
+        chains.push(Chain {
+            name: (*name).to_string(),
+            base,
+            rules: hook_rules(*only_new, targets),
+        });
     }
     chains
 }

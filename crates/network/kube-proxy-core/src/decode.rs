@@ -252,7 +252,8 @@ pub(crate) fn service(bytes: &[u8]) -> Result<(Key, Service), serde_json::Error>
         ServiceType::NodePort | ServiceType::LoadBalancer => true,
         _ => !spec.external_ips.is_empty(),
     };
-    let external_policy = policy(spec.external_traffic_policy.as_deref().filter(|_| is_external));
+    let external_policy =
+        policy(if is_external { spec.external_traffic_policy.as_deref() } else { None });
 
     let gateways = match (&*metadata.namespace, &*metadata.name) {
         (gateway_service::NAMESPACE, gateway_service::NAME) => {

@@ -88,6 +88,7 @@ impl FilterChain {
     /// The edits for a chain with these rules, whose policy is `DROP` if `drops`.
     pub fn edits(self, rules: &[FilterRule], drops: bool, presence: Presence) -> Vec<FilterEdit> {
         let catch_all = rules.iter().position(|rule| *rule == FilterRule::CatchAll);
+        // Managed rules belong before `end`. After a catch-all rule they would have no effect.
         let end = match presence {
             Presence::Present => catch_all.unwrap_or(rules.len()),
             Presence::Absent => 0,

@@ -172,24 +172,29 @@ impl LinkSpec {
         routes: &BTreeMap<IpAddr, String>,
     ) -> Vec<LinkChange> {
         let mut changes = Vec::new();
-        let mac = self.mac.filter(|mac| state.mac != Some(*mac));
-        changes.extend(mac.map(LinkChange::Mac));
-        changes.extend(self.mtu.filter(|mtu| state.mtu != *mtu).map(LinkChange::Mtu));
+        let new_mac = self.mac.filter(|mac| state.mac != Some(*mac));
+        let new_mtu = self.mtu.filter(|mtu| state.mtu != *mtu);
+        changes.extend(new_mac.map(LinkChange::Mac));
+        changes.extend(new_mtu.map(LinkChange::Mtu));
 
-        let bridge = self.bridge.clone().filter(|_| self.bridge != state.bridge);
-        changes.extend(bridge.map(LinkChange::Bridge));
+        if self.bridge != state.bridge {
+            changes.extend(self.bridge.clone().map(LinkChange::Bridge));
+        }
         changes.extend(self.sysctls.difference(&state.sysctls).copied().map(LinkChange::Sysctl));
-        changes.extend((self.up && !state.up).then_some(LinkChange::Up));
+        if self.up && !state.up {
+            changes.push(LinkChange::Up);
+        }
 
         let missing = self.addresses.iter().filter(|(ip, _)| !state.addresses.contains(ip));
         changes.extend(missing.map(|(ip, prefix)| LinkChange::Address(*ip, *prefix)));
 
         for (ip, peer) in &self.peers {
             // A new Ethernet address flushes the link's neighbours, also the permanent ones.
-            if mac.is_some() || state.neighbours.get(ip) != Some(peer) {
+            if new_mac.is_some() || state.neighbours.get(ip) != Some(peer) {
                 changes.push(LinkChange::Neighbour(*ip, *peer));
             }
 
+            // The first six characters of a Pod link's name identify its knarr instance.
             match routes.get(ip) {
                 Some(link) if link == name => {}
                 Some(link) if is_pod_link(link) && link.get(..6) != name.get(..6) => {

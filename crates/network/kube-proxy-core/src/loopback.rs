@@ -199,9 +199,12 @@ fn key(service: &Value) -> ObjectKey {
 /// The node ports of a Service, plus its own ports if it is of type LoadBalancer.
 fn targets(service: &Value) -> Targets {
     let spec = &service["spec"];
-    let ip = spec["clusterIP"].as_str().and_then(|ip| ip.parse::<IpAddr>().ok());
     let has_node_ports = matches!(spec["type"].as_str(), Some("NodePort" | "LoadBalancer"));
-    let Some(ip) = ip.filter(|_| has_node_ports) else { return Targets::new() };
+    if !has_node_ports {
+        return Targets::new();
+    }
+    let cluster_ip = spec["clusterIP"].as_str().and_then(|ip| ip.parse::<IpAddr>().ok());
+    let Some(ip) = cluster_ip else { return Targets::new() };
 
     let is_balanced = spec["type"] == "LoadBalancer";
     let ports = spec["ports"].as_array().into_iter().flatten();

@@ -372,6 +372,7 @@ impl Services {
     ) -> BTreeMap<(IpAddr, u16), &Endpoint> {
         let mut endpoints = BTreeMap::new();
         for slice in self.slices.get(key).into_iter().flat_map(BTreeMap::values) {
+            // A slice's ports are sorted by name.
             let first = slice.ports.partition_point(|p| *p.name < *port);
             let named = slice.ports[first..].iter().take_while(|p| p.name == port);
 

@@ -177,7 +177,11 @@ impl NodeTable {
             Change::Synced(_) => {
                 self.synced = true;
                 let stale = core::mem::take(&mut self.stale);
-                stale.iter().fold(false, |any, name| self.nodes.remove(name).is_some() | any)
+                let count_before = self.nodes.len();
+                for name in &stale {
+                    self.nodes.remove(name);
+                }
+                self.nodes.len() < count_before
             }
         })
     }

@@ -151,8 +151,10 @@ impl NodeTable {
     ) -> RoutePlan {
         let mut plan = RoutePlan::default();
         if let Some((_, node)) = self.iter().find(|(name, _)| *name == node_name) {
-            (plan.own_pods, plan.local_addresses) = (node.pod_cidrs.clone(), node.internal.clone());
-            plan.peers = node.key.map(|_| Vec::new());
+            plan.own_pods = node.pod_cidrs.clone();
+            plan.local_addresses = node.internal.clone();
+            // With a WireGuard key, the plan has peers, and all routes use them.
+            plan.peers = node.key.is_some().then(Vec::new);
 
             // An InternalIP on none of the links may be translated to an unlisted address.
             if node.internal.iter().all(|ip| links.iter().any(|link| link.contains(*ip))) {
@@ -186,6 +188,7 @@ impl NodeTable {
                 // The node has not reported its addresses yet.
                 let Some(mut way) = way else { continue };
 
+                // A direct route to the node is a path, which may use the tunnel instead.
                 if let RouteKind::Gateway(next_hop) = way
                     && node.internal.contains(&next_hop)
                     && let Some(routing) =

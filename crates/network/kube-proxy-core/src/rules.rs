@@ -130,8 +130,11 @@ impl Rules {
         self.nodes = nodes;
         self.claim(FRAME, &old, wanted, touch);
 
-        let service_keys = self.claims.keys().chain(services.iter().map(|(key, _)| key));
-        let mut keys: BTreeSet<Key> = service_keys.filter(|_| must_replan_all).cloned().collect();
+        let mut keys = BTreeSet::new();
+        if must_replan_all {
+            keys.extend(self.claims.keys().cloned());
+            keys.extend(services.iter().map(|(key, _)| key.clone()));
+        }
         if addresses_changed {
             keys.extend(using(services, &self.reserved).cloned());
         }
@@ -200,15 +203,16 @@ impl Rules {
         touch: &mut impl FnMut(ElementKey, Option<Value>),
     ) -> BTreeSet<Shared> {
         let mut needed = BTreeSet::new();
+        // A change of the reserved ports affects further Services. Each is planned only once.
         let mut affected = self.update_reserved(services);
-        let mut keys: Vec<&Key> = Vec::new();
+        let mut changed_keys: Vec<&Key> = Vec::new();
         for key in changed {
             affected.remove(key);
-            keys.push(key);
+            changed_keys.push(key);
         }
 
-        for key in keys.into_iter().chain(&affected) {
-            let (id, old) = self.claims.remove(key).unwrap_or_else(|| {
+        for key in changed_keys.into_iter().chain(&affected) {
+            let (claimant_id, old_elements) = self.claims.remove(key).unwrap_or_else(|| {
                 self.next += 1;
                 (self.next, Vec::new())
             });
@@ -216,10 +220,10 @@ impl Rules {
             let plan = ServicePlan::of(services, key, &self.nodes, &self.reserved);
             needed.extend(plan.chains);
 
-            let keys: Vec<ElementKey> = plan.elements.iter().map(|(key, _)| *key).collect();
-            self.claim(id, &old, plan.elements, touch);
-            if !keys.is_empty() {
-                self.claims.insert(key.clone(), (id, keys));
+            let new_elements: Vec<ElementKey> = plan.elements.iter().map(|(key, _)| *key).collect();
+            self.claim(claimant_id, &old_elements, plan.elements, touch);
+            if !new_elements.is_empty() {
+                self.claims.insert(key.clone(), (claimant_id, new_elements));
             }
         }
         needed
@@ -233,6 +237,7 @@ impl Rules {
         new: Vec<Element>,
         touch: &mut impl FnMut(ElementKey, Option<Value>),
     ) {
+        // The set is only needed to find the old elements that are gone.
         let new_keys: BTreeSet<ElementKey> = match old {
             [] => BTreeSet::new(),
             _ => new.iter().map(|(key, _)| *key).collect(),
@@ -266,6 +271,7 @@ impl Rules {
 
     /// Compares the previous values of the touched elements with the current ones.
     fn diff_touched(&self, mut touched: Vec<(ElementKey, Option<Value>)>) -> Delta {
+        // The sort is stable, so each element keeps its earliest value.
         touched.sort_by_key(|(key, _)| *key);
         touched.dedup_by(|(later, _), (first, _)| later == first);
 
@@ -386,9 +392,10 @@ impl PortPlan<'_> {
         self.plan_internal(cluster_ip, plan);
         if is_external(self.service, self.port) {
             let protocol = self.port.protocol.name();
-            let is_free = !self.reserved.contains_everywhere(protocol, self.port.port);
-            let external = self.service.external_ips.iter().filter(|_| is_free);
-            for ip in external.chain(&self.service.ingress_ips).filter(|ip| self.may_use(**ip)) {
+            let is_reserved = self.reserved.contains_everywhere(protocol, self.port.port);
+            let external_ips = if is_reserved { &[][..] } else { &self.service.external_ips[..] };
+            let ips = external_ips.iter().chain(&self.service.ingress_ips);
+            for ip in ips.filter(|ip| self.may_use(**ip)) {
                 self.plan_external(Frontend::Address, *ip, self.port.port, plan);
             }
 
@@ -496,6 +503,7 @@ impl PortPlan<'_> {
                 continue;
             }
 
+            // With session affinity, the number leads to a stable ID, and the ID to the endpoint.
             let endpoint_id = name(&endpoint);
             let id_value = Value::Data(Bytes::default().index(endpoint_id));
             plan.put(self.family, Role::Names, key(number), id_value);

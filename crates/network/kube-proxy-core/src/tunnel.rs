@@ -35,6 +35,7 @@ pub fn tunnel_rules(plan: &RoutePlan, links: &str, wireguard: &str) -> Option<De
     if plan.far.is_empty() && plan.standby.is_empty() && plan.encrypted.is_empty() {
         return None;
     }
+
     let element =
         |role, family, key| (ElementKey { set: Set { role, family }, key }, Value::Member);
     let port = Bytes::default().protocol(Protocol::Udp).port(TUNNEL_PORT);

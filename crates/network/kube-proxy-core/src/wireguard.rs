@@ -92,7 +92,7 @@ pub(crate) fn way(node: &Node, pods: Cidr, site: &Site<'_>, peers: &mut Vec<Peer
     let is_across_nat = !site.includes(node);
     let has_family =
         |ip: &&IpAddr| site.internal.iter().any(|local| local.is_ipv4() == ip.is_ipv4());
-    let external = node.external.iter().find(has_family).filter(|_| is_across_nat);
+    let external = if is_across_nat { node.external.iter().find(has_family) } else { None };
     let endpoint = external.copied().or_else(|| endpoint(node, site.internal));
     let (Some(key), Some(endpoint)) = (node.key, endpoint) else {
         return RouteKind::Unreachable;

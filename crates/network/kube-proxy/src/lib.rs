@@ -135,7 +135,11 @@ async fn run_with(
             tracing::warn!(%service, "{}", event.message);
             recorder.record(informers.client(), source.clone(), event);
         }
-        once_loaded.take_if(|_| proxy.is_loaded()).map(tokio::task::spawn_blocking);
+        if proxy.is_loaded()
+            && let Some(callback) = once_loaded.take()
+        {
+            tokio::task::spawn_blocking(callback);
+        }
 
         let retry_at = proxy.retry_at();
         let retry = async {

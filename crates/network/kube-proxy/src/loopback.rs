@@ -244,6 +244,7 @@ impl Proxy {
                 Ok(()) = phase.changed() => {}
                 else => return,
             }
+            // Act only after the initial list, and once for a burst of changes.
             if !services.synced || !items.is_empty() {
                 continue;
             }
@@ -353,18 +354,21 @@ impl Forwarder {
     }
 
     async fn connect(&self, client: &TcpStream) -> io::Result<TcpStream> {
-        let target =
+        let service_target =
             self.targets.borrow().as_ref().and_then(|targets| targets.get(&self.port).copied());
+
         // Without a Pod for the host port, a connection to the node may arrive here again.
         let peer = client.peer_addr()?.ip();
         let local = client.local_addr()?.ip();
         let is_loop = peer == local && self.nodes.contains(&local.to_canonical());
-        let host_port = self.node.filter(|_| !is_loop).map(|ip| SocketAddr::new(ip, self.port));
-        let target = target.or(host_port).ok_or_else(|| io::Error::other(NO_TARGET))?;
+        let host_port =
+            if is_loop { None } else { self.node.map(|ip| SocketAddr::new(ip, self.port)) };
+        let target = service_target.or(host_port).ok_or_else(|| io::Error::other(NO_TARGET))?;
 
-        let backend = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await;
-        let backend = backend.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let backend = backend.map_err(|error| io::Error::other(format!("{target}: {error}")))?;
+        let backend = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target))
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .map_err(|error| io::Error::other(format!("{target}: {error}")))?;
         client.set_nodelay(true)?;
         backend.set_nodelay(true)?;
 

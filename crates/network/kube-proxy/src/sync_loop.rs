@@ -211,14 +211,14 @@ impl Proxy {
         let changed: Vec<&Key> = changed.iter().filter(has_udp_port).collect();
 
         let reserved = self.rules.reserved_ports();
-        let is_released = self.released.as_ref() == Some(reserved);
-        if changed.is_empty() && is_released {
+        let are_reserved_ports_cleared = self.released.as_ref() == Some(reserved);
+        if changed.is_empty() && are_reserved_ports_cleared {
             return;
         }
 
         let deleted = self.conntrack.flows().and_then(|flows| {
             let mut stale_flows = stale(&self.services, changed, flows.iter().copied());
-            if !is_released {
+            if !are_reserved_ports_cleared {
                 stale_flows.extend(captured(
                     reserved,
                     |address| self.rules.is_node(address),

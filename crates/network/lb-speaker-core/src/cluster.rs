@@ -111,7 +111,11 @@ impl Cluster {
         let affects_all = match resource {
             NodeTable::NODES => self.nodes.apply(change)?,
             IP_POOLS => self.pools.apply(change)?,
-            BGP_PEERS => self.routers.apply(change).map(|_| false)?,
+            BGP_PEERS => {
+                self.routers.apply(change)?;
+                false
+            }
+            // Services and EndpointSlices.
             _ => {
                 let changed = self.services.apply(resource, change)?;
                 let addresses = changed.iter().flat_map(|key| self.update_addresses(key)).collect();
@@ -246,6 +250,7 @@ impl Cluster {
         // A pool that has just changed stays in use until its status is updated.
         let usable = |pool: &&IpPool| pool.ready != Some(false) && pool.contains(address);
         let pool = self.pools.iter().map(|(_, pool)| pool).find(usable)?;
+        // A node answers for its own address anyway.
         if self.nodes.iter().any(|(_, node)| node.addresses.contains(&address)) {
             return None;
         }

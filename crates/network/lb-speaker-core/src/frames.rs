@@ -214,6 +214,7 @@ fn advertisement(
     (mac, to): (Mac, Ipv6Addr),
     flags: u8,
 ) -> Vec<u8> {
+    // Type, code, checksum (filled in below) and flags; the target; its MAC as an option.
     let mut message = [
         &[ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0][..],
         &target.octets(),
@@ -225,6 +226,7 @@ fn advertisement(
     message[2..4].copy_from_slice(&sum);
 
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX).to_be_bytes();
+    // The Ethernet header, then the IPv6 header.
     let header: [&[u8]; 8] = [
         &mac,
         &local_mac,

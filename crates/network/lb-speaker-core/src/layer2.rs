@@ -113,8 +113,13 @@ impl Layer2 {
                 is_local.then(|| Reaction::Answer(question.answer(local_mac)))
             }
             Message::Claim { address, mac } => {
-                let announcing = self.addresses.get_mut(&address).filter(|_| mac != local_mac)?;
-                if announcing.left > 0 {
+                if mac == local_mac {
+                    return None;
+                }
+
+                let announcing = self.addresses.get_mut(&address)?;
+                let is_already_scheduled = announcing.left > 0;
+                if is_already_scheduled {
                     return None;
                 }
                 announcing.left = 1;

@@ -48,10 +48,11 @@ impl<T: DeserializeOwned + PartialEq> Table<T> {
             Change::Deleted(bytes, _) => self.objects.remove(&name(bytes)?).is_some(),
             Change::Synced(_) => {
                 let is_first_sync = !core::mem::replace(&mut self.synced, true);
-                let stale = core::mem::take(&mut self.stale);
-                stale.iter().fold(is_first_sync, |has_changed, name| {
-                    self.objects.remove(name).is_some() | has_changed
-                })
+                let count_before = self.objects.len();
+                for stale_name in core::mem::take(&mut self.stale) {
+                    self.objects.remove(&stale_name);
+                }
+                is_first_sync || self.objects.len() < count_before
             }
         })
     }

@@ -132,12 +132,12 @@ impl Speakers {
                 router.start(self.leaving.remove(name), self.passwords.clone())
             });
 
-            let routes = Directive::Routes(
+            let directive = Directive::Routes(
                 routes.clone().into_iter().chain(cluster.pod_routes(peer)).collect(),
             );
             session.directive.send_if_modified(|current| {
-                let differs = *current != routes;
-                *current = routes;
+                let differs = *current != directive;
+                *current = directive;
                 differs
             });
         }

@@ -95,6 +95,7 @@ impl Port {
             }
         }
 
+        // Neighbour solicitations arrive at each address's solicited-node multicast group.
         let groups = addresses.iter().filter_map(|address| match address {
             IpAddr::V6(v6) => Some(solicited_node_group(*v6)),
             IpAddr::V4(_) => None,
@@ -107,7 +108,9 @@ impl Port {
                 let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?;
                 self.groups = Some(Groups { socket, joined: BTreeSet::new() });
             }
-            self.groups.iter_mut().try_for_each(|joined| joined.set(index, &groups))?;
+            if let Some(memberships) = &mut self.groups {
+                memberships.set(index, &groups)?;
+            }
         }
 
         self.layer2.set(addresses, now);

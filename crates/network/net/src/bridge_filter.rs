@@ -93,6 +93,7 @@ impl BridgeFilter {
         let failure = match self.set_options().await {
             Ok(()) => self.load_module().await.err(),
             Err(error) => {
+                // It is unknown which Pods are on a bridge, so assume that all are.
                 self.bridged.clone_from(&self.pods);
                 Some(format!("failed to {error}"))
             }
@@ -109,20 +110,20 @@ impl BridgeFilter {
 
     async fn set_options(&mut self) -> Result<(), NetError> {
         let bridges = self.network.all_links().await?.into_iter().filter(|it| it.kind == "bridge");
-        let present: BTreeMap<_, _> =
+        let host_bridges: BTreeMap<_, _> =
             bridges.map(|it| (it.name.clone(), (it.index, has_options(&it)))).collect();
-        let routed = match present.is_empty() {
+        let pod_links = match host_bridges.is_empty() {
             true => BTreeMap::new(),
             false => self.pod_links().await?,
         };
 
-        let bridged = routed.iter().filter(|(_, link)| present.contains_key(*link));
+        let bridged = pod_links.iter().filter(|(_, link)| host_bridges.contains_key(*link));
         self.bridged = bridged.map(|(pod, _)| *pod).collect();
-        self.bridges.retain(|name, _| present.contains_key(name));
+        self.bridges.retain(|name, _| host_bridges.contains_key(name));
 
-        for (name, (index, is_set)) in present {
+        for (name, (index, is_set)) in host_bridges {
             let last_index = self.bridges.get(&name).copied();
-            if last_index.is_none() && !routed.values().any(|link| *link == name) {
+            if last_index.is_none() && !pod_links.values().any(|link| *link == name) {
                 continue;
             }
 
@@ -130,6 +131,7 @@ impl BridgeFilter {
                 let options = |out: &mut Messages| OPTIONS.iter().for_each(|it| out.put(*it, &[1]));
                 let set = self.network.netlink(|host| host.set_bridge(index, options)).await;
                 set.map_err(refused(format!("set nf_call_iptables on the bridge {name}")))?;
+                // The same bridge had the options before, so another program has cleared them.
                 if last_index == Some(index) {
                     self.monitor.count_repair();
                     self.network.shared.restored(&format!("link {name} (nf_call_iptables)"));
@@ -155,9 +157,10 @@ impl BridgeFilter {
     /// Runs `modprobe` only when the module is first missed; retries just look for it.
     async fn load_module(&self) -> Result<(), String> {
         let is_missing = || !Path::new(SYSCTL).exists();
-        let Some(bridge) = self.bridges.keys().next().filter(|_| is_missing()) else {
+        let Some(bridge) = self.bridges.keys().next() else { return Ok(()) };
+        if !is_missing() {
             return Ok(());
-        };
+        }
 
         if self.failure.is_none() {
             tokio::task::spawn_blocking(|| modprobe(&["br_netfilter"])).await.ok();

@@ -68,6 +68,7 @@ pub(crate) fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
     let u32_at =
         |offset: usize| u32::from_ne_bytes(std::array::from_fn(|n| info[offset + n])) as usize;
     let mut entries = vec![0; ENTRIES_AT + u32_at(SIZE_AT)];
+    // The request must repeat the table's size, after its name.
     entries[NAME_LENGTH..NAME_LENGTH + 4].copy_from_slice(&info[SIZE_AT..]);
     get(&socket, family, GET_ENTRIES, &mut entries)?;
 

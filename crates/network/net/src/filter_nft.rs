@@ -134,28 +134,29 @@ fn verdict(immediate: &[u8]) -> &[u8] {
 }
 
 fn classify(expressions: &[u8], links: &str) -> FilterRule {
-    let significant = attributes(expressions)
-        .map(|(_, expr)| {
-            (text(expr, NFTA_EXPR_NAME), attribute(expr, NFTA_EXPR_DATA).unwrap_or_default())
-        })
-        .filter(|(name, data)| {
-            *name != "counter" && (*name, text(data, NFTA_MATCH_NAME)) != ("match", "comment")
-        });
+    let mut significant = Vec::new();
+    for (_, expression) in attributes(expressions) {
+        let name = text(expression, NFTA_EXPR_NAME);
+        let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
+        let is_comment = name == "match" && text(data, NFTA_MATCH_NAME) == "comment";
+        if name != "counter" && !is_comment {
+            significant.push((name, data));
+        }
+    }
 
-    match significant.collect::<Vec<_>>()[..] {
+    match significant[..] {
         [("immediate", data)] if number(verdict(data), NFTA_VERDICT_CODE) == Some(DROP) => {
             FilterRule::CatchAll
         }
         [("immediate", data)] => FilterRule::unconditional(text(verdict(data), NFTA_VERDICT_CHAIN)),
         [("target", data)] => FilterRule::unconditional(text(data, NFTA_TARGET_NAME)),
         [("reject", _)] => FilterRule::CatchAll,
-        [("meta", meta), ("cmp", compare), ("immediate", data)]
-            if number(compare, NFTA_CMP_OP) == Some(NFT_CMP_EQ)
-                && attribute(compare, NFTA_CMP_DATA)
-                    .and_then(|data| attribute(data, NFTA_DATA_VALUE))
-                    == Some(links.as_bytes())
-                && number(verdict(data), NFTA_VERDICT_CODE) == Some(ACCEPT) =>
-        {
+        [("meta", meta), ("cmp", compare), ("immediate", data)] => {
+            let is_accept = number(verdict(data), NFTA_VERDICT_CODE) == Some(ACCEPT);
+            if !is_accept || !is_equality_with(compare, links.as_bytes()) {
+                return FilterRule::Other;
+            }
+
             let mut accepts = [Accept::FromPods, Accept::ToPods].into_iter();
             let managed =
                 accepts.find(|accept| number(meta, NFTA_META_KEY) == Some(meta_key(*accept)));
@@ -163,4 +164,11 @@ fn classify(expressions: &[u8], links: &str) -> FilterRule {
         }
         _ => FilterRule::Other,
     }
+}
+
+/// Whether a `cmp` expression tests for equality with `value`.
+fn is_equality_with(compare: &[u8], value: &[u8]) -> bool {
+    let operand =
+        attribute(compare, NFTA_CMP_DATA).and_then(|data| attribute(data, NFTA_DATA_VALUE));
+    number(compare, NFTA_CMP_OP) == Some(NFT_CMP_EQ) && operand == Some(value)
 }

@@ -70,21 +70,25 @@ impl HostFirewall {
 
     fn edit(&self, presence: Presence) -> Pass {
         let mut pass = Pass::default();
-        let mut socket = Socket::open().map_err(|error| error.to_string());
+        let mut socket = Socket::open();
 
-        for target in Family::ALL.into_iter().flat_map(|f| FilterChain::ALL.map(|c| (f, c))) {
-            let nft = socket.as_mut().map_err(|error| error.clone()).and_then(|socket| {
-                filter_nft::edit(socket, target, &self.links, presence).map_err(|e| e.to_string())
-            });
-            let legacy = filter_legacy::edit(target, &self.links, presence);
+        for family in Family::ALL {
+            for chain in FilterChain::ALL {
+                let nft = match &mut socket {
+                    Ok(socket) => filter_nft::edit(socket, (family, chain), &self.links, presence)
+                        .map_err(|error| error.to_string()),
+                    Err(error) => Err(error.to_string()),
+                };
+                let legacy = filter_legacy::edit((family, chain), &self.links, presence)
+                    .map_err(|error| error.to_string());
 
-            for (variant, edited) in [("nft", nft), ("legacy", legacy.map_err(|e| e.to_string()))] {
-                let (family, chain) = target;
                 let program = filter_legacy::program(family);
-                let chain = format!("chain {} of {program}-{variant}", chain.name());
-                match edited {
-                    Ok(edited) => pass.edited.extend(edited.then_some(chain)),
-                    Err(error) => drop(pass.failures.insert(format!("{chain}: {error}"))),
+                for (variant, result) in [("nft", nft), ("legacy", legacy)] {
+                    let label = format!("chain {} of {program}-{variant}", chain.name());
+                    match result {
+                        Ok(is_edited) => pass.edited.extend(is_edited.then_some(label)),
+                        Err(error) => drop(pass.failures.insert(format!("{label}: {error}"))),
+                    }
                 }
             }
         }
@@ -162,10 +166,13 @@ impl HostFirewall {
             reported = warnings;
 
             // After an edit `legacy` is stale, so one more pass follows.
-            while tokio::time::timeout(LEGACY_POLL, monitor.next(|_| true)).await.is_err()
-                && !edited
-                && legacy_fingerprints() == legacy
-            {}
+            loop {
+                let is_notified =
+                    tokio::time::timeout(LEGACY_POLL, monitor.next(|_| true)).await.is_ok();
+                if is_notified || edited || legacy_fingerprints() != legacy {
+                    break;
+                }
+            }
         }
     }
 }

@@ -161,6 +161,7 @@ pub fn host_socket_owner(client: SocketAddr, server: SocketAddr) -> io::Result<S
 fn diag_request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     let family = if client.is_ipv4() { nix::libc::AF_INET } else { nix::libc::AF_INET6 };
     let mut bytes = vec![family as u8, nix::libc::IPPROTO_TCP as u8, 0, 0];
+    // Any TCP state.
     bytes.extend(u32::MAX.to_ne_bytes());
 
     bytes.extend([client.port(), server.port()].into_iter().flat_map(u16::to_be_bytes));

@@ -122,18 +122,24 @@ impl Pool {
         Ok(self.of(owner))
     }
 
-    fn allocate_of(&mut self, at: usize, owner: &str) -> Result<(), PoolError> {
-        let (subnet, last) = self.subnets[at];
-        if self.of(owner).iter().any(|ip| ip.is_ipv4() == subnet.network().is_ipv4()) {
+    fn allocate_of(&mut self, subnet_index: usize, owner: &str) -> Result<(), PoolError> {
+        let (subnet, last_offset) = self.subnets[subnet_index];
+        let has_address =
+            self.of(owner).iter().any(|ip| ip.is_ipv4() == subnet.network().is_ipv4());
+        if has_address {
             return Ok(());
         }
+
         let size = pool_size(subnet);
         for step in 1..=size {
-            let n = (last + step) % size;
-            let address = subnet.nth(n.into()).expect("the pool lies in the subnet");
-            if n < 2 || n == size - 1 || self.used.contains_key(&address) {
+            let offset = (last_offset + step) % size;
+            let address = subnet.nth(offset.into()).expect("the pool lies in the subnet");
+            // The network, gateway and broadcast addresses.
+            let is_reserved = offset < 2 || offset == size - 1;
+            if is_reserved || self.used.contains_key(&address) {
                 continue;
             }
+
             let path = self.dir.join(address.to_string());
             let mut file =
                 fs::File::create_new(&path).map_err(|error| PoolError::Io(path.clone(), error))?;
@@ -144,7 +150,7 @@ impl Pool {
             }
 
             self.used.insert(address, owner.to_owned());
-            self.subnets[at].1 = n;
+            self.subnets[subnet_index].1 = offset;
             if let Err(error) = write_position(&self.dir, address) {
                 warn!(%error, %address, "failed to store the last allocated Pod address");
             }

@@ -253,10 +253,12 @@ impl Network {
         if self.find(name).await?.is_some() {
             return Ok(None);
         }
+
         match &link.origin {
             Origin::Bridge => self.create_bridge(name, &link.spec).await?,
             Origin::Pod(pod) if pod.exists() => self.create_pod_link(name, &link.spec, pod).await?,
             Origin::Pod(_) | Origin::Other => {
+                // It cannot be recreated, so it is no longer managed.
                 lock(&self.shared.links).remove(name);
                 return Ok(None);
             }

@@ -60,6 +60,7 @@ impl Subscription {
                 Ok((read, datagram_len)) if read == datagram_len => {
                     messages(&buffer[..read]).for_each(|message| each(&message, delivery));
                 }
+                // A truncated datagram, or an overflowed receive queue.
                 Ok(_) | Err(Errno::NOBUFS) => delivery = Delivery::Lost,
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return delivery,
@@ -179,10 +180,10 @@ impl Monitor {
     pub(crate) async fn next(&mut self, is_relevant: impl Fn(KernelChange) -> bool) {
         loop {
             let mut has_relevant_change = false;
-            let each = |message: &Message<'_>, _| {
+            let delivery = self.subscription.drain(|message, _| {
                 has_relevant_change |= (self.classify)(message).is_some_and(&is_relevant);
-            };
-            if self.subscription.drain(each) == Delivery::Lost || has_relevant_change {
+            });
+            if has_relevant_change || delivery == Delivery::Lost {
                 self.due = self.due.min(Instant::now() + SETTLE);
             }
 

@@ -315,6 +315,7 @@ impl Socket {
         mut each: impl FnMut(&[u8]),
     ) -> Result<(), NetfilterError> {
         let length = messages.bytes.len();
+        // The batch is one datagram, which must fit into the send buffer.
         if length + 4096 > self.room {
             self.room = length * 2 + 4096;
             sockopt::set_socket_send_buffer_size_force(&self.fd, self.room)

@@ -496,6 +496,7 @@ fn load(out: &mut Messages, key: &[Load], mut at: u32) -> u32 {
             Load::Noted => meta(out, META_PRIORITY, at),
         }
 
+        // A register holds four bytes.
         at += size(&[part.field()]) / 4;
     }
     at
@@ -745,15 +746,15 @@ pub(crate) fn load_uplink_table(
     udp: SocketAddrV4,
     marked: &[(u32, SocketAddrV4)],
 ) -> Result<(), NetfilterError> {
-    let udp = (META_L4PROTO, vec![nix::libc::IPPROTO_UDP as u8], udp);
-    let marked = marked.iter().map(|(mark, to)| (META_MARK, mark.to_ne_bytes().into(), *to));
+    let udp_rule = (META_L4PROTO, vec![nix::libc::IPPROTO_UDP as u8], udp);
+    let mark_rules = marked.iter().map(|(mark, to)| (META_MARK, mark.to_ne_bytes().into(), *to));
 
     let out = Batch::of("knarr-uplink", |batch| {
         batch.table(NEW_TABLE, F_CREATE);
         let base = Some((Purpose::Nat, Hook::Prerouting, NF_IP_PRI_NAT_DST));
         batch.chain(&Chain { name: "relay".into(), base, rules: Vec::new() });
 
-        for (key, value, to) in marked.chain([udp]) {
+        for (key, value, to) in mark_rules.chain([udp_rule]) {
             batch.begin(NEW_RULE, F_CREATE | F_APPEND);
             batch.out.text(NFTA_RULE_TABLE, batch.table);
             batch.out.text(NFTA_RULE_CHAIN, "relay");
@@ -761,10 +762,9 @@ pub(crate) fn load_uplink_table(
                 put_statement(out, &Statement::Family(Family::V4));
                 meta(out, key, R0);
                 compare(out, Compare::Equal, &value);
-                immediate(
-                    out,
-                    &[&to.ip().octets()[..], &to.port().to_be_bytes(), &[0; 2]].concat(),
-                );
+                // The address and the port, padded to whole registers.
+                let target = [&to.ip().octets()[..], &to.port().to_be_bytes(), &[0; 2]].concat();
+                immediate(out, &target);
                 translate(out, Family::V4, R0);
             });
             batch.out.end();

@@ -323,9 +323,13 @@ fn read_near(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Option<(usize,
             ControlMessageOwned::Ipv4Ttl(NEAR) | ControlMessageOwned::Ipv6HopLimit(NEAR)
         )
     });
-    let from = received.address.as_ref().and_then(|address| {
+    if !is_near {
+        return Ok(None);
+    }
+
+    let sender = received.address.as_ref().and_then(|address| {
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
     });
-    Ok(from.filter(|_| is_near).map(|from| (received.bytes, from)))
+    Ok(sender.map(|sender| (received.bytes, sender)))
 }

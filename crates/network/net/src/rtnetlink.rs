@@ -271,7 +271,7 @@ impl Route {
         let is_ip_tunnel = [rta::ENCAP_IP, rta::ENCAP_IP6]
             .iter()
             .any(|kind| get(rta::ENCAP_TYPE) == Some(&kind.to_ne_bytes()));
-        let encap = get(rta::ENCAP).filter(|_| is_ip_tunnel);
+        let encap = if is_ip_tunnel { get(rta::ENCAP) } else { None };
 
         Some(Self {
             destination: get(rta::DESTINATION).and_then(read_ip).unwrap_or(ip::address(family, 0)),

@@ -100,20 +100,18 @@ pub(crate) fn expiring_keys(
     table: &str,
     set: Set,
 ) -> Result<Vec<(Vec<u8>, Duration)>, NetfilterError> {
-    let parse = |(_, element): (u16, &[u8])| {
-        let expires_in_ms = *attribute(element, NFTA_SET_ELEM_EXPIRATION)?.first_chunk()?;
-        let key = attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
-        Some((key.to_vec(), Duration::from_millis(u64::from_be_bytes(expires_in_ms))))
-    };
-
     let mut keys = Vec::new();
     get(socket, (GET_ELEMENTS, F_DUMP, INET), &[table, &set.to_string()], |list| {
-        keys.extend(
-            attributes(attribute(list, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default())
-                .filter_map(parse),
-        );
+        let elements = attribute(list, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+        keys.extend(attributes(elements).filter_map(|(_, element)| parse_expiring_key(element)));
     })?;
     Ok(keys)
+}
+
+fn parse_expiring_key(element: &[u8]) -> Option<(Vec<u8>, Duration)> {
+    let expires_in_ms = *attribute(element, NFTA_SET_ELEM_EXPIRATION)?.first_chunk()?;
+    let key = attribute(attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
+    Some((key.to_vec(), Duration::from_millis(u64::from_be_bytes(expires_in_ms))))
 }
 
 /// The summary of one of knarr's tables; `None` if it does not exist.

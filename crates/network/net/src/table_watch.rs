@@ -141,6 +141,7 @@ impl Watch {
             summary.apply(delta);
         }
 
+        // Replacing or removing the table also undoes any foreign change.
         if !matches!(write, Transaction::Change(_)) {
             state.verified = VerifiedGeneration::at(before);
             if let Some(program) = state.changed_by.take() {
@@ -185,29 +186,35 @@ impl Watch {
             let Some((header, body)) = message.body.split_first_chunk::<4>() else { return };
             let is_foreign = message.port != self.own_port;
 
-            if message.kind == NEW_GENERATION {
-                if let (Some(generation), Delivery::Complete) =
-                    (number(body, NFTA_GEN_ID), delivery)
-                {
-                    state.verified.advance(generation);
-                }
-                if is_foreign && state.changed_by.as_deref() == Some("") {
-                    state.changed_by = Some(text(body, NFTA_GEN_PROC_NAME).to_owned());
-                }
-            } else if is_known
-                && is_foreign
-                && header[0] == INET
-                && text(body, NFTA_TABLE_NAME) == self.name
-            {
+            // A transaction sends its changes, and then the new generation with the program's name.
+            // Between the two, `changed_by` is empty.
+            if message.kind != NEW_GENERATION {
                 // Every kind of object has its table's name as attribute 1.
-                state.changed_by.get_or_insert_default();
+                let [family, ..] = *header;
+                let is_our_table = family == INET && text(body, NFTA_TABLE_NAME) == self.name;
+                if is_known && is_foreign && is_our_table {
+                    state.changed_by.get_or_insert_default();
+                }
+                return;
+            }
+
+            if delivery == Delivery::Complete
+                && let Some(generation) = number(body, NFTA_GEN_ID)
+            {
+                state.verified.advance(generation);
+            }
+            if is_foreign && state.changed_by.as_deref() == Some("") {
+                state.changed_by = Some(text(body, NFTA_GEN_PROC_NAME).to_owned());
             }
         });
 
-        let generation = |socket| ruleset::generation(socket).ok();
-        if delivery == Delivery::Lost
-            && !generation(&mut state.socket).is_some_and(|now| state.verified.covers(now))
-        {
+        if delivery != Delivery::Lost {
+            return;
+        }
+
+        // Lost notifications matter only if some transaction is unaccounted for.
+        let generation = ruleset::generation(&mut state.socket);
+        if !generation.is_ok_and(|current| state.verified.covers(current)) {
             state.verified = VerifiedGeneration::default();
             state.resync_at = Instant::now();
         }

@@ -103,8 +103,11 @@ pub async fn run(
     let mut namespaces = Some(Scope::all(Policies::NAMESPACES));
 
     loop {
-        if enforcer.policies.needs_namespaces() {
-            namespaces.take().into_iter().for_each(&mut watch);
+        // Namespaces are watched only once a policy needs them.
+        if enforcer.policies.needs_namespaces()
+            && let Some(scope) = namespaces.take()
+        {
+            watch(scope);
         }
 
         let retry_at = enforcer.retry;
@@ -293,14 +296,15 @@ impl Enforcer {
         }
 
         let delta = self.policies.plan();
-        let result = match (self.loaded, self.policies.is_empty()) {
-            (Loaded::Nothing, true) => Ok(()),
-            (_, true) => {
+        let wants_table = !self.policies.is_empty();
+        let result = match self.loaded {
+            Loaded::Table if wants_table => self.table.change(&delta),
+            _ if wants_table => self.load().map(|()| self.loaded = Loaded::Table),
+            Loaded::Nothing => Ok(()),
+            _ => {
                 self.drops.retain();
                 self.table.remove().map(|()| self.loaded = Loaded::Nothing)
             }
-            (Loaded::Table, false) => self.table.change(&delta),
-            (_, false) => self.load().map(|()| self.loaded = Loaded::Table),
         };
 
         if let Err(error) = result {

@@ -264,33 +264,35 @@ impl RuntimeService for RemoteRuntime {
     ) -> Result<String, CriError> {
         let users = self.reserve_users(config, runtime_handler).await?;
         let mut config = config.clone();
-        users
-            .iter()
-            .for_each(|reserved| users::annotate_range(reserved.range, &mut config.annotations));
-        let group = config.linux.cgroup_parent.clone();
-        config.annotations.insert(CGROUP_PARENT.to_owned(), group.clone());
+        if let Some(reserved) = &users {
+            users::annotate_range(reserved.range, &mut config.annotations);
+        }
+        let cgroup = config.linux.cgroup_parent.clone();
+        config.annotations.insert(CGROUP_PARENT.to_owned(), cgroup.clone());
 
         let for_host = config.clone();
         self.on_host(move |host| host.prepare_sandbox(&for_host)).await.map_err(unknown)?;
 
         let limits = config.linux.resources.clone();
-        let mut config = self.encode_sandbox(config);
+        let mut wire_config = self.encode_sandbox(config);
         // The sandbox's process gets the seccomp profile that upstream gives it.
-        let context = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
+        let context = wire_config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
         if let Some(context) = context {
             context.seccomp = Some(wire::SecurityProfile::default());
         }
-        users.iter().for_each(|reserved| users::map_sandbox(reserved.range, &mut config));
+        if let Some(reserved) = &users {
+            users::map_sandbox(reserved.range, &mut wire_config);
+        }
 
         let request = wire::RunPodSandboxRequest {
-            config: Some(config),
+            config: Some(wire_config),
             runtime_handler: runtime_handler.to_owned(),
         };
         let response = call!(self.runtime, run_pod_sandbox, request, WITHIN * 2);
         let id = match response {
             Ok(response) => response.pod_sandbox_id,
             Err(error) => {
-                self.on_host(move |host| host.cgroups.remove_if_empty(&group)).await;
+                self.on_host(move |host| host.cgroups.remove_if_empty(&cgroup)).await;
                 return Err(error);
             }
         };

@@ -53,13 +53,17 @@ impl Probe {
         udp.push(u8::from(self.kind == ProbeKind::Reply));
         udp.push(u8::from(self.transport == Transport::Tunnel));
         udp.extend(self.token.to_be_bytes());
+        // The checksum also covers a pseudo-header: the addresses, the protocol and the length.
         let udp_checksum = checksum(&[&addresses[..], &[0, UDP, 0, UDP_LENGTH], &udp].concat());
         udp[6..8].copy_from_slice(&udp_checksum);
 
         if self.source.is_ipv6() {
+            // Version and flow label, payload length, next header and hop limit.
             let header = [0x60, 0, 0, 0, 0, UDP_LENGTH, UDP, PROBE_HOP_LIMIT];
             return [&header[..], &addresses, &udp].concat();
         }
+
+        // Version and header length, TOS, total length, ID, "don't fragment", TTL and protocol.
         let header = [0x45, 0, 0, 20 + UDP_LENGTH, 0, 0, 0x40, 0, PROBE_HOP_LIMIT, UDP];
         let header_checksum = checksum(&[&header[..], &addresses].concat());
         [&header[..], &header_checksum, &addresses, &udp].concat()

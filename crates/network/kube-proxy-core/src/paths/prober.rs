@@ -222,6 +222,7 @@ impl Prober {
             self.sessions.insert(path.pods.network(), session);
         }
 
+        // Spread the paths' probes over time.
         for (session, index) in self.sessions.values_mut().zip(0..) {
             session.phase = INTERVAL_PER_PATH * index;
         }
@@ -251,6 +252,7 @@ impl Prober {
         let mut requests = Vec::new();
         for key in keys {
             self.update(key, |session| {
+                // A request counts as a miss until its reply arrives. A miss ends a recovery.
                 if session.preferred_misses > 0 {
                     session.recovery_replies = 0;
                 }

@@ -55,6 +55,7 @@ impl Policies {
         let (pod_ip, peer_ip) = direction.ends(connection);
         let find = |role, key: Bytes| self.find(Set { role, family: Family::of(*pod_ip) }, &key);
 
+        // As the chains do, go from the peer to its class, to a port table, to a verdict.
         let peer_key = Bytes::default().address(peer_ip);
         let class = match find(Role::PeerClasses, peer_key) {
             Some(Value::Data(class)) => class,
@@ -87,6 +88,7 @@ impl Policies {
         if find(Role::SelfTraffic, Bytes::default().address(from).address(to)).is_some() {
             return Some(Access::NotIsolated);
         }
+        // NetworkPolicies decide nothing for a Pod that none isolates.
         find(isolated, address)?;
 
         // As the chains do, go from the Pod to its port list, and from the port to its peer list.

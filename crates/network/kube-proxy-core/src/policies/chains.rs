@@ -36,29 +36,33 @@ pub(super) fn frame() -> Vec<Chain> {
         vec![Statement::RelatedOrUntracked, Statement::Go(Verdict::Return)],
     ];
     for family in Family::ALL {
-        let subjects = Set { role: Role::Subjects, family };
-        let mut by_namespaces = vec![itself(family, Verdict::Return)];
+        let cluster_subjects = Set { role: Role::Subjects, family };
+        let mut network_policy_rules = vec![itself(family, Verdict::Return)];
         for (name, direction) in [("egress", Direction::Egress), ("ingress", Direction::Ingress)] {
             let name = format!("{name}-{}", digit(family));
             chains.extend(allow_chains(&name, direction, family));
             chains.extend(tiers(&name, direction, family));
 
-            let pod = vec![Load::Address(family, direction.sides()[0])];
+            // A Pod that a ClusterNetworkPolicy selects starts at the Admin tier.
+            let [pod_side, _] = direction.sides();
+            let pod = vec![Load::Address(family, pod_side)];
             filter_rules.push(vec![
                 Statement::Family(family),
-                Statement::Member(pod.clone(), Sense::Is, subjects),
+                Statement::Member(pod.clone(), Sense::Is, cluster_subjects),
                 Statement::Go(Verdict::Jump(format!("{name}-admin"))),
             ]);
 
-            let isolated = Set { role: direction.roles()[0], family };
-            by_namespaces.push(vec![
+            // Any other isolated Pod goes straight to its NetworkPolicies.
+            let [isolated_role, _] = direction.roles();
+            let isolated = Set { role: isolated_role, family };
+            network_policy_rules.push(vec![
                 Statement::Family(family),
                 Statement::Member(pod.clone(), Sense::Is, isolated),
-                Statement::Member(pod, Sense::IsNot, subjects),
+                Statement::Member(pod, Sense::IsNot, cluster_subjects),
                 Statement::Go(Verdict::Jump(name)),
             ]);
         }
-        filter_rules.extend(by_namespaces);
+        filter_rules.extend(network_policy_rules);
     }
 
     for (name, hook) in [("forward", Hook::Forward), ("input", Hook::Input)] {
@@ -92,10 +96,12 @@ fn tiers(name: &str, direction: Direction, family: Family) -> Vec<Chain> {
     let namespaces = format!("{name}-namespaces");
     let baseline = format!("{name}-baseline");
 
-    let pod = vec![Load::Address(family, direction.sides()[0])];
+    let [pod_side, _] = direction.sides();
+    let [isolated_role, _] = direction.roles();
+    let pod = vec![Load::Address(family, pod_side)];
     let isolated = vec![
         Statement::Family(family),
-        Statement::Member(pod, Sense::Is, Set { role: direction.roles()[0], family }),
+        Statement::Member(pod, Sense::Is, Set { role: isolated_role, family }),
         Statement::Go(goto(name)),
     ];
     let rules =
@@ -151,7 +157,7 @@ fn tier(
 fn allow_chains(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
     let [_, ports] = direction.roles().map(|role| Set { role, family });
     let [pod, peer] = direction.sides().map(|side| Load::Address(family, side));
-    let peers = format!("{name}-peers");
+    let peers_chain = format!("{name}-peers");
     // Some sets are keyed by the list number alone, so truncate the key to the set's length.
     let key = |set: Set, loads: &[Load]| loads[..set.schema().key.len()].to_vec();
 
@@ -161,7 +167,7 @@ fn allow_chains(name: &str, direction: Direction, family: Family) -> [Chain; 2] 
             Statement::Family(family),
             Statement::Note(vec![pod], ports),
             Statement::Note(key(set, &[Load::Noted, Load::Protocol, Load::Port]), set),
-            Statement::Go(Verdict::Goto(peers.clone())),
+            Statement::Go(Verdict::Goto(peers_chain.clone())),
         ]
     };
 
@@ -174,14 +180,14 @@ fn allow_chains(name: &str, direction: Direction, family: Family) -> [Chain; 2] 
         ]
     };
 
-    let drop = || [drops::record(direction, family), vec![Statement::Go(Verdict::Drop)]];
-    let by_port = [Role::AllowedPorts, Role::AllowedPortRanges, Role::AllowedOtherPorts];
-    let by_peer = [Role::AllowedPods, Role::AllowedBlocks, Role::AllowedEverybody];
-    let by_port = by_port.into_iter().map(port_rule).chain(drop()).collect();
-    let by_peer = by_peer.into_iter().map(peer_rule).chain(drop()).collect();
+    let drop_rules = || [drops::record(direction, family), vec![Statement::Go(Verdict::Drop)]];
+    let port_roles = [Role::AllowedPorts, Role::AllowedPortRanges, Role::AllowedOtherPorts];
+    let peer_roles = [Role::AllowedPods, Role::AllowedBlocks, Role::AllowedEverybody];
+    let by_port = port_roles.into_iter().map(port_rule).chain(drop_rules()).collect();
+    let by_peer = peer_roles.into_iter().map(peer_rule).chain(drop_rules()).collect();
 
     [
-        Chain { name: peers.clone(), base: None, rules: by_peer },
+        Chain { name: peers_chain.clone(), base: None, rules: by_peer },
         Chain { name: name.into(), base: None, rules: by_port },
     ]
 }

@@ -109,7 +109,7 @@ fn rules(direction: Direction, family: Family) -> Vec<Rule> {
     let update = Statement::Track(key.clone(), set, DROP_RETENTION, None);
     let done = Statement::Go(Verdict::Return);
 
-    let without_ports = PROTOCOLS.map(Statement::NotProtocol).into_iter().chain([done.clone()]);
+    let skip_portless = PROTOCOLS.map(Statement::NotProtocol).into_iter().chain([done.clone()]);
     let is_known = Statement::Member(key, Sense::Is, set);
 
     let mut add_new =
@@ -119,7 +119,8 @@ fn rules(direction: Direction, family: Family) -> Vec<Rule> {
     }
     add_new.push(update.clone());
 
-    vec![without_ports.collect(), vec![Statement::Family(family), is_known, update, done], add_new]
+    let refresh_known = vec![Statement::Family(family), is_known, update, done];
+    vec![skip_portless.collect(), refresh_known, add_new]
 }
 
 #[cfg(test)]

@@ -311,11 +311,11 @@ impl<'a> Planner<'a> {
     /// Builds the port list that these policies allow; `None` if it exceeds the budget.
     fn port_list(&mut self, selected: &Selected<'a>) -> Option<Option<u32>> {
         let family = selected.1;
-        let (sources, lists): (Vec<u32>, Vec<Vec<Range>>) =
+        let (sources, source_ports): (Vec<u32>, Vec<Vec<Range>>) =
             self.sources(selected)?.into_iter().unzip();
 
         let any_port_sources =
-            sources.iter().zip(&lists).filter(|(_, ports)| **ports == [ALL_PORTS]);
+            sources.iter().zip(&source_ports).filter(|(_, ports)| **ports == [ALL_PORTS]);
         let any_port_sources = any_port_sources.map(|(source, _)| *source).collect();
         let any_port_peers = self.peer_list(family, any_port_sources)?;
 
@@ -325,7 +325,7 @@ impl<'a> Planner<'a> {
         }
 
         // A port range needs its own entries only if its peers differ from those of all ports.
-        for (ports, source_indexes) in pieces(&lists, &mut self.budget.steps)? {
+        for (ports, source_indexes) in pieces(&source_ports, &mut self.budget.steps)? {
             let port_sources = source_indexes.into_iter().map(|index| sources[index]).collect();
             if let Some(peers) = self.peer_list(family, port_sources)?
                 && Some(peers) != any_port_peers
@@ -334,6 +334,7 @@ impl<'a> Planner<'a> {
             }
         }
 
+        // The list fits, but allows nothing.
         if allowed.is_empty() {
             return Some(None);
         }

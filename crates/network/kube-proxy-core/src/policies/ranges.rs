@@ -59,22 +59,29 @@ pub(crate) fn union(mut ranges: Vec<Range>) -> Vec<Range> {
 
 /// Subtracts `holes` from a range.
 pub(crate) fn without(whole: Range, holes: Vec<Range>) -> Vec<Range> {
-    let mut out = Vec::new();
-    let mut next_start = Some(whole.0);
+    let (whole_first, whole_last) = whole;
+    let mut remaining = Vec::new();
+    let mut start = whole_first;
 
-    for (first, last) in union(holes) {
-        let Some(start) = next_start.filter(|start| *start <= whole.1) else { return out };
-        if last < start {
+    for (hole_first, hole_last) in union(holes) {
+        if start > whole_last {
+            break;
+        }
+        if hole_last < start {
             continue;
         }
-        if first > start {
-            out.push((start, (first - 1).min(whole.1)));
+
+        if hole_first > start {
+            remaining.push((start, (hole_first - 1).min(whole_last)));
         }
-        next_start = last.checked_add(1);
+        let Some(after_hole) = hole_last.checked_add(1) else { return remaining };
+        start = after_hole;
     }
 
-    out.extend(next_start.filter(|start| *start <= whole.1).map(|start| (start, whole.1)));
-    out
+    if start <= whole_last {
+        remaining.push((start, whole_last));
+    }
+    remaining
 }
 
 #[cfg(test)]

@@ -78,6 +78,7 @@ pub(super) enum Message {
 /// Takes the first message from the buffer; `None` while it is incomplete.
 pub(super) fn next(received: &mut Vec<u8>) -> Result<Option<Message>, Problem> {
     let Some((header, _)) = received.split_first_chunk::<HEADER>() else { return Ok(None) };
+    // The header is a marker of 16 bytes, the length and the type (RFC 4271, 4.1).
     if header[..16] != [0xFF; 16] {
         return Err(Problem::NOT_SYNCHRONIZED);
     }
@@ -104,13 +105,9 @@ pub(super) fn next(received: &mut Vec<u8>) -> Result<Option<Message>, Problem> {
 
 impl Open {
     fn decode(body: &[u8]) -> Result<Self, Problem> {
-        let Some((
-            [version, asn_high, asn_low, hold_high, hold_low, _, _, _, _, length],
-            parameters,
-        )) = body.split_first_chunk()
-        else {
-            return Err(Problem::BAD_OPEN);
-        };
+        let (fixed_fields, parameters) = body.split_first_chunk::<10>().ok_or(Problem::BAD_OPEN)?;
+        // The skipped field is the BGP identifier.
+        let [version, asn_high, asn_low, hold_high, hold_low, .., length] = fixed_fields;
         if *version != VERSION {
             return Err(Problem::BAD_VERSION);
         }
@@ -347,6 +344,7 @@ impl PathEncoding<'_> {
                 attributes.put(OPTIONAL, MP_REACH_NLRI, &[head, routes(prefixes)].concat());
         }
 
+        // A peer without four-octet AS numbers got AS_TRANS above; this has the real one.
         if !self.internal && !self.four_octets && asn > u32::from(u16::MAX) {
             attributes = attributes.put(
                 OPTIONAL | TRANSITIVE,

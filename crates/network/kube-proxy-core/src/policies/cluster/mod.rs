@@ -163,14 +163,15 @@ impl ClusterPolicies {
         }
         for address in mem::take(&mut self.moved) {
             let class = self.class_at(&address, pods);
-            let class = class.map(|class| self.number_class(class, numbers, &mut needs_replan));
-            let old = match class {
-                Some(class) => self.addresses.insert(address, class),
+            let new_number =
+                class.map(|class| self.number_class(class, numbers, &mut needs_replan));
+            let old_number = match new_number {
+                Some(number) => self.addresses.insert(address, number),
                 None => self.addresses.remove(&address),
             };
-            if old != class {
-                delta.remove.extend(old.map(|class| of_class(&address, class)));
-                delta.add.extend(class.map(|class| of_class(&address, class)));
+            if old_number != new_number {
+                delta.remove.extend(old_number.map(|number| of_class(&address, number)));
+                delta.add.extend(new_number.map(|number| of_class(&address, number)));
             }
         }
 
@@ -315,13 +316,14 @@ impl ClusterPolicies {
 
         for ((family, first), (last, lists)) in self.scope.networks.clone() {
             let class = Class { lists, ports: BTreeSet::new() };
-            let class = self.number_class(class, numbers, &mut false);
-            used.insert(class);
+            // The flag would ask for a new plan, which is already under way.
+            let class_number = self.number_class(class, numbers, &mut false);
+            used.insert(class_number);
 
             let key = |address, protocol| {
                 Bytes::default().address(&ip::address(family, address)).protocol_number(protocol)
             };
-            let value = Value::UntilIndex(key(last, u8::MAX), class);
+            let value = Value::UntilIndex(key(last, u8::MAX), class_number);
             elements.push(element(family, Role::NetworkClasses, key(first, 0), value));
         }
 
@@ -388,6 +390,7 @@ impl Tables {
             boxes(*range).map(move |(protocols, ports)| (protocols, ports, *action))
         });
         let parts: Vec<_> = parts.collect();
+        // The deny-all table is the fallback, so it does not count against the budget.
         if *table != closed() {
             self.left = self.left.checked_sub(parts.len())?;
         }

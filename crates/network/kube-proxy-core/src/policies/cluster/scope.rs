@@ -107,8 +107,13 @@ impl Scope {
         let mut too_large = BTreeSet::new();
 
         for (index, (name, policy)) in order.into_iter().enumerate() {
+            if !used.contains(&index) {
+                scope.policies.push((name.clone(), Vec::new()));
+                continue;
+            }
+
             let mut rules = Vec::new();
-            for (direction, rule) in in_order(policy).filter(|_| used.contains(&index)) {
+            for (direction, rule) in in_order(policy) {
                 let rule = if let Some(remaining) = budget.checked_sub(size(rule)) {
                     budget = remaining;
                     Some(rule.clone())
@@ -222,6 +227,7 @@ pub(super) fn port_table<'a>(
     pod_ports: &[NamedPort],
     class: &Class,
 ) -> Option<PortTable> {
+    // The empty class holds the addresses over the class limit: any rule denies them.
     if class.lists.is_empty() {
         return rules.next().map(|_| closed());
     }
@@ -231,6 +237,7 @@ pub(super) fn port_table<'a>(
     for rule in rules.filter(|rule| class.lists.contains(&rule.peers)) {
         lists.push(rule.ranges(pod_ports, class));
         actions.push(rule.action);
+        // A rule without ports matches all of them, so later rules have no effect.
         if rule.ports.is_empty() {
             break;
         }
@@ -240,8 +247,10 @@ pub(super) fn port_table<'a>(
     }
 
     let mut decided: BTreeMap<Action, Vec<Range>> = BTreeMap::new();
-    for (ports, matching_rules) in pieces(&lists, &mut { usize::MAX }).into_iter().flatten() {
-        decided.entry(actions[matching_rules[0]]).or_default().push(ports);
+    let mut unlimited_steps = usize::MAX;
+    for (ports, matching_rules) in pieces(&lists, &mut unlimited_steps).into_iter().flatten() {
+        let first_rule = matching_rules[0];
+        decided.entry(actions[first_rule]).or_default().push(ports);
     }
     // Ports with the action Pass get no entry, so they fall through to the next tier.
     decided.remove(&Action::Pass);
