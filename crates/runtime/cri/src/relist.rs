@@ -69,23 +69,28 @@ fn compare(
     seen: &RunningById,
     (sandboxes, containers): (Vec<PodSandbox>, Vec<Container>),
 ) -> (RunningById, Vec<ContainerEventResponse>) {
-    let ended = containers
+    let container_states = containers
         .iter()
         .map(|it| (&it.id, &it.pod_sandbox_id, it.state == ContainerState::Exited));
-    let gone = sandboxes.iter().map(|it| (&it.id, &it.id, it.state == PodSandboxState::NotReady));
-    let states: Vec<_> = ended.chain(gone).collect();
+    let sandbox_states =
+        sandboxes.iter().map(|it| (&it.id, &it.id, it.state == PodSandboxState::NotReady));
 
-    let is_unreported = |id: &String| seen.get(id) != Some(&true);
-    let events = states.iter().filter(|(id, _, has_ended)| *has_ended && is_unreported(id));
-    let events = events.map(|(id, sandbox, _)| ContainerEventResponse {
-        container_id: (*id).clone(),
-        container_event_type: ContainerEventType::Stopped,
-        created_at: 0,
-        pod_sandbox_status: sandboxes.iter().find(|it| it.id == **sandbox).map(status),
-    });
-    let events = events.collect();
+    let mut current = RunningById::new();
+    let mut events = Vec::new();
+    for (id, sandbox_id, has_ended) in container_states.chain(sandbox_states) {
+        current.insert(id.clone(), has_ended);
 
-    (states.into_iter().map(|(id, _, has_ended)| (id.clone(), has_ended)).collect(), events)
+        let is_reported = seen.get(id) == Some(&true);
+        if has_ended && !is_reported {
+            events.push(ContainerEventResponse {
+                container_id: id.clone(),
+                container_event_type: ContainerEventType::Stopped,
+                created_at: 0,
+                pod_sandbox_status: sandboxes.iter().find(|it| it.id == *sandbox_id).map(status),
+            });
+        }
+    }
+    (current, events)
 }
 
 fn status(sandbox: &PodSandbox) -> PodSandboxStatus {

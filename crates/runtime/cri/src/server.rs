@@ -460,10 +460,12 @@ impl runtime_service_server::RuntimeService for GrpcRuntime {
 
         let runtime = self.upgrade()?;
         let mut listed = runtime.list_container_stats(&filter).await;
-        for stats in listed.iter_mut().flatten() {
-            // The list omits writable layers. A container may have been removed meanwhile.
-            if let Ok(full) = runtime.container_stats(&stats.attributes.id).await {
-                stats.writable_layer = full.writable_layer;
+        if let Ok(listed) = &mut listed {
+            for stats in listed {
+                // The list omits writable layers. A container may have been removed meanwhile.
+                if let Ok(full) = runtime.container_stats(&stats.attributes.id).await {
+                    stats.writable_layer = full.writable_layer;
+                }
             }
         }
 
@@ -621,8 +623,10 @@ impl image_service_server::ImageService for GrpcImages {
         _: Request<wire::ImageFsInfoRequest>,
     ) -> Answer<wire::ImageFsInfoResponse> {
         let mut usages = self.upgrade()?.image_fs_info().await;
-        for usage in usages.iter_mut().flatten().filter(|usage| usage.used_bytes.is_none()) {
-            measure(usage).await?;
+        if let Ok(usages) = &mut usages {
+            for usage in usages.iter_mut().filter(|usage| usage.used_bytes.is_none()) {
+                measure(usage).await?;
+            }
         }
 
         answer(usages, |usage| {

@@ -46,6 +46,7 @@ impl Expansion {
         let allocated = &status["allocatedResources"]["storage"];
         let state = status["allocatedResourceStatuses"]["storage"].as_str().unwrap_or_default();
 
+        // The claim awaits an expansion while it is smaller than its volume.
         let is_awaited = bytes(&status["capacity"]["storage"]) < bytes(capacity);
         let is_pending = match state {
             "NodeResizePending" | "NodeResizeInProgress" => true,
@@ -54,6 +55,7 @@ impl Expansion {
             _ => false,
         };
 
+        // A shared volume is expanded on every node, also after the claim has its new size.
         let mut modes = claim["spec"]["accessModes"].as_array().into_iter().flatten();
         let is_shared = modes.any(|mode| mode == "ReadWriteMany")
             && claim["metadata"]["annotations"][NOT_REQUIRED].is_null();

@@ -61,14 +61,14 @@ impl Parameters<'_> {
     /// # Errors
     /// The Secret reference is invalid, with upstream's message.
     pub(crate) fn secret(&self, purpose: Purpose) -> Result<Option<ObjectKey>, String> {
-        let failed = |what: &str, error| {
-            format!("failed to get {what}name and namespace template from params: {error}")
-        };
-        let specific = self.templates(purpose).map_err(|error| failed("", error))?;
-        let templates = match specific {
-            None => self.templates(DEFAULT).map_err(|error| failed("default ", error))?,
-            specific => specific,
-        };
+        let mut templates = self.templates(purpose).map_err(|error| {
+            format!("failed to get name and namespace template from params: {error}")
+        })?;
+        if templates.is_none() {
+            templates = self.templates(DEFAULT).map_err(|error| {
+                format!("failed to get default name and namespace template from params: {error}")
+            })?;
+        }
         let Some([name, namespace]) = templates else { return Ok(None) };
 
         // The claim's author must not control the Secret's namespace.

@@ -159,7 +159,9 @@ impl<'a> Provision<'a> {
         if let Some(source) = inputs.content_source {
             request["volume_content_source"] = source;
         }
-        if let Some(topology) = inputs.places.filter(|_| self.capabilities.has_topology()) {
+        if self.capabilities.has_topology()
+            && let Some(topology) = inputs.places
+        {
             let allowed = self.class["allowedTopologies"].as_array();
             let name = text(&self.claim["metadata"]["name"]);
             let allowed = allowed.map(Vec::as_slice).unwrap_or_default();
@@ -229,7 +231,9 @@ impl<'a> Provision<'a> {
         let capacity = if capacity(created) == 0 { self.size() } else { capacity(created) };
         let claim = self.claim;
         let class = self.class;
-        let affinity = node_affinity(&created["accessible_topology"]);
+        let has_topology = self.capabilities.has_topology();
+        let affinity =
+            if has_topology { node_affinity(&created["accessible_topology"]) } else { None };
 
         Ok(json!({"apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {"name": self.name, "annotations": self.annotations()?,
@@ -242,7 +246,7 @@ impl<'a> Provision<'a> {
                 "uid": claim["metadata"]["uid"]},
             "csi": self.source(created)?,
             "mountOptions": class["mountOptions"],
-            "nodeAffinity": affinity.filter(|_| self.capabilities.has_topology()),
+            "nodeAffinity": affinity,
             "persistentVolumeReclaimPolicy": class["reclaimPolicy"],
             "storageClassName": class["metadata"]["name"],
             "volumeAttributesClassName": self.attributes_class(),

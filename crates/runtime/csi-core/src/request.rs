@@ -77,7 +77,7 @@ impl MountContext<'_> {
     /// The NodeStageVolume request. The caller adds the secrets and the publish context.
     pub fn stage_request(self) -> MountRequest {
         let Self { volume, capabilities, .. } = self;
-        let group = self.fs_group.filter(|_| capabilities.volume_mount_group);
+        let group = if capabilities.volume_mount_group { self.fs_group } else { None };
         // As upstream, only the first access mode is passed to the driver.
         let mode = volume.access_modes.first().map_or("ReadWriteOnce", String::as_str);
 

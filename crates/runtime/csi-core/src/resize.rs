@@ -47,13 +47,16 @@ impl Resize<'_> {
         let is_behind = capacity < bytes(requested);
 
         let size = match self.state() {
+            // It is the node's turn, unless the volume has not reached the allocated size.
             "NodeResizePending" | "NodeResizeInProgress" => {
                 (is_behind && capacity < bytes(in_progress)).then_some(in_progress)
             }
             "NodeResizeInfeasible" => Some(in_progress),
+            // After an error no call is in progress, so the latest request may replace it.
             IN_PROGRESS if is_behind && self.condition(ERROR).is_some() => Some(requested),
             IN_PROGRESS => Some(in_progress),
             _ if is_behind => Some(requested),
+            // An older resizer hands over to the node with only this condition.
             "" if allocated.is_null() && self.condition("FileSystemResizePending").is_some() => {
                 None
             }

@@ -71,6 +71,7 @@ impl ClusterTopology {
         requisite.sort_by(|one, other| (one.len(), one).cmp(&(other.len(), other)));
         requisite.dedup();
 
+        // The preferred order is a rotation that begins at the selected node's topology, if any.
         let first = match &self.selected {
             None => spread(claim) as usize % requisite.len(),
             Some(selected) => {

@@ -108,9 +108,13 @@ impl Watcher {
             );
         }
 
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-        for entry in entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."))
-        {
+        let Ok(entries) = fs::read_dir(folder) else { return };
+        for entry in entries.filter_map(Result::ok) {
+            let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+            if is_hidden {
+                continue;
+            }
+
             let Ok(metadata) = entry.metadata() else { continue };
             let kind = metadata.file_type();
             if kind.is_dir() && depth < MAX_DEPTH {

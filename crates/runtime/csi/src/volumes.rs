@@ -196,7 +196,7 @@ impl Volumes {
         let target = self.target_path(pod_dir, &dir, &record);
 
         let staging = self.staging_path(&volume.driver, &volume.handle).await?;
-        let staging = staging.filter(|_| *staged);
+        let staging = if *staged { staging } else { None };
         driver.expand(request, size, staging.as_deref(), &target).await
     }
 

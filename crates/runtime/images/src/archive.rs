@@ -77,6 +77,7 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
         Ok(())
     });
 
+    // This explains the problem better than any error from reading such an archive.
     if is_rootfs && blobs.get("index.json").or(blobs.get("manifest.json")).is_none() {
         return Err(broken(
             "it is a container's filesystem, as from `docker export`: use `docker save`",
@@ -139,9 +140,9 @@ fn oci_image(
             return Err(broken("image indexes are nested too deeply"));
         }
         let index: Index = parse(blob)?;
-        let mut found = oci_image(blobs, index.choose(platform)?, platform, depth + 1)?;
-        found.names.extend(names);
-        return Ok(found);
+        let mut image = oci_image(blobs, index.choose(platform)?, platform, depth + 1)?;
+        image.names.extend(names);
+        return Ok(image);
     }
 
     let manifest: Manifest = parse(blob)?;

@@ -149,6 +149,7 @@ pub(crate) async fn download_from_peer(
 ) -> Result<Option<String>, RegistryError> {
     let mut opened = spawn_blocking(move || Partial::open(&path, &private));
     let (partial, _) = join_writer(&mut opened).await?;
+    // A download that has begun is resumed from the registry.
     if partial.length > 0 {
         return Ok(None);
     }
@@ -293,6 +294,7 @@ async fn append_body(
                 if length > blob.size {
                     break Ok(());
                 }
+                // The minimum rate applies after a grace period of one silence limit.
                 let seconds = began.elapsed().saturating_sub(limits.silence).as_secs();
                 if length - initial_length < seconds * limits.rate {
                     break Err(broken("the download is too slow".to_owned()));

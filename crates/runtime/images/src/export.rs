@@ -115,6 +115,7 @@ impl<W: Write> LayerWriter<'_, W> {
             let meta = fs::symlink_metadata(&full)?;
             let kind = meta.file_type();
 
+            // overlayfs stores a whiteout as the character device 0:0.
             if kind.is_char_device() && meta.rdev() == 0 {
                 let mut whiteout = std::ffi::OsString::from(".wh.");
                 whiteout.push(&name);

@@ -79,7 +79,10 @@ pub(crate) fn hosts(
     registry: &str,
     scheme: Scheme,
 ) -> Result<Vec<Host>, RegistryError> {
-    let found = dir.map(|dir| find(dir, registry)).transpose()?.flatten();
+    let found = match dir {
+        Some(dir) => find(dir, registry)?,
+        None => None,
+    };
     let (folder, bytes) = match found {
         Some(HostDirectory::File(folder, bytes)) => (folder, bytes),
         Some(HostDirectory::Certificates(host)) => {
@@ -101,18 +104,19 @@ pub(crate) fn hosts(
     let mut hosts = Vec::new();
     for (url, settings) in file.mirrors {
         if settings.has_capability("pull") {
-            let base = base(&url, scheme, settings.override_path);
-            let usual = default_url(registry, scheme);
-            let is_downgrade = usual.starts_with("https:") && !base.starts_with("https:");
-            let is_registry = authority(&base) == authority(&usual) && !is_downgrade;
-            hosts.push(Host { is_registry, ..host(base, settings, &folder) });
+            let base_url = base(&url, scheme, settings.override_path);
+            let registry_url = default_url(registry, scheme);
+            let is_downgrade =
+                registry_url.starts_with("https:") && !base_url.starts_with("https:");
+            let is_registry = authority(&base_url) == authority(&registry_url) && !is_downgrade;
+            hosts.push(Host { is_registry, ..host(base_url, settings, &folder) });
         }
     }
 
     let server = match &file.server {
         Some(url) => {
-            let base = base(url, scheme, file.server_settings.override_path);
-            Host { is_registry: true, ..host(base, file.server_settings, &folder) }
+            let base_url = base(url, scheme, file.server_settings.override_path);
+            Host { is_registry: true, ..host(base_url, file.server_settings, &folder) }
         }
         None => default_host(host(String::new(), file.server_settings, &folder), registry, scheme),
     };
@@ -177,6 +181,7 @@ fn find(dir: &Path, registry: &str) -> Result<Option<HostDirectory>, RegistryErr
 
     for folder in names.into_iter().flatten().map(|name| dir.join(name)) {
         let file = folder.join("hosts.toml");
+        // An empty or missing hosts.toml leaves the choice to the folder's certificates.
         match read_limited(&file, MAX_FILE) {
             Ok(bytes) if bytes.is_empty() && certificate_files(&folder).is_some() => {}
             Ok(bytes) => return Ok(Some(HostDirectory::File(folder, bytes))),

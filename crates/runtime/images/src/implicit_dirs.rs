@@ -43,11 +43,12 @@ pub(crate) fn inherit(layer: &Path, below: &[PathBuf]) -> io::Result<()> {
     for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let path = Path::new(OsStr::from_bytes(name));
         let flags = OFlags::PATH | OFlags::NOFOLLOW;
-        let open_in_layer = |layer| match open_in(layer, path, flags) {
+        let open_if_present = |layer| match open_in(layer, path, flags) {
             Err(Errno::NOENT | Errno::NOTDIR) => None,
             found => Some(found),
         };
-        let Some(found) = below.iter().find_map(open_in_layer) else { continue };
+        // The topmost layer that has the path decides.
+        let Some(found) = below.iter().find_map(open_if_present) else { continue };
 
         let stat = rustix::fs::fstat(found?)?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {

@@ -202,10 +202,10 @@ fn is_bare(name: &str) -> bool {
 fn add_names(images: &mut [ArchivedImage], names: &[String]) -> Result<(), Error> {
     let Some(first) = names.first() else { return Ok(()) };
     let has_unnamed = images.iter().any(|image| image.names.is_empty());
-    let mut chosen: Vec<_> =
+    let mut candidates: Vec<_> =
         images.iter_mut().filter(|it| !has_unnamed || it.names.is_empty()).collect();
 
-    let count = chosen.iter().map(|image| &image.id).collect::<BTreeSet<_>>().len();
+    let count = candidates.iter().map(|image| &image.id).collect::<BTreeSet<_>>().len();
     if count != 1 {
         return Err(Error::Name(format!(
             "the archive has {count} images that could be named {first}: import it without a name, \
@@ -213,7 +213,7 @@ fn add_names(images: &mut [ArchivedImage], names: &[String]) -> Result<(), Error
         )));
     }
 
-    for image in &mut chosen {
+    for image in &mut candidates {
         image.names.retain(|name| !is_bare(name));
         for name in names {
             image.names.push(parse(name)?.to_string());

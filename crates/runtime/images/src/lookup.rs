@@ -37,7 +37,8 @@ fn merge_layers(candidates: impl Iterator<Item = PathBuf>) -> MergedEntry {
     for path in candidates {
         let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
         let is_folder = metadata.is_dir();
-        if is_whiteout(&metadata) || !is_folder && !paths.is_empty() {
+        let is_hidden_by_directory = !is_folder && !paths.is_empty();
+        if is_whiteout(&metadata) || is_hidden_by_directory {
             break;
         }
         if metadata.is_symlink() {

@@ -253,6 +253,7 @@ impl Puller {
             parallel: Semaphore::new(PARALLEL_LAYERS),
         });
 
+        // Another round is needed if a stored layer is removed during the pull.
         for _ in 0..MAX_ROUNDS {
             if let Some(image) = self.tag_if_stored(&names).await? {
                 return Ok(image);
@@ -335,8 +336,10 @@ impl Puller {
                 layers: chains(&plan.diff_ids),
             };
             let adopted = inner.store.adopt(&staged, inner.dir())?;
-            for layer in plan.layers.iter().filter(|_| adopted.is_some()) {
-                inner.forget_blob(&layer.digest);
+            if adopted.is_some() {
+                for layer in &plan.layers {
+                    inner.forget_blob(&layer.digest);
+                }
             }
             Ok(adopted)
         })
@@ -458,10 +461,11 @@ impl Pull {
                     let index: Index = go_json::from_slice(&document.bytes).map_err(broken)?;
                     let chosen = index.choose(platform).map_err(broken)?;
                     digest.clone_from(&chosen.digest);
-                    selection = chosen
-                        .platform
-                        .as_ref()
-                        .map_or(Selection::ByConfig, |_| Selection::Explicit);
+                    selection = if chosen.platform.is_some() {
+                        Selection::Explicit
+                    } else {
+                        Selection::ByConfig
+                    };
                 }
                 Ok(DocumentKind::Schema1) => {
                     let text = "the image has docker's manifest schema 1, which is no longer \
@@ -521,16 +525,19 @@ impl Pull {
         let unpacker = inner.unpackers.clone().acquire_owned().await.map_err(broken)?;
         self.report_progress(&layer, Stage::Unpacking);
         let stop = Stop::default();
-        let stopped = stop.clone();
-        let _stop = stop.when_dropped();
+        let stop_signal = stop.clone();
+        let _stop_on_drop = stop.when_dropped();
 
+        // With peers, the blob is kept to be served to them.
         let retained_digest = self.peers.as_ref().map(|_| layer.digest.clone());
         let unpacked = blocking(move || {
             // The thread holds the locks, since it outlives a dropped pull for a moment.
             let _held = (chain_lock, blob_lock, unpacker);
-            inner.unpack(&blob, &diff_id, &chain, stopped)?;
-            retained_digest
-                .map_or(Ok(()), |digest| retain_blob(&inner.dir().join(chain), &digest, &blob))
+            inner.unpack(&blob, &diff_id, &chain, stop_signal)?;
+            match retained_digest {
+                Some(digest) => retain_blob(&inner.dir().join(chain), &digest, &blob),
+                None => Ok(()),
+            }
         });
 
         unpacked.await.map_err(|error| broken(format!("failed to extract layer {error}")))?;

@@ -173,16 +173,17 @@ impl Repository {
     ) -> Result<Repository, RegistryError> {
         let credentials = credentials.filter(|it| !it.is_anonymous());
         let is_trusted = host.is_registry || host.forward_credentials;
+        let forwarded = if is_trusted { credentials } else { None };
+        let withholds_credentials =
+            credentials.is_some() && !is_trusted && host.credentials.is_none();
 
         Ok(Repository {
             transport: Transport::new(&host, loopback)?,
             loopback: loopback.clone(),
             name: host.repository.clone().unwrap_or_else(|| name.to_owned()),
             query: if host.is_registry { String::new() } else { format!("?ns={registry}") },
-            credentials: credentials.filter(|_| is_trusted).or(host.credentials.as_ref()).cloned(),
-            withholds_credentials: credentials.is_some()
-                && !is_trusted
-                && host.credentials.is_none(),
+            credentials: forwarded.or(host.credentials.as_ref()).cloned(),
+            withholds_credentials,
             base: OnceCell::new(),
             foreign_url: None,
             authorization: Mutex::new(None),

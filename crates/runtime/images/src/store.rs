@@ -130,6 +130,7 @@ impl Store {
         let layers = folder_names(&self.root.join("layers"))?;
         let is_marked = marker.try_exists().map_err(io_error("open the image store"))?;
 
+        // An empty store may change its mode.
         let changed = match (is_marked, layers.first()) {
             (has_marker, _) if has_marker == needs_marker => Ok(()),
             (false, None) => fs::write(marker, ""),
@@ -252,7 +253,7 @@ impl Store {
     /// blobs.
     pub(crate) fn pull_dir(&self) -> Result<PullDir, Error> {
         let failed = || io_error("create the download directory");
-        let _lock = self.lock_file("pulls.lock")?;
+        let _pulls_lock = self.lock_file("pulls.lock")?;
 
         let pulls = self.root.join("pulls");
         for leftover in folder_names(&pulls)? {
@@ -370,8 +371,14 @@ impl Store {
         if let Some(id) = self.find(reference, &names)? {
             let by_id = hex(reference) == id;
             let name = if by_id { None } else { Some(parse(reference)?.to_string()) };
-            let is_name = name.as_ref().is_some_and(|name| names.contains_key(name));
-            names.retain(|text, owner| *owner != id || (is_name && Some(text) != name.as_ref()));
+            match name {
+                Some(name) if names.contains_key(&name) => {
+                    names.retain(|other, owner| *owner != id || *other != name);
+                }
+                // An ID or a manifest digest stands for all names of the image.
+                _ => names.retain(|_, owner| *owner != id),
+            }
+
             // Remove an image's digest names with its last tag.
             if !names.iter().any(|(text, owner)| *owner == id && !text.contains('@')) {
                 names.retain(|_, owner| *owner != id);
@@ -560,10 +567,12 @@ impl Store {
         }
 
         let reference = parse(reference)?;
-        let named = names.get(&reference.to_string()).cloned();
-        let Some(digest) = reference.digest.as_ref().filter(|_| named.is_none()) else {
-            return Ok(named);
-        };
+        if let Some(id) = names.get(&reference.to_string()) {
+            return Ok(Some(id.clone()));
+        }
+
+        // A digest also finds an image that is only tagged in the same repository.
+        let Some(digest) = &reference.digest else { return Ok(None) };
 
         let same_name =
             |text: &str| parse(text).is_ok_and(|known| known.name() == reference.name());

@@ -107,6 +107,7 @@ fn read_header(stream: &mut impl Read) -> io::Result<Option<Header>> {
     }
 
     let header = Header::from_byte_slice(&block).clone();
+    // The checksum is computed with spaces in its own field.
     block[CHECKSUM].fill(b' ');
     match header.cksum()? == block.iter().copied().map(u32::from).sum::<u32>() {
         true => Ok(Some(header)),
@@ -184,6 +185,7 @@ impl Extensions {
             Some(size) => u64::try_from(size).map_err(|_| bad("a size is negative"))?,
             None => header.entry_size()?,
         };
+
         let id = |from_pax: Option<i64>, from_header: u64| {
             let id = match from_pax {
                 Some(id) => u32::try_from(id).ok(),

@@ -125,10 +125,11 @@ impl Transport {
         let mut headers = headers.clone();
         for _ in 0..MAX_REDIRECTS {
             let response = self.send_once(method, &url, &headers).await?;
-            let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-            let Some(location) = location.filter(|_| response.status().is_redirection()) else {
+            if !response.status().is_redirection() {
                 return Ok(Answer { response, url });
-            };
+            }
+            let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+            let Some(location) = location else { return Ok(Answer { response, url }) };
 
             let next = join(&url, location)?;
             if origin(&next) != origin(&url) {

@@ -113,6 +113,7 @@ impl Layer {
     fn make_dir(&mut self, path: &Path) -> io::Result<OwnedFd> {
         let mut ancestor = path;
         let mut missing = Vec::new();
+        // Walk up to the nearest ancestor that exists.
         let mut dir = loop {
             match (self.open(ancestor, OFlags::PATH | OFlags::DIRECTORY), ancestor.file_name()) {
                 (Err(Errno::NOENT), Some(_)) => missing.push(ancestor),
@@ -217,6 +218,7 @@ impl Layer {
                 rustix::fs::chownat(parent, name, Some(uid), Some(gid), no_follow)?;
             }
             _ => {
+                // Only a FIFO is left.
                 let mode = Mode::from_raw_mode(0o600);
                 rustix::fs::mknodat(parent, name, FileType::Fifo, mode, 0)?;
                 let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;

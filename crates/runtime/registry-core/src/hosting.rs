@@ -38,20 +38,30 @@ fn is_own(config_map: &Value) -> bool {
 
 /// The change that makes the ConfigMap announce `port`, or no registry.
 pub fn plan(existing: Option<Value>, port: Option<u16>) -> Option<Change> {
-    match (existing, port.map(data)) {
-        (None, data) => Some(Change::Create(json!({"apiVersion": "v1", "kind": "ConfigMap",
-            "metadata": {"name": NAME}, "data": data?}))),
-        (Some(existing), data) if !is_own(&existing) => data.map(|_| Change::Foreign),
-        (Some(existing), Some(data)) if existing["data"] == data => None,
-        (Some(mut existing), Some(data)) => {
-            existing["data"] = data;
-            Some(Change::Update(existing))
-        }
-        (Some(existing), None) => {
-            let version = &existing["metadata"]["resourceVersion"];
-            Some(Change::Delete(json!({"preconditions": {"resourceVersion": version}})))
-        }
+    let wanted_data = port.map(data);
+    let Some(mut existing) = existing else {
+        let data = wanted_data?;
+        return Some(Change::Create(json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": NAME},
+            "data": data,
+        })));
+    };
+    if !is_own(&existing) {
+        return wanted_data.is_some().then_some(Change::Foreign);
     }
+
+    let Some(data) = wanted_data else {
+        let version = &existing["metadata"]["resourceVersion"];
+        return Some(Change::Delete(json!({"preconditions": {"resourceVersion": version}})));
+    };
+    if existing["data"] == data {
+        return None;
+    }
+
+    existing["data"] = data;
+    Some(Change::Update(existing))
 }
 
 #[cfg(test)]

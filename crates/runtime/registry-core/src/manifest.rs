@@ -111,9 +111,9 @@ pub fn deleted_with(
     mut manifests: BTreeMap<Digest, Manifest>,
     tagged: &BTreeSet<Digest>,
 ) -> Vec<Content> {
-    let mut counts = BTreeMap::<Content, usize>::new();
+    let mut reference_counts = BTreeMap::<Content, usize>::new();
     for part in manifests.values().flat_map(|manifest| &manifest.parts) {
-        *counts.entry(part.content.clone()).or_default() += 1;
+        *reference_counts.entry(part.content.clone()).or_default() += 1;
     }
 
     let mut removed = Vec::new();
@@ -124,7 +124,8 @@ pub fn deleted_with(
                 continue;
             }
             for part in manifests.remove(digest).into_iter().flat_map(|it| it.parts) {
-                let count = counts.get_mut(&part.content).expect("every part was counted");
+                let count =
+                    reference_counts.get_mut(&part.content).expect("every part was counted");
                 *count -= 1;
                 pending.extend((*count == 0).then_some(part.content));
             }

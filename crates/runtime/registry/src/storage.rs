@@ -110,11 +110,13 @@ impl Storage {
         from: Option<&Repository>,
     ) -> Result<bool, Error> {
         let repositories = self.root.join("repositories");
-        let sources =
-            from.map_or_else(|| file_names(&repositories), |from| Ok(vec![from.file_name()]))?;
-        let mut sources =
-            sources.iter().map(|it| repositories.join(format!("{it}/blobs/{digest}")));
-        let Some(source) = sources.find(|path| path.exists()) else { return Ok(false) };
+        let source_names = match from {
+            Some(from) => vec![from.file_name()],
+            None => file_names(&repositories)?,
+        };
+        let mut candidates =
+            source_names.iter().map(|it| repositories.join(format!("{it}/blobs/{digest}")));
+        let Some(source) = candidates.find(|path| path.exists()) else { return Ok(false) };
 
         let link = |target: &Path| match fs::hard_link(source, target) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
@@ -175,7 +177,9 @@ impl Storage {
             Reference::Digest(digest) => (None, Some(digest)),
         };
         let digest = hash(bytes, expected)?;
-        expected.map_or(Ok(()), |expected| expected.verify(&digest))?;
+        if let Some(expected) = expected {
+            expected.verify(&digest)?;
+        }
         let Manifest { media_type, parts } = Manifest::parse(bytes, content_type)?;
 
         let _references = lock(&self.references);
@@ -227,7 +231,9 @@ impl Storage {
         let mut paths = Vec::new();
         for tag in self.tags(name)?.iter().filter_map(|tag| Tag::parse(tag)) {
             let target = self.resolve(name, &tag)?;
-            paths.extend((target.as_ref() == Some(digest)).then(|| self.tag_path(name, &tag)));
+            if target.as_ref() == Some(digest) {
+                paths.push(self.tag_path(name, &tag));
+            }
             tagged.extend(target);
         }
 
@@ -235,7 +241,10 @@ impl Storage {
             Content::Manifest(digest) => self.manifest_path(name, digest),
             Content::Blob(digest) => self.blob_path(name, digest),
         }));
-        paths.iter().try_for_each(|path| remove(path).map(drop)).map(Some)
+        for path in &paths {
+            remove(path)?;
+        }
+        Ok(Some(()))
     }
 
     fn manifests(&self, name: &Repository) -> Result<BTreeMap<Digest, Manifest>, Error> {

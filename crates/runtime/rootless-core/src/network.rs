@@ -37,17 +37,23 @@ pub fn destinations(wanted: SocketAddrV4, host: &impl Host) -> Vec<SocketAddr> {
     let port = wanted.port();
 
     let addresses: Vec<IpAddr> = match NAME_SERVERS.iter().position(|server| *server == ip) {
+        // Each virtual name server stands for one of the host's, which repeat if they are fewer.
         Some(index) if port == DNS_PORT => {
-            name_servers(&host.resolv_conf()).into_iter().cycle().nth(index).into_iter().collect()
+            let host_servers = name_servers(&host.resolv_conf());
+            Vec::from_iter(host_servers.into_iter().cycle().nth(index))
         }
         Some(_) => Vec::new(),
         None if ip == HOST => {
-            match host.loopback_ports().split_whitespace().any(|it| it.parse() == Ok(port)) {
-                true => [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into(),
-                false => host.address().into_iter().filter(|it| !it.is_loopback()).collect(),
+            let is_loopback_port =
+                host.loopback_ports().split_whitespace().any(|it| it.parse() == Ok(port));
+            if is_loopback_port {
+                [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into()
+            } else {
+                host.address().into_iter().filter(|it| !it.is_loopback()).collect()
             }
         }
-        None => is_routed(ip).then_some(ip.into()).into_iter().collect(),
+        None if is_routed(ip) => Vec::from([IpAddr::V4(ip)]),
+        None => Vec::new(),
     };
     addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect()
 }

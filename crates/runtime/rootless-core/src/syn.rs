@@ -24,13 +24,15 @@ impl Syn {
     /// Parses an IPv4 packet; `None` unless it is a whole SYN.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let header: &[u8; MIN_HEADER] = packet.first_chunk()?;
-        let start = usize::from(header[0] & 0xf) * 4;
-        let packet = packet.get(..usize::from(u16::from_be_bytes([header[2], header[3]])))?;
-        let tcp: &[u8; MIN_HEADER] = packet.get(start..)?.first_chunk()?;
+        let tcp_start = usize::from(header[0] & 0xf) * 4;
+        let total_length = usize::from(u16::from_be_bytes([header[2], header[3]]));
+        let packet = packet.get(..total_length)?;
+        let tcp: &[u8; MIN_HEADER] = packet.get(tcp_start..)?.first_chunk()?;
 
         let is_fragment = header[6] & 0x3f != 0 || header[7] != 0;
-        let is_tcp = header[0] >> 4 == 4 && start >= MIN_HEADER && header[9] == TCP;
-        if !is_tcp || is_fragment || tcp[13] & SYN_RST_ACK != SYN {
+        let is_tcp = header[0] >> 4 == 4 && tcp_start >= MIN_HEADER && header[9] == TCP;
+        let is_syn = tcp[13] & SYN_RST_ACK == SYN;
+        if !is_tcp || is_fragment || !is_syn {
             return None;
         }
 
@@ -40,11 +42,12 @@ impl Syn {
             SocketAddrV4::new(ip, u16::from_be_bytes([tcp[port], tcp[port + 1]]))
         });
 
+        // Recompute the TCP checksum, which also covers the two addresses.
         let mut packet = packet.to_vec();
-        let field = start + CHECKSUM..start + CHECKSUM + 2;
-        packet[field.clone()].fill(0);
-        let checksum = checksum(&header[12..], &packet[start..]);
-        packet[field].copy_from_slice(&checksum.to_be_bytes());
+        let checksum_field = tcp_start + CHECKSUM..tcp_start + CHECKSUM + 2;
+        packet[checksum_field.clone()].fill(0);
+        let checksum = checksum(&header[12..], &packet[tcp_start..]);
+        packet[checksum_field].copy_from_slice(&checksum.to_be_bytes());
         Some(Self { ends, packet })
     }
 }

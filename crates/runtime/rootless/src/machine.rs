@@ -231,8 +231,17 @@ impl Machine {
         let scoped = cgroups::in_scope(&plain, &self.name());
 
         // Without a report, systemd-run has failed.
-        let report = scoped.and_then(|mut it| self.launch(&mut it, needed, &log).ok().flatten());
-        match report.map_or_else(|| self.launch(&mut plain, needed, &log), |it| Ok(Some(it)))? {
+        let mut report = None;
+        if let Some(mut scoped) = scoped
+            && let Ok(scoped_report) = self.launch(&mut scoped, needed, &log)
+        {
+            report = scoped_report;
+        }
+        if report.is_none() {
+            report = self.launch(&mut plain, needed, &log)?;
+        }
+
+        match report {
             Some(line) if line == READY => Ok(()),
             Some(message) => Err(io::Error::other(message)),
             None => {

@@ -146,10 +146,13 @@ impl Relay {
     async fn open_connections(self: &Arc<Self>) {
         let slots = Arc::new(Semaphore::new(MAX_FLOWS));
         loop {
-            let syn = self.uplink.next_syn().await.ok().and_then(|packet| Syn::parse(&packet));
-            let Some(syn) = syn.filter(|it| !lock(&self.opening).contains_key(&it.ends)) else {
+            let Ok(packet) = self.uplink.next_syn().await else { continue };
+            let Some(syn) = Syn::parse(&packet) else { continue };
+            let is_retransmission = lock(&self.opening).contains_key(&syn.ends);
+            if is_retransmission {
                 continue;
-            };
+            }
+
             let Ok(slot) = slots.clone().try_acquire_owned() else {
                 warn_of_limit();
                 continue;
@@ -214,7 +217,8 @@ impl Relay {
         if let Some(flow) = flows.get(&(peer, wanted)) {
             return Some(flow.clone());
         }
-        if flows.len() >= MAX_FLOWS + if wanted.port() == DNS_PORT { DNS_RESERVE } else { 0 } {
+        let limit = if wanted.port() == DNS_PORT { MAX_FLOWS + DNS_RESERVE } else { MAX_FLOWS };
+        if flows.len() >= limit {
             warn_of_limit();
             return None;
         }

@@ -66,6 +66,7 @@ impl<'a> Root<'a> {
             fs::create_dir_all(root.path(dir))?;
         }
 
+        // For a needed path in a private directory, share that directory's entry that leads to it.
         let below_private = needed.iter().filter_map(|path| {
             path.ancestors().find(|it| it.parent().is_some_and(|it| is_among(&PRIVATE, it)))
         });

@@ -33,7 +33,8 @@ pub(crate) fn edits(
 }
 
 fn specs(folder: &Path) -> Vec<Spec> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+    let entries = entries.filter_map(Result::ok).map(|entry| entry.path());
     let is_spec = |path: &PathBuf| {
         let is_hidden = path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"."));
         !is_hidden && path.extension().is_some_and(|kind| kind == "json" || kind == "yaml")

@@ -211,9 +211,11 @@ impl PodNetwork {
         sandbox: &str,
         config: &PodSandboxConfig,
     ) -> Result<(), BoxError> {
-        let netns = inner.sandboxes.config_and_netns(sandbox)?.1.unwrap_or_default();
+        let (_, netns) = inner.sandboxes.config_and_netns(sandbox)?;
+        let netns = netns.unwrap_or_default();
         let primary = self.cni.network()?;
 
+        // Multus attaches the secondary networks itself.
         let mut secondary = Vec::new();
         if !primary.as_ref().is_some_and(List::is_multus) {
             for network in &config.networks {

@@ -70,6 +70,7 @@ impl Hierarchies {
     fn from_mountinfo(table: &str) -> Hierarchies {
         let mut hierarchies = Hierarchies { v1: Vec::new(), unified: None, is_unprivileged: false };
         for line in table.lines() {
+            // The mount point is the fifth field. The type, source and options follow " - ".
             let Some((left, right)) = line.split_once(" - ") else { continue };
             let Some(point) = left.split(' ').nth(4).map(PathBuf::from) else { continue };
             let right: Vec<&str> = right.split(' ').collect();
@@ -223,6 +224,7 @@ impl Hierarchies {
 
     fn apply(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for setting in settings {
+            // A cgroup v2 setting names no controller.
             let dir = match (setting.controller, &self.unified) {
                 ("", Some(point)) => under(point, path),
                 (controller, _) => match self.v1_dir(controller, path) {

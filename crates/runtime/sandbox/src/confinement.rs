@@ -41,7 +41,9 @@ pub fn confine() -> io::Result<()> {
 
     // Unlike a new directory, this one needs no disk, and can get no files.
     let chrooted = rustix::process::chroot("/proc/self/fdinfo");
-    if let Some(error) = chrooted.err().filter(|_| geteuid().is_root()) {
+    if let Err(error) = chrooted
+        && geteuid().is_root()
+    {
         warn!(%error, "failed to change the root directory; only seccomp keeps files closed");
     }
     rustix::process::chdir("/")?;
@@ -115,6 +117,7 @@ fn profile() -> Profile {
         allow("ioctl", vec![equal(1, request as _)]);
     }
     allow("setsockopt", vec![compare(2, Operator::Less, FIRST_NETFILTER_OPTION)]);
+    // Only new threads, and only this process's own signals and limits.
     allow("clone", vec![masked(0, libc::CLONE_THREAD as u64, libc::CLONE_THREAD as u64)]);
     allow("tgkill", vec![equal(0, std::process::id().into())]);
     allow("prlimit64", vec![equal(0, 0)]);

@@ -73,7 +73,8 @@ pub fn prepare_propagation(mount: &Mount, volume_dirs: &[PathBuf]) -> Result<(),
     let path = &mount.host_path;
     let host = HostMount::of(Path::new(path));
     let host = host.map_err(io_error(format!("failed to find the mount of {path:?}")))?;
-    if host.is_shared || host.is_slave && mount.propagation == MountPropagation::HostToContainer {
+    let is_slave_enough = mount.propagation == MountPropagation::HostToContainer;
+    if host.is_shared || (host.is_slave && is_slave_enough) {
         return Ok(());
     }
 

@@ -221,6 +221,7 @@ pub(crate) fn send_request(
         return send_bytes(socket, &bytes, fds);
     }
 
+    // A request that is too long for one message is passed as an in-memory file.
     let memory = rustix::fs::memfd_create("request", rustix::fs::MemfdFlags::CLOEXEC)?;
     let mut file = fs::File::from(memory);
     file.write_all(&bytes)?;

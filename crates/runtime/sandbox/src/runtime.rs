@@ -422,10 +422,10 @@ impl Runtime {
     pub fn create_container(&self, request: CreateContainer<'_>) -> Result<String, Error> {
         let id = new_id()?;
         let CreateContainer { sandbox_id, config, image, rootfs, image_volumes, edits } = request;
-        let (sandbox, version) = self.inner.ready_sandbox(sandbox_id)?;
+        let (sandbox, shim_version) = self.inner.ready_sandbox(sandbox_id)?;
         let dir = self.inner.sandbox_dir(sandbox_id);
 
-        let profile = match &config.linux.security_context.seccomp {
+        let seccomp_profile = match &config.linux.security_context.seccomp {
             SecurityProfile::Localhost(path) => read_profile(path)?,
             SecurityProfile::RuntimeDefault | SecurityProfile::Unconfined => String::new(),
         };
@@ -436,50 +436,48 @@ impl Runtime {
             _ => dir.shm().to_string_lossy().into_owned(),
         };
 
-        let sandbox = &sandbox.config;
+        let sandbox_config = &sandbox.config;
         let uname = rustix::system::uname();
-        let effective = resolv_conf::mounted(&dir, config);
+        let effective_config = resolv_conf::mounted(&dir, config);
         let request = ContainerRequest {
             id: &id,
-            sandbox,
-            config: &effective,
+            sandbox: sandbox_config,
+            config: &effective_config,
             image,
             rootfs,
             image_volumes: &image_volumes,
             node_hostname: &uname.nodename().to_string_lossy(),
             shm: &shm,
-            profile: &profile,
+            profile: &seccomp_profile,
             users,
         };
         let mut spec = generate::container_spec(&request)
             .map_err(|error| Error::Invalid(error.to_string()))?;
         edits.apply(&mut spec);
 
-        for name in capability::unknown(&config.linux.security_context.capabilities) {
-            let pod = &sandbox.metadata;
-            let container = &config.metadata.name;
-            let pod = format!("{}/{}", pod.namespace, pod.name);
-            tracing::warn!(pod, container, capability = name, "ignoring an unknown capability");
-        }
+        warn_of_unknown_capabilities(sandbox_config, config);
 
-        self.inner.label(&mut spec, &effective, sandbox_label.as_deref())?;
+        self.inner.label(&mut spec, &effective_config, sandbox_label.as_deref())?;
         spec.process.apparmor = self.inner.apparmor.profile(&config.linux.security_context)?;
+
+        // Shims before protocol version 6 support neither AppArmor nor hooks.
         let is_confined = spec.process.apparmor.is_some();
         let requires_apparmor = config.linux.security_context.apparmor.is_some() && is_confined;
-        if version < 6 && (requires_apparmor || !spec.hooks.is_empty()) {
+        if shim_version < 6 && (requires_apparmor || !spec.hooks.is_empty()) {
             let message = "the sandbox predates the node's upgrade; this needs a new sandbox";
             return Err(Error::Invalid(message.into()));
         }
 
-        let spec = protocol::spec_for_version(version, spec);
-        let version = protocol::record_version(version);
+        let spec = protocol::spec_for_version(shim_version, spec);
+        let version = protocol::record_version(shim_version);
         let record =
             ContainerRecord { version, config: config.clone(), spec, created_at: state::now() };
-        let dir = dir.container(&id);
-        fs::create_dir_all(&dir.0).map_err(io_error("create the container directory"))?;
-        state::write(&dir.record(), &record.to_json()).map_err(io_error("write container.json"))?;
+        let container_dir = dir.container(&id);
+        fs::create_dir_all(&container_dir.0).map_err(io_error("create the container directory"))?;
+        state::write(&container_dir.record(), &record.to_json())
+            .map_err(io_error("write container.json"))?;
 
-        self.inner.inherit_oom_record(sandbox_id, &record.config.metadata.name, &dir);
+        self.inner.inherit_oom_record(sandbox_id, &record.config.metadata.name, &container_dir);
         let container = Container::new(&id, sandbox_id, record);
         self.inner.lock().containers.insert(id.clone(), container);
         Ok(id)
@@ -517,10 +515,11 @@ impl Runtime {
     /// Asks the shim to stop a container. It replies on the returned socket when that is done.
     fn signal(&self, id: &str, timeout: Duration) -> Result<Option<OwnedFd>, Error> {
         let (sandbox, status) = self.inner.container(id)?;
-        let signal = self.inner.lock().containers.get(id).map(|c| c.record.spec.stop_signal);
-        let Some(signal) = signal.filter(|_| status.state != ContainerState::Exited) else {
+        if status.state == ContainerState::Exited {
             return Ok(None);
-        };
+        }
+        let signal = self.inner.lock().containers.get(id).map(|c| c.record.spec.stop_signal);
+        let Some(signal) = signal else { return Ok(None) };
 
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let request = Request::Stop { id: id.to_string(), signal, timeout_ms };
@@ -652,6 +651,14 @@ impl Runtime {
         let state = self.inner.lock();
         let container = state.containers.get(id).ok_or_else(|| not_found("container", id))?;
         Ok((dir, container.record.config.clone()))
+    }
+}
+
+fn warn_of_unknown_capabilities(sandbox: &cri::PodSandboxConfig, config: &cri::ContainerConfig) {
+    for name in capability::unknown(&config.linux.security_context.capabilities) {
+        let pod = format!("{}/{}", sandbox.metadata.namespace, sandbox.metadata.name);
+        let container = &config.metadata.name;
+        tracing::warn!(pod, container, capability = name, "ignoring an unknown capability");
     }
 }
 

@@ -157,16 +157,17 @@ pub(super) fn forward(
     forward: PortForwardRequest,
 ) -> http::Response<Bytes> {
     let PortForwardRequest { pod_sandbox_id: sandbox, port } = forward;
-    let ports = port.into_iter().flat_map(u16::try_from).collect();
+    // Numbers that are no valid port are ignored.
+    let ports = port.into_iter().filter_map(|port| u16::try_from(port).ok()).collect();
     let inner = inner.clone();
 
     if spdy_clients::are_wanted(request.headers()) {
-        let serve = |(), client| async move {
+        let serve_spdy = |(), client| async move {
             let (server, bridge) = pair().await;
             let served = serve(inner, sandbox, ports, Sharing::Spdy, server);
             tokio::join!(served, spdy_clients::tunnel(client, bridge));
         };
-        return spdy_clients::upgrade(request, &[("portforward.k8s.io", ()), ("", ())], serve);
+        return spdy_clients::upgrade(request, &[("portforward.k8s.io", ()), ("", ())], serve_spdy);
     }
 
     upgrade(request, &PROTOCOLS, move |sharing, socket| {
@@ -322,12 +323,12 @@ impl Tunnel {
         headers: &BTreeMap<String, String>,
     ) -> Option<()> {
         let header = |name: &str| headers.get(name).map_or("", String::as_str);
-        let port = header("port").parse::<u16>().ok().filter(|port| *port != 0);
+        let port = header("port").parse::<u16>().unwrap_or(0);
         let is_known_type = matches!(header("streamtype"), "data" | "error");
         let is_full = forwards.lanes.len().max(self.pairs.len()) >= MAX_CONNECTIONS;
-        let Some(port) = port.filter(|_| is_known_type && !is_full) else {
+        if port == 0 || !is_known_type || is_full {
             return forwards.send_message(spdy::reset(stream)).await;
-        };
+        }
 
         forwards.send_message(self.writer.reply(stream)).await?;
         let id = header("requestid").to_owned();
@@ -337,6 +338,7 @@ impl Tunnel {
             _ => pair.error = Some(stream),
         }
 
+        // A connection starts once its request has both streams.
         if let Pair { data: Some(data), error: Some(error) } = *pair {
             self.pairs.remove(&id);
             forwards.open(data, port, Kind::Spdy { data, error });
@@ -365,9 +367,9 @@ async fn serve_channels(
             continue;
         }
         let Some(bytes) = channels::decode(encoding, &message.into_data()) else { continue };
-        if let Some(channel) = bytes.first().copied().filter(|_| bytes.len() > 1)
-            && forwards.send_to_pod(channel.into(), bytes.slice(1..)).await.is_none()
-        {
+        // The first byte is the channel, and the rest its data.
+        let [channel, _, ..] = bytes[..] else { continue };
+        if forwards.send_to_pod(channel.into(), bytes.slice(1..)).await.is_none() {
             return Ok(());
         }
     }

@@ -90,13 +90,13 @@ fn upgrade_session(
 ) -> http::Response<Bytes> {
     let inner = inner.clone();
     if spdy_clients::are_wanted(request.headers()) {
-        let serve = |negotiated, client| async move {
+        let serve_spdy = |negotiated, client| async move {
             let (server, bridge) = pair().await;
             let protocol = Protocol { version: Version::V5, encoding: Encoding::Binary };
             let relay = spdy_clients::relay_command(client, negotiated, plan.streams, bridge);
             tokio::join!(serve(inner, plan, protocol, server), relay);
         };
-        return spdy_clients::upgrade(request, &spdy_clients::COMMANDS, serve);
+        return spdy_clients::upgrade(request, &spdy_clients::COMMANDS, serve_spdy);
     }
 
     upgrade(request, &channels::PROTOCOLS, move |protocol, socket| {
@@ -164,13 +164,13 @@ async fn relay_session(
     client: &Client,
     source: &mut SplitStream<Socket>,
 ) -> Option<knarr_json_core::Value> {
-    let output = pump(session.output.take(), streams.stdout.then_some(STDOUT), client);
-    let error = pump(session.error.take(), streams.stderr.then_some(STDERR), client);
+    let pump_stdout = pump(session.output.take(), streams.stdout.then_some(STDOUT), client);
+    let pump_stderr = pump(session.error.take(), streams.stderr.then_some(STDERR), client);
     let control = session.control().try_clone_to_owned().ok()?;
 
     let ended = async {
-        let (output, error) = tokio::join!(output, error);
-        output.and(error)?;
+        // A pump returns `None` if the client is gone.
+        let (Some(_), Some(_)) = tokio::join!(pump_stdout, pump_stderr) else { return None };
         let code = match work {
             Work::Exec(_) => exit_code(control).await,
             Work::Attach => Ok(0),

@@ -159,7 +159,11 @@ pub(super) async fn relay_command(
         while let Some(Ok(message)) = from_server.next().await {
             let Message::Binary(message) = message else { continue };
             let Some((channel, bytes)) = message.split_first() else { continue };
-            let Some(stream) = streams.get(channel).filter(|_| !bytes.is_empty()) else { continue };
+            let Some(stream) = streams.get(channel) else { continue };
+            if bytes.is_empty() {
+                continue;
+            }
+
             let payload = match *channel {
                 ERROR => Bytes::from(status(version, bytes)),
                 _ => message.slice(1..),
@@ -167,6 +171,7 @@ pub(super) async fn relay_command(
             send_frame(&to_client, spdy::data(*stream, &payload, false)).await?;
         }
 
+        // End each output stream with an empty last frame.
         for channel in [STDOUT, STDERR, ERROR] {
             if let Some(stream) = streams.get(&channel) {
                 send_frame(&to_client, spdy::data(*stream, &[], true)).await?;

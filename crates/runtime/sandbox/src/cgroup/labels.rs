@@ -64,6 +64,7 @@ pub(super) fn stats(pids: &[i32]) -> CgroupStats {
     let mut stats = CgroupStats::default();
     for pid in pids {
         let fields = stat_fields(*pid);
+        // `fields` begins with field 3, after the PID and the command name.
         let field = |number: usize| fields.get(number - 3).and_then(|it| it.parse().ok());
         let sum = |numbers: [usize; 2]| numbers.into_iter().filter_map(field).sum::<u64>();
         // The field numbers of proc(5): utime and cutime, stime and cstime, num_threads.

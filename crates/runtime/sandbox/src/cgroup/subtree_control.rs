@@ -44,6 +44,7 @@ pub(super) fn enable(root: &Path, group: &Path) -> io::Result<()> {
         write(group, '-', &enabled)?;
     }
 
+    // A process that forks during the move keeps the group busy, so repeat.
     for _ in 1..MAX_PASSES {
         evacuate(group)?;
         match write(group, '+', &wanted) {

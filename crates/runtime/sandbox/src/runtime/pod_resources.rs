@@ -64,14 +64,17 @@ impl Inner {
         if explicit.is_some_and(|limits| limits.memory_limit_in_bytes != 0) {
             return Ok(());
         }
+
         let may_swap =
             explicit.is_some_and(|limits| limits.memory_swap_limit_in_bytes == UNLIMITED);
         let group = record.spec.cgroup_parent.clone();
 
         let containers =
             || state.containers.values().filter(|container| container.sandbox == sandbox);
-        let is_first =
+        let is_first_start =
             containers().all(|container| container.status.state == ContainerState::Created);
+
+        // The sum of the live containers' limits; `None` if any of them has no limit.
         let live =
             containers().filter(|container| container.status.state != ContainerState::Exited);
         let limits = live.map(|it| it.record.spec.resources.memory_limit_in_bytes);
@@ -79,8 +82,9 @@ impl Inner {
         let needed = needed.map(|total| total.saturating_add(SHIM));
         drop(state);
 
+        // The limit is set before the first container starts, and later only raised or lifted.
         let limit = match (needed, self.hierarchies.memory_limit(&group)) {
-            (Some(total), None) if is_first => total,
+            (Some(total), None) if is_first_start => total,
             (Some(total), Some(current)) if total > current => total,
             (None, Some(_)) => UNLIMITED,
             _ => return Ok(()),

@@ -21,8 +21,10 @@ impl Runtime {
             return Err(Error::Invalid(format!("container {id} was already started")));
         }
 
-        let ask = |()| self.inner.ask(&sandbox, &Request::Start { id: id.to_string() });
-        let error = match self.inner.bound_memory(&sandbox).and_then(ask) {
+        let request = Request::Start { id: id.to_string() };
+        let reply =
+            self.inner.bound_memory(&sandbox).and_then(|()| self.inner.ask(&sandbox, &request));
+        let error = match reply {
             Ok(Reply::Started { pid, at }) => {
                 self.inner.record_start(id, pid, at);
                 return Ok(());
