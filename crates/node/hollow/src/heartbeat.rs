@@ -37,13 +37,14 @@ pub(crate) async fn run(node: Arc<Node>) {
                 if !Box::pin(renew_and_record(&node)).await {
                     continue;
                 }
+
                 let was_late = std::mem::replace(&mut renewed, Instant::now()).elapsed() > LATE;
                 let is_in_doubt = was_late || node.kubelet.seems_not_ready.load(Relaxed);
-                match beat.is_multiple_of(STATUS_PERIOD) {
-                    true if node.is_full() => StatusSync::Always,
-                    false if !is_in_doubt => continue,
-                    _ => StatusSync::IfNotReady,
+                let is_due = beat.is_multiple_of(STATUS_PERIOD);
+                if !is_due && !is_in_doubt {
+                    continue;
                 }
+                if is_due && node.is_full() { StatusSync::Always } else { StatusSync::IfNotReady }
             }
             () = node.kubelet.status_changed.notified() => StatusSync::Always,
         };

@@ -92,7 +92,9 @@ impl Watcher {
                         return Ok(Item::Synced(revision));
                     }
                     // A plain bookmark replaces the list of an unchanged object.
-                    self.pending.take_if(|_| self.volume_namespace.is_some());
+                    if self.volume_namespace.is_some() {
+                        self.pending = None;
+                    }
                 }
                 Err(error) => self.handle_end(&error),
             }
@@ -112,6 +114,7 @@ impl Watcher {
 
     /// Opens the watch. Returns [`Item::Listing`] if it starts with a list.
     async fn open(&mut self) -> Result<Option<Item>, ClientError> {
+        // Only the first attempt starts without a delay.
         match &mut self.backoff {
             Some(backoff) => backoff.sleep().await,
             None => self.backoff = Some(BACKOFF),

@@ -32,11 +32,13 @@ impl NodeAttributes {
             ("flagz", "configz"),
         ];
 
-        let first = path.trim_start_matches('/').split('/').next().unwrap_or_default();
+        let first_segment = path.trim_start_matches('/').split('/').next().unwrap_or_default();
         let subresource_in = |rows: &[(&str, &'static str)]| {
-            rows.iter().find(|(name, _)| *name == first).map(|(_, subresource)| *subresource)
+            rows.iter()
+                .find(|(name, _)| *name == first_segment)
+                .map(|(_, subresource)| *subresource)
         };
-        let last = subresource_in(&OWN).unwrap_or("proxy");
+        let fallback = subresource_in(&OWN).unwrap_or("proxy");
 
         let verb = match *method {
             Method::POST => "create",
@@ -47,7 +49,7 @@ impl NodeAttributes {
             _ => "",
         };
         let mut subresources = Vec::from_iter(subresource_in(&WITH_PROXY));
-        subresources.push(last);
+        subresources.push(fallback);
         Self { verb, subresources }
     }
 

@@ -148,8 +148,9 @@ impl ContainerLifecycle {
         let Stop { id, name, grace, after, hook } = stop;
         let began = Instant::now();
 
-        let hook = hook.filter(|_| !grace.is_zero());
-        if let Some(hook) = hook.and_then(|h| handlers::hook(&self.pod, &name, h, &self.addresses))
+        if !grace.is_zero()
+            && let Some(kind) = hook
+            && let Some(hook) = handlers::hook(&self.pod, &name, kind, &self.addresses)
         {
             // A hook that times out is cancelled, and is not a failure.
             let ran = tokio::time::timeout(grace, self.run_hook(hook, &id)).await;
@@ -161,6 +162,8 @@ impl ContainerLifecycle {
 
         let left = grace.saturating_sub(began.elapsed());
         tokio::time::timeout(left, self.wait_for_exits(&after)).await.ok();
+
+        // The container gets a minimum time to exit, even if the waits have used up the period.
         let left = grace.saturating_sub(began.elapsed()).max(MIN_GRACE.min(grace));
         let stopped = self.node.runtime.stop_container(&id, left).await;
         stopped.or_fail(FailedKillPod)

@@ -131,7 +131,7 @@ impl Runtime {
         let (dir, process) = self.process_in(id, command, stdio)?;
 
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let timeout_ms = Some(timeout_ms).filter(|_| !timeout.is_zero());
+        let timeout_ms = if timeout.is_zero() { None } else { Some(timeout_ms) };
         let request = Request::Exec { id: id.to_string(), process, timeout_ms };
 
         if streams.tty {

@@ -402,9 +402,9 @@ pub(crate) fn dup_to(fd: BorrowedFd<'_>, number: RawFd) -> io::Result<()> {
 /// `_exit`.
 pub(crate) fn close_from(first: u32, kept: &[BorrowedFd<'_>]) {
     let mut kept: Vec<u32> = kept.iter().filter_map(|fd| fd.as_raw_fd().try_into().ok()).collect();
+    kept.retain(|fd| *fd >= first);
     kept.sort_unstable();
 
-    let mut first = first;
     let close = |first: u32, last: u32| {
         if first <= last {
             // SAFETY: see above.
@@ -412,13 +412,14 @@ pub(crate) fn close_from(first: u32, kept: &[BorrowedFd<'_>]) {
         }
     };
 
-    for fd in kept.into_iter().filter(|fd| *fd >= first).collect::<Vec<_>>() {
-        if fd > first {
-            close(first, fd - 1);
+    let mut gap_start = first;
+    for fd in kept {
+        if fd > gap_start {
+            close(gap_start, fd - 1);
         }
-        first = fd + 1;
+        gap_start = fd + 1;
     }
-    close(first, u32::MAX);
+    close(gap_start, u32::MAX);
 }
 
 /// Loads a BPF device filter and attaches it to a cgroup v2.

@@ -68,6 +68,7 @@ fn subscribe(node: &Arc<Node>, resource: Resource, key: ObjectKey) -> Arc<Cached
 
 /// Publishes an object's state. Returns, which closes the watch, once the object is immutable.
 async fn follow(mut watcher: Box<Watcher>, send: watch::Sender<State>) {
+    // A list that ends without the object means that it is absent.
     let mut is_listed = false;
     loop {
         let state = match watcher.next().await {
@@ -117,6 +118,7 @@ impl PodSources {
     pub(super) async fn gather(&mut self, node: &Arc<Node>, pod: &Pod) {
         let namespace = key(pod).namespace;
         let mut missing = needs(pod);
+        // Keep the sources that work and are still needed, and strike them from `missing`.
         self.0
             .retain(|(need, source)| !matches!(source, Source::Failed(_)) && missing.remove(need));
 
@@ -250,7 +252,8 @@ async fn request_token(
     let expires = response["status"]["expirationTimestamp"].as_str().unwrap_or_default().parse();
     let expires = expires.map_err(|error| ClientError::Unknown(format!("{error}")))?;
     let token = Token { text: String::new(), granted: now(), expires, seconds };
-    Ok(Source::Token(token.renew_at(uid.bytes().map(u64::from).sum())))
+    let jitter_seed = uid.bytes().map(u64::from).sum();
+    Ok(Source::Token(token.renew_at(jitter_seed)))
 }
 
 async fn get_volume(node: &Node, claim: &ObjectKey) -> Result<Source, String> {

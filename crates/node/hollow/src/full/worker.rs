@@ -183,7 +183,7 @@ impl Worker {
 
             if decision.actions.is_empty() {
                 let times = [decision.wake, self.retry_status, self.sources.next_renewal()];
-                let draining = pod.metadata.uid.filter(|_| is_terminating);
+                let draining = if is_terminating { pod.metadata.uid } else { None };
                 return Some(Idle { until: times.into_iter().flatten().min(), draining });
             }
 
@@ -236,7 +236,8 @@ impl Worker {
         status.to_string().hash(&mut hasher);
         let hash = Some(hasher.finish());
         let never_ran = self.reported.is_none() && decision.actions.contains(&Action::Forget);
-        if hash == self.reported && has_conditions(pod, &decision.status) || never_ran {
+        let is_current = hash == self.reported && has_conditions(pod, &decision.status);
+        if is_current || never_ran {
             return;
         }
 

@@ -286,14 +286,6 @@ pub fn container(
     let spec = spec(pod);
     check_non_root(pod, &spec, container, &options.image)?;
 
-    let mut security_context = security(&spec, container, options);
-    security_context.apparmor = apparmor::profile(pod, container);
-    let namespaces = &mut security_context.namespace_options;
-    if !options.target_id.is_empty() && namespaces.pid == cri::NamespaceMode::Container {
-        namespaces.pid = cri::NamespaceMode::Target;
-        namespaces.target_id.clone_from(&options.target_id);
-    }
-
     let variables = options.variables();
     let mut budget = Budget::of(pod);
     let mut expanded = |field: &str, list: &Option<Vec<String>>| {
@@ -302,10 +294,19 @@ pub fn container(
         words.map_err(|error| format!("failed to expand {field}: {error}"))
     };
 
+    let command = expanded("command", &container.command)?;
+    let args = expanded("args", &container.args)?;
+
     let plugins = &options.devices;
     // The Pod's own variables override those of device plugins.
     let envs = plugins.envs.iter().chain(options.envs.iter().map(|(key, value)| (key, value)));
     let envs = envs.map(|(key, value)| cri::KeyValue { key: key.clone(), value: value.clone() });
+
+    let name_label = (CONTAINER_NAME_LABEL.to_owned(), container.name.clone());
+    let annotations = resources::annotations(container)
+        .into_iter()
+        .chain(container_hash::annotations(container, attempt))
+        .chain(plugins.annotations.clone());
 
     Ok(cri::ContainerConfig {
         metadata: cri::ContainerMetadata { name: container.name.clone(), attempt },
@@ -314,8 +315,8 @@ pub fn container(
             user_specified_image: word(&container.image),
             ..cri::ImageSpec::default()
         },
-        command: expanded("command", &container.command)?,
-        args: expanded("args", &container.args)?,
+        command,
+        args,
         working_dir: word(&container.working_dir),
         envs: envs.collect(),
         mounts: [mounts(pod, container, options)?, plugins.mounts.clone()].concat(),
@@ -325,25 +326,37 @@ pub fn container(
         stdin: container.stdin.unwrap_or(false),
         stdin_once: container.stdin_once.unwrap_or(false),
         tty: container.tty.unwrap_or(false),
-        labels: pod_labels(pod)
-            .chain([(CONTAINER_NAME_LABEL.to_owned(), container.name.clone())])
-            .collect(),
-        annotations: resources::annotations(container)
-            .into_iter()
-            .chain(container_hash::annotations(container, attempt))
-            .chain(plugins.annotations.clone())
-            .collect(),
-        linux: cri::LinuxContainerConfig {
-            resources: cri::LinuxContainerResources {
-                cpuset_mems: cpu_list(&options.memory_nodes),
-                hugepage_limits: huge_pages::limits(pod, container, &options.huge_pages),
-                unified: options.unified.clone(),
-                ..options.cpus.applied(linux_resources(pod, container, options.node_memory))
-            },
-            security_context,
-        },
+        labels: pod_labels(pod).chain([name_label]).collect(),
+        annotations: annotations.collect(),
+        linux: linux_config(pod, &spec, container, options),
         ..cri::ContainerConfig::default()
     })
+}
+
+/// A container's security context and cgroup limits.
+fn linux_config(
+    pod: &Pod,
+    spec: &PodSpec,
+    container: &Container,
+    options: &RunContainerOptions,
+) -> cri::LinuxContainerConfig {
+    let mut security_context = security(spec, container, options);
+    security_context.apparmor = apparmor::profile(pod, container);
+
+    // An ephemeral container joins its target's PID namespace, unless the Pod shares one anyway.
+    let namespaces = &mut security_context.namespace_options;
+    if !options.target_id.is_empty() && namespaces.pid == cri::NamespaceMode::Container {
+        namespaces.pid = cri::NamespaceMode::Target;
+        namespaces.target_id.clone_from(&options.target_id);
+    }
+
+    let resources = cri::LinuxContainerResources {
+        cpuset_mems: cpu_list(&options.memory_nodes),
+        hugepage_limits: huge_pages::limits(pod, container, &options.huge_pages),
+        unified: options.unified.clone(),
+        ..options.cpus.applied(linux_resources(pod, container, options.node_memory))
+    };
+    cri::LinuxContainerConfig { resources, security_context }
 }
 
 /// Enforces `runAsNonRoot`, with upstream's messages.
@@ -447,8 +460,8 @@ fn security(
     let privileged = context.privileged.unwrap_or(false);
     let allows_escalation = context.allow_privilege_escalation.unwrap_or(true);
     let capabilities = context.capabilities.clone().unwrap_or_default();
-    let labels = context.se_linux_options.as_ref();
-    let labels = labels.or(pod.and_then(|pod| pod.se_linux_options.as_ref()));
+    let selinux = context.se_linux_options.as_ref();
+    let selinux = selinux.or(pod.and_then(|pod| pod.se_linux_options.as_ref()));
 
     let mut groups = pod.and_then(|pod| pod.supplemental_groups.clone()).unwrap_or_default();
     groups.extend(pod.and_then(|pod| pod.fs_group));
@@ -490,7 +503,7 @@ fn security(
             paths(&DEFAULT_READONLY_PATHS)
         },
         seccomp: profile(spec, context, &options.seccomp),
-        selinux_options: labels.map(selinux_options),
+        selinux_options: selinux.map(selinux_options),
         ..cri::LinuxContainerSecurityContext::default()
     }
 }

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 use knarr_typed_core::Pod;
-use knarr_typed_core::k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated};
+use knarr_typed_core::k8s_openapi::api::core::v1::ContainerStateTerminated;
 
 use crate::container::config::{CONTAINER_NAME_LABEL, POD_NAME_LABEL, POD_NAMESPACE_LABEL};
 use crate::error::SpecError;
@@ -53,28 +53,29 @@ pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, SpecError>
     let state = container_status.state.clone().unwrap_or_default();
     let last_termination =
         container_status.last_state.as_ref().and_then(|last| last.terminated.as_ref());
-    let terminated = || SpecError::from(format!("container {subject} is terminated"));
-    match (run, state, last_termination) {
-        (Run::Previous, _, last_termination) => last_termination
+    if matches!(run, Run::Previous) {
+        return last_termination
             .and_then(id_of)
-            .ok_or_else(|| format!("previous terminated container {subject} not found").into()),
-        (_, ContainerState { running: Some(_), .. }, _) => {
-            Ok(container_status.container_id.clone().unwrap_or_default())
-        }
-        (_, ContainerState { terminated: Some(ended), .. }, last_termination) => {
-            id_of(&ended).or_else(|| last_termination.and_then(id_of)).ok_or_else(terminated)
-        }
-        (_, _, Some(last_termination)) => id_of(last_termination).ok_or_else(terminated),
-        (_, ContainerState { waiting: Some(waiting), .. }, None) => {
-            let cause = match waiting.reason.as_deref().unwrap_or_default() {
-                "ErrImagePull" => "image can't be pulled",
-                "ImagePullBackOff" => "trying and failing to pull image",
-                reason => reason,
-            };
-            Err(format!("container {subject} is waiting to start: {cause}").into())
-        }
-        _ => Err(format!("container {subject} is waiting to start - no logs yet").into()),
+            .ok_or_else(|| format!("previous terminated container {subject} not found").into());
     }
+
+    if state.running.is_some() {
+        return Ok(container_status.container_id.clone().unwrap_or_default());
+    }
+    if state.terminated.is_some() || last_termination.is_some() {
+        let id = state.terminated.iter().chain(last_termination).find_map(id_of);
+        return id.ok_or_else(|| format!("container {subject} is terminated").into());
+    }
+
+    let Some(waiting) = &state.waiting else {
+        return Err(format!("container {subject} is waiting to start - no logs yet").into());
+    };
+    let cause = match waiting.reason.as_deref().unwrap_or_default() {
+        "ErrImagePull" => "image can't be pulled",
+        "ImagePullBackOff" => "trying and failing to pull image",
+        reason => reason,
+    };
+    Err(format!("container {subject} is waiting to start: {cause}").into())
 }
 
 /// Upstream's message for a container `id` that the Pod's status names, and whose log is gone.

@@ -31,6 +31,8 @@ pub(crate) fn score_adj(pod: &Pod, container: &Container, node_memory: i64) -> i
         return FIRST - 1;
     }
     let request = request.saturating_add(unassigned(pod, spec));
+
+    // A larger request is killed later, but always between BestEffort and Guaranteed Pods.
     (1000 - request.saturating_mul(1000) / node_memory).clamp(1000 + LAST, FIRST - 1)
 }
 

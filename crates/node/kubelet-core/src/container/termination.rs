@@ -65,24 +65,26 @@ pub fn falls_back(run: &ContainerStatus) -> bool {
 /// The end of a log (lines of `TIME STREAM TAG TEXT`), as a message.
 pub fn message_from_log(log: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
-    let mut is_partial = false;
-    for line in log.lines() {
-        let mut parts = line.splitn(4, ' ').skip(2);
+    let mut unfinished: Option<String> = None;
+    for record in log.lines() {
+        let mut parts = record.splitn(4, ' ').skip(2);
         let Some(tag) = parts.next() else { continue };
         let text = parts.next().unwrap_or_default();
 
-        match lines.last_mut().filter(|_| is_partial) {
-            Some(last) => last.push_str(text),
-            None => lines.push(text.to_owned()),
-        }
-        is_partial = tag.starts_with('P');
-        if let Some(last) = lines.last_mut().filter(|_| !is_partial) {
-            last.push('\n');
+        let line = unfinished.take().unwrap_or_default() + text;
+        let is_partial = tag.starts_with('P');
+        if is_partial {
+            unfinished = Some(line);
+        } else {
+            lines.push(line + "\n");
         }
     }
+    lines.extend(unfinished);
 
-    let message = lines.split_off(lines.len().saturating_sub(MAX_LOG_LINES)).concat();
-    message[message.ceil_char_boundary(message.len().saturating_sub(MAX_LOG_MESSAGE))..].to_owned()
+    let first_line = lines.len().saturating_sub(MAX_LOG_LINES);
+    let message = lines[first_line..].concat();
+    let first_byte = message.ceil_char_boundary(message.len().saturating_sub(MAX_LOG_MESSAGE));
+    message[first_byte..].to_owned()
 }
 
 /// Appends the termination message to the runtime's own message.

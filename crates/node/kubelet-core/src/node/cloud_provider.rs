@@ -59,16 +59,16 @@ impl CloudConfig {
             return None;
         }
 
-        let ips = ips.filter(|_| !self.is_external || !self.node_ips.is_empty());
-        let internal = ips.map(|ip| json!({"type": "InternalIP", "address": ip}));
-        let external = self.external_ips.iter();
-        let external = external.map(|ip| json!({"type": "ExternalIP", "address": ip.to_string()}));
-        Some(
-            internal
-                .chain(external)
-                .chain([json!({"type": "Hostname", "address": name})])
-                .collect(),
-        )
+        let mut addresses = Vec::new();
+        // With an external cloud provider, only explicitly configured addresses are reported.
+        if !self.is_external || !self.node_ips.is_empty() {
+            addresses.extend(ips.map(|ip| json!({"type": "InternalIP", "address": ip})));
+        }
+        for ip in self.external_ips.iter() {
+            addresses.push(json!({"type": "ExternalIP", "address": ip.to_string()}));
+        }
+        addresses.push(json!({"type": "Hostname", "address": name}));
+        Some(addresses)
     }
 }
 

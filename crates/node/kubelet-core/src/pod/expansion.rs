@@ -54,15 +54,16 @@ impl Budget {
     ) -> Result<String, String> {
         let mut out = String::with_capacity(text.len());
         // Find the tail without `)` once. Rescanning it for each `$(` would take quadratic time.
-        let unclosed = text.rsplit(')').next().map_or(0, str::len);
+        let unclosed_tail_len = text.rsplit(')').next().map_or(0, str::len);
         let mut rest = text;
 
         while let Some(dollar) = rest.find('$') {
             out.push_str(&rest[..dollar]);
             rest = &rest[dollar + 1..];
 
-            let inner = rest.strip_prefix('(').filter(|inner| inner.len() > unclosed);
+            let inner = rest.strip_prefix('(').filter(|inner| inner.len() > unclosed_tail_len);
             let Some((name, after)) = inner.and_then(|inner| inner.split_once(')')) else {
+                // Not a reference: keep the dollar, and skip the second one of `$$`.
                 out.push('$');
                 rest = rest.strip_prefix('$').unwrap_or(rest);
                 continue;

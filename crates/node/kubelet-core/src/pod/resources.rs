@@ -52,18 +52,17 @@ pub(crate) fn of_group(pod: &Pod) -> LinuxContainerResources {
     let totals = PodTotals::new(spec);
     let class = qos_class(pod);
 
-    let request = totals.requests.get("cpu").filter(|_| class != "BestEffort");
+    let cpu_request = if class == "BestEffort" { None } else { totals.requests.get("cpu") };
     let limit = |name: &str| {
         let is_enforced =
-            class == "Guaranteed" || class == "Burstable" && totals.limited.contains(name);
-        totals.limits.get(name).filter(|_| is_enforced)
+            class == "Guaranteed" || (class == "Burstable" && totals.limited.contains(name));
+        if is_enforced { totals.limits.get(name) } else { None }
     };
 
-    let memory = limit("memory").map_or(0, Quantity::value);
     cgroup_limits(
-        request.map_or(0, Quantity::milli_value),
+        cpu_request.map_or(0, Quantity::milli_value),
         limit("cpu").map_or(0, Quantity::milli_value),
-        memory,
+        limit("memory").map_or(0, Quantity::value),
     )
 }
 
@@ -122,27 +121,29 @@ impl Totals {
         let mut per_container: Vec<Amounts> = spec.containers.iter().map(amounts_of).collect();
 
         let mut sidecars = Amounts::new();
-        let mut peak = Amounts::new();
+        let mut init_peak = Amounts::new();
         for container in spec.init_containers.iter().flatten() {
             let mut running = sidecars.clone();
             add(&mut running, &amounts_of(container));
             if is_sidecar(container) {
                 sidecars.clone_from(&running);
             }
-            at_least(&mut peak, &running);
+            at_least(&mut init_peak, &running);
             per_container.push(running);
         }
 
+        // After initialization, the sidecars and all regular containers run together.
         let mut sum = sidecars;
         for amounts in &per_container[..spec.containers.len()] {
             add(&mut sum, amounts);
         }
-        at_least(&mut sum, &peak);
+        at_least(&mut sum, &init_peak);
 
         let is_set_everywhere =
             |name: &&String| per_container.iter().all(|amounts| amounts.contains_key(*name));
         let mut in_all: BTreeSet<String> = sum.keys().filter(is_set_everywhere).cloned().collect();
 
+        // Pod-level amounts replace the containers' sum.
         let pod_level = parsed(spec.resources.as_ref().and_then(list));
         in_all.extend(pod_level.keys().cloned());
         sum.extend(pod_level);

@@ -187,12 +187,12 @@ pub fn qos_class(spec: &Value) -> &'static str {
         [pod_level].into()
     };
 
-    if resources.iter().all(|it| *it == unset) {
+    let is_best_effort = resources.iter().all(|it| *it == unset);
+    let is_guaranteed =
+        resources.iter().all(|(requests, limits)| requests == limits && !limits.contains(&None));
+    if is_best_effort {
         "BestEffort"
-    } else if resources
-        .iter()
-        .all(|(requests, limits)| requests == limits && !limits.contains(&None))
-    {
+    } else if is_guaranteed {
         "Guaranteed"
     } else {
         "Burstable"

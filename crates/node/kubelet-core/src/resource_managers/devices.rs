@@ -345,11 +345,13 @@ impl DeviceManager {
 
         let [near, far, anywhere] = by_affinity(&registered.devices, free, affinity);
         let mut must_include = reusable;
-        let mut order = near;
-        if needed >= order.len() {
-            must_include.append(&mut order.into_iter().collect());
-            order = [far, anywhere].concat();
-        }
+        let order = if needed < near.len() {
+            near
+        } else {
+            // All near devices are needed, so only the others are left to choose from.
+            must_include.extend(near);
+            [far, anywhere].concat()
+        };
 
         let available = order.iter().chain(&must_include).cloned().collect();
         let resource = resource.to_owned();
@@ -601,6 +603,7 @@ impl DeviceManager {
             |id: &&String| devices.get(*id).is_some_and(|it| !it.numa_nodes.is_empty());
         let reusable: Vec<&String> = reusable.iter().filter(has_topology).collect();
 
+        // A hint is preferred if it has the fewest nodes that would do on an idle machine.
         let mut min_nodes = self.nodes_of(devices).len();
         let mut candidates = Vec::new();
         for nodes in self.nodes_of(devices).subsets() {

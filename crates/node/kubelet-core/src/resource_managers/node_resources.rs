@@ -221,11 +221,11 @@ pub fn groups<'a>(
         ..LinuxContainerResources::default()
     };
 
-    let mut requests = Quantity::default();
+    let mut burstable_cpu = Quantity::default();
     for pod in pods {
         let class = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
         if class == Some("Burstable") {
-            requests = &requests + &resources::request(pod, "cpu");
+            burstable_cpu = &burstable_cpu + &resources::request(pod, "cpu");
         }
     }
 
@@ -235,7 +235,7 @@ pub fn groups<'a>(
     [
         (root.to_owned(), all_pods),
         (parent.to_owned(), tier(shares)),
-        (format!("{root}/burstable"), tier(cpu_shares(&requests))),
+        (format!("{root}/burstable"), tier(cpu_shares(&burstable_cpu))),
         (format!("{root}/besteffort"), tier(*SHARES.start())),
     ]
 }

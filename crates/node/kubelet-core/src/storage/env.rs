@@ -77,6 +77,7 @@ pub fn environment(
         }
     }
 
+    // The variables of Services come first, and have a budget of their own.
     let services = downward.services.iter().filter(|(name, _)| !positions.contains_key(*name));
     let size = services.clone().map(|(name, value)| name.len() + value.len() + VARIABLE_OVERHEAD);
     Budget::of(pod).charge(size.sum()).map_err(|error| {
@@ -133,7 +134,6 @@ fn resolve_value_from(
     sources: &Sources,
     downward: &DownwardContext,
 ) -> Result<Option<String>, SpecError> {
-    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     if let Some(field) = &source.field_ref {
         return pod_field(pod, &field.field_path, downward).map(Some);
     }
@@ -148,37 +148,31 @@ fn resolve_value_from(
         return resource_field(pod, container, field, downward).map(Some);
     }
 
-    let (value, exists, name, key, optional, kind) = if let Some(selector) =
-        &source.config_map_key_ref
-    {
-        let exists = sources.config_maps.contains_key(&selector.name);
-        // `binaryData` is not used for variables.
-        let map = sources.config_maps.get(&selector.name);
-        let value = map.and_then(|map| map["data"][&selector.key].as_str()).map(|text| text.into());
-        (value, exists, &selector.name, &selector.key, selector.optional, "configmap")
-    } else if let Some(selector) = &source.secret_key_ref {
-        let exists = sources.secrets.contains_key(&selector.name);
-        (
-            sources.secret(&selector.name, &selector.key),
-            exists,
-            &selector.name,
-            &selector.key,
-            selector.optional,
-            "secret",
-        )
-    } else {
-        return Ok(None);
-    };
-
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    match value {
-        Some(bytes) => Ok(Some(text(bytes))),
-        None if optional.unwrap_or(false) => Ok(None),
-        None if !exists => Err(format!("{kind} {name:?} not found").into()),
-        None if kind == "secret" => {
-            Err(format!("couldn't find key {key} in Secret {namespace}/{name}").into())
+    if let Some(selector) = &source.config_map_key_ref {
+        let name = &selector.name;
+        let key = &selector.key;
+        let map = sources.config_maps.get(name);
+
+        // `binaryData` is not used for variables.
+        return match map.and_then(|map| map["data"][key].as_str()) {
+            Some(text) => Ok(Some(String::from(text))),
+            None if selector.optional == Some(true) => Ok(None),
+            None if map.is_none() => Err(format!("configmap {name:?} not found").into()),
+            None => Err(format!("couldn't find key {key} in ConfigMap {namespace}/{name}").into()),
+        };
+    }
+
+    let Some(selector) = &source.secret_key_ref else { return Ok(None) };
+    let name = &selector.name;
+    let key = &selector.key;
+    match sources.secret(name, key) {
+        Some(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        None if selector.optional == Some(true) => Ok(None),
+        None if !sources.secrets.contains_key(name) => {
+            Err(format!("secret {name:?} not found").into())
         }
-        None => Err(format!("couldn't find key {key} in ConfigMap {namespace}/{name}").into()),
+        None => Err(format!("couldn't find key {key} in Secret {namespace}/{name}").into()),
     }
 }
 
@@ -228,20 +222,21 @@ pub(crate) fn resource_field(
     downward: &DownwardContext,
 ) -> Result<String, SpecError> {
     let resource = field.resource.as_str();
-    let (list, name) = resource.split_once('.').unwrap_or(("", resource));
+    let (list_name, name) = resource.split_once('.').unwrap_or(("", resource));
     let resources = container.resources.as_ref();
-    let list = match list {
+    let list = match list_name {
         "limits" => resources.and_then(|r| r.limits.as_ref()),
         "requests" => resources.and_then(|r| r.requests.as_ref()),
         _ => return Err(format!("unsupported container resource : {resource}").into()),
     };
 
+    // CPU is counted in millicores.
     let is_cpu = name == "cpu";
-    let read = |text: &str| {
+    let parse_amount = |text: &str| {
         let quantity = text.parse::<Quantity>().ok()?;
         Some(if is_cpu { quantity.milli_value() } else { quantity.value() })
     };
-    let amount = |list: &BTreeMap<String, ApiQuantity>| read(&list.get(name)?.0);
+    let amount = |list: &BTreeMap<String, ApiQuantity>| parse_amount(&list.get(name)?.0);
 
     let pod_limit = || {
         let limits = pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref()?;
@@ -254,13 +249,17 @@ pub(crate) fn resource_field(
         // Huge pages are never overcommitted.
         _ => 0,
     };
+
     let mut value = list.and_then(amount).unwrap_or(0);
     if value == 0 && resource.starts_with("limits") {
         value = pod_limit().unwrap_or(node_allocatable);
     }
 
-    let divisor =
-        field.divisor.as_ref().and_then(|divisor| read(&divisor.0)).filter(|divisor| *divisor > 0);
+    let divisor = field
+        .divisor
+        .as_ref()
+        .and_then(|divisor| parse_amount(&divisor.0))
+        .filter(|divisor| *divisor > 0);
     let divisor = divisor.unwrap_or(if is_cpu { 1000 } else { 1 });
     Ok(((value + divisor - 1) / divisor).to_string())
 }

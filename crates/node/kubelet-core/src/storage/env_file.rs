@@ -64,8 +64,9 @@ fn parse(text: &str, key: &str) -> Result<String, &'static str> {
             continue;
         }
 
-        let opened = rest.split_once('=').map_or("", |(_, value)| value);
-        let quoted = opened.strip_prefix('\'').ok_or("no quoted value")?;
+        // The value may span lines, so continue in `rest`, not in `line`.
+        let after_equals = rest.split_once('=').map_or("", |(_, value)| value);
+        let quoted = after_equals.strip_prefix('\'').ok_or("no quoted value")?;
         let (value, after) = quoted.split_once('\'').ok_or("unterminated quote")?;
         let (comment, next_lines) = after.split_once('\n').unwrap_or((after, ""));
         let comment = comment.trim_start_matches(blank);

@@ -66,7 +66,8 @@ pub fn translate(content: &mut Content, mounts: &[NodeMount]) -> bool {
         return false;
     };
 
-    *path = Some(format!("{}{rest}", mount.host)).filter(|it| !it.is_empty()).unwrap_or("/".into());
+    let host_path = format!("{}{rest}", mount.host);
+    *path = if host_path.is_empty() { "/".into() } else { host_path };
 
     // `fsGroup` would change the owner of a local volume's files.
     if let Content::Local { path, .. } = content

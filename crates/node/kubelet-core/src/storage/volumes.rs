@@ -564,6 +564,7 @@ impl VolumeContext<'_> {
 
         let default_mode = files.mode;
         let Some(items) = keyed.items.filter(|items| !items.is_empty()) else {
+            // Without items, every key becomes a file.
             for data in ["data", "binaryData"] {
                 for key in object[data].as_object().into_iter().flatten().map(|(key, _)| key) {
                     let bytes = self.sources.value(&keyed.need, key).unwrap_or_default();

@@ -107,24 +107,25 @@ pub(crate) fn delay_end(since: Timestamp, delay: SignedDuration, now: Timestamp)
 
 fn next_record(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) -> Record {
     let attempt = ended.metadata.attempt;
-    let end = ended.finished_at;
-    let last_end = match ending {
-        Ending::Exited => end,
+    let finished_at = ended.finished_at;
+    let last_exit_at = match ending {
+        Ending::Exited => finished_at,
         Ending::Killed(Some(before)) => before.finished_at,
         // The container has no earlier exit, so it restarts at once and the window is unchanged.
         Ending::Killed(None) => return Record { attempt, wait: 0, next: window },
     };
 
-    let active = window.and_then(|window| window.at(last_end));
-    let in_backoff = active.is_some_and(|window| end - last_end < window.seconds * NANOS);
+    let window_at_last_exit = window.and_then(|window| window.at(last_exit_at));
+    let in_backoff = window_at_last_exit
+        .is_some_and(|window| finished_at - last_exit_at < window.seconds * NANOS);
     if !in_backoff {
-        return Record { attempt, wait: 0, next: Window::longer(active, end) };
+        return Record { attempt, wait: 0, next: Window::longer(window_at_last_exit, finished_at) };
     }
 
     // Once the container has exited, for any reason, the delay counts from that exit.
-    let active = window.and_then(|window| window.at(end));
-    let wait = active.map_or(0, |window| window.seconds);
-    Record { attempt, wait, next: Window::longer(active, end + wait * NANOS) }
+    let window_at_exit = window.and_then(|window| window.at(finished_at));
+    let wait = window_at_exit.map_or(0, |window| window.seconds);
+    Record { attempt, wait, next: Window::longer(window_at_exit, finished_at + wait * NANOS) }
 }
 
 /// Estimates a container's window from its restart count.

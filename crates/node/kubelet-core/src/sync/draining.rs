@@ -117,6 +117,7 @@ impl PodEndpoints {
 
     fn set(&mut self, key: Key, uids: BTreeSet<String>, now: Timestamp) {
         self.stale.remove(&key);
+        // Count the new members first, so that a Pod that stays never drops to zero slices.
         for uid in &uids {
             *self.slices_of.entry(uid.clone()).or_default() += 1;
             self.drained.remove(uid);

@@ -38,6 +38,7 @@ pub fn decide(
 
     let PodSyncState { backoffs, probes, leaving, replaced, reset, resize_progress } = memory;
     replaced.retain(|id, _| observed.containers.iter().any(|run| run.id == *id));
+    // A reset container is remembered until the Pod's status shows a later attempt.
     reset.retain(|name, run| {
         reported(pod, name).is_none_or(|it| it.restart_count.unsigned_abs() <= run.metadata.attempt)
     });
@@ -71,6 +72,8 @@ pub fn decide(
     }
 
     replaced.extend(newly_replaced);
+
+    // Remember the latest attempt of each container that this decision resets.
     let is_reset = |run: &&ContainerStatus| {
         let mut actions = decision.actions.iter();
         actions.any(|it| matches!(it, Action::ResetContainer { id } if *id == run.id))
@@ -116,7 +119,9 @@ impl DecisionBuilder<'_> {
     fn terminate(&mut self, view: &PodView<'_>, since: Timestamp) {
         let state = view.observed.endpoint_state;
         let drain_deadline = draining::delay_until(view.pod, state, view.grace(), since, view.now);
-        if let Some(until) = drain_deadline.filter(|_| view.runs_something()) {
+        if let Some(until) = drain_deadline
+            && view.runs_something()
+        {
             return self.wake_at(until);
         }
 
@@ -149,6 +154,7 @@ impl DecisionBuilder<'_> {
     /// Kills the running containers, and returns whether there were any. All `preStop` hooks start
     /// at once; sidecars are signalled last, in reverse order.
     fn kill_running(&mut self, view: &PodView<'_>) -> bool {
+        // Other containers get the highest index, so that every sidecar waits for them.
         let sidecar_index = |c: &ContainerStatus| {
             let is_this_sidecar =
                 |init: &Container| is_sidecar(init) && init.name == c.metadata.name;
@@ -200,9 +206,10 @@ impl DecisionBuilder<'_> {
         container: &Container,
         run: &ContainerStatus,
     ) {
-        let Some(failed) = view.probes.failed(container, run).filter(|_| view.lives(run)) else {
+        let Some(failed) = view.probes.failed(container, run) else { return };
+        if !view.lives(run) {
             return;
-        };
+        }
 
         let probe = match failed {
             ProbeKind::Startup => "startup",
@@ -315,7 +322,9 @@ impl DecisionBuilder<'_> {
     }
 
     fn run(&mut self, view: &PodView<'_>) {
-        view.deadline().into_iter().for_each(|deadline| self.wake_at(deadline));
+        if let Some(deadline) = view.deadline() {
+            self.wake_at(deadline);
+        }
         let Some(sandbox) = view.sandbox() else { return self.create_sandbox(view) };
 
         if !view.observed.prepared {
@@ -335,6 +344,7 @@ impl DecisionBuilder<'_> {
             self.act(Action::UpdatePodSandboxResources { id: sandbox.id.clone(), resources });
         }
 
+        // An ephemeral container of an earlier sandbox is not started again.
         for container in view.ephemeral {
             let run = view.newest(&container.name);
             if run.is_none_or(|run| view.lives_in(run, &sandbox.id)) {
@@ -385,7 +395,9 @@ impl DecisionBuilder<'_> {
             view.observed.driver_mounts == DriverMounts::Pending || self.in_backoff(view, "");
 
         // Stopping a sandbox again while waiting would keep the worker busy and end the back-off.
-        if !must_wait || view.runs_something() && !self.termination_in_backoff(view) {
+        let must_stop_old =
+            !must_wait || (view.runs_something() && !self.termination_in_backoff(view));
+        if must_stop_old {
             for sandbox in &view.observed.sandboxes {
                 self.act(Action::StopSandbox { id: sandbox.id.clone() });
             }
@@ -462,6 +474,7 @@ impl DecisionBuilder<'_> {
                 attempt = run.metadata.attempt;
                 self.act(Action::RemoveContainer { id: run.id.clone() });
             }
+            // A container that was killed to be replaced restarts at once, whatever its policy.
             Some(run) if view.replaced.contains_key(&run.id) => {}
             Some(run) => {
                 if !view.restarts(container, run) {
@@ -542,16 +555,17 @@ impl DecisionBuilder<'_> {
 
         let mut has_images = true;
         for image in pulls::images(view.spec, container, attempt) {
-            let wait = match pulls::next_step(view, &image) {
+            match pulls::next_step(view, &image) {
                 Verdict::Ready => continue,
-                Verdict::Unknown => None,
+                Verdict::Unknown => {}
                 Verdict::Pull(wait) => {
                     self.pull(image.reference, &container.name, attempt);
-                    wait
+                    if let Some(wait) = wait {
+                        self.wait(container, wait);
+                    }
                 }
-                Verdict::Wait(wait) => Some(wait),
-            };
-            wait.into_iter().for_each(|wait| self.wait(container, wait));
+                Verdict::Wait(wait) => self.wait(container, wait),
+            }
             has_images = false;
         }
         has_images

@@ -200,6 +200,7 @@ impl Probes {
             };
             let started_at = Timestamp::from_nanosecond(run.started_at.into()).unwrap_or_default();
             let next = after(started_at, seconds(probe.initial_delay_seconds, 0));
+            // A startup probe stops after its first success.
             let done = kind == ProbeKind::Startup && healthy == Some(true);
 
             self.records.insert(
@@ -283,7 +284,9 @@ impl Probes {
             Outcome::Failure(_) => Some(false),
             Outcome::Error(_) => None,
         };
-        if let Some(healthy) = healthy.filter(|_| !record.done) {
+        if !record.done
+            && let Some(healthy) = healthy
+        {
             record.apply_result(kind, healthy, probe);
         }
 

@@ -123,8 +123,9 @@ pub(crate) fn next_step(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict
 
     let pull = view.observed.pulls.get(image);
     let was_pulled_for_run = pull.is_some_and(|pull| {
-        let run = needed.run.unwrap_or((&pull.name, pull.attempt));
-        pull.outcome == PullOutcome::Done && (pull.name.as_str(), pull.attempt) == run
+        // An image volume names no run, so any finished pull will do.
+        let is_for_run = needed.run.is_none_or(|run| run == (pull.name.as_str(), pull.attempt));
+        pull.outcome == PullOutcome::Done && is_for_run
     });
 
     match (state, needed.policy) {
@@ -139,6 +140,7 @@ pub(crate) fn next_step(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict
             let event = PodEvent::warning("ErrImageNeverPull", text.clone());
             Verdict::Wait(wait(view, "ErrImageNeverPull", text, event))
         }
+        // The image must be pulled.
         _ => match pull.map(|pull| (pull, &pull.outcome)) {
             Some((pull, PullOutcome::Running)) if pull.failures == 0 => Verdict::Unknown,
             Some((pull, PullOutcome::Running)) => Verdict::Wait(backed_off(image, pull, None)),

@@ -91,6 +91,7 @@ pub(crate) fn needed_by_pod(
 
     let mut wanted = resources::of_group(view.pod);
     if containers_need_resize(view) {
+        // Zero means unlimited, which is higher than any limit.
         let not_lower =
             |current: i64, wanted: i64| if current == 0 { 0 } else { current.max(wanted) };
         wanted.cpu_quota = not_lower(current.cpu_quota, wanted.cpu_quota);
@@ -233,31 +234,32 @@ pub(crate) fn conditions(view: &PodView<'_>) -> Vec<Value> {
 /// The resize Events that have not been recorded yet.
 pub(crate) fn events(view: &PodView<'_>, progress: &mut ResizeProgress) -> Vec<PodEvent> {
     let Resizing { is_under_way, error } = resizing(view);
-    let allocated = view.observed.allocated_generation.or(view.pod.metadata.generation);
-    let under_way = allocated.filter(|_| is_under_way);
-    let pending = view.observed.pending_resize.as_ref();
+    let allocated_generation = view.observed.allocated_generation.or(view.pod.metadata.generation);
+    let active_generation = if is_under_way { allocated_generation } else { None };
 
     let mut events = Vec::new();
-    if under_way.is_some() && progress.under_way != under_way {
-        events.push(event(view.pod, ("ResizeStarted", "started"), under_way, None));
+    if active_generation.is_some() && progress.under_way != active_generation {
+        events.push(event(view.pod, ("ResizeStarted", "started"), active_generation, None));
     }
     if error.is_some() && progress.error != error {
-        events.push(event(view.pod, ("ResizeError", "error"), under_way, error.as_deref()));
+        events.push(event(view.pod, ("ResizeError", "error"), active_generation, error.as_deref()));
     }
 
+    let pending = view.observed.pending_resize.as_ref();
     let pending_generation = pending.and_then(|pending| pending.wanted.generation);
     if let Some(pending) = pending
         && progress.pending != pending_generation
     {
-        let wanted = pending.wanted.applied(view.pod);
+        let resized_pod = pending.wanted.applied(view.pod);
         let words = pending_words(pending);
-        events.push(event(&wanted, words, pending_generation, Some(&pending.message)));
+        events.push(event(&resized_pod, words, pending_generation, Some(&pending.message)));
     }
+
     if !is_under_way && let Some(generation) = progress.under_way {
         events.push(event(view.pod, ("ResizeCompleted", "completed"), Some(generation), None));
     }
 
-    *progress = ResizeProgress { under_way, pending: pending_generation, error };
+    *progress = ResizeProgress { under_way: active_generation, pending: pending_generation, error };
     events
 }
 

@@ -75,9 +75,9 @@ pub(crate) fn of_pod(view: &PodView<'_>, phase: &str, status: &mut Value) {
         status["resources"]["requests"] = merge_patch(&requests, in_group);
     }
     if !limits.is_empty() {
-        let limited = |name: &String| phase != "Running" || limited.contains(name);
+        let is_enforced = |name: &String| phase != "Running" || limited.contains(name);
         status["resources"]["limits"] =
-            merge_patch(&limits, |name| in_group(name) && limited(name));
+            merge_patch(&limits, |name| in_group(name) && is_enforced(name));
     }
 }
 

@@ -112,7 +112,9 @@ pub(crate) fn status(view: &PodView<'_>, waiting: &Waiting) -> Value {
         status["ephemeralContainerStatuses"] = sorted_by_name(statuses.collect());
     }
 
-    if let Some(failure) = view.failure().filter(|_| phase == "Failed") {
+    if phase == "Failed"
+        && let Some(failure) = view.failure()
+    {
         status["reason"] = failure.reason.into();
         status["message"] = failure.message.into();
     }
@@ -349,7 +351,7 @@ fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container
     }
 
     let newest = runs.first();
-    let current = match (wait_reason, newest) {
+    let current_state = match (wait_reason, newest) {
         (Some((reason, message)), _) if message.is_empty() => {
             json!({"waiting": {"reason": reason}})
         }
@@ -363,13 +365,15 @@ fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container
     let reported = view.reported(&container.name);
     let reset = view.reset.get(&container.name);
     let id = newest.map_or(String::new(), |run| view.container_id(run));
-    let last = match last_exit(&runs, reset, current.get("terminated").is_some()) {
+    let is_terminated = current_state.get("terminated").is_some();
+    let last_state = match last_exit(&runs, reset, is_terminated) {
         Some(run) => terminated(view, run),
         None => reported.map_or(json!({}), |status| removed(status, &id)),
     };
 
-    let is_init = view.inits().iter().any(|c| c.name == container.name) && !is_sidecar(container);
-    let is_ready = if is_init {
+    let runs_to_completion =
+        view.inits().iter().any(|c| c.name == container.name) && !is_sidecar(container);
+    let is_ready = if runs_to_completion {
         newest.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0)
     } else {
         newest.is_some_and(|run| view.ready(container, run))
@@ -387,8 +391,8 @@ fn container_status(view: &PodView<'_>, waiting: &Waiting, container: &Container
         "ready": is_ready,
         "started": newest.is_some_and(|run| view.started(container, run)),
         "restartCount": restart_count,
-        "state": current,
-        "lastState": last,
+        "state": current_state,
+        "lastState": last_state,
     });
 
     if let Some(run) = newest {

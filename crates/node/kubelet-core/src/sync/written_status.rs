@@ -26,8 +26,12 @@ impl WrittenStatus {
 
     /// Copies these fields and the kubelet's conditions to a Pod that is older than the update.
     pub fn apply(&mut self, pod: &mut Arc<Pod>) {
-        let watched = pod.metadata.resource_version.as_ref().and_then(|it| it.parse::<u64>().ok());
-        self.0.take_if(|(version, _)| watched.is_none_or(|watched| watched >= *version));
+        let watched_version =
+            pod.metadata.resource_version.as_ref().and_then(|it| it.parse::<u64>().ok());
+        // Forget the update once the watch has caught up with it.
+        self.0.take_if(|(version, _)| {
+            watched_version.is_none_or(|watched_version| watched_version >= *version)
+        });
 
         if let Some((_, written)) = &self.0 {
             let status = Arc::make_mut(pod).status.get_or_insert_default();
@@ -40,8 +44,9 @@ impl WrittenStatus {
             status.ephemeral_container_statuses.clone_from(&written.ephemeral_container_statuses);
 
             let conditions = status.conditions.get_or_insert_default();
-            let written = written.conditions.iter().flatten();
-            for condition in written.filter(|it| is_own_condition(&it.type_, it.reason.as_deref()))
+            let written_conditions = written.conditions.iter().flatten();
+            for condition in
+                written_conditions.filter(|it| is_own_condition(&it.type_, it.reason.as_deref()))
             {
                 conditions.retain(|it| it.type_ != condition.type_);
                 conditions.push(condition.clone());

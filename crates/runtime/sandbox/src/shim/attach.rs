@@ -85,6 +85,7 @@ impl Shim {
         let ids: Vec<String> = self.containers.keys().cloned().collect();
         for id in ids {
             let Some(container) = self.containers.get_mut(&id) else { continue };
+            // With `stdinOnce`, the input closes when its client leaves.
             if container.once.contains(&client) {
                 container.once.clear();
                 container.input = None;
@@ -125,21 +126,17 @@ impl Shim {
 
         let Some(output) = output else { return };
         for tap in &mut output.taps {
-            match (tap.behind.is_empty(), tap.source) {
-                (false, None) => {
-                    *next_source += 1;
-                    let data = epoll::EventData::new_u64(*next_source);
-                    if epoll::add(&*epoll, &tap.fd, data, epoll::EventFlags::OUT).is_ok() {
-                        sources.insert(*next_source, source.clone());
-                        tap.source = Some(*next_source);
-                    }
+            let is_full = !tap.behind.is_empty();
+            if is_full && tap.source.is_none() {
+                *next_source += 1;
+                let data = epoll::EventData::new_u64(*next_source);
+                if epoll::add(&*epoll, &tap.fd, data, epoll::EventFlags::OUT).is_ok() {
+                    sources.insert(*next_source, source.clone());
+                    tap.source = Some(*next_source);
                 }
-                (true, Some(number)) => {
-                    let _ = epoll::delete(&*epoll, &tap.fd);
-                    sources.remove(&number);
-                    tap.source = None;
-                }
-                _ => {}
+            } else if !is_full && let Some(number) = tap.source.take() {
+                let _ = epoll::delete(&*epoll, &tap.fd);
+                sources.remove(&number);
             }
         }
 

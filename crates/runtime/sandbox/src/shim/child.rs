@@ -129,6 +129,7 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
     // Isolate it from the keyrings of the node and of other Pods.
     sys::join_new_keyring().context(|| "make a keyring".into())?;
 
+    // Open these files now: after `enter`, every path is the container's.
     let selinux = process.selinux_label.as_ref().map(|label| (label, NextContext::open()));
     let apparmor = process.apparmor.as_ref().map(|profile| (profile, NextProgram::open()));
     let user_file = match &task.init_type {
@@ -170,8 +171,10 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
         fork_successor(socket)?;
     }
     lead_session(process.stdio)?;
+    // Again, because a change of user and a fork both clear the parent-death signal.
     die_with_the_shim(socket)?;
 
+    // Without no_new_privs, `drop_privileges` has already loaded the filter.
     if process.no_new_privs {
         load_filter(process)?;
     }

@@ -159,6 +159,7 @@ impl Shim {
 
         let pid_flag = if spec.pid == NamespaceMode::Container { sys::NEWPID } else { 0 };
         let Some(process) = sys::fork(pid_flag | sys::NEWNS).context(|| "fork".into())? else {
+            // In the child, which never returns.
             let init_type =
                 InitType::Standard { dir: &dir, spec: &spec, hierarchies: &self.hierarchies };
             let users = self.users_of(&spec);
@@ -406,6 +407,7 @@ impl Shim {
 
         let (ours, theirs) = protocol::pair().context(|| "socket".into())?;
         let Some(forked) = sys::fork(0).context(|| "fork".into())? else {
+            // In the child, which never returns.
             let member = container.process.pidfd.as_fd();
             let processes = Some(Processes { member, proc: None });
             let init_type = InitType::Setns { container: member };
@@ -416,10 +418,10 @@ impl Shim {
         drop((theirs, streams));
 
         self.next_exec += 1;
-        let id = self.next_exec;
+        let exec_id = self.next_exec;
         let added =
             self.hierarchies.add_exec(&cgroup, forked.pid, init).context(|| "control group".into());
-        let setup = added.and_then(|()| self.release(ours, client, Starting::Exec(id)));
+        let setup = added.and_then(|()| self.release(ours, client, Starting::Exec(exec_id)));
         let setup = setup.inspect_err(|_| {
             let _ = sys::signal(forked.pidfd.as_fd(), libc::SIGKILL);
         })?;
@@ -434,7 +436,7 @@ impl Shim {
             kill_at,
             timed_out: false,
         };
-        self.execs.insert(id, exec);
+        self.execs.insert(exec_id, exec);
         Ok(())
     }
 

@@ -78,7 +78,7 @@ impl Output {
     /// Moves up to one [`TURN`] of output to the log.
     pub(super) fn pump(&mut self, log: &mut Log) -> StreamState {
         let mut buffer = vec![0; TURN];
-        let more = match rustix::io::read(self.fd.as_fd(), &mut buffer) {
+        let stream_state = match rustix::io::read(self.fd.as_fd(), &mut buffer) {
             Ok(0) => StreamState::Ended,
             Ok(count) => {
                 let mut lines = Vec::with_capacity(count + 64);
@@ -93,10 +93,10 @@ impl Output {
             Err(_) => StreamState::Ended,
         };
 
-        if more == StreamState::Ended {
+        if stream_state == StreamState::Ended {
             self.finish(log);
         }
-        more
+        stream_state
     }
 
     /// Reads the remaining output after the container has exited.

@@ -78,6 +78,7 @@ fn create_user_namespace(range: IdRange, others: i32) -> Result<OwnedFd, Failure
     let context = || "new user namespace".to_string();
     let flags = u64::try_from(others | libc::CLONE_NEWUSER).expect("flags are not negative");
     let Some(holder) = sys::fork(flags).context(context)? else {
+        // The child only keeps the namespaces alive until the parent has opened them.
         let _ = sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0);
         sys::wait_for_ever()
     };
@@ -158,6 +159,7 @@ pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
         };
     }
 
+    // In the child, which is PID 1.
     let _ = sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0);
     sys::reset_signals();
     sys::close_from(0, &[theirs.as_fd()]);

@@ -61,16 +61,7 @@ pub(super) fn enter(
 ) -> Result<(), Failure> {
     sys::clear_umask();
     // Open the sources before this namespace leaves the node's peer groups: slave mounts need them.
-    let shm = dir.sandbox().shm();
-    let source = |mount| open_source(mount, &shm, users);
-    let mut sources = spec.mounts.iter().map(source).collect::<Result<Vec<_>, _>>()?;
-    let is_proc = |kind: &MountKind| match kind {
-        MountKind::Fs { fs_type, .. } => fs_type == "proc",
-        _ => false,
-    };
-    if let Some(index) = spec.mounts.iter().position(|mount| is_proc(&mount.kind)) {
-        sources[index] = proc;
-    }
+    let mut sources = open_sources(dir, spec, proc, users)?;
 
     let groups = hierarchies.view(spec);
     if matches!(groups, CgroupView::Namespace) {
@@ -85,17 +76,17 @@ pub(super) fn enter(
     mount_overlay(dir, &spec.rootfs, &point, users, label)?;
     for (number, (mount, source)) in spec.mounts.iter().zip(&mut sources).enumerate() {
         if let MountKind::Image { rootfs, sub_path } = &mount.kind {
-            let point = dir.0.join(format!("image-{number}"));
-            *source = Some(open_image(&point, rootfs, sub_path, users, label)?);
+            let image_point = dir.0.join(format!("image-{number}"));
+            *source = Some(open_image(&image_point, rootfs, sub_path, users, label)?);
         }
     }
 
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let container = dir;
-    let dir = rustix::fs::open(&point, flags, Mode::empty()).context(|| "open the root".into())?;
-    let root = Root { dir, owner: users.map_or(0, |users| users.range.first), label };
+    let root_fd =
+        rustix::fs::open(&point, flags, Mode::empty()).context(|| "open the root".into())?;
+    let root = Root { dir: root_fd, owner: users.map_or(0, |users| users.range.first), label };
     for (number, (mount, source)) in spec.mounts.iter().zip(sources).enumerate() {
-        let volume = container.volumes().join(number.to_string());
+        let volume = dir.volumes().join(number.to_string());
         root.mount(mount, source, &groups, &volume)
             .context(|| format!("mount {}", mount.target))?;
     }
@@ -111,7 +102,7 @@ pub(super) fn enter(
     let _ = root.make_dir(&spec.process.cwd);
 
     sys::usual_umask();
-    hooks::run(&spec.hooks, container, &point)?;
+    hooks::run(&spec.hooks, dir, &point)?;
     sys::clear_umask();
 
     spec.masked_paths.iter().try_for_each(|path| root.mask(path, &null))?;
@@ -122,6 +113,26 @@ pub(super) fn enter(
     }
     sys::usual_umask();
     Ok(())
+}
+
+/// One entry for each mount: the detached source of a bind mount or of /proc, or else `None`.
+fn open_sources(
+    dir: &ContainerDir,
+    spec: &ContainerSpec,
+    proc: Option<OwnedFd>,
+    users: Option<Users<'_>>,
+) -> Result<Vec<Option<OwnedFd>>, Failure> {
+    let shm = dir.sandbox().shm();
+    let mut sources = Vec::new();
+    for mount in &spec.mounts {
+        sources.push(open_source(mount, &shm, users)?);
+    }
+
+    let is_proc = |mount: &MountSpec| matches!(&mount.kind, MountKind::Fs { fs_type, .. } if fs_type == "proc");
+    if let Some(index) = spec.mounts.iter().position(is_proc) {
+        sources[index] = proc;
+    }
+    Ok(sources)
 }
 
 fn make_root_read_only() -> Result<(), Failure> {
@@ -224,8 +235,8 @@ fn open_source(
         beneath::open(Path::new(source), sub_path).and_then(|place| clone_tree(place.as_fd(), ""))
     };
     let tree = tree.context(|| format!("open {source}"))?;
-    map_ids(&tree, users.filter(|_| Path::new(source) != shm))
-        .context(|| format!("map the users of {source}"))?;
+    let id_mapping = if Path::new(source) == shm { None } else { users };
+    map_ids(&tree, id_mapping).context(|| format!("map the users of {source}"))?;
 
     let propagation = match propagation {
         MountPropagation::Private => libc::MS_PRIVATE,
@@ -388,10 +399,13 @@ impl Root<'_> {
         data: &str,
         attributes: MountAttrFlags,
     ) -> Result<OwnedFd, Errno> {
-        let label = self.label.filter(|_| ["tmpfs", "devpts"].contains(&fs_type));
+        let has_context_option = matches!(fs_type, "tmpfs" | "devpts");
+        let label = if has_context_option { self.label } else { None };
         let fs = new_fs(fs_type, data, label, attributes)?;
 
-        if let Some(label) = self.label.filter(|_| fs_type == "mqueue") {
+        if fs_type == "mqueue"
+            && let Some(label) = self.label
+        {
             let flags = XattrFlags::empty();
             // An O_PATH descriptor needs its /proc path for setxattr.
             let root = fd_path(&fs);
@@ -559,6 +573,7 @@ impl Root<'_> {
             CgroupView::V1(groups) => groups,
         };
 
+        // The tmpfs stays writable until it has the controllers' mount points.
         let fs = self
             .new_fs("tmpfs", "mode=755", attributes - MountAttrFlags::MOUNT_ATTR_RDONLY)
             .context(|| "new tmpfs".into())?;

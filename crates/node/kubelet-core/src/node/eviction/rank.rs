@@ -144,7 +144,9 @@ impl Shortage {
         let Some(stats) = &candidate.stats else { return (message, annotations) };
         let mut annotate = |key: &str, text: String| annotations.insert(key.to_owned(), text);
 
-        if let Some(request) = pod_request(pod).filter(|_| resource == "memory") {
+        if resource == "memory"
+            && let Some(request) = pod_request(pod)
+        {
             let name = pod.metadata.name.clone().unwrap_or_default();
             let used = Quantity::from_bytes(stats.memory).to_string();
             message += &consumption("Pod", &name, &used, &request, resource);

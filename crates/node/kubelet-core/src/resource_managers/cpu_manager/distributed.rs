@@ -38,7 +38,7 @@ impl Request {
 
     /// Splits the request across these NUMA nodes, if they have enough free CPUs.
     fn split(self, free: &Free, nodes: Vec<u32>) -> Option<Split> {
-        let (share, missing) = self.shares(nodes.len());
+        let (share, remainder) = self.shares(nodes.len());
         let groups: usize = nodes.iter().map(|node| free[node] / self.group).sum();
         if groups * self.group < self.count || nodes.iter().any(|node| free[node] < share) {
             return None;
@@ -48,15 +48,16 @@ impl Request {
         for node in &nodes {
             remaining.entry(*node).and_modify(|count| *count -= share);
         }
-        if missing == 0 {
+        if remainder == 0 {
             return Some(Split { imbalance: imbalance(&remaining), nodes, rest: Vec::new() });
         }
 
+        // Try each subset of the nodes that can still give a group to the remainder.
         let donors: Vec<u32> =
             nodes.iter().copied().filter(|node| remaining[node] >= self.group).collect();
         let subsets = (1..=donors.len()).rev().flat_map(|size| combinations(&donors, size));
         let splits = subsets.filter_map(|rest| {
-            let remaining = self.without_rest(remaining.clone(), &rest, missing)?;
+            let remaining = self.without_rest(remaining.clone(), &rest, remainder)?;
             Some((imbalance(&remaining), rest))
         });
 

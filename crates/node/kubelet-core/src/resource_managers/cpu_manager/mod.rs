@@ -170,19 +170,21 @@ impl CpuManager {
     /// If the checkpoint does not fit this node, with upstream's message.
     pub fn restore(&mut self, checkpoint: &CpuCheckpoint) -> Result<(), ConfigError> {
         let (shared, exclusive) = checkpoint.read(self.policy.name())?;
-        if self.policy == CpuManagerPolicy::None || shared.is_empty() && exclusive.is_empty() {
+        let is_blank = shared.is_empty() && exclusive.is_empty();
+        if self.policy == CpuManagerPolicy::None || is_blank {
             return Ok(());
         }
 
-        let text = cpu_list(&shared);
+        let shared_text = cpu_list(&shared);
         if shared.is_empty() {
             return Err("default cpuset cannot be empty".into());
         }
+
         if self.options.has(PolicyOption::StrictReservation) {
             let overlap = &self.reserved & &shared;
             if !overlap.is_empty() {
                 return Err(format!(
-                    "some of strictly reserved cpus: {:?} are present in defaultCpuSet: {text:?}",
+                    "some of strictly reserved cpus: {:?} are present in defaultCpuSet: {shared_text:?}",
                     cpu_list(&overlap)
                 )
                 .into());
@@ -190,7 +192,7 @@ impl CpuManager {
         } else if !self.reserved.is_subset(&shared) {
             let reserved = cpu_list(&self.reserved);
             return Err(format!(
-                "not all reserved cpus: {reserved:?} are present in defaultCpuSet: {text:?}"
+                "not all reserved cpus: {reserved:?} are present in defaultCpuSet: {shared_text:?}"
             )
             .into());
         }
@@ -201,7 +203,7 @@ impl CpuManager {
                 if !cpus.is_disjoint(&shared) {
                     return Err(format!(
                         "pod: {pod}, container: {name} cpuset: {:?} overlaps with default cpuset \
-                         {text:?}",
+                         {shared_text:?}",
                         cpu_list(cpus)
                     )
                     .into());

@@ -49,6 +49,7 @@ impl CpuTopology {
         let sockets_are_larger = count(|cpu| cpu.socket) < count(|cpu| cpu.numa_node);
 
         let parts = |(cpu, info): (&u32, &CpuInfo)| {
+            // The units that contain the CPU, from the largest to the smallest.
             let mut parts = [
                 (Level::NumaNode, info.numa_node),
                 (Level::Socket, info.socket),
@@ -129,9 +130,12 @@ impl CpuTopology {
             ));
         }
 
-        let is_distributed = options.has(PolicyOption::DistributeAcrossNuma);
-        let even = is_distributed.then(|| self.take_evenly(available, count, options));
-        Ok(even.flatten().unwrap_or_else(|| self.take_packed(available, count, options)))
+        if options.has(PolicyOption::DistributeAcrossNuma)
+            && let Some(cpus) = self.take_evenly(available, count, options)
+        {
+            return Ok(cpus);
+        }
+        Ok(self.take_packed(available, count, options))
     }
 
     /// Packs CPUs: whole sockets and NUMA nodes, then whole cores, then single CPUs. It prefers the
@@ -143,6 +147,7 @@ impl CpuTopology {
         options: &PolicyOptions,
     ) -> CpuSet {
         let mut taken = CpuSet::new();
+        // Whole sockets and NUMA nodes.
         for level in 0..2 {
             self.take_parts(level, available, count, &mut taken);
         }
@@ -156,6 +161,7 @@ impl CpuTopology {
             return taken;
         }
 
+        // Whole cores, then single CPUs.
         for level in 2..4 {
             self.take_parts(level, available, count, &mut taken);
         }

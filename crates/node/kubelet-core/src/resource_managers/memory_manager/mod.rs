@@ -85,8 +85,12 @@ pub struct MemoryManagerConfig {
 /// # Errors
 /// If the input is invalid; the message is user-facing.
 pub fn reserved_memory(text: &str) -> Result<ReservedMemory, ConfigError> {
+    if text.is_empty() {
+        return Ok(ReservedMemory::new());
+    }
+
     let mut reserved = ReservedMemory::new();
-    for node in text.split(';').filter(|_| !text.is_empty()) {
+    for node in text.split(';') {
         let malformed = || {
             format!(
                 "the reserved memory has incorrect format, expected \
@@ -154,11 +158,12 @@ impl MemoryManager {
     /// If the checkpoint does not fit this node, with upstream's message.
     pub fn restore(&mut self, checkpoint: &MemoryCheckpoint) -> Result<(), ConfigError> {
         let (machine, assignments) = checkpoint.read(self.policy.name())?;
-        if self.policy == MemoryManagerPolicy::None || machine.is_empty() && assignments.is_empty()
-        {
+        let is_blank = machine.is_empty() && assignments.is_empty();
+        if self.policy == MemoryManagerPolicy::None || is_blank {
             return Ok(());
         }
 
+        // Replaying the assignments must give the checkpoint's machine state.
         let mut expected = self.machine.clone();
         for (pod, containers) in assignments {
             for (name, blocks) in containers {
@@ -399,6 +404,7 @@ impl MemoryManager {
     /// The sets of NUMA nodes that have enough memory.
     fn hints(&self, pod: &Pod, wanted: &Sizes) -> Vec<TopologyHint> {
         let all_nodes: NumaNodes = self.machine.keys().copied().collect();
+        // A hint is preferred if it has the fewest nodes that would do on an idle machine.
         let mut min_nodes = all_nodes.len();
         let mut candidates = Vec::new();
         for nodes in all_nodes.subsets() {
@@ -443,13 +449,13 @@ impl MemoryManager {
         let hints = self.hints(pod, wanted);
 
         let mut best_hint = hint;
-        let mut kind = "";
+        let mut hint_origin = "";
         if hint.affinity.is_none() {
             best_hint = best_memory_hint(hints.iter()).ok_or(
                 "failed to get the default NUMA affinity, no NUMA nodes with enough memory is \
                              available",
             )?;
-            kind = "default";
+            hint_origin = "default";
         }
 
         let nodes = best_hint.affinity.unwrap_or_default();
@@ -458,11 +464,11 @@ impl MemoryManager {
                 |it: &&TopologyHint| it.affinity.is_some_and(|it| it.and(nodes) == nodes);
             best_hint = best_memory_hint(hints.iter().filter(is_superset))
                 .ok_or("failed to find NUMA nodes to extend the current topology hint")?;
-            kind = "extended";
+            hint_origin = "extended";
         }
 
         if hint.preferred && !best_hint.preferred {
-            return Err(format!("failed to find the {kind} preferred hint"));
+            return Err(format!("failed to find the {hint_origin} preferred hint"));
         }
         let nodes = best_hint.affinity.unwrap_or_default();
         if nodes.len() > 1 && self.is_in_other_group(nodes) {

@@ -70,19 +70,21 @@ impl TopologyManager {
     fn best(&self, hints: &[ResourceHints]) -> TopologyHint {
         let unconstrained = Merged { affinity: self.nodes(), preferred: true, same: None };
         let mut merged = BTreeSet::from([unconstrained]);
+        // Build every combination of one hint per resource.
         for resource_hints in hints {
-            let with = |candidate: &Merged| {
-                resource_hints.iter().map(|hint| candidate.with(*hint)).collect::<Vec<_>>()
-            };
-            merged = merged.iter().flat_map(with).collect();
+            let mut extended = BTreeSet::new();
+            for candidate in &merged {
+                extended.extend(resource_hints.iter().map(|hint| candidate.with(*hint)));
+            }
+            merged = extended;
         }
 
         let widest = widest_needed(hints);
         let candidates = merged.into_iter().filter(|candidate| !candidate.affinity.is_empty());
-        let best = candidates.min_by_key(|candidate| self.rank(candidate, widest));
-        let best = best.map(|candidate| (candidate.affinity, candidate.preferred));
-        let (affinity, preferred) = best.unwrap_or((self.nodes(), false));
-        TopologyHint { affinity: Some(affinity), preferred }
+        match candidates.min_by_key(|candidate| self.rank(candidate, widest)) {
+            Some(best) => TopologyHint { affinity: Some(best.affinity), preferred: best.preferred },
+            None => TopologyHint { affinity: Some(self.nodes()), preferred: false },
+        }
     }
 
     /// Ranks a merged hint. Preferred hints come first. Among the others, the best has as many NUMA

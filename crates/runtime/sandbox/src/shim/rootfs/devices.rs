@@ -59,7 +59,8 @@ pub(super) fn host_devices() -> Vec<(DeviceNode, HostDevice)> {
 }
 
 fn collect(dir: &Path, devices: &mut Vec<DeviceNode>) {
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+    let Ok(entries) = fs::read_dir(dir) else { return };
+    for entry in entries.filter_map(Result::ok) {
         let path = entry.path().to_string_lossy().into_owned();
         let Ok(kind) = entry.file_type() else { continue };
         if NOT_SHARED.contains(&path.as_str()) {

@@ -42,6 +42,7 @@ impl Root<'_> {
         let mut tree = rustix::mount::open_tree(&target, "", flags).context(|| "bind".into())?;
 
         let parent = host_dir.parent().expect("it is in the container's directory");
+        // A file, or a volume beyond the limit of copies, is bound onto itself instead.
         let copies = fs::read_dir(parent).map_or(0, Iterator::count);
         if FileType::from_raw_mode(stat.st_mode) == FileType::Directory && copies < MAX_COPIES {
             let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(parent);
