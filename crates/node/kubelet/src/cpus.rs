@@ -33,8 +33,8 @@ pub(crate) async fn reconcile(node: Arc<Node>) {
 
 /// Sends the runtime the CPU sets that differ from `applied`, which is keyed by container ID.
 async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
-    let running = ContainerFilter { state: Some(ContainerState::Running), ..Default::default() };
-    let running = match node.runtime.list_containers(&running).await {
+    let filter = ContainerFilter { state: Some(ContainerState::Running), ..Default::default() };
+    let running = match node.runtime.list_containers(&filter).await {
         Ok(running) => running,
         Err(error) => {
             return warn!(%error, "failed to list containers; their cpusets are unchanged");

@@ -104,13 +104,14 @@ async fn usage(
     }
 
     let pod_paths = paths.clone();
-    let volumes = blocking(move || volume_dirs::resolve(&pod_paths, volumes)).await?;
-    let measured = |(name, path): (String, PathBuf)| Ok((name, bytes(&path)?));
-    let volumes = blocking(move || volumes.into_iter().map(measured).collect::<io::Result<_>>());
+    let volume_paths = blocking(move || volume_dirs::resolve(&pod_paths, volumes)).await?;
+    let measure_volume = |(name, path): (String, PathBuf)| Ok((name, bytes(&path)?));
+    let volume_sizes =
+        blocking(move || volume_paths.into_iter().map(measure_volume).collect::<io::Result<_>>());
 
     let writable = files::writable(paths);
-    let sizes = move || writable.iter().map(|path| bytes(path)).collect::<io::Result<_>>();
-    let sizes: Vec<i64> = blocking(sizes).await?;
-    let files = sizes.into_iter().fold(0, i64::saturating_add);
-    Ok(Usage { volumes: volumes.await?, containers, files })
+    let measure_files = move || writable.iter().map(|path| bytes(path)).collect::<io::Result<_>>();
+    let file_sizes: Vec<i64> = blocking(measure_files).await?;
+    let files = file_sizes.into_iter().fold(0, i64::saturating_add);
+    Ok(Usage { volumes: volume_sizes.await?, containers, files })
 }

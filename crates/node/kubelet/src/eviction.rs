@@ -161,9 +161,11 @@ async fn candidates(
         }
 
         let mut stats = sandbox.map(used);
-        if let Some(usage) = stats.as_mut().filter(|_| shortage.is_of_disk())
+        if shortage.is_of_disk()
+            && let Some(usage) = &mut stats
             && let Err(error) = measure(node, &pod, usage).await
         {
+            // A Pod without statistics is evicted first, so retry for some rounds before that.
             if *unmeasured_rounds < MAX_UNMEASURED_ROUNDS {
                 *unmeasured_rounds += 1;
                 return Err(format!("disk usage of Pod {}: {error}", key(&pod)).into());

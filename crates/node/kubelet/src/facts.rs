@@ -240,10 +240,12 @@ async fn unresolved(subject: &Subject<'_>) -> Result<Vec<UnresolvedName>, String
     if subject.has_host_network() {
         return Err("the queries of a hostNetwork Pod cannot be told from the node's".into());
     }
+
     let spec = &subject.pod["spec"];
     let servers = &subject.node.config.cluster_dns.servers;
-    let is_named = servers.iter().any(|server| spec["dnsConfig"]["nameservers"][0] == **server);
-    if spec["dnsPolicy"] == "Default" || spec["dnsPolicy"] == "None" && !is_named {
+    let names_cluster_dns =
+        servers.iter().any(|server| spec["dnsConfig"]["nameservers"][0] == **server);
+    if spec["dnsPolicy"] == "Default" || (spec["dnsPolicy"] == "None" && !names_cluster_dns) {
         return Err("the Pod does not use the cluster's DNS".into());
     }
 
@@ -252,8 +254,8 @@ async fn unresolved(subject: &Subject<'_>) -> Result<Vec<UnresolvedName>, String
     let names = answer.await.map_err(|_| "the node is stopping")?;
     let names = names.map_err(|error| format!("failed to ask the node's DNS: {error}"))?;
 
-    let since = secrets::known_since(subject) / 1_000_000_000;
-    let names = names.into_iter().filter(|(_, at)| *at >= since);
+    let since_seconds = secrets::known_since(subject) / 1_000_000_000;
+    let names = names.into_iter().filter(|(_, at)| *at >= since_seconds);
     let time = |at| Timestamp::from_second(at).map(stamp).unwrap_or_default();
     Ok(names.map(|(name, at)| UnresolvedName { name, last_seen: time(at) }).collect())
 }

@@ -119,7 +119,9 @@ fn set_up_volume(
             if let Some(group) = group {
                 apply_fs_group(&path, group, *change).map_err(to_text)?;
             }
-            if let Some(target) = target.filter(|_| path.is_dir()) {
+            if let Some(target) = target
+                && path.is_dir()
+            {
                 volume_dirs::bind_local(&path, target).map_err(to_text)?;
             }
             return Ok(path);

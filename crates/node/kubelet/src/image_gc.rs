@@ -59,11 +59,12 @@ async fn collect_garbage(node: &Node) -> Result<(), String> {
 
     let expired = history.expired(&images, node.config.images.gc, now());
     // A failed removal does not stop the collection.
-    let mut by_age = Ok(());
+    let mut expiry_result = Ok(());
     for id in &expired {
-        by_age = by_age.and(
-            remove(node, std::slice::from_ref(id), "age").await.map_err(|error| error.to_string()),
-        );
+        let removed = remove(node, std::slice::from_ref(id), "age").await;
+        if expiry_result.is_ok() {
+            expiry_result = removed.map_err(|error| error.to_string());
+        }
     }
     images.retain(|image| !expired.contains(&image.id));
     // An image that is pulled again starts with a new age.
@@ -77,7 +78,7 @@ async fn collect_garbage(node: &Node) -> Result<(), String> {
             node_status::node_event(node, true, "FreeDiskSpaceFailed", &message);
             Err(message)
         }
-        None => by_age,
+        None => expiry_result,
     }
 }
 

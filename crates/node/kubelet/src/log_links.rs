@@ -90,20 +90,20 @@ async fn reconcile(node: &Arc<Node>) -> io::Result<()> {
         dir(&shared_node.config.system_logs_dir.join(DIR), 0o755)?;
         io::Result::Ok(own_links(&shared_node.config.system_logs_dir, &shared_node.config.logs_dir))
     });
-    let mut links: BTreeSet<PathBuf> = links.await?.into_iter().collect();
+    let mut unclaimed_links: BTreeSet<PathBuf> = links.await?.into_iter().collect();
 
     let running = ContainerFilter { state: Some(ContainerState::Running), ..Default::default() };
     for container in node.runtime.list_containers(&running).await.map_err(io::Error::other)? {
+        let Some(link) = link(node, &container.labels, &container.id) else { continue };
         // A running container keeps its link while log rotation has renamed the target.
-        if link(node, &container.labels, &container.id).is_some_and(|link| !links.remove(&link))
-            && let Ok(status) = node.runtime.container_status(&container.id).await
-        {
+        let has_link = unclaimed_links.remove(&link);
+        if !has_link && let Ok(status) = node.runtime.container_status(&container.id).await {
             create(node, &container.labels, &container.id, status.log_path.into()).await;
         }
     }
 
     blocking(move || {
-        let mut dead = links.iter().filter(|link| matches!(link.try_exists(), Ok(false)));
+        let mut dead = unclaimed_links.iter().filter(|link| matches!(link.try_exists(), Ok(false)));
         dead.try_for_each(|link| fs::remove_file(link).or_else(absent))
     })
     .await

@@ -86,7 +86,8 @@ impl Log {
         }
 
         let left = options.limit.unwrap_or(usize::MAX);
-        let records_left = options.tail.filter(|_| !options.follow).unwrap_or(usize::MAX);
+        let records_left =
+            if options.follow { usize::MAX } else { options.tail.unwrap_or(usize::MAX) };
         Ok(Self {
             path: path.to_owned(),
             file,

@@ -190,7 +190,9 @@ impl PodTimer {
             }
         }
 
-        if let Some(since) = self.pending_since.take_if(|_| status["phase"] == "Running") {
+        if status["phase"] == "Running"
+            && let Some(since) = self.pending_since.take()
+        {
             let seconds = since.elapsed().as_secs_f64();
             observe(kubelet::kubelet_pod_start_duration_seconds, &[], seconds);
         }

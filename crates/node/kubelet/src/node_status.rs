@@ -254,8 +254,10 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     }
 
     let mut status = status(node, not_ready_reason(node, &runtime).as_deref());
-    for (name, value) in runtime.iter().flat_map(features) {
-        status[name] = value;
+    if let Ok(runtime) = &runtime {
+        for (name, value) in features(runtime) {
+            status[name] = value;
+        }
     }
     match tokio::time::timeout(LIST_IMAGES_TIMEOUT, node.images.list_images()).await {
         Ok(Ok(images)) => status["images"] = reported(images),
@@ -354,11 +356,11 @@ async fn follow_readiness(node: &Node, is_cached_not_ready: &AtomicBool) {
     let (send, mut items) = mpsc::channel(1);
     let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
     tokio::join!(node.informers.subscribe(scope, send), async {
-        let mut is_listed = false;
+        let mut is_seen_since_relist = false;
         while let Some((_, change)) = items.recv().await {
             // A relist reports no deletion: the Node is just missing from it.
             if matches!(change, Change::Deleted(..))
-                || matches!(change, Change::Synced(_)) && !is_listed
+                || matches!(change, Change::Synced(_)) && !is_seen_since_relist
             {
                 warn!(
                     node = node.config.name,
@@ -366,7 +368,7 @@ async fn follow_readiness(node: &Node, is_cached_not_ready: &AtomicBool) {
                 );
                 node.owns_node.send_replace(false);
             }
-            is_listed = !matches!(change, Change::Restarted(_));
+            is_seen_since_relist = !matches!(change, Change::Restarted(_));
 
             let Change::Put(object, _) = change else { continue };
             let live: Value = serde_json::from_slice(&object).unwrap_or_default();
@@ -394,31 +396,32 @@ async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
     let mut shuts_down = node.shuts_down.subscribe();
     let mut disk_failure = node.disk_failure.subscribe();
     let mut devices = node.devices.counts.subscribe();
-    let mut renewed = Instant::now();
+    let mut renewed_at = Instant::now();
     let interval = node.config.lease_interval;
 
     for beat in 0_u32.. {
-        let previous = renewed;
-        if beat == 0 || renewed.elapsed() >= interval {
+        let previously_renewed_at = renewed_at;
+        if beat == 0 || renewed_at.elapsed() >= interval {
             match renew_lease(node).await {
-                Ok(()) => renewed = Instant::now(),
+                Ok(()) => renewed_at = Instant::now(),
                 Err(error) => warn!(%error, "failed to renew the node lease"),
             }
         }
 
         // After a late renewal the watch may be stale too.
         let must_recheck = is_cached_not_ready.load(Ordering::Relaxed)
-            || previous.elapsed() > interval + LATE_RENEWAL;
+            || previously_renewed_at.elapsed() > interval + LATE_RENEWAL;
         let reason = not_ready_reason(node, &node.runtime.status().await);
-        if reason != reported_reason
-            || beat % REPORT_EVERY == 0
-            || must_recheck && fetch_is_not_ready(node).await
-        {
-            reason.iter().for_each(|why| warn!(why, "node is not ready"));
+        let is_due = reason != reported_reason || beat % REPORT_EVERY == 0;
+        if is_due || (must_recheck && fetch_is_not_ready(node).await) {
+            if let Some(why) = &reason {
+                warn!(why, "node is not ready");
+            }
             try_update_node_status(node).await;
             reported_reason = reason;
         }
 
+        // Until the next heartbeat, report each change at once.
         let next = tokio::time::sleep(HEARTBEAT);
         tokio::pin!(next);
         loop {

@@ -271,21 +271,29 @@ impl PodVolumes {
                 .single_pod_volumes
                 .acquire(Path::new(&paths.pod), &single_pod)
                 .map_err(|error| vec![error.message])?;
-            let prepared = files::prepare_pod(&paths, dirs, &contents, group)?;
+            let host_paths = files::prepare_pod(&paths, dirs, &contents, group)?;
             crate::local_volumes::adopt(&shared_node.config, &contents);
-            let linked = volume_dirs::link_local_devices(Path::new(&paths.pod), &devices);
-            linked
-                .map(|()| prepared)
-                .map_err(|error| vec![format!("failed to link a device: {error}")])
+
+            match volume_dirs::link_local_devices(Path::new(&paths.pod), &devices) {
+                Ok(()) => Ok(host_paths),
+                Err(error) => Err(vec![format!("failed to link a device: {error}")]),
+            }
         });
 
         let prepared = prepared.await;
         crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, prepared.is_ok());
         match prepared {
             Ok(paths) if errors.is_empty() => self.paths = paths,
-            prepared => return Err([errors, prepared.err().unwrap_or_default()].concat()),
+            Ok(_) => return Err(errors),
+            Err(setup_errors) => return Err([errors, setup_errors].concat()),
         }
 
+        Ok(self.start_drivers(node, pod).await)
+    }
+
+    /// Starts preparing the Pod's DRA claims and mounting its CSI volumes, unless that has begun.
+    /// Returns whether both are done.
+    async fn start_drivers(&mut self, node: &Arc<Node>, pod: &Pod) -> bool {
         if self.claims.is_none() {
             self.claims = PodClaims::start(node, pod);
         }
@@ -293,17 +301,19 @@ impl PodVolumes {
 
         let volumes = csi_volumes(pod, &self.sources);
         if volumes.is_empty() {
-            return Ok(has_devices);
+            return has_devices;
         }
         // An ephemeral container has added a volume. Mounting the others again is idempotent.
         if let Some(mounts) = self.driver_mounts.take_if(|it| it.wanted != volumes.len()) {
             mounts.end().await;
         }
+
         let start = || PodMounts::start(node, pod, volumes, &self.rejection);
-        let mounted = self.driver_mounts.get_or_insert_with(start).paths();
-        let is_done = has_devices && mounted.is_some();
-        self.paths.extend(mounted.into_iter().flatten());
-        Ok(is_done)
+        let Some(mounted) = self.driver_mounts.get_or_insert_with(start).paths() else {
+            return false;
+        };
+        self.paths.extend(mounted);
+        has_devices
     }
 
     /// Whether a volume's path on the host may only be mounted read-only.
@@ -320,9 +330,13 @@ impl PodVolumes {
 
         let mut errors = Vec::new();
         let downward = downward_context(node, Vec::new());
-        let results = each_content(pod, &self.sources, &downward).into_iter();
-        let mut contents: Vec<_> =
-            results.filter_map(|it| it.map_err(|error| errors.push(error.message)).ok()).collect();
+        let mut contents = Vec::new();
+        for result in each_content(pod, &self.sources, &downward) {
+            match result {
+                Ok(content) => contents.push(content),
+                Err(error) => errors.push(error.message),
+            }
+        }
         // A volume that is not set up yet has no tmpfs to write to.
         contents.retain(|(name, _)| self.paths.contains_key(name));
 
@@ -346,6 +360,7 @@ impl PodVolumes {
     async fn gather(&mut self, node: &Arc<Node>, pod: &Pod) {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let needs = needs(pod);
+        // Tokens and claims are requested below. Everything else is watched.
         for need in needs.iter().filter(|need| !matches!(need, Need::Token(..) | Need::Volume(_))) {
             if disabled_gate(node, need).is_none() && !self.followed.contains_key(need) {
                 self.followed

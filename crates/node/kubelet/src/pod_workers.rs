@@ -374,6 +374,8 @@ impl PodWorkers {
             of_api.filter(|(uid, _)| !uids.contains(uid) && !self.undecodable.contains(*uid));
         let gone: Vec<_> = gone.map(|(uid, worker)| (key(&worker.latest), uid.clone())).collect();
         gone.iter().for_each(|(key, uid)| self.abandon(key, uid, Removal::Vanished));
+
+        // The list is kept for the retry.
         if self.remove_orphans(&uids).await.is_err() {
             self.listed = Some(listed);
             return;
@@ -520,16 +522,19 @@ impl PodWorkers {
             self.node.admission().add_pod(&accounted(&promised));
             return self.node.allocate(&promised, Admission::Begun).await.err();
         }
-        let shuts_down = self.node.shuts_down.borrow().then(node_shutdown::rejection);
-        let refused = shuts_down
+
+        let shutdown_rejection = self.node.shuts_down.borrow().then(node_shutdown::rejection);
+        let refused = shutdown_rejection
             .or_else(|| eviction::admit(pod, &self.node.pressure.borrow()).err())
             .or_else(|| platform::reject(pod, &lock(&self.node.runtime_features)));
         if refused.is_some() {
             return refused;
         }
+
         if let Err(AdmissionFailure { reason, message }) = self.reserve_resources(bytes).await {
             return Some(Rejection { reason: reason.into(), message });
         }
+
         let allocated = self.allocate(pod).await;
         match &allocated {
             Ok(()) => self.checkpoint(&Allocation::of(pod), pod),
@@ -605,17 +610,12 @@ impl PodWorkers {
     /// Allocates pending resizes that fit (upstream's `retryPendingResizes`). Any change of one Pod
     /// may make room for another.
     async fn resize(&mut self) {
-        let waiting = self.running.iter().filter(|(_, worker)| worker.is_resized);
-        let mut waiting: Vec<_> = waiting
-            .map(|(uid, worker)| {
-                let pending = worker.admitted.borrow().pending_resize.clone();
-                (
-                    worker.allocation.resize_order(&worker.latest, pending.as_ref()),
-                    uid.clone(),
-                    pending,
-                )
-            })
-            .collect();
+        let mut waiting = Vec::new();
+        for (uid, worker) in self.running.iter().filter(|(_, worker)| worker.is_resized) {
+            let pending = worker.admitted.borrow().pending_resize.clone();
+            let order = worker.allocation.resize_order(&worker.latest, pending.as_ref());
+            waiting.push((order, uid.clone(), pending));
+        }
         waiting.sort_by(|(one, ..), (other, ..)| one.cmp(other));
 
         for (_, uid, pending) in waiting {
@@ -625,6 +625,7 @@ impl PodWorkers {
 
             let allocation = Allocation::of(&wanted);
             let Some((reason, message)) = refused else {
+                // The resize fits.
                 (worker.allocation, worker.is_resized) = (allocation.clone(), false);
                 worker.show(None);
                 self.checkpoint(&allocation, &wanted);
@@ -659,7 +660,7 @@ impl PodWorkers {
         }
 
         let predecessors_ended = self.wait_for_predecessors(&pod);
-        let news = Arc::new(Notify::new());
+        let wakeup = Arc::new(Notify::new());
         let eviction = self.node.reboot.get().cloned();
         let admitted = watch::Sender::new(AdmittedPod {
             seen: now(),
@@ -668,15 +669,11 @@ impl PodWorkers {
             ..AdmittedPod::default()
         });
         let mut updates = admitted.subscribe();
-        let worker = Worker::new(self.node.clone(), admitted.subscribe(), news.clone());
+        let worker = Worker::new(self.node.clone(), admitted.subscribe(), wakeup.clone());
+
         let allocation = self.allocation(&pod);
-        let mut running = Running {
-            latest: Arc::default(),
-            allocation,
-            is_resized: false,
-            admitted,
-            wakeup: news,
-        };
+        let mut running =
+            Running { latest: Arc::default(), allocation, is_resized: false, admitted, wakeup };
         running.update(pod);
         self.running.insert(uid.clone(), running);
 

@@ -289,6 +289,7 @@ async fn grpc_probe(host: &str, port: u16, service: &str) -> Outcome {
     };
 
     match ask_health(&address, socket, service).await {
+        // SERVING
         Ok(1) => Outcome::Success,
         Ok(status) => {
             let names = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
@@ -296,6 +297,7 @@ async fn grpc_probe(host: &str, port: u16, service: &str) -> Outcome {
             let name = name.map_or_else(|| status.to_string(), str::to_owned);
             Outcome::Failure(format!("service unhealthy (responded with {name:?})"))
         }
+        // UNIMPLEMENTED
         Err(Refusal::Code(12, message)) => Outcome::Failure(format!(
             "error: this server does not implement the grpc health protocol \
              (grpc.health.v1.Health): {message}"
@@ -345,6 +347,7 @@ async fn ask_health(address: &str, socket: TcpStream, service: &str) -> Result<u
     let head = answer.headers().clone();
     let body = Limited::new(answer.into_body(), MAX_OUTPUT).collect().await.map_err(broken)?;
 
+    // A gRPC response without a body has its status in the headers.
     let trailers = body.trailers().cloned().unwrap_or(head);
     let trailer = |name: &str| trailers.get(name).and_then(|value| value.to_str().ok());
     match trailer("grpc-status").and_then(|code| code.parse().ok()) {

@@ -53,9 +53,10 @@ impl Pulls {
     ) {
         while self.tasks.try_join_next().is_some() {}
 
-        let old = lock(&self.known).get(image).cloned();
-        let (failures, error) =
-            old.map_or_else(Default::default, |pull| (pull.failures, pull.error));
+        let (failures, error) = match lock(&self.known).get(image) {
+            Some(previous) => (previous.failures, previous.error.clone()),
+            None => (0, String::new()),
+        };
         let name = name.to_owned();
         let pull =
             Pull { name: name.clone(), attempt, outcome: PullOutcome::Running, failures, error };

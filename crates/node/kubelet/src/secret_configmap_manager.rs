@@ -84,6 +84,7 @@ impl ObjectCache {
                 never = watch_one(&client, &key, &send) => match never {},
             }
 
+            // Check again under the lock: another Pod may have subscribed meanwhile.
             let mut watches = lock(&self.0);
             if send.receiver_count() == 0 {
                 watches.remove(&key);

@@ -129,30 +129,39 @@ async fn connection(server: Server, stream: knarr_tunnel::Stream, acceptor: TlsA
         let server = server.clone();
         let peer = peer.clone();
         let public_key = public_key.clone().unwrap_or_default();
-        async move {
-            let path = request.uri().path().to_owned();
-            if matches!(path.as_str(), "/healthz" | "/livez" | "/readyz") {
-                let checked = server.node.health.check(&path).unwrap_or_else(|| answer(200, "ok"));
-                health_checked(&path, checked.status().is_success());
-                return checked;
-            }
-            if let Some(wanted) = path.strip_prefix(image_peers::PATH) {
-                return image_peers::give(&server.node, peer.as_ref(), &public_key, wanted).await;
-            }
-            match server.check(peer.as_ref(), &request).await {
-                Ok(()) if gzip::is_wanted_for_metrics(&request) => {
-                    let page = server.page(&path, request).await;
-                    gzip::compress_page(page, |body| body.boxed_unsync()).await
-                }
-                Ok(()) => server.page(&path, request).await,
-                Err(Refusal::Unauthorized) => answer(401, "Unauthorized"),
-                Err(Refusal::Forbidden(why)) => answer(403, why),
-                Err(Refusal::Unknown(why)) => answer(500, why),
-            }
-        }
+        async move { respond(&server, peer.as_ref(), &public_key, request).await }
     };
     if let Err(error) = knarr_http::serve_connection(stream, handle, std::future::pending()).await {
         debug!(%error, "connection ended");
+    }
+}
+
+/// Answers one request. Health checks are public, and image peers have their own authorization.
+async fn respond(
+    server: &Server,
+    peer: Option<&(String, Vec<String>)>,
+    public_key: &[u8],
+    request: http::Request<LingeringBody>,
+) -> Answer {
+    let path = request.uri().path().to_owned();
+    if matches!(path.as_str(), "/healthz" | "/livez" | "/readyz") {
+        let checked = server.node.health.check(&path).unwrap_or_else(|| answer(200, "ok"));
+        health_checked(&path, checked.status().is_success());
+        return checked;
+    }
+    if let Some(wanted) = path.strip_prefix(image_peers::PATH) {
+        return image_peers::give(&server.node, peer, public_key, wanted).await;
+    }
+
+    match server.check(peer, &request).await {
+        Ok(()) if gzip::is_wanted_for_metrics(&request) => {
+            let page = server.page(&path, request).await;
+            gzip::compress_page(page, |body| body.boxed_unsync()).await
+        }
+        Ok(()) => server.page(&path, request).await,
+        Err(Refusal::Unauthorized) => answer(401, "Unauthorized"),
+        Err(Refusal::Forbidden(message)) => answer(403, message),
+        Err(Refusal::Unknown(message)) => answer(500, message),
     }
 }
 
@@ -306,6 +315,7 @@ async fn session(
     mut request: http::Request<LingeringBody>,
 ) -> Answer {
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
+    // The Pod's UID is an optional path segment of the streaming endpoints.
     match parts[..] {
         [verb @ ("exec" | "attach"), namespace, name, ref uid @ .., container] if uid.len() < 2 => {
             let pod = PodName { namespace, name, uid: uid.first().copied() };
@@ -365,20 +375,25 @@ async fn container_logs(
         Err(error) => Err(io::Error::other(error)),
     };
 
-    match (opened, follow) {
-        (Err(error), _) if error.kind() == io::ErrorKind::NotFound => {
-            answer(400, missing_log(&pod, container, &full_id))
+    let log = match opened {
+        Ok(log) => log,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return answer(400, missing_log(&pod, container, &full_id));
         }
-        (Ok(log), false) => body(stream::unfold(log, |mut log| async {
-            let bytes = log.read().ok()??;
-            Some((Ok(Frame::data(bytes)), log))
-        })),
-        (Ok(log), true) => match Follow::new(log, exits) {
-            Ok(follow) => followed(node.clone(), id, follow),
+        Err(error) => return answer(500, format!("failed to read the log: {error}")),
+    };
+
+    if follow {
+        return match Follow::new(log, exits) {
+            Ok(follower) => followed(node.clone(), id, follower),
             Err(error) => answer(500, format!("failed to follow the log: {error}")),
-        },
-        (Err(error), _) => answer(500, format!("failed to read the log: {error}")),
+        };
     }
+    body(stream::unfold(log, |mut log| async {
+        // A read error ends the response, as the end of the log does.
+        let bytes = log.read().ok()??;
+        Some((Ok(Frame::data(bytes)), log))
+    }))
 }
 
 fn followed(node: Arc<Node>, id: String, follow: Follow) -> Answer {

@@ -133,6 +133,7 @@ pub(crate) async fn load(node: &Node, folder: &Path, uid: String) -> StaticPods 
             if let Some(adopted_uid) = adopted.get(&computed_uid) {
                 manifest["metadata"]["uid"] = adopted_uid.as_str().into();
             }
+            // Build the mirror Pod again, now with the adopted UID if there is one.
             pods.extend(mirror(&path, &manifest, owner).ok());
         }
         pods
@@ -161,18 +162,22 @@ pub(crate) async fn adopt(node: &Node, folder: &Path) -> Result<(), AgentError> 
 
     let adopted = blocking(move || {
         adopted.retain(|_, uid| sandboxes.iter().any(|sandbox| sandbox.metadata.uid == *uid));
-        let uids = |path: &String| {
+        let computed_and_running_uid = |path: &String| {
             let manifest = read_manifest(path).ok()?;
             let (computed_uid, pod) =
                 mirror(path, &manifest, Owner { name: &name, uid: "" }).ok()?;
             let sandbox = static_pods::adoptable_sandbox(&pod, changed_at(path).ok()?, &sandboxes)?;
+            // Only sandboxes that knarr created have this annotation.
             let is_known = sandbox.annotations.contains_key(CGROUP_PARENT)
                 || adopted.values().any(|uid| *uid == sandbox.metadata.uid);
             (!is_known).then(|| (computed_uid, sandbox.metadata.uid.clone()))
         };
 
-        let new: Vec<_> =
-            manifest_paths(&folder).unwrap_or_default().iter().filter_map(uids).collect();
+        let new: Vec<_> = manifest_paths(&folder)
+            .unwrap_or_default()
+            .iter()
+            .filter_map(computed_and_running_uid)
+            .collect();
         adopted.extend(new);
         if let Err(error) = knarr_pki::write_private(&file, json!(adopted).to_string().as_bytes()) {
             warn!(%error, "failed to save the uids of adopted static Pods");
@@ -203,6 +208,7 @@ fn read(folder: &Path, cache: &ManifestCache, owner: Owner<'_>) -> BTreeMap<Stri
         warn!(%error, "failed to list static Pod manifests; keeping the running Pods");
         cached.keys().cloned().collect()
     });
+
     let mut manifests = BTreeMap::new();
     for path in paths {
         let validated =
@@ -277,11 +283,12 @@ async fn ensure_mirror_pod(node: &Node, uid: &str, mirror: &Value) -> Result<(),
         created => return created.map(|_| info!(pod = %key, uid, "created a mirror Pod")),
     }
 
-    let live = node.client.get(PODS, &key).await?["metadata"].take();
-    if live["deletionTimestamp"].is_null() || live["annotations"][MIRROR] != uid {
+    // Replace the existing Pod only if it is this Pod's mirror and is being deleted.
+    let live_metadata = node.client.get(PODS, &key).await?["metadata"].take();
+    if live_metadata["deletionTimestamp"].is_null() || live_metadata["annotations"][MIRROR] != uid {
         return Ok(());
     }
-    let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": live["uid"]}});
+    let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": live_metadata["uid"]}});
     node.client.delete(PODS, &key, &options).await?;
     node.client.create(PODS, &key.namespace, mirror).await.map(drop)
 }

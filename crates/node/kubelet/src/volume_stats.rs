@@ -64,6 +64,7 @@ impl MountedVolume {
         &self,
         measure: impl Future<Output = Option<Measurement>> + Send + 'static,
     ) -> Option<Measurement> {
+        // Join the measurement in progress, or else start one.
         let mut started = Instant::now();
         let mut is_idle = false;
         self.cache.send_modify(|cached| {
@@ -79,6 +80,7 @@ impl MountedVolume {
             });
         }
 
+        // If it takes too long, the previous measurement is returned.
         let mut cache = self.cache.subscribe();
         timeout_at(started + WAIT, cache.wait_for(|it| it.started != Some(started))).await.ok();
         self.cache.borrow().latest

@@ -171,8 +171,8 @@ impl Worker {
     }
 
     async fn wait(&mut self, pod: &Pod, decision: &Decision) {
-        let renewal = self.volumes.wake(pod).filter(|_| self.volumes.was_prepared());
-        let measurement = self.observer.disk_usage.wake().filter(|_| !has_ended(pod));
+        let renewal = if self.volumes.was_prepared() { self.volumes.wake(pod) } else { None };
+        let measurement = if has_ended(pod) { None } else { self.observer.disk_usage.wake() };
         let deadlines = [decision.wake, self.reporter.retry_at(), renewal, measurement];
         let timer = async {
             let Some(deadline) = deadlines.into_iter().flatten().min() else {
@@ -274,7 +274,9 @@ impl Worker {
             if result.is_ok() && *action == Action::Prepare && !self.volumes.is_prepared(pod) {
                 break;
             }
-            if outcome.insert(result).is_err() {
+            let has_failed = result.is_err();
+            outcome = Some(result);
+            if has_failed {
                 break;
             }
         }

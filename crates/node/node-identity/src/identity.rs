@@ -197,16 +197,18 @@ impl Identity {
         let config = self.kubeconfig(None).with_token(token.bearer);
         let key = self.load_or_create_key()?;
 
+        // Transient errors are retried for `START_TIMEOUT`, even if `retry_for` is zero.
         let request_once = || both_certificates(&config, &self.name, key.clone());
         let is_transient = |it: &_| matches!(it, RequestError::Api(it) if is_transient(it));
         let request_with_retries = || retry(START_TIMEOUT, request_once, is_transient);
-        let joined =
-            match retry(retry_for, request_with_retries, |it| it.is_retryable(&self.name)).await {
-                Err(RequestError::Api(error)) if error.is(Reason::Unauthorized) => {
-                    return Err(Error::Token(token.rejection));
-                }
-                joined => joined?,
-            };
+        let result = retry(retry_for, request_with_retries, |it| it.is_retryable(&self.name)).await;
+
+        let joined = match result {
+            Err(RequestError::Api(error)) if error.is(Reason::Unauthorized) => {
+                return Err(Error::Token(token.rejection));
+            }
+            result => result?,
+        };
 
         // Check before storing the certificates: once stored, they count as proof that the Node is
         // ours.

@@ -162,7 +162,7 @@ impl Credentials {
 /// The kubeconfig with the newest valid certificate, after TLS bootstrap if there is none.
 async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kubeconfig, Error> {
     let CredentialSettings { kubeconfig, cert_dir, .. } = settings;
-    let rotated = stored(cert_dir, CLIENT).filter(|_| settings.rotates_client);
+    let rotated = if settings.rotates_client { stored(cert_dir, CLIENT) } else { None };
     let cause = match (Kubeconfig::read(kubeconfig), rotated) {
         (Ok(config), Some(rotated)) => return Ok(config.with_client(rotated)),
         (Ok(config), None) if config.client.as_ref().is_none_or(is_valid) => {
@@ -192,6 +192,7 @@ async fn client_config(settings: &CredentialSettings, name: &str) -> Result<Kube
     };
     store(cert_dir, CLIENT, &signed)?;
 
+    // Write a kubeconfig that refers to the current pair, and so follows its rotation.
     let mut tree: Value = serde_json::from_str(&bootstrap.render("default"))
         .map_err(|it| Error::File(it.to_string()))?;
     let pair = current(cert_dir, CLIENT);

@@ -41,12 +41,14 @@ pub(super) async fn follow(node: &Arc<Node>) {
                     let name = driver.name();
                     let running = updaters.remove(name).or_else(|| stale.remove(name));
 
-                    let period = driver.allocatable_update_period();
-                    if let Some(period) = period.filter(|_| matches!(change, Change::Put(..))) {
-                        let kept = running.filter(|(old_period, _)| *old_period == period);
-                        let start = || (period, updater(node.clone(), name.to_owned(), period));
-                        updaters.insert(name.to_owned(), kept.unwrap_or_else(start));
+                    if matches!(change, Change::Deleted(..)) {
+                        continue;
                     }
+                    let Some(period) = driver.allocatable_update_period() else { continue };
+
+                    let unchanged = running.filter(|(old_period, _)| *old_period == period);
+                    let start = || (period, updater(node.clone(), name.to_owned(), period));
+                    updaters.insert(name.to_owned(), unchanged.unwrap_or_else(start));
                 }
             }
         }

@@ -27,6 +27,7 @@ pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> 
     match node.csi.volumes.records().await {
         Ok(records) => {
             for (dir, record) in records.iter().filter(|(_, record)| record.is_persistent()) {
+                // The directory is `UID/volumes/PLUGIN/NAME`.
                 let uid = dir.ancestors().nth(3).and_then(|pod| pod.file_name());
                 let name = unique_name(&record.driver_name, &record.volume_handle);
                 let pods = in_use.entry(name).or_default();

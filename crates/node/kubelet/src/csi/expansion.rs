@@ -43,11 +43,11 @@ impl VolumeMounter {
 
     async fn expand(&mut self) -> Result<(), PluginError> {
         let client = self.node.client.clone();
-        let key = ObjectKey::new("", &*self.volume.spec_name);
-        let volume = client.get(VOLUMES, &key).await.map_err(PluginError::api)?;
+        let volume_key = ObjectKey::new("", &*self.volume.spec_name);
+        let volume = client.get(VOLUMES, &volume_key).await.map_err(PluginError::api)?;
         let claim_ref = |name: &str| volume["spec"]["claimRef"][name].as_str().unwrap_or_default();
-        let key = ObjectKey::new(claim_ref("namespace"), claim_ref("name"));
-        let mut claim = client.get(CLAIMS, &key).await.map_err(PluginError::api)?;
+        let claim_key = ObjectKey::new(claim_ref("namespace"), claim_ref("name"));
+        let mut claim = client.get(CLAIMS, &claim_key).await.map_err(PluginError::api)?;
 
         let known_size = self.growth.size.unwrap_or(i64::MAX);
         let Some(expansion) = Expansion::needed(&claim, &volume, known_size) else {
@@ -66,14 +66,14 @@ impl VolumeMounter {
             return Ok(());
         }
 
-        let patch = async |change: Value| {
+        let patch_claim_status = async |change: Value| {
             client
-                .patch(CLAIMS, &key, "status", PatchType::Merge, &change)
+                .patch(CLAIMS, &claim_key, "status", PatchType::Merge, &change)
                 .await
                 .map_err(PluginError::api)
         };
         if expansion.is_awaited {
-            claim = patch(Expansion::begun(&claim)).await?;
+            claim = patch_claim_status(Expansion::begun(&claim)).await?;
         }
 
         match self.call_expand(expansion.bytes).await {
@@ -82,7 +82,7 @@ impl VolumeMounter {
                 let node = self.node.config.name.clone();
                 self.record_events(&claim, "FileSystemResizeSuccessful", "succeeded", &node);
                 if expansion.is_awaited {
-                    patch(expansion.done(&claim)).await?;
+                    patch_claim_status(expansion.done(&claim)).await?;
                 }
                 Ok(())
             }
@@ -90,8 +90,13 @@ impl VolumeMounter {
                 self.growth.is_over = error.is_in_use();
                 let error = error.prefixed("Expander.NodeExpand failed to expand the volume : ");
                 let at = stamp(now());
-                patch(Expansion::failed(&claim, &error.message, error.is_infeasible(), &at))
-                    .await?;
+                patch_claim_status(Expansion::failed(
+                    &claim,
+                    &error.message,
+                    error.is_infeasible(),
+                    &at,
+                ))
+                .await?;
                 Err(error)
             }
         }

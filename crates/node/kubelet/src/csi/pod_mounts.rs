@@ -121,17 +121,19 @@ async fn stopped(stop: &watch::Receiver<bool>) {
 
 impl VolumeMounter {
     async fn run(mut self) {
-        let mut retry = FIRST_RETRY;
+        let mut retry_delay = FIRST_RETRY;
         let mut next = Next::Again;
         loop {
-            let mounted = match next {
+            let result = match next {
                 Next::Again => self.mount().await,
                 Next::Done => Ok(Next::Done),
             };
 
-            let wait = match mounted {
-                Ok(mounted) => {
-                    (next, retry) = (mounted, FIRST_RETRY);
+            let wait = match result {
+                Ok(after_mount) => {
+                    next = after_mount;
+                    retry_delay = FIRST_RETRY;
+
                     let may_grow = self.grow().await;
                     match next {
                         Next::Again => REPUBLISH,
@@ -141,8 +143,8 @@ impl VolumeMounter {
                 }
                 Err(error) => {
                     node_status::event(&self.node, &self.pod, true, "FailedMount", &error.message);
-                    let wait = retry;
-                    retry = (retry * 2).min(LAST_RETRY);
+                    let wait = retry_delay;
+                    retry_delay = (retry_delay * 2).min(LAST_RETRY);
                     wait
                 }
             };

@@ -130,10 +130,11 @@ async fn publish_driver(
         Some(info) => with_driver(&existing, driver, info),
         None => without_driver(&existing, driver),
     };
-    let capabilities = match info.map(|info| info.capabilities.as_ref()) {
+    let capabilities = match info {
         // Keep the earlier capabilities until the driver reports new ones.
-        Some(None) => None,
-        reported => with_capabilities(&existing, driver, reported.flatten()),
+        Some(info) if info.capabilities.is_none() => None,
+        Some(info) => with_capabilities(&existing, driver, info.capabilities.as_ref()),
+        None => with_capabilities(&existing, driver, None),
     };
     if changed.is_none() && capabilities.is_none() {
         return Ok(());

@@ -120,7 +120,8 @@ impl<'a> Container<'a> {
         let first = |words: Option<&Vec<String>>| words.and_then(|it| it.first().cloned());
         let stats = self.stats().await;
         let identity = self.identity();
-        let throttling = stats.as_ref().map(|it| it.throttling).filter(|_| self.has_cpu_limit());
+        let throttling =
+            if self.has_cpu_limit() { stats.as_ref().map(|it| it.throttling) } else { None };
 
         ContainerFacts {
             name: self.name.to_owned(),
@@ -166,7 +167,7 @@ impl<'a> Container<'a> {
 
     /// The runtime's record, else what a running cgroup or an exit reason shows.
     async fn last_oom_kill(&self, running: Option<&CgroupStats>) -> Option<OomRecord> {
-        let mut survived = running.filter(|stats| stats.oom_kills > 0).map(|stats| OomRecord {
+        let mut from_cgroup = running.filter(|stats| stats.oom_kills > 0).map(|stats| OomRecord {
             peak: Some(stats.memory_peak).filter(|peak| *peak > 0),
             limit: stats.memory_limit,
             ..OomRecord::default()
@@ -174,12 +175,20 @@ impl<'a> Container<'a> {
 
         for instance in &self.instances {
             let details = self.subject.node.runtime.container_details(&instance.id).await;
-            let limit = u64::try_from(instance.resources.memory_limit_in_bytes).ok();
-            let limit = limit.filter(|limit| *limit > 0);
-            let exit = OomRecord { time: instance.finished_at, limit, ..OomRecord::default() };
-            let exit = (instance.reason == "OOMKilled").then_some(exit);
-            if let Some(kill) = details.and_then(|it| it.oom).or(survived.take()).or(exit) {
+            let from_runtime = details.and_then(|it| it.oom);
+            // The running cgroup belongs to the newest instance, which comes first.
+            if let Some(kill) = from_runtime.or(from_cgroup.take()) {
                 return Some(kill);
+            }
+
+            if instance.reason == "OOMKilled" {
+                let limit_bytes = instance.resources.memory_limit_in_bytes;
+                let limit = u64::try_from(limit_bytes).ok().filter(|limit| *limit > 0);
+                return Some(OomRecord {
+                    time: instance.finished_at,
+                    limit,
+                    ..OomRecord::default()
+                });
             }
         }
         None
@@ -204,6 +213,7 @@ impl<'a> Container<'a> {
         findings.files.truncate(room);
         facts.files = findings.files;
 
+        // On a node with one user, the container's user owns every file.
         if knarr_mount::has_one_user() {
             let inodes = facts.files.iter_mut().filter_map(|file| file.inode.as_mut());
             inodes.for_each(|inode| inode.uid = facts.uid.unwrap_or_default());

@@ -84,6 +84,10 @@ fn disclosed(subject: &Subject<'_>, owners: &Owners, dropped: &Dropped) -> Dropp
 /// The owners of the peers' addresses, from the caches of the node's other components.
 async fn owners(subject: &Subject<'_>, dropped: &[Dropped]) -> Option<Owners> {
     let mut owners = Owners::default();
+    if dropped.is_empty() {
+        return Some(owners);
+    }
+
     let pods = Scope::with_field(PODS, "spec.nodeName", &subject.node.config.name);
     let peers = BTreeSet::from_iter(dropped.iter().map(|it| it.peer));
     let is_peer = |word: &[u8]| {
@@ -92,8 +96,9 @@ async fn owners(subject: &Subject<'_>, dropped: &[Dropped]) -> Option<Owners> {
     };
 
     let scopes = [pods, Scope::all(SERVICES), Scope::all(SLICES)];
-    for scope in scopes.into_iter().filter(|_| !dropped.is_empty()) {
+    for scope in scopes {
         let (send, mut changes) = mpsc::channel::<(Resource, Change)>(64);
+        // Decode only the objects in whose JSON some string is a peer's address.
         let list = async {
             loop {
                 match changes.recv().await?.1 {

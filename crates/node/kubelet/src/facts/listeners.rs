@@ -42,8 +42,13 @@ pub(super) async fn of(subject: &Subject<'_>) -> Result<Vec<Listener>, String> {
     } else {
         let path = node.runtime.network_namespace(&sandbox.id);
         let group = subject.cgroup_of(&sandbox.id);
-        let of_pause = move || Some(format!("/proc/{}/ns/net", cgroups.processes(&group).first()?));
-        blocking(move || in_namespace(&path.or_else(of_pause).ok_or(ErrorKind::NotFound)?)).await
+        blocking(move || {
+            let pause_netns =
+                || Some(format!("/proc/{}/ns/net", cgroups.processes(&group).first()?));
+            let netns = path.or_else(pause_netns).ok_or(ErrorKind::NotFound)?;
+            in_namespace(&netns)
+        })
+        .await
     };
     let sockets = sockets.map_err(|error| format!("failed to read the Pod's sockets: {error}"))?;
 

@@ -49,8 +49,10 @@ impl HostStorage<'_> {
             },
         };
 
-        let stack = top.and_then(|top| path.iter().try_fold(top, |dirs, name| child(&dirs, name)));
-        let stack = stack.map_err(|_| Unknown)?;
+        let mut stack = top.map_err(|_| Unknown)?;
+        for name in path {
+            stack = child(&stack, name).map_err(|_| Unknown)?;
+        }
         if stack.first().is_some_and(is_kernel_file) { Err(Unknown) } else { Ok(stack) }
     }
 
@@ -140,7 +142,10 @@ fn child(dirs: &[OwnedFd], name: &str) -> Result<Stack, Errno> {
         let stat = rustix::fs::fstat(&file)?;
         if file_type(&stat) != FileType::Directory {
             let is_whiteout = file_type(&stat) == FileType::CharacterDevice && stat.st_rdev == 0;
-            stack.extend((stack.is_empty() && !is_whiteout).then_some(file));
+            let is_topmost = stack.is_empty();
+            if is_topmost && !is_whiteout {
+                stack.push(file);
+            }
             break;
         }
 

@@ -112,12 +112,14 @@ impl VolumeDirs {
         }
 
         self.mark_incomplete(name)?;
+        // A volume on another disk is found through a link in the volumes directory.
         if fs::canonicalize(parent)? != fs::canonicalize(&self.0)? {
             symlink(&path, self.0.join(name))?;
         }
         DirBuilder::new().mode(0o700).create(&path)?;
         quota::limit(&path, request.size)?;
 
+        // An unused source may have no directory yet, and then its clone is empty.
         let source = match &request.source {
             Some(source) if source.is_unused && !self.has_entry(&source.name)? => None,
             source => source.as_ref(),
@@ -170,9 +172,11 @@ impl VolumeDirs {
     pub(super) fn remove(&self, name: &str) -> io::Result<()> {
         let entry = self.0.join(name);
         let path = self.path(name);
-        if path != entry {
-            // An interrupted removal has left the marker, so other missing data is on its disk.
-            if !path.ends_with(name) || !path.exists() && !self.marker(name).exists() {
+        let is_on_other_disk = path != entry;
+        if is_on_other_disk {
+            // Without the marker of an interrupted removal, missing data is on an unmounted disk.
+            let is_unmounted = || !path.exists() && !self.marker(name).exists();
+            if !path.ends_with(name) || is_unmounted() {
                 let cause = format!("{path:?} is missing or not the volume's own directory");
                 return Err(io::Error::other(format!(
                     "{cause}: mount its disk, or remove {entry:?}"

@@ -51,11 +51,15 @@ impl PodWorkers {
         }
 
         // Pods without a sandbox may still have directories and partly mounted volumes.
-        let uids = files::pod_uids(&self.node.config).inspect_err(|error| {
-            warn!(%error, "failed to look for directories of orphaned Pods; will retry");
-            self.orphan_check_at = Some(Instant::now() + DISK_RETRY);
-        });
-        for uid in uids.into_iter().flatten() {
+        let uids = match files::pod_uids(&self.node.config) {
+            Ok(uids) => uids,
+            Err(error) => {
+                warn!(%error, "failed to look for directories of orphaned Pods; will retry");
+                self.orphan_check_at = Some(Instant::now() + DISK_RETRY);
+                return Ok(());
+            }
+        };
+        for uid in uids {
             if !listed.contains(&uid) && !self.is_known(&uid) {
                 self.tasks.spawn(remove_folders(self.node.clone(), uid));
             }

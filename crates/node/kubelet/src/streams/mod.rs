@@ -64,7 +64,9 @@ pub(crate) async fn port_forward(
     pod: PodName<'_>,
 ) -> Answer {
     let query = Query::parse(request.uri().query().unwrap_or_default());
-    let port = query.all("port").flat_map(|list| list.split(',')).flat_map(str::parse).collect();
+    // Values that are no number are ignored.
+    let port_texts = query.all("port").flat_map(|list| list.split(','));
+    let port = port_texts.filter_map(|text| text.parse().ok()).collect();
 
     let sandboxes = match sandboxes(node, pod).await {
         Ok(sandboxes) => sandboxes,

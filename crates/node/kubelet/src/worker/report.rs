@@ -54,10 +54,11 @@ impl StatusReporter {
         let metadata = networks::metadata(pod, node.api_uid(pod), &observed.sandboxes);
         let patch = json!({"metadata": metadata, "status": status_patch(&decision.status)});
 
-        if decision.holds_status
-            || patch == self.reported && has_conditions(pod, &decision.status)
-            || is_removed && !self.needs_final_status(pod, observed)
-        {
+        if decision.holds_status {
+            return;
+        }
+        let is_current = patch == self.reported && has_conditions(pod, &decision.status);
+        if is_current || (is_removed && !self.needs_final_status(pod, observed)) {
             return;
         }
 
@@ -67,9 +68,8 @@ impl StatusReporter {
             Ok(response) => {
                 self.written = WrittenStatus::new(&response);
                 crate::metrics::count_terminations(pod, &self.reported["status"], &decision.status);
-                if let Some(rejection) =
-                    observed.rejection.as_ref().filter(|_| self.reported.is_null())
-                {
+                let is_first_report = self.reported.is_null();
+                if is_first_report && let Some(rejection) = &observed.rejection {
                     crate::metrics::count_rejection(&rejection.reason);
                 }
                 self.reported = patch;

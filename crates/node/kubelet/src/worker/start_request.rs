@@ -50,6 +50,7 @@ impl StartContext<'_> {
         {
             node_status::pod_event(node, pod, &event);
         }
+
         let downward = DownwardContext {
             services: service_links::variables(node, pod)
                 .await
@@ -57,13 +58,14 @@ impl StartContext<'_> {
             env_files: self.env_files(container).await,
             ..downward_context(node, observed.addresses.clone())
         };
+
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let message = termination::message_file(&node.paths(pod), container, attempt);
+        let termination_file = termination::message_file(&node.paths(pod), container, attempt);
         let devices = node.devices.pre_start(uid, name).await;
         let mut options = RunContainerOptions {
-            files: message
+            files: termination_file
                 .iter()
-                .map(|m| (m.container_path.clone(), m.host_path.clone()))
+                .map(|file| (file.container_path.clone(), file.host_path.clone()))
                 .collect(),
             image: images.usable.get(image).cloned().unwrap_or_default(),
             image_volumes: images.volumes(pod),
@@ -74,27 +76,33 @@ impl StartContext<'_> {
             recursive_read_only: observed.recursive_read_only,
             ..RunContainerOptions::default()
         };
-        let status = observed.sandboxes.iter().find(|status| status.id == sandbox);
-        if let Some(status) = status {
-            self.select_gpus(container, status, &mut options.devices);
+
+        let sandbox_status =
+            observed.sandboxes.iter().find(|sandbox_status| sandbox_status.id == sandbox);
+        if let Some(sandbox_status) = sandbox_status {
+            self.select_gpus(container, sandbox_status, &mut options.devices);
         }
+
         let mut config = self.container_config(container, attempt, &downward, options)?;
         for mount in &mut config.mounts {
             mount.readonly |= self.volumes.is_read_only(&mount.host_path);
         }
         files::prepare_sub_paths(container, &config.mounts)?;
-        config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
+
+        config
+            .annotations
+            .extend(termination_file.iter().flat_map(|file| file.annotations.clone()));
         config.annotations.extend(crate::facts::annotation(container, self.volumes.sources()));
 
         let node_files = NodeFiles::read(&node.config).or_fail(CreateContainerConfigError)?;
-        let sandbox_attempt = status.map_or(0, |it| it.metadata.attempt);
+        let sandbox_attempt = sandbox_status.map_or(0, |it| it.metadata.attempt);
         let sandbox_config = sandbox_config(node, &node_files, pod, sandbox_attempt);
         Ok(Start {
             name: name.clone(),
             sandbox: sandbox.to_owned(),
             sandbox_config: sandbox_config.or_fail(CreateContainerConfigError)?,
             config,
-            message: message.map(|m| m.host_path),
+            message: termination_file.map(|file| file.host_path),
         })
     }
 

@@ -84,6 +84,7 @@ impl ContainerTasks {
                 Ok((check, seconds)) => {
                     let timeout = Duration::from_secs(seconds);
                     let mut outcome = prober::probe(&node, &target.id, &check, timeout).await;
+                    // Only a probe that could not run is retried, not one that failed.
                     for _ in 1..PROBE_TRIES {
                         if let Outcome::Error(_) = outcome {
                             outcome = prober::probe(&node, &target.id, &check, timeout).await;
