@@ -190,8 +190,8 @@ impl<C> Router<C> {
         let has_listener = ports.contains(&https_port(Protocol::Tcp))
             || ports.contains(&https_port(Protocol::Http));
         let yields_to_listener = has_listener && self.is_https_implicit();
-        let yields_to_service = self.is_https_port_contested && self.is_https_optional();
-        if yields_to_listener || yields_to_service {
+        let yields_to_rival = self.is_https_port_contested && self.is_https_optional();
+        if yields_to_listener || yields_to_rival {
             ports.remove(&https_port(Protocol::Tls));
         }
 

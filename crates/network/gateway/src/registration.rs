@@ -104,11 +104,11 @@ async fn run(
 
         // A gateway that renews reads the Lease anyway, and need not follow the others' renewals.
         let relevant_event = async {
-            while events
-                .recv()
-                .await
-                .is_some_and(|(resource, _)| resource == LEASES && deadline.is_some())
-            {}
+            while let Some((resource, _)) = events.recv().await {
+                if resource != LEASES || deadline.is_none() {
+                    break;
+                }
+            }
         };
         tokio::select! {
             Ok(()) = ports.changed() => {}
@@ -210,8 +210,8 @@ impl Reconciler {
         if is_first_sync {
             warn!(
                 "the gateway may not read the Lease {NAMESPACE}/{NAME}, so it is no endpoint of \
-                         {NAME}.{NAMESPACE}.svc; allow it to manage that Lease and EndpointSlices in \
-                         {NAMESPACE}"
+                 {NAME}.{NAMESPACE}.svc; allow it to manage that Lease and EndpointSlices in \
+                 {NAMESPACE}"
             );
         }
         Ok(())

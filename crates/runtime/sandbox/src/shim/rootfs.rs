@@ -128,7 +128,10 @@ fn open_sources(
         sources.push(open_source(mount, &shm, users)?);
     }
 
-    let is_proc = |mount: &MountSpec| matches!(&mount.kind, MountKind::Fs { fs_type, .. } if fs_type == "proc");
+    let is_proc = |mount: &MountSpec| match &mount.kind {
+        MountKind::Fs { fs_type, .. } => fs_type == "proc",
+        _ => false,
+    };
     if let Some(index) = spec.mounts.iter().position(is_proc) {
         sources[index] = proc;
     }

@@ -175,7 +175,7 @@ impl CpuManager {
             return Ok(());
         }
 
-        let shared_text = cpu_list(&shared);
+        let text = cpu_list(&shared);
         if shared.is_empty() {
             return Err("default cpuset cannot be empty".into());
         }
@@ -184,7 +184,7 @@ impl CpuManager {
             let overlap = &self.reserved & &shared;
             if !overlap.is_empty() {
                 return Err(format!(
-                    "some of strictly reserved cpus: {:?} are present in defaultCpuSet: {shared_text:?}",
+                    "some of strictly reserved cpus: {:?} are present in defaultCpuSet: {text:?}",
                     cpu_list(&overlap)
                 )
                 .into());
@@ -192,7 +192,7 @@ impl CpuManager {
         } else if !self.reserved.is_subset(&shared) {
             let reserved = cpu_list(&self.reserved);
             return Err(format!(
-                "not all reserved cpus: {reserved:?} are present in defaultCpuSet: {shared_text:?}"
+                "not all reserved cpus: {reserved:?} are present in defaultCpuSet: {text:?}"
             )
             .into());
         }
@@ -203,7 +203,7 @@ impl CpuManager {
                 if !cpus.is_disjoint(&shared) {
                     return Err(format!(
                         "pod: {pod}, container: {name} cpuset: {:?} overlaps with default cpuset \
-                         {shared_text:?}",
+                         {text:?}",
                         cpu_list(cpus)
                     )
                     .into());
