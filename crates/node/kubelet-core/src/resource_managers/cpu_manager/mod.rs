@@ -170,7 +170,8 @@ impl CpuManager {
     /// If the checkpoint does not fit this node, with upstream's message.
     pub fn restore(&mut self, checkpoint: &CpuCheckpoint) -> Result<(), ConfigError> {
         let (shared, exclusive) = checkpoint.read(self.policy.name())?;
-        if self.policy == CpuManagerPolicy::None || shared.is_empty() && exclusive.is_empty() {
+        let is_blank = shared.is_empty() && exclusive.is_empty();
+        if self.policy == CpuManagerPolicy::None || is_blank {
             return Ok(());
         }
 
@@ -178,6 +179,7 @@ impl CpuManager {
         if shared.is_empty() {
             return Err("default cpuset cannot be empty".into());
         }
+
         if self.options.has(PolicyOption::StrictReservation) {
             let overlap = &self.reserved & &shared;
             if !overlap.is_empty() {
