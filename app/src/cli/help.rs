@@ -110,22 +110,32 @@ pub(super) fn examples(path: &str) -> Vec<Example> {
 
 /// Replaces clap's help with ours, and a usage error with advice if there is any.
 pub(super) fn improve(error: clap::Error, root: Command, args: &[String]) -> clap::Error {
-    let args = match (error.kind(), args) {
-        (ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand, _) => args,
-        (_, [_, help, rest @ ..])
-            if help == "help" && [CREATE, DELETE].contains(&&*rest.join(" ")) =>
+    let is_help = matches!(
+        error.kind(),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+    );
+    let help_args = match args {
+        _ if is_help => args,
+        // clap knows `create cluster` and `delete cluster` only by their verbs.
+        [_, help, topic @ ..]
+            if help == "help" && [CREATE, DELETE].contains(&&*topic.join(" ")) =>
         {
             &args[..3]
         }
-        _ => {
-            let top = args.iter().skip(1).find_map(|arg| root.find_subcommand(arg));
-            let advice =
-                top.filter(|top| top.get_name() == "why").and_then(|_| why::advice(&error));
-            return advice.map(|it| clap::Error::raw(error.kind(), it + "\n")).unwrap_or(error);
-        }
+        _ => return with_advice(error, &root, args),
     };
 
-    lay_out(root).try_get_matches_from(args).err().unwrap_or(error)
+    lay_out(root).try_get_matches_from(help_args).err().unwrap_or(error)
+}
+
+/// Replaces a usage error of `knarr why` with advice, if there is any.
+fn with_advice(error: clap::Error, root: &Command, args: &[String]) -> clap::Error {
+    let subcommand = args.iter().skip(1).find_map(|arg| root.find_subcommand(arg));
+    let is_why = subcommand.is_some_and(|it| it.get_name() == "why");
+    if is_why && let Some(advice) = why::advice(&error) {
+        return clap::Error::raw(error.kind(), advice + "\n");
+    }
+    error
 }
 
 /// Adds the examples to the long help of each command, where man pages find them.

@@ -15,19 +15,23 @@ use crate::commands::support_bundle::redact;
 
 /// The invocation of a merged command line. `typed` is the command line before the merge.
 pub(super) fn of(completed: &Completed, typed: &[String]) -> Invocation {
-    let absolute = completed.files.iter().flat_map(std::path::absolute);
+    let absolute = completed.files.iter().filter_map(|file| std::path::absolute(file).ok());
     let files: Vec<_> = absolute.map(|it| it.display().to_string()).collect();
-    let secrets = completed.added.iter().filter(|(name, setting)| {
-        setting.values.iter().any(|value| is_credential(name, &value.text))
-    });
-    let origins: Vec<_> = secrets.filter_map(|(_, it)| it.origin.rsplit_once(", line ")).collect();
+
+    let mut secret_files = Vec::new();
+    for (name, setting) in &completed.added {
+        let is_secret = setting.values.iter().any(|value| is_credential(name, &value.text));
+        if is_secret && let Some((file, _line)) = setting.origin.rsplit_once(", line ") {
+            secret_files.push(file.to_owned());
+        }
+    }
 
     Invocation {
         args: redacted(&completed.args),
         started: None,
         missing_controllers: Vec::new(),
         directory: std::env::current_dir().unwrap_or_default().display().to_string(),
-        secret_files: origins.into_iter().map(|(file, _)| file.to_owned()).collect(),
+        secret_files,
         files,
         has_secret_argument: redacted(typed) != typed,
     }

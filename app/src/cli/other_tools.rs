@@ -117,9 +117,8 @@ fn instead_of_argument(word: &str, args: &[String]) -> Option<String> {
     let verb = args.get(1)?.as_str();
     if let Some(name) = word.strip_prefix("--") {
         let alternative = CREATE_FLAGS.iter().find(|(flags, _)| flags.contains(&word));
-        if let Some((_, instead)) =
-            alternative.filter(|_| ["up", "start", "create"].contains(&verb))
-        {
+        let starts_cluster = ["up", "start", "create"].contains(&verb);
+        if starts_cluster && let Some((_, instead)) = alternative {
             return Some(format!("there is no {word}: {instead}"));
         }
         return Some(format!("{word} is a flag of k3s: {}", k3s::instead_of_flag(name)?));

@@ -22,12 +22,14 @@ pub(super) fn process(mut root: Command, args: &[String]) -> Option<Process> {
         let commands = root.find_subcommand(component.command).into_iter().chain([&root]);
         let component_flags: Vec<_> =
             commands.flat_map(Command::get_arguments).filter_map(Arg::get_long).collect();
-        let flags = command.get_arguments().filter_map(|arg| {
-            let name =
-                arg.get_long().filter(|name| component_flags.contains(name) && *name != "help")?;
-            Some((name.to_owned(), value(arg, matches)))
-        });
-        (component, flags.collect::<Flags>())
+        let mut flags = Vec::new();
+        for arg in command.get_arguments() {
+            let Some(name) = arg.get_long() else { continue };
+            if name != "help" && component_flags.contains(&name) {
+                flags.push((name.to_owned(), value(arg, matches)));
+            }
+        }
+        (component, flags.into_iter().collect::<Flags>())
     };
 
     Some(Process {

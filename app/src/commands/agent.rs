@@ -80,6 +80,7 @@ pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(
         joined = sd_notify::waiting("joining the cluster", join) => joined?,
         _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
+
     tokio::spawn(RestartWhen::Replaced(bootstrap.detected_addresses(&node)).run());
     let joined = format!("Joined {server} as {}", node.config.name);
     print_line(&joined);
@@ -169,9 +170,10 @@ async fn cluster_ca(
         }
         (text, _) => text?.map(|text| JoinToken::parse(&text)).transpose()?,
     };
-    let is_own =
+
+    let matches_token =
         |ca: &String| token.as_ref().is_none_or(|it| is_own_cluster(&it.ca_hash, ca, state));
-    let stored = stored.filter(is_own);
+    let stored = stored.filter(matches_token);
     let hashes = match (&stored, token) {
         (Some(bundle), _) => hashes(bundle),
         (None, Some(token)) => vec![check_token(token)?.ca_hash],

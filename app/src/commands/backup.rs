@@ -83,15 +83,15 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
     let past = if flags.volumes_only { None } else { Some(history::past(&flags.data_dir)?) };
     let volumes = find_volumes(flags)?;
 
-    let write = |out: &mut dyn Write| {
+    let write_archive = |out: &mut dyn Write| {
         let mut out = Bar::new("Writing", None).meter(out);
         encrypted(encryptor, &mut out, |out| write(flags, past.as_ref(), &volumes, out))
     };
     let is_stdout = flags.file == Path::new("-");
     let written = match flags.s3.object(&flags.file)? {
-        Some(object) => upload(object, flags.s3.object(&flags.file)?, write),
-        None if is_stdout => write(&mut BufWriter::new(io::stdout().lock())),
-        None => create(&flags.file, write),
+        Some(object) => upload(object, flags.s3.object(&flags.file)?, write_archive),
+        None if is_stdout => write_archive(&mut BufWriter::new(io::stdout().lock())),
+        None => create(&flags.file, write_archive),
     };
     let warnings = written.map_err(|error| Fatal(format!("failed to write {name}: {error}")))?;
 
@@ -99,11 +99,23 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
         warn_of_volumes(past.as_ref(), &volumes, &warnings)?;
     }
 
+    if !is_stdout {
+        println!("{name}: {}", summarize(flags, past.as_ref(), volumes.len(), is_encrypted));
+    }
+    Ok(())
+}
+
+fn summarize(
+    flags: &BackupFlags,
+    past: Option<&Past>,
+    volumes: usize,
+    is_encrypted: bool,
+) -> String {
     let mut summary = Vec::new();
     if let Some(past) = past {
         summary.push(format!("revision {}, keys, token and configuration", past.newest().0));
     }
-    summary.push(match volumes.len() {
+    summary.push(match volumes {
         0 => "no volumes".to_owned(),
         count => format!("local volumes: {count}"),
     });
@@ -112,10 +124,7 @@ pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
         (false, true) => "not encrypted".to_owned(),
         (false, false) => "not encrypted: it gives full access to the cluster".to_owned(),
     });
-    if !is_stdout {
-        println!("{name}: {}", summary.join("; "));
-    }
-    Ok(())
+    summary.join("; ")
 }
 
 fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
@@ -251,7 +260,10 @@ fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) 
     }
     version_skew::files(data)?.iter().try_for_each(|file| add_named(writer, file))?;
 
-    for name in past.files().iter().filter(|_| flags.history) {
+    if !flags.history {
+        return Ok(());
+    }
+    for name in &past.files() {
         // A file that disappears meanwhile has passed its retention.
         if let Some(bytes) = past.file(name)? {
             writer.add(&format!("{HISTORY}/{name}"), bytes.len() as u64, &bytes[..])?;

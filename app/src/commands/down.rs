@@ -24,14 +24,18 @@ pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
     let stopped = stop(&flags.place)?;
     let machine = Machine::new(&flags.place.root_dir);
     let nodes = nodes(&flags.place);
-    if machine.exists() && (flags.stop_containers || !nodes.iter().any(|it| has_sandboxes(&it.1))) {
+    let has_pods = || nodes.iter().any(|(_, node)| has_sandboxes(node));
+    if machine.exists() && (flags.stop_containers || !has_pods()) {
         machine.stop()?;
     }
 
     let has_state = stopped || nodes.iter().any(|(_, node)| node.state.exists());
     if flags.stop_containers && has_state {
-        for (_, node) in nodes.iter().filter(|_| !machine.exists() && !is_rootless()) {
-            stop_containers(node).await?;
+        // Rootless containers have ended with their machine.
+        if !machine.exists() && !is_rootless() {
+            for (_, node) in &nodes {
+                stop_containers(node).await?;
+            }
         }
         println!("Stopped knarr and all containers.");
     } else if stopped {

@@ -131,6 +131,7 @@ impl Keys {
         let secret = random_bytes()?;
         self.edit(|tree| rotation::add(tree, now, &secret))?;
 
+        // Every server must be able to read with the new key before any writes with it.
         self.wait_for_servers(RELOAD_TIMEOUT, "rotate").await?;
         self.edit(rotation::promote)?;
         self.cluster.replace_server_tokens().await?;
@@ -163,6 +164,7 @@ impl Keys {
     }
 
     async fn prune(mut self, confirm: ConfirmFlags) -> Result<(), Fatal> {
+        // The first key of each rule is the current one.
         let old_keys: Vec<_> =
             rotation::names(&self.tree).into_iter().flat_map(|it| it.into_iter().skip(1)).collect();
         if old_keys.is_empty() {
@@ -206,10 +208,15 @@ impl Keys {
             false => knarr_yaml_core::to_string(&self.tree).into(),
         };
 
+        let mut files = Vec::new();
         let is_managed = self.file == own_encryption_file(&self.cluster.data);
-        let children =
-            knarr_os::paths::servers(&self.cluster.data).into_iter().filter(|_| is_managed);
-        for file in children.map(|data| own_encryption_file(&data)).chain([self.file.clone()]) {
+        if is_managed {
+            let children = knarr_os::paths::servers(&self.cluster.data);
+            files.extend(children.iter().map(|data| own_encryption_file(data)));
+        }
+        files.push(self.file.clone());
+
+        for file in files {
             let file = std::fs::canonicalize(file)?;
             let owner = rustix::fs::stat(&file)?;
             knarr_pki::write_private(&file, &self.text)?;

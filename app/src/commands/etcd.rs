@@ -49,29 +49,12 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
 
     let store = joined.store.clone();
     let tls = flags.tls.keeper(&data)?;
-    let config = EtcdConfig {
-        name: flags.name.clone(),
-        site: joined.site.clone(),
-        peer_urls: flags.group.advertised_urls(),
-        client_urls: urls(&flags),
-        members: joined.others.clone(),
-        max_txn_ops: flags.limits.max_txn_ops,
-        max_request_bytes: flags.limits.max_request_bytes,
-        protected: None,
-        tokens: flags.limits.tokens()?,
-        bcrypt_cost: flags.limits.bcrypt_cost,
-        progress_interval: flags.limits.watch_progress_notify_interval,
-        keepalive: flags.connections.keepalive(),
-        max_streams: flags.connections.max_streams(),
-        gateway: flags.connections.enable_grpc_gateway,
-        timed: flags.metrics == MetricsLevel::Extensive,
-    };
-    let server = EtcdServer::new(store.clone(), config)?;
+    let server = EtcdServer::new(store.clone(), server_config(&flags, &joined)?)?;
 
-    let pages = listen(&flags.listen_metrics_urls, tls.as_ref()).await?;
+    let metrics_listeners = listen(&flags.listen_metrics_urls, tls.as_ref()).await?;
     let urls = [&flags.listen_client_urls[..], &flags.listen_client_http_urls].concat();
     let mut clients = listen_and_serve(server.clone(), &urls, tls, shutdown.clone()).await?;
-    for listener in pages {
+    for listener in metrics_listeners {
         clients.spawn(serve_pages(server.clone(), listener, shutdown.clone()));
     }
 
@@ -91,6 +74,26 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     store.close().await;
     joined.served.shutdown().await;
     Ok(())
+}
+
+fn server_config(flags: &EtcdFlags, joined: &OpenStore) -> Result<EtcdConfig, Fatal> {
+    Ok(EtcdConfig {
+        name: flags.name.clone(),
+        site: joined.site.clone(),
+        peer_urls: flags.group.advertised_urls(),
+        client_urls: urls(flags),
+        members: joined.others.clone(),
+        max_txn_ops: flags.limits.max_txn_ops,
+        max_request_bytes: flags.limits.max_request_bytes,
+        protected: None,
+        tokens: flags.limits.tokens()?,
+        bcrypt_cost: flags.limits.bcrypt_cost,
+        progress_interval: flags.limits.watch_progress_notify_interval,
+        keepalive: flags.connections.keepalive(),
+        max_streams: flags.connections.max_streams(),
+        gateway: flags.connections.enable_grpc_gateway,
+        timed: flags.metrics == MetricsLevel::Extensive,
+    })
 }
 
 fn urls(flags: &EtcdFlags) -> Vec<String> {

@@ -176,6 +176,7 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
 
     let pull_all = async {
         let mut image = Image::default();
+        // The first node comes last, so its image is the one reported.
         for node in stores.0.iter().rev() {
             let certs = Some(paths.certs.clone());
             let registries = flags.private_registry.clone();

@@ -22,7 +22,9 @@ pub(crate) struct ApiServerFlags {
 pub(crate) async fn run(flags: ApiServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     let mut tasks = flags.server.host_tasks(None)?;
     // The machine's manifests are not for a cluster that knarr did not create.
-    tasks.manifests.take_if(|_| flags.existing.is_set() && !flags.server.add_ons.names_manifests());
+    if flags.existing.is_set() && !flags.server.add_ons.names_manifests() {
+        tasks.manifests = None;
+    }
 
     let config = flags.server.control_plane_with(flags.existing)?;
     let plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;

@@ -77,13 +77,16 @@ async fn node_port_addresses(
     client: &Client,
     node: &str,
 ) -> Result<Vec<Cidr>, Fatal> {
-    match &flags.nodeport_addresses[..] {
-        [] if flags.proxy_mode.as_deref() == Some("nftables") => {}
-        [NodePortRange(None)] => {}
-        ranges => {
-            let mixed = || Fatal("--nodeport-addresses: give either primary or CIDRs".into());
-            return ranges.iter().map(|range| range.0.ok_or_else(mixed)).collect();
-        }
+    let ranges = &flags.nodeport_addresses[..];
+    let wants_primary = match ranges {
+        // `primary` is the default of the nftables mode.
+        [] => flags.proxy_mode.as_deref() == Some("nftables"),
+        [NodePortRange(None)] => true,
+        _ => false,
+    };
+    if !wants_primary {
+        let mixed = || Fatal("--nodeport-addresses: give either primary or CIDRs".into());
+        return ranges.iter().map(|range| range.0.ok_or_else(mixed)).collect();
     }
 
     let key = ObjectKey::new("", node);

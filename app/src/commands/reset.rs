@@ -164,9 +164,13 @@ fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
     let names: Vec<_> =
         entries.iter().map(|it| it.file_name().to_string_lossy().into_owned()).collect();
 
-    let is_early = names.iter().all(|name| is_early_entry(name))
-        && (has_any(dir, &["pid", "chosen.yaml"]) || !has_any(dir, &["pki", "registries.yaml"]))
-        && (has_any(dir, &["chosen.yaml"]) || !has_any(dir, &["root"]));
+    // Other programs use these names too, so they count only beside one of knarr's files.
+    let has_foreign_config =
+        has_any(dir, &["pki", "registries.yaml"]) && !has_any(dir, &["pid", "chosen.yaml"]);
+    let has_foreign_root = has_any(dir, &["root"]) && !has_any(dir, &["chosen.yaml"]);
+    let is_early =
+        names.iter().all(|name| is_early_entry(name)) && !has_foreign_config && !has_foreign_root;
+
     let is_store = dir.join("LOCK").exists() && names.iter().any(|name| name.starts_with("log-0"));
     if is_early || is_store || has_any(dir, &SERVER_ENTRIES) {
         return Ok(());
@@ -199,17 +203,16 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
 }
 
 fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
-    let count =
-        |dir: &str| state_entries(place, dir).iter().filter(|path| !path.is_symlink()).count();
-
-    let linked = state_entries(place, "volumes").into_iter().flat_map(fs::read_link);
-    let kept_volumes: String = linked
+    let volumes = state_entries(place, "volumes");
+    let link_targets = volumes.iter().filter_map(|path| fs::read_link(path).ok());
+    let kept_volumes: String = link_targets
         .map(|path| format!("\nKeeps the volume on another disk: {}", path.display()))
         .collect();
 
-    let counted = |dir: &str, singular: &str, plural: &str| match count(dir) {
-        1 => format!("1 {singular}"),
-        number => format!("{number} {plural}"),
+    let counted = |dir: &str, singular: &str, plural: &str| {
+        let count = state_entries(place, dir).iter().filter(|path| !path.is_symlink()).count();
+        let noun = if count == 1 { singular } else { plural };
+        format!("{count} {noun}")
     };
     format!(
         "This removes the cluster in {}, and {}, {} and all images in {}.{kept_volumes}",

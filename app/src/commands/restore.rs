@@ -250,10 +250,10 @@ impl<'a> Backup<'a> {
         let existing = KEPT.iter().map(|name| data.join(name)).filter(|path| path.exists());
         let existing: Vec<_> = existing.collect();
         let is_repeat = recovery::interrupted(data)?.is_some_and(|command| command == COMMAND);
-        if let Some(path) = existing.first().filter(|_| !is_repeat) {
+        if !is_repeat && let Some(path) = existing.first() {
             return Err(Fatal(format!(
                 "{} already exists: choose another --data-dir, use --volumes-only to get only the \
-                 volumes back, or --in-place to roll back the whole cluster",
+                         volumes back, or --in-place to roll back the whole cluster",
                 path.display()
             )));
         }
@@ -337,7 +337,7 @@ fn revert(
     backup: Option<&Backup<'_>>,
     selection: Selection,
 ) -> Result<(), Fatal> {
-    let retry_hint = repeat_hint(flags.at.as_ref().map(|_| &selection.items[..]));
+    let retry_hint = repeat_hint(flags.at.is_some().then_some(&selection.items[..]));
     let data = &flags.data_dir;
     let state = in_place::encode(selection.items);
     let table = match request(data, &[PREVIEW, &state].concat())? {
@@ -357,17 +357,23 @@ fn revert(
     }
 
     // Volumes first, so that they exist when their Pods are restored.
-    backup.map(Backup::restore_volumes).transpose()?;
+    if let Some(backup) = backup {
+        backup.restore_volumes()?;
+    }
     let outcome = request(data, &state).map_err(|reason| {
         Fatal(format!("{reason}. The rollback may be incomplete: {retry_hint}"))
     })?;
+
     let undo = outcome.undo.map_or(String::new(), |revision| {
         format!("\nTo undo: knarr restore --in-place --at {revision} --data-dir {}", data.display())
     });
     if let Some(reason) = outcome.refused {
-        let retry_hint =
-            outcome.undo.map_or(String::new(), |_| format!("\nTo finish: {retry_hint}"));
-        return Err(Fatal(reason + &retry_hint + &undo));
+        let finish = if outcome.undo.is_some() {
+            format!("\nTo finish: {retry_hint}")
+        } else {
+            String::new()
+        };
+        return Err(Fatal(reason + &finish + &undo));
     }
 
     let Effect { revision, created, changed, deleted, .. } = outcome;

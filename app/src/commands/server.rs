@@ -17,6 +17,7 @@ pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<
         let run = witness::run(&membership, &flags.data_dir, flags.advertise(), shutdown.clone());
         return process::unless_shutdown(shutdown, run).await.unwrap_or(Ok(()));
     }
+
     let config = flags.control_plane()?;
     let tasks = flags.host_tasks(None)?;
     let plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;

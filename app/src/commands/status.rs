@@ -159,6 +159,7 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let clusters = if is_explicit && place.name.is_some() { Vec::new() } else { Listed::all() };
     if !clusters.is_empty() {
         let is_listed = clusters.iter().any(|listed| listed.cluster.dir() == place.data_dir);
+        // An unused default cluster is not worth describing beside the list.
         if !is_listed && !is_running && !is_explicit {
             lines.clear();
         }
@@ -168,24 +169,28 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
         lines.push(table(&clusters));
     }
 
-    let names: Vec<_> = clusters.iter().filter_map(|listed| listed.cluster.name.as_ref()).collect();
-    let states: Vec<_> = clusters.iter().map(Listed::json).collect();
-    let ready: Vec<_> =
-        node_states.iter().map(|(name, ready)| json!({"name": name, "ready": ready})).collect();
+    let cluster_names: Vec<_> =
+        clusters.iter().filter_map(|listed| listed.cluster.name.as_ref()).collect();
+    let cluster_states: Vec<_> = clusters.iter().map(Listed::json).collect();
+    let node_entries: Vec<_> = node_states
+        .iter()
+        .map(|(name, node_entries)| json!({"name": name, "ready": node_entries}))
+        .collect();
     let processes: Vec<_> = parts.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
     let data_plane: Vec<_> =
         data_plane.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
-    let tree = json!({"running": is_running, "processes": processes, "nodes": ready,
+    let tree = json!({"running": is_running, "processes": processes, "nodes": node_entries,
         "dataPlane": data_plane, "kubeconfig": kubeconfig_file, "gateway": gateway,
-        "publishedPorts": published, "clusters": names, "clusterStates": states});
+        "publishedPorts": published, "clusters": cluster_names, "clusterStates": cluster_states});
     flags.output.print(&tree, &lines.join("\n"))?;
 
+    // With neither a selection nor a default cluster, any cluster counts for the exit status.
     let has_default = clusters.iter().any(|listed| listed.cluster.name.is_none());
-    let mut states: Vec<_> = parts.iter().map(|(state, ..)| *state).collect();
+    let mut deciding_states: Vec<_> = parts.iter().map(|(state, ..)| *state).collect();
     if !is_explicit && !has_default {
-        states.extend(clusters.iter().map(|listed| listed.state));
+        deciding_states.extend(clusters.iter().map(|listed| listed.state));
     }
-    verdict(&states)
+    verdict(&deciding_states)
 }
 
 /// The control plane, the child servers and the nodes, each with its name and directory.

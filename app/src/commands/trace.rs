@@ -33,13 +33,15 @@ pub(crate) struct TraceFlags {
 /// Prints the trace, and fails if the connection would not reach its destination.
 pub(crate) async fn run(flags: TraceFlags) -> Result<(), Fatal> {
     let (cluster, namespace) = flags.question.connect().await?;
+    let is_ingress = flags.from.starts_with("ing") && !flags.from.contains(':');
     let (from, to) = match flags.to.as_deref() {
         Some(to) => (flags.from.as_str(), to),
-        None if flags.from.starts_with("ing") && !flags.from.contains(':') => (&*flags.from, ""),
+        // An Ingress names its own backends. Any other single argument is the destination.
+        None if is_ingress => (flags.from.as_str(), ""),
         None => (HOST, flags.from.as_str()),
     };
     let connection = Connection { from, to, namespace: &namespace };
-    let trace = cluster.ask_dated(|known| connection.trace(known)).await?;
+    let trace = cluster.ask_dated(|snapshot| connection.trace(snapshot)).await?;
 
     let breakage = match flags.since.as_deref() {
         Some(since) => cluster.bisect(connection, Some(since)).await?,

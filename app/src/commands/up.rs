@@ -68,9 +68,9 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     tokio::spawn(sd_notify::watchdog(plane.server.clone()));
 
     print_line(if flags.nodes == 1 { "Starting the node …" } else { "Starting the nodes …" });
-    let name = first_node::name(&flags)?;
+    let first_name = first_node::name(&flags)?;
     let readiness = Readiness::new(&plane.server).await?;
-    let mut names = vec![name.clone()];
+    let mut node_names = vec![first_name.clone()];
 
     let mut supervisor = None;
     let progress = watch::Sender::new(Progress::Joining);
@@ -81,20 +81,21 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         let mut children = Vec::new();
         if let Some(network) = &network {
             servers.start_new(&flags, network).await?;
-            children = nodes::start_children(&flags, network, &plane, &mut names).await?;
+            children = nodes::start_children(&flags, network, &plane, &mut node_names).await?;
         }
-        nodes::stop_surplus_data_planes(&flags, &names)?;
+        nodes::stop_surplus_data_planes(&flags, &node_names)?;
 
-        let (fail, failed) = watch::channel(Vec::new());
+        let (failure_sender, failures) = watch::channel(Vec::new());
         let stop = stop_children.subscribe();
-        supervisor = Some(tokio::spawn(nodes::supervise(children, fail, shutdown.clone(), stop)));
-        let ready = readiness.wait(&names, failed).await?;
-        let servers = servers.all_ready().await?;
+        supervisor =
+            Some(tokio::spawn(nodes::supervise(children, failure_sender, shutdown.clone(), stop)));
+        let ready_nodes = readiness.wait(&node_names, failures).await?;
+        let ready_servers = servers.all_ready().await?;
         tokio::join!(data_plane.ready(), plane.wait_for_gateway());
 
-        mark_control_plane(&plane.server, &names[0]).await;
+        mark_control_plane(&plane.server, &node_names[0]).await;
         started::when_ready(&flags, &plane).await;
-        print_ready(&flags, &plane, &[("node", &ready), ("server", &servers)], began);
+        print_ready(&flags, &plane, &[("node", &ready_nodes), ("server", &ready_servers)], began);
         progress.send_replace(Progress::Ready);
         std::future::pending::<Result<(), Fatal>>().await
     };
@@ -103,7 +104,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         flags: &flags,
         plane: &plane,
         data_plane: data_plane.clone(),
-        name,
+        name: first_name,
         providers,
         stop_pods,
         offline,
@@ -176,7 +177,7 @@ async fn start_control_plane(
     plane.start_controllers(server.controllers(), shutdown).await?;
 
     // The additional servers of `--servers` can hold the virtual IP, but run no gateway.
-    let virtual_ip = server.virtual_ip.filter(|_| flags.servers == 1);
+    let virtual_ip = if flags.servers == 1 { server.virtual_ip } else { None };
     let gateway = server.gateway.settings(&flags.node.node_ip)?.with_virtual_ip(virtual_ip);
     let gateway_process = DataPlane::of_gateway(&server.data_dir, Some(node_process), shutdown);
     data_plane::export_metrics(&[node_process, &gateway_process]);
@@ -246,14 +247,16 @@ async fn choose_addresses(
 
     let families: Vec<_> = flags.server.cluster_cidr.iter().map(|range| range.family()).collect();
     let has_route = families.iter().any(|family| default_source(*family).is_some());
-    let online = RestartWhen::Online(families, flags.server.ranges());
+    let restart_when_online = RestartWhen::Online(families, flags.server.ranges());
     // A new cluster is refused if its ranges contain the machine's address. An existing cluster
     // whose machine has moved into such a network continues as if offline.
     let is_new = !knarr_os::paths::store(&flags.server.data_dir).exists();
-    if online.reason().is_some() || is_new && has_route {
+    let is_online = restart_when_online.reason().is_some();
+    if is_online || (is_new && has_route) {
         return Ok((None, local_nodes, None));
     }
 
+    // The machine is offline: use a configured address, or else a host-only one.
     let server = &mut flags.server;
     let node_ip = &mut flags.node.node_ip;
     let configured = node_ip
@@ -278,7 +281,7 @@ async fn choose_addresses(
         "no usable default route; using a host-only address. To serve a local network, set \
          --node-ip"
     );
-    Ok((None, local_nodes, Some(online)))
+    Ok((None, local_nodes, Some(restart_when_online)))
 }
 
 /// Creates the local bridge network, and gives the first server and node their addresses in it.

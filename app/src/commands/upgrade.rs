@@ -171,16 +171,11 @@ async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<()
     };
 
     let downgrade = if flags.allow_downgrade { Downgrade::Allow } else { Downgrade::Refuse };
-    let is_installed = |to: &Version| -> Result<bool, Fatal> {
-        let is_installed = !is_needed(&from.version, to, pending.as_ref(), downgrade)?;
-        if is_installed {
-            println!("knarr {to} is already installed.");
-        }
-        Ok(is_installed)
-    };
+    // Skips the download if the requested version is known already.
     if let Some(to) = &flags.to
-        && is_installed(to)?
+        && !is_needed(&from.version, to, pending.as_ref(), downgrade)?
     {
+        println!("knarr {to} is already installed.");
         return Ok(());
     }
 
@@ -189,7 +184,8 @@ async fn upgrade(flags: &UpgradeFlags, installation: &Installation) -> Result<()
     let staging = installation.staging()?;
     let package = Package::fetch(&source, &trust, architecture(), &staging).await?;
     let to = &package.build.version;
-    if is_installed(to)? {
+    if !is_needed(&from.version, to, pending.as_ref(), downgrade)? {
+        println!("knarr {to} is already installed.");
         return Ok(());
     }
 
@@ -299,7 +295,9 @@ impl Upgrade<'_> {
 
         for (place, file) in &backups {
             cluster::back_up(&binary, place, file).await?;
-            record.backups.extend(is_usable.then(|| file.display().to_string()));
+            if is_usable {
+                record.backups.push(file.display().to_string());
+            }
         }
         // The prompt and the backups may have taken long.
         self.services.check_quorum().await?;

@@ -147,11 +147,12 @@ pub(crate) async fn run(flags: WhyFlags) -> Result<(), Fatal> {
         }
         Some((first, message)) if first == DENIED => {
             let message = if message.is_empty() { read_message()? } else { message.join(" ") };
-            let finding = cluster.ask(|known| denied(&message, known)).await?;
+            let finding = cluster.ask(|snapshot| denied(&message, snapshot)).await?;
             Report::of(&finding.ok_or_else(|| Fatal("unrecognized denial message".to_owned()))?)
         }
         Some((first, ends)) if first == CONNECTION => {
-            let finding = cluster.ask_dated(|known| connection(ends, &namespace, known)).await?;
+            let finding =
+                cluster.ask_dated(|snapshot| connection(ends, &namespace, snapshot)).await?;
             Report::of(&finding?)
         }
         _ if !has_selector && Target::split(&flags.words).is_some() => {
@@ -161,7 +162,10 @@ pub(crate) async fn run(flags: WhyFlags) -> Result<(), Fatal> {
     };
 
     flags.question.output.print(&report.tree, &report.text)?;
-    if report.level.is_some_and(|level| Some(level) <= flags.fail_on) {
+    // Levels are ordered from the most severe.
+    if let (Some(level), Some(threshold)) = (report.level, flags.fail_on)
+        && level <= threshold
+    {
         std::process::exit(HAS_PROBLEMS);
     }
     Ok(())

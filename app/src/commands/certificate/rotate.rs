@@ -60,18 +60,21 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
     let has_next = pki.join(rotation::NEXT).exists();
     let new_ca = if has_next { rotation::next(&pki)?.certificate } else { current_ca };
 
+    // A server that restarts after another one's `finish` takes this step by itself.
+    if flags.step == Step::Finish && phase == Phase::Idle && rotation::has_predecessor(&new_ca) {
+        println!("This server has already finished the last rotation.");
+        return Ok(());
+    }
+
     let is_interrupted = dirs.iter().any(|dir| rotation::phase(dir) == Phase::Prepared);
     match (flags.step, phase) {
         (Step::Prepare, Phase::Idle) if is_interrupted => {}
         (Step::Prepare, Phase::Idle) => refuse_second_ca(&cluster).await?,
+        // The last step is repeated.
         (Step::Prepare, Phase::Prepared) | (Step::Switch, Phase::Switched) => {}
+        // The next step is due.
         (Step::Switch, Phase::Prepared) | (Step::Finish, Phase::Switched) => {
             wait_for_others(flags, &cluster, &new_ca).await?;
-        }
-        // A server that restarts after another one's `finish` takes this step by itself.
-        (Step::Finish, Phase::Idle) if rotation::has_predecessor(&new_ca) => {
-            println!("This server has already finished the last rotation.");
-            return Ok(());
         }
         (_, Phase::Idle) => return Err(out_of_order("prepare")),
         (_, Phase::Prepared) => return Err(out_of_order("switch")),
@@ -84,12 +87,12 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
         (Step::Switch, Phase::Switched) | (Step::Prepare, Phase::Prepared)
     );
     if !is_repeated {
-        let current = match flags.step {
+        let expected_state = match flags.step {
             Step::Prepare => None,
             Step::Switch => Some(ca_state(&new_ca, Phase::Switched)?),
             Step::Finish => Some(ca_state(&new_ca, Phase::Idle)?),
         };
-        cluster.revoke_server_tokens(current.as_deref()).await?;
+        cluster.revoke_server_tokens(expected_state.as_deref()).await?;
     }
 
     match flags.step {
@@ -97,6 +100,8 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
         Step::Switch => dirs.iter().try_for_each(|dir| rotation::switch(dir))?,
         Step::Finish => dirs.iter().try_for_each(|dir| rotation::finish(dir))?,
     }
+
+    // Before `prepare`, the new CA did not exist.
     let new_ca =
         if flags.step == Step::Prepare { rotation::next(&pki)?.certificate } else { new_ca };
     wait_for_restart(flags, &knarr_pki::ca_hash(&new_ca)?).await?;
@@ -209,6 +214,7 @@ async fn wait_for_restart(flags: &RotateFlags, new_hash: &str) -> Result<(), Fat
     let deadline = Instant::now() + RESTART_TIMEOUT;
     while Instant::now() < deadline {
         let cluster = flags.cluster.connect()?;
+        // The new CA is second in the bundle after `prepare`, first after `switch`, and then alone.
         let is_loaded = match (flags.step, &hashes(&cluster.config.ca)[..]) {
             (Step::Prepare, [_, ca]) | (Step::Switch, [ca, _]) | (Step::Finish, [ca]) => {
                 ca == new_hash

@@ -58,7 +58,9 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
         return report(&flags, &findings);
     }
 
-    if pid_file::running(&paths.pid_dir()).or(pid_file::running(&flags.place.data_dir)).is_none() {
+    let running = pid_file::running(&paths.pid_dir()).or(pid_file::running(&flags.place.data_dir));
+    // A running knarr holds the ports itself.
+    if running.is_none() {
         findings.push(port(flags.secure_port, "--secure-port"));
         findings.push(port(flags.kubelet_port, "--kubelet-port"));
     }

@@ -96,8 +96,9 @@ pub(crate) fn run(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<()
         sources.push(subject.inspect(&mut facts)?);
     }
     // A server's data directory is also its node's.
-    let files = facts.files.drain(..).map(|it| ((it.path.clone(), it.kind as u8), it));
-    facts.files = files.collect::<BTreeMap<_, _>>().into_values().collect();
+    let unique_files: BTreeMap<_, _> =
+        facts.files.drain(..).map(|it| ((it.path.clone(), it.kind as u8), it)).collect();
+    facts.files = unique_files.into_values().collect();
 
     let report = Report::new(&facts, &flags.ignore_checks);
     let heading: String = sources.iter().map(describe).collect();
@@ -141,16 +142,18 @@ fn running_subjects(
     place: &InstanceFlags,
     parser: &dyn CommandLines,
 ) -> Result<Vec<Subject>, Fatal> {
-    let has_data = place.data_dir != *DEFAULT_DATA_DIR;
-    let has_root = place.root_dir != *"/";
-    let data = (has_data || !has_root).then(|| place.data_dir.clone());
-    let node = (has_root || !has_data).then(|| NodePaths::new(&place.root_dir).pid_dir());
+    let is_custom_data = place.data_dir != *DEFAULT_DATA_DIR;
+    let is_custom_root = place.root_dir != *"/";
+    let data = (is_custom_data || !is_custom_root).then(|| place.data_dir.clone());
+    let node =
+        (is_custom_root || !is_custom_data).then(|| NodePaths::new(&place.root_dir).pid_dir());
 
     let mut subjects = Vec::new();
     for dir in data.into_iter().chain(node) {
         if let Some((invocation, user)) = Invocation::running(&dir)? {
             let role = parser.parse(&invocation)?;
             let has_node = !matches!(role, Role::Server(_));
+            // Only an agent can be a second process of the same cluster.
             if subjects.is_empty() || matches!(role, Role::Agent(_)) {
                 subjects.push(Subject { invocation, role, user });
             }
@@ -173,8 +176,8 @@ fn running_subjects(
 /// The given command, or else the one that the state on the machine belongs to.
 fn planned_subject(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<Subject, Fatal> {
     let InstanceFlags { name, data_dir, root_dir } = &flags.place;
-    let node = knarr_node_identity::file(&NodePaths::new(root_dir).state, "kubeconfig");
-    let guess = match (knarr_os::paths::pki(data_dir).exists(), node.exists()) {
+    let node_kubeconfig = knarr_node_identity::file(&NodePaths::new(root_dir).state, "kubeconfig");
+    let guess = match (knarr_os::paths::pki(data_dir).exists(), node_kubeconfig.exists()) {
         (true, false) => "server",
         (false, true) => "agent",
         _ => "up",
@@ -182,11 +185,12 @@ fn planned_subject(flags: &SecurityFlags, parser: &dyn CommandLines) -> Result<S
     let guess = [guess.to_owned()];
     let words = if flags.command.is_empty() { &guess[..] } else { &flags.command };
 
-    let given = |dir: &PathBuf, default| Some(dir.display().to_string()).filter(|it| it != default);
+    let unless_default =
+        |dir: &PathBuf, default| Some(dir.display().to_string()).filter(|it| it != default);
     let variables = [
         ("KNARR_NAME", name.clone()),
-        ("KNARR_DATA_DIR", given(data_dir, DEFAULT_DATA_DIR)),
-        ("KNARR_ROOT_DIR", given(root_dir, "/")),
+        ("KNARR_DATA_DIR", unless_default(data_dir, DEFAULT_DATA_DIR)),
+        ("KNARR_ROOT_DIR", unless_default(root_dir, "/")),
     ];
     let variables = variables.into_iter().filter_map(|(name, value)| Some((name.into(), value?)));
 

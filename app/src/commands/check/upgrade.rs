@@ -18,23 +18,27 @@ use knarr_store::group::{Owner, owner};
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
 pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
     let data = &place.data_dir;
-    let node = knarr_os::paths::NodePaths::new(&place.root_dir).state;
-    let mut state_dirs: Vec<_> = [data, &node].into_iter().filter(|dir| dir.exists()).collect();
+    let node_state = knarr_os::paths::NodePaths::new(&place.root_dir).state;
+    let mut state_dirs: Vec<_> =
+        [data, &node_state].into_iter().filter(|dir| dir.exists()).collect();
     state_dirs.dedup();
 
     if state_dirs.is_empty() {
         let no_state = format!("no state in {}", data.display());
         // Installers run this on machines that have never had a cluster.
-        if [data, &node].iter().any(|dir| *dir != Path::new("/var/lib/knarr")) {
+        if [data, &node_state].iter().any(|dir| *dir != Path::new("/var/lib/knarr")) {
             return Err(Fatal(format!(
                 "{no_state} or {}: check --data-dir and --root-dir",
-                node.display()
+                node_state.display()
             )));
         }
         println!("There is {no_state}, and nothing to upgrade.");
         return Ok(());
     }
-    if !data.exists() && data != Path::new("/var/lib/knarr") && place.root_dir == Path::new("/") {
+
+    let only_data_dir_is_set =
+        data != Path::new("/var/lib/knarr") && place.root_dir == Path::new("/");
+    if only_data_dir_is_set && !data.exists() {
         return Err(Fatal(format!("{} does not exist: check --data-dir", data.display())));
     }
 

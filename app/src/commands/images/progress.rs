@@ -66,6 +66,7 @@ impl Display {
     fn frame(&self) {
         let mut layers = lock(&self.0);
         let mut text = String::new();
+        // Moves the cursor up, to overwrite the previous frame.
         if layers.drawn > 0 {
             // Writing to a String does not fail.
             let _ = write!(text, "\x1b[{}A", layers.drawn);

@@ -89,7 +89,8 @@ impl Source {
     pub(super) fn into_archive(self, dir: &Path) -> Result<File, Fatal> {
         let Self { label, mut file, engine, .. } = self;
         let kind = file.metadata()?.file_type();
-        if !kind.is_file() || file.stream_position()? > 0 {
+        let is_unread_file = kind.is_file() && file.stream_position()? == 0;
+        if !is_unread_file {
             let copy = if kind.is_dir() { pack_layout } else { copy_stream };
             file = spool(dir, |out| copy(file, out)).map_err(|error| {
                 Fatal(format!("failed to copy {label} to {}: {error}", dir.display()))

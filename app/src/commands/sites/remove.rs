@@ -110,16 +110,10 @@ fn plan<'a>(
     let members = report["members"].as_array().into_iter().flatten();
     let (matching, others): (Vec<&Value>, Vec<&Value>) =
         members.partition(|member| member["name"] == wanted || member["id"] == wanted);
-    let id = |member: &'a Value| member["id"].as_str().unwrap_or_default();
     let member = match matching[..] {
         [member] => member,
         [] => return Err(format!("the group has no member {wanted:?}: see `knarr sites`")),
-        _ => {
-            let ids = matching.iter().copied().map(id).collect::<Vec<_>>().join(" or ");
-            let locations = matching.iter().map(|it| format!("{} is at {}", id(it), address(it)));
-            let locations = locations.collect::<Vec<_>>().join(", ");
-            return Err(format!("{wanted:?} names several members: use {ids} ({locations})"));
-        }
+        _ => return Err(describe_ambiguity(wanted, &matching)),
     };
 
     let (verb, direction) = match request {
@@ -129,6 +123,7 @@ fn plan<'a>(
         Request::Demote => ("demote", "to a follower"),
         _ => ("remove", "from the group"),
     };
+
     let count = |role: &str| others.iter().filter(|other| other["role"] == role).count();
     if count("voter") == 0 {
         return Err(format!("{wanted} is the last voter with data, and cannot be {verb}d"));
@@ -152,6 +147,17 @@ fn plan<'a>(
         votes - quorum
     );
     Ok((id(member), effect))
+}
+
+fn id(member: &Value) -> &str {
+    member["id"].as_str().unwrap_or_default()
+}
+
+fn describe_ambiguity(name: &str, members: &[&Value]) -> String {
+    let ids = members.iter().copied().map(id).collect::<Vec<_>>().join(" or ");
+    let locations = members.iter().map(|it| format!("{} is at {}", id(it), address(it)));
+    let locations = locations.collect::<Vec<_>>().join(", ");
+    format!("{name:?} names several members: use {ids} ({locations})")
 }
 
 #[cfg(test)]

@@ -151,7 +151,9 @@ fn report_unmatched(
         return Ok(());
     }
 
-    problems.extend(problems.is_empty().then(|| "no objects at that time".to_owned()));
+    if problems.is_empty() {
+        problems.push("no objects at that time".to_owned());
+    }
     Err(Fatal(problems.join("; ")))
 }
 

@@ -83,11 +83,11 @@ pub(crate) fn run(flags: &ImportFlags) -> Result<(), Fatal> {
             read(&file, &with_hash_check, &"the snapshot from etcd")?
         }
     };
-    let state = state(items)?;
+    let source = state(items)?;
 
     let mut takeover = Takeover::new(Schema::builtin(), &flags.prefix);
     let mut progress = Progress::new();
-    for (count, kv) in everything(&state).enumerate() {
+    for (count, kv) in everything(&source).enumerate() {
         takeover.import_key(&kv);
         progress.print(|| format!("{count} keys read"));
     }
@@ -106,10 +106,10 @@ pub(crate) fn run(flags: &ImportFlags) -> Result<(), Fatal> {
     }
 
     begin(&target.data_dir, "store import")?;
-    let state = write(takeover.items(&state), target)?;
+    let imported = write(takeover.items(&source), target)?;
     recovery::mark_as_copy(&target.data_dir)?;
     finish(&target.data_dir)?;
-    println!("{}", summary(&state, target));
+    println!("{}", summary(&imported, target));
     Ok(())
 }
 

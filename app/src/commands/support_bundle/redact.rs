@@ -41,15 +41,19 @@ pub(crate) fn object(tree: &mut Value) {
     match tree {
         Value::Object(fields) => {
             fields.retain(|name, _| !FIELDS.contains(&&**name));
+
             let reason = fields.get("reason").and_then(Value::as_str).unwrap_or_default();
-            let is_failed = reason == "Failed";
+            let message = fields.get("message").and_then(Value::as_str).unwrap_or_default();
+            let is_pull_failure = reason == "Failed" && message.starts_with(PULL_FAILURE);
             // A termination message is the container's own output.
-            if (QUOTING_EVENTS.contains(&reason) || fields.contains_key("exitCode"))
+            let quotes_output = QUOTING_EVENTS.contains(&reason) || fields.contains_key("exitCode");
+            if quotes_output
+                && !is_pull_failure
                 && let Some(message) = fields.get_mut("message")
-                && !(is_failed && message.as_str().is_some_and(|it| it.starts_with(PULL_FAILURE)))
             {
                 *message = MARK.into();
             }
+
             fields.values_mut().for_each(object);
         }
         Value::Array(list) => list.iter_mut().for_each(object),

@@ -132,9 +132,11 @@ pub(super) async fn check_node(root: &Path, since: Option<Timestamp>) -> Result<
         read.map_err(|error| Error(format!("failed to read node {name}: {error}")))?;
 
     let renewed = lease["spec"]["renewTime"].as_str().and_then(|time| time.parse().ok());
-    match is_ready(&node) {
-        _ if renewed < since => Err(Error(format!("node {name} has not renewed its Lease"))),
-        false => Err(Error(format!("node {name} is NotReady: {}", not_ready(&node)))),
-        true => Ok(()),
+    if renewed < since {
+        return Err(Error(format!("node {name} has not renewed its Lease")));
     }
+    if !is_ready(&node) {
+        return Err(Error(format!("node {name} is NotReady: {}", not_ready(&node))));
+    }
+    Ok(())
 }

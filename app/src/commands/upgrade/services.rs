@@ -207,13 +207,14 @@ fn check_unit(name: &str, unit: &Unit, binary: &Path, place: &InstanceFlags) -> 
     }
 
     let uses_directories = cluster::processes(place).iter().any(|(pid, _)| *pid == unit.pid);
-    match uses_directories || unit.check_active().is_err() {
-        true => Ok(()),
-        false => Err(Fatal(format!(
-            "{name} has no state in {}: pass its --data-dir and --root-dir",
-            place.data_dir.display()
-        ))),
+    let is_active = unit.check_active().is_ok();
+    if is_active && !uses_directories {
+        let dir = place.data_dir.display();
+        return Err(Fatal(format!(
+            "{name} has no state in {dir}: pass its --data-dir and --root-dir"
+        )));
     }
+    Ok(())
 }
 
 fn refuse_unmanaged(place: &InstanceFlags, units: &[(&str, Unit)]) -> Result<(), Fatal> {

@@ -28,7 +28,7 @@ pub fn tunnel_peers(list: &Value) -> Result<BTreeMap<String, BTreeSet<IpAddr>>, 
     let mut peers = BTreeMap::new();
     for (&name, &node) in &nodes {
         let Some(links) = node["metadata"]["annotations"][LINKS].as_str() else { continue };
-        let links: Vec<Cidr> = links.split(',').flat_map(str::parse).collect();
+        let links: Vec<Cidr> = links.split(',').filter_map(|link| link.parse().ok()).collect();
         let mut plan = table.routes(name, &links);
 
         // On one link, the probes decide.

@@ -409,6 +409,7 @@ impl Findings {
             }
         }
 
+        // Node ports depend on these checks, and so fail with them.
         let causes = self.service_reachability().into_iter().chain(self.flat_address_space());
         failures.extend(causes.take(1).map(|first| format!("caused by: {first}")));
         failures

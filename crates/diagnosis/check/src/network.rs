@@ -69,6 +69,7 @@ impl Check {
         let list = self.client.list(NODES, "", "").await?;
         let nodes: Vec<NodeInfo> = items(&list, "/items").map(NodeInfo::read).collect();
         let mut findings = Findings { nodes, ..Findings::default() };
+
         self.create_namespace().await?;
         let image = match image {
             Some(image) if self.runs_knarr(&image, &findings).await? => image,
@@ -77,6 +78,7 @@ impl Check {
                 own_image.to_owned()
             }
         };
+
         let count = findings.nodes.len();
         let noun = if count == 1 { "node" } else { "nodes" };
         progress(&format!("{count} {noun}, image {image}, namespace {}", self.namespace));

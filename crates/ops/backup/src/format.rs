@@ -200,12 +200,12 @@ pub(crate) fn visit(
 pub fn read(file: impl Read) -> io::Result<Content> {
     let mut entries = BTreeMap::new();
     let mut volumes_sum = None;
-    let mut foreign = None;
-    let sum = visit(file, |entry| {
+    let mut unexpected_path = None;
+    let file_sum = visit(file, |entry| {
         let path = entry.path()?.into_owned();
         if !is_allowed_path(&path) {
             // Reported only after the version check, whose error is more helpful.
-            foreign.get_or_insert(path);
+            unexpected_path.get_or_insert(path);
         } else if path.starts_with(VOLUMES) {
             let sum = volumes_sum.get_or_insert_with(Sha256::new);
             sum.update(path.as_os_str().as_encoded_bytes());
@@ -222,13 +222,13 @@ pub fn read(file: impl Read) -> io::Result<Content> {
     let manifest =
         manifest.ok_or_else(|| io::Error::other("the file is truncated or is not a backup"))?;
     let manifest = parse(&manifest)?;
-    if let Some(path) = foreign {
+    if let Some(path) = unexpected_path {
         return Err(io::Error::other(format!("unexpected entry {} in the backup", path.display())));
     }
 
     let sum_of = |(name, bytes): (&String, _)| (name.clone(), hex::encode(&Sha256::digest(bytes)));
-    let sums: BTreeMap<_, _> = entries.iter().map(sum_of).collect();
-    if manifest.sums != sums
+    let entry_sums: BTreeMap<_, _> = entries.iter().map(sum_of).collect();
+    if manifest.sums != entry_sums
         || manifest.volumes_sum != volumes_sum.map(|sum| hex::encode(&sum.finalize()))
     {
         return Err(io::Error::other("checksum mismatch: the backup is damaged"));
@@ -237,7 +237,7 @@ pub fn read(file: impl Read) -> io::Result<Content> {
     let prefix = format!("{HISTORY}/");
     let history = entries.extract_if(.., |name, _| name.starts_with(&prefix));
     let history = history.map(|(name, bytes)| (name[prefix.len()..].to_owned(), bytes)).collect();
-    Ok(Content { manifest, entries, history, sum })
+    Ok(Content { manifest, entries, history, sum: file_sum })
 }
 
 fn parse(manifest: &[u8]) -> io::Result<Manifest> {

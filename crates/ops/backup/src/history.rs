@@ -152,7 +152,7 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
     let every_key = KeyRange::prefix("");
 
     // Without `at`, the range is whatever is retained.
-    let is_exact = !at.is_empty() && ranges.iter().any(is_of_leases);
+    let needs_all_renewals = !at.is_empty() && ranges.iter().any(is_of_leases);
     let has_leases = ranges.iter().any(|range| range.overlaps_prefix(LEASES.as_bytes()));
     let mut expired = if has_leases { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
 
@@ -160,7 +160,7 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
     let mut matched = vec![false; ranges.len()];
     while cursor < to {
         let batch = match past.events_with(&every_key, cursor, to, BATCH, expired) {
-            Err(error @ PastError::RenewalsExpired { .. }) if !is_exact => {
+            Err(error @ PastError::RenewalsExpired { .. }) if !needs_all_renewals => {
                 tracing::warn!(%error, "skipping Lease renewals that have expired");
                 expired = ExpiredRenewals::Skip;
                 continue;
@@ -168,18 +168,13 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
             batch => batch?,
         };
 
-        for event in
-            batch.events.iter().filter(|event| mark_matches(&mut matched, &ranges, &event.key))
-        {
-            let time = past.time_of(event.revision)?;
+        for event in &batch.events {
+            if !mark_matches(&mut matched, &ranges, &event.key) {
+                continue;
+            }
+            let time = format_time(past.time_of(event.revision)?);
             let key = String::from_utf8_lossy(&event.key);
-            writeln!(
-                out,
-                "{:<10} {:<20} {:<6} {key}",
-                event.revision.0,
-                format_time(time),
-                verb(event)
-            )?;
+            writeln!(out, "{:<10} {time:<20} {:<6} {key}", event.revision.0, verb(event))?;
         }
         cursor = batch.next;
     }
@@ -251,6 +246,7 @@ pub fn show(
     let kvs = state(&past, &ranges, at)?;
 
     let mut matched = vec![false; ranges.len()];
+    // A later revision marks a Lease whose renewals have expired: see `state`.
     for kv in kvs.values().filter(|kv| kv.mod_revision <= at) {
         mark_matches(&mut matched, &ranges, &kv.key);
         let text = match (object(kv), form) {
@@ -293,6 +289,7 @@ pub fn diff(
         match before.remove(key) {
             None => writeln!(out, "+ {}", lossy(key))?,
             Some(old) if old.mod_revision == new.mod_revision => continue,
+            // A Lease whose renewals have expired: see `state`.
             Some(old) if old.mod_revision > from || new.mod_revision > to => continue,
             Some(old) => {
                 writeln!(out, "~ {}", lossy(key))?;

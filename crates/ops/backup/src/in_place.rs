@@ -149,7 +149,7 @@ async fn revert(
         return Ok(());
     }
 
-    let written = rollback.write_with_retries(txns).await;
+    let write_result = rollback.write_with_retries(txns).await;
     if rollback.has_written {
         effect.undo = Some(before.0);
         if let Some(target) = target {
@@ -165,7 +165,7 @@ async fn revert(
         );
     }
 
-    written.map_err(|error| match rollback.has_written {
+    write_result.map_err(|error| match rollback.has_written {
         true => {
             Error::Restore(format!("the rollback is incomplete ({error}): run it again to finish"))
         }

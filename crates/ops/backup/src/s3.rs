@@ -209,14 +209,14 @@ impl Object {
 
         let region = header(&response, "x-amz-bucket-region").map(str::to_owned);
         let body = text(response).await.unwrap_or_default();
-        let region = region.as_deref().or(element(&body, "Region"));
-        let region = region.filter(|it| !it.is_empty() && *it != self.credentials.region);
-        match region.filter(|_| status.is_redirection() || status == StatusCode::BAD_REQUEST) {
-            Some(region) => Err(Failure::Permanent(io::Error::other(format!(
-                "the bucket is in another region: set AWS_REGION={region}"
-            )))),
-            None => Err(refused(status, &body)),
+        let region = region.as_deref().or(element(&body, "Region")).unwrap_or_default();
+
+        let is_other_region = !region.is_empty() && region != self.credentials.region;
+        if is_other_region && (status.is_redirection() || status == StatusCode::BAD_REQUEST) {
+            let message = format!("the bucket is in another region: set AWS_REGION={region}");
+            return Err(Failure::Permanent(io::Error::other(message)));
         }
+        Err(refused(status, &body))
     }
 
     fn request(&self, call: &Call<'_>) -> io::Result<Request<Full<Bytes>>> {
@@ -340,7 +340,7 @@ impl Credentials {
         let CanonicalRequest { method, path, query, body, time, .. } = request;
         let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{body}");
 
-        let day = &time[..8];
+        let day = &time[.."YYYYMMDD".len()];
         let scope = format!("{day}/{}/s3/aws4_request", self.region);
         let sum = hex::encode(&Sha256::digest(canonical));
         let string_to_sign = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{sum}");

@@ -210,20 +210,22 @@ pub fn restore(
         staging.insert(OsStr::new(&volume.name), dir);
     }
 
-    let unpacked = unpack(file, &staging).and_then(|sum| match sum == content.sum {
-        true => Ok(()),
-        false => Err(io::Error::other("the backup changed while it was read")),
-    });
-    let moved = unpacked.and_then(|()| {
-        volumes.iter().try_for_each(|volume| {
+    let restored = unpack(file, &staging).and_then(|sum| {
+        if sum != content.sum {
+            return Err(io::Error::other("the backup changed while it was read"));
+        }
+        for volume in volumes {
             let dir = &staging[OsStr::new(&volume.name)];
+            let from = dir.join(VOLUMES).join(&volume.name);
             let to = destination(volume, root);
-            move_durably(dir, &dir.join(VOLUMES).join(&volume.name), &to)
-                .map_err(|it| with_path(&to, &it))
-        })
+            move_durably(dir, &from, &to).map_err(|error| with_path(&to, &error))?;
+        }
+        Ok(())
     });
 
-    moved.and(staging.values().try_for_each(|dir| remove(dir)))
+    // The staging directories are removed after a failure too.
+    let cleaned_up = staging.values().try_for_each(|dir| remove(dir));
+    restored.and(cleaned_up)
 }
 
 fn unpack(file: impl Read, staging: &BTreeMap<&OsStr, PathBuf>) -> io::Result<String> {

@@ -87,6 +87,7 @@ impl Translation {
 
             for (key, value) in settings {
                 let key: Vec<&str> = key.iter().map(|part| &**part).collect();
+                // Messages omit the leading `plugins.NAME`.
                 let path = format!("{}: {}", patch.path, key[key.len().min(2)..].join("."));
                 let field = Field::root(&value, path.trim_end_matches([':', ' ']));
                 self.translate_containerd_setting(&key, &field, mounts, &mut registries);

@@ -36,12 +36,16 @@ pub(crate) fn expand(
     while let Some((before, after)) = rest.split_once('$') {
         let ends_name = |letter: char| !letter.is_ascii_alphanumeric() && letter != '_';
         let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
-        let (name, after) =
-            braced.unwrap_or_else(|| after.split_at(after.find(ends_name).unwrap_or(after.len())));
+        let bare = after.split_at(after.find(ends_name).unwrap_or(after.len()));
+        let (name, after_name) = braced.unwrap_or(bare);
 
         out += before;
-        out += &if name.is_empty() { "$".into() } else { lookup(name).unwrap_or_default() };
-        rest = after;
+        if name.is_empty() {
+            out.push('$');
+        } else {
+            out += &lookup(name).unwrap_or_default();
+        }
+        rest = after_name;
         if out.len() > MAX_BYTES {
             return Err(format!("with its variables, the file exceeds {} KiB", MAX_BYTES >> 10));
         }
@@ -70,7 +74,7 @@ impl Nodes {
             _ => return None,
         };
 
-        let parse_index = |text: &str| text.parse().ok().filter(|parse_index| *parse_index < count);
+        let parse_index = |text: &str| text.parse().ok().filter(|index| *index < count);
         let subset = parts.next()?;
         let indices: Vec<usize> = match subset.split_once('-') {
             _ if subset == "*" => (0..count).collect(),
@@ -82,7 +86,7 @@ impl Nodes {
             None => subset.split_terminator(',').map(parse_index).collect::<Option<_>>()?,
         };
 
-        Some(indices.into_iter().map(|parse_index| first + parse_index).collect())
+        Some(indices.into_iter().map(|index| first + index).collect())
     }
 }
 
@@ -181,7 +185,8 @@ impl Translation {
             self.check_known_keys(&field, &format!("{key} nodeFilters"));
 
             let filters = self.items(&field.get("nodeFilters"));
-            let mut numbers = nodes::all(if filters.is_empty() { nodes.count() } else { 0 });
+            let mut numbers =
+                if filters.is_empty() { nodes::all(nodes.count()) } else { Vec::new() };
             for filter in filters {
                 match filter.value.as_str().and_then(|text| nodes.select(text)) {
                     Some(selected) => numbers.extend(selected),
@@ -191,7 +196,9 @@ impl Translation {
             numbers.sort_unstable();
             numbers.dedup();
 
-            if let Some(text) = self.required(&field.get(key)).filter(|_| !numbers.is_empty()) {
+            if let Some(text) = self.required(&field.get(key))
+                && !numbers.is_empty()
+            {
                 entries.push(Filtered { field, text, numbers });
             }
         }
@@ -220,13 +227,13 @@ impl Translation {
             return None;
         }
 
-        let expand_shortcut = |(short, expand_shortcut): &(&str, &str)| {
-            Some(format!("{expand_shortcut}{}", below(node, short)?))
-        };
+        let expand_shortcut =
+            |(shortcut, path): &(&str, &str)| Some(format!("{path}{}", below(node, shortcut)?));
         let node = SHORTCUTS.iter().find_map(expand_shortcut).unwrap_or(node.into());
         let mount = Mount { host: absolute(source, dir), node, is_read_only };
 
         let has_manifests = self.settings.iter().any(|(key, _)| key == "manifests-dir");
+        // There is only one manifests directory. A name with a dot is taken for a file.
         match below(&mount.node, MANIFESTS) {
             Some(rest) if rest.contains('.') || has_manifests => {
                 self.unsupported(&entry.field, "mount all manifests as one directory");

@@ -39,7 +39,7 @@ impl Translation {
         }
 
         let count = nodes.len().max(1);
-        let numbers = nodes::all(nodes.len().max(1));
+        let numbers = nodes::all(count);
         self.kubeadm_patches(root, Scope { numbers: &numbers, count, mounts: &mounts });
         for (number, node) in (1..).zip(&nodes) {
             self.kubeadm_patches(node, Scope { numbers: &[number], count, mounts: &mounts });

@@ -53,13 +53,13 @@ impl Translation {
         match patch.value["kind"].as_str().unwrap_or_default() {
             // The first node runs `kubeadm init`, and the others `kubeadm join`.
             kind @ ("InitConfiguration" | "JoinConfiguration") => {
-                let applies = |number: &usize| (*number == 1) == (kind == "InitConfiguration");
+                let is_init = kind == "InitConfiguration";
+                let applies = |number: &usize| if is_init { *number == 1 } else { *number != 1 };
                 let numbers: Vec<usize> = scope.numbers.iter().copied().filter(applies).collect();
-                match numbers.is_empty() {
-                    true => self.warn_if_set(patch, "it applies to none of its nodes, as in kind"),
-                    false => {
-                        self.translate_registration(patch, Scope { numbers: &numbers, ..scope })
-                    }
+                if numbers.is_empty() {
+                    self.warn_if_set(patch, "it applies to none of its nodes, as in kind");
+                } else {
+                    self.translate_registration(patch, Scope { numbers: &numbers, ..scope });
                 }
             }
             "ClusterConfiguration" => self.translate_cluster_configuration(patch, scope.mounts),

@@ -39,6 +39,7 @@ fn run(config: &BackupSchedule) {
     while let Some(time) = due {
         if now() < time {
             thread::sleep(TICK);
+            // The clock may have been set back meanwhile.
             due = due.min(next_after(now()));
             continue;
         }

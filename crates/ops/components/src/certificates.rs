@@ -182,7 +182,10 @@ fn serving_identity(
 ) -> Identity {
     let mut dns = INTERNAL_NAMES.map(str::to_owned).to_vec();
     let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), config.advertise];
-    addresses.extend(Some(config.listen_address()).filter(|it| !addresses.contains(it)));
+    let listen_address = config.listen_address();
+    if !addresses.contains(&listen_address) {
+        addresses.push(listen_address);
+    }
     addresses.extend(local_nodes.addresses.iter().chain(&config.virtual_ip));
     addresses.extend(ranges.services.iter().filter_map(|range| range.nth(1)));
 

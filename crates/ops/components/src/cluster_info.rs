@@ -141,18 +141,23 @@ pub fn server_ports(
         ports.add("TCP", port, "registry");
     }
 
-    let clients = config.etcd_endpoint.urls.iter().map(ToString::to_string);
-    // An etcd behind a web port is on another machine, and the gateway needs that port.
-    let is_web =
-        |url: &&String| [":80", ":443"].iter().any(|p| url.trim_end_matches('/').ends_with(p));
-    let clients =
-        clients.chain(config.backend.etcd_servers().iter().filter(|url| !is_web(url)).cloned());
-    let clients = clients.map(|url| (url, "etcd-clients"));
-
-    let peers = config.peer_urls.iter().chain(peer_urls).map(|url| (url.clone(), "store-peers"));
-    for (url, purpose) in peers.chain(clients) {
+    let mut reserve = |url: &str, purpose| {
         if let Ok(ListenUrl::Tcp { port, .. }) = url.parse() {
             ports.add("TCP", port, purpose);
+        }
+    };
+    for url in config.peer_urls.iter().chain(peer_urls) {
+        reserve(url, "store-peers");
+    }
+    for url in &config.etcd_endpoint.urls {
+        reserve(&url.to_string(), "etcd-clients");
+    }
+
+    for url in config.backend.etcd_servers() {
+        // An etcd behind a web port is on another machine, and the gateway needs that port.
+        let is_web = [":80", ":443"].iter().any(|port| url.trim_end_matches('/').ends_with(port));
+        if !is_web {
+            reserve(url, "etcd-clients");
         }
     }
     ports

@@ -93,12 +93,12 @@ impl ControlPlane {
         local_nodes: &LocalNodes,
         mut shutdown: ShutdownSignal,
     ) -> Result<Option<Self>, Fatal> {
-        let mut store = None;
+        let mut opened_store = None;
         let superseded_marker = knarr_os::paths::superseded(&config.data_dir);
         let is_rejoining = superseded_marker.exists();
 
-        let start = Self::start_with(config, local_nodes, shutdown.clone(), &mut store);
-        let Some(started) = process::unless_shutdown(shutdown.clone(), start).await else {
+        let start = Self::start_with(config, local_nodes, shutdown.clone(), &mut opened_store);
+        let Some(result) = process::unless_shutdown(shutdown.clone(), start).await else {
             if superseded_marker.exists() && !is_rejoining {
                 return Err(Fatal(SUPERSEDED.to_owned()));
             }
@@ -108,14 +108,14 @@ impl ControlPlane {
 
         // A corrupt member still votes and reports its hash. The next start waits for the alarm to
         // clear before it writes anything.
-        if let Err(error) = &started
-            && store.is_some_and(|store| store.is_corrupt())
+        if let Err(error) = &result
+            && opened_store.is_some_and(|store| store.is_corrupt())
         {
             warn!(%error, "failed to start on a corrupt store; restarting");
             process::restart();
             shutdown.wait_for(|shutdown| *shutdown).await.ok();
         }
-        started.map(Some)
+        result.map(Some)
     }
 
     /// Puts the store into `opened` once it has quorum.
@@ -133,8 +133,9 @@ impl ControlPlane {
         check_data_dir(config, &ranges)?;
 
         let (restored_sender, restored) = watch::channel(());
-        let target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
-        let joined = storage::open(&config.backend, data, advertise, target.clone()).await?;
+        let restore_target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
+        let joined =
+            storage::open(&config.backend, data, advertise, restore_target.clone()).await?;
         let store = joined.store.clone();
         let authority = claim_data_dir(config)?;
 
@@ -152,11 +153,11 @@ impl ControlPlane {
         let certificates =
             authority.clone().map(|ca| Certificates::new(ca, config, urls, local_nodes, &ranges));
         let sources = CredentialSources::new(config.apiserver.pki.clone(), certificates);
-        let (credentials, tls) = sources.load()?;
+        let (credentials, initial_tls) = sources.load()?;
 
         let server = new_api_server(config, &joined, credentials, port, &ranges).await?;
-        target.attach(&server);
-        let (renewed, tls) = watch::channel(tls);
+        restore_target.attach(&server);
+        let (tls_sender, tls) = watch::channel(initial_tls);
         let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
 
         let settings = authority.as_ref().map(|authority| NodeSettings {
@@ -172,7 +173,7 @@ impl ControlPlane {
         issue_admin_access(&server, data, authority.as_deref(), &sources, &joined).await?;
 
         let interval = config.certificate_check_interval;
-        tokio::spawn(sources.rotate_certificates(server.clone(), renewed, interval));
+        tokio::spawn(sources.rotate_certificates(server.clone(), tls_sender, interval));
         tokio::spawn(config.apiserver.follow(Arc::downgrade(&server)));
         version_skew::record_start(data, &ranges.services, &config.apiserver.files())?;
 
@@ -266,11 +267,12 @@ impl ControlPlane {
 
         let store = self.server.store().clone();
         let blocked_at = Arc::new(move || store.blocked_at().map(|revision| revision.0));
-        let lease = Lease::new(controller_manager::LEASE, holder.clone());
+        let base_lease = Lease::new(controller_manager::LEASE, holder.clone());
         let revision = self.server.store().durable().0;
         let restored_after = revision.saturating_sub(knarr_store::mvcc::BUMP);
-        let lease = Some(Lease { peers, blocked_at, restored_after, ..lease });
+        let manager_lease = Some(Lease { peers, blocked_at, restored_after, ..base_lease });
 
+        // Start the controller manager.
         let client = server.clone().client(connection::user(controller_manager::USER));
         let client = client.named(controller_manager::LEASE);
         let address = addresses.controller_manager;
@@ -284,10 +286,13 @@ impl ControlPlane {
         let manager_shutdown = shutdown.clone();
         self.tasks.spawn(async move {
             storage::until_voter(&store, manager_shutdown.clone()).await;
-            controller_manager::run_leading(client, lease, manager_shutdown, new_manager).await;
+            controller_manager::run_leading(client, manager_lease, manager_shutdown, new_manager)
+                .await;
         });
 
-        let lease = Some(Lease { peers, restored_after, ..Lease::new(scheduler::LEASE, holder) });
+        // Start the scheduler.
+        let scheduler_lease =
+            Some(Lease { peers, restored_after, ..Lease::new(scheduler::LEASE, holder) });
         let client = self.server.clone().client(connection::user(scheduler::USER));
         let client = client.named(scheduler::LEASE);
         let address = addresses.scheduler;
@@ -297,7 +302,7 @@ impl ControlPlane {
         let store = self.server.store().clone();
         self.tasks.spawn(async move {
             storage::until_voter(&store, shutdown.clone()).await;
-            scheduler::run_leading(client, scheduling, lease, shutdown, gauges).await;
+            scheduler::run_leading(client, scheduling, scheduler_lease, shutdown, gauges).await;
         });
         Ok(())
     }
@@ -343,15 +348,16 @@ impl ControlPlane {
             return Ok(());
         }
 
-        let advertised =
-            self.url.trim_start_matches("https://").parse().map(|at: SocketAddr| at.ip());
-        let candidates: Vec<IpAddr> = host_addresses.into_iter().chain(advertised).collect();
+        let mut candidates: Vec<IpAddr> = host_addresses.into_iter().collect();
+        if let Ok(advertised) = self.url.trim_start_matches("https://").parse::<SocketAddr>() {
+            candidates.push(advertised.ip());
+        }
         gateway.config.sources = gateway::sources(&self.cluster_cidrs, &candidates);
 
         let client = self.server.clone().client(connection::user(gateway::USER));
         let has_started = watch::Sender::default();
         self.has_gateway_started = has_started.subscribe();
-        let gateway = gateway::Gateway {
+        let runner = gateway::Gateway {
             settings: knarr_data_plane::GatewaySettings { gateway, agent: None, acme },
             has_started,
             data_plane,
@@ -359,14 +365,16 @@ impl ControlPlane {
             authority: self.authority.clone().expect("`kube-apiserver` has no gateway"),
             url: self.listen_url.clone(),
         };
-        let gateway = process::unless_shutdown(shutdown.clone(), gateway.run());
+
+        let running = process::unless_shutdown(shutdown.clone(), runner.run());
         self.tasks.spawn(async {
-            if let Some(Err(error)) = gateway.await {
+            if let Some(Err(error)) = running.await {
                 tracing::error!(%error, "failed to run the gateway; restarting");
                 process::restart();
             }
         });
 
+        // Installs the gateway's objects now, and again after each restore.
         let server = Arc::downgrade(&self.server);
         let mut restored = self.restored.clone();
         tokio::spawn(async move {
@@ -604,6 +612,7 @@ async fn listen(
         }
     }
 
+    // The IPv6 wildcard also accepts IPv4.
     let is_covered = |ip: &IpAddr| bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4());
     if let Some(ip) = config.virtual_ip.filter(|ip| !is_covered(ip)) {
         let address = SocketAddr::new(ip, port);

@@ -43,7 +43,7 @@ impl CredentialSources {
         tls: watch::Sender<Arc<ServerConfig>>,
         every: Duration,
     ) {
-        let apply = async || {
+        let load_credentials = async || {
             let (credentials, config) = self.load()?;
             tls.send_replace(config);
             Ok::<_, Fatal>(server.replace_credentials(&credentials).await?)
@@ -59,7 +59,7 @@ impl CredentialSources {
                     continue;
                 }
 
-                let renewed = apply().await.and(certificates.renew_kubeconfigs());
+                let renewed = load_credentials().await.and(certificates.renew_kubeconfigs());
                 has_failed = renewed.is_err();
                 match renewed {
                     Ok(()) => info!("renewed the control plane's certificates"),
@@ -72,6 +72,7 @@ impl CredentialSources {
 
         let reload = async {
             let mut last_contents = self.contents.clone();
+            // Without files to watch, the loop never starts.
             while !last_contents.is_empty() {
                 tokio::time::sleep(RELOAD_INTERVAL).await;
                 let current = contents(&self.files);
@@ -80,7 +81,7 @@ impl CredentialSources {
                 }
 
                 last_contents = current;
-                match apply().await {
+                match load_credentials().await {
                     Ok(()) => info!("reloaded certificates"),
                     Err(error) => warn!("failed to reload certificates: {error}"),
                 }

@@ -54,6 +54,7 @@ impl Gateway {
     }
 
     async fn supervise(&self, mut servers: watch::Receiver<String>) -> Result<(), Fatal> {
+        // Without a proxy, the controller runs in this process until one is needed.
         if !self.data_plane.socket.is_running() {
             let config = self.settings.gateway.config.clone();
             let (_serving, phase) = watch::channel(Phase::Serving);
@@ -73,7 +74,7 @@ impl Gateway {
         })?;
 
         loop {
-            let is_due = tokio::select! {
+            let needs_new_credentials = tokio::select! {
                 Ok(()) = servers.changed() => true,
                 outcome = self.data_plane.started(), if !*self.has_started.borrow() => {
                     if let Err(why) = outcome {
@@ -86,7 +87,7 @@ impl Gateway {
                     !credentials.borrow().clients.iter().all(|it| knarr_pki::is_fresh(&it.0))
                 }
             };
-            if is_due {
+            if needs_new_credentials {
                 credentials.send_replace(self.credentials(&servers.borrow())?);
             }
         }

@@ -107,7 +107,10 @@ pub async fn bind(
     }
 
     let clients = if ca.is_empty() { Clients::Anyone } else { Clients::MayShow(ca) };
-    let serving = serving.clone().map_or_else(|| knarr_pki::self_signed(&identity), Ok)?;
+    let serving = match serving {
+        Some(configured) => configured.clone(),
+        None => knarr_pki::self_signed(&identity)?,
+    };
     let tls = knarr_pki::server_config(&serving, clients)?.into();
     Ok(serve(listener, Arc::new(Server { subject, authorizer: Authorizer::default(), tls })))
 }

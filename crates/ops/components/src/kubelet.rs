@@ -222,7 +222,7 @@ impl PreparedNode {
     /// and the same informers.
     pub async fn run(self, shutdown: ShutdownSignal) -> Result<(), Fatal> {
         self.remove_disabled().await?;
-        let (policies, facts) = self.policies_and_facts();
+        let (policy_config, facts) = self.policies_and_facts();
         let serves_dns = self.serves_dns();
         let runs_policies = !self.disabled.contains(&AddOn::NetworkPolicy);
         let instance = self.config.instance.clone();
@@ -257,30 +257,29 @@ impl PreparedNode {
             knarr_kube_proxy::run(proxy_config, listeners, informers.clone(), shutdown.clone())
         }));
 
-        let (sandbox_events, sandboxes) = mpsc::channel(MAX_SANDBOX_EVENTS);
-        let sandboxes = runs_policies.then_some(sandboxes);
-        let policies =
-            optional((runs_policies || runs_proxy).then(|| {
-                filter_pod_traffic(policies, sandboxes, informers.clone(), shutdown.clone())
-            }));
-        let sandbox_events = runs_policies.then_some(sandbox_events);
+        let (sandbox_events, sandboxes) =
+            runs_policies.then(|| mpsc::channel(MAX_SANDBOX_EVENTS)).unzip();
+        let filters_traffic = runs_policies || runs_proxy;
+        let policies = optional(filters_traffic.then(|| {
+            filter_pod_traffic(policy_config, sandboxes, informers.clone(), shutdown.clone())
+        }));
 
         let config = NodeConfig { sandbox_events, facts, ..self.config };
         let pod_cgroups = PodCgroups { root: config.cgroup_root(), assumes_systemd: false };
         let (cri, cgroups) =
             self.runtime.open(pod_cgroups, self.reserved, shutdown.clone()).await?;
-        let node = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
+        let kubelet = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
 
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let routes = async { routes.await.map_err(Fatal::from) };
-        let node = async { node.await.map_err(Fatal::from) };
+        let kubelet = async { kubelet.await.map_err(Fatal::from) };
 
-        let host = knarr_host_network::run(
+        let host_network = knarr_host_network::run(
             self.host_network,
             informers.client().clone(),
             shutdown.clone(),
         );
-        let host = async { host.await.map_err(Fatal::from) };
+        let host_network = async { host_network.await.map_err(Fatal::from) };
 
         let data_plane = async {
             self.data_plane.started().await?;
@@ -294,7 +293,7 @@ impl PreparedNode {
             Ok(())
         };
 
-        tokio::try_join!(host, node, proxy, routes, policies, data_plane)?;
+        tokio::try_join!(host_network, kubelet, proxy, routes, policies, data_plane)?;
         Ok(())
     }
 }
@@ -336,6 +335,7 @@ pub fn node_name(
     state: &Path,
 ) -> Result<String, Fatal> {
     // Under another name, the node would stop the Pods of its former one.
+    // So a stored name that cannot be read is an error.
     knarr_process::parse::read_optional(&knarr_node_identity::file(state, "for"))?;
 
     let stored = knarr_node_identity::stored_name(state);

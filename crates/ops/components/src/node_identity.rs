@@ -34,8 +34,11 @@ pub(super) async fn follow_cluster(
             && let Some(cluster) = ClusterInfo::try_fetch(client).await
         {
             let adopted = identity.adopt_ca_bundle(client, &cluster.ca_bundle).await;
-            let failed = |error: &_| warn!(%error, "failed to adopt the cluster's CA bundle");
-            if adopted.inspect_err(failed).unwrap_or(false) || cluster.disabled != *disabled {
+            let has_new_bundle = adopted.unwrap_or_else(|error| {
+                warn!(%error, "failed to adopt the cluster's CA bundle");
+                false
+            });
+            if has_new_bundle || cluster.disabled != *disabled {
                 info!("the cluster's CA bundle or add-ons have changed; restarting");
                 return process::restart();
             }

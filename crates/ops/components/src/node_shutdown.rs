@@ -23,7 +23,7 @@ pub fn after_pods(
     mut shutdown: ShutdownSignal,
     has_embedded_runtime: bool,
 ) -> (ShutdownSignal, StopPods) {
-    let (sender, delayed) = watch::channel(false);
+    let (delayed_sender, delayed) = watch::channel(false);
     let stop_pods = StopPods::new(false);
     let stop = stop_pods.clone();
     // The containers of an external runtime outlive the container that knarr runs in.
@@ -31,14 +31,15 @@ pub fn after_pods(
 
     tokio::spawn(async move {
         shutdown.wait_for(|shutdown| *shutdown).await.ok();
-        let is_shutdown = async { tokio::task::spawn_blocking(is_shutdown).await.unwrap_or(false) };
-        if !process::is_restarting() && (ends_with_init || is_shutdown.await) {
+        let is_machine_stopping =
+            async { tokio::task::spawn_blocking(is_shutdown).await.unwrap_or(false) };
+        if !process::is_restarting() && (ends_with_init || is_machine_stopping.await) {
             stop.send_replace(true);
             if tokio::time::timeout(LIMIT, stop.closed()).await.is_err() {
                 warn!("timed out waiting for Pods to stop");
             }
         }
-        sender.send_replace(true);
+        delayed_sender.send_replace(true);
     });
     (delayed, stop_pods)
 }

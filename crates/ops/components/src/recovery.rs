@@ -110,9 +110,13 @@ pub(crate) async fn advance_if_copied(store: &Store, data: &Path) -> Result<(), 
 
     if recorded.is_some() {
         let version = store.read(|state, _| agreed(state));
-        let is_outdated = store.group().is_some_and(|group| {
-            version.map_or(group.borrow().members.len() > 1, |it| it < KNOWS_ADVANCE)
-        });
+        let is_outdated = match (store.group(), version) {
+            (None, _) => false,
+            (Some(_), Some(version)) => version < KNOWS_ADVANCE,
+            // Without an agreed version, any other member may be an older release.
+            (Some(group), None) => group.borrow().members.len() > 1,
+        };
+
         if is_outdated {
             warn!("the store is a copy, but its group cannot skip revisions: restart all nodes");
         } else {

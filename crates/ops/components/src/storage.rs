@@ -83,8 +83,10 @@ fn refuse_emptied_etcd(store: &Store, data: &Path, prefix: &str) -> Result<(), F
 /// Creates the configuration of `--secrets-encryption`. Servers with different keys could not read
 /// each other's Secrets, so only a single server does.
 pub(crate) fn create_encryption_file(file: &Path, store: &Store) -> Result<(), Fatal> {
-    let is_only_server =
-        store.group().map_or(!store.is_shared(), |it| it.borrow().members.len() == 1);
+    let is_only_server = match store.group() {
+        Some(group) => group.borrow().members.len() == 1,
+        None => !store.is_shared(),
+    };
     if !is_only_server {
         return Err(Fatal(format!(
             "--secrets-encryption: {} is missing, and all servers need the same key: copy it from \

@@ -67,6 +67,8 @@ pub(super) fn pod_security_with(
     let Some(plugin) = plugins.into_iter().next() else { return Ok(PodSecurity::default()) };
     let plugin_file = file.parent().unwrap_or(file).join(&plugin.path);
     let decode = |document: Document| document.decode_with(|tree| PodSecurity::read(tree));
+
+    // An inline configuration takes precedence over `path`.
     let inline =
         document.root.get("plugins").and_then(|list| list.items()?[0].get("configuration"));
     if plugin.configuration.is_some()

@@ -76,6 +76,7 @@ impl AuditFlags {
             Format::Json => AuditFormat::Json,
             Format::Legacy => AuditFormat::Legacy,
         };
+
         let log = self.audit_log_path.clone().map(|path| AuditLog {
             path,
             format,
@@ -83,6 +84,7 @@ impl AuditFlags {
             max_age: Duration::from_secs(self.audit_log_maxage * 24 * 3600),
             max_backups: self.audit_log_maxbackup,
         });
+
         let webhook = self.audit_webhook_config_file.as_ref().map(|file| {
             Ok::<_, Fatal>(AuditWebhook {
                 config: Kubeconfig::read(file)?,

@@ -181,19 +181,21 @@ impl AuthFlags {
             return Err(Fatal(format!("--oidc-signing-algs must be among {ALGORITHMS:?}")));
         }
 
-        let file = self.authentication_token_webhook_config_file.as_ref();
-        let ttl = self.authentication_token_webhook_cache_ttl;
-        let webhook =
-            file.map(|file| Ok::<_, Fatal>((Kubeconfig::read(file)?, ttl))).transpose()?;
+        let webhook = match &self.authentication_token_webhook_config_file {
+            Some(file) => {
+                Some((Kubeconfig::read(file)?, self.authentication_token_webhook_cache_ttl))
+            }
+            None => None,
+        };
 
         let authorizers = self.authorizers(&mut hashes.authorization)?;
         // With AlwaysAllow, anonymous requests would be allowed everything.
         let allows_all = authorizers.iter().any(|it| matches!(it, Authorizer::AlwaysAllow));
-        let anonymous = if allows_all { None } else { parsed.anonymous };
-        let is_anonymous = self.anonymous_auth && !allows_all;
+        let anonymous_from_file = if allows_all { None } else { parsed.anonymous };
+        let flag_allows_anonymous = self.anonymous_auth && !allows_all;
 
         let access = Access {
-            anonymous: anonymous.unwrap_or(Anonymous::everywhere(is_anonymous)),
+            anonymous: anonymous_from_file.unwrap_or(Anonymous::everywhere(flag_allows_anonymous)),
             has_bootstrap_tokens: self.has_bootstrap_tokens,
             has_other_tokens: webhook.is_some() || !parsed.jwt.is_empty(),
             authorizers,
@@ -244,6 +246,7 @@ impl AuthFlags {
 
     /// Converts the `--oidc-*` flags to an `AuthenticationConfiguration`.
     fn openid_connect(&self, issuer: &str) -> Result<Value, Fatal> {
+        // `-` turns the prefix off. By default, all names but email addresses get the issuer.
         let prefix = match (&*self.oidc_username_prefix, &*self.oidc_username_claim) {
             ("-", _) | ("", "email") => String::new(),
             ("", _) => format!("{issuer}#"),

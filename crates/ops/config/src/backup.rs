@@ -108,6 +108,7 @@ impl ScheduleFlags {
     /// `server` distinguishes this server's backups from others at the same destination.
     pub fn config(&self, data_dir: &Path, server: &str) -> Result<Option<BackupSchedule>, Fatal> {
         let Some(schedule) = self.backup_schedule.clone() else { return Ok(None) };
+        // Fails now, not at the first backup, if a recipient is invalid.
         encryptor(&self.backup_recipient, None)?;
 
         let default = || data_dir.join(DEFAULT_DIR).display().to_string();

@@ -35,9 +35,11 @@ impl CredentialProviderFlags {
 
         let invalid =
             |message: String| Fatal(format!("--image-credential-provider-config: {message}"));
-        let files = files(config).and_then(|files| files.iter().map(|file| read(file)).collect());
-        let providers = credential_provider::merge(files.map_err(invalid)?)
-            .map_err(|message| invalid(message.message))?;
+        let paths = files(config).map_err(invalid)?;
+        let configs =
+            paths.iter().map(|path| read(path)).collect::<Result<_, _>>().map_err(invalid)?;
+        let providers =
+            credential_provider::merge(configs).map_err(|error| invalid(error.message))?;
 
         for provider in &providers {
             let program = bin_dir.join(&provider.name);

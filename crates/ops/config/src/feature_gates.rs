@@ -90,14 +90,16 @@ fn parse(entry: &str) -> Result<Entry, String> {
 
     let (name, is_enabled) = split(entry)?;
     let state = gates().find(|gate| gate.name == name).map(|gate| gate.state);
-    let reason = match (name, state, is_enabled) {
-        (_, Some(GateState::Switchable(feature)), _) => return Ok(Some((feature, is_enabled))),
-        (_, Some(GateState::Present), false) => "knarr always has this feature",
-        (_, Some(GateState::Missing), true) => "knarr does not implement this feature",
-        (_, Some(_), _) | ("AllAlpha", _, false) => return Ok(None),
-        ("AllAlpha", ..) => "knarr implements few alpha features, so set gates by name",
-        ("AllBeta", ..) => "knarr cannot switch most beta features, so set gates by name",
-        _ => {
+    let reason = match state {
+        Some(GateState::Switchable(feature)) => return Ok(Some((feature, is_enabled))),
+        Some(GateState::Present) if !is_enabled => "knarr always has this feature",
+        Some(GateState::Missing) if is_enabled => "knarr does not implement this feature",
+        // The entry changes nothing.
+        Some(_) => return Ok(None),
+        None if name == "AllAlpha" && !is_enabled => return Ok(None),
+        None if name == "AllAlpha" => "knarr implements few alpha features, so set gates by name",
+        None if name == "AllBeta" => "knarr cannot switch most beta features, so set gates by name",
+        None => {
             let hint = knarr_gostd_core::spelling::nearest(name, gates().map(|gate| gate.name));
             let hint = hint.map(|known| format!("; did you mean {known}?")).unwrap_or_default();
             return Err(format!("unrecognized feature gate: {name}{hint}"));

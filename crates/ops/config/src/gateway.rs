@@ -143,6 +143,7 @@ impl GatewayFlags {
             given => (given.to_vec(), AddressSource::Flag),
         };
 
+        // The first address of each IP family is shared; the others are dedicated.
         let first_of_family =
             |ip: &IpAddr| addresses.iter().find(|it| it.is_ipv4() == ip.is_ipv4());
         let (shared, dedicated) = addresses.iter().partition(|ip| first_of_family(ip) == Some(ip));

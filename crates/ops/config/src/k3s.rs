@@ -147,9 +147,12 @@ impl<'a> Translator<'a> {
         let entry = rows()
             .find(|(name, for_value, _)| *name == key && for_value.is_none_or(|it| it == text));
         let rule = entry.map_or("refused expected true or false", |(.., rule)| rule);
+
+        // A key that is switched off needs no warning, unless its rule is about that very value.
         let is_for_any_value = entry.is_none_or(|(_, for_value, _)| for_value.is_none());
         let is_off = (text == "false" || text.is_empty()) && is_for_any_value;
 
+        // A rule is an action and its argument.
         match rule.split_once(' ').unwrap_or((rule, "")) {
             ("unused" | "refused", _) if is_off => {}
             ("sets", flag) => match flag.split_once('=') {

@@ -54,16 +54,20 @@ fn add(parent: &str, key: &Node, node: &Node, out: &mut (Flags, Vec<Error>)) {
 
     let flag = fields().find(|(field, _)| *field == path).map(|(_, flag)| flag);
     match (flag, node.entries()) {
+        // A section, which has fields but no flag.
         (None, Some(entries)) => {
             entries.for_each(|(key, node)| add(&format!("{path}."), key, node, out));
         }
         _ if is_unset(&path, &value) => {}
         (None, None) => errors.push(Error::new(position, format!("{path}: expected a mapping"))),
+        // A field without a flag may only be unset.
         (Some(""), _) => {
             let message = format!("{path}: knarr does not support this value; remove the field");
             errors.push(Error::new(position, message));
         }
-        (Some(flag), _) => drop(flags.insert(flag, text(&value))),
+        (Some(flag), _) => {
+            flags.insert(flag, text(&value));
+        }
     }
 }
 

@@ -103,6 +103,7 @@ pub struct StandaloneSettings {
 
 impl KubeletFlags {
     pub fn settings(mut self) -> Result<StandaloneSettings, Fatal> {
+        // The kubelet's `--root-dir` is its own directory, not a prefix of all paths.
         let root = std::path::absolute(std::mem::replace(&mut self.node.root_dir, "/".into()))?;
         let state = root.join("knarr");
         let image_archives = state.join("image-archives");

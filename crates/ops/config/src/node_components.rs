@@ -56,6 +56,7 @@ fn expand_kubelet(line: &mut CommandLine) -> Result<(), Fatal> {
         line.notes.push(format!("{file}: these fields have no effect in knarr: {fields}"));
     }
 
+    // The file's flags go right after the subcommand, before the typed ones.
     for (flag, _, values) in converted.flags {
         // Feature gates are merged, and a later one wins.
         if flag == "feature-gates" || position(&line.args, &format!("--{flag}")).is_none() {
@@ -84,9 +85,10 @@ fn expand_proxy(line: &mut CommandLine) -> Result<(), Fatal> {
         flags.insert("hostname-override", name);
     }
 
+    let is_verbosity = |word: &String| word.starts_with("-v") || word.starts_with("--v");
     for flag in kube_proxy_config::flags() {
-        if flag == "v" && args.iter().any(|word| word.starts_with("-v") || word.starts_with("--v"))
-        {
+        if flag == "v" && args.iter().any(is_verbosity) {
+            // A typed verbosity overrides the file too.
             flags.remove(flag);
         } else if remove_flag(&mut args, &format!("--{flag}")).is_some() {
             line.notes.push(format!("--{flag} has no effect: {file} overrides it"));

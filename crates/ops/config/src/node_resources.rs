@@ -274,9 +274,8 @@ impl NodeResourceFlags {
 
     /// Thresholds and periods of eviction.
     pub fn eviction(&self) -> Result<EvictionConfig, Fatal> {
-        let soft_grace_periods = self
-            .eviction_soft_grace_period
-            .0
+        let Pairs(grace_texts) = &self.eviction_soft_grace_period;
+        let soft_grace_periods = grace_texts
             .iter()
             .map(|(signal, text)| Ok((signal.clone(), parse_soft_grace_period(text)?)));
         let thresholds = ThresholdConfig {
@@ -310,12 +309,15 @@ impl NodeResourceFlags {
         let total = self.shutdown_grace_period.as_secs();
         let critical = self.shutdown_grace_period_critical_pods.as_secs();
 
-        let refused = |suffix: &str| Err(Fatal(format!("--shutdown-grace-period{suffix}")));
         if !by_priority.is_empty() && total + critical > 0 {
-            return refused(" cannot be combined with --shutdown-grace-period-by-pod-priority");
+            let message = "--shutdown-grace-period cannot be combined with \
+                                   --shutdown-grace-period-by-pod-priority";
+            return Err(Fatal(message.to_owned()));
         }
         if critical > total {
-            return refused("-critical-pods must not exceed --shutdown-grace-period");
+            let message =
+                "--shutdown-grace-period-critical-pods must not exceed --shutdown-grace-period";
+            return Err(Fatal(message.to_owned()));
         }
 
         if by_priority.is_empty() {
@@ -325,7 +327,9 @@ impl NodeResourceFlags {
         let mut periods = Vec::new();
         for (priority, seconds) in by_priority {
             let (Ok(priority), Ok(seconds)) = (priority.parse(), seconds.parse()) else {
-                return refused("-by-pod-priority: priorities and seconds must be integers");
+                let message = "--shutdown-grace-period-by-pod-priority: priorities and seconds \
+                                           must be integers";
+                return Err(Fatal(message.to_owned()));
             };
             periods.push(GracePeriod { priority, seconds });
         }

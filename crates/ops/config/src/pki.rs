@@ -282,7 +282,9 @@ impl PkiFiles {
             None => cluster_keys.clone().expect("--client-ca-file requires a signing key"),
         };
 
-        if let Some(cluster_keys) = cluster_keys.filter(|_| verifying.is_empty()) {
+        if verifying.is_empty()
+            && let Some(cluster_keys) = cluster_keys
+        {
             keys.trust_keys(cluster_keys);
         }
         for file in verifying {

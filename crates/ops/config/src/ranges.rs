@@ -38,7 +38,9 @@ impl Ranges {
 
         // Loopback is fine for a control plane that only this machine talks to.
         let class = Class::of(advertise);
-        if let Some(reason) = class.unusable().filter(|_| class != Class::Loopback) {
+        if class != Class::Loopback
+            && let Some(reason) = class.unusable()
+        {
             return Err(Fatal(format!("--advertise-address {advertise} cannot be used: {reason}")));
         }
         Ok(Self { services, pods })

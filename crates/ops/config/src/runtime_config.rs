@@ -56,7 +56,8 @@ fn is_served(key: &str) -> Result<Option<bool>, String> {
         })
     };
     let is_default = is_in(Catalog::builtin());
-    Ok((is_default == is_in(Catalog::storable())).then_some(is_default))
+    let is_optional = is_default != is_in(Catalog::storable());
+    Ok(if is_optional { None } else { Some(is_default) })
 }
 
 impl ServerFlags {

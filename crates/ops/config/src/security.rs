@@ -218,9 +218,10 @@ impl Inspector {
 
         let policy = self.require_unchanged(audit.audit_policy_file.as_deref());
         let policy = policy.and_then(|()| audit.policy().map_err(|Fatal(error)| IoError(error)));
+        let logs_to_stdout = audit.audit_log_path.as_deref() == Some(Path::new("-"));
         Audit {
             policy: policy.map(|policy| policy.map(Arc::new)),
-            is_forwarded: audit.audit_webhook_config_file.is_some() || audit.audit_log_path != file,
+            is_forwarded: audit.audit_webhook_config_file.is_some() || logs_to_stdout,
             rotation: file.map(|_| Rotation {
                 max_age: Duration::from_secs(audit.audit_log_maxage.saturating_mul(24 * 3600)),
                 max_backups: audit.audit_log_maxbackup,

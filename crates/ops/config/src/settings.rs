@@ -197,6 +197,7 @@ impl Completed {
         let mut cluster_settings = std::mem::take(&mut selected.settings);
         if line.top == "up" {
             let mut start = Start::new(&line, &selected, cluster_file, &mut completed.hints)?;
+            // The cluster remembers the `--config` of an earlier start.
             if let Some(file) = start.config() {
                 let remedy =
                     |error| Fatal(format!("{error}\n`--forget config` stops using {file}"));
@@ -215,10 +216,7 @@ impl Completed {
         completed.added.extend(cluster_settings);
 
         if line.top == "up" && completed.selection.rootless.is_some() {
-            for (flag, value) in ROOTLESS_DEFAULTS {
-                let setting = Setting::one(value.to_owned(), "the defaults".to_owned());
-                completed.added.entry(flag.to_owned()).or_insert(setting);
-            }
+            add_rootless_defaults(&mut completed.added);
         }
 
         completed.insert(&line, files.implied);
@@ -251,8 +249,8 @@ impl Completed {
             let flag = flag(command, name).expect("others were left out");
             setting.values.iter().filter_map(move |it| format_flag(flag, name, it.for_flag(flag)))
         });
-        let (_, index) = self::command(line.root, line.args);
-        self.args.splice(index..index, words);
+        let (_, after_subcommand) = self::command(line.root, line.args);
+        self.args.splice(after_subcommand..after_subcommand, words);
     }
 
     /// The source of the flag that a parse error is about; `None` for the command line.
@@ -260,6 +258,13 @@ impl Completed {
         let about = error.get(clap::error::ContextKind::InvalidArg)?.to_string();
         let name = about.trim_start_matches('-').split([' ', '=']).next()?;
         self.added.get(name).map(|setting| &*setting.origin)
+    }
+}
+
+fn add_rootless_defaults(settings: &mut Settings) {
+    for (flag, value) in ROOTLESS_DEFAULTS {
+        let setting = Setting::one(value.to_owned(), "the defaults".to_owned());
+        settings.entry(flag.to_owned()).or_insert(setting);
     }
 }
 

@@ -203,7 +203,9 @@ impl Membership {
             );
         }
 
-        if let Some(wanted) = missing.filter(|_| self.joins()) {
+        if self.joins()
+            && let Some(wanted) = missing
+        {
             group.join_members(&server_token::join(&self.join, &self.token, data, wanted).await?);
         }
         Ok(group)

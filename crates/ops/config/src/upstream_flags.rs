@@ -99,6 +99,7 @@ pub fn with_subcommand(mut args: Vec<String>) -> Vec<String> {
         args.insert(1, (*name).to_owned());
     }
 
+    // Skips the global flags, to find the subcommand.
     let mut index = 1;
     while let Some(flag) = args.get(index).filter(|word| word.starts_with('-')) {
         let takes_value =
@@ -155,6 +156,7 @@ pub fn remove(root: fn() -> Command, line: &mut CommandLine) -> Result<(), Fatal
             line.args.push(word);
             continue;
         };
+        // The table names knarr's own flag for this one.
         if row.accepted.starts_with("--") {
             line.args.extend([row.accepted].into_iter().chain(value).map(str::to_owned));
             continue;

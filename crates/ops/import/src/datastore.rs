@@ -63,6 +63,7 @@ impl Datastore {
                 continue;
             }
 
+            // An encrypted value is represented by null.
             let object = match canonical(&catalog, &schema, &key, &kv.value) {
                 Ok(stored) => serde_json::from_slice(&stored.value).map_err(|it| it.to_string()),
                 Err(_) if kv.value.starts_with(MARK) => Ok(Value::Null),
@@ -83,11 +84,18 @@ impl Datastore {
         self.objects.retain(|key, object| {
             let Some(KeyValue { value, .. }) = self.stored.get(key) else { return true };
 
-            let has_key = |(config, (group, plural)): (&Configuration, _)| {
-                config.providers(group, plural).iter().any(|provider| can_decrypt(provider, value))
+            let is_encrypted = object.is_null();
+            if !is_encrypted {
+                return true;
+            }
+
+            let is_readable = match (encryption, resources.resource(key)) {
+                (Some(config), Some((group, plural))) => config
+                    .providers(group, plural)
+                    .iter()
+                    .any(|provider| can_decrypt(provider, value)),
+                _ => false,
             };
-            let is_readable =
-                !object.is_null() || encryption.zip(resources.resource(key)).is_some_and(has_key);
             if !is_readable {
                 self.unreadable.push(format!("{key}: its encryption key is missing"));
             }

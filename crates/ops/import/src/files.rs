@@ -316,19 +316,17 @@ impl<'a> Plan<'a> {
                 let is_skipped = path.with_file_name(format!("{name}.skip")).exists();
                 let stem = name.split('.').next().unwrap_or_default();
 
-                if path.is_dir() && depth < MAX_DEPTH && !stem.is_empty() {
+                let is_hidden = stem.is_empty();
+                if is_hidden {
+                    continue;
+                }
+
+                if path.is_dir() && depth < MAX_DEPTH {
                     dirs.push((path, depth + 1));
-                } else if is_manifest
-                    && !is_skipped
-                    && !stem.is_empty()
-                    && !PACKAGED.contains(&stem)
-                {
+                } else if is_manifest && !is_skipped && !PACKAGED.contains(&stem) {
                     let relative = path.strip_prefix(&top).expect("it was found there");
-                    self.add_manifest(
-                        &path,
-                        self.root.join(MANIFESTS).join(relative),
-                        had_traefik,
-                    )?;
+                    let target = self.root.join(MANIFESTS).join(relative);
+                    self.add_manifest(&path, target, had_traefik)?;
                 }
             }
         }

@@ -101,15 +101,16 @@ pub fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     }
 
     let mut datastore = Datastore::read(&k3s.server(), flags.snapshot.as_deref())?;
-    let name = sources.value("node-name").unwrap_or_else(host_name);
-    sources.add_node(own_node(&datastore.objects, &name));
-    let name = sources.node_name().to_owned();
+    let configured_name = sources.value("node-name").unwrap_or_else(host_name);
+    sources.add_node(own_node(&datastore.objects, &configured_name));
+    let node_name = sources.node_name().to_owned();
     let report = adapt(&mut datastore.objects, &k3s, &flags);
 
     let mut plan = Plan::new(&k3s, &flags.data_dir, &flags.root_dir)?;
     let settings = sources.translate(&root, &k3s, &report, &mut plan)?;
     keep_default_classes(&mut datastore.objects, &settings, &flags.ingress_classes)?;
-    datastore.check_keys(plan.add_keys(&settings)?.as_ref());
+    let encryption = plan.add_keys(&settings)?;
+    datastore.check_keys(encryption.as_ref());
     plan.add_settings(&root, &settings)?;
     plan.add_manifests(report.had_traefik)?;
     plan.add_registries()?;
@@ -119,7 +120,7 @@ pub fn run(flags: ImportFlags, mut root: Command) -> Result<(), Fatal> {
     let unreadable = std::mem::take(&mut datastore.unreadable);
     check_unreadable(&unreadable, &flags)?;
     let other_nodes = nodes(&datastore.objects).map(|node| text(node, "/metadata/name"));
-    let other_nodes = other_nodes.filter(|other| *other != name).map(|name| {
+    let other_nodes = other_nodes.filter(|other| *other != node_name).map(|name| {
         format!("Node {name}: stop k3s there, and join it again with the same node settings")
     });
     plan.notes.extend(other_nodes.chain(unreadable));

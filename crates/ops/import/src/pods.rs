@@ -78,9 +78,10 @@ impl Cluster<'_> {
         }
 
         let is_embedded = matches!(kubelet.runtime, RuntimeConfig::Embedded(_));
-        self.missing_handler(object)
-            .filter(|_| is_embedded)
-            .or_else(|| self.unsupported_volume(object, &pod))
+        if is_embedded && let Some(refusal) = self.missing_handler(object) {
+            return Some(refusal);
+        }
+        self.unsupported_volume(object, &pod)
     }
 
     /// Why the API server or the kubelet would refuse a new Pod.

@@ -127,7 +127,8 @@ impl Sources {
         report: &Report,
         plan: &mut Plan<'_>,
     ) -> Result<Settings, Fatal> {
-        let has_etcd = datastore::files(&k3s.server())[0].exists();
+        let [etcd_file, _] = datastore::files(&k3s.server());
+        let has_etcd = etcd_file.exists();
         if has_etcd || self.config.is_on("etcd-s3") {
             self.config
                 .add_defaults(&[("etcd-disable-snapshots".into(), "false".into())], DEFAULTS);

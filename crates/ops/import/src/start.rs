@@ -54,10 +54,13 @@ impl Stage {
         clean_up_on_signal(move || drop(fs::remove_dir_all(dir)))?;
 
         let config = plan.root.join(CONFIG);
-        let drop_ins =
-            fs::read_dir(config.with_extension("yaml.d")).into_iter().flatten().flatten();
-        for file in drop_ins.map(|entry| entry.path()).chain([config]).filter(|it| it.is_file()) {
-            stage.write(&file, &read_file(&file)?)?;
+        let mut files = Vec::new();
+        if let Ok(drop_ins) = fs::read_dir(config.with_extension("yaml.d")) {
+            files.extend(drop_ins.filter_map(Result::ok).map(|entry| entry.path()));
+        }
+        files.push(config);
+        for file in files.iter().filter(|it| it.is_file()) {
+            stage.write(file, &read_file(file)?)?;
         }
 
         // The plan has checked the registries, whose errors would hide the kubelet's.
@@ -238,14 +241,16 @@ fn removals<'a>(
     let mut suspects: Vec<&String> = arguments.iter().collect();
     suspects.sort_by_key(|argument| !error.contains(name(argument)));
 
-    let single = suspects.clone().into_iter().map(|suspect| (suspect, false));
-    let families = suspects.into_iter().map(|suspect| (suspect, true));
-    single.chain(families).map(move |(suspect, is_family)| {
-        let is_related =
-            |other: &str| name(other).split('-').next() == name(suspect).split('-').next();
-        let rest = arguments.iter().filter(|it| *it != suspect && !(is_family && is_related(it)));
-        (name(suspect), rest.cloned().collect())
-    })
+    let without_value = suspects.clone().into_iter().map(move |suspect| {
+        let rest = arguments.iter().filter(|it| *it != suspect);
+        (name(suspect), rest.cloned().collect::<Vec<_>>())
+    });
+    let without_family = suspects.into_iter().map(move |suspect| {
+        let first_word = name(suspect).split('-').next();
+        let rest = arguments.iter().filter(|it| name(it).split('-').next() != first_word);
+        (name(suspect), rest.cloned().collect::<Vec<_>>())
+    });
+    without_value.chain(without_family)
 }
 
 #[cfg(test)]

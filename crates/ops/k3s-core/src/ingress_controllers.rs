@@ -84,12 +84,15 @@ fn add_flag_values(report: &mut Report, flag: &'static str, value: &str) {
             format!("{value}/{prefix_length}")
         };
 
-        match values.first().filter(|first| flag == CERTIFICATE && **first != value) {
-            Some(first) => report.unsupported.extend([format!(
+        if flag == CERTIFICATE
+            && let Some(first) = values.first()
+            && *first != value
+        {
+            report.unsupported.insert(format!(
                 "the default certificate {value}: the gateway has only one, which is {first}"
-            )]),
-            None if values.contains(&value) => {}
-            None => values.push(value),
+            ));
+        } else if !values.contains(&value) {
+            values.push(value);
         }
     }
 }
@@ -217,24 +220,29 @@ fn translate_traefik_option(
             "entrypoints",
             "web" | "websecure",
             header @ ("forwardedheaders" | "proxyprotocol"),
-            rest,
+            option,
         ] => {
             let flag = if *header == "proxyprotocol" { PROXY_PROTOCOL } else { TRUSTED_PROXIES };
-            match (*rest, value) {
-                ("trustedips", _) if flag == PROXY_PROTOCOL => report.unsupported.extend([format!(
-                    "the optional PROXY protocol header from {value}: the gateway requires it on \
-                     all ports, so list only your load balancers in `{flag}`"
-                )]),
-                ("trustedips", _) => add_flag_values(report, flag, value),
-                ("insecure", "true") => report.unsupported.extend([format!(
-                    "Traefik takes every client for a proxy: list your proxies in `{flag}`"
-                )]),
-                _ => {}
-            }
+            translate_proxy_option(flag, option, value, report);
         }
         ["certificatesresolvers", name, ..] => report.unsupported.extend([format!(
             "Traefik's certificate resolver {name}, and its certificates: use `acme-email` or \
              cert-manager"
+        )]),
+        _ => {}
+    }
+}
+
+/// An option below an entry point's `forwardedHeaders` or `proxyProtocol`.
+fn translate_proxy_option(flag: &'static str, option: &str, value: &str, report: &mut Report) {
+    match (option, value) {
+        ("trustedips", _) if flag == PROXY_PROTOCOL => report.unsupported.extend([format!(
+            "the optional PROXY protocol header from {value}: the gateway requires it on all \
+             ports, so list only your load balancers in `{flag}`"
+        )]),
+        ("trustedips", _) => add_flag_values(report, flag, value),
+        ("insecure", "true") => report.unsupported.extend([format!(
+            "Traefik takes every client for a proxy: list your proxies in `{flag}`"
         )]),
         _ => {}
     }
@@ -268,13 +276,14 @@ impl Replaced<'_> {
     /// Reports where its Services expose less than the gateway, which answers every client on
     /// ports 80 and 443.
     fn report_services(&self, report: &mut Report) {
-        let port = |service: &Value, name: &str| {
-            items(service, "/spec/ports").find(|port| port["name"] == name)?["port"].as_u64()
+        let port_named = |service: &Value, name: &str| {
+            items(service, "/spec/ports").find(|port_named| port_named["name"] == name)?["port"]
+                .as_u64()
         };
         let is_controller_service = |it: &&Value| {
             it["kind"] == "Service"
                 && it["metadata"]["labels"]["app.kubernetes.io/name"] == self.name
-                && self.ports.iter().any(|name| port(it, name).is_some())
+                && self.ports.iter().any(|name| port_named(it, name).is_some())
         };
 
         for service in self.objects.values().filter(is_controller_service) {
@@ -298,12 +307,14 @@ impl Replaced<'_> {
                 );
             }
 
-            let ports = self.ports.map(|name| port(service, name));
-            if ports[0].is_none() {
+            let [http_port, https_port] = self.ports.map(|name| port_named(service, name));
+            if http_port.is_none() {
                 report_lost("access only by HTTPS, by the ports", "force-ssl-redirect");
             }
 
-            for (port, flag) in ports.into_iter().zip(["gateway-http-port", "gateway-https-port"]) {
+            for (port, flag) in
+                [(http_port, "gateway-http-port"), (https_port, "gateway-https-port")]
+            {
                 if let Some(port) = port.filter(|port| ![80, 443].contains(port)) {
                     let message = format!("{}: port {port}; set `{flag}`", describe(service));
                     report.unsupported.insert(message);

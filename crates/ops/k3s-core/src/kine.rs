@@ -42,6 +42,7 @@ pub fn read(file: &[u8], wal: &[u8]) -> Result<State, Error> {
     let database = Database::open(file, wal)?;
     let (root, sql) = database.table("kine")?.ok_or(Error("it has no table named kine"))?;
     let sql = String::from_utf8_lossy(&sql);
+    // In `CREATE TABLE`, each column's definition begins with its name.
     let names = sql.split(['(', ',']).skip(1).filter_map(|it| it.split_whitespace().next());
     if !names.take(COLUMNS.len()).eq(COLUMNS) {
         return Err(Error("its table kine has unknown columns"));
@@ -62,7 +63,8 @@ pub fn read(file: &[u8], wal: &[u8]) -> Result<State, Error> {
         }
 
         let value = if let Bytes(value) = value { value.to_vec() } else { Vec::new() };
-        let create_revision = if *created != 0 || *first <= 0 { id } else { *first };
+        let is_creation = *created != 0 || *first <= 0;
+        let create_revision = if is_creation { id } else { *first };
         state.entries.insert(name.to_vec(), Entry { create_revision, mod_revision: id, value });
         Ok(())
     })?;

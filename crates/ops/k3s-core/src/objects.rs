@@ -381,13 +381,6 @@ fn remove_from(object: &mut Value, list: &str, is_unwanted: impl Fn(&Value) -> b
 
 /// Edits an object that stays. Returns the description of a local-path volume.
 fn edit(object: &mut Value, add_ons: AddOns) -> Option<String> {
-    let adopt = |provisioner: Option<&mut Value>| {
-        if let Some(name) = provisioner.filter(|it| add_ons.local_storage && *it == K3S_PROVISIONER)
-        {
-            *name = LOCAL_PATH_PROVISIONER.into();
-        }
-    };
-
     let kind = text(object, "/kind").to_owned();
     match (&*kind, group(object)) {
         // The machine has no knarr key yet.
@@ -396,13 +389,20 @@ fn edit(object: &mut Value, add_ons: AddOns) -> Option<String> {
             for prefix in ["volume", "volume.beta"] {
                 let path =
                     format!("/metadata/annotations/{prefix}.kubernetes.io~1storage-provisioner");
-                adopt(object.pointer_mut(&path));
+                if add_ons.local_storage
+                    && let Some(provisioner) = object.pointer_mut(&path)
+                    && *provisioner == K3S_PROVISIONER
+                {
+                    *provisioner = LOCAL_PATH_PROVISIONER.into();
+                }
             }
         }
         ("PersistentVolume", "") if annotation(object, PROVISIONED_BY) == K3S_PROVISIONER => {
             object["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
             let finalizer = "external-provisioner.volume.kubernetes.io/finalizer";
             remove_from(object, "finalizers", |it| add_ons.local_storage && it == finalizer);
+
+            // Only one of the two is set.
             let path = [text(object, "/spec/local/path"), text(object, "/spec/hostPath/path")];
             return Some(format!("{}: {}", text(object, "/metadata/name"), path.concat()));
         }

@@ -122,7 +122,11 @@ fn split_words(line: &str) -> Vec<String> {
     while let Some(character) = characters.next() {
         match (character, quote) {
             (' ' | '\t', None) => words.extend(word.take()),
-            ('\'' | '"', None) => (quote, _) = (Some(character), word.get_or_insert_default()),
+            ('\'' | '"', None) => {
+                quote = Some(character);
+                // Empty quotes are a word too.
+                word.get_or_insert_default();
+            }
             _ if Some(character) == quote => quote = None,
             ('\\', None | Some('"')) => word.get_or_insert_default().extend(characters.next()),
             _ => word.get_or_insert_default().push(character),

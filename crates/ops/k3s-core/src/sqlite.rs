@@ -120,23 +120,26 @@ impl<'a> Database<'a> {
         while let Some(number) = pending.pop() {
             let page = self.visit(number, &mut visited)?;
             let header_offset = if number == 1 { FILE_HEADER } else { 0 };
-            let cell_count = u16_at(page, header_offset + 3)?;
+            let cell_count = u16_at(page, header_offset + CELL_COUNT_OFFSET)?;
+            // The header is followed by a two-byte pointer to each cell.
             let cell = |header_size: usize, index: usize| {
-                page.get(u16_at(page, header_offset + header_size + 2 * index)?..).ok_or(TRUNCATED)
+                let start = u16_at(page, header_offset + header_size + 2 * index)?;
+                page.get(start..).ok_or(TRUNCATED)
             };
 
             match page[header_offset] {
                 INTERIOR_TABLE_PAGE => {
-                    pending.push(u32_at(page, header_offset + 8)?);
+                    // Children are pushed from right to left, so that the leftmost is next.
+                    pending.push(u32_at(page, header_offset + RIGHT_CHILD_OFFSET)?);
                     for index in (0..cell_count).rev() {
-                        pending.push(u32_at(cell(12, index)?, 0)?);
+                        pending.push(u32_at(cell(INTERIOR_HEADER_SIZE, index)?, 0)?);
                     }
                 }
                 LEAF_TABLE_PAGE => {
                     let mut room = page.len();
                     for index in 0..cell_count {
-                        let (id, payload) =
-                            self.read_row(cell(8, index)?, &mut room, &mut visited)?;
+                        let row = cell(LEAF_HEADER_SIZE, index)?;
+                        let (id, payload) = self.read_row(row, &mut room, &mut visited)?;
                         if last_id.replace(id) >= Some(id) {
                             return Err(Error("the rows are out of order"));
                         }
@@ -172,19 +175,29 @@ impl<'a> Database<'a> {
             return Ok((id, take_local(size)?.into()));
         }
 
-        let local_size = min_local + (size - min_local) % (self.usable - 4);
-        let mut payload =
-            take_local(if local_size <= max_local { local_size } else { min_local })?.to_vec();
+        // An overflow page begins with the number of the next one.
+        let overflow_capacity = self.usable - size_of::<u32>();
+        let preferred_local = min_local + (size - min_local) % overflow_capacity;
+        let local_size = if preferred_local <= max_local { preferred_local } else { min_local };
+        let mut payload = take_local(local_size)?.to_vec();
 
         let mut next_page = u32_at(cell, 0)?;
         while payload.len() < size {
             let page = self.visit(next_page, visited)?;
             next_page = u32_at(page, 0)?;
-            payload.extend_from_slice(&page[4..][..(size - payload.len()).min(self.usable - 4)]);
+            let content = &page[size_of::<u32>()..];
+            let count = (size - payload.len()).min(overflow_capacity);
+            payload.extend_from_slice(&content[..count]);
         }
         Ok((id, payload.into()))
     }
 }
+
+// The layout of a b-tree page's header.
+const CELL_COUNT_OFFSET: usize = 3;
+const RIGHT_CHILD_OFFSET: usize = 8;
+const LEAF_HEADER_SIZE: usize = 8;
+const INTERIOR_HEADER_SIZE: usize = 12;
 
 /// The pages of the WAL's committed transactions. The log ends at the first frame that predates a
 /// checkpoint or has a wrong checksum.
@@ -194,25 +207,33 @@ fn committed_pages(wal: &[u8], page_size: usize) -> Result<BTreeMap<u32, &[u8]>,
     let Some((header, frames)) = wal.split_at_checked(WAL_HEADER) else { return Ok(committed) };
 
     let magic = u32_at(header, 0)?;
-    let add = |sum, bytes: &[u8]| wal_checksum(magic, sum, bytes);
-    let mut sum = add((0, 0), &header[..24]);
-    if magic & !1 != WAL_MAGIC
-        || u32_at(header, 8)? as usize != page_size
-        || sum != (u32_at(header, 24)?, u32_at(header, 28)?)
-    {
+    let wal_page_size = u32_at(header, 8)? as usize;
+    let salts = &header[16..24];
+    let header_sum = (u32_at(header, 24)?, u32_at(header, 28)?);
+
+    let mut sum = wal_checksum(magic, (0, 0), &header[..24]);
+    // The magic number's lowest bit is the byte order of checksums.
+    if magic & !1 != WAL_MAGIC || wal_page_size != page_size || sum != header_sum {
         return Err(Error("the header of its write-ahead log is damaged"));
     }
 
     for frame in frames.chunks_exact(FRAME_HEADER + page_size) {
+        let page_number = u32_at(frame, 0)?;
+        let database_size = u32_at(frame, 4)?;
+        let frame_salts = &frame[8..16];
+        let frame_sum = (u32_at(frame, 16)?, u32_at(frame, 20)?);
         let page = &frame[FRAME_HEADER..];
-        sum = add(add(sum, &frame[..8]), page);
-        if frame[8..16] != header[16..24] || sum != (u32_at(frame, 16)?, u32_at(frame, 20)?) {
+
+        // The running checksum covers the first two fields and the page.
+        sum = wal_checksum(magic, sum, &frame[..8]);
+        sum = wal_checksum(magic, sum, page);
+        if frame_salts != salts || sum != frame_sum {
             break;
         }
 
-        uncommitted.push((u32_at(frame, 0)?, page));
+        uncommitted.push((page_number, page));
         // Only the last frame of a transaction has the database's size.
-        if u32_at(frame, 4)? != 0 {
+        if database_size != 0 {
             committed.extend(uncommitted.drain(..));
         }
     }
@@ -236,21 +257,26 @@ fn wal_checksum(magic: u32, (mut first, mut second): (u32, u32), bytes: &[u8]) -
 fn decode_record(record: &[u8]) -> Result<Vec<Column<'_>>, Error> {
     let mut rest = record;
     let header_size = length(&mut rest)?;
-    let mut types = record.get(record.len() - rest.len()..header_size).ok_or(TRUNCATED)?;
+    let types_start = record.len() - rest.len();
+    let mut types = record.get(types_start..header_size).ok_or(TRUNCATED)?;
     let mut values = &record[header_size..];
 
     let mut columns = Vec::new();
     while !types.is_empty() {
         columns.push(match length(&mut types)? {
             0 => Column::Null,
+            // A big-endian integer in two's complement.
             serial @ 1..=6 => {
-                let bytes = take(&mut values, [1, 2, 3, 4, 6, 8][serial - 1])?;
-                let sign = i64::from(bytes[0].cast_signed()) >> 8;
+                let width = [1, 2, 3, 4, 6, 8][serial - 1];
+                let bytes = take(&mut values, width)?;
+                let sign: i64 = if bytes[0].cast_signed() < 0 { -1 } else { 0 };
                 Column::Integer(bytes.iter().fold(sign, |sum, byte| sum << 8 | i64::from(*byte)))
             }
             7 => take(&mut values, 8).map(|_| Column::Real)?,
-            serial @ (8 | 9) => Column::Integer((serial == 9).into()),
+            8 => Column::Integer(0),
+            9 => Column::Integer(1),
             10 | 11 => return Err(Error("a record has a reserved type")),
+            // A blob (even) or a text (odd), whose type encodes its length.
             serial => Column::Bytes(take(&mut values, (serial - 12) / 2)?),
         });
     }

@@ -28,7 +28,7 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
 
     let is_adopted =
         |it: &&mut Value| it["kind"] == "StorageClass" && it["provisioner"] == K3S_PROVISIONER;
-    let mut lines = Vec::new();
+    let mut lost_parameters = Vec::new();
     for class in objects.values_mut().filter(is_adopted) {
         class["provisioner"] = LOCAL_PATH_PROVISIONER.into();
         if is_packaged(class) {
@@ -39,11 +39,11 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
         if let Some(parameters) = class.get_mut("parameters").and_then(Value::as_object_mut) {
             let node_path = parameters.get("nodePath").and_then(Value::as_str);
             if let Some(path) = node_path.filter(|path| is_in_k3s(path)) {
-                lines.push(format!("{name}: nodePath {path}, which is deleted with k3s"));
+                lost_parameters.push(format!("{name}: nodePath {path}, which is deleted with k3s"));
                 parameters.remove("nodePath");
             }
             if parameters.remove("pathPattern").is_some() {
-                lines.push(format!(
+                lost_parameters.push(format!(
                     "{name}: pathPattern; directories are named after their volumes"
                 ));
             }
@@ -56,13 +56,13 @@ pub(crate) fn adopt(objects: &mut Objects, data_dir: &str) -> Vec<String> {
         }
     }
 
-    let line = |(_, path): (&str, &str)| {
+    let describe_lost_path = |(_, path): (&str, &str)| {
         format!(
             "ConfigMap kube-system/local-path-config: new volumes get {path} only from a \
              StorageClass that has it as its parameter nodePath"
         )
     };
-    paths.into_iter().map(line).chain(lines).collect()
+    paths.into_iter().map(describe_lost_path).chain(lost_parameters).collect()
 }
 
 /// The provisioner's directories as (node, path). A shared file system has an empty node name.

@@ -74,7 +74,11 @@ pub fn unforwarded_ports(
     let is_balanced = has_load_balancer
         && object["spec"]["type"] == "LoadBalancer"
         && object["spec"]["loadBalancerClass"].is_null();
-    let refusals = items(object, "/spec/ports").filter(|_| is_balanced).filter_map(|port| {
+    if !is_balanced {
+        return reserved.service_problems(object, |_| false).collect();
+    }
+
+    let refusals = items(object, "/spec/ports").filter_map(|port| {
         let protocol = port["protocol"].as_str().unwrap_or("TCP");
         let number = port["port"].as_u64()?.try_into().ok()?;
         let reason = reserved.refusal(protocol, number)?;

@@ -24,7 +24,9 @@ pub fn start(flags: &mut UpFlags) -> Result<JoinSet<()>, Fatal> {
 
     // If there are none, the node reports the error.
     let addresses = kubelet::addresses(&node.node_ip, &flags.server.cluster_cidr, "").ok();
-    if let Some((first, second)) = addresses.filter(|_| node.dns.host_address.is_empty()) {
+    if node.dns.host_address.is_empty()
+        && let Some((first, second)) = addresses
+    {
         let node_ips = [first].into_iter().chain(second);
         node.dns.host_address = node_ips.filter(|it| knarr_dns::is_host_address(*it)).collect();
     }

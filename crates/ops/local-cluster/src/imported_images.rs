@@ -56,6 +56,7 @@ fn try_copy(from: &NodePaths, to: &NodePaths) -> Result<(), Fatal> {
         let path = to.state.join(".copied-image");
         let mut archive =
             File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
+        // Unlinked at once, so that an interrupted copy leaves nothing behind.
         fs::remove_file(path)?;
 
         let mut writer = io::BufWriter::new(&archive);

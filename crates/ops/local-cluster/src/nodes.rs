@@ -195,7 +195,7 @@ pub async fn start_children(
     names: &mut Vec<String>,
 ) -> Result<Vec<ChildNode>, Fatal> {
     let admin = control_plane::bootstrap_client(plane.server.clone());
-    let mut further = Vec::new();
+    let mut children = Vec::new();
     let child_config = ChildConfig { server: &plane.endpoint, flags };
     for warning in &flags.inherited.warnings {
         warn!("{warning}");
@@ -214,9 +214,9 @@ pub async fn start_children(
         {
             identity.release_name(&admin).await?;
         }
-        further.push(network.start(number, name, &child_config).await?);
+        children.push(network.start(number, name, &child_config).await?);
     }
-    Ok(further)
+    Ok(children)
 }
 
 /// Stops the data planes of the child nodes that the last start had, and this one has not.
@@ -256,6 +256,7 @@ pub async fn supervise(
         _ = shutdown.wait_for(|shutdown| *shutdown) => {}
         Ok(_) = stop_pods.wait_for(|stop| *stop) => {}
     }
+    // A child exits when its standard input closes.
     drop(stdins);
     while waits.join_next().await.is_some() {}
 }
@@ -314,21 +315,25 @@ async fn check_range(
     network: &Network,
     bridge: &str,
 ) -> Result<Cidr, Fatal> {
-    let fatal = |reason: String| Err(Fatal(format!("--node-cidr {range}{reason}")));
     if let Some(reason) = range.unusable() {
-        return fatal(format!(": {reason}"));
+        return Err(Fatal(format!("--node-cidr {range}: {reason}")));
     }
     if range.nth(u128::from(address_count) + 1).is_none() {
-        return fatal(format!(" is too small for {address_count} addresses"));
+        return Err(Fatal(format!(
+            "--node-cidr {range} is too small for {address_count} addresses"
+        )));
     }
 
     if let Some(other) = taken.iter().find(|other| other.overlaps(range)) {
-        return fatal(format!(
-            " and the Pod or Service range {other} overlap: choose disjoint ranges"
-        ));
+        return Err(Fatal(format!(
+            "--node-cidr {range} and the Pod or Service range {other} overlap: choose disjoint \
+                 ranges"
+        )));
     }
     if network.is_used(range, bridge).await? {
-        return fatal(" is in use on an interface of this machine: choose another".to_owned());
+        return Err(Fatal(format!(
+            "--node-cidr {range} is in use on an interface of this machine: choose another"
+        )));
     }
     Ok(*range)
 }

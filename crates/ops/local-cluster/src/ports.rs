@@ -103,7 +103,11 @@ pub fn print(flags: &UpFlags) {
 /// Makes the node of a rootless cluster hold the gateway's ports on the host from its start, so
 /// that other users' clusters are not given them. Warns of those that are taken.
 pub fn reserve_gateway_ports(flags: &mut UpFlags, data_plane: &DataPlane) {
-    let Some(ports) = GatewayPorts::of(flags).filter(|_| selection::is_rootless()) else { return };
+    let Some(ports) = GatewayPorts::of(flags) else { return };
+    if !selection::is_rootless() {
+        return;
+    }
+
     for (scheme, port) in [("http", ports.http), ("https", ports.https)] {
         if port == 0 {
             continue;
@@ -128,16 +132,18 @@ pub fn resolve(flags: &mut UpFlags, network: Option<&NodeNetwork>) {
         && !selection::is_rootless()
     {
         let gateway_mappings = [(http, 80), (http, http), (https, 443), (https, https)];
-        for it in flags
+        let dropped = flags
             .node
             .publish
-            .extract_if(.., |it| gateway_mappings.contains(&(it.host_port, it.port)))
-        {
-            if it.address.is_some_and(|it| !it.is_unspecified()) || it.node > Some(1) {
+            .extract_if(.., |it| gateway_mappings.contains(&(it.host_port, it.port)));
+        for mapping in dropped {
+            let names_address = mapping.address.is_some_and(|it| !it.is_unspecified());
+            let names_child_node = mapping.node.is_some_and(|number| number > 1);
+            if names_address || names_child_node {
                 tracing::warn!(
                     "ignoring the address and node in --publish for port {}: the gateway serves \
-                     it, on all addresses; use --name or another host port",
-                    it.host_port
+                             it, on all addresses; use --name or another host port",
+                    mapping.host_port
                 );
             }
         }

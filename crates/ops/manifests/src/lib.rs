@@ -60,6 +60,7 @@ pub async fn run(
 
         let listing = files::list(&applier.dir);
         let is_new = reconciled.as_ref() != Some(&listing);
+        // A listing is applied only once two polls in a row have seen it.
         if listing != previous {
             changed_at = Instant::now();
         } else if is_new || retry_at.is_some_and(|due| due <= Instant::now()) {
@@ -157,9 +158,11 @@ impl Applier {
             files.insert(file.clone(), objects);
         }
 
-        let named = files.iter().flat_map(|(file, objects)| {
-            objects.iter().flatten().map(move |object| (file.clone(), Reference::of(object)))
-        });
+        let mut named = Vec::new();
+        for (file, parsed) in &files {
+            let Ok(objects) = parsed else { continue };
+            named.extend(objects.iter().map(|object| (file.clone(), Reference::of(object))));
+        }
 
         let on_other_servers = statuses.values().filter(|status| {
             status.server != server
@@ -168,7 +171,7 @@ impl Applier {
         });
         let elsewhere = on_other_servers.flat_map(|status| status.objects.clone()).collect();
 
-        Manifests { named: named.collect(), files, elsewhere, is_settled: false }
+        Manifests { named, files, elsewhere, is_settled: false }
     }
 
     /// Returns whether nothing is left to retry.
@@ -303,15 +306,18 @@ impl Applier {
     }
 
     async fn prune_all(&mut self, manifests: &Manifests, status: &mut Status) -> Vec<String> {
-        let removed = status.removed(&manifests.references(|file| file == status.file));
-        let wanted = [manifests.references(|_| true), manifests.elsewhere.clone()].concat();
-        let (unwanted, foreign) = status.removed_by_server(&wanted);
+        let removed_from_file = status.removed(&manifests.references(|file| file == status.file));
+        let wanted_anywhere =
+            [manifests.references(|_| true), manifests.elsewhere.clone()].concat();
+        let (to_prune, foreign) = status.removed_by_server(&wanted_anywhere);
 
         let broken = manifests.files.iter().find(|(_, objects)| objects.is_err());
-        if let Some((file, _)) = broken.filter(|_| !unwanted.is_empty()) {
+        if !to_prune.is_empty()
+            && let Some((file, _)) = broken
+        {
             return vec![format!("applied, but not pruned: objects may have moved to {file}")];
         }
-        if !unwanted.is_empty() && !manifests.is_settled {
+        if !to_prune.is_empty() && !manifests.is_settled {
             status.state = State::Pruning;
             status.message = "waiting for the directory to stop changing".to_owned();
             return Vec::new();
@@ -322,11 +328,11 @@ impl Applier {
         }
 
         let mut errors = Vec::new();
-        for object in removed {
+        for object in removed_from_file {
             if foreign.contains(&object) {
                 continue;
             }
-            if unwanted.contains(&object)
+            if to_prune.contains(&object)
                 && let Err(error) = self.prune(&object).await
                 && !error.is(Reason::NotFound)
             {

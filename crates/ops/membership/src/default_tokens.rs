@@ -46,16 +46,14 @@ pub async fn claim(client: &Client, data: &Path, address: &str) -> Result<(), Er
     let local_tokens: Vec<_> = node.into_iter().chain(server.map(|it| it.join)).collect();
 
     for (id, owner) in list(client).await? {
-        match (local_tokens.iter().any(|token| token.id() == id), owner == address) {
-            (true, false) => {
-                let patch = json!({"metadata": {"annotations": {MEMBER: address}}});
-                client.patch(SECRETS, &secret_key(&id), "", PatchType::Merge, &patch).await?;
-            }
-            (false, true) => {
-                revoke(client, &id).await?;
-                info!(id, "revoked a default token that this server no longer has");
-            }
-            _ => {}
+        let has_file = local_tokens.iter().any(|token| token.id() == id);
+        let is_claimed = owner == address;
+        if has_file && !is_claimed {
+            let patch = json!({"metadata": {"annotations": {MEMBER: address}}});
+            client.patch(SECRETS, &secret_key(&id), "", PatchType::Merge, &patch).await?;
+        } else if is_claimed && !has_file {
+            revoke(client, &id).await?;
+            info!(id, "revoked a default token that this server no longer has");
         }
     }
     Ok(())

@@ -356,7 +356,7 @@ impl MemberConfig {
         let corrupt_check_interval = self.corrupt_check_interval();
         let config = StoreConfig { identity, corrupt_check_interval, ..config };
 
-        if let Some(superseded) = superseded.as_ref().filter(|_| start == Start::Rejoin) {
+        if let (Start::Rejoin, Some(superseded)) = (start, &superseded) {
             // Salvage before the new member exists: a later start would not know where the epochs
             // diverged.
             superseded.salvage(&dir, &config, &admitted)?;
@@ -470,13 +470,10 @@ impl MemberConfig {
             }
             _ => {
                 let local_entry = members.iter().find(|(_, member)| member.name == name);
-                let member = *local_entry.expect("it was checked").0;
+                let (&member, _) = local_entry.expect("it was checked");
                 // A member that lost its votes and log could contradict its earlier Raft promises.
-                if self
-                    .request_identity(name, &members, tls)
-                    .await
-                    .is_ok_and(|reply| reply.has_begun)
-                {
+                let reply = self.request_identity(name, &members, tls).await;
+                if reply.is_ok_and(|reply| reply.has_begun) {
                     return Err(has_lost_its_data(member));
                 }
 

@@ -256,8 +256,8 @@ async fn fetch(server: &str, token: &ServerToken) -> Result<(Files, Vec<Vec<Stri
         Ok::<_, Error>(secret["data"][entry].as_str().unwrap_or_default().to_owned())
     };
 
-    let files = token.open(&read(&object_name(token.join.id()), "pki").await?);
-    let files = files.ok_or_else(|| {
+    let decrypted = token.open(&read(&object_name(token.join.id()), "pki").await?);
+    let files = decrypted.ok_or_else(|| {
         Error::Token("failed to decrypt the cluster's keys with this token".to_owned())
     })?;
     let members = BASE64_STANDARD.decode(read(MEMBERS, "members").await?)?;

@@ -28,10 +28,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn collect(
     LocalStore { server, store, versions, peers, .. }: &LocalStore,
 ) -> Report {
-    let mut placed = server.members_with_sites();
+    let mut site_members = server.members_with_sites();
     let local_id = store.identity().member;
-    placed.sort_by_key(|member| (site(member), member.name.clone()));
-    let sites = members_by_site(&placed);
+    site_members.sort_by_key(|member| (site(member), member.name.clone()));
+    let sites = members_by_site(&site_members);
 
     let status = store.group().map(|group| group.borrow().clone()).unwrap_or_default();
     let cluster_status = match status.leader {
@@ -51,7 +51,7 @@ pub(crate) async fn collect(
     let CheckStatus { alarms, last_check } = store.check_status();
 
     Report {
-        members: placed,
+        members: site_members,
         peer_urls: server.members().into_iter().map(|it| (it.id, it.peer_ur_ls)).collect(),
         local_id,
         cluster_status,

@@ -125,24 +125,31 @@ pub fn in_use(context: &str) -> Result<Option<Kubeconfig>, Fatal> {
     let has_owner = KubeconfigOwner::of_this_process().is_some();
     let admin = knarr_os::paths::kubeconfig(Path::new("/var/lib/knarr"));
 
-    let config = match sudo_owner.map(|owner| owner.file) {
-        Some(file) if file.exists() => read_for_sudo_user(&file, context)?,
+    match sudo_owner.map(|owner| owner.file) {
+        Some(file) if file.exists() => return Ok(Some(read_for_sudo_user(&file, context)?)),
         None if has_owner && sources.files().iter().any(|file| Path::new(file).exists()) => {
-            read_merged(&sources, context)?
+            return Ok(Some(read_merged(&sources, context)?));
         }
-        _ if admin.exists() => read(&admin, context)?,
-        _ if admin.try_exists().is_err() && Kubeconfig::in_cluster().is_err() => {
-            let message =
-                "found no kubeconfig that this user can read; set --kubeconfig, or use sudo";
-            return Err(Fatal(message.to_owned()));
-        }
-        _ if !context.is_empty() => return Ok(None),
-        _ => match Kubeconfig::in_cluster() {
-            Err(Error::Empty) => return Ok(None),
-            config => config?,
-        },
-    };
-    Ok(Some(config))
+        _ => {}
+    }
+
+    if admin.exists() {
+        return Ok(Some(read(&admin, context)?));
+    }
+    let is_admin_inaccessible = admin.try_exists().is_err();
+    if is_admin_inaccessible && Kubeconfig::in_cluster().is_err() {
+        let message = "found no kubeconfig that this user can read; set --kubeconfig, or use sudo";
+        return Err(Fatal(message.to_owned()));
+    }
+
+    // A ServiceAccount has no contexts.
+    if !context.is_empty() {
+        return Ok(None);
+    }
+    match Kubeconfig::in_cluster() {
+        Err(Error::Empty) => Ok(None),
+        config => Ok(Some(config?)),
+    }
 }
 
 fn read(file: &Path, context: &str) -> Result<Kubeconfig, Error> {
@@ -326,10 +333,11 @@ fn is_json(file: &Path, text: &str) -> bool {
 /// Adds the entries of `admin_config`, replacing those with the same names.
 fn merged(mut old: Value, admin_config: &Value) -> Option<Value> {
     let tree = old.as_object_mut()?;
-    let current = &admin_config["current-context"];
+    let admin_context = &admin_config["current-context"];
     let mut contexts = tree.get("contexts").and_then(Value::as_array).into_iter().flatten();
-    let is_known = contexts.any(|context| context["name"] == *current);
+    let is_known = contexts.any(|context| context["name"] == *admin_context);
     let selected_context = tree.get("current-context").and_then(Value::as_str).unwrap_or_default();
+    // Only a new context replaces the user's choice.
     let switches_context = !is_known || selected_context.is_empty();
 
     for list in NAMED {
@@ -350,7 +358,7 @@ fn merged(mut old: Value, admin_config: &Value) -> Option<Value> {
         tree.insert(key.to_owned(), admin_config[key].clone());
     }
     if switches_context {
-        tree.insert("current-context".to_owned(), current.clone());
+        tree.insert("current-context".to_owned(), admin_context.clone());
     }
     Some(old)
 }

@@ -102,8 +102,12 @@ fn parse_item(item: &str) -> Result<ModuleLevel, String> {
 
     // LevelFilter also parses numbers, on another scale than that of -v.
     let is_word = level.starts_with(char::is_alphabetic);
-    let Some(level) = level.parse().ok().filter(|_| is_word) else {
-        return Err(format!("unknown level {level:?}; use off, error, warn, info, debug or trace"));
+    let level = match level.parse() {
+        Ok(parsed) if is_word => parsed,
+        _ => {
+            let levels = "off, error, warn, info, debug or trace";
+            return Err(format!("unknown level {level:?}; use {levels}"));
+        }
     };
 
     let module = module.replace('_', "-");

@@ -177,7 +177,10 @@ pub fn running(dir: &Path) -> Option<Pid> {
     let pid: u32 = io::read_to_string(&file).ok()?.trim().parse().ok()?;
     let age = file.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
     let is_other = pid != std::process::id() && is_knarr(&pid.to_string()) && is_older(pid, age);
-    is_other.then(|| Pid::from_raw(pid.try_into().ok()?)).flatten()
+    if !is_other {
+        return None;
+    }
+    Pid::from_raw(pid.try_into().ok()?)
 }
 
 /// Recognizes a process without a lock by its name: release 0.1 takes none, and a child that is

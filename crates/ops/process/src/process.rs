@@ -209,16 +209,14 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
     let is_in_exec = Arc::new(AtomicBool::new(false));
 
     raise_open_files_limit();
-    let minor = knarr_api_core::kubernetes_version!(minor).to_string();
-    let build = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
-    set(component::kubernetes_build_info, &build, 1.0);
+    export_build_info();
 
-    let mut children = inherited_children();
+    let children = inherited_children();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.thread_stack_size(WORKER_STACK_BYTES).enable_all().build()?;
 
     let result = runtime.block_on(async {
-        let (send, shutdown) = watch::channel(false);
+        let (shutdown_sender, shutdown) = watch::channel(false);
         let mut received = tokio::task::JoinSet::new();
         for &number in shutdown_signals {
             let mut stream = signal(SignalKind::from_raw(number))?;
@@ -230,7 +228,7 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
         let restart = async {
             RESTART.notified().await;
             IS_RESTARTING.store(true, Ordering::Relaxed);
-            send.send_replace(true);
+            shutdown_sender.send_replace(true);
             tokio::time::sleep(RESTART_DRAIN).await;
         };
         let signals = async {
@@ -240,22 +238,14 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
             }
             IS_RESTARTING.store(false, Ordering::Relaxed);
             sd_notify::stopping();
-            send.send_replace(true);
+            shutdown_sender.send_replace(true);
             std::future::pending::<()>().await;
         };
 
-        let tidy = async {
-            loop {
-                tokio::time::sleep(TIDY_EVERY).await;
-                ALLOCATOR.give_back();
-                ALLOCATOR.use_huge_pages_if_large();
-                children.retain(|pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None)));
-            }
-        };
         tokio::select! {
-            result = role(shutdown) => result,
-            () = signals => Ok(()),
-            () = tidy => Ok(()),
+        result = role(shutdown) => result,
+        () = signals => Ok(()),
+        () = tidy_periodically(children) => Ok(()),
         }
     });
 
@@ -263,13 +253,33 @@ fn run_with_exec<F: Future<Output = Result<(), Fatal>>>(
     if !is_restarting() || last_signal() != 0 {
         // No task may start a child after `at_end`.
         drop(runtime);
-        let ended = at_end(ending(last_signal(), &result));
-        return result.and(ended);
+        let cleanup_result = at_end(ending(last_signal(), &result));
+        return result.and(cleanup_result);
     }
 
     at_end(Ending::Restart)?;
     is_in_exec.store(true, Ordering::SeqCst);
-    if last_signal() == 0 { exec() } else { at_end(ending(last_signal(), &result)).and(result) }
+    // A signal that arrived meanwhile cancels the restart.
+    if last_signal() != 0 {
+        return at_end(ending(last_signal(), &result)).and(result);
+    }
+    exec()
+}
+
+fn export_build_info() {
+    let minor = knarr_api_core::kubernetes_version!(minor).to_string();
+    let labels = [super::version::VERSION, "1", &minor, "", "rustc", "", "clean", "", PLATFORM];
+    set(component::kubernetes_build_info, &labels, 1.0);
+}
+
+/// Returns free memory to the system, and reaps the inherited `children`. Never returns.
+async fn tidy_periodically(mut children: Vec<Pid>) {
+    loop {
+        tokio::time::sleep(TIDY_EVERY).await;
+        ALLOCATOR.give_back();
+        ALLOCATOR.use_huge_pages_if_large();
+        children.retain(|pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None)));
+    }
 }
 
 #[cfg(test)]

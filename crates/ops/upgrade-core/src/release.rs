@@ -71,20 +71,22 @@ pub fn directory_name(version: &Version, arch: &str) -> String {
 /// The version in a [`directory_name`]. Fails for another architecture.
 pub fn version_of_directory(name: &str, arch: &str) -> Result<Version, Error> {
     let parts = name.strip_prefix("knarr-").and_then(|rest| rest.rsplit_once("-linux-"));
-    match parts
-        .and_then(|(version, tarball_arch)| Some((Version::parse(version).ok()?, tarball_arch)))
-    {
-        Some((version, tarball_arch)) if tarball_arch == arch => Ok(version),
-        Some((version, tarball_arch)) => Err(Error(format!(
+    let parsed = parts.map(|(version, tarball_arch)| (Version::parse(version), tarball_arch));
+    let Some((Ok(version), tarball_arch)) = parsed else {
+        return Err(Error(format!(
+            "the tarball contains {name:?}, so it is not a release of knarr: use \
+                 knarr-VERSION-linux-{arch}.tar.gz"
+        )));
+    };
+
+    if tarball_arch != arch {
+        return Err(Error(format!(
             "the tarball is for {}, and this machine is {arch}: use {}.tar.gz",
             tarball_arch.escape_debug(),
             directory_name(&version, arch)
-        ))),
-        None => Err(Error(format!(
-            "the tarball contains {name:?}, so it is not a release of knarr: use \
-             knarr-VERSION-linux-{arch}.tar.gz"
-        ))),
+        )));
     }
+    Ok(version)
 }
 
 /// The digest of a file in [`CHECKSUMS`].

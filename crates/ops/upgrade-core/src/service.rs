@@ -101,6 +101,7 @@ impl Restart {
         let is_new = unit.invocation != self.old_invocation;
         let health = if is_new { health } else { Err(Error("it has not restarted".to_owned())) };
 
+        // Success needs one invocation to stay healthy for `STABLE_FOR`.
         let previously_ready =
             self.ready.take().filter(|(invocation, _)| *invocation == unit.invocation);
         let Err(error) = health else {

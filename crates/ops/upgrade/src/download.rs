@@ -92,10 +92,12 @@ async fn get(url: &str) -> Result<Response<Incoming>, BoxError> {
 
         let response = timeout(TIMEOUT, pool.request(request)).await.map_err(|_| "timed out")??;
         let status = response.status();
-        match response.headers().get(LOCATION).filter(|_| status.is_redirection()) {
-            Some(location) => url = redirect_target(&url, location.to_str()?)?,
-            None if status == StatusCode::OK => return Ok(response),
-            None => return Err(format!("{status}; check the version and --release-url").into()),
+        match response.headers().get(LOCATION) {
+            Some(location) if status.is_redirection() => {
+                url = redirect_target(&url, location.to_str()?)?
+            }
+            _ if status == StatusCode::OK => return Ok(response),
+            _ => return Err(format!("{status}; check the version and --release-url").into()),
         }
     }
     Err(format!("more than {MAX_REDIRECTS} redirects").into())

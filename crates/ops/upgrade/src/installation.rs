@@ -153,7 +153,7 @@ impl Installation {
         }
 
         let staged = files::list(&root).map_err(failed("read", &root))?;
-        let paths = staged.iter().flat_map(|file| file.strip_prefix(&root));
+        let paths = staged.iter().filter_map(|file| file.strip_prefix(&root).ok());
         // A link is the administrator's, such as a masked unit.
         let paths = paths.map(|path| Path::new("/").join(path)).filter(|path| !path.is_symlink());
         let paths: Vec<_> = paths.map(|path| path.display().to_string()).collect();
@@ -235,6 +235,7 @@ async fn refuse_package(prefix: &Path) -> Result<(), Error> {
         let output = knarr_os::exec::run(command, &[], program::TIMEOUT).await;
         let output = output.map_err(|error| Error(error.to_string()))?;
 
+        // The query exits with 1 if no package owns the file.
         match output.status.code() {
             Some(0) => return refused(&format!("a package: install the new one with `{upgrade}`")),
             Some(1) => {}

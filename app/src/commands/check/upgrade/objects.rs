@@ -36,8 +36,10 @@ fn reserved_ports(past: &Past) -> Result<ReservedPorts, Fatal> {
     let number = |port: &Value| port.as_u64()?.try_into().ok();
 
     for service in objects(past, "/registry/services/specs/default/kubernetes")? {
-        let port = number(&service["spec"]["ports"][0]["targetPort"]);
-        let port = port.filter(|_| service["metadata"]["name"] == "kubernetes");
+        // The prefix also matches longer names.
+        let is_api_server = service["metadata"]["name"] == "kubernetes";
+        let port =
+            if is_api_server { number(&service["spec"]["ports"][0]["targetPort"]) } else { None };
         ports.add("TCP", port.unwrap_or(0), "api-server");
     }
 

@@ -45,8 +45,11 @@ impl Effect {
         for op in revert.txns.iter().flat_map(|txn| &txn.success) {
             // The columns count created, changed and deleted objects.
             let (key, column) = match op {
-                Op::Put { key, .. } => (key, usize::from(get(now, key).is_some())),
-                Op::Delete { range } if get(then, &range.start).is_none() => (&range.start, 2),
+                Op::Put { key, .. } if get(now, key).is_none() => (key, CREATED_COLUMN),
+                Op::Put { key, .. } => (key, CHANGED_COLUMN),
+                Op::Delete { range } if get(then, &range.start).is_none() => {
+                    (&range.start, DELETED_COLUMN)
+                }
                 _ => continue,
             };
 
@@ -107,6 +110,10 @@ impl Effect {
         text
     }
 }
+
+const CREATED_COLUMN: usize = 0;
+const CHANGED_COLUMN: usize = 1;
+const DELETED_COLUMN: usize = 2;
 
 /// The resource of a key: `pods` for `/registry/pods/default/a`. Custom resources have their group
 /// in the key.

@@ -49,6 +49,7 @@ pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted)
     }
 
     let accepted = rows().find(|(field, _)| *field == path).map(|(_, values)| values);
+    // A path without a row of its own is a section.
     if accepted.is_none()
         && let Some(entries) = value.entries()
     {
@@ -67,6 +68,7 @@ pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted)
         return out.refuse(|| Error::new(key.position(), format!("{path}: expected a mapping")));
     };
 
+    // Values before the `|` are accepted silently; those after it are reported as unused.
     let (silent, unused) = accepted.split_once('|').unwrap_or((accepted, ""));
     if is_among(value, silent) {
         return;

@@ -88,12 +88,14 @@ impl ClusterFile {
                 continue;
             }
 
-            let is_allowed = key == "wait" || key != "config" && !ONE_OFF.contains(&key);
-            let added = match flag(up, key).filter(|_| is_allowed) {
-                Some(flag) => add(&mut flags, flag, value),
-                None => Err("not supported; remove it".to_owned()),
+            let is_allowed = key == "wait" || (key != "config" && !ONE_OFF.contains(&key));
+            let added = match flag(up, key) {
+                Some(flag) if is_allowed => add(&mut flags, flag, value),
+                _ => Err("not supported; remove it".to_owned()),
             };
-            errors.extend(added.err().map(|error| format!("--{key}: {error}")));
+            if let Err(error) = added {
+                errors.push(format!("--{key}: {error}"));
+            }
         }
 
         let translated = k3s::translate(root, &k3s_settings);

@@ -172,14 +172,12 @@ impl Files {
         let kubelet_config::Converted { flags, errors, unused, .. } = kubelet_config::convert(root);
         for (name, position, values) in flags {
             // A node's gates must not remove those of the control plane in the same process.
-            let earlier = self.settings.get(name).filter(|_| name == "feature-gates");
-            let earlier = earlier.into_iter().flat_map(|setting| setting.values.clone());
-            self.set(
-                name,
-                earlier.chain(values.into_iter().map(Scalar::from)).collect(),
-                file,
-                position,
-            );
+            let mut merged = match self.settings.get(name) {
+                Some(earlier) if name == "feature-gates" => earlier.values.clone(),
+                _ => Vec::new(),
+            };
+            merged.extend(values.into_iter().map(Scalar::from));
+            self.set(name, merged, file, position);
         }
 
         if !unused.is_empty() {
@@ -196,6 +194,8 @@ impl Files {
             let text = key.text().unwrap_or_default();
             let position = key.position();
             let name = text.trim_end_matches('+');
+
+            // A key's new name wins if the file has both.
             let name = match RENAMED.iter().find(|(old, _)| *old == name) {
                 Some((old, new)) if *old == text && root.get(new).is_some() => continue,
                 Some((_, new)) => new,
@@ -211,6 +211,7 @@ impl Files {
                 let listed = flags.iter().filter(|flag| !flag.is_hide_set());
                 let error =
                     Error::unknown_key(position, name, listed.filter_map(|flag| flag.get_long()));
+                // The key may be a misspelling of one that selects the cluster.
                 self.is_cluster_uncertain |= name.len() < 20 && nearest(name, SELECTING).is_some();
                 errors.push(error);
                 continue;

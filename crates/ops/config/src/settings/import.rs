@@ -81,7 +81,7 @@ pub fn up_arguments(root: &Command, file: &Path) -> (Vec<String>, Vec<String>) {
     for (name, setting) in &settings {
         let Some(flag) = flag(up, name) else { continue };
         let is_list = matches!(flag.get_action(), ArgAction::Append);
-        let delimiter = flag.get_value_delimiter().filter(|_| is_list);
+        let delimiter = if is_list { flag.get_value_delimiter() } else { None };
 
         let values = setting.values.iter().map(|value| value.for_flag(flag));
         let items = values.flat_map(|value| value.split(|it| Some(it) == delimiter));

@@ -138,6 +138,7 @@ pub(super) fn select(
     caller: &Caller,
 ) -> Result<Selected, Fatal> {
     let need = need(line);
+    // Servers and components use the machine's clusters, whoever runs them.
     let home = match &caller.other_home {
         Some(machine) if need.is_none() && !caller.is_root() => machine,
         _ => &caller.home,
@@ -145,15 +146,16 @@ pub(super) fn select(
     let name = given_name(line, files, file, home)?;
 
     // A named cluster ignores the locations in the configuration files.
-    let value = |flag: &str| match line.value(flag) {
+    let configured = |flag: &str| match line.value(flag) {
         None if name.is_none() => last(files, flag),
-        value => value,
+        configured => configured,
     };
-    let given = |flag: &str| if line.takes(flag) { value(flag) } else { None };
-    let data_dir = given("data-dir");
-    let root_dir = given("root-dir");
-    let shared = need.and_then(|_| shared_dir(caller, name.as_deref()));
-    let is_remote = line.top != "up" && given("kubeconfig").or_else(|| given("context")).is_some();
+    let configured_if_taken = |flag: &str| if line.takes(flag) { configured(flag) } else { None };
+    let data_dir = configured_if_taken("data-dir");
+    let root_dir = configured_if_taken("root-dir");
+    let shared = if need.is_some() { shared_dir(caller, name.as_deref()) } else { None };
+    let is_remote = line.top != "up"
+        && configured_if_taken("kubeconfig").or_else(|| configured_if_taken("context")).is_some();
     let is_location_known =
         data_dir.is_some() || root_dir.is_some() || shared.is_some() || is_remote;
 
@@ -170,7 +172,7 @@ pub(super) fn select(
     }
 
     let is_explicit = name.is_some() || data_dir.is_some() || root_dir.is_some();
-    let custom_dir = value("data-dir").map(PathBuf::from).or(shared);
+    let custom_dir = configured("data-dir").map(PathBuf::from).or(shared);
     selected.selection = Selection {
         name: cluster.name.clone(),
         data_dir,
@@ -216,17 +218,17 @@ fn place_for_user(
     let given_root = selected.selection.root_dir.clone().map(PathBuf::from);
     let root = given_root.clone().unwrap_or_else(|| data_dir.join("root"));
 
-    let starts = line.top == "up" || need(line) == Some(Need::Inspects);
-    let is_planned =
-        root.try_exists().is_ok_and(|exists| !exists) && (given_root.is_some() || !is_elsewhere);
-    let is_absent = need(line) == Some(Need::Stops) && !data_dir.exists();
-    let has_node = starts || (caller.can_write)(&root) || is_planned;
-
+    let is_starting = line.top == "up" || need(line) == Some(Need::Inspects);
+    let is_root_missing = matches!(root.try_exists(), Ok(false));
+    let is_root_planned = is_root_missing && (given_root.is_some() || !is_elsewhere);
+    let has_node = is_starting || (caller.can_write)(&root) || is_root_planned;
     if has_node {
         selected.set("root-dir", &root);
     }
-    selected.selection.rootless =
-        (has_node && (root.exists() || !is_absent)).then(|| data_dir.clone());
+
+    let has_nothing_to_stop =
+        need(line) == Some(Need::Stops) && !data_dir.exists() && !root.exists();
+    selected.selection.rootless = (has_node && !has_nothing_to_stop).then(|| data_dir.clone());
     selected.set("data-dir", &data_dir);
     selected.allocations = Some((cluster.clone(), data_dir));
 }
@@ -249,6 +251,7 @@ fn add_for_command(
         selected.set("kubeconfig", knarr_os::paths::kubeconfig(&selected.data_dir));
     }
 
+    // `check host` checks the ports and ranges that the cluster has been allocated.
     if command == "host"
         && let Some((cluster, dir)) = selected.allocations.clone()
     {
@@ -430,7 +433,8 @@ pub(super) fn resolve_import_name(
     }
     let Some(name) = line.given.values.get("name") else { return Ok(None) };
 
-    let words = &mut args[super::command(line.root, line.args).1..];
+    let (_, after_subcommand) = super::command(line.root, line.args);
+    let words = &mut args[after_subcommand..];
     let index = words.iter().position(|word| word.split('=').next() == Some("--name"));
     let Some(index) = index else { return Ok(None) };
 

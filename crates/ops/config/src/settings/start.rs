@@ -50,17 +50,20 @@ impl Start {
         if file.is_some() {
             state.from_file.clear();
         }
+
         let is_unset = |name: &String| line.value(name).is_none() && !given.contains_key(name);
-        let mut used = state.all();
-        used.retain(|name, _| is_unset(name) || name == "config" && file.is_some());
-        hints.extend(describe(line.command, &used)?);
+        let mut effective_flags = state.all();
+        // If `--config` names a cluster file, the remembered configuration file still applies.
+        effective_flags.retain(|name, _| is_unset(name) || (name == "config" && file.is_some()));
+        hints.extend(describe(line.command, &effective_flags)?);
 
         if let Some(mut file) = file {
             state.from_file = file.flags(line.root, &start.data_dir)?;
             hints.extend(file.warnings());
             // A file that is given again overrides earlier command lines.
             state.flags.retain(|name, _| !state.from_file.contains_key(name));
-            used.extend(state.from_file.clone().into_iter().filter(|(name, _)| is_unset(name)));
+            effective_flags
+                .extend(state.from_file.clone().into_iter().filter(|(name, _)| is_unset(name)));
             start.cluster_file = Some(file.text);
             start.registries = file.translation.registries;
         }
@@ -78,7 +81,7 @@ impl Start {
             }
         }
         state.retain(|name, values| !ONE_OFF.contains(&name) && !is_secret(name, values));
-        Ok(Self { remembered: Some(state), flags: used, ..start })
+        Ok(Self { remembered: Some(state), flags: effective_flags, ..start })
     }
 
     /// The remembered configuration file.
@@ -98,10 +101,14 @@ impl Start {
             Allocator { cluster, dir, fixed }
         });
 
-        let allocated = self.allocator.as_ref().map(Allocator::existing).transpose()?;
+        let allocations = match &self.allocator {
+            Some(allocator) => allocator.existing()?,
+            None => Default::default(),
+        };
         let origin = format!("the cluster in {}", self.data_dir.display());
-        let allocated = allocated.into_iter().flatten();
-        let allocated = allocated.map(|(name, value)| (name, Setting::one(value, origin.clone())));
+        let allocated = allocations
+            .into_iter()
+            .map(|(name, value)| (name, Setting::one(value, origin.clone())));
         let mut settings = with_current_names(allocated.collect());
 
         for (name, values) in &self.flags {
@@ -155,7 +162,7 @@ fn first_state(
     has_file: bool,
 ) -> Result<Option<Remembered>, Fatal> {
     let is_new = !has_run(&selected.data_dir) || given.contains_key("server-number");
-    let is_created = given.contains_key("kind-syntax");
+    let has_kind_syntax = given.contains_key("kind-syntax");
     let is_local = selected.allocations.is_some();
     if has_file && !is_new && !is_local {
         let message = "the default cluster exists, and a cluster file would change it for good: \
@@ -164,10 +171,11 @@ fn first_state(
     }
 
     let remembers = match is_new {
-        true => is_created || has_file || is_local,
-        false => is_local && (is_created || has_file || selected.selection.rootless.is_some()),
+        true => has_kind_syntax || has_file || is_local,
+        false => is_local && (has_kind_syntax || has_file || selected.selection.rootless.is_some()),
     };
-    Ok(remembers.then(|| Remembered { is_disposable: is_created && is_new, ..Default::default() }))
+    Ok(remembers
+        .then(|| Remembered { is_disposable: has_kind_syntax && is_new, ..Default::default() }))
 }
 
 /// A server with an external etcd has no store, but has a CA.

@@ -49,6 +49,7 @@ pub(crate) async fn admit(server: Arc<EtcdServer>, mut joining: mpsc::Receiver<J
 async fn admit_newcomer(server: &Arc<EtcdServer>, newcomer: Newcomer) -> Result<Admitted, Refusal> {
     let Newcomer { identity, caller, member, name, site } = newcomer;
     let id = identity.member;
+    // A member learns the cluster's ID when it first joins.
     let has_joined = identity.cluster != 0;
     if has_joined && identity.cluster != server.cluster() {
         return Err(Refusal::Because("it belongs to another group".to_owned()));

@@ -42,8 +42,9 @@ pub(crate) async fn run(
             let connected = connected.borrow_and_update();
             next_version(agreed, status.members.keys().map(|id| connected.get(id).copied()))
         };
-        if let Some(next) =
-            next.filter(|_| status.leader == Some(local_id) && !server.is_downgrading())
+        if let Some(next) = next
+            && status.leader == Some(local_id)
+            && !server.is_downgrading()
         {
             match server.agree(next).await {
                 Ok(()) => info!("upgraded the group to version {next}"),

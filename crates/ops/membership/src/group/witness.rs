@@ -50,14 +50,8 @@ impl MemberConfig {
         let (identity, others) = match owner(&*disk).map_err(unusable)? {
             Owner::Witness(identity) => (identity, load(data)),
             Owner::Nobody => {
-                let newcomer = self.newcomer(name, self.member());
                 let members = superseded.as_ref().map_or(&configured, |newer| &newer.members);
-                let Bootstrap { identity, others, .. } =
-                    self.join_with_retries(newcomer, members, &tls).await?;
-                let others = others.into_iter().map(|(id, member)| (id, member.peer_urls));
-                let others: PeerUrls = others.collect();
-                save(data, &others)?;
-                (identity, others)
+                self.join_as_witness(name, members, &tls, data).await?
             }
             Owner::Store | Owner::Member(_) => {
                 return Err(Error::DataDir(format!(
@@ -98,6 +92,24 @@ impl MemberConfig {
         }
     }
 
+    /// Joins through one of `members`, and saves the peer URLs of the group.
+    async fn join_as_witness(
+        &self,
+        name: &str,
+        members: &[Vec<String>],
+        tls: &PeerTls,
+        data: &Path,
+    ) -> Result<(knarr_store::Identity, PeerUrls), Error> {
+        let newcomer = self.newcomer(name, self.member());
+        let Bootstrap { identity, others, .. } =
+            self.join_with_retries(newcomer, members, tls).await?;
+
+        let peer_urls: PeerUrls =
+            others.into_iter().map(|(id, member)| (id, member.peer_urls)).collect();
+        save(data, &peer_urls)?;
+        Ok((identity, peer_urls))
+    }
+
     /// Keeps the member list current, until a newer epoch supersedes this witness.
     async fn track_members(
         &self,
@@ -112,8 +124,9 @@ impl MemberConfig {
             if let Err(newer) =
                 self.refresh_members(newcomer, configured, &mut members, peers, tls).await
             {
-                let newer = [vec![newer.to_string()]].into_iter();
-                return superseded::end(data, newer.chain(members.into_values()).collect());
+                let mut contacts = vec![vec![newer.to_string()]];
+                contacts.extend(members.into_values());
+                return superseded::end(data, contacts);
             }
 
             peers.set(reachable(&members), []);
@@ -182,7 +195,9 @@ impl MemberConfig {
                     merged.entry(id).or_insert(urls);
                 }),
                 Err(refused) => {
-                    reasons.extend(Some(refused.reason).filter(|reason| !reason.is_empty()));
+                    if !refused.reason.is_empty() {
+                        reasons.push(refused.reason);
+                    }
                     newer = refused.superseded_by.or(newer);
                 }
             }
