@@ -176,22 +176,15 @@ impl Layout<'_> {
         let mut links: Vec<(usize, &str, String)> = links.collect();
         links.sort_unstable();
 
-        let mut next_cell_start = 0;
-        let cells = line.text.split('\t').map(|cell| {
-            let mut start = next_cell_start + cell.len() - cell.trim_start().len();
-            let end = start + cell.trim().len();
-            next_cell_start += cell.len() + 1;
-
-            let mut pieces = Vec::new();
-            for (offset, name, target) in &links {
-                if start <= *offset && offset + name.len() <= end {
-                    pieces.push(html! { (&line.text[start..*offset]) a href=(target) { (name) } });
-                    start = offset + name.len();
-                }
-            }
-            html! { @for piece in pieces { (piece) } (&line.text[start..end]) }
-        });
-        cells.collect()
+        let mut cells = Vec::new();
+        let mut cell_start = 0;
+        for cell in line.text.split('\t') {
+            let indent = cell.len() - cell.trim_start().len();
+            let start = cell_start + indent;
+            cells.push(with_links(&line.text, start, start + cell.trim().len(), &links));
+            cell_start += cell.len() + "\t".len();
+        }
+        cells
     }
 
     fn link(&self, reference: &Reference) -> Option<String> {
@@ -201,4 +194,16 @@ impl Layout<'_> {
         let namespace = namespace.or((!kind.is_namespaced).then_some(""))?;
         Some(format!("{}", kind.link(self.at, namespace, &reference.name)))
     }
+}
+
+/// Renders `text[start..end]` with the `links` inside it: each an offset, a name and a target.
+fn with_links(text: &str, mut start: usize, end: usize, links: &[(usize, &str, String)]) -> Markup {
+    let mut pieces = Vec::new();
+    for (offset, name, target) in links {
+        if start <= *offset && offset + name.len() <= end {
+            pieces.push(html! { (&text[start..*offset]) a href=(target) { (name) } });
+            start = offset + name.len();
+        }
+    }
+    html! { @for piece in pieces { (piece) } (&text[start..end]) }
 }

@@ -87,6 +87,7 @@ impl<'a> List<'a> {
 
         let filter = at.get("q").to_lowercase();
         let is_sorted = !at.get("sort").is_empty();
+        // The server can neither sort nor search, so those need several pages.
         let is_scan = is_sorted || !filter.is_empty();
         let (pages, limit) = if is_scan { (SCAN_PAGES, SCAN_PAGE) } else { (1, PAGE) };
 
@@ -115,7 +116,8 @@ impl<'a> List<'a> {
 
     fn add_usage(&mut self, cluster: &Snapshot) {
         let at = self.at;
-        let is_whole = [self.table.next, at.get("page"), at.get("fields")] == [""; 3];
+        let is_whole =
+            self.table.next.is_empty() && at.get("page").is_empty() && at.get("fields").is_empty();
         let namespaces: BTreeSet<&str> = match is_whole {
             true => [at.namespace()].into(),
             false => self.table.rows.iter().map(|row| row.namespace).collect(),
@@ -131,9 +133,13 @@ impl<'a> List<'a> {
                 false => NODE_METRICS.path(""),
             };
             match read(cluster, &format!("{path}?labelSelector={}", encoded(at.get("labels")))) {
-                Ok(list) => usage.extend(items(list, "/items").map(|it| {
-                    (["/namespace", "/name"].map(|field| text(&it["metadata"], field)), it)
-                })),
+                Ok(list) => {
+                    for metrics in items(list, "/items") {
+                        let key =
+                            [text(metrics, "/metadata/namespace"), text(metrics, "/metadata/name")];
+                        usage.insert(key, metrics);
+                    }
+                }
                 Err(Problem::Missing(_)) => self.unmetered = Some("no metrics API".into()),
                 Err(problem) => self.unmetered = Some(problem.message().into()),
             }
@@ -172,7 +178,7 @@ impl<'a> List<'a> {
         let at = self.at;
         let count = self.table.rows.len();
         let next = self.table.next;
-        let is_part = [next, at.get("page")] != [""; 2];
+        let is_part = !next.is_empty() || !at.get("page").is_empty();
         let is_wide = !at.get("wide").is_empty();
 
         html! {
@@ -241,7 +247,7 @@ impl<'a> List<'a> {
         let kind = &self.kind;
 
         // The name of an Event says nothing, so its row is headed by its object.
-        let object = self.table.column("Object").filter(|_| kind.name == "Event");
+        let object = if kind.name == "Event" { self.table.column("Object") } else { None };
         let title = if object.is_some() { "Object" } else { "Name" };
 
         let is_wide = !at.get("wide").is_empty();

@@ -71,9 +71,14 @@ impl LogStream {
     pub fn finish(mut self, error: Option<&str>) -> Vec<u8> {
         let output = match (self.format, error) {
             (LogFormat::Html, _) => {
-                let last = if self.line.is_empty() { String::new() } else { self.take_line() };
-                let note = error.map(|why| html! { div.note { (self.label) " " (why) } });
-                last + &note.map(|it| visible(&it.0).replace('\n', " ") + "\n").unwrap_or_default()
+                let mut output =
+                    if self.line.is_empty() { String::new() } else { self.take_line() };
+                if let Some(error) = error {
+                    let note = html! { div.note { (self.label) " " (error) } };
+                    output += &visible(&note.0).replace('\n', " ");
+                    output.push('\n');
+                }
+                output
             }
             (_, Some(why)) => format!("{}\n[failed to read the log: {why}]\n", self.heading()),
             (LogFormat::Text(max), None) if self.received >= max => {
@@ -99,6 +104,7 @@ impl LogStream {
         let (time, text) = stamped.unwrap_or((self.time, &line));
         self.time = time;
 
+        // Each source keeps one of six colours.
         let colour = 1 + self.label.bytes().map(usize::from).sum::<usize>() % 6;
         let element = html! {
             div data-time=(format!("{time:.9}")) data-source=(self.label) {

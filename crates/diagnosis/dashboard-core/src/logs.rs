@@ -113,13 +113,13 @@ impl<'a> Selection<'a> {
             chosen.retain(|container| container.name == wanted);
         }
 
-        let selected = chosen.len();
+        let count_before = chosen.len();
         chosen.retain(if is_previous(at) {
             Container::has_previous_run
         } else {
             Container::has_started
         });
-        let without_log = selected - chosen.len();
+        let without_log = count_before - chosen.len();
         let is_partial = list.is_some_and(is_partial);
         Ok(Self { names, chosen, without_log, is_partial })
     }
@@ -183,12 +183,14 @@ pub(crate) fn streams(at: &Location, cluster: &Snapshot) -> Result<Vec<LogStream
             (LogFormat::Text(MAX_DOWNLOAD / count), format!("limitBytes={}", MAX_DOWNLOAD / count))
         }
     };
-    for (parameter, is_set) in [
-        ("&timestamps=true", format == LogFormat::Html || !at.get("timestamps").is_empty()),
-        ("&previous=true", is_previous(at)),
-        ("&follow=true", format == LogFormat::Html && !is_previous(at)),
-    ] {
-        query += if is_set { parameter } else { "" };
+    let is_html = format == LogFormat::Html;
+    if is_html || !at.get("timestamps").is_empty() {
+        query += "&timestamps=true";
+    }
+    if is_previous(at) {
+        query += "&previous=true";
+    } else if is_html {
+        query += "&follow=true";
     }
 
     let is_pod = at.object().is_some_and(|it| it.resource == "pods");
@@ -197,6 +199,7 @@ pub(crate) fn streams(at: &Location, cluster: &Snapshot) -> Result<Vec<LogStream
         let name = container.name;
         let path = Resource::new("v1", "pods").path(at.nearest_namespace());
         let target = format!("{path}/{}/log?container={}&{query}", encoded(pod), encoded(name));
+        // The label names only what differs between the streams.
         let label = match (is_pod, selection.names.len()) {
             (true, 1) => String::new(),
             (true, _) => name.into(),

@@ -69,6 +69,7 @@ fn events_of<'a>(
 
 /// Says that an object does not exist, with a link to a moment at which it did.
 fn absent(at: &Location, kind: &Kind, path: &str, cluster: &Snapshot) -> Markup {
+    // Looks for the object at the revisions of its newest Events, and at fixed earlier times.
     let events = events_of(at, kind, cluster).unwrap_or_default();
     let revisions = events.iter().take(5).map(|it| text(it, "/metadata/resourceVersion"));
     let versions = revisions.chain(EARLIER).filter_map(|moment| {

@@ -55,8 +55,10 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
     let tree = Tree { at, cluster, current: text(object, "/metadata/uid") };
     let mut markup = tree.item(&kind, object, &tree.dependents(&kind, object, 1));
 
+    // Climbs to the top owner, nesting the markup so far below each one.
     for _ in 0..MAX_DEPTH {
         let owners = items(object, "/metadata/ownerReferences");
+        // Prefers the controller to other owners.
         let Some(owner) = owners.min_by_key(|it| it["controller"] != true) else { break };
         match find_owner(owner, text(object, "/metadata/namespace"), cluster) {
             Ok(found) => (kind, object) = found,

@@ -53,8 +53,10 @@ impl<'a> Results<'a> {
         let target = format!("{}?limit={MAX_ROWS}", kind.collection(at.namespace()));
         table.read_page(&target, cluster)?;
 
-        if !core::mem::take(&mut table.next).is_empty() {
+        let has_more_pages = !core::mem::take(&mut table.next).is_empty();
+        if has_more_pages {
             self.partial.push(kind.resource());
+            // Exact matches are found beyond the first page too, and must not appear twice.
             table.rows.retain(|row| row.name != name);
             let selector = encoded(&format!("metadata.name={}", FieldSelector::escape(name)));
             table.read_page(&format!("{target}&fieldSelector={selector}"), cluster)?;
@@ -112,12 +114,17 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
 
     let mut results = Results { unread, ..Results::default() };
     for (index, kind) in kinds.iter().filter(|it| !SKIPPED.contains(&&*it.resource())).enumerate() {
-        match (index < MAX_KINDS).then(|| results.add(kind, at, cluster)) {
-            Some(Ok(())) => {}
-            Some(Err(Problem::Forbidden(_))) => results.forbidden.push(kind.resource()),
-            _ => results.unread.push(kind.resource()),
+        if index >= MAX_KINDS {
+            results.unread.push(kind.resource());
+            continue;
+        }
+        match results.add(kind, at, cluster) {
+            Ok(()) => {}
+            Err(Problem::Forbidden(_)) => results.forbidden.push(kind.resource()),
+            Err(_) => results.unread.push(kind.resource()),
         }
     }
+    // Exact matches come first.
     results.hits.sort_by_cached_key(|hit| hit.name.to_lowercase() != wanted);
 
     let mut named = Vec::from_iter(kinds.iter().filter(|kind| kind.has_name_starting(&wanted)));

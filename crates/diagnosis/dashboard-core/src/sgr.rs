@@ -62,6 +62,7 @@ impl Style {
     fn consume<'a>(&mut self, text: &'a str) -> &'a str {
         let is_final = |c: char| ('@'..='~').contains(&c);
         if let Some(sequence) = text.strip_prefix('[') {
+            // A control sequence: parameters, then a final byte, which is `m` for styles.
             let rest = sequence.trim_start_matches(|c| (' '..='?').contains(&c));
             if rest.starts_with('m') {
                 self.apply(&sequence[..sequence.len() - rest.len()]);
@@ -75,6 +76,7 @@ impl Style {
             return end.map_or(command, |end| command[end..].trim_start_matches('\x07'));
         }
 
+        // Any other escape sequence: intermediate bytes, then a final byte.
         let rest = text.trim_start_matches(|c| (' '..='/').contains(&c));
         rest.strip_prefix(|c| ('0'..='~').contains(&c)).unwrap_or(rest)
     }

@@ -156,8 +156,8 @@ impl<'a> Diagram<'a> {
 
         let ingresses = match ingresses {
             Ok(entries) if entries.is_empty() => gap(State::Unknown, "No Ingress"),
-            Ok(entries) => first_few(&entries, "Ingress", |it| {
-                self.hop(&self.ingresses, it.0, &it.1.join("\n"))
+            Ok(entries) => first_few(&entries, "Ingress", |(ingress, routes)| {
+                self.hop(&self.ingresses, ingress, &routes.join("\n"))
             }),
             Err(problem) => gap(State::Unknown, problem.message()),
         };
@@ -182,12 +182,13 @@ impl<'a> Diagram<'a> {
         };
 
         let mut groups: BTreeMap<&str, (_, Vec<&Value>)> = BTreeMap::new();
-        let mut workloads = BTreeMap::new();
+        let mut workload_by_owner = BTreeMap::new();
         for pod in items(list, "/items") {
-            let owner = controller(pod).map_or("", |owner| text(owner, "/uid"));
-            let workload = workloads.entry(owner).or_insert_with(|| self.workload(pod));
-            let uid = workload.as_ref().map_or("", |(_, it)| text(it, "/metadata/uid"));
-            let (_, members) = groups.entry(uid).or_insert_with(|| (workload.clone(), Vec::new()));
+            let owner_uid = controller(pod).map_or("", |owner_uid| text(owner_uid, "/uid"));
+            let workload = workload_by_owner.entry(owner_uid).or_insert_with(|| self.workload(pod));
+            let workload_uid = workload.as_ref().map_or("", |(_, it)| text(it, "/metadata/uid"));
+            let (_, members) =
+                groups.entry(workload_uid).or_insert_with(|| (workload.clone(), Vec::new()));
             members.push(pod);
         }
 

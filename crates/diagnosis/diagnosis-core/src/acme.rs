@@ -15,7 +15,9 @@ pub(crate) fn problem(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding
     if let Some(problem) = settings.iter().find_map(|map| invalid_opt_in(map)) {
         return Some(Finding::new(Code::InvalidAnnotation, problem));
     }
-    settings.iter().find(|map| map[OPT_IN] == "true")?;
+    if !settings.iter().any(|map| map[OPT_IN] == "true") {
+        return None;
+    }
 
     let mut events = events::about(object, cluster).into_iter();
     let last = events.find(|it| [NOT_ISSUED, READY].contains(&text(it, "/reason")))?;

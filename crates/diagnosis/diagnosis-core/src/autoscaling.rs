@@ -58,11 +58,11 @@ fn target_problems(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> 
     };
 
     let Some(workload) = cluster.find(resource, namespace, name) else {
-        let other = SCALABLE.iter().find_map(|(_, other)| cluster.find(*other, namespace, name));
-        let other =
-            other.map(|other| Finding::new(Code::Hint, format!("did you mean {}?", other.id())));
+        let namesake = SCALABLE.iter().find_map(|(_, other)| cluster.find(*other, namespace, name));
+        let hint =
+            namesake.map(|it| Finding::new(Code::Hint, format!("did you mean {}?", it.id())));
         let missing = dangling("scaleTargetRef", resource, namespace, name, cluster);
-        return Vec::from_iter(missing.map(|missing| missing.because(other)));
+        return Vec::from_iter(missing.map(|missing| missing.because(hint)));
     };
 
     let version = autoscaler.text("/spec/scaleTargetRef/apiVersion");

@@ -54,6 +54,7 @@ fn between(
             _ => unread = finding.causes,
         }
     }
+
     let target = format!("TCP port {port} of pod/{}", to.name());
     if let Some(blocked) = node_paths::between_pods([&from, &to], Family::of(destination), cluster)
     {

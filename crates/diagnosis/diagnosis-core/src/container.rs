@@ -110,6 +110,7 @@ impl<'a> Container<'a> {
         let reason = text(self.status, "/state/waiting/reason");
         let message = text(self.status, "/state/waiting/message");
 
+        // An empty reason means that the container is not waiting: it runs, or has exited.
         let (symptom, output) = match reason {
             "ErrImagePull" | "ImagePullBackOff" | "InvalidImageName" | "ErrImageNeverPull" => {
                 return Some(image::explain(self, reason, message, cluster));

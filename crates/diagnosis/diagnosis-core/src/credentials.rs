@@ -50,6 +50,7 @@ pub(crate) fn key_pair(secret: &Object<'_>, hosts: &[&str], cluster: &Snapshot) 
 
     let Certificate { not_before, not_after, dns_names, .. } = &certificate;
     let now = cluster.now.to_string();
+    // RFC 3339 times in UTC can be compared as text.
     if now > *not_after {
         return invalid(&format!("has a certificate that expired at {not_after}"));
     }

@@ -104,10 +104,12 @@ fn namespace(object: &Object<'_>) -> impl Iterator<Item = Finding> {
 /// Why a Pod's containers still run: an unreachable node, or the grace period.
 fn running(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let node = pod.text("/spec/nodeName");
-    let tree = cluster.object(NODES, &ObjectKey::new("", node)).filter(|_| !node.is_empty());
-    let unreachable =
-        tree.and_then(|tree| Object::new("node", tree).condition_is("Ready", "Unknown"));
-    if unreachable.is_some() {
+    let node_tree = cluster.object(NODES, &ObjectKey::new("", node));
+    let is_unreachable = !node.is_empty()
+        && node_tree.is_some_and(|tree| {
+            Object::new("node", tree).condition_is("Ready", "Unknown").is_some()
+        });
+    if is_unreachable {
         let name = pod.name();
         let flag = pod.namespace_flag();
         let message =

@@ -46,6 +46,7 @@ impl<'a> Source<'a> {
         let entries = pairs(object.at("/data")).chain(pairs(object.at("/binaryData")));
         let keys: Vec<&str> = entries.map(|(key, _)| key).collect();
         let mut findings = Vec::new();
+        // A volume names its keys in `items`; a variable's reference has one `key` itself.
         for selector in items(self.reference, "/items").chain([self.reference]) {
             let Some(key) = selector["key"].as_str() else { continue };
             if keys.contains(&key) {

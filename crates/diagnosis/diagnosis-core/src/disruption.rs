@@ -15,10 +15,10 @@ pub(crate) fn explain(budget: &Object<'_>, cluster: &Snapshot) -> Option<Finding
     let selector = budget.at("/spec/selector");
     let pods = labels::selected(selector, &active_pods);
     if pods.is_empty() {
-        let cause = labels::unmatched("its selector", selector, "Pod", &active_pods);
-        let cause = cause.or(selector
-            .is_null()
-            .then(|| Finding::new(Code::SelectorMatchesNothing, "it has no selector")));
+        let mut cause = labels::unmatched("its selector", selector, "Pod", &active_pods);
+        if cause.is_none() && selector.is_null() {
+            cause = Some(Finding::new(Code::SelectorMatchesNothing, "it has no selector"));
+        }
         return Some(budget.finding(Code::Misconfigured, "protects no Pods").because(cause));
     }
 

@@ -20,26 +20,31 @@ pub(crate) fn of_pod(pod: &Object<'_>, cluster: &Snapshot) -> PodFacts {
         return PodFacts::default();
     }
 
+    let unavailable = |reason: &str| {
+        cluster.missing_facts.borrow_mut().insert(format!("{SUBJECT}: {reason}"));
+        PodFacts::default()
+    };
+    if !cluster.has_nodes {
+        return unavailable("only `knarr why` in the present reads them from the node");
+    }
+
     let path = PODS.object_path(&ObjectKey::new(pod.namespace(), pod.name()), SUBRESOURCE);
-    let reason = match cluster.has_nodes.then(|| cluster.peek(&format!("{FACTS}{path}"))) {
-        None => "only `knarr why` in the present reads them from the node",
-        Some(None) => return PodFacts::default(),
-        Some(Some(Answer::Absent)) => "only knarr's current nodes report them",
-        Some(Some(Answer::Refused(error))) => error.message(),
-        Some(Some(Answer::Found(tree))) => match PodFacts::deserialize(tree) {
-            Ok(facts) => {
-                let has_ended = !crate::pod::is_active(pod) || pod.text("/status/podIP").is_empty();
-                let notes =
-                    facts.unchecked.iter().filter(|it| !(has_ended && it.contains("sandbox")));
-                cluster.missing_facts.borrow_mut().extend(notes.cloned());
-                return facts;
-            }
-            Err(_) => "the node's response cannot be decoded",
-        },
+    let tree = match cluster.peek(&format!("{FACTS}{path}")) {
+        // Not read yet.
+        None => return PodFacts::default(),
+        Some(Answer::Absent) => return unavailable("only knarr's current nodes report them"),
+        Some(Answer::Refused(error)) => return unavailable(error.message()),
+        Some(Answer::Found(tree)) => tree,
+    };
+    let Ok(facts) = PodFacts::deserialize(tree) else {
+        return unavailable("the node's response cannot be decoded");
     };
 
-    cluster.missing_facts.borrow_mut().insert(format!("{SUBJECT}: {reason}"));
-    PodFacts::default()
+    // A Pod that has ended is not expected to have a sandbox.
+    let has_ended = !crate::pod::is_active(pod) || pod.text("/status/podIP").is_empty();
+    let notes = facts.unchecked.iter().filter(|it| !(has_ended && it.contains("sandbox")));
+    cluster.missing_facts.borrow_mut().extend(notes.cloned());
+    facts
 }
 
 pub(crate) fn of_container(container: &Container<'_>, cluster: &Snapshot) -> ContainerFacts {

@@ -51,31 +51,35 @@ pub(crate) fn gateway(gateway: &Object<'_>, cluster: &Snapshot) -> Option<Findin
 
 pub(crate) fn route(route: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let mut causes = parents(route, cluster);
-    let is_own = route.list("/status/parents").any(|it| it["controllerName"] == GATEWAY_CONTROLLER);
-    if is_own {
+    let is_served_by_knarr =
+        route.list("/status/parents").any(|it| it["controllerName"] == GATEWAY_CONTROLLER);
+    if is_served_by_knarr {
         causes.extend(gateway_service::outages(cluster));
     }
 
-    let proxy = if is_own && route.kind != "udproute" { Proxy::Knarr } else { Proxy::Other };
+    let proxy =
+        if is_served_by_knarr && route.kind != "udproute" { Proxy::Knarr } else { Proxy::Other };
     let backends = route.list("/spec/rules").flat_map(|rule| items(rule, "/backendRefs"));
     for backend in backends.filter(|it| field_or(it, "/kind", "Service") == "Service") {
         let namespace = field_or(backend, "/namespace", route.namespace());
         let name = text(backend, "/name");
-        let mut found = ingress_backends::service(
+        let mut backend_causes = ingress_backends::service(
             "backendRefs",
             (namespace, name),
             &backend["port"],
             proxy,
             cluster,
         );
-        found.retain(|cause| !causes.contains(cause));
-        causes.extend(found);
+        backend_causes.retain(|cause| !causes.contains(cause));
+        causes.extend(backend_causes);
     }
+
     causes.extend(conditions::unmet(route));
     if causes.is_empty() && route.list("/status/parents").next().is_none() {
         let finding = Finding::new(Code::ControllerMissing, "no controller has accepted it");
         causes.push(finding.remedy("set spec.parentRefs to a Gateway whose controller is running"));
     }
+
     route
         .finding(Code::RequestsNotServed, "does not serve all of its requests")
         .because(causes)

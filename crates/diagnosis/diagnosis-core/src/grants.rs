@@ -178,8 +178,11 @@ impl<'a> Request<'a> {
             _ => None,
         });
         // Another rule may grant other verbs on purpose.
-        let (rule, field) =
-            near_misses.min_by_key(|(_, field)| (*field != "resourceNames", *field == "verbs"))?;
+        let (rule, field) = near_misses.min_by_key(|(_, field)| match *field {
+            "resourceNames" => 0,
+            "verbs" => 2,
+            _ => 1,
+        })?;
 
         let wanted = match field {
             "verbs" => Some(self.verb),
@@ -187,14 +190,14 @@ impl<'a> Request<'a> {
             "resources" => Some(self.resource),
             _ => self.name,
         };
-        let wanted = match wanted {
+        let difference = match wanted {
             Some(value) => format!("not {value:?}"),
             None => "and the request has no name".into(),
         };
 
         let listed =
             abbreviated_list(strings(rule, &format!("/{field}")).map(|it| format!("{it:?}")));
-        let message = format!("has a rule for it, but its {field} are {listed}, {wanted}");
+        let message = format!("has a rule for it, but its {field} are {listed}, {difference}");
         Some(
             role.finding(Code::InvalidRule, &message)
                 .remedy(format!("correct {field} in that rule")),
@@ -208,6 +211,8 @@ impl<'a> Request<'a> {
             return None;
         }
 
+        // The usual mistakes: `default` or a typo as the name, or the right name in another
+        // namespace.
         let is_similar = |&(bound_namespace, bound_name): &(&str, &str)| {
             if bound_namespace == namespace {
                 [name, bound_name].contains(&"default")
@@ -241,7 +246,7 @@ impl<'a> Request<'a> {
         let verb = self.verb;
         let resource = self.qualified_resource();
         let name = format!("{verb}-{}", resource.trim_start_matches('/').replace(['/', '.'], "-"));
-        let target = if resource.starts_with('/') { "non-resource-url" } else { "resource" };
+        let target_flag = if resource.starts_with('/') { "non-resource-url" } else { "resource" };
 
         let (scope, flag) = match self.namespace {
             Some(namespace) => ("", format!(" -n {}", quoted(namespace))),
@@ -252,8 +257,10 @@ impl<'a> Request<'a> {
             None => format!("--user={}", self.user),
         };
 
-        let words = [name, format!("--verb={verb}"), format!("--{target}={resource}"), subject];
-        let [name, verb, target, subject] = words.map(|word| quoted(&word));
+        let name = quoted(&name);
+        let verb = quoted(&format!("--verb={verb}"));
+        let target = quoted(&format!("--{target_flag}={resource}"));
+        let subject = quoted(&subject);
         format!(
             "kubectl create {scope}role {name} {verb} {target}{flag} && kubectl create \
              {scope}rolebinding {name} --{scope}role={name} {subject}{flag}"

@@ -10,7 +10,7 @@ const JOBS: Resource = Resource::new("batch/v1", "jobs");
 pub(crate) fn chart(chart: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let job = cluster.find(JOBS, chart.namespace(), chart.text("/status/jobName"));
     let job_cause = job.and_then(|job| job_problem(&job, cluster));
-    let failure = chart.condition_is("Failed", "True").filter(|_| job_cause.is_none());
+    let failure = if job_cause.is_none() { chart.condition_is("Failed", "True") } else { None };
     let finding = chart
         .finding(Code::NotReady, "is not applied")
         .because(failure.map(|it| Finding::new(Code::Condition, it)))

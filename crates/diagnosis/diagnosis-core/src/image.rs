@@ -158,6 +158,7 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
     let secrets: Vec<_> =
         names.iter().filter_map(|name| cluster.find(SECRETS, namespace, name)).collect();
     let finding = |message: String| Finding::new(Code::RegistryDenied, message);
+    // A Secret that could not be read may have the credentials too.
     if secrets.iter().any(has_credentials) || secrets.len() < names.len() {
         let message = format!(
             "{registry} rejects the credentials in imagePullSecrets, or has no such repository"
@@ -184,13 +185,13 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
         SECRETS.path(namespace)
     );
     let unused = cluster.items(&path).map(|tree| Object::of(SECRETS, tree)).find(has_credentials);
-    let name = pod.text("/spec/serviceAccountName");
-    let unused = unused.map(|it| {
+    let account = pod.text("/spec/serviceAccountName");
+    let unused_hint = unused.map(|it| {
         it.finding(
             Code::Hint,
             &format!(
                 "has credentials for it, but neither the Pod nor, at its creation, \
-                 serviceaccount/{name} named it"
+                 serviceaccount/{account} named it"
             ),
         )
     });
@@ -199,7 +200,7 @@ fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
         "{registry} needs credentials or has no such repository, and the Pod has no \
          imagePullSecrets"
     ))
-    .because(unused)
+    .because(unused_hint)
     .remedy(
         "check the name of the image, or add a Secret with the registry's credentials to \
          imagePullSecrets",

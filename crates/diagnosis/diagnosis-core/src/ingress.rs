@@ -89,7 +89,9 @@ fn summarize(
     cluster: &Snapshot,
 ) -> Option<Finding> {
     let review = Review::of(ingress.tree);
-    let refusal = gateway_refusal(ingress, cluster).filter(|_| !review.is_refused());
+    let reported_refusal = gateway_refusal(ingress, cluster);
+    // The review's own refusal is added below.
+    let refusal = if review.is_refused() { None } else { reported_refusal };
     causes.extend(refusal.map(|it| Finding::new(Code::InvalidAnnotation, it)));
 
     let is_unexplained = causes.iter().all(|it| it.is_suspicion) && !review.is_refused();
@@ -215,13 +217,15 @@ fn controller(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Controller> {
         false => "spec.ingressClassName".into(),
     };
     let cause = cause.remedy(format!("run a controller for its class, or set {field} to knarr"));
-    Some(Controller::Missing(match answer {
-        Answer::Absent if !name.is_empty() => cause.remedy(format!(
-            "to serve this class with knarr, start the servers with --ingress-classes {}",
-            quoted(name)
-        )),
-        _ => cause,
-    }))
+    let is_class_missing = matches!(answer, Answer::Absent) && !name.is_empty();
+    if !is_class_missing {
+        return Some(Controller::Missing(cause));
+    }
+
+    let name = quoted(name);
+    let remedy =
+        format!("to serve this class with knarr, start the servers with --ingress-classes {name}");
+    Some(Controller::Missing(cause.remedy(remedy)))
 }
 
 /// Problems with the Secrets for TLS and authentication.

@@ -91,21 +91,28 @@ fn ready_pod<'a>(service: &Object<'_>, cluster: &'a Snapshot) -> Option<Object<'
 
 /// The network policies that deny knarr's gateway.
 fn blocked(service: &Object<'_>, port: &Value, cluster: &Snapshot) -> Option<Finding> {
-    let server = ready_pod(service, cluster).filter(|pod| !pod.is("/spec/hostNetwork"))?;
+    let backend_pod = ready_pod(service, cluster).filter(|pod| !pod.is("/spec/hostNetwork"))?;
     // There is nothing to check without a network policy or without the gateway.
     cluster
         .objects(knarr_network_api_core::network_policy::NETWORK_POLICIES, service.namespace())
         .next()?;
     cluster.find(SERVICES, "kube-system", "gateway")?;
 
-    let port = ports::number(&server, ports::target(traffic::port_of(service, port)?))?;
-    let (from, to) = pair(&node::addresses(&node::server(cluster).ok()?), &addresses(&server))?;
+    let service_port = traffic::port_of(service, port)?;
+    let port = ports::number(&backend_pod, ports::target(service_port))?;
+    let gateway_node = node::server(cluster).ok()?;
+    let (from, to) = pair(&node::addresses(&gateway_node), &addresses(&backend_pod))?;
     let connection = Connection { from, to, protocol: Protocol::Tcp, port: port.try_into().ok()? };
 
     let gateway = network_policy::gateway_pod();
     let gateway = Object::of(PODS, &gateway);
-    let mut finding =
-        network_policy::denial(&server, Direction::Ingress, Some(&gateway), &connection, cluster)?;
+    let mut finding = network_policy::denial(
+        &backend_pod,
+        Direction::Ingress,
+        Some(&gateway),
+        &connection,
+        cluster,
+    )?;
 
     finding.text.push_str(", which denies the gateway");
     finding.remedies =
@@ -169,13 +176,16 @@ fn protocol(ingress: &Object<'_>, path: &Value, cluster: &Snapshot) -> Option<Fi
     let port = traffic::port_of(&service, port)?;
     let apparent = apparent_protocol(port, &ready_pod(&service, cluster)?, cluster)?;
 
-    let used =
-        Some(annotation(ingress, "backend-protocol").to_uppercase()).filter(|it| !it.is_empty());
-    let used = used.unwrap_or("HTTP".into());
+    let used = match annotation(ingress, "backend-protocol") {
+        "" => "HTTP".into(),
+        configured => configured.to_uppercase(),
+    };
+    // HTTPS or GRPCS.
+    let uses_tls = used.ends_with('S');
     let is_wrong = match apparent {
-        "HTTPS" => !used.ends_with('S') && annotation(ingress, "ssl-passthrough") != "true",
+        "HTTPS" => !uses_tls && annotation(ingress, "ssl-passthrough") != "true",
         "GRPC" => !used.starts_with("GRPC") && port["appProtocol"] != "kubernetes.io/h2c",
-        _ => used.ends_with('S') && port["name"] != "https",
+        _ => uses_tls && port["name"] != "https",
     };
     if !is_wrong {
         return None;
@@ -240,7 +250,8 @@ fn unserved_path(ingress: &Object<'_>, path: &Value, cluster: &Snapshot) -> Opti
         return None;
     }
 
-    let service = cluster.find(SERVICES, ingress.namespace(), target(&path["backend"]).0)?;
+    let (name, _) = target(&path["backend"]);
+    let service = cluster.find(SERVICES, ingress.namespace(), name)?;
     let pod = ready_pod(&service, cluster)?;
     let log: Vec<String> =
         container::all(&pod).map(|it| logs::tail(&it, Run::Recent, cluster)).collect();
@@ -248,7 +259,10 @@ fn unserved_path(ingress: &Object<'_>, path: &Value, cluster: &Snapshot) -> Opti
     let lines = log.iter().flat_map(|log| log.lines()).filter(|line| line.contains(prefix));
     let (not_found, served): (Vec<_>, Vec<_>) =
         lines.partition(|line| logs::mentions(line, &[" 404", "no such file", "not found"]));
-    let line = not_found.last().filter(|_| !served.iter().any(|line| line.contains(" 200")))?;
+    if served.iter().any(|line| line.contains(" 200")) {
+        return None;
+    }
+    let line = not_found.last()?;
 
     let message =
         format!("the prefix {prefix} is passed on unchanged, but {} does not serve it", pod.id());
@@ -286,19 +300,20 @@ pub(crate) fn reached_limits(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Fi
 pub(crate) fn unchecked(ingress: &Object<'_>) -> Option<String> {
     let limits =
         [("whitelist-source-range", 403), ("allowlist-source-range", 403), ("limit-rps", 503)];
-    let configured = limits.into_iter().filter(|(name, _)| !annotation(ingress, name).is_empty());
-    let configured = configured.map(|(name, status)| {
-        format!(
-            "whether requests meet {name}: {} (else status {status})",
-            annotation(ingress, name)
-        )
-    });
+    let mut questions = Vec::new();
+    for (name, status) in limits {
+        let value = annotation(ingress, name);
+        if !value.is_empty() {
+            questions.push(format!("whether requests meet {name}: {value} (else status {status})"));
+        }
+    }
 
-    let mut prefixes =
-        routes(ingress).map(|(_, path)| text(path, "/path")).filter(|it| it.len() > 1);
-    let prefix = prefixes.next().filter(|_| annotation(ingress, "rewrite-target").is_empty());
-    let prefix =
-        prefix.map(|it| format!("whether the backend serves {it}, which it gets unchanged"));
+    let prefix = routes(ingress).map(|(_, path)| text(path, "/path")).find(|it| it.len() > 1);
+    if annotation(ingress, "rewrite-target").is_empty()
+        && let Some(prefix) = prefix
+    {
+        questions.push(format!("whether the backend serves {prefix}, which it gets unchanged"));
+    }
 
-    Some(Vec::from_iter(configured.chain(prefix)).join("; ")).filter(|text| !text.is_empty())
+    (!questions.is_empty()).then(|| questions.join("; "))
 }

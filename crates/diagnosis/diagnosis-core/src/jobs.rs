@@ -77,13 +77,14 @@ pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     jobs.sort_by_key(|job| core::cmp::Reverse(job.text("/metadata/creationTimestamp")));
     // A Job that is still running does not clear the failure of the previous one.
     let relevant_count = jobs.iter().position(is_finished).map_or(jobs.len(), |index| index + 1);
-    let last = jobs[..relevant_count].iter().find_map(|job| job_problem(job, cluster));
-    let suspected = last.clone().filter(|it| it.is_suspicion);
-    let last = last.filter(|it| !it.is_suspicion);
-    if let Some(last) = last {
-        let finding = cron.finding(Code::JobFailed, "has not completed its last Job");
-        return Some(finding.because([last]).because(blocking_job(cron, &jobs)));
-    }
+    let problem = jobs[..relevant_count].iter().find_map(|job| job_problem(job, cluster));
+    let suspected = match problem {
+        Some(problem) if !problem.is_suspicion => {
+            let finding = cron.finding(Code::JobFailed, "has not completed its last Job");
+            return Some(finding.because([problem]).because(blocking_job(cron, &jobs)));
+        }
+        suspected => suspected,
+    };
 
     let spec = cron.at("/spec/jobTemplate/spec/template/spec");
     let mut causes: Vec<Finding> = schedule(cron, &jobs, cluster).into_iter().collect();
@@ -93,9 +94,9 @@ pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     template.retain(|it| !(jobs.iter().any(is_finished) && quantity_typos.contains(it)));
     causes.extend(template);
 
-    causes.extend(
-        mistaken_schedule(cron).into_iter().chain(overlap(cron, &jobs, cluster)).chain(suspected),
-    );
+    causes.extend(mistaken_schedule(cron));
+    causes.extend(overlap(cron, &jobs, cluster));
+    causes.extend(suspected);
     causes.extend(events::current_warnings(cron, &["InvalidSchedule"], cluster));
     cron.finding(Code::ScheduleNotKept, "does not run as scheduled").because(causes).if_caused()
 }
@@ -125,6 +126,7 @@ fn schedule(cron: &Object<'_>, jobs: &[Object<'_>], cluster: &Snapshot) -> Optio
     let times = ["/status/lastScheduleTime", "/metadata/creationTimestamp"];
     let since = times.iter().find_map(|pointer| cron.text(pointer).parse().ok())?;
     let due = schedule.next_after(since, &zone)?;
+    // The controller needs a moment to start a run.
     if cluster.now.duration_since(due).as_secs() < 10 {
         return None;
     }

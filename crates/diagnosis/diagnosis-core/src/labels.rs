@@ -78,6 +78,7 @@ fn compare_all(wanted: &[(&str, &str)], labels: &Value) -> (u32, Vec<String>) {
 fn compare(key: &str, value: &str, labels: &Value) -> (u32, Option<String>) {
     let instead =
         |actual_key: &str, actual: &str| Some(format!("{actual_key}={actual}, not {key}={value}"));
+    // The score falls from the same label, over a similar value or key, to none.
     match labels[key].as_str() {
         Some(actual) if actual == value => (4, None),
         Some(actual) if near_miss(value, [actual]).is_some() => (3, instead(key, actual)),

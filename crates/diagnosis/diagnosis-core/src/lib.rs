@@ -188,6 +188,7 @@ fn row(resource: &str) -> Option<&'static (&'static str, Explainer, &'static str
 /// # Errors
 /// When it cannot be read, or does not exist.
 pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisError> {
+    // Discards the notes of earlier questions to the same snapshot.
     cluster.take_refusals();
     cluster.missing_facts.take();
 
@@ -199,11 +200,11 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
         diagnosis = suspected.because(traffic::of_workload(&object, cluster)).if_caused();
     }
 
-    let facts = facts::unchecked(cluster);
+    let unchecked_facts = facts::unchecked(cluster);
     let healthy = format!("{}/{} has no known problems", target.kind, target.name);
     let finding = match diagnosis {
         Some(problem) if !problem.is_suspicion => {
-            let unchecked = facts.into_iter().chain(cluster.take_refusals()).collect();
+            let unchecked = unchecked_facts.into_iter().chain(cluster.take_refusals()).collect();
             return Ok(Finding { unchecked, ..problem });
         }
         Some(it) => {
@@ -212,15 +213,15 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
         None => Finding::new(Code::Healthy, healthy).about(target.reference()),
     };
 
-    let limit = row(&target.resource).map_or(GENERIC, |(.., limit)| limit);
+    let limitation = row(&target.resource).map_or(GENERIC, |(.., limitation)| limitation);
     let mut unchecked = Vec::new();
-    if !limit.is_empty() {
-        unchecked.push(limit.into());
+    if !limitation.is_empty() {
+        unchecked.push(limitation.into());
     }
     if target.kind == "ingress" {
         unchecked.extend(ingress_backends::unchecked(&object));
     }
-    unchecked.extend(facts);
+    unchecked.extend(unchecked_facts);
     unchecked.extend(cluster.take_refusals());
     Ok(Finding { unchecked, is_healthy: true, ..finding })
 }
@@ -255,6 +256,7 @@ pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -
     if object.is_deleting() {
         return Some(deletion::explain(object, cluster));
     }
+
     let Some((_, explain, _)) = row(resource) else {
         let unmet = conditions::unmet(object);
         let warnings = events::warnings(object, cluster);

@@ -111,6 +111,7 @@ impl<'a> Listeners<'a> {
         }
 
         let finding = |code, text: String| self.pod.finding(code, &text);
+        // Prefers a socket of the same protocol.
         let Some(socket) = self.on(port).min_by_key(|socket| socket.protocol != protocol) else {
             let message = format!("has no process that listens on port {port}: {}", self.summary());
             return Some(finding(Code::NotListening, message));

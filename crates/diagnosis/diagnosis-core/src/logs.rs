@@ -220,6 +220,7 @@ fn redact(output: &str, values: &[String]) -> String {
     let mut rest = output;
     while let Some(next) = rest.chars().next() {
         let starts_word = !result.ends_with(char::is_alphanumeric);
+        // A short value counts only as a whole word.
         let starts_here = |value: &&String| {
             rest.strip_prefix(value.as_str()).is_some_and(|after| {
                 value.len() >= SHORT || starts_word && !after.starts_with(char::is_alphanumeric)

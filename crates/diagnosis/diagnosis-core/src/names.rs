@@ -71,8 +71,10 @@ pub(crate) fn resolve<'a>(
     }
 
     let host_labels: Vec<&str> = host.trim_end_matches('.').split('.').collect();
-    let end = host_labels.iter().skip(1).position(|label| matches!(*label, "svc" | "cluster"));
-    let (labels, suffix) = host_labels.split_at(end.map_or(host_labels.len(), |index| index + 1));
+    // The suffix begins at `svc` or `cluster`, unless that is the first label.
+    let suffix_start =
+        (1..host_labels.len()).find(|&index| matches!(host_labels[index], "svc" | "cluster"));
+    let (labels, suffix) = host_labels.split_at(suffix_start.unwrap_or(host_labels.len()));
 
     let is_usual =
         matches!(suffix, [] | ["svc"] | ["svc", "cluster", "local"] | ["cluster", "local"]);
@@ -179,6 +181,7 @@ fn wrong_suffix(
     reading: Reading<'_>,
     cluster: &Snapshot,
 ) -> Option<Finding> {
+    // The labels are `[HOSTNAME.]SERVICE.NAMESPACE`. A final dot turns the search domains off.
     let has_namespace = labels.len() == 2 + usize::from(reading.hostname.is_some());
     let cluster_domain = if suffix.len() > 1 { domain(cluster) } else { None };
     let is_right = match suffix {
@@ -205,10 +208,6 @@ fn wrong_suffix(
 
 /// The reason that an existing Service has no record for a name.
 fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
-    let finding =
-        |message: String| Finding::new(Code::PodRecordMissing, message).about(service.reference());
-    let id = service.id();
-    let is_headless = service.text("/spec/clusterIP") == "None";
     if let Some(cause) = traffic::external_name(service, cluster) {
         return Some(
             Finding::new(Code::NameNotResolved, "its Service is an alias").because([cause]),
@@ -216,28 +215,30 @@ fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> 
     }
 
     let pods = traffic::selected(service, cluster)?;
-    if !is_headless && reading.hostname.is_none() {
+    if let Some(hostname) = reading.hostname {
+        return no_pod_record(hostname, service, cluster);
+    }
+    if !is_headless(service) || pods.iter().any(|pod| publishes(service, pod)) {
         return None;
     }
 
-    let is_published =
-        |pod: &Object<'_>| pod::is_ready(pod) || service.is("/spec/publishNotReadyAddresses");
-    let publish_remedy = format!(
-        "if the Pods need their names to become Ready, set publishNotReadyAddresses: true in {id}"
-    );
+    let message =
+        format!("{} is headless, and has a record only while it has Ready Pods", service.id());
+    let finding = Finding::new(Code::PodRecordMissing, message).about(service.reference());
+    if pods.is_empty() {
+        return Some(finding.because(cluster.nested(|| traffic::no_endpoints(service, cluster))));
+    }
+    Some(finding.remedy(publish_remedy(service)))
+}
 
-    let Some(hostname) = reading.hostname else {
-        let message = format!("{id} is headless, and has a record only while it has Ready Pods");
-        if pods.is_empty() {
-            let cause = cluster.nested(|| traffic::no_endpoints(service, cluster));
-            return Some(finding(message).because(cause));
-        }
-        return (!pods.iter().any(is_published)).then(|| finding(message).remedy(publish_remedy));
-    };
+/// The reason that a Service has no record for one Pod's hostname.
+fn no_pod_record(hostname: &str, service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let finding =
+        |message: String| Finding::new(Code::PodRecordMissing, message).about(service.reference());
 
     let is_named =
         |pod: &Object<'_>| pod.name() == hostname || pod.text("/spec/hostname") == hostname;
-    let Some(named) = cluster.listed(PODS, service.namespace())?.into_iter().find(is_named) else {
+    let Some(pod) = cluster.listed(PODS, service.namespace())?.into_iter().find(is_named) else {
         let is_address = hostname.starts_with(|c: char| c.is_ascii_digit());
         let message = format!(
             "no Pod has the hostname {hostname}; with podManagementPolicy OrderedReady, a \
@@ -246,13 +247,13 @@ fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> 
         return (!is_address).then(|| finding(message));
     };
 
-    let pod = named.id();
+    let pod_id = pod.id();
     let name = service.name();
-    let subdomain = named.text("/spec/subdomain");
-    if subdomain != name || named.text("/spec/hostname").is_empty() {
+    let subdomain = pod.text("/spec/subdomain");
+    if subdomain != name || pod.text("/spec/hostname").is_empty() {
         let message = format!(
-            "{pod} needs a hostname and the subdomain {name:?} for that name, but its \
-                subdomain is {subdomain:?}"
+            "{pod_id} needs a hostname and the subdomain {name:?} for that name, but its \
+             subdomain is {subdomain:?}"
         );
         let remedy = format!(
             "set serviceName: {name} in its StatefulSet, or hostname and subdomain in the Pod"
@@ -260,15 +261,32 @@ fn no_record(reading: Reading<'_>, service: &Object<'_>, cluster: &Snapshot) -> 
         return Some(finding(message).remedy(remedy));
     }
 
-    if !traffic::selects(service, &named) {
-        Some(finding(format!("{id} does not select {pod}")).remedy("correct its selector"))
-    } else if !is_published(&named) {
-        Some(finding(format!("{pod} has no DNS record until it is Ready")).remedy(publish_remedy))
-    } else if !is_headless {
+    let id = service.id();
+    if !traffic::selects(service, &pod) {
+        Some(finding(format!("{id} does not select {pod_id}")).remedy("correct its selector"))
+    } else if !publishes(service, &pod) {
+        let message = format!("{pod_id} has no DNS record until it is Ready");
+        Some(finding(message).remedy(publish_remedy(service)))
+    } else if !is_headless(service) {
         Some(finding(format!("{id} is not headless")).suspicion().remedy("set clusterIP: None"))
     } else {
         None
     }
+}
+
+fn is_headless(service: &Object<'_>) -> bool {
+    service.text("/spec/clusterIP") == "None"
+}
+
+fn publishes(service: &Object<'_>, pod: &Object<'_>) -> bool {
+    pod::is_ready(pod) || service.is("/spec/publishNotReadyAddresses")
+}
+
+fn publish_remedy(service: &Object<'_>) -> String {
+    let id = service.id();
+    format!(
+        "if the Pods need their names to become Ready, set publishNotReadyAddresses: true in {id}"
+    )
 }
 
 /// A name such as `a.b` that failed to resolve, if one of its readings fits the cluster.

@@ -86,6 +86,7 @@ pub(crate) fn quota(quota: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         })
     });
 
+    // In a rejection's message, a comma or a colon follows the quota's name.
     let message_parts = [',', ':'].map(|end| format!("quota: {}{end}", quota.name()));
     quota
         .finding(Code::PodsRejected, "rejects new objects")

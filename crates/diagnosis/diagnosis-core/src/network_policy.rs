@@ -37,13 +37,14 @@ pub(crate) fn explain(policy: &Object<'_>, cluster: &Snapshot) -> Option<Finding
         causes.extend(first.and_then(|pod| blocked_dns(pod, cluster)));
     }
 
-    for service in cluster.objects(SERVICES, namespace).filter(|_| restricts(policy, "Ingress")) {
-        let backends = traffic::selected(&service, cluster).unwrap_or_default();
-        if !labels::selected(selector, &backends).is_empty() {
-            let blocked = blocked_ports(&service, cluster);
-            causes.extend(
-                service.finding(Code::ServiceBlocked, "is blocked").because(blocked).if_caused(),
-            );
+    let services = cluster.objects(SERVICES, namespace);
+    if restricts(policy, "Ingress") {
+        for service in services {
+            let backends = traffic::selected(&service, cluster).unwrap_or_default();
+            if !labels::selected(selector, &backends).is_empty() {
+                let finding = service.finding(Code::ServiceBlocked, "is blocked");
+                causes.extend(finding.because(blocked_ports(&service, cluster)).if_caused());
+            }
         }
     }
     causes.extend(events::current_warnings(policy, &[], cluster));
@@ -169,11 +170,10 @@ pub(crate) fn blocked_client(
         let number = u16::try_from(ports::number(server, ports::target(port))?).ok()?;
         Some((server, Connection { from, to, protocol: Protocol::Tcp, port: number }))
     });
-    let Some((server, connection)) = first_connection.filter(|_| ports::protocol(port) == "TCP")
-    else {
-        return Vec::new();
-    };
-    if server.is("/spec/hostNetwork") || client.is("/spec/hostNetwork") {
+    let Some((server, connection)) = first_connection else { return Vec::new() };
+
+    let uses_host_network = server.is("/spec/hostNetwork") || client.is("/spec/hostNetwork");
+    if uses_host_network || ports::protocol(port) != "TCP" {
         return Vec::new();
     }
 
@@ -218,18 +218,18 @@ pub(crate) fn dropped(
         return None;
     }
 
-    let address = drop.peer.parse().ok();
+    let peer_ip = drop.peer.parse().ok();
     let has_address =
-        |it: &Object<'_>| address.is_some_and(|address| addresses(it).contains(&address));
+        |it: &Object<'_>| peer_ip.is_some_and(|address| addresses(it).contains(&address));
     let peer = cluster
         .objects(PODS, pod.namespace())
         .find(|it| has_address(it) && !it.is("/spec/hostNetwork"));
 
     let local = *addresses(pod)
         .iter()
-        .find(|local| address.is_none_or(|it| it.is_ipv4() == local.is_ipv4()))?;
+        .find(|local| peer_ip.is_none_or(|it| it.is_ipv4() == local.is_ipv4()))?;
     // An address that no Pod has stands for the hidden one.
-    let remote = address.unwrap_or(if local.is_ipv4() { [0; 4].into() } else { [0_u8; 16].into() });
+    let remote = peer_ip.unwrap_or(if local.is_ipv4() { [0; 4].into() } else { [0_u8; 16].into() });
 
     let (direction, from, to, traffic) = match drop.outbound {
         true => (Direction::Egress, local, remote, "its connections to"),
@@ -238,7 +238,7 @@ pub(crate) fn dropped(
     let cause =
         denial(pod, direction, peer.as_ref(), &Connection { from, to, protocol, port }, cluster)?;
 
-    let peer_name = match (peer, address) {
+    let peer_name = match (peer, peer_ip) {
         (Some(peer), _) => peer.id(),
         (None, Some(address)) => format!("{address}"),
         (None, None) => "another namespace".into(),
@@ -310,6 +310,7 @@ fn blocked_port(
     for rule in rules().filter(|rule| policy_rules::opens(rule, pod, number, protocol)) {
         // A rule without peers admits all sources.
         items(rule, "/from").next()?;
+        // One peer that matches a Pod is enough to leave the port open.
         for peer in items(rule, "/from") {
             causes.push(empty_peer(peer, namespace, cluster)?);
         }

@@ -33,12 +33,12 @@ pub(crate) fn addresses(node: &Object<'_>) -> Vec<IpAddr> {
 /// Why a node takes no Pods, or is unreachable.
 pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let remedy = "check that the machine is up, reaches the API server, and runs `knarr agent`";
-    let ready = match node.condition("Ready") {
+    let readiness = match node.condition("Ready") {
         None => Some(
             Finding::new(Code::NodeUnreachable, "no kubelet has posted its status").remedy(remedy),
         ),
-        Some(ready) if ready["status"] == "Unknown" => {
-            let since = text(ready, "/lastTransitionTime");
+        Some(readiness) if readiness["status"] == "Unknown" => {
+            let since = text(readiness, "/lastTransitionTime");
             let message = format!("its kubelet stopped posting status; unreachable since {since}");
             Some(Finding::new(Code::NodeUnreachable, message).remedy(remedy))
         }
@@ -63,7 +63,7 @@ pub(crate) fn explain(node: &Object<'_>, cluster: &Snapshot) -> Option<Finding> 
 
     let finding = node.finding(Code::NodeUnavailable, "is not fully available for Pods");
     let blocked = node_paths::of_node(node, cluster);
-    finding.because(ready).because(pressure).because(blocked).because(cordoned).if_caused()
+    finding.because(readiness).because(pressure).because(blocked).because(cordoned).if_caused()
 }
 
 pub(crate) fn runtime_class(class: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {

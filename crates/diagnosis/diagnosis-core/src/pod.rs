@@ -167,8 +167,9 @@ fn on_node(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     };
 
     // The kubelet's message about a missing object says less than the causes above.
-    let is_explained = !causes.is_empty();
-    containers.retain(|it| !(is_explained && it.is_misconfigured()));
+    if !causes.is_empty() {
+        containers.retain(|it| !it.is_misconfigured());
+    }
     causes.extend(of_containers(&containers, cluster));
     causes.extend(outlived(pod, &containers));
 

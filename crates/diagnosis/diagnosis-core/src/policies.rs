@@ -124,19 +124,6 @@ fn decide(
     cluster_policies: &[&Value],
     policies: &[&Value],
 ) -> (Access, Finding) {
-    let restricted =
-        |by: &str| pod.finding(Code::PolicyDenies, &format!("has its {side} restricted by {by}"));
-    let cluster_verdict = |(access, by): (Access, &str), remedy: &str, suffix: &str| {
-        let policy = Reference::new("clusternetworkpolicy", "", by);
-        let by = policy.to_string();
-        match access {
-            Access::Denied => {
-                (access, restricted(&by).about(policy).remedy(format!("{remedy} {by}{suffix}")))
-            }
-            _ => (access, Finding::new(Code::Passed, format!("{by} accepts it"))),
-        }
-    };
-
     let admin = in_order(cluster_policies, "Admin");
     let baseline = in_order(cluster_policies, "Baseline");
     let policies: Vec<_> = policies.iter().map(|policy| (NETWORK_POLICIES, *policy)).collect();
@@ -145,12 +132,11 @@ fn decide(
         return (Access::NotIsolated, Finding::new(Code::Passed, message));
     }
 
-    if let Some(first) = end.first(&admin) {
-        return cluster_verdict(
-            first,
-            "change",
-            ", which takes precedence over all network policies",
-        );
+    // The tiers apply in order: Admin, NetworkPolicies, Baseline.
+    if let Some((access, name)) = end.first(&admin) {
+        let policy = Reference::new("clusternetworkpolicy", "", name);
+        let remedy = format!("change {policy}, which takes precedence over all network policies");
+        return (access, cluster_verdict(pod, side, access, policy, remedy));
     }
 
     let mut isolating: Vec<(Resource, &Value)> = policies;
@@ -159,8 +145,11 @@ fn decide(
 
     match end.access(&isolating) {
         Access::NotIsolated => {
-            let first = end.first(&baseline).unwrap_or((Access::NotIsolated, ""));
-            cluster_verdict(first, "allow it in a network policy, which takes precedence over", "")
+            let (access, name) = end.first(&baseline).unwrap_or((Access::NotIsolated, ""));
+            let policy = Reference::new("clusternetworkpolicy", "", name);
+            let remedy =
+                format!("allow it in a network policy, which takes precedence over {policy}");
+            (access, cluster_verdict(pod, side, access, policy, remedy))
         }
         Access::Allowed => {
             let allowing =
@@ -172,7 +161,7 @@ fn decide(
             (Access::Allowed, Finding::new(Code::Passed, format!("networkpolicy/{by} allows it")))
         }
         Access::Denied => {
-            let mut finding = restricted(&format!("networkpolicy/{}", names.join(", ")));
+            let mut finding = restricted(pod, side, &format!("networkpolicy/{}", names.join(", ")));
             for name in &names {
                 finding = finding.about(Reference::new("networkpolicy", pod.namespace(), name));
             }
@@ -182,4 +171,22 @@ fn decide(
             (Access::Denied, finding.remedy(remedy))
         }
     }
+}
+
+/// The finding for a ClusterNetworkPolicy's decision. Only a denial gets the `remedy`.
+fn cluster_verdict(
+    pod: &Object<'_>,
+    side: &str,
+    access: Access,
+    policy: Reference,
+    remedy: String,
+) -> Finding {
+    match access {
+        Access::Denied => restricted(pod, side, &policy.to_string()).about(policy).remedy(remedy),
+        _ => Finding::new(Code::Passed, format!("{policy} accepts it")),
+    }
+}
+
+fn restricted(pod: &Object<'_>, side: &str, policies: &str) -> Finding {
+    pod.finding(Code::PolicyDenies, &format!("has its {side} restricted by {policies}"))
 }

@@ -35,17 +35,19 @@ pub(crate) fn mismatches(
             && !labels::selected(policy.at("/spec/podSelector"), &[*pod]).is_empty()
     });
     let policies: Vec<Object<'_>> = policies.collect();
-    let mut hints: Vec<(u8, Finding)> = Vec::new();
+
+    let mut ranked: Vec<(u8, Finding)> = Vec::new();
     for policy in &policies {
         for rule in policy.list(list) {
             let peers = other_peers(rule, field, pod.namespace(), peer, cluster);
             let (rank, message) = rule_mismatch(rule, peers, server, connection, cluster);
-            hints.push((rank, policy.finding(Code::Hint, &message)));
+            ranked.push((rank, policy.finding(Code::Hint, &message)));
         }
     }
-    hints.sort();
-    hints.dedup();
-    let mut hints: Vec<Finding> = hints.into_iter().take(MAX_RULES).map(|(_, hint)| hint).collect();
+    ranked.sort();
+    ranked.dedup();
+    let mut hints: Vec<Finding> =
+        ranked.into_iter().take(MAX_RULES).map(|(_, hint)| hint).collect();
 
     if hints.is_empty()
         && let Some(policy) = policies.first()
@@ -106,6 +108,7 @@ fn rule_mismatch(
     };
 
     let ports = allowed_ports(rule);
+    // Without `other_peers`, the rule admits the peer, and only the port differs.
     match other_peers {
         None if opens_service_port() => {
             (0, format!("has a rule only for port {ports}, not {port}/{protocol}: {POD_PORT}"))

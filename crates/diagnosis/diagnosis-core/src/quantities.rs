@@ -53,22 +53,26 @@ fn unit_mistake(field: &str, resource: &str, amount: &str) -> Option<Finding> {
     let quantity: Quantity = amount.parse().ok().filter(|it: &Quantity| it.signum() > 0)?;
     let whole = quantity.value();
     let milli = quantity.milli_value();
-    let unit = if resource.ends_with("memory") { "Mi" } else { "Gi" };
     let is_size = resource.ends_with("memory") || resource.ends_with("storage");
 
-    let (meaning, meant) = match amount.strip_suffix(['M', 'G']).or(amount.strip_suffix("Mi")) {
-        Some(number) if resource == "cpu" => (format!("{whole} cores"), format!("{number}m")),
-        _ if resource == "cpu" && whole >= MANY_CORES => {
-            (format!("{whole} whole cores, not millicores"), format!("{whole}m"))
+    let (meaning, meant) = if resource == "cpu" {
+        match amount.strip_suffix(['M', 'G']).or(amount.strip_suffix("Mi")) {
+            Some(number) => (format!("{whole} cores"), format!("{number}m")),
+            None if whole >= MANY_CORES => {
+                (format!("{whole} whole cores, not millicores"), format!("{whole}m"))
+            }
+            None => return None,
         }
-        _ if !is_size || whole >= FEW_BYTES => return None,
-        // The server stores `2000m` as `2`.
-        _ if amount.ends_with('m') => {
-            let bytes = format!("{}.{:03}", milli / 1000, milli % 1000);
-            (format!("{bytes} bytes: the suffix m is milli, not mega"), format!("{milli}Mi"))
-        }
-        _ if whole >= 64 => (format!("{whole} bytes"), format!("{whole}Mi")),
-        _ => (format!("{whole} bytes"), format!("{whole}{}", if whole < 16 { "Gi" } else { unit })),
+    } else if !is_size || whole >= FEW_BYTES {
+        return None;
+    } else if amount.ends_with('m') {
+        let bytes = format!("{}.{:03}", milli / 1000, milli % 1000);
+        (format!("{bytes} bytes: the suffix m is milli, not mega"), format!("{milli}Mi"))
+    } else {
+        // Guesses the unit that gives a usual size. The server stores `2000m` as `2`.
+        let min_mebibytes = if resource.ends_with("memory") { 16 } else { 64 };
+        let unit = if whole < min_mebibytes { "Gi" } else { "Mi" };
+        (format!("{whole} bytes"), format!("{whole}{unit}"))
     };
 
     let finding =

@@ -132,16 +132,11 @@ impl Edit {
         let ellipsis = (change.lines.len() > MAX_LINES).then(|| "  …".to_string());
         let diff = Finding::detail(lines.chain(ellipsis).collect::<Vec<_>>().join("\n"));
 
-        let cause = Finding::new(
-            Code::LastChange,
-            format!("{start} {revision}, when {}:", change.summary()),
-        );
-        let diff = (!self.new.is_null()).then_some(diff);
-        let mut cause = cause.about(target.reference()).because(diff).suspicion_if(!is_proven);
-        // No diff follows, so drop the colon.
-        if cause.causes.is_empty() {
-            cause.text.pop();
-        }
-        finding.causes.push(cause);
+        let is_deletion = self.new.is_null();
+        let colon = if is_deletion { "" } else { ":" };
+        let message = format!("{start} {revision}, when {}{colon}", change.summary());
+        let cause = Finding::new(Code::LastChange, message).about(target.reference());
+        let cause = cause.because((!is_deletion).then_some(diff));
+        finding.causes.push(cause.suspicion_if(!is_proven));
     }
 }

@@ -136,11 +136,17 @@ fn grouped(
         Finding::new(code, format!("{subject}: {}", reasons.join("; ")))
     });
 
-    let (objections, nodes) = &groups[0];
-    let details = objections.iter().flat_map(|it| details(pod, it, nodes[0], cluster));
-    let details = details.map(|detail| Finding { code: Code::Hint, ..detail });
-    let remedies = objections.iter().map(|objection| remedy(pod, objection, nodes[0]));
-    remedies.fold(finding.because(causes).because(details), Finding::remedy)
+    // Hints and remedies are for one node of the first group.
+    let (objections, closest_nodes) = &groups[0];
+    let node = closest_nodes[0];
+    let details = objections.iter().flat_map(|it| details(pod, it, node, cluster));
+    let hints = details.map(|detail| Finding { code: Code::Hint, ..detail });
+
+    let mut finding = finding.because(causes).because(hints);
+    for objection in objections.iter() {
+        finding = finding.remedy(remedy(pod, objection, node));
+    }
+    finding
 }
 
 /// The fields and objects behind an objection of `node`.

@@ -194,6 +194,7 @@ impl Snapshot {
             return Ok(None);
         };
 
+        // Reads the version at the end of the second in which the container started.
         let moment =
             start.checked_add(SignedDuration::from_millis(999)).unwrap_or(start).min(self.now);
         let path = resource.object_path(&ObjectKey::new(object.namespace(), object.name()), "");

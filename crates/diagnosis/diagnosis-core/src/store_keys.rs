@@ -82,7 +82,8 @@ fn resolve_argument(
 
     if let Some(location) = locate(first) {
         // `pods/` is a key prefix, and so covers all namespaces.
-        return known(location.key(rest, namespace.filter(|_| literal != folder)));
+        let namespace = if literal == folder { None } else { namespace };
+        return known(location.key(rest, namespace));
     }
 
     let is_folder = catalog.kinds().any(|kind| kind.prefix().starts_with(&folder));

@@ -281,6 +281,7 @@ pub(crate) fn pod<'a>(
         return Ok(owner);
     }
 
+    // In the core group, a selector is a plain map of labels.
     let selector: Value = match owner.at("/spec/selector") {
         map if resource.group().is_empty() && map.is_object() => json!({"matchLabels": map}),
         selector => selector.clone(),

@@ -2,6 +2,7 @@
 //! none, against the ports that they declare.
 
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_json_core::Value;
@@ -66,7 +67,7 @@ pub(crate) fn check(
     }
 }
 
-fn too_broad(why: alloc::string::String) -> Finding {
+fn too_broad(why: String) -> Finding {
     Finding::new(Code::SelectorTooBroad, why).remedy("make spec.selector more specific")
 }
 
@@ -96,9 +97,12 @@ fn not_served(
         service.text("/spec/clusterIP") == "None" || targets.iter().any(|it| open.contains(it));
 
     // An open port of a sidecar is no sign that an optional one is wrong.
-    let has_sidecar = pod.list("/spec/containers").count() > 1 && is_optional;
-    let unused =
-        abbreviated_list(open.iter().filter(|open| !has_sidecar && !targets.contains(open)));
+    let has_sidecar = pod.list("/spec/containers").count() > 1;
+    let unused = if has_sidecar && is_optional {
+        String::new()
+    } else {
+        abbreviated_list(open.iter().filter(|open| !targets.contains(open)))
+    };
     if unused.is_empty() {
         let remedy =
             "check that the server has started, and its port; a readinessProbe would detect this";

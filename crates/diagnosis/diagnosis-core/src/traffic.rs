@@ -40,6 +40,8 @@ pub(crate) fn service(service: &Object<'_>, cluster: &Snapshot) -> Option<Findin
     let findings =
         [exposure(service, cluster), delivery, blocked.if_caused(), restricted.if_caused()];
     let mut findings: Vec<Finding> = findings.into_iter().flatten().collect();
+
+    // Merges the findings into the first one that is more than a suspicion, if any.
     findings.sort_by_key(|finding| finding.is_suspicion);
     findings.into_iter().reduce(|first, other| match first.code {
         Code::ServiceNotExposed if !other.is_suspicion => first.because([other]),
@@ -154,13 +156,13 @@ fn delivery_problem(
     };
     let finding = service.finding(Code::ServiceUnavailable, &summary).because(port_problems);
 
-    let explained = match explained {
+    let pods_to_explain = match explained {
         _ if pods.is_empty() => return Some(finding.because([no_pods(service, cluster)])),
         Explained::Ready if !ready.is_empty() => &ready[..],
         Explained::None if !ready.is_empty() => &[],
         _ => &pods[..],
     };
-    finding.because(workloads::grouped(explained, cluster)).if_caused()
+    finding.because(workloads::grouped(pods_to_explain, cluster)).if_caused()
 }
 
 /// Why a Pod's connections to a port of a Service, or to any if that is null, fail.
@@ -234,27 +236,35 @@ fn restrictions(service: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let pods = selected(service, cluster).unwrap_or_default();
     let Some(first) = pods.first() else { return Vec::new() };
 
-    let is_external = service.text("/spec/type") == "NodePort";
-    let fields = [("externalTrafficPolicy", is_external), ("internalTrafficPolicy", true)];
-    let local = fields
-        .into_iter()
-        .filter(|(field, applies)| *applies && service.at("/spec")[field] == "Local");
+    let is_node_port = service.text("/spec/type") == "NodePort";
+    let mut findings = Vec::new();
+    for (field, applies) in
+        [("externalTrafficPolicy", is_node_port), ("internalTrafficPolicy", true)]
+    {
+        if applies && service.at("/spec")[field] == "Local" {
+            findings.extend(nodes_without_pods(field, &pods, cluster));
+        }
+    }
 
-    let local = local.filter_map(|(field, _)| {
-        let nodes = cluster.items(NODE_SUMMARIES).map(|node| text(node, "/metadata/name"));
-        let empty_nodes = abbreviated_list(
-            nodes.filter(|node| pods.iter().all(|it| it.text("/spec/nodeName") != *node)),
-        );
-        let message = format!(
-            "{field} is Local, so connections through node {empty_nodes} are dropped: it \
-            has none of the Pods"
-        );
-        let remedy = "set it to Cluster, or run a Pod on every node";
-        (!empty_nodes.is_empty())
-            .then(|| Finding::new(Code::LocalTrafficPolicy, message).remedy(remedy))
-    });
+    findings.extend(target_ports::unmapped(service, first));
+    findings.into_iter().map(Finding::suspicion).collect()
+}
 
-    local.chain(target_ports::unmapped(service, first)).map(Finding::suspicion).collect()
+/// The nodes that drop connections because the traffic policy `field` is Local.
+fn nodes_without_pods(field: &str, pods: &[Object<'_>], cluster: &Snapshot) -> Option<Finding> {
+    let nodes = cluster.items(NODE_SUMMARIES).map(|node| text(node, "/metadata/name"));
+    let names = abbreviated_list(
+        nodes.filter(|node| pods.iter().all(|it| it.text("/spec/nodeName") != *node)),
+    );
+    if names.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "{field} is Local, so connections through node {names} are dropped: it has none of the Pods"
+    );
+    let remedy = "set it to Cluster, or run a Pod on every node";
+    Some(Finding::new(Code::LocalTrafficPolicy, message).remedy(remedy))
 }
 
 /// Why a Service that selects Pods has no ready endpoints for a port, if that is so.

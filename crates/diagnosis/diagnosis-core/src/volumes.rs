@@ -129,6 +129,11 @@ fn obstacle(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         ));
     }
 
+    provisioning_obstacle(claim, name, cluster)
+}
+
+/// Why the StorageClass `name` has not provisioned a volume for a claim.
+fn provisioning_obstacle(claim: &Object<'_>, name: &str, cluster: &Snapshot) -> Option<Finding> {
     let class = cluster.find(CLASSES, "", name);
     let provisioner = class.map_or("", |class| class.text("/provisioner"));
     if provisioner == NO_PROVISIONER {
@@ -189,18 +194,21 @@ fn no_volume(claim: &Object<'_>, reason: &str, cluster: &Snapshot) -> Option<Fin
     };
 
     let has_class = |volume: &Object<'_>| volume.text("/spec/storageClassName") == class;
-    volumes.retain(|volume| has_class(volume) || volume.text("/status/phase") == "Available");
     if volumes.iter().any(has_class) {
         volumes.retain(has_class);
+    } else {
+        volumes.retain(|volume| volume.text("/status/phase") == "Available");
     }
 
-    let mismatches: Option<Vec<Finding>> = volumes.iter().map(|it| mismatch(claim, it)).collect();
+    // A volume without a mismatch can be bound.
+    let mismatches: Vec<Finding> =
+        volumes.iter().map(|it| mismatch(claim, it)).collect::<Option<_>>()?;
     let size = claim.text("/spec/resources/requests/storage");
     let finding = Finding::new(
         Code::NoMatchingVolume,
         format!("{reason}, and no available PersistentVolume of {size} matches"),
     );
-    Some(finding.because(mismatches?.into_iter().take(MAX_VOLUMES)))
+    Some(finding.because(mismatches.into_iter().take(MAX_VOLUMES)))
 }
 
 /// Why a volume cannot be bound to a claim.

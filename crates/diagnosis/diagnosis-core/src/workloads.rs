@@ -61,10 +61,8 @@ pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<
             format!("a Ready Pod is available only after minReadySeconds, which is {delay}");
         finding.causes.push(Finding::detail(message));
     }
-    if !lacks_replicas
-        && deployment.count("/status/replicas") <= updated
-        && finding.causes.iter().any(|it| !it.is_suspicion)
-    {
+    let is_rolled_out = !lacks_replicas && deployment.count("/status/replicas") <= updated;
+    if is_rolled_out && finding.causes.iter().any(|it| !it.is_suspicion) {
         finding.text.push_str(", but has problems");
     }
 
@@ -135,12 +133,13 @@ fn service_name_problem(set: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
         Finding::new(Code::ServiceNotHeadless, format!("serviceName: {} is not headless", it.id()))
     });
     let effect = "its Pods get DNS names only from a headless Service (clusterIP: None)";
-    let finding = missing.or(not_headless)?.because([Finding::detail(effect)]);
+    let problem = missing.or(not_headless)?;
+    let has_hint = !problem.causes.is_empty();
+    let finding = problem.because([Finding::detail(effect)]);
 
     // Charts often name a Service that they do not need. Report it only if Pods fail their probes,
     // or if another Service was probably meant.
     let other_service = other_headless_service(set, cluster);
-    let has_hint = finding.causes.len() > 1;
     if has_hint {
         return Some(finding);
     }
@@ -253,12 +252,13 @@ pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
         false => pod::explain(pod, cluster),
     };
 
-    let (healthy, mut pods): (Vec<_>, Vec<_>) =
+    let (healthy, mut candidates): (Vec<_>, Vec<_>) =
         pods.iter().partition(|it| pod::looks_healthy(it, cluster));
     let replicas = if cluster.skips_healthy_pods.get() { 0 } else { HEALTHY_REPLICAS };
-    pods.extend(pod::sample(&healthy, replicas).into_iter().take(MAX_PODS));
+    candidates.extend(pod::sample(&healthy, replicas).into_iter().take(MAX_PODS));
+
     let mut groups: Vec<FindingGroup> = Vec::new();
-    let mut unchecked = pods.iter();
+    let mut unchecked = candidates.iter();
     for finding in unchecked.by_ref().filter_map(explain).take(MAX_PODS) {
         let key = grouping_key(&finding);
         match groups.iter_mut().find(|group| group.key == key) {

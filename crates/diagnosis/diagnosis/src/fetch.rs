@@ -55,7 +55,7 @@ impl Cluster {
 
         let accept = if path.starts_with(TABLE) { AS_TABLE } else { JSON };
         let (projection, path) = Projection::of(path);
-        let moment = self.moment.as_ref().filter(|_| path.starts_with("/api"));
+        let moment = if path.starts_with("/api") { self.moment.as_ref() } else { None };
         let target = moment.map_or(path.into(), |it| format!("/at/{}{path}", encoded(&it.at)));
 
         Ok(match self.read_bounded(&target, accept, projection).await? {
@@ -103,12 +103,14 @@ impl Cluster {
         projection: Projection,
     ) -> Result<Fetched, Error> {
         let is_paged = target.contains("?limit=") || target.contains("&limit=");
-        let Some(max) = self.max_items.filter(|_| !is_paged) else {
-            return self.read(target, accept, projection).await;
+        let max = match self.max_items {
+            Some(max) if !is_paged => max,
+            _ => return self.read(target, accept, projection).await,
         };
 
         let separator = if target.contains('?') { '&' } else { '?' };
         let mut resource = String::new();
+        // A small first page shows whether the whole list is worth reading.
         for limit in [FIRST_PAGE, max] {
             let page = format!("{target}{separator}limit={limit}");
             let list = match self.read(&page, accept, projection).await? {

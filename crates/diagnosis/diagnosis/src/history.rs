@@ -99,7 +99,8 @@ impl Cluster {
         }
 
         let present = Self { moment: None, ..self.clone() }.ask(&question).await?;
-        let remedy = present.map_or("", |_| "; that has changed since, so try a later --at");
+        let remedy =
+            if present.is_ok() { "; that has changed since, so try a later --at" } else { "" };
         Ok(Err(error.with_message(format!("at {moment}: {error}{remedy}"))))
     }
 
@@ -143,6 +144,7 @@ impl Cluster {
             let current = self.get(&format!("/at/{number}{path}")).await?;
             let time = current.ok().and_then(|(_, time)| time);
             let previous = number.saturating_sub(1).max(1);
+            // Null if this revision created the object; `None` if the history ends here.
             let old = match self.get(&format!("/at/{previous}{path}")).await? {
                 Ok((old, _)) => Some(old).filter(|old| version(old) < Some(number)),
                 Err(status) if status.code == 404 => Some(Value::Null),
@@ -182,12 +184,12 @@ impl Cluster {
             return Err(Error::Refused("the start of the search is after its end".into()));
         }
 
-        let failure = self.trace_at(newest, connection).await?.0;
+        let (failure, ..) = self.trace_at(newest, connection).await?;
         if failure == Outcome::Works {
             return Ok(None);
         }
 
-        let (first, before) = self.first_with(&failure, newest, floor, connection).await?;
+        let (first_failing, before) = self.first_with(&failure, newest, floor, connection).await?;
         // A connection that was never traceable has invalid arguments.
         if let (Outcome::Invalid(error), None | Some(Outcome::Gone | Outcome::Invalid(_))) =
             (failure, &before)
@@ -196,18 +198,20 @@ impl Cluster {
         }
 
         // If the search begins within the failure, nothing is known about the time before it.
-        let never_worked =
-            before.is_some() && self.never_worked(first, before.clone(), floor, connection).await?;
+        let never_worked = before.is_some()
+            && self.never_worked(first_failing, before.clone(), floor, connection).await?;
         if never_worked && let Some(revision) = self.policy_edit(newest, connection).await? {
             return Ok(Some(Breakage { revision, before, origin: None, never_worked }));
         }
 
-        let (mut revision, owner) = self.changes_at(first, connection).await?;
+        let (mut revision, owner_revision) = self.changes_at(first_failing, connection).await?;
         if before.is_none() {
             revision.changes.clear();
         }
-        let origin = match owner.filter(|owner| before.is_some() && *owner < first) {
-            Some(owner) => match self.changes_at(owner, connection).await {
+        let origin = match owner_revision
+            .filter(|owner_revision| before.is_some() && *owner_revision < first_failing)
+        {
+            Some(owner_revision) => match self.changes_at(owner_revision, connection).await {
                 Err(Error::Gone(_)) => None,
                 origin => Some(origin?.0),
             },

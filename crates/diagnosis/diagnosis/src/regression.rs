@@ -54,6 +54,7 @@ impl Cluster {
         let mut edits =
             try_join_all(objects.iter().map(|it| self.last_edit(&it.path, newest))).await?;
 
+        // Goes back through the edits, newest first, until the target worked before one.
         for _ in 0..MAX_EDITS {
             let candidates =
                 edits.iter().enumerate().filter_map(|(index, it)| Some((index, it.clone()?)));
@@ -74,9 +75,11 @@ impl Cluster {
                     .as_ref()
                     .and_then(|it| it.time)
                     .unwrap_or_else(knarr_os::clock::now);
-                let later = time.checked_add(EFFECT).ok().filter(|later| *later < now);
-                let later = later.map_or(newest.to_string(), |later| later.to_string());
-                let is_proven = !self.works_at(target, &later, namespace).await?;
+                let effective_at =
+                    time.checked_add(EFFECT).ok().filter(|effective_at| *effective_at < now);
+                let check_at =
+                    effective_at.map_or(newest.to_string(), |check_at| check_at.to_string());
+                let is_proven = !self.works_at(target, &check_at, namespace).await?;
                 return Ok(Some((edit, objects[index].clone(), is_proven)));
             }
             edits[index] = self.last_edit(&objects[index].path, number - 1).await?;
@@ -109,6 +112,7 @@ impl Cluster {
         let Some(current) = self.version_at(path, revision).await? else { return Ok(None) };
         let wanted = configuration(&current);
 
+        // Bisects for the first revision with this configuration: `SAME` plays the failure's part.
         let mut old = None;
         let mut new = current;
         let mut search = Bisection::new(version(&new).unwrap_or(revision), SAME, 1);

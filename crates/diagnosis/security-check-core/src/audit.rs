@@ -144,6 +144,7 @@ fn logged_level(
         namespace,
         name: "sample",
     });
+    // The callback runs only if the policy logs the request's body.
     trail.note(Level::Request, |_| level = Level::Request);
     trail.completed(now);
 

@@ -154,6 +154,7 @@ fn address_at(words: &[&str], index: usize) -> Option<Address> {
 
     let previous = words[..index].last().copied().unwrap_or_default();
     let follows_host_flag = ["-h", "--host", "nslookup"].contains(&previous);
+    // As in `nc -z -w 1 HOST PORT` and Redis's `replicaof HOST PORT`.
     let takes_bare_port = words[index.saturating_sub(5)..index].contains(&"nc")
         || mentions(previous, &["replicaof", "slaveof"]);
 

@@ -44,8 +44,8 @@ fn changed_variables(inspection: &Inspection<'_>, started: Timestamp) -> Vec<Fin
 fn changed_mount(inspection: &Inspection<'_>, started: Timestamp) -> Option<Finding> {
     inspection.environment.mounts.iter().find_map(|mount| {
         let object = mount.source?;
-        let file = text(mount.spec, "/subPath");
-        let effect = match file {
+        let sub_path = text(mount.spec, "/subPath");
+        let effect = match sub_path {
             "" if object.kind == "secret" || has_reloader(inspection) => return None,
             "" if !inspection.cluster.is_recent(object.edited(), UNCERTAIN_MINUTES) => return None,
             "" => "the mounted files are updated, but many programs read them only at the start",
@@ -53,7 +53,7 @@ fn changed_mount(inspection: &Inspection<'_>, started: Timestamp) -> Option<Find
         };
 
         let is_renamed = items(&mount.volume[mount.kind()], "/items").next().is_some();
-        let is_used = |key: &str| file.is_empty() || is_renamed || key == file;
+        let is_used = |key: &str| sub_path.is_empty() || is_renamed || key == sub_path;
         changed(inspection, object, started, is_used, effect)
     })
 }
@@ -95,18 +95,20 @@ fn changed(
 ) -> Option<Finding> {
     let resource = if object.kind == "secret" { SECRETS } else { CONFIG_MAPS };
     let edited = object.edited();
-    let change = match inspection.cluster.at_start(resource, &object, started) {
-        Ok(old) => {
-            let old = &old?["data"];
-            let differs = |(key, value): &(&str, &str)| is_used(key) && old[key] != *value;
+    let change: String = match inspection.cluster.at_start(resource, &object, started) {
+        Ok(None) => return None,
+        Ok(Some(old)) => {
+            let differs = |(key, value): &(&str, &str)| is_used(key) && old["data"][key] != *value;
             let keys =
                 abbreviated_list(pairs(object.at("/data")).filter(differs).map(|(key, _)| key));
-            (!keys.is_empty()).then(|| format!("had its key {keys} changed"))?
+            if keys.is_empty() {
+                return None;
+            }
+            format!("had its key {keys} changed")
         }
-        // The edit may have been of its labels only.
-        Err(_) => {
-            inspection.cluster.is_recent(edited, UNCERTAIN_MINUTES).then(|| "was edited".into())?
-        }
+        // Without the old version, only a recent edit counts: it may have been of its labels only.
+        Err(_) if inspection.cluster.is_recent(edited, UNCERTAIN_MINUTES) => "was edited".into(),
+        Err(_) => return None,
     };
 
     let message = format!("{change} at {edited}, after the container started: {effect}");

@@ -82,7 +82,11 @@ pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
 
     let has_no_shell =
         has_command || inspection.is_failing && !is_shell(&inspection.facts.image_entrypoint);
-    findings.extend(main.without_shell().filter(|_| has_no_shell));
+    if let Some(finding) = main.without_shell()
+        && has_no_shell
+    {
+        findings.push(finding);
+    }
     findings.extend(main.missing_script_flag());
     findings.extend(ignored("command", &main.words));
     findings.extend(endless(inspection).or_else(|| early_end(inspection)));

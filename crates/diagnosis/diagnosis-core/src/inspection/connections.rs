@@ -61,20 +61,29 @@ pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
         uses.iter().filter_map(|used| follow(inspection, used)).collect();
     findings.dedup_by(|a, b| a.code == b.code && a.objects == b.objects && a.causes == b.causes);
 
-    if inspection.has_pod_facts && !findings.iter().any(|cause| cause.has(&[Code::PolicyDenies])) {
-        let drops =
-            drops(inspection.pod, inspection.cluster).into_iter().filter(|drop| drop.outbound);
-        // A working program may send telemetry that a policy blocks on purpose.
-        let is_harmless =
-            !inspection.is_failing && inspection.line_where(addresses::is_failure).is_none();
-        // A hidden peer cannot be judged again, and may have been dropped only while it started.
-        let drops = drops.filter(|drop| !(is_harmless && drop.peer.is_empty()));
-        let causes = drops
-            .filter_map(|drop| network_policy::dropped(inspection.pod, &drop, inspection.cluster));
-        findings.extend(causes.take(2).map(|cause| cause.suspicion_if(is_harmless)));
-        if !is_harmless {
-            findings.extend(dropped_at_server(inspection));
-        }
+    let has_denial = findings.iter().any(|cause| cause.has(&[Code::PolicyDenies]));
+    if inspection.has_pod_facts && !has_denial {
+        findings.extend(dropped_connections(inspection));
+    }
+    findings
+}
+
+/// The container's connections that a network policy has dropped, at either end.
+fn dropped_connections(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let pod = inspection.pod;
+    let cluster = inspection.cluster;
+    let outbound = drops(pod, cluster).into_iter().filter(|drop| drop.outbound);
+
+    // A working program may send telemetry that a policy blocks on purpose.
+    let is_harmless =
+        !inspection.is_failing && inspection.line_where(addresses::is_failure).is_none();
+    // A hidden peer cannot be judged again, and may have been dropped only while it started.
+    let relevant = outbound.filter(|drop| !(is_harmless && drop.peer.is_empty()));
+
+    let causes = relevant.filter_map(|drop| network_policy::dropped(pod, &drop, cluster));
+    let mut findings: Vec<_> = causes.take(2).map(|it| it.suspicion_if(is_harmless)).collect();
+    if !is_harmless {
+        findings.extend(dropped_at_server(inspection));
     }
     findings
 }
@@ -330,7 +339,7 @@ fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> 
         }
     };
 
-    let has_failed = may_have_failed(inspection, used);
+    let possibly_failed = may_have_failed(inspection, used);
     let is_guess = !used.has_failed && (used.is_in_file() || !used.address.is_explicit);
     let finding = |code, problem: &str| {
         let text = format!("{}, but {problem}", used.subject());
@@ -338,7 +347,10 @@ fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> 
     };
 
     let is_proxied = !matches!(service.text("/spec/clusterIP"), "" | "None");
-    if let (None, Some(number), true) = (port, used.address.port, is_proxied) {
+    if is_proxied
+        && port.is_none()
+        && let Some(number) = used.address.port
+    {
         let problem =
             format!("{} has no port {number}: {}", service.id(), ports::summary(&service_ports));
         let remedy = traffic::port_remedy(&service_ports, &number.into());
@@ -355,7 +367,7 @@ fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> 
     }
 
     let is_suspect =
-        has_failed || (inspection.is_failing && !traffic::selects(service, inspection.pod));
+        possibly_failed || (inspection.is_failing && !traffic::selects(service, inspection.pod));
     if !is_suspect {
         return None;
     }
@@ -364,12 +376,13 @@ fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> 
     let cluster = inspection.cluster;
     let cause = cluster.nested(|| traffic::for_client(service, port, inspection.pod, cluster));
     let Some(cause) = cause else {
-        return late_server(inspection, service).filter(|_| has_failed);
+        let late = late_server(inspection, service);
+        return if possibly_failed { late } else { None };
     };
 
-    let finding = finding(Code::DependencyUnavailable, "that Service does not work");
-    let is_certain = used.has_failed || (has_failed && inspection.is_failing);
-    Some(finding.suspicion_if(!is_certain).because([cause]))
+    let unavailable = finding(Code::DependencyUnavailable, "that Service does not work");
+    let is_certain = used.has_failed || (possibly_failed && inspection.is_failing);
+    Some(unavailable.suspicion_if(!is_certain).because([cause]))
 }
 
 fn by_ip(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
@@ -396,20 +409,18 @@ fn by_ip(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
     let target_network = network(&used.address.host)?;
     let api_service = inspection.cluster.find(SERVICES, "default", "kubernetes");
     let api_address = api_service.map_or("", |it| it.text("/spec/clusterIP"));
-    if network(api_address).as_ref() == Some(&target_network) {
+
+    let is_in_service_network = network(api_address).as_ref() == Some(&target_network);
+    if is_in_service_network {
+        // The Service may be in another namespace.
         if let Some(service) = inspection.cluster.listed(SERVICES, "")?.into_iter().find(has_ip) {
             return to_service(inspection, used, &service);
         }
     } else {
-        let pod_network = network(inspection.pod.text("/status/podIP"));
-        if pod_network != Some(target_network) || inspection.pod.is("/spec/hostNetwork") {
-            return None;
-        }
-
-        let selector = knarr_api_core::encoded(&format!("status.podIP={ip}"));
-        let path = format!("{}?fieldSelector={selector}", PODS.path(""));
-        let holders = inspection.cluster.try_read(&path).ok()?;
-        if !holders["items"][0].is_null() {
+        let is_in_pod_network = network(inspection.pod.text("/status/podIP"))
+            == Some(target_network)
+            && !inspection.pod.is("/spec/hostNetwork");
+        if !is_in_pod_network || any_pod_has(ip, inspection)? {
             return None;
         }
     }
@@ -422,6 +433,14 @@ fn by_ip(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
             .suspicion_if(!inspection.is_failing && used.source.is_empty())
             .remedy(remedy),
     )
+}
+
+/// Whether a Pod of any namespace has the address; `None` if that cannot be read.
+fn any_pod_has(ip: core::net::IpAddr, inspection: &Inspection<'_>) -> Option<bool> {
+    let selector = knarr_api_core::encoded(&format!("status.podIP={ip}"));
+    let path = format!("{}?fieldSelector={selector}", PODS.path(""));
+    let holders = inspection.cluster.try_read(&path).ok()?;
+    Some(!holders["items"][0].is_null())
 }
 
 /// A connection straight to a Pod, as through a headless Service.
@@ -484,8 +503,11 @@ fn unserved_upstream(
     used: &Use,
     listeners: &Listeners<'_>,
 ) -> Option<Finding> {
-    let port =
-        used.address.port.filter(|_| used.address.is_explicit && pod::is_ready(inspection.pod))?;
+    let port = used.address.port?;
+    if !used.address.is_explicit || !pod::is_ready(inspection.pod) {
+        return None;
+    }
+
     let mut others =
         inspection.pod.list("/spec/containers").filter(|other| *other != inspection.container.spec);
     let has_other_server = others.any(|other| other["ports"].is_array());
@@ -579,28 +601,16 @@ fn loopback(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
         return Some(cause);
     }
 
-    let declares = |port: u64| {
-        items(inspection.container.spec, "/ports").any(|declared| declared["containerPort"] == port)
-    };
-    match (port, &listeners) {
-        (Some(port), Some(sockets)) if sockets.accepts_locally(port, used.address.ip()) => {
+    if let (Some(port), Some(sockets)) = (port, &listeners) {
+        if sockets.accepts_locally(port, used.address.ip()) {
             return None;
         }
-        (Some(port), Some(sockets)) if sockets.accepts_locally(port, None) => {
-            let message = format!(
-                "{}, but the server uses the other IP family: {}",
-                used.subject(),
-                sockets.summary()
-            );
-            return Some(
-                Finding::new(Code::IpFamilyMismatch, message)
-                    .remedy("connect to the server's own loopback address"),
-            );
+        if sockets.accepts_locally(port, None) {
+            return Some(other_ip_family(used, sockets));
         }
-        (Some(port), _) if declares(port) && inspection.is_failing => return None,
-        (_, None) if !inspection.is_failing => return None,
-        (None, Some(sockets)) if !sockets.is_empty() && !inspection.is_failing => return None,
-        _ => {}
+    }
+    if may_serve_itself(inspection, port, listeners.as_ref()) {
+        return None;
     }
 
     let hint = intended_service(inspection, used);
@@ -611,6 +621,34 @@ fn loopback(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
         "use the name of the server's Service; for a sidecar, correct the port or start it first";
     let finding = Finding::new(Code::ConnectsToLoopback, message).because(hint).remedy(remedy);
     (!inspection.pod.is("/spec/hostNetwork")).then(|| finding.suspicion_if(!used.has_failed))
+}
+
+fn other_ip_family(used: &Use, sockets: &Listeners<'_>) -> Finding {
+    let message = format!(
+        "{}, but the server uses the other IP family: {}",
+        used.subject(),
+        sockets.summary()
+    );
+    Finding::new(Code::IpFamilyMismatch, message)
+        .remedy("connect to the server's own loopback address")
+}
+
+/// Whether the Pod may be the intended server, although no socket is known to accept `port`.
+fn may_serve_itself(
+    inspection: &Inspection<'_>,
+    port: Option<u64>,
+    listeners: Option<&Listeners<'_>>,
+) -> bool {
+    if inspection.is_failing {
+        // It may have failed before it could open its own port.
+        let mut declared = items(inspection.container.spec, "/ports");
+        return port.is_some_and(|port| declared.any(|it| it["containerPort"] == port));
+    }
+
+    match listeners {
+        Some(sockets) => port.is_none() && !sockets.is_empty(),
+        None => true,
+    }
 }
 
 /// A hint at the Service that a connection to loopback may be meant for.

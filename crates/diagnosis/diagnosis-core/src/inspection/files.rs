@@ -68,15 +68,15 @@ impl<'a> File<'a> {
     }
 
     fn explain(&self) -> Option<Finding> {
-        let is_needed = matches!(self.facts.source, PathSource::Program | PathSource::Probe);
+        let is_program = matches!(self.facts.source, PathSource::Program | PathSource::Probe);
         if let Some(error) = &self.facts.exec_error {
             let has_error = self.has_error(&[&MISSING[..], &DENIED, &["format"]].concat());
-            let is_used = is_needed || has_error || *error == ExecError::CarriageReturn;
+            let is_used = is_program || has_error || *error == ExecError::CarriageReturn;
             if is_used && self.inspection.is_failing {
                 return self.not_executed(error);
             }
         }
-        if is_needed && self.facts.exists {
+        if is_program && self.facts.exists {
             return None;
         }
 
@@ -90,16 +90,18 @@ impl<'a> File<'a> {
             return self.directory();
         }
 
-        let is_wanted = is_needed && self.inspection.is_failing || self.has_error(&MISSING);
+        let is_missed = is_program && self.inspection.is_failing || self.has_error(&MISSING);
         let is_directory = self.facts.inode.as_ref().is_some_and(|inode| inode.directory);
         match (self.facts.exists, self.facts.hidden) {
-            (false, true) if is_wanted || self.inspection.is_failing => {
-                Some(self.hidden().suspicion_if(!is_wanted))
+            // A mount hides the image's file.
+            (false, true) if is_missed || self.inspection.is_failing => {
+                Some(self.hidden().suspicion_if(!is_missed))
             }
+            // A mount replaces the image's directory that the log names.
             (true, true) if is_directory && self.facts.source == PathSource::Log => {
                 Some(self.hidden())
             }
-            (false, false) if is_wanted => self.missing(),
+            (false, false) if is_missed => self.missing(),
             _ => None,
         }
     }
@@ -177,30 +179,29 @@ impl<'a> File<'a> {
         let elsewhere = self.same_name().or_else(|| self.unmounted_key());
         let is_program = matches!(self.facts.source, PathSource::Program | PathSource::Probe);
         // Web servers log every request for a missing file.
-        let is_expected = self.inspection.is_failing
+        let is_significant = self.inspection.is_failing
             || elsewhere.is_some()
             || self.mount.is_some_and(Mount::is_projected);
 
-        let (message, remedy) = match self.mount.filter(|_| is_expected) {
-            None if is_program => return Some(self.missing_program()),
-            None if !is_expected => return None,
-            None => (
-                format!("{path} does not exist: neither the image nor a mount has it"),
-                "correct the path, workingDir or the mountPath, or add the file to the image",
-            ),
-            Some(mount) => (
-                format!("{path} does not exist in {}", mount.title()),
-                match mount.kind() {
-                    _ if mount.is_projected() => "correct the path, or the name of the key",
-                    "hostPath" => {
-                        "check the path on the node, which may not be your machine; a missing \
-                         directory is created empty"
-                    }
-                    _ => {
-                        "correct the path, or check that this volume is the one that gets the file"
-                    }
-                },
-            ),
+        if is_program && (self.mount.is_none() || !is_significant) {
+            return Some(self.missing_program());
+        }
+        if !is_significant {
+            return None;
+        }
+
+        let message = match self.mount {
+            Some(mount) => format!("{path} does not exist in {}", mount.title()),
+            None => format!("{path} does not exist: neither the image nor a mount has it"),
+        };
+        let remedy = match self.mount {
+            Some(mount) if mount.is_projected() => "correct the path, or the name of the key",
+            Some(mount) if mount.kind() == "hostPath" => {
+                "check the path on the node, which may not be your machine; a missing directory \
+                         is created empty"
+            }
+            Some(_) => "correct the path, or check that this volume is the one that gets the file",
+            None => "correct the path, workingDir or the mountPath, or add the file to the image",
         };
 
         let hint = elsewhere.or_else(|| self.mounted_files()).or_else(|| self.other_container());
@@ -283,27 +284,31 @@ impl<'a> File<'a> {
             _ => "its program",
         };
 
-        let path_variable = self.inspection.environment.get("PATH").filter(|_| !path.contains('/'));
-        let (location, remedy) = match path_variable {
-            Some(_) => {
-                ("the PATH that env sets, which replaces the image's", "correct or remove PATH")
-            }
-            None => ("the image", "correct the command, or use an image that has the program"),
+        let searches_custom_path =
+            self.inspection.environment.get("PATH").is_some() && !path.contains('/');
+        let (location, remedy) = if searches_custom_path {
+            ("the PATH that env sets, which replaces the image's", "correct or remove PATH")
+        } else {
+            ("the image", "correct the command, or use an image that has the program")
         };
         let finding =
             Finding::new(Code::ProgramNotFound, format!("{user}, {path}, is not in {location}"));
 
         let image = [&self.inspection.facts.image_entrypoint, &self.inspection.facts.image_cmd];
         let image_command = image.into_iter().find(|it| !it.is_empty() && *it != path);
-        let image_command = image_command.filter(|_| self.facts.source == PathSource::Program);
-        let hint = image_command.map(|image_command| {
-            Finding::new(Code::Hint, format!("the image's own command is {image_command}"))
-        });
+        let hint = match image_command {
+            Some(command) if self.facts.source == PathSource::Program => {
+                Some(Finding::new(Code::Hint, format!("the image's own command is {command}")))
+            }
+            _ => None,
+        };
         finding.because(self.same_name()).because(hint).remedy(remedy)
     }
 
     fn directory(&self) -> Option<Finding> {
-        self.facts.inode.as_ref().filter(|inode| inode.directory && self.facts.exists)?;
+        if !self.facts.exists || !self.facts.inode.as_ref()?.directory {
+            return None;
+        }
         let path = self.path;
 
         let Some(mount) = self.mount.filter(|mount| mount.path() == path) else {

@@ -313,9 +313,11 @@ fn token(inspection: &Inspection<'_>) -> Option<Finding> {
         "localhost:8080",
         "system:anonymous",
     ];
-    inspection.line_with(&phrases).filter(|line| {
-        !line.contains("localhost") || line.contains("server") || line.contains("/api")
-    })?;
+    let line = inspection.line_with(&phrases)?;
+    // kubectl falls back to localhost:8080, but other programs use that address too.
+    if line.contains("localhost") && !line.contains("server") && !line.contains("/api") {
+        return None;
+    }
 
     let is_mounted =
         inspection.environment.mounts.iter().any(|mount| mount.path() == TOKEN_DIRECTORY);
@@ -449,24 +451,23 @@ fn locked_volume(inspection: &Inspection<'_>) -> Option<Finding> {
             && is_held(line)
     })?;
 
-    let claims = inspection
-        .environment
-        .mounts
-        .iter()
-        .map(|mount| text(mount.volume, "/persistentVolumeClaim/claimName"));
-    claims.filter(|claim| !claim.is_empty() && inspection.is_failing).find_map(|claim| {
+    if !inspection.is_failing {
+        return None;
+    }
+
+    let mounts = inspection.environment.mounts.iter();
+    let claims = mounts.map(|mount| text(mount.volume, "/persistentVolumeClaim/claimName"));
+    claims.filter(|claim| !claim.is_empty()).find_map(|claim| {
         let mut others =
             inspection.cluster.objects(PODS, inspection.pod.namespace()).filter(pod::is_active);
         let other = others.find(|other| {
             other.name() != inspection.pod.name() && volumes::uses(other.tree, claim)
         })?;
 
-        let message = format!(
-            "also uses persistentvolumeclaim/{claim}, and holds the program's lock \
-            in it"
-        );
+        let message =
+            format!("also uses persistentvolumeclaim/{claim}, and holds the program's lock in it");
         let remedy = "run one replica with the strategy Recreate, or give each its own claim with \
-            a StatefulSet";
+                a StatefulSet";
         Some(other.finding(Code::VolumeLocked, &message).remedy(remedy))
     })
 }
@@ -521,12 +522,14 @@ fn missing_index(it: &Inspection<'_>) -> Option<Finding> {
 fn missing_program(inspection: &Inspection<'_>) -> Option<Finding> {
     let is_missing =
         |line: &str| line.ends_with(": not found") || line.ends_with("command not found");
-    let is_fatal = inspection.container.last_exit()["exitCode"] != Value::Null
+    let is_relevant = inspection.container.last_exit()["exitCode"] != Value::Null
         || !inspection.is_failing
         || inspection.container.is_init;
+
     let missing_line = inspection.line_where(is_missing);
+    // As in `sh: PROGRAM: not found`.
     let program = missing_line.and_then(|line| line.rsplit(": ").nth(1));
-    let message = if is_fatal && let Some(program) = program {
+    let message = if is_relevant && let Some(program) = program {
         format!("a script runs {program}, which is not in the image or not in PATH")
     } else if inspection.line_with(&["executable file not found"]).is_some() {
         "its program is not in the image".into()

@@ -75,7 +75,8 @@ fn data_directory<'a>(inspection: &'a Inspection<'_>) -> Option<&'a str> {
     let (image, _) = crate::image::split(text(spec, "/image"));
     let default = DATA_DIRECTORIES.iter().find(|(name, _)| *name == image).map(|(_, path)| *path);
     // A mounted configuration file may name another directory.
-    let default = default.filter(|_| environment.mounts.iter().all(|it| it.source.is_none()));
+    let has_config_file = environment.mounts.iter().any(|it| it.source.is_some());
+    let default = if has_config_file { None } else { default };
 
     flag.or(variable).or(default).filter(|path| path.starts_with('/') && !path.contains('$'))
 }

@@ -21,15 +21,18 @@ pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
 
     let words = commands::all_words(inspection.container.spec).join(" ");
     let script = inspection.environment.expand(&words);
-    let is_denied =
-        |line: &str| line.contains("403") && logs::mentions(line, &["forbidden", "error"]);
 
     // A working program may have asked once for an optional permission.
     let is_certain = logged.is_some() && inspection.line_with(&[" cannot "]).is_some();
-    let request = logged.or_else(|| {
-        inspection.output.lines().find(|line| is_denied(line))?;
-        Request::of_url(&script, &user, namespace)
-    });
+    // Otherwise, a logged 403 is taken to be about the first API URL in its command.
+    let is_denial =
+        |line: &str| line.contains("403") && logs::mentions(line, &["forbidden", "error"]);
+    let request = match logged {
+        None if inspection.output.lines().any(is_denial) => {
+            Request::of_url(&script, &user, namespace)
+        }
+        logged => logged,
+    };
 
     let finding = request.and_then(|request| request.explain_for_pod(inspection.cluster));
     Vec::from_iter(finding.map(|finding| finding.suspicion_if(!is_certain)))

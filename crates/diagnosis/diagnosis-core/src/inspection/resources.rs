@@ -34,15 +34,20 @@ fn throttled(inspection: &Inspection<'_>) -> Option<Finding> {
 
     let percent_of =
         |total: u64| throttled_periods.saturating_mul(100) / total.max(throttled_periods).max(1);
-    let threshold = THROTTLED_PERCENT[usize::from(inspection.is_failing)];
-    let share = percent_of(periods);
-    if percent_of(lifetime_periods) < threshold || share < 50 || throttled_periods < MIN_THROTTLED {
+    let [if_working, if_failing] = THROTTLED_PERCENT;
+    let threshold = if inspection.is_failing { if_failing } else { if_working };
+    let active_share = percent_of(periods);
+
+    if percent_of(lifetime_periods) < threshold
+        || active_share < 50
+        || throttled_periods < MIN_THROTTLED
+    {
         return None;
     }
 
     let limit = text(inspection.container.spec, "/resources/limits/cpu");
     let message = format!(
-        "its CPU limit of {limit} has throttled it in {share} % of the periods in which it ran"
+        "its CPU limit of {limit} has throttled it in {active_share} % of the periods in which it ran"
     );
     let remedy = "raise or remove resources.limits.cpu";
     Some(Finding::new(Code::CpuThrottled, message).suspicion().remedy(remedy))

@@ -192,6 +192,7 @@ fn unexpanded(inspection: &Inspection<'_>, index: usize) -> Option<Finding> {
         let is_known = position.is_some() || ["PATH", "HOME", "HOSTNAME"].contains(&name);
         let is_service_link = name.contains("_SERVICE_") || name.contains("_PORT");
 
+        // Only `$(NAME)` is the kubelet's syntax; `$NAME` and `${NAME}` are a shell's.
         let (cause, remedy) = match (written.starts_with("$("), position) {
             _ if variable.key.is_some() && (is_known || is_logged) => {
                 ("values from a ConfigMap are not expanded", "move the value to env")

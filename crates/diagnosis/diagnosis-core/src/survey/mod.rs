@@ -103,6 +103,7 @@ fn branches(finding: &Finding) -> Vec<Finding> {
     }
 
     let placed = causes.into_iter().flat_map(branches).map(|branch| {
+        // A symptom that names its own object stands alone; other branches stay below this finding.
         if branch.code.role() == Role::Symptom && !branch.objects.is_empty() {
             return branch;
         }

@@ -197,8 +197,10 @@ impl<'a> Scan<'a> {
         }
 
         for (is_healthy, what) in [(false, "Pods"), (true, "Ready Pods")] {
-            let selected = groups.iter().filter(|((it, _), _)| *it == is_healthy);
-            let mut selected: Vec<Vec<&Value>> = selected.map(|(_, pods)| pods.clone()).collect();
+            let matching =
+                groups.iter().filter(|((looks_healthy, _), _)| *looks_healthy == is_healthy);
+            let mut selected: Vec<Vec<&Value>> = matching.map(|(_, pods)| pods.clone()).collect();
+            // Only some groups are explained: first those that are not Ready, and the largest.
             selected.sort_by_key(|pods| (is_ready(pods[0]), core::cmp::Reverse(pods.len())));
             self.add_groups(PODS, &selected, self.limits.explained, what);
         }
@@ -218,6 +220,7 @@ impl<'a> Scan<'a> {
         }
 
         let groups: Vec<Vec<&Value>> = suspects.into_iter().map(|it| [it].into()).collect();
+        // Without a test, healthy objects count against the limit too, so it is higher.
         let max = self.limits.explained * if suspect.is_some() { 1 } else { 4 };
         self.add_groups(resource, &groups, max, resource.plural);
         Ok(())

@@ -47,7 +47,8 @@ impl Selection<'_> {
             return Err(format!("namespace {namespace} does not exist").into());
         }
 
-        if self.words.is_empty() && self.manifests.is_empty() {
+        let is_scan = self.words.is_empty() && self.manifests.is_empty();
+        if is_scan {
             survey = Scan { namespace, selector, limits, cluster, survey }.run()?;
         }
         for target in targets {
@@ -62,8 +63,10 @@ impl Selection<'_> {
         }
 
         // A scan names the kinds that it may not read.
-        let is_scan = self.words.is_empty() && self.manifests.is_empty();
-        survey.unchecked.extend(cluster.take_refusals().into_iter().filter(|_| !is_scan));
+        let refusals = cluster.take_refusals();
+        if !is_scan {
+            survey.unchecked.extend(refusals);
+        }
         survey.unchecked.extend(facts::unchecked(cluster));
         Ok(survey)
     }

@@ -68,6 +68,7 @@ impl TraceTarget {
             });
         }
 
+        // The port is a name or is left out, so it is looked up in the object.
         let (object, ports): (_, Vec<&Value>) = match &destination {
             Destination::Host(_) => return Err(malformed()),
             Destination::Pod(word) => {

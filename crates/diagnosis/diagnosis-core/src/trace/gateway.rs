@@ -75,10 +75,11 @@ impl Client<'_> {
         for (kind, list) in lists {
             for tree in list? {
                 let mut tree = tree.clone();
-                let annotations =
-                    tree.pointer_mut("/metadata/annotations").filter(|_| kind == Kind::Ingress);
-                if let Some(entries) = annotations.and_then(Value::as_object_mut) {
-                    entries
+                if kind == Kind::Ingress
+                    && let Some(Value::Object(annotations)) =
+                        tree.pointer_mut("/metadata/annotations")
+                {
+                    annotations
                         .retain(|key, _| key == CLASS || ROUTING.iter().any(|it| key.contains(it)));
                 }
 
@@ -189,10 +190,12 @@ impl Client<'_> {
         });
 
         let hosts: Vec<&str> = ingresses.iter().flat_map(routes).map(|(host, _)| host).collect();
-        let similar_hosts = references::alternatives(head.host, &hosts, "Ingresses have the hosts");
-        Finding::new(Code::NoRoute, message)
-            .because(hints.take(3))
-            .because(similar_hosts.filter(|_| !hosts.contains(&head.host)))
+        let similar_hosts = if hosts.contains(&head.host) {
+            None
+        } else {
+            references::alternatives(head.host, &hosts, "Ingresses have the hosts")
+        };
+        Finding::new(Code::NoRoute, message).because(hints.take(3)).because(similar_hosts)
     }
 
     /// The Ingress or HTTPRoute of a rule.
@@ -230,15 +233,18 @@ impl Client<'_> {
         let lacks_endpoints =
             |name: &str| router.backend(name).is_none_or(|it| it.endpoints.is_empty());
         let mut weighted = rule.backends.iter().filter(|it| it.weight > 0 && it.external.is_none());
-        let chosen = rule.backends.get(decision.backend.or(rule.backend(0)).unwrap_or_default());
-        let backend = weighted.find(|it| lacks_endpoints(&it.name)).or(chosen);
+        let chosen_index = decision.backend.or(rule.backend(0)).unwrap_or_default();
+        let backend =
+            weighted.find(|it| lacks_endpoints(&it.name)).or(rule.backends.get(chosen_index));
 
-        let Some(backend) = backend.filter(|it| !redirects && it.external.is_none()) else {
-            let text = format!(
-                "redirects {request} or sends it out of the cluster; the rest is \
-                not traced"
-            );
-            return (Step::passed("gateway", route_finding(Code::Passed, text)), Vec::new());
+        let backend = match backend {
+            Some(backend) if !redirects && backend.external.is_none() => backend,
+            _ => {
+                let text = format!(
+                    "redirects {request} or sends it out of the cluster; the rest is not traced"
+                );
+                return (Step::passed("gateway", route_finding(Code::Passed, text)), Vec::new());
+            }
         };
 
         let Some(resolved) = router.backend(&backend.name).filter(|it| !it.endpoints.is_empty())

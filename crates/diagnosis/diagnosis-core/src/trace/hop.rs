@@ -66,31 +66,32 @@ impl Client<'_> {
         let mut by_outcome: BTreeMap<_, (Vec<String>, Vec<Step>)> = BTreeMap::new();
         let targets = self.targets();
         let follow = |(index, &(address, port)): (usize, &(IpAddr, u16))| {
-            let place = match named_pod.filter(|pod| !in_host_network(pod)) {
+            let owner = match named_pod.filter(|pod| !in_host_network(pod)) {
                 Some(pod) => EndpointOwner::Pod(pod),
                 None => self.find_owner(address, targets.get(&address).copied())?,
             };
-            let (kind, mut hop) = self.trace_hop(&place, address, port)?;
-            if let EndpointOwner::Pod(pod) = &place
-                && !hop.iter().any(|step| step.ends)
+            let (kind, mut hop_steps) = self.trace_hop(&owner, address, port)?;
+            if let EndpointOwner::Pod(pod) = &owner
+                && !hop_steps.iter().any(|step| step.ends)
             {
-                hop.push(self.destination_state(pod, port, index < MAX_INSPECTED));
+                hop_steps.push(self.destination_state(pod, port, index < MAX_INSPECTED));
             }
-            Ok((place, kind, hop))
+            Ok((owner, kind, hop_steps))
         };
 
         // Collected first, so that the objects of all endpoints are requested in one round.
         let hops: Vec<Result<_, Unknown>> = endpoints.iter().enumerate().map(follow).collect();
-        for ((address, port), hop) in endpoints.iter().zip(hops) {
-            let (place, kind, hop) = hop?;
+        for ((address, port), traced) in endpoints.iter().zip(hops) {
+            let (owner, kind, hop) = traced?;
             let socket = endpoint(*address, *port);
-            let name = match &place {
+            let name = match &owner {
                 EndpointOwner::Pod(pod) => format!("pod/{} at {socket}", pod.name()),
                 EndpointOwner::Node(node) => format!("{socket} on node/{node} itself"),
                 EndpointOwner::Outside => format!("{socket} outside the cluster"),
             };
-            let end = hop.iter().find(|step| step.ends).map(|step| step.layer);
-            let (names, _) = by_outcome.entry((end, kind)).or_insert_with(|| (Vec::new(), hop));
+            let failing_layer = hop.iter().find(|step| step.ends).map(|step| step.layer);
+            let (names, _) =
+                by_outcome.entry((failing_layer, kind)).or_insert_with(|| (Vec::new(), hop));
             names.push(name);
         }
 
@@ -124,6 +125,7 @@ impl Client<'_> {
 
         let is_pod = |it: &&Target| it.kind == "Pod" && !it.name.is_empty();
         if let Some(Target { namespace, name, .. }) = target.filter(is_pod) {
+            // Waits for the Pod to be read, before falling back to the searches below.
             self.cluster.get(PODS, &ObjectKey::new(namespace, name)).ok_or(Unknown::NotRead)?;
             let pod = self.cluster.find(PODS, namespace, name);
             match pod.filter(|pod| addresses(pod).contains(&address)) {
@@ -167,11 +169,13 @@ impl Client<'_> {
         let from = pair(&self.addresses, &[to]).map_or(to, |(source, _)| source);
         let connection = Connection { from, to, protocol: self.protocol, port };
 
-        let egress =
-            (!self.is_host()).then(|| self.policy_step("egress", &self.pod, place, &connection));
-        let mut steps = Vec::from_iter(egress.transpose()?);
-        if steps.iter().any(|step| step.ends) {
-            return Ok((Kind::Nowhere, steps));
+        let mut steps = Vec::new();
+        if !self.is_host() {
+            let egress = self.policy_step("egress", &self.pod, place, &connection)?;
+            if egress.ends {
+                return Ok((Kind::Nowhere, [egress].into()));
+            }
+            steps.push(egress);
         }
 
         let (kind, route) = self.route(place, to)?;
@@ -248,6 +252,17 @@ impl Client<'_> {
             return Ok((Kind::Own, format!("{ends}, over the host network")));
         }
 
+        self.pod_route(source, node, to, &ends)
+    }
+
+    /// The route from the node `source` to a Pod on another `node`. `ends` names both.
+    fn pod_route(
+        &self,
+        source: &str,
+        node: &str,
+        to: IpAddr,
+        ends: &str,
+    ) -> Result<(Kind, String), Unknown> {
         let nodes = self.nodes([source, node])?;
         let encrypts = |node| nodes.wireguard_key(node).flatten().is_some();
         if encrypts(source) != encrypts(node) {
@@ -258,15 +273,14 @@ impl Client<'_> {
 
         let links = self.links(source)?;
         let plan = nodes.routes(source, links.as_deref().unwrap_or_default());
-        let route = plan.routes.iter().find(|route| route.pods.contains(to));
-        let routers = nodes.pod_routers(source).unwrap_or_default();
-
         if let Some(path) = plan.paths.iter().find(|path| path.pods.contains(to)) {
             let state = PathState::between([self.node(source)?, self.node(node)?], Family::of(to));
             let (kind, description) = describe_path(path, state);
             return Ok((kind, format!("{ends}, {description}")));
         }
 
+        let route = plan.routes.iter().find(|route| route.pods.contains(to));
+        let routers = nodes.pod_routers(source).unwrap_or_default();
         Ok(match route.map(|route| route.way) {
             Some(RouteKind::Gateway(next_hop)) if routers.contains(&next_hop) => {
                 (Kind::Router, format!("{ends}, via the BGP router {next_hop}"))

@@ -103,7 +103,8 @@ impl Client<'_> {
         let ranges: Vec<Cidr> = ranges.filter_map(|it| it.trim().parse().ok()).collect();
         let is_listed =
             self.addresses.iter().any(|source| ranges.iter().any(|it| it.contains(*source)));
-        if !(is_node_port || to.is_loopback() || ranges.is_empty() || is_listed) {
+        let ranges_apply = !ranges.is_empty() && !is_node_port && !to.is_loopback();
+        if ranges_apply && !is_listed {
             let message = "has loadBalancerSourceRanges, which lack the host's address";
             return Some(service.finding(Code::InvalidExposure, message));
         }
@@ -157,13 +158,15 @@ impl Client<'_> {
         is_node: bool,
         port: u16,
     ) -> Option<u16> {
-        let is_load_balancer = has_address(service, address)
-            || address.is_loopback()
-                && service.text("/spec/type") == "LoadBalancer"
-                && !self.is_gateway_port(port);
+        let is_on_loopback = address.is_loopback() && service.text("/spec/type") == "LoadBalancer";
+        let is_load_balancer =
+            has_address(service, address) || (is_on_loopback && !self.is_gateway_port(port));
+
         let fits = |spec: &&Value| {
-            ports::protocol(spec).eq_ignore_ascii_case(self.protocol.name())
-                && (is_node && spec["nodePort"] == port || is_load_balancer && spec["port"] == port)
+            let has_protocol = ports::protocol(spec).eq_ignore_ascii_case(self.protocol.name());
+            let is_node_port = is_node && spec["nodePort"] == port;
+            let is_balanced_port = is_load_balancer && spec["port"] == port;
+            has_protocol && (is_node_port || is_balanced_port)
         };
 
         service.list("/spec/ports").find(fits)?["port"].as_u64()?.try_into().ok()

@@ -139,14 +139,15 @@ pub fn trace(
 
 fn start(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Trace, Unknown> {
     let (kind, name) = from.split_once('/').unwrap_or((from, ""));
-    let resource = target::one_of(kind, &[INGRESSES, NODES]).filter(|_| !name.is_empty());
+    let resource = if name.is_empty() { None } else { target::one_of(kind, &[INGRESSES, NODES]) };
 
     // These are also the forms `NAME` and `NAMESPACE/NAME` of a Pod, which comes first.
     let key =
         if name.is_empty() { ObjectKey::new(namespace, from) } else { ObjectKey::new(kind, name) };
     let is_pod =
         || matches!(cluster.peek(&PODS.object_path(&key, "")), None | Some(Answer::Found(_)));
-    if resource.is_none() && from != HOST || is_pod() {
+    let may_start_on_host = resource.is_some() || from == HOST;
+    if !may_start_on_host || is_pod() {
         let wanted = TraceTarget::parse(to, namespace, cluster)?;
         return follow(target::pod(from, namespace, cluster)?, &wanted, namespace, cluster);
     }
@@ -189,6 +190,7 @@ fn from_ingress(
             Request { host, port: *port, path }
         }
         Some(wanted) => {
+            // A Pod or Service is traced as the gateway's backend, without the routing rules.
             client.is_gateway.set(true);
             client.follow(wanted, namespace, &mut steps)?;
             return Ok(Trace { steps });
@@ -213,6 +215,7 @@ fn follow(
         return Ok(Trace { steps: [not_running(&from, cluster)].into() });
     }
 
+    // Reads only the Services that the trace can need: none, a few namespaces', or all.
     let zone = match &wanted.destination {
         Destination::Pod(_) => Zone::new("", Vec::new()),
         Destination::Host(host) if is_loopback(host) && from.kind == "pod" => {

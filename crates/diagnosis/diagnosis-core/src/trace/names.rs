@@ -39,8 +39,9 @@ impl Client<'_> {
         steps: &mut Vec<Step>,
     ) -> Result<Vec<IpAddr>, Unknown> {
         let zone = &self.zone;
-        let dns = zone.services().get(&Key::new("kube-system", "kube-dns"));
-        let servers = dns.into_iter().flat_map(|dns| &dns.cluster_ips).map(ToString::to_string);
+        let dns_service = zone.services().get(&Key::new("kube-system", "kube-dns"));
+        let servers =
+            dns_service.into_iter().flat_map(|dns| &dns.cluster_ips).map(ToString::to_string);
         let dns = ClusterDns { servers: servers.collect(), domain: zone.domain().to_string() };
         let config = resolv_conf(&typed(&self.pod)?, &dns, Default::default());
 
@@ -107,7 +108,8 @@ impl Client<'_> {
             }
         };
 
-        if let Some(alias) = records.iter().find_map(|it| it.alias.as_ref().filter(|_| aliases > 0))
+        if aliases > 0
+            && let Some(alias) = records.iter().find_map(|it| it.alias.as_ref())
         {
             return self.addresses_of(alias, custom, aliases - 1);
         }

@@ -42,6 +42,7 @@ impl Client<'_> {
 
         let owner = services.iter().find(|(_, service)| has_address(&service.cluster_ips));
         let Some((key, service)) = owner else { return Ok(None) };
+        // The built-in DNS listens on its cluster IP, so that is not translated.
         if names::servers(&self.zone).contains(&to) {
             return Ok(None);
         }
