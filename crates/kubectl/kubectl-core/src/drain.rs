@@ -78,7 +78,7 @@ fn verdict(flags: &Invocation<'_>, pod: &Value, find: FindDaemonSet<'_>) -> Verd
     let is_live = !is_finished(pod);
 
     let mut warning = None;
-    if let Some(owner) = daemon_set.filter(|_| is_live) {
+    if is_live && let Some(owner) = daemon_set {
         match find(text(pod, "/metadata/namespace"), text(owner, "/name")) {
             Err(error) if error.is_not_found() && flags.is_on("force") => {
                 warning = Some(error.text())
@@ -103,7 +103,10 @@ fn verdict(flags: &Invocation<'_>, pod: &Value, find: FindDaemonSet<'_>) -> Verd
         (has_local_data, "delete-emptydir-data", "Pods with local storage"),
         (owner.is_none(), "force", "Pods that declare no controller"),
     ];
-    for (_, flag, description) in risks.into_iter().filter(|risk| risk.0 && is_live) {
+    for (applies, flag, description) in risks {
+        if !applies || !is_live {
+            continue;
+        }
         if !flags.is_on(flag) {
             return Verdict::Refuse(format!("{description} (use --{flag} to override)"));
         }

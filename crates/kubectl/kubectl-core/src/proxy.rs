@@ -63,26 +63,27 @@ impl Router {
     /// Routes a request by its method, its `Host` header and its encoded path.
     pub fn route(&self, method: &str, host: &str, encoded: &str) -> Route {
         let decoded = percent::decode(encoded);
-        let plain = canonical(&decoded);
+        let normalized = canonical(&decoded);
         if canonical(encoded) != encoded {
             return Route::Redirect(canonical(encoded));
         }
 
         // If both prefixes match, the longer one wins.
         if let Some((prefix, dir)) = &self.files
-            && (prefix.len() >= self.api_prefix.len() || !plain.starts_with(&self.api_prefix))
-            && let Some(rest) = plain.strip_prefix(prefix)
+            && (prefix.len() >= self.api_prefix.len() || !normalized.starts_with(&self.api_prefix))
+            && let Some(rest) = normalized.strip_prefix(prefix)
         {
             return Route::File(path::join(dir, rest));
         }
 
         let Some(rest) = encoded.strip_prefix(&self.api_prefix) else { return Route::NotFound };
+        // A prefix other than `/api…` is removed before the request is filtered and forwarded.
         let is_stripped = !self.api_prefix.starts_with("/api");
-        let stripped = if is_stripped { self.api_prefix.trim_end_matches('/') } else { "" };
+        let stripped_prefix = if is_stripped { self.api_prefix.trim_end_matches('/') } else { "" };
 
         // A server may or may not resolve escaped dot segments, so both forms must pass.
-        let is_allowed = [&*decoded, &*plain].into_iter().all(|path| {
-            path.strip_prefix(stripped).is_some_and(|path| self.allows(method, host, path))
+        let is_allowed = [&*decoded, &*normalized].into_iter().all(|path| {
+            path.strip_prefix(stripped_prefix).is_some_and(|path| self.allows(method, host, path))
         });
         if !is_allowed {
             return Route::Forbidden;

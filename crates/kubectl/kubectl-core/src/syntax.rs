@@ -110,6 +110,7 @@ pub(crate) fn selector_object(spec: &str) -> Result<Value> {
     }
     Error::when(spec.contains("!="), "\"!=\" is not a valid label selector operator")?;
 
+    // The parser reads `a=b` as `a in (b)`, but only the former belongs in `matchLabels`.
     let is_equality = |key: &str| {
         spec.split(',').any(|part| part.split_once('=').is_some_and(|it| it.0.trim() == key))
     };

@@ -47,8 +47,11 @@ fn append(archive: &mut Builder<impl Write>, local: &Path, name: &Path) -> io::R
         return if content.limit() == 0 { Ok(()) } else { Err(shrank()) };
     }
 
-    let children = metadata.is_dir().then(|| fs::read_dir(local)).transpose()?;
-    let mut children = children.into_iter().flatten().peekable();
+    if !metadata.is_dir() {
+        return archive.append_path_with_name(local, name);
+    }
+
+    let mut children = fs::read_dir(local)?.peekable();
     if children.peek().is_none() {
         return archive.append_path_with_name(local, name);
     }

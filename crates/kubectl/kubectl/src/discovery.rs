@@ -151,6 +151,7 @@ fn discover(api: &Api, root: &str) -> Result<Vec<Value>> {
 
     Ok(parallel(&versions, CONCURRENCY, |version| {
         api.get(format!("{root}/{version}")).unwrap_or_else(|_| {
+            // Reports the failure as aggregated discovery would: as a stale version.
             let (group, version) = version.split_once('/').unwrap_or(("", version));
             let versions = json!([{"version": version, "freshness": "Stale"}]);
             json!({"items": [{"metadata": {"name": group}, "versions": versions}]})

@@ -41,14 +41,10 @@ pub(crate) fn download(url: &str) -> Result<(StatusCode, Vec<u8>)> {
     for _ in 0..MAX_REDIRECTS {
         let response = get(&percent::encode(&next, ":/?#[]@!$&'()*+,;=%"))?;
         let location = response.headers().get(header::LOCATION).and_then(|it| it.to_str().ok());
-        match location.filter(|_| response.status().is_redirection()) {
-            Some(location) => next = url::resolve(&next, location),
-            None => {
-                return Ok((
-                    response.status(),
-                    Body::new(response, None).read_at_most(MAX_FILE_BYTES)?,
-                ));
-            }
+        let status = response.status();
+        match location {
+            Some(location) if status.is_redirection() => next = url::resolve(&next, location),
+            _ => return Ok((status, Body::new(response, None).read_at_most(MAX_FILE_BYTES)?)),
         }
     }
     Err(format!("stopped after {MAX_REDIRECTS} redirects").into())

@@ -163,9 +163,10 @@ impl<'a> Context<'a> {
         request: &Request,
         receive: &mut dyn FnMut(Value) -> Result<()>,
     ) -> Result<String> {
-        let size = Some(self.flags.integer("chunk-size"))
-            .filter(|size| *size > 0 && !self.flags.has("sort-by"));
-        let limit = size.map(|it| it.to_string()).unwrap_or_default();
+        let size = self.flags.integer("chunk-size");
+        // Sorting needs the whole list at once.
+        let is_chunked = size > 0 && !self.flags.has("sort-by");
+        let limit = if is_chunked { size.to_string() } else { String::new() };
 
         let mut token = String::new();
         loop {

@@ -125,6 +125,7 @@ pub(crate) fn has_passed(deadline: Option<Instant>) -> bool {
 fn follow<T>(api: &Api, list: &Request, listed: Value, check: Check<'_, T>) -> Result<Option<T>> {
     let version = text(&listed, "/metadata/resourceVersion").to_owned();
     let mut states: Vec<_> = into_items(listed).into_iter().map(Some).collect();
+    // `None` tells `check` that the object does not exist.
     if states.is_empty() {
         states.push(None);
     }
@@ -139,7 +140,8 @@ fn follow<T>(api: &Api, list: &Request, listed: Value, check: Check<'_, T>) -> R
         watch => watch?,
     };
     while let Ok(Some((kind, object))) = watch.next() {
-        if let ControlFlow::Break(result) = check(Some(object).filter(|_| kind != "DELETED"))? {
+        let state = (kind != "DELETED").then_some(object);
+        if let ControlFlow::Break(result) = check(state)? {
             return Ok(Some(result));
         }
     }
@@ -171,17 +173,17 @@ pub(crate) fn until_deleted(
     uid: &str,
     deadline: Option<Instant>,
 ) -> Result<()> {
-    let is_gone = |object: &Value| !uid.is_empty() && object["metadata"]["uid"] != uid;
+    let is_replaced = |object: &Value| !uid.is_empty() && object["metadata"]["uid"] != uid;
     // Most objects are gone at once, and this needs no permission to list.
     match api.get(target.path()?) {
         Err(error) if error.is_not_found() => return Ok(()),
-        Ok(object) if is_gone(&object) => return Ok(()),
+        Ok(object) if is_replaced(&object) => return Ok(()),
         Err(error) if error.is_network_failure() => {}
         result => drop(result?),
     }
 
     until(api, only(target), deadline, &timeout_message(target), &mut |object| {
-        Ok(if object.as_ref().is_none_or(is_gone) {
+        Ok(if object.as_ref().is_none_or(is_replaced) {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())

@@ -115,6 +115,7 @@ impl TransformerConfig {
     fn built_in() -> Self {
         let mut config = Self::default();
         let mut section = "";
+        // A heading is `SECTION [TARGET]`. An indented row has a type, a path and a create marker.
         for (is_indented, words) in table_rows(include_str!("../data/field_specs.txt")) {
             if is_indented {
                 let Gvk { group, version, kind } = parse_gvk(words[0]);

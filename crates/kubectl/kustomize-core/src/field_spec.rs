@@ -96,8 +96,12 @@ fn walk(
         fail!("cannot set or create an empty field name");
     }
 
-    let kind =
-        create.filter(|_| !is_list).map(|leaf| if rest.is_empty() { leaf } else { Kind::Map });
+    let kind = match create {
+        _ if is_list => None,
+        // Only the last step gets the requested kind.
+        Some(_) if !rest.is_empty() => Some(Kind::Map),
+        leaf => leaf,
+    };
     let field = child(node, name, kind).map_err(|e| e.prefixed(format!("fieldName: {name}")))?;
     let Some(field) = field else { return Ok(()) };
 

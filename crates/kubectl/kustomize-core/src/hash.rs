@@ -46,6 +46,7 @@ fn hash(resource: &Resource) -> Result<String> {
     }
 
     let digest = Sha256::digest(go::json(&content));
+    // The first ten hexadecimal digits.
     let digits = digest.iter().take(5).flat_map(|byte| [byte >> 4, byte & 15]);
     Ok(digits.map(|digit| char::from(DIGITS[usize::from(digit)])).collect())
 }

@@ -65,7 +65,9 @@ impl<'k> KeyedList<'k> {
             let is_match = identity.iter().all(|(key, value)| {
                 item.get(key).is_some_and(|field| value.is_empty() || field.text() == value)
             });
-            matches.extend(is_match.then_some(position));
+            if is_match {
+                matches.push(position);
+            }
         }
 
         for position in &matches {

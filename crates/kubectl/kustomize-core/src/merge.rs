@@ -55,6 +55,8 @@ impl Walk<'_> {
         let sources = [target.as_deref(), patch.as_deref()];
         let sources = Vec::from_iter(sources.into_iter().flatten().filter(|node| !node.is_null()));
         let Some(kind) = sources.first().map(|node| node.kind()) else {
+            // Both sides are null or absent. A `null` that is spelled out stays unless it is
+            // patched.
             let is_written_null = target.is_some_and(|node| !node.text().is_empty());
             let is_kept = is_written_null && patch.is_none();
             return Ok(if is_kept { Outcome::InPlace } else { Outcome::Remove });
@@ -74,6 +76,7 @@ impl Walk<'_> {
             return Ok(Outcome::Remove);
         }
         let is_merged_list = kind == Kind::List && self.schema.and_then(Type::merge_keys).is_some();
+        // Scalars and lists without merge keys are replaced as a whole.
         if kind != Kind::Map && !is_merged_list {
             return Ok(patch.map_or(Outcome::InPlace, |patch| Outcome::Replace(patch.clone())));
         }
@@ -95,6 +98,8 @@ impl Walk<'_> {
                 self.merge_children(target, patch)
             }
             (_, Some(patch)) => {
+                // There is no target, or the directive is `replace`: the result starts from the
+                // patch.
                 let mut new = patch.clone();
                 let walk = Self { is_new: true, ..self };
                 match walk.merge_children(&mut new, Some(patch))? {
@@ -166,8 +171,9 @@ impl Walk<'_> {
             let in_target = target.position(&identity);
             let in_patch = patch.position(&identity);
 
-            let outcome = target
-                .edit(in_target, |item| patch.edit(in_patch, |patch| walk.merge_node(item, patch)));
+            let outcome = target.edit(in_target, |target_item| {
+                patch.edit(in_patch, |patch_item| walk.merge_node(target_item, patch_item))
+            });
             let item = match outcome? {
                 Outcome::InPlace => target.edit(in_target, |item| item.cloned()),
                 Outcome::Replace(item) => Some(item),
@@ -179,6 +185,7 @@ impl Walk<'_> {
                 merged.set(&identity, item)?;
                 continue;
             }
+            // The item is deleted, so it must not be restored from the target below.
             target.set(&identity, None)?;
             if self.is_new {
                 patch.set(&identity, None)?;
@@ -257,6 +264,7 @@ fn complete_rows(rows: &mut [Vec<String>]) {
     }
 
     for (index, value) in first_values.iter().enumerate() {
+        // A row without a first value may match any other.
         let others: BTreeSet<usize> = match value.as_str() {
             "" => (0..rows.len()).collect(),
             value => {

@@ -142,6 +142,7 @@ impl Document {
 
     fn built_in() -> Self {
         let mut document = Self::default();
+        // Each row is `SCOPE API_VERSION KIND…`.
         for (_, words) in table_rows(include_str!("../data/scopes.txt")) {
             for kind in &words[2..] {
                 let key = format!("{}:{kind}", words[1]);
@@ -149,6 +150,7 @@ impl Document {
             }
         }
 
+        // A heading names a definition and its kinds; the indented rows are its fields.
         let mut name = "";
         for (is_indented, words) in table_rows(include_str!("../data/merge_keys.txt")) {
             if is_indented {
@@ -172,6 +174,7 @@ impl Document {
             document.definition_of_kind.extend(keys.map(|key| (key, name.to_string())));
         }
 
+        // A kind is cluster-scoped unless one of its paths has a namespace.
         for (path, operations) in swagger["paths"].as_object().into_iter().flatten() {
             if let Some(key) = kind_key(&operations["get"][GVK_EXTENSION]) {
                 *document.is_cluster_scoped.entry(key).or_insert(true) &=
@@ -215,14 +218,16 @@ impl Schema {
         };
         let keys = keys.iter().filter_map(Value::as_str).map(String::from);
 
+        let is_array = schema["type"] == "array";
+        let is_merged = strategy.split(',').any(|part| part == "merge");
         Self {
             reference: schema["$ref"].as_str().map(definition_name),
             fields: fields
                 .map(|(name, field)| (name.to_string(), Self::from_json(field)))
                 .collect(),
             other_fields: child(&schema["additionalProperties"]),
-            items: child(&schema["items"]).filter(|_| schema["type"] == "array"),
-            merge_keys: strategy.split(',').any(|part| part == "merge").then(|| keys.collect()),
+            items: if is_array { child(&schema["items"]) } else { None },
+            merge_keys: is_merged.then(|| keys.collect()),
         }
     }
 }

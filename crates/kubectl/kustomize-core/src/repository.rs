@@ -79,6 +79,7 @@ fn split_host(address: &str) -> Option<(String, &str)> {
     if scheme == "file://" {
         return Some((scheme.into(), rest));
     }
+
     let user_end = match rest.split_once('@') {
         Some((name, _)) if is_user_name(name) => name.len() + 1,
         _ => 0,

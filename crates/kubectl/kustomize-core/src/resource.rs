@@ -87,7 +87,8 @@ impl Resource {
             resource.validate()?;
 
             let kind = resource.kind();
-            let Some(items) = resource.node.get("items").filter(|_| kind.ends_with("List")) else {
+            let items = if kind.ends_with("List") { resource.node.get("items") } else { None };
+            let Some(items) = items else {
                 resources.push(resource);
                 continue;
             };

@@ -117,6 +117,7 @@ impl Vars {
 
         let resources = resources.all_mut();
         let mut sources = BTreeMap::new();
+        // In reverse, so that the first object with a var's name wins.
         for (position, resource) in resources.iter().enumerate().rev() {
             sources.extend(resource.var_names.iter().map(|name| (name.clone(), position)));
         }
@@ -219,6 +220,7 @@ impl Expander<'_> {
             out += before;
             let Some((name, after)) = after.strip_prefix('(').and_then(|r| r.split_once(')'))
             else {
+                // Not a reference. `$$` stands for one `$`.
                 out.push('$');
                 rest = after.strip_prefix('$').unwrap_or(after);
                 continue;

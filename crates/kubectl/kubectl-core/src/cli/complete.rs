@@ -110,6 +110,7 @@ pub(super) fn complete<'t>(
         rest.pop();
     }
     let is_valid = invocation.parse(&rest).is_ok() && invocation.dash.is_none();
+
     let mut inline_flag = None;
     let mut inline_value = None;
     if let Some((name, value)) = typed.split_once('=')
@@ -255,8 +256,11 @@ impl Completion<'_> {
         }
 
         if command.path.is_empty() {
-            let aliases = kuberc.aliases.iter().filter(|_| args.is_empty());
-            aliases.for_each(|alias| self.offer(&alias.name, &alias.target.command));
+            if args.is_empty() {
+                for alias in &kuberc.aliases {
+                    self.offer(&alias.name, &alias.target.command);
+                }
+            }
             for plugin in list_plugins(table, host, &mut Vec::new()) {
                 if let Some([word, ..]) = plugin.words().strip_prefix(&args[..]) {
                     self.offer(word, "Plugin");
@@ -272,6 +276,7 @@ impl Completion<'_> {
         let args = self.invocation.args.clone();
         let names = |kind: &str| Some(Lookup::Names(kind.to_string()));
 
+        // Matches the command's completion rule against the arguments that are already complete.
         match (command.completion.as_slice(), args.as_slice()) {
             ([], _) if self.candidates.is_empty() => self.directive = FILES,
             (["objects" | "object" | "pod", ..], _) if self.typed.contains('/') => {
@@ -313,6 +318,7 @@ impl Completion<'_> {
     fn copy_argument(&mut self, host: &dyn Host) {
         self.directive = NO_SPACE;
         let typed = self.typed.as_str();
+        // Only a first argument that may still become a Pod's name is completed here.
         if !self.invocation.args.is_empty()
             || typed.starts_with(['/', '.', '~'])
             || typed.contains(':')

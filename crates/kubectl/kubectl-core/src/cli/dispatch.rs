@@ -81,6 +81,7 @@ fn run_or_help(invocation: Invocation<'_>) -> Result<Action<'_>> {
     let Invocation { table, command, args, .. } = &invocation;
     let help_text = || help::command(table, command);
 
+    // A command without a usage line only groups its subcommands.
     match command.path {
         _ if invocation.is_on("help") => Ok(Action::Help(help_text())),
         "" | "certificate" => Ok(Action::Help(help_text())),

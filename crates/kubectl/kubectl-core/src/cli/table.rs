@@ -112,6 +112,7 @@ impl Table {
     pub fn new(host: &dyn Host) -> Self {
         let mut shared_flags = BTreeMap::new();
         let mut commands = Vec::<Command>::new();
+        // Indented lines belong to the last command; before the first, they define shared flags.
         for line in COMMANDS.lines() {
             if let Some((path, summary)) = line.strip_prefix("command").and_then(split_summary) {
                 commands.push(Command { path, summary, ..Command::default() });
@@ -179,11 +180,17 @@ impl Table {
     pub(super) fn first_word(&self, command: &Command, args: &[String]) -> Option<usize> {
         let mut args = args.iter().enumerate().take_while(|(_, arg)| *arg != "--");
         while let Some((index, arg)) = args.next() {
+            if !arg.is_empty() && !arg.starts_with('-') {
+                return Some(index);
+            }
+            if arg.contains('=') {
+                continue;
+            }
+
             let flag = match (arg.strip_prefix("--"), arg.as_bytes()) {
-                _ if !arg.is_empty() && !arg.starts_with('-') => return Some(index),
-                _ if arg.contains('=') => continue,
                 (Some(name), _) => self.long(command, name),
                 (None, [b'-', letter]) => self.short(command, char::from(*letter)),
+                // Such as `-ojson`, which never takes the next argument.
                 _ => continue,
             };
             if flag.is_none_or(|flag| flag.bare_value().is_none()) {

@@ -52,7 +52,9 @@ pub fn run(
             let line = deleted(config.contexts.remove(*name), "context", name, file)?;
             let warning = "warning: this removed your active context, use \"kubectl config \
                            use-context\" to select a different one";
-            warnings.extend((config.current_context == *name).then(|| warning.to_string()));
+            if config.current_context == *name {
+                warnings.push(warning.to_string());
+            }
             line
         }
         ("set", [property, value]) => config_property::set(flags, config, property, value)?,

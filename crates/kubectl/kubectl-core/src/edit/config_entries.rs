@@ -173,9 +173,10 @@ fn set_exec(flags: &Invocation<'_>, user: &mut User) -> Result<()> {
     let Some(exec) = &mut user.exec else {
         let mut names = flags.command.flags.iter().map(|flag| flag.name);
         let stray = names.find(|name| name.starts_with("exec-") && flags.is_set(name));
-        return Error::any(Vec::from_iter(
-            stray.map(|name| format!("--{name} needs --exec-command")),
-        ));
+        return match stray {
+            Some(name) => Error::any([format!("--{name} needs --exec-command")].into()),
+            None => Ok(()),
+        };
     };
 
     assign(flags, "exec-api-version", &mut exec.api_version);

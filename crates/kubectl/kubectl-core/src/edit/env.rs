@@ -97,7 +97,9 @@ impl Env {
             }
 
             if !handled_names.contains(&name) {
-                handled_names.extend(new.map(|_| name));
+                if new.is_some() {
+                    handled_names.push(name);
+                }
                 env.push(new.unwrap_or(old).clone());
             }
         }

@@ -54,10 +54,11 @@ fn set_entry(flags: &Invocation<'_>, file: &mut Value, section: &str) -> Result<
     Error::when(!flags.has("command"), problem)?;
 
     let options = flags.list("option").iter().map(|it| option(it)).collect::<Result<Vec<_>>>()?;
-    let key = if is_alias { "name" } else { "command" };
+    let id_field = if is_alias { "name" } else { "command" };
     let mut entries = Vec::from_iter(elements(&file[section]).cloned());
-    let id = flags.text(key);
-    let existing = entries.iter().position(|entry| entry[key] == id);
+
+    let id = flags.text(id_field);
+    let existing = entries.iter().position(|entry| entry[id_field] == id);
     let problem = if is_alias {
         format!("alias {id:?} already exists, use --overwrite to replace")
     } else {

@@ -168,7 +168,7 @@ impl<'a> Edit<'a> {
             .into());
         }
 
-        let rules = MergeRules::builtin(schema, &old).filter(|_| !is_untyped);
+        let rules = if is_untyped { None } else { MergeRules::builtin(schema, &old) };
         let patch = Patch::between(rules, &old, &new).map_err(|error| match error {
             DiffError::Invalid(message) => message,
             DiffError::Conflict { .. } => unreachable!("only three-way patches have conflicts"),

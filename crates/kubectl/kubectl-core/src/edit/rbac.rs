@@ -52,11 +52,11 @@ pub fn reconcile(flags: &Invocation<'_>, wanted: &Value, live: Option<&Value>) -
 
     // `roleRef` is immutable, so a binding to another role is recreated.
     let role = |it: &'_ Value| [&it["roleRef"]["kind"], &it["roleRef"]["name"]].map(Value::clone);
-    let base = live.filter(|live| role(live) == role(wanted));
-    let mut object = base.map_or_else(|| wanted.clone(), |live| with_metadata(live, wanted));
+    let updatable = live.filter(|live| role(live) == role(wanted));
+    let mut object = updatable.map_or_else(|| wanted.clone(), |live| with_metadata(live, wanted));
 
-    let existing = base.map_or(&Value::Null, |live| &live[field]);
-    let (missing, mut extra) = match base {
+    let existing = updatable.map_or(&Value::Null, |live| &live[field]);
+    let (missing, mut extra) = match updatable {
         None => (elements(&wanted[field]).cloned().collect(), Vec::new()),
         Some(_) if is_binding => {
             (absent(existing, &wanted[field]), absent(&wanted[field], existing))
@@ -74,7 +74,7 @@ pub fn reconcile(flags: &Invocation<'_>, wanted: &Value, live: Option<&Value>) -
         object[field] = elements(existing).chain(&missing).cloned().collect();
     }
 
-    let (operation, verb) = match (live, base) {
+    let (operation, verb) = match (live, updatable) {
         (None, _) => (Some(Operation::Create), "create"),
         (Some(_), None) => (Some(Operation::Recreate), "recreate"),
         (Some(live), _) => ((object != *live).then_some(Operation::Update), "update"),

@@ -111,11 +111,13 @@ impl Taints {
         Error::when(kind != "node", &problem)?;
 
         let old = || items(node, "/spec/taints");
-        let existing = self.add.iter().filter(|taint| old().any(|it| matches(taint, it)));
-        let existing = existing.map(|taint| taint.key.as_str()).collect::<Vec<_>>().join(",");
+        let existing_keys = self.add.iter().filter(|taint| old().any(|it| matches(taint, it)));
+
+        let existing_keys =
+            existing_keys.map(|taint| taint.key.as_str()).collect::<Vec<_>>().join(",");
         let problem = "taint(s) with same effect(s) and --overwrite is false";
-        let problem = format!("node {} already has {existing} {problem}", name(node));
-        Error::when(!existing.is_empty() && !overwrite, &problem)?;
+        let problem = format!("node {} already has {existing_keys} {problem}", name(node));
+        Error::when(!existing_keys.is_empty() && !overwrite, &problem)?;
 
         let retained = old().filter(|it| !self.add.iter().any(|taint| matches(taint, it)));
         let mut taints: Vec<Value> =

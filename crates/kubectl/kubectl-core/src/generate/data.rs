@@ -28,6 +28,7 @@ struct Entries<'a> {
 
 impl Entries<'_> {
     fn add(&mut self, key: &str, value: Vec<u8>) -> Result<()> {
+        // Upstream words each error differently for a ConfigMap and a Secret.
         let problem = match (names::config_key(key), self.data.get(key), self.config_map) {
             (Err(error), _, Some(_)) => {
                 format!("{key:?} is not a valid key name for a ConfigMap: {error}")

@@ -176,6 +176,7 @@ impl Generator<'_> {
             return Ok(container.to_string());
         }
 
+        // With only `--set-image`, there is no debug container.
         if !flags.has("image") && !containers(pod).any(|it| it["name"] == requested) {
             let problem = "you must specify image when creating new container";
             Error::when(flags.map("set-image").is_empty(), problem)?;
@@ -299,10 +300,15 @@ impl Generator<'_> {
             return;
         }
 
-        map_at(pod, "/metadata")
-            .retain(|key, _| key != "annotations" || flags.is_on("keep-annotations"));
+        let metadata = map_at(pod, "/metadata");
+        if !flags.is_on("keep-annotations") {
+            metadata.remove("annotations");
+        }
+
         let spec = map_at(pod, "/spec");
-        spec.retain(|key, _| key != "initContainers" || flags.is_on("keep-init-containers"));
+        if !flags.is_on("keep-init-containers") {
+            spec.remove("initContainers");
+        }
         spec.entry("shareProcessNamespace").or_insert(true.into());
 
         for container in
@@ -370,7 +376,8 @@ fn container_slot<'a>(pod: &'a mut Value, style: Style, name: &str) -> &'a mut V
     };
 
     let mut list: Vec<Value> = elements(&pod["spec"][field]).cloned().collect();
-    let existing = list.iter().position(|it| it["name"] == name).filter(|_| style == Style::Copy);
+    let existing =
+        if style == Style::Copy { list.iter().position(|it| it["name"] == name) } else { None };
     let index = existing.unwrap_or_else(|| {
         list.push(json!({"name": name, "terminationMessagePolicy": "File"}));
         list.len() - 1

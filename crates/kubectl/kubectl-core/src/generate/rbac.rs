@@ -161,6 +161,7 @@ fn resolve(
     let (name, group) =
         resource.map_or((name, group), |it| (it.plural.as_str(), it.group.as_str()));
 
+    // Verbs such as `impersonate` allow only certain resources, which discovery need not list.
     let mut is_known = resource.is_some();
     for (verb, allowed) in verbs.iter().filter_map(|verb| Some((verb, special_resources(verb)?))) {
         let problem = format!("can not perform '{verb}' on '{name}' in group '{group}'");

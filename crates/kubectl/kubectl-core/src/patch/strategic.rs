@@ -122,7 +122,9 @@ impl Diff {
         match (old, new) {
             (Some(Value::Object(old)), Value::Object(new)) if !rules.has("replace") => {
                 let nested = inner.diff_maps(rules.inner, old, new)?;
-                patch.extend((!nested.is_empty()).then(|| (key.to_string(), nested.into())));
+                if !nested.is_empty() {
+                    patch.insert(key.to_string(), nested.into());
+                }
             }
             (Some(Value::Array(old)), Value::Array(new)) if rules.has("merge") => {
                 let ListPatch { elements, deleted_scalars, order } =
@@ -272,6 +274,7 @@ fn pair_up<'v>(
             (None, None) => return pairs,
         };
 
+        // Takes from the list with the smaller key, or from both if the keys are equal.
         let old_element = old.next_if(|_| order.is_le()).map(|(_, element)| element);
         let new_element = new.next_if(|_| order.is_ge()).map(|(_, element)| element);
         pairs.push((old_element, new_element));
@@ -311,6 +314,7 @@ fn is_deletion(element: &Value) -> bool {
 
 fn join_lists(rules: FieldRules<'_>, list: &mut Vec<Value>, changes: Vec<Value>) {
     let key = rules.merge_key;
+    // Elements that delete only some fields are merged with the change that has the same key.
     let mut unjoined = positions(list, |it| (!is_deletion(it)).then(|| &it[key]));
     let mut deletions: Vec<_> = list.drain(..).map(Some).collect();
 
@@ -325,6 +329,7 @@ fn join_lists(rules: FieldRules<'_>, list: &mut Vec<Value>, changes: Vec<Value>)
         });
     }
 
+    // The rest, such as deletions of whole elements, come last.
     list.extend(deletions.into_iter().flatten());
 }
 

@@ -92,6 +92,7 @@ fn node_cells(flags: &Invocation<'_>, usage: &Value, status: &Value) -> String {
     let totals = [Some(cpu), Some(memory), status["nodeInfo"]["swap"]["capacity"].as_i64()];
 
     let mut cells = String::new();
+    // The columns are CPU, memory and, if requested, swap.
     for (column, total) in totals.into_iter().enumerate().take(columns(flags)) {
         let Some(total) = total else {
             cells += UNKNOWN;

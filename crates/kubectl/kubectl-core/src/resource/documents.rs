@@ -61,13 +61,13 @@ fn with_invalid_comments(bytes: &[u8]) -> Option<Vec<Result<Value, String>>> {
 /// The text between `---` lines. An error is the last element.
 fn split_yaml(text: &str) -> Vec<Result<&str, String>> {
     let mut parts = Vec::new();
-    let mut start = 0;
-    let mut end = 0;
+    let mut document_start = 0;
+    let mut line_start = 0;
     for line in text.split_inclusive('\n') {
         match line.strip_prefix("---").map(str::trim) {
             Some(rest) if rest.is_empty() || rest.starts_with('#') => {
-                parts.push(Ok(&text[start..end]));
-                start = end + line.len();
+                parts.push(Ok(&text[document_start..line_start]));
+                document_start = line_start + line.len();
             }
             // YAML would read `---apiVersion` as a key, and merge two documents.
             Some(rest) if !line[3..].starts_with([' ', '\t']) => {
@@ -76,9 +76,9 @@ fn split_yaml(text: &str) -> Vec<Result<&str, String>> {
             }
             _ => {}
         }
-        end += line.len();
+        line_start += line.len();
     }
 
-    parts.push(Ok(&text[start..]));
+    parts.push(Ok(&text[document_start..]));
     parts
 }

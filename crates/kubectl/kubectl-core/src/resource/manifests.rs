@@ -119,6 +119,7 @@ impl Walk<'_> {
             return Vec::from_iter(self.host.kind(pattern).ok().map(|_| pattern.to_string()));
         }
 
+        // Turns the last segment into a regex; the directories before it are matched recursively.
         let source = regex::escape(path::base(pattern));
         let wildcards = [
             ("\\*", ".*"),

@@ -271,6 +271,7 @@ impl<'a> Words<'a> {
         let pairs =
             |kind: &&'a str| names.iter().map(|name| (*kind, name.as_str())).collect::<Vec<_>>();
         let named: Vec<_> = types.iter().flat_map(pairs).collect();
+        // `pod,svc web` is treated as `pod/web svc/web`.
         let has_slashes = types.len() > 1 && !named.is_empty();
         Ok(Self { types: if has_slashes { Vec::new() } else { types }, named, has_slashes })
     }

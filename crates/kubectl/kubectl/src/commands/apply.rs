@@ -209,6 +209,7 @@ pub(super) fn update<'a>(
 
         match outcome {
             Err(error) if error.is_conflict() && retries < MAX_RETRIES => {
+                // The first retry is immediate.
                 if retries > 0 {
                     std::thread::sleep(Duration::from_secs(1));
                 }
@@ -312,7 +313,9 @@ fn take_over_fields(writer: &Writer<'_>, info: &Info<'_>, applied: Value) -> Val
 }
 
 fn migrate_managers(writer: &Writer<'_>, info: &Info<'_>, mut object: Value) -> Result<Value> {
-    if let Some(annotation) = annotation_to_keep(&object).filter(|_| writer.manager == "kubectl") {
+    if writer.manager == "kubectl"
+        && let Some(annotation) = annotation_to_keep(&object)
+    {
         let mut annotation_writer = *writer;
         annotation_writer.manager = "kubectl-last-applied";
         object = annotation_writer.apply(&info.target, &annotation, Ownership::Respect)?;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use knarr_api_core::Resource;
 use knarr_api_core::json::{items, text};
-use knarr_json_core::{Value, json};
+use knarr_json_core::Value;
 use knarr_kubectl_core::report::explain::{self, Depth};
 use knarr_kubectl_core::report::{cluster, resources};
 use knarr_kubectl_core::resource::{ApiResource, Mapper};
@@ -170,12 +170,13 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
 
     dump_list("/api/v1/nodes".to_owned(), "nodes")?;
     for namespace in dumped_namespaces(cx)? {
-        let mut pods = json!({});
+        let mut pods = Value::Null;
         for (version, plural, file) in DUMPED {
-            pods = dump_list(
-                Resource::new(version, plural).path(&namespace),
-                &format!("{namespace}/{file}"),
-            )?;
+            let path = Resource::new(version, plural).path(&namespace);
+            let list = dump_list(path, &format!("{namespace}/{file}"))?;
+            if plural == "pods" {
+                pods = list;
+            }
         }
         for pod in items(&pods, "/items") {
             save(&format!("{namespace}/{}/logs.txt", name(pod)), &dumped_logs(cx, pod)?)?;

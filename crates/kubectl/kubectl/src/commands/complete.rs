@@ -40,8 +40,10 @@ fn look_up(cx: &Context<'_>, lookup: &Lookup) -> Result<Vec<String>> {
         Lookup::Plugin { program, args } => {
             let output = Command::new(program).args(args).stderr(Stdio::inherit()).output();
             let output = output.map_err(failed("run", program))?;
-            let text = String::from_utf8_lossy(&output.stdout);
-            Ok(text.lines().filter(|_| output.status.success()).map(String::from).collect())
+            if !output.status.success() {
+                return Ok(Vec::new());
+            }
+            Ok(String::from_utf8_lossy(&output.stdout).lines().map(String::from).collect())
         }
     }
 }

@@ -100,7 +100,11 @@ impl Container<'_> {
             io::copy(&mut download, &mut io::sink()).map_err(failed("read", remote.path))
         });
 
-        download.error.map_or(drained.map(drop), Err)
+        // A failed transfer looks like a truncated archive, so its error takes precedence.
+        match download.error {
+            Some(error) => Err(error),
+            None => drained.map(drop),
+        }
     }
 }
 

@@ -85,21 +85,20 @@ fn grace_period(flags: &Invocation<'_>) -> Result<i64> {
         return Ok(if requested == 0 && !is_forced { 1 } else { requested });
     }
 
-    match (if flags.is_on("now") { 1 } else { requested }, flags.is_on("force")) {
-        (0, false) => Ok(1),
-        (seconds, false) => Ok(seconds),
-        (1.., true) => {
-            Err("--force and --grace-period greater than 0 cannot be specified together".into())
-        }
-        (_, true) => {
-            console::note(
-                "Warning: Immediate deletion does not wait for confirmation that the running \
-                 resource has been terminated. The resource may continue to run on the cluster \
-                 indefinitely.",
-            );
-            Ok(0)
-        }
+    let seconds = if flags.is_on("now") { 1 } else { requested };
+    if !flags.is_on("force") {
+        // Only `--force` may delete immediately.
+        return Ok(if seconds == 0 { 1 } else { seconds });
     }
+    if seconds > 0 {
+        return Err("--force and --grace-period greater than 0 cannot be specified together".into());
+    }
+
+    console::note(
+        "Warning: Immediate deletion does not wait for confirmation that the running resource has \
+             been terminated. The resource may continue to run on the cluster indefinitely.",
+    );
+    Ok(0)
 }
 
 /// Deletes objects as the command's flags say, and prints a line for each.

@@ -35,11 +35,14 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let mut separator = "";
     for info in &infos {
         let events = if wants_events { Events::Show } else { Events::Hide };
-        let described = describe(cx, &info.object, events).and_then(|text| {
-            console::print(std::mem::replace(&mut separator, "\n\n"));
-            show(cx, info, &text, infos.len())
-        });
-        errors.extend(described.err());
+        match describe(cx, &info.object, events) {
+            Ok(text) => {
+                console::print(separator);
+                separator = "\n\n";
+                errors.extend(show(cx, info, &text, infos.len()).err());
+            }
+            Err(error) => errors.push(error),
+        }
     }
 
     if infos.is_empty() && errors.is_empty() {

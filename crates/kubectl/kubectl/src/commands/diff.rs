@@ -82,8 +82,10 @@ fn save(
     for (dir, mut object) in dirs.into_iter().zip(versions) {
         let mut text = String::new();
         if !object.is_null() {
-            map_at(&mut object, "/metadata")
-                .retain(|key, _| key != "managedFields" || cx.flags.is_on("show-managed-fields"));
+            let metadata = map_at(&mut object, "/metadata");
+            if !cx.flags.is_on("show-managed-fields") {
+                metadata.remove("managedFields");
+            }
             text = yaml::to_string(&object);
         }
         files::write(&dir.join(&file), text.as_bytes())?;

@@ -33,26 +33,25 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let mut is_empty = true;
     selection.visit(Fetch::All, &mut |info| {
         is_empty = false;
-        let resource = Some(info.target.resource).filter(|_| !flags.is_on("local"));
+        let resource = (!flags.is_on("local")).then_some(info.target.resource);
         let Edited { mut object, patch, report } = edit.apply(&SCHEMA, resource, &info.object)?;
         report.notes.iter().for_each(console::line);
         console::notes(report.warnings);
 
-        let is_listing = flags.is_on("list");
-        if !(writer.is_local() || patch.is_empty() || is_listing && is_set_command) {
+        let lists_env = is_set_command && flags.is_on("list");
+        if !writer.is_local() && !patch.is_empty() && !lists_env {
             object =
                 writer.patch(&info.target, &patch).map_err(|error| patch_error(flags, error))?;
         }
 
-        if is_listing && is_set_command {
-            console::print(
-                &edit.list_env(&object, &mut |container, from| {
-                    resolve(cx, &info, container, from)
-                })?,
-            );
-        } else if is_listing {
+        let prints_unchanged = !is_set_command || flags.command.name() == "selector";
+        if lists_env {
+            let listing =
+                edit.list_env(&object, &mut |container, from| resolve(cx, &info, container, from))?;
+            console::print(&listing);
+        } else if flags.is_on("list") {
             list_metadata(flags, &object, selection.is_single());
-        } else if !patch.is_empty() || !is_set_command || flags.command.name() == "selector" {
+        } else if !patch.is_empty() || prints_unchanged {
             output.print(object, report.outcome)?;
         }
         Error::any(report.errors)

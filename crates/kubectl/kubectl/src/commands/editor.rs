@@ -130,6 +130,7 @@ impl<'a> Session<'a> {
             let saved = std::fs::read_to_string(&self.file).map_err(failed("open", &self.file))?;
             let edited = saved.replace("\r\n", "\n");
             self.has_changes = !is_unchanged(&original, &edited);
+            // Only now, so that the changes are kept if the editor has failed.
             launched?;
 
             let is_stuck = !reasons.is_empty() && is_unchanged(&text, &edited);
@@ -146,6 +147,7 @@ impl<'a> Session<'a> {
             if reasons.is_empty() {
                 return Ok(());
             }
+            // Drops the comment header, which the next round writes again.
             text = edited
                 .lines()
                 .skip_while(|line| line.starts_with('#'))

@@ -115,7 +115,9 @@ impl<'a> Get<'a> {
             return outcome;
         }
 
-        if let Some(sort_by) = self.sort_by.as_ref().filter(|_| count > 1) {
+        if count > 1
+            && let Some(sort_by) = &self.sort_by
+        {
             sort_by.sort_objects(&mut buffered)?;
         }
         let printed = if is_single && count == 1 {
@@ -184,33 +186,26 @@ impl<'a> Get<'a> {
         let is_one_list =
             matches!(&self.selection.targets, Targets::Lists(lists) if lists.len() == 1);
 
-        let mut printers = Vec::<(&ApiResource, TablePrinter)>::new();
+        let mut printers = Vec::new();
         let mut buffered = Vec::new();
-        let mut add = |resource: &'a ApiResource, table: &Value, has_several_kinds: bool| {
-            if printers.last().is_none_or(|(previous, _)| *previous != resource) {
-                let mut options = self.table_options(resource);
-                if has_several_kinds && options.kind.is_none() {
-                    options.kind = Some(qualified(&resource.kind, &resource.group));
-                }
-                printers.push((resource, TablePrinter::new(options)));
-            }
-            if let Some((_, printer)) = printers.last_mut() {
-                printer.print(table, None, now);
-            }
-        };
-
         let outcome = self.apply_ignore_not_found(self.read_tables(&mut |resource, mut table| {
             self.sort(&mut table)?;
             if is_one_list {
-                add(resource, &table, false)
+                let options = || self.table_options(resource);
+                printer_for(&mut printers, resource, options).print(&table, None, now);
             } else {
-                buffered.push((resource, table))
+                buffered.push((resource, table));
             }
             Ok(())
         }));
-        let has_several_kinds = buffered.iter().any(|it| it.0 != buffered[0].0);
-        for (resource, table) in &buffered {
-            add(resource, table, has_several_kinds);
+
+        let has_several_kinds = buffered.windows(2).any(|pair| pair[0].0 != pair[1].0);
+        for (resource, table) in buffered {
+            let mut options = self.table_options(resource);
+            if has_several_kinds && options.kind.is_none() {
+                options.kind = Some(qualified(&resource.kind, &resource.group));
+            }
+            printer_for(&mut printers, resource, || options).print(&table, None, now);
         }
 
         let texts = printers.iter_mut().map(|(_, printer)| printer.flush());
@@ -299,6 +294,19 @@ impl<'a> Get<'a> {
         self.cx.api()?.log(4, || "Timeout or end of the watch".to_owned());
         Ok(())
     }
+}
+
+/// The last printer if it is that of `resource`, or else a new one.
+fn printer_for<'p, 'a>(
+    printers: &'p mut Vec<(&'a ApiResource, TablePrinter)>,
+    resource: &'a ApiResource,
+    options: impl FnOnce() -> TableOptions,
+) -> &'p mut TablePrinter {
+    if printers.last().is_none_or(|(previous, _)| *previous != resource) {
+        printers.push((resource, TablePrinter::new(options())));
+    }
+    let (_, printer) = printers.last_mut().expect("one was added if there was none");
+    printer
 }
 
 enum WatchPrinter {

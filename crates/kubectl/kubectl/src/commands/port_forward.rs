@@ -45,13 +45,17 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let addresses = addresses(flags.list("address"))?;
     let api = cx.api()?;
     let request = pods::request(cx, &pod, "portforward")?;
-    let link = match is_disabled("KUBECTL_PORT_FORWARD_WEBSOCKETS") {
+    let websocket = match is_disabled("KUBECTL_PORT_FORWARD_WEBSOCKETS") {
         true => None,
         false => {
             Link::websocket(api, request.clone(), &format!("SPDY/3.1+{PROTOCOL}"), Duration::MAX)?
         }
     };
-    let link = link.map_or_else(|| Link::spdy(api, request, PROTOCOL), Ok);
+
+    let link = match websocket {
+        Some(link) => Ok(link),
+        None => Link::spdy(api, request, PROTOCOL),
+    };
     let (session, reader) =
         Session::start(link.map_err(|error| error.context("error upgrading connection"))?);
 

@@ -25,6 +25,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 
     let (pod, service) = cx.generator()?.run()?;
     let pod = submit(&writer, pod)?;
+    // The Pod exists by now, so a failure of the Service is reported only at the end.
     let (service, expose_result) = match service.map(|service| submit(&writer, service)).transpose()
     {
         Ok(service) => (service, Ok(())),
@@ -39,9 +40,11 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 
     let outcome = follow(cx, &pod);
     // The exit code is the container's, whether or not the objects can be deleted.
-    for object in [pod].into_iter().chain(service).filter(|_| flags.is_on("rm")) {
-        if let Err(error) = ignore_not_found(remove(cx, object)) {
-            console::note(format!("warning: failed to clean up: {}", error.text()));
+    if flags.is_on("rm") {
+        for object in [pod].into_iter().chain(service) {
+            if let Err(error) = ignore_not_found(remove(cx, object)) {
+                console::note(format!("warning: failed to clean up: {}", error.text()));
+            }
         }
     }
     outcome.and(expose_result)

@@ -38,12 +38,17 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     })?;
 
     let mut metrics = read(cx, resource)?;
-    let objects = || read(cx, cx.resource(if is_node { "nodes" } else { "pods" })?);
-    match (metrics.is_empty(), is_node) {
-        (false, true) => console::print(&top::nodes(flags, &mut metrics, &objects()?)),
-        (false, false) => console::print(&top::pods(flags, &mut metrics)),
-        (true, false) if objects()?.is_empty() => cx.note_nothing_found(cx.scope()?),
-        (true, _) => return Err("metrics not available yet".into()),
+    if metrics.is_empty() {
+        let has_no_pods = !is_node && read(cx, cx.resource("pods")?)?.is_empty();
+        if !has_no_pods {
+            return Err("metrics not available yet".into());
+        }
+        cx.note_nothing_found(cx.scope()?);
+    } else if is_node {
+        let nodes = read(cx, cx.resource("nodes")?)?;
+        console::print(&top::nodes(flags, &mut metrics, &nodes));
+    } else {
+        console::print(&top::pods(flags, &mut metrics));
     }
     Ok(())
 }

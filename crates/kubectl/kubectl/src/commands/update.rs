@@ -217,20 +217,23 @@ fn set_scale(writer: &Writer<'_>, target: &Target<'_>) -> Result<()> {
         }
     }
 
-    let deadline = cx.deadline("timeout").filter(|_| writer.dry_run.suffix().is_empty());
-    while deadline.is_some() {
+    let deadline = cx.deadline("timeout");
+    let is_dry_run = !writer.dry_run.suffix().is_empty();
+    if deadline.is_none() || is_dry_run {
+        return Ok(());
+    }
+
+    loop {
         let scale = cx.api()?.get(&path)?;
-        if replica_count(&scale, "spec") != replicas || replica_count(&scale, "status") == replicas
-        {
-            break;
+        let is_scaled_again = replica_count(&scale, "spec") != replicas;
+        if is_scaled_again || replica_count(&scale, "status") == replicas {
+            return Ok(());
         }
-        Error::when(
-            watch::has_passed(deadline),
-            &format!("timed out waiting for {:?} to be synced", target.name),
-        )?;
+
+        let problem = format!("timed out waiting for {:?} to be synced", target.name);
+        Error::when(watch::has_passed(deadline), &problem)?;
         std::thread::sleep(POLL_PERIOD);
     }
-    Ok(())
 }
 
 fn replica_count(scale: &Value, part: &str) -> i64 {

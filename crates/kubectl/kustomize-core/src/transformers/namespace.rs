@@ -76,6 +76,7 @@ impl Namespace {
         }
 
         let is_core = resource.api_version() == "v1";
+        // Skips the fields that were set above.
         let specs = self.specs.iter().filter(|spec| match spec.path.as_str() {
             "metadata/namespace" => false,
             "metadata/name" => is_core,

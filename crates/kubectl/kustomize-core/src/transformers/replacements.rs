@@ -208,6 +208,7 @@ fn write_target(
         return Ok(());
     }
 
+    // Errors of the search and of a write are kept apart: only the former get a prefix.
     let mut is_found = false;
     let mut write_error = None;
     let search_result = visit_matches(object, &steps, create, &mut |node| {

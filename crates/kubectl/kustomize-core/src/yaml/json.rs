@@ -107,7 +107,8 @@ fn scalar_to_json(scalar: &Scalar, layout: Layout) -> Result<Value> {
     let Scalar { text, tag, style, .. } = scalar;
     let resolved = if *tag == Tag::Str { Resolved::Str } else { resolve(text) };
     let actual = if resolved == Resolved::Str { Tag::Str } else { Tag::of(text) };
-    if *tag != Tag::Untagged && *tag != actual && (*tag, actual) != (Tag::Float, Tag::Int) {
+    let is_int_as_float = *tag == Tag::Float && actual == Tag::Int;
+    if *tag != Tag::Untagged && *tag != actual && !is_int_as_float {
         fail!("yaml: cannot decode {} `{text}` as a {}", actual.name(), tag.name());
     }
 

@@ -26,7 +26,7 @@ pub(crate) fn parse_documents(text: &str) -> Result<Vec<Node>> {
     while let Some(newline) = rest.find("\n---")
         && let Some((separator, after)) = rest[newline + 1..].split_once('\n')
     {
-        let trailer = separator[3..].trim();
+        let trailer = separator["---".len()..].trim();
         if !trailer.is_empty() && !trailer.starts_with('#') {
             fail!("invalid document separator: {}", separator.trim());
         }
