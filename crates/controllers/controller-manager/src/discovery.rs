@@ -40,6 +40,7 @@ async fn run(client: Client, apis: watch::Sender<Apis>) {
             let is_remote = |object: &[u8]| {
                 serde_json::from_slice(object).is_ok_and(|it| aggregated_version(&it).is_some())
             };
+            // Waits for the period, or for a change that may concern an aggregated API.
             tokio::select! {
                 Some((_, change)) = changes.recv() => match change {
                     Change::Put(object, _) | Change::Deleted(object, _) if is_remote(&object) => {}
@@ -49,6 +50,7 @@ async fn run(client: Client, apis: watch::Sender<Apis>) {
                 () = tokio::time::sleep(PERIOD) => {}
             }
 
+            // One discovery covers all changes that are queued.
             while changes.try_recv().is_ok() {}
             let known = apis.borrow().clone();
             match discover(&client, &known).await {

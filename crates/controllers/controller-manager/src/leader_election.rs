@@ -142,20 +142,13 @@ async fn renew_loop(client: Client, lease: Lease) {
     loop {
         let blocked_at = (lease.blocked_at)();
         tokio::time::sleep(lease.timing.retry_period).await;
+        // A store that has stayed blocked at one revision gets a write at once.
         if blocked_at.is_some() && blocked_at == (lease.blocked_at)() {
             write_at = Instant::now();
         }
 
         let left = lease.timing.renew_deadline.saturating_sub(renewed.elapsed());
-        let renew = async {
-            let is_fresh = lease.peers == Peers::None && Instant::now() < write_at;
-            if is_fresh && is_held(&client, &lease).await? {
-                return Ok(true);
-            }
-            acquire(&client, &lease, &mut None)
-                .await
-                .inspect(|_| write_at = Instant::now() + LONE_RENEWAL)
-        };
+        let renew = renew_once(&client, &lease, &mut write_at);
 
         match tokio::time::timeout(left, renew).await {
             Ok(Ok(true)) => renewed = Instant::now(),
@@ -171,6 +164,22 @@ async fn renew_loop(client: Client, lease: Lease) {
             return warn!(lease = lease.key.name, "leader lease expired");
         }
     }
+}
+
+/// Returns whether the lease is still held. A holder without peers only reads it until `write_at`.
+async fn renew_once(
+    client: &Client,
+    lease: &Lease,
+    write_at: &mut Instant,
+) -> Result<bool, ClientError> {
+    let may_skip_write = lease.peers == Peers::None && Instant::now() < *write_at;
+    if may_skip_write && is_held(client, lease).await? {
+        return Ok(true);
+    }
+
+    let is_holder = acquire(client, lease, &mut None).await?;
+    *write_at = Instant::now() + LONE_RENEWAL;
+    Ok(is_holder)
 }
 
 /// Whether the live Lease has this candidate's identity and duration.
@@ -212,17 +221,10 @@ async fn acquire(
         let seconds = live["spec"]["leaseDurationSeconds"].as_u64();
         let duration = seconds.map_or(lease.timing.duration, Duration::from_secs);
         let revision = field("/metadata/resourceVersion").parse().unwrap_or(u64::MAX);
-        if !lease.is_abandoned(holder, duration, revision) {
-            let is_expired = match observed {
-                Some((seen, since)) if *seen == renewed => since.elapsed() >= duration,
-                _ => {
-                    *observed = Some((renewed, Instant::now()));
-                    false
-                }
-            };
-            if !is_expired {
-                return Ok(false);
-            }
+        if !lease.is_abandoned(holder, duration, revision)
+            && !observe_expiry(observed, renewed, duration)
+        {
+            return Ok(false);
         }
     }
 
@@ -231,6 +233,21 @@ async fn acquire(
     let mut object = live.clone();
     object["spec"] = spec(lease, since, &stamp, transitions + i64::from(!is_holder));
     won(client.update(LEASES, key, "", &object).await)
+}
+
+/// Records when a `renewTime` is first seen, and returns whether it has stayed for `duration`.
+fn observe_expiry(
+    observed: &mut Option<(String, Instant)>,
+    renew_time: String,
+    duration: Duration,
+) -> bool {
+    if let Some((seen, since)) = observed
+        && *seen == renew_time
+    {
+        return since.elapsed() >= duration;
+    }
+    *observed = Some((renew_time, Instant::now()));
+    false
 }
 
 fn spec(lease: &Lease, acquired: &str, renewed: &str, changes: i64) -> Value {

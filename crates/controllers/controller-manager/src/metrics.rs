@@ -83,11 +83,13 @@ impl QueueTimer {
             self.batches.push_back((stats.added, woke));
         }
 
-        while let Some((end, since)) = self.batches.front().filter(|_| self.taken < stats.taken) {
-            let waited = since.elapsed().as_secs_f64();
+        while self.taken < stats.taken
+            && let Some((batch_end, added_at)) = self.batches.front()
+        {
+            let waited = added_at.elapsed().as_secs_f64();
             observe(controllers::workqueue_queue_duration_seconds, &name, waited);
             self.taken += 1;
-            if self.taken == *end {
+            if self.taken == *batch_end {
                 self.batches.pop_front();
             }
         }

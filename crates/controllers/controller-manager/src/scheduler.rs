@@ -72,7 +72,7 @@ pub async fn run_scheduler(
         }
 
         let recorder = recorder.clone();
-        let pump = SchedulerLoop {
+        let event_loop = SchedulerLoop {
             client: client.clone(),
             recorder,
             extenders: extenders.clone(),
@@ -83,7 +83,8 @@ pub async fn run_scheduler(
         let stop = drain.clone();
 
         // Dropping `helpers` closes `items`, which ends the thread even if this future is dropped.
-        let thread = move || Handle::current().block_on(pump.run(scheduler, items, &figures, stop));
+        let thread =
+            move || Handle::current().block_on(event_loop.run(scheduler, items, &figures, stop));
         let ended = tokio::task::spawn_blocking(thread).await;
         gauges.set(None);
 

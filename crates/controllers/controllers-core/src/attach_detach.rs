@@ -212,7 +212,10 @@ fn volume_to_attach<'a>(
     let facts = volume.facts::<PersistentVolume>();
     let is_bound =
         facts.claim.as_ref().is_some_and(|claim_ref| claim_ref.uid == cached_claim.meta.uid);
-    let csi = facts.csi.as_ref().filter(|_| is_bound && &*claim.phase == "Bound")?;
+    if !is_bound || &*claim.phase != "Bound" {
+        return None;
+    }
+    let csi = facts.csi.as_ref()?;
 
     let driver = cache.get(CSI_DRIVERS, &ObjectKey::new("", &*csi.driver));
     let requires_attach = driver.is_none_or(|driver| driver.facts::<CsiDriver>().requires_attach());
@@ -370,11 +373,13 @@ impl<'a> NodeVolumes<'a> {
         }
 
         let is_in_use = self.node.volumes_in_use.iter().any(|name| **name == *attachment.volume);
-        if has_node && !is_in_use || self.node.is_out_of_service() {
+        let is_unmounted = has_node && !is_in_use;
+        if is_unmounted || self.node.is_out_of_service() {
             return Decision::Detach;
         }
 
         let since = attachment.facts.unmount_awaited.unwrap_or(self.now);
+        // Only a node that is not Ready loses a mounted volume, and only after the timeout.
         match !self.node.ready && self.time_left(since).is_zero() {
             true => Decision::Detach,
             false => Decision::AwaitUnmount(since),

@@ -135,14 +135,12 @@ fn clean_up(cache: &InformerCache, crd: &CachedObject, tree: &Value, ctx: &Ctx<'
         Some(resource.plural) == spec.names().plural() && resource.group() == spec.group()
     };
     let kind = ctx.config.kinds.iter().map(|kind| kind.resource).find(is_its_resource);
-    let Some(resource) = kind.filter(|_| is_true(tree, "Established")) else {
-        return remove_finalizer(
-            crd,
-            tree,
-            ctx,
-            "NeverEstablished",
-            "resource was never established",
-        );
+    let resource = match kind {
+        Some(resource) if is_true(tree, "Established") => resource,
+        _ => {
+            let message = "resource was never established";
+            return remove_finalizer(crd, tree, ctx, "NeverEstablished", message);
+        }
     };
 
     if cache.all(resource).next().is_none() {

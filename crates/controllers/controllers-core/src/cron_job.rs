@@ -157,16 +157,19 @@ impl CronJobSync<'_> {
     fn job_events(&self) -> Vec<Event> {
         let mut events = Vec::new();
         for job in &self.jobs {
-            let listed = self.is_listed(job);
-            if let Some(outcome) = job.outcome().filter(|_| listed) {
-                let message =
-                    format!("Saw completed job: {}, condition: {outcome}", job.object.key.name);
-                events.push(self.event(EventKind::Normal, "SawCompletedJob", message));
-            } else if !listed && job.outcome().is_none() && self.scheduled_time(job).is_none() {
-                let name = &job.object.key.name;
-                let message =
-                    format!("Saw a job that the controller did not create or forgot: {name}");
-                events.push(self.event(EventKind::Warning, "UnexpectedJob", message));
+            let name = &job.object.key.name;
+            let is_listed = self.is_listed(job);
+            match job.outcome() {
+                Some(outcome) if is_listed => {
+                    let message = format!("Saw completed job: {name}, condition: {outcome}");
+                    events.push(self.event(EventKind::Normal, "SawCompletedJob", message));
+                }
+                None if !is_listed && self.scheduled_time(job).is_none() => {
+                    let message =
+                        format!("Saw a job that the controller did not create or forgot: {name}");
+                    events.push(self.event(EventKind::Warning, "UnexpectedJob", message));
+                }
+                _ => {}
             }
         }
 

@@ -365,6 +365,8 @@ impl<'a> DaemonSetSync<'a> {
                     for pod in finished {
                         plan = self.replace(plan, pod, name, &mut surplus);
                     }
+                    // With a surge, the replacement need not wait until the node's last Pod is
+                    // gone.
                     if running.is_empty() && fit == Fit::Runs && self.surges() {
                         missing.push(name);
                     }
@@ -407,6 +409,7 @@ impl<'a> DaemonSetSync<'a> {
             ));
         }
 
+        // A failed Pod stays for a minimum age, so that failures cause no hot loop.
         let age = pod.meta.creation_timestamp.map(|created| self.ctx.now.duration_since(created));
         let left = RETRY_AFTER.saturating_sub(age.unwrap_or(RETRY_AFTER));
         if let Some(left) = Duration::try_from(left).ok().filter(|left| !left.is_zero()) {

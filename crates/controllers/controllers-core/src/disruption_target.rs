@@ -52,8 +52,8 @@ pub(crate) fn reset_if_stale(pod: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     }
 
     let old_conditions = pod.field(&["status", "conditions"]);
-    let old = conditions::find(old_conditions.as_array().map_or(&[], |list| list), TYPE)
-        .map(api::PodCondition);
+    let list = old_conditions.as_array().map(|list| list.as_slice()).unwrap_or_default();
+    let old = conditions::find(list, TYPE).map(api::PodCondition);
     // The kubelet may take any time to stop a Pod.
     let Some(old) = old.filter(|old| old.reason() != "TerminationByKubelet") else {
         return Plan::none();

@@ -213,7 +213,7 @@ fn hints(
     let by_zone = matches!(distribution, "PreferClose" | "PreferSameZone" | "PreferSameNode");
 
     let mut hints = json!({});
-    if let Some(zone) = zone.filter(|_| by_zone) {
+    if by_zone && let Some(zone) = zone {
         hints["forZones"] = json!([{"name": zone}]);
     }
     if by_node {

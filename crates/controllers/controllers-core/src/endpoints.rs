@@ -92,7 +92,9 @@ fn update_endpoints(endpoints: &mut Value, cache: &InformerCache, cached_service
     let service = api::Service(&tree);
 
     let mut labels = json!(*cached_service.meta.labels);
-    labels.as_object_mut().map(|labels| labels.remove(HEADLESS));
+    if let Some(labels) = labels.as_object_mut() {
+        labels.remove(HEADLESS);
+    }
     if is_headless(service) {
         labels[HEADLESS] = "".into();
     }

@@ -319,8 +319,9 @@ impl<'a> AutoscalerSync<'a> {
             behavior: self.view().spec().behavior(),
             now: self.ctx.now,
         };
-        let results = metrics.iter().zip(&answers[1..]);
-        let results: Vec<_> = results
+        // The first answer is the scale.
+        let answered = metrics.iter().zip(&answers[1..]);
+        let results: Vec<_> = answered
             .map(|(metric, answer)| metric.propose(namespace, answer, &calculator))
             .collect();
         self.pick_highest(&metrics, results, current)

@@ -59,8 +59,11 @@ fn warnings(cache: &InformerCache, ingress: &Value) -> Vec<(&'static str, String
     let Some(class) = cache.get(INGRESS_CLASSES, &ObjectKey::new("", name)) else {
         // Older controllers serve Ingresses without an IngressClass object.
         let has_address = !api::Ingress(ingress).status().load_balancer().ingress().is_empty();
+        if has_address {
+            return Vec::new();
+        }
         let message = format!("knarr does not serve the Ingress: {}", missing_class(name));
-        return (!has_address).then_some(("IngressClassNotFound", message)).into_iter().collect();
+        return Vec::from([("IngressClassNotFound", message)]);
     };
     if !is_served(&class.tree()) {
         return Vec::new();

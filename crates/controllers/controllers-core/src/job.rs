@@ -345,9 +345,9 @@ impl<'a> Job<'a> {
 
         let mut last: BTreeMap<i64, (i64, &JobPod<'_>)> = BTreeMap::new();
         for pod in self.pods.iter().filter(|pod| pod.is_tracked() && self.has_failed(pod)) {
-            let Some(index) = pod.index().filter(|_| self.has_valid_index(pod)) else { continue };
+            let Some(index) = pod.index() else { continue };
             let is_over = tally.completed.contains(index) || tally.failed_indexes.contains(index);
-            if is_over || active.contains(&index) {
+            if !self.has_valid_index(pod) || is_over || active.contains(&index) {
                 continue;
             }
 

@@ -229,14 +229,13 @@ fn volume_request(
     } else {
         spec.data_source().json().is_object().then(|| spec.data_source().kind())
     };
-    match source_kind.filter(|_| claim.clone_source.is_none()) {
-        Some("VolumeSnapshot" | "PersistentVolumeClaim") => {
-            return Err(
-                "only a claim in the same namespace is supported as a data source".to_owned()
-            );
+    let is_clone = claim.clone_source.is_some();
+    if !is_clone && let Some(kind) = source_kind {
+        if matches!(kind, "VolumeSnapshot" | "PersistentVolumeClaim") {
+            let message = "only a claim in the same namespace is supported as a data source";
+            return Err(message.to_owned());
         }
-        Some(_) => return Ok(None),
-        None => {}
+        return Ok(None);
     }
 
     let source = on_node::clone_source(cache, cached_claim, node)?;

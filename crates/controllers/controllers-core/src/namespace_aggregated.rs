@@ -46,7 +46,9 @@ impl Content {
 
     fn delete_all(&mut self, ctx: &Ctx<'_>, name: &str, path: &str) {
         let list = self.ask(ctx, Ask::Path(path.into()));
-        self.failures.extend(failure(name, list).filter(|_| !is_not_found(list)));
+        if !is_not_found(list) {
+            self.failures.extend(failure(name, list));
+        }
         let objects = items(list, "/items").map(|object| api::Object(object).metadata());
         for metadata in objects.clone() {
             self.objects.push((name.into(), metadata.finalizers().map(String::from).collect()));
@@ -57,9 +59,11 @@ impl Content {
             let Ask::Delete(target) = ask else { continue };
             has_sent_batch = true;
             if target.rsplit_once('/').is_some_and(|(collection, _)| collection == path) {
-                let error = failure(name, answer);
-                self.has_deleted |= error.is_none();
-                self.failures.extend(error.filter(|_| !is_not_found(answer)));
+                match failure(name, answer) {
+                    None => self.has_deleted = true,
+                    Some(_) if is_not_found(answer) => {}
+                    Some(error) => self.failures.push(error),
+                }
             }
         }
 

@@ -155,7 +155,9 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     for peers in gateway::peers(cache, cached_policy) {
         let groups = gateway::groups(cache);
         endpoints_left = endpoints_left.and_then(|left| left.checked_sub(size(&groups)));
-        groups_by_peer.extend(endpoints_left.map(|_| (peers.gateway_id.as_str(), groups)));
+        if endpoints_left.is_some() {
+            groups_by_peer.insert(peers.gateway_id.as_str(), groups);
+        }
     }
 
     let policy = Policy {

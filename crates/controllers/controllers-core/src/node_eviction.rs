@@ -71,6 +71,7 @@ pub(crate) enum Eviction {
 /// Applies the zone's rate limit to a NotReady node.
 pub(crate) fn eviction(cache: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Eviction {
     let count = |value: &str| cache.count(NODES, &BY_HEALTH, value);
+    // If no node is Ready, the fault is more likely the control plane's.
     if count(READY) == 0 && count(SILENT) > 0 {
         return Eviction::Cancelled;
     }

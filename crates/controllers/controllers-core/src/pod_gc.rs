@@ -110,8 +110,9 @@ fn keys_of_node(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    if let Some(threshold) =
-        ctx.config.terminated_pod_threshold.filter(|_| key.object.name.is_empty())
+    // The key without a name stands for all terminated Pods.
+    if key.object.name.is_empty()
+        && let Some(threshold) = ctx.config.terminated_pod_threshold
     {
         return collect_terminated(cache, threshold);
     }

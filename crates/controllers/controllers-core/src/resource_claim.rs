@@ -140,16 +140,17 @@ fn reconcile_pod(cache: &InformerCache, key: &Key) -> Plan {
         }
 
         let spec = entries().find(|spec| spec.name() == entry);
-        let template = spec.map_or("", |spec| spec.resource_claim_template_name());
-        let Some(found) = cache.get(TEMPLATES, &ObjectKey::new(namespace, template)) else {
+        let template_name = spec.map_or("", |spec| spec.resource_claim_template_name());
+        let Some(template_object) = cache.get(TEMPLATES, &ObjectKey::new(namespace, template_name))
+        else {
             let why = format!(
-                "resource claim template {template:?}: resourceclaimtemplate.resource.k8s.io \
-                 {template:?} not found"
+                "resource claim template {template_name:?}: resourceclaimtemplate.resource.k8s.io \
+                 {template_name:?} not found"
             );
             return Plan::none().with_event(event(entry, &why));
         };
 
-        let write = new_claim(pod, entry, &found.tree());
+        let write = new_claim(pod, entry, &template_object.tree());
         bytes += created_bytes(&write);
         writes.push(write);
         refusal.get_or_insert_with(|| event(entry, "create ResourceClaim : "));
@@ -213,7 +214,8 @@ fn reservations<'a>(
     pod: &'a CachedObject,
 ) -> impl Iterator<Item = Write> + use<'a> {
     let facts = Pod::of(pod);
-    let names = facts.resource_claims.iter().filter(|_| !facts.node.is_empty());
+    let is_scheduled = !facts.node.is_empty();
+    let names = if is_scheduled { facts.resource_claims.iter() } else { [].iter() };
     names.filter_map(|name| {
         let claim = cache.get(CLAIMS, &ObjectKey::new(&*pod.key.namespace, &**name))?;
         let tree = claim.tree();

@@ -77,10 +77,14 @@ fn key_of_quota(cache: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_alone = cache.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
     let has_same_spec = !delta.differs(|quota| json::raw(&quota.bytes, &["spec"]));
     let status = |quota: &CachedObject| quota.field(&["status"]);
-    let resource = match delta.old.zip(delta.new).filter(|_| is_alone && has_same_spec) {
-        Some((old, new)) if only_raises(&status(old), &status(new)) => return Vec::new(),
-        Some(_) => RAISE_ONLY,
-        None => RESOURCE_QUOTAS,
+    let resource = match (delta.old, delta.new) {
+        (Some(old), Some(new)) if is_alone && has_same_spec => {
+            if only_raises(&status(old), &status(new)) {
+                return Vec::new();
+            }
+            RAISE_ONLY
+        }
+        _ => RESOURCE_QUOTAS,
     };
     [Key::new(resource, key.clone())].into()
 }
@@ -201,6 +205,7 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         }
     }
 
+    // Such a recount never lowers a usage that admission has charged.
     if key.resource == RAISE_ONLY {
         let charged = resource_list(quota.status().used());
         for (name, counted) in resource_list(api::ResourceQuotaStatus(&status).used()) {

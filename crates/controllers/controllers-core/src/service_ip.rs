@@ -135,10 +135,13 @@ fn in_use(cache: &InformerCache, range: &CachedObject, its_cidrs: &[Cidr]) -> bo
     its_cidrs.iter().any(|cidr| {
         let ends = [cidr.network(), cidr.last()];
         let is_covered = others.iter().any(|other| ends.iter().all(|end| other.contains(*end)));
+        if is_covered {
+            return false;
+        }
+
         let [first, last] = ends.map(number);
         let mut addresses = cache.by_index_range(ADDRESSES, &BY_NUMBER, &first..=&last);
-        !is_covered
-            && addresses.any(|address| address.key.name.parse().is_ok_and(|ip| !is_in_other(ip)))
+        addresses.any(|address| address.key.name.parse().is_ok_and(|ip| !is_in_other(ip)))
     })
 }
 

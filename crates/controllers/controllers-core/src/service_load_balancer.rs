@@ -266,8 +266,12 @@ fn publish(service: &CachedObject, addresses: &[String]) -> Option<Write> {
     let current =
         api::Service(&tree).status().load_balancer().ingress().map(|ingress| ingress.ip());
     // The gateways' own addresses stay until one from a pool replaces them.
-    let current = current.filter(|_| !Service::of(service).has_gateway_status());
-    if current.eq(addresses.iter().map(String::as_str)) {
+    let is_unchanged = if Service::of(service).has_gateway_status() {
+        addresses.is_empty()
+    } else {
+        current.eq(addresses.iter().map(String::as_str))
+    };
+    if is_unchanged {
         return None;
     }
 

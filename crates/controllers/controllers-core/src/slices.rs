@@ -185,7 +185,7 @@ pub(crate) fn reconcile(
     reuse(&mut kept, &mut drafts);
 
     // A terminating owner may be orphaning its slices.
-    let leftovers = leftovers.into_iter().filter(|_| !slice_set.owner.meta.deleting());
+    let leftovers = if slice_set.owner.meta.deleting() { Vec::new() } else { leftovers };
     let obsolete = drafts.iter().filter_map(|draft| draft.object).chain(leftovers);
     Plan::writes(writes(slice_set, kept, existing.is_empty()))
         .then(obsolete.map(delete_slice).collect())

@@ -70,11 +70,11 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let owner = Owner { object: cached_set, api_version: "apps/v1", kind: "StatefulSet", selector };
     let has_foreign_name =
         |pod: &CachedObject| split_name(pod).is_none_or(|(set, _)| set != cached_set.key.name);
-    let (pods, mut claims) = owner.claim(cache, PODS, has_foreign_name);
-    let (history, revision_claims) = History::read(cache, &owner);
-    claims.extend(revision_claims);
-    if !claims.is_empty() {
-        return owner.apply_claims(STATEFUL_SETS, claims, ctx);
+    let (pods, mut ownership_changes) = owner.claim(cache, PODS, has_foreign_name);
+    let (history, revision_changes) = History::read(cache, &owner);
+    ownership_changes.extend(revision_changes);
+    if !ownership_changes.is_empty() {
+        return owner.apply_claims(STATEFUL_SETS, ownership_changes, ctx);
     }
 
     let tree = cached_set.tree();

@@ -80,8 +80,10 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             scheduled_at.unwrap_or(now.saturating_add(seconds.saturating_mul(1000)))
         }
         Some(Tolerance::Forever) | None => {
-            let cancelled = scheduled.map(|_| event(pod, "Cancelling deletion of"));
-            return cancelled.into_iter().fold(Plan::none(), Plan::with_event);
+            if scheduled.is_none() {
+                return Plan::none();
+            }
+            return Plan::none().with_event(event(pod, "Cancelling deletion of"));
         }
     };
 

@@ -107,7 +107,8 @@ impl<'a> Surplus<'a> {
                 .iter()
                 .filter(|endpoint| api::Endpoint(endpoint).zone() == Some(*zone))
                 .count();
-            *cpu = in_zone as i128 * unit - (*cpu * count).max(min_endpoints(*cpu) * unit);
+            let share = (*cpu * count).max(min_endpoints(*cpu) * unit);
+            *cpu = in_zone as i128 * unit - share;
         }
         Ok(Self { zones, unit })
     }

@@ -34,9 +34,10 @@ fn reconcile(cache: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             && (condition.type_() == "Complete" || condition.type_() == "Failed")
     });
     let finished_at = terminal.next().and_then(|condition| condition.last_transition_time());
-    let Some(finished_at) = finished_at.filter(|_| !cached_job.meta.deleting()) else {
+    let Some(finished_at) = finished_at else { return Plan::none() };
+    if cached_job.meta.deleting() {
         return Plan::none();
-    };
+    }
 
     let left = SignedDuration::from_secs(ttl) - ctx.now.duration_since(finished_at);
     match Duration::try_from(left) {

@@ -105,7 +105,10 @@ impl NodeAdmission {
         })?;
 
         let lacking = self.lacking(&pod.info, self.cache.node(node));
-        if let Some(first) = lacking.first().filter(|_| !is_critical(&pod.info)) {
+        // Only a critical Pod may preempt others.
+        if let Some(first) = lacking.first()
+            && !is_critical(&pod.info)
+        {
             return Err(self.out_of(first));
         }
         self.check(&pod.key, &pod.info, self.cache.node(node))?;
@@ -131,12 +134,15 @@ impl NodeAdmission {
         node: NodeIndex,
         lacking: &[InsufficientResource],
     ) -> Result<Vec<(ObjectKey, String)>, AdmissionFailure> {
-        let others = self.cache.pods_on(node).map(|(_, pod)| pod);
-        let others = others.filter(|other| pod.meta.priority > other.info.meta.priority);
-        let class = |pod: &CachedPod| self.classes.get(&pod.uid).copied().unwrap_or_default();
-        let others = others.map(|pod| Candidate { pod, class: class(pod) }).collect();
+        let class = |cached: &CachedPod| self.classes.get(&cached.uid).copied().unwrap_or_default();
+        let candidates = self
+            .cache
+            .pods_on(node)
+            .filter(|(_, other)| pod.meta.priority > other.info.meta.priority)
+            .map(|(_, other)| Candidate { pod: other, class: class(other) })
+            .collect();
 
-        let victims = pods_to_preempt(others, lacking, &self.cache.resources);
+        let victims = pods_to_preempt(candidates, lacking, &self.cache.resources);
         let victims = victims.map_err(|error| AdmissionFailure {
             reason: "UnexpectedAdmissionError".into(),
             message: format!(

@@ -168,8 +168,8 @@ impl SchedulingAlgorithm {
             Some(failure) => Err(failure.error.clone()),
             None => {
                 let mut state = CycleState::new(key, pod, cache);
-                state.extender_responses =
-                    Some(extender_responses).filter(|_| !cache.extenders.is_empty());
+                let has_extenders = !cache.extenders.is_empty();
+                state.extender_responses = has_extenders.then_some(extender_responses);
                 self.search(&state, &mut shared)
             }
         };
@@ -263,6 +263,7 @@ impl SchedulingAlgorithm {
         let enough = num_feasible_nodes_to_find(nodes.len(), percentage);
         let mut feasible = Vec::with_capacity(enough);
 
+        // Resume where the last search stopped, so that every node gets a chance.
         let (before, after) = nodes.split_at(self.next_start % nodes.len().max(1));
         for node in after.iter().chain(before) {
             self.next_start += 1;
@@ -332,13 +333,15 @@ impl SchedulingAlgorithm {
 
         let mut statuses: Vec<&Status> =
             rejections.iter().map(|(_, rejection)| &rejection.status).collect();
-        let others;
+
+        // The nodes that a PreFilter excluded were never tried, and share one status.
+        let excluded;
         if let Some(NamedNodes { plugin, .. }) = named {
             plugins.insert(*plugin);
             let name = PLUGINS[*plugin].name;
-            others =
+            excluded =
                 Status::unresolvable(alloc::format!("node(s) didn't satisfy plugin(s) [{name}]"));
-            statuses.resize(node_count, &others);
+            statuses.resize(node_count, &excluded);
         }
 
         let codes: Vec<_> =
@@ -366,8 +369,8 @@ impl SchedulingAlgorithm {
         let post_filter = post_filters.next().expect("DefaultPreemption is one");
         let mut result = post_filter(state, nodes, random);
         if !result.message.is_empty() {
-            let of_claims = dynamic_resources::post_filter(state);
-            result.message = alloc::format!("{of_claims}, {}", result.message);
+            let claims_message = dynamic_resources::post_filter(state);
+            result.message = alloc::format!("{claims_message}, {}", result.message);
         }
         result
     }
@@ -390,6 +393,7 @@ fn run_scores(
     mut report: impl FnMut(usize, &[i64]),
 ) {
     let mut scores = Vec::with_capacity(feasible.len());
+    // Per-node scores are cached, in one column for each plugin that scores.
     let scorers = PLUGINS.iter().enumerate().filter(|(_, hooks)| hooks.score.is_some());
     for (column, (plugin, hooks)) in scorers.enumerate() {
         scores.clear();

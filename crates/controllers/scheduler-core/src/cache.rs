@@ -304,6 +304,7 @@ impl Cache {
             assumed: false,
         };
 
+        // The same Pod on the same node leaves the node's totals as they are.
         if let Some(cached) = self.pods.get_mut(&key)
             && *self.slots[cached.node].info.node.name == *node
             && cached.info.id == pod.info.id

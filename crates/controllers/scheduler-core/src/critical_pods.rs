@@ -99,11 +99,14 @@ pub(crate) fn pods_to_preempt<'a>(
     let burstable = of_class(QosClass::Burstable);
 
     // Each class gives up only what preempting all lower classes could not free.
-    let lower = [best_effort.clone(), burstable.clone()].concat();
-    let guaranteed = choose(of_class(QosClass::Guaranteed), without(&wanted, &lower));
-    let others = [best_effort.clone(), guaranteed.clone()].concat();
-    let burstable = choose(burstable, without(&wanted, &others));
-    let others = [burstable, guaranteed].concat();
-    let best_effort = choose(best_effort, without(&wanted, &others));
-    Ok([best_effort, others].concat())
+    let lower_classes = [best_effort.clone(), burstable.clone()].concat();
+    let guaranteed_victims =
+        choose(of_class(QosClass::Guaranteed), without(&wanted, &lower_classes));
+
+    let assumed_gone = [best_effort.clone(), guaranteed_victims.clone()].concat();
+    let burstable_victims = choose(burstable, without(&wanted, &assumed_gone));
+
+    let higher_victims = [burstable_victims, guaranteed_victims].concat();
+    let best_effort_victims = choose(best_effort, without(&wanted, &higher_victims));
+    Ok([best_effort_victims, higher_victims].concat())
 }

@@ -81,15 +81,19 @@ fn objections(
     node: &NodeInfo,
     named: Option<&NamedNodes>,
 ) -> Vec<Objection> {
-    let unnamed = named.filter(|named| !named.names.contains(&*node.node.name));
-    let unnamed = unnamed.map(|named| Objection::Rejection {
-        plugin: PLUGINS[named.plugin].name,
-        reason: "node(s) didn't match Pod's node affinity/selector".into(),
-    });
-    unnamed
-        .into_iter()
-        .chain(PLUGINS.iter().flat_map(|hooks| plugin_objections(state, node, hooks)))
-        .collect()
+    let mut objections = Vec::new();
+    // A PreFilter plugin has limited the Pod to other nodes.
+    if let Some(named) = named
+        && !named.names.contains(&*node.node.name)
+    {
+        objections.push(Objection::Rejection {
+            plugin: PLUGINS[named.plugin].name,
+            reason: "node(s) didn't match Pod's node affinity/selector".into(),
+        });
+    }
+
+    objections.extend(PLUGINS.iter().flat_map(|hooks| plugin_objections(state, node, hooks)));
+    objections
 }
 
 /// One plugin's objections to a node.

@@ -179,6 +179,7 @@ impl Listers {
                 self.selectors.insert((kind, key.clone()), LabelSelector::from_map(&spec.selector));
             }
             _ => {
+                // A ReplicaSet or a StatefulSet.
                 let selector = LabelSelector::from_object(&spec.selector).unwrap_or_default();
                 self.selectors.insert((kind, key.clone()), selector);
             }
@@ -205,16 +206,16 @@ impl Listers {
     }
 
     pub(crate) fn keys(&self, kind: Kind) -> BTreeSet<ObjectKey> {
-        let cluster = |name: &String| ObjectKey::new("", &**name);
+        let cluster_scoped = |name: &String| ObjectKey::new("", &**name);
         match kind {
-            Kind::Namespace => self.namespaces.keys().map(cluster).collect(),
+            Kind::Namespace => self.namespaces.keys().map(cluster_scoped).collect(),
             Kind::PersistentVolumeClaim => self.claims.keys().cloned().collect(),
-            Kind::PersistentVolume => self.volumes.keys().map(cluster).collect(),
-            Kind::StorageClass => self.classes.keys().map(cluster).collect(),
-            Kind::CSINode => self.csi_nodes.keys().map(cluster).collect(),
-            Kind::CSIDriver => self.csi_drivers.keys().map(cluster).collect(),
+            Kind::PersistentVolume => self.volumes.keys().map(cluster_scoped).collect(),
+            Kind::StorageClass => self.classes.keys().map(cluster_scoped).collect(),
+            Kind::CSINode => self.csi_nodes.keys().map(cluster_scoped).collect(),
+            Kind::CSIDriver => self.csi_drivers.keys().map(cluster_scoped).collect(),
             Kind::CSIStorageCapacity => self.capacities.keys().cloned().collect(),
-            Kind::VolumeAttachment => self.attachments.names().map(cluster).collect(),
+            Kind::VolumeAttachment => self.attachments.names().map(cluster_scoped).collect(),
             Kind::ResourceClaim | Kind::ResourceSlice | Kind::DeviceClass => {
                 self.devices.keys(kind)
             }

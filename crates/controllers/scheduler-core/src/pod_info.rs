@@ -248,17 +248,17 @@ impl PodInfo {
         let requests = spec.total(Container::requests);
         // Containers get no default for a resource that has a Pod-level request.
         let has_pod_level = spec.resources.as_ref().is_some_and(|it| it.requests.is_some());
-        let missing = NON_ZERO_REQUESTS.into_iter();
-        let missing = missing.filter(|(name, _)| !has_pod_level || !requests.contains_key(*name));
-        let non_zero = |container: &Container| requests_or(container, missing.clone());
-        let all_non_zero = |container: &Container| requests_or(container, NON_ZERO_REQUESTS);
+        let defaults = NON_ZERO_REQUESTS.into_iter();
+        let defaults = defaults.filter(|(name, _)| !has_pod_level || !requests.contains_key(*name));
+        let with_defaults = |container: &Container| requests_or(container, defaults.clone());
+        let with_all_defaults = |container: &Container| requests_or(container, NON_ZERO_REQUESTS);
 
         let spread = spec.topology_spread_constraints.iter().flatten();
         Self {
             id,
             requests: names.resources(&requests),
-            non_zero_requests: names.resources(&spec.total(non_zero)),
-            scored_requests: names.resources(&spec.total_of_containers(all_non_zero)),
+            non_zero_requests: names.resources(&spec.total(with_defaults)),
+            scored_requests: names.resources(&spec.total_of_containers(with_all_defaults)),
             host_ports: spec.host_ports(),
             tolerations: spec.tolerations.clone().unwrap_or_default(),
             node_constraints: NodeConstraints::new(spec),
@@ -353,10 +353,9 @@ impl PodSpec {
     /// container and for the Pod. Infeasible desired requests do not count (upstream's
     /// `determineEffectiveRequests`).
     fn count_status(&mut self, status: &PodStatus) {
-        let is_infeasible = |condition: &PodCondition| {
+        let is_infeasible = status.conditions.iter().flatten().any(|condition| {
             condition.kind == "PodResizePending" && condition.reason == "Infeasible"
-        };
-        let is_infeasible = status.conditions.iter().flatten().any(is_infeasible);
+        });
 
         let pod_level = self.resources.as_mut().and_then(|it| it.requests.as_mut());
         if let Some((requests, actual)) = pod_level.zip(status.resources.as_ref()) {

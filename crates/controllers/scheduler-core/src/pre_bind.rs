@@ -97,6 +97,7 @@ impl PreBindWait {
 
     /// Whether the Pod can be bound.
     fn is_ready(&mut self, cache: &Cache, now: Timestamp) -> Result<bool, Failure> {
+        // The plugin to blame for a failure that is not specific to volumes or devices.
         let plugin = if self.volumes.is_empty() { DYNAMIC_RESOURCES } else { VOLUME_BINDING };
         if self.is_preempted {
             return Err((plugin, "preempted by DefaultPreemption".into()));
@@ -250,11 +251,10 @@ impl Scheduler {
         }
 
         for (key, failure) in finished {
-            match failure {
-                Some(failure) => self.fail_pre_bind(&key, failure, now),
-                None => {
-                    self.end_pre_bind(&key).into_iter().for_each(|wait| self.bind(wait.binding))
-                }
+            if let Some(failure) = failure {
+                self.fail_pre_bind(&key, failure, now);
+            } else if let Some(wait) = self.end_pre_bind(&key) {
+                self.bind(wait.binding);
             }
         }
 
@@ -323,12 +323,15 @@ impl Scheduler {
         }
 
         for request in left {
-            if request.is_allocation() {
+            let is_reverted = if request.is_allocation() {
                 self.cache.listers.devices.abandon(&request.key);
-            } else if !volume_binding::unreserve(&mut self.cache.listers, request) {
-                continue;
+                true
+            } else {
+                volume_binding::unreserve(&mut self.cache.listers, request)
+            };
+            if is_reverted {
+                self.listers_changed(request.kind, &request.key);
             }
-            self.listers_changed(request.kind, &request.key);
         }
 
         let wait = self.pre_bind_waits.get(&pod.key);

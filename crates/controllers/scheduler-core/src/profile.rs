@@ -256,6 +256,7 @@ impl Profile {
                 let mut shape = Vec::new();
                 for point in points.into_iter().flatten() {
                     let utilization = point["utilization"].as_i64().unwrap_or(0);
+                    // The configured scores range from 0 to 10.
                     let score = point["score"].as_i64().unwrap_or(0) * MAX_NODE_SCORE / 10;
                     shape.push((utilization, score));
                 }
@@ -281,7 +282,7 @@ impl Profile {
     /// Converts `filterTimeout` to a number of steps, so that allocation gives the same result on
     /// every machine.
     fn configure_dra(&mut self, args: &Value, path: &str) -> Result<(), String> {
-        let duration = |name: &str, shortest: i64| {
+        let seconds_at_least = |name: &str, shortest: i64| {
             let Some(text) = args[name].as_str() else { return Ok(None) };
             let duration = parse_lenient(text).ok().map(|parsed| parsed.as_secs_f64());
             match duration.filter(|seconds| *seconds >= shortest as f64) {
@@ -290,10 +291,10 @@ impl Profile {
             }
         };
 
-        if let Some(seconds) = duration("bindingTimeout", 1)? {
+        if let Some(seconds) = seconds_at_least("bindingTimeout", 1)? {
             self.device_timeout = seconds as i64;
         }
-        match duration("filterTimeout", 0)? {
+        match seconds_at_least("filterTimeout", 0)? {
             None => {}
             Some(0.0) => self.device_steps = u64::MAX,
             Some(seconds) => {

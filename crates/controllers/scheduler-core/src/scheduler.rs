@@ -309,6 +309,7 @@ impl Scheduler {
         let key = pod.key.clone();
 
         let known_uid = self.cache.uid_of(&key).or_else(|| self.queue.uid_of(&key));
+        // The Pod was recreated under the same name.
         if known_uid.is_some_and(|uid| uid != pod.uid) {
             self.forget(&key);
         }
@@ -558,8 +559,10 @@ impl Scheduler {
         let outcome = match error {
             Ok("") => BindingOutcome::Bound,
             Ok(_) | Err(_) if is_ignorable => {
-                let binding = self.take_binding(&pod);
-                return binding.into_iter().for_each(|binding| self.bind_directly(binding));
+                if let Some(binding) = self.take_binding(&pod) {
+                    self.bind_directly(binding);
+                }
+                return;
             }
             Ok(message) => BindingOutcome::Refused(message.into()),
             Err(_) => BindingOutcome::Unknown,
@@ -577,7 +580,9 @@ impl Scheduler {
         let result = self.algorithm.schedule(&key, &pod.info, &self.cache, &responses);
         let has_cache_changed =
             responses.since.is_some_and(|since| since != self.cache.generation());
-        if !matches!(result, Err(Unplaced::Interrupted(Interruption::Question(_)))) {
+        let awaits_extender =
+            matches!(result, Err(Unplaced::Interrupted(Interruption::Question(_))));
+        if !awaits_extender {
             self.intervals.push((Interval::Algorithm, pod.began.1));
         }
 
@@ -643,6 +648,7 @@ impl Scheduler {
             self.evict(key, Eviction { preemptor: pod.key.clone(), profile, message }, now);
         }
 
+        // Pods of lower priority lose their nomination for this node: they may no longer fit.
         let lower_priority = self.cache.nominator.on_node(candidate.node);
         let lower_priority =
             lower_priority.filter(|(_, info)| info.meta.priority < pod.info.meta.priority);
@@ -761,9 +767,10 @@ impl Scheduler {
         if let Some(node) = nominated.filter(|node| *node != pod.nominated_node) {
             status["nominatedNodeName"] = if node.is_empty() { Value::Null } else { node.into() };
         }
+
         let old = pod.condition.as_ref();
-        let explained = old.is_some_and(|old| old.reason == reason && old.message == message);
-        if !explained {
+        let is_up_to_date = old.is_some_and(|old| old.reason == reason && old.message == message);
+        if !is_up_to_date {
             let since = old.and_then(|old| old.last_transition_time.clone());
             let since = since.unwrap_or_else(|| seconds(now));
             let mut condition = json!({"type": "PodScheduled", "status": "False",
@@ -775,13 +782,14 @@ impl Scheduler {
             pod.condition = Some(PodCondition::waiting(reason, message, since));
             status["conditions"] = json!([condition]);
         }
+
         if status != json!({}) {
             let body = json!({"metadata": {"uid": pod.uid}, "status": status});
             self.actions.push_back(Action::PatchStatus(pod.reference(), body));
         }
 
         let is_recent = |at: Timestamp| now.duration_since(at) < EVENT_REPEAT_INTERVAL;
-        if !explained || !pod.reported_at.is_some_and(is_recent) {
+        if !is_up_to_date || !pod.reported_at.is_some_and(is_recent) {
             pod.reported_at = Some(now);
             self.record(pod.reference(), EventKind::Warning, "FailedScheduling", message.into());
         }

@@ -197,6 +197,8 @@ impl Attachment<'_> {
         let secrets = read_secret(self.ctx, secret_key.as_ref())?;
 
         let request = publish_request(&tree, &node_id, &callee.capabilities, &secrets)?;
+
+        // The driver is called only once the intent is stored.
         let intent = self.record_intent(volume, &node_id);
         Ok(match intent.is_empty() {
             true => Plan::ask([callee.call("ControllerPublishVolume", request)].into()),

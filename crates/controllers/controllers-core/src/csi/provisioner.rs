@@ -184,7 +184,8 @@ fn provision(cache: &InformerCache, cached_claim: &CachedObject, ctx: &Ctx<'_>) 
         return refuse(cached_claim, "the StorageClass is gone");
     };
     let facts = class.facts::<StorageClass>();
-    if facts.provisioner != claim.provisioner || facts.waits() && claim.selected_node.is_empty() {
+    let awaits_node = facts.waits() && claim.selected_node.is_empty();
+    if facts.provisioner != claim.provisioner || awaits_node {
         return remove_finalizer(cached_claim, Plan::none());
     }
 
@@ -439,12 +440,17 @@ impl<'a> ClaimContext<'a> {
         }
 
         if let Some(DataSource::Claim(name)) = source {
-            let source = ObjectKey::new(&*self.object.key.namespace, &**name);
-            let source = self.cache().get(CLAIMS, &source);
-            let source = source.filter(|source| !source.meta.has_finalizer(CLONING));
-            let protect =
-                |claim| Write::put_exact(CLAIMS, claim, "", with_finalizer(claim, CLONING));
-            writes.extend(source.map(protect));
+            let key = ObjectKey::new(&*self.object.key.namespace, &**name);
+            if let Some(original) = self.cache().get(CLAIMS, &key)
+                && !original.meta.has_finalizer(CLONING)
+            {
+                writes.push(Write::put_exact(
+                    CLAIMS,
+                    original,
+                    "",
+                    with_finalizer(original, CLONING),
+                ));
+            }
         }
 
         if writes.is_empty() {
@@ -521,6 +527,7 @@ fn reclaim(cache: &InformerCache, cached_volume: &CachedObject, ctx: &Ctx<'_>) -
     let deleting = cached_volume.meta.deleting();
     let put = |tree| Plan::writes([Write::put_exact(VOLUMES, cached_volume, "", tree)].into());
 
+    // The finalizer follows the reclaim policy, and is removed after DeleteVolume.
     match &*volume.phase {
         _ if !is_deleted_with_claim && has_finalizer => {
             put(without_finalizer(cached_volume, PROVISIONER_FINALIZER))

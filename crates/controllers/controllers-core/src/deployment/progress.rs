@@ -128,9 +128,9 @@ impl Rollout<'_> {
 
         let complete = self.is_complete(counts);
         let plan = self.write(status, conditions);
-        match self.deadline_in().filter(|_| !complete) {
-            Some(wait) => plan.again_after(wait),
-            None => plan,
+        match self.deadline_in() {
+            Some(wait) if !complete => plan.again_after(wait),
+            _ => plan,
         }
     }
 

@@ -159,7 +159,7 @@ impl<'a> Rollout<'a> {
         if active <= 1 {
             // The only active set, or else the newest.
             let active_old = self.old.iter().position(|set| set.replicas > 0);
-            let newest_old = self.old.len().checked_sub(1).filter(|_| self.new.is_none());
+            let newest_old = if self.new.is_none() { self.old.len().checked_sub(1) } else { None };
             match active_old.or(newest_old) {
                 Some(index) if self.old[index].replicas != size => self.resize_old(index, size),
                 Some(_) => {}

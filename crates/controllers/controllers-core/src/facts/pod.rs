@@ -246,7 +246,7 @@ impl From<Object> for Pod {
         let ready = status.true_condition("Ready");
         let ports = spec.named_ports();
 
-        let statuses = status.container_statuses.iter().chain(&status.init_container_statuses);
+        let all_statuses = status.container_statuses.iter().chain(&status.init_container_statuses);
         let sidecar_statuses = status
             .init_container_statuses
             .iter()
@@ -259,8 +259,8 @@ impl From<Object> for Pod {
             None => volume.persistent_volume_claim.map(|claim| claim.claim_name),
         });
 
-        let entries = spec.resource_claims.iter().chain(&status.resource_claim_statuses);
-        let entries = entries.chain(&status.extended_resource_claim_status);
+        let claim_entries = spec.resource_claims.iter().chain(&status.resource_claim_statuses);
+        let claim_entries = claim_entries.chain(&status.extended_resource_claim_status);
         let templates = spec
             .resource_claims
             .iter()
@@ -269,7 +269,7 @@ impl From<Object> for Pod {
         Self {
             generation: metadata.generation,
             counted_fields: Once::new(),
-            resource_claims: entries
+            resource_claims: claim_entries
                 .filter_map(|entry| entry.resource_claim_name.clone())
                 .collect(),
             claim_templates: templates.collect(),
@@ -279,7 +279,7 @@ impl From<Object> for Pod {
             addresses: status.pod_ips.iter().filter_map(|ip| ip.ip.parse().ok()).collect(),
             deletion_cost: cost.unwrap_or(0),
             restarts,
-            total_restarts: statuses
+            total_restarts: all_statuses
                 .map(|container| container.restart_count)
                 .fold(0, i32::saturating_add),
             is_disruption_target: status.true_condition("DisruptionTarget").is_some(),

@@ -146,9 +146,9 @@ impl AddressRequest {
     }
 
     fn of(annotations: Annotations, spec: &Spec) -> Self {
-        let addresses = annotations.ips.or(annotations.metallb_ips).or(annotations.legacy_ips);
-        let addresses = addresses.as_ref().or(spec.load_balancer_ip.as_ref());
-        let words = addresses.iter().flat_map(|list| list.split(',')).map(str::trim);
+        let annotated = annotations.ips.or(annotations.metallb_ips).or(annotations.legacy_ips);
+        let requested = annotated.as_ref().or(spec.load_balancer_ip.as_ref());
+        let words = requested.iter().flat_map(|list| list.split(',')).map(str::trim);
 
         let mut addresses = Vec::new();
         let mut unreadable = None;

@@ -145,7 +145,9 @@ impl<'a> Run<'a> {
                     add(&values_file(index), text.as_bytes());
                 }
             }
-            archive(self.inputs.chart).iter().for_each(|bytes| add("chart.tgz", bytes));
+            if let Some(bytes) = archive(self.inputs.chart) {
+                add("chart.tgz", &bytes);
+            }
             add("ca.pem", self.inputs.text("repoCA").as_bytes());
             add("proxy", self.chart.ctx.config.helm.proxy_variables.join("\n").as_bytes());
         }

@@ -104,7 +104,9 @@ impl<'a> Inputs<'a> {
         let server_side = self.merged("serverSide").as_str().filter(|mode| *mode != "auto");
         flags.extend(server_side.map(|mode| format!("--server-side={mode}")));
         if self.merged("forceConflicts") == true && server_side != Some("false") {
-            flags.extend(server_side.is_none().then(|| "--server-side=true".into()));
+            if server_side.is_none() {
+                flags.push("--server-side=true".into());
+            }
             flags.push("--force-conflicts".into());
         }
 

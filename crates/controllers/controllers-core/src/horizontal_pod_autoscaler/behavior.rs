@@ -156,6 +156,7 @@ impl History {
         let recent = |direction| self.recommended(now.as_second(), window(behavior, direction));
         let highest = recent(Direction::Down).fold(desired, i64::max);
         let lowest = recent(Direction::Up).fold(desired, i64::min);
+        // Without `behavior`, only scaling down is stabilized.
         let stable =
             if behavior.json().is_null() { highest } else { current.clamp(lowest, highest) };
 
@@ -195,6 +196,7 @@ impl History {
 
         if desired > current {
             let rules = behavior.scale_up();
+            // Without rules, one step may double the size, or reach 4.
             let rate_limit = if rules.json().is_null() {
                 (2 * current).max(4)
             } else {

@@ -46,17 +46,16 @@ impl<'a> Backoff<'a> {
     /// Records each Pod once. `ended` has all succeeded and failed Pods that are still tracked.
     pub(super) fn record(&mut self, ended: &[JobPod<'a>]) {
         let new = ended.iter().filter(|pod| !self.recorded.contains(&*pod.object.meta.uid));
-        let end_times = |succeeded: bool| {
-            let pods = new.clone().filter(move |pod| pod.has_succeeded() == succeeded);
-            pods.filter_map(JobPod::finished_at)
-        };
-
-        let last_success = end_times(true).max();
+        let succeeded = new.clone().filter(|pod| pod.has_succeeded());
+        let last_success = succeeded.filter_map(JobPod::finished_at).max();
         if last_success.is_some() {
             self.failures = 0;
             self.last_failure = None;
         }
-        for failed_at in end_times(false).filter(|at| Some(*at) > last_success) {
+
+        // Only the failures after the last success count.
+        let failure_times = new.filter(|pod| !pod.has_succeeded()).filter_map(JobPod::finished_at);
+        for failed_at in failure_times.filter(|at| Some(*at) > last_success) {
             self.failures += 1;
             self.last_failure = self.last_failure.max(Some(failed_at));
         }

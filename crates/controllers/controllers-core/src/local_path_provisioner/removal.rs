@@ -72,6 +72,7 @@ pub(super) fn reconcile(cache: &InformerCache, volume: &CachedObject) -> Plan {
     let Some(node) = cache.all(NODES).find(|node| hostname(node) == host) else { return delete() };
 
     let name = &volume.key.name;
+    // The removal was requested earlier; the request disappears with the directory.
     if api::PersistentVolume(&tree).metadata().annotations()[DELETING] == "yes" {
         return if is_requested(node, name) { Plan::none() } else { delete() };
     }

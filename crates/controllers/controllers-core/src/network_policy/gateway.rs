@@ -70,16 +70,16 @@ pub(super) fn groups(cache: &InformerCache) -> Vec<Group> {
         api::EndpointSlice(&slice).endpoints().filter_map(|endpoint| endpoint.addresses().next());
     let mut addresses: BTreeSet<IpAddr> = servers.filter_map(|ip| ip.parse().ok()).collect();
 
-    let mut hosts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    let mut index_keys: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     if let Some(service) = cache.get(SERVICES, &service()).map(Service::of) {
         if let Some(gateway) = &service.gateway {
-            hosts.extend(gateway.hosts.iter().map(ToString::to_string));
+            index_keys.extend(gateway.hosts.iter().map(ToString::to_string));
         }
-        hosts.extend(service.ingress.iter().map(ToString::to_string));
+        index_keys.extend(service.ingress.iter().map(ToString::to_string));
     }
-    hosts.push(CONTROL_PLANE.into());
+    index_keys.push(CONTROL_PLANE.into());
 
-    for host in &hosts {
+    for host in &index_keys {
         for node in cache.by_index(NODES, &HOSTS, host) {
             addresses.extend(&Node::of(node).addresses);
         }

@@ -29,7 +29,9 @@ pub(super) fn validate(cache: &InformerCache, pool: &CachedObject, ctx: &Ctx<'_>
     let tree = pool.tree();
     let mut conditions: Vec<Value> = items(&tree, "/status/conditions").cloned().collect();
     let mut condition = conditions::new(ctx, IpPool::READY, status, reason, &message);
-    condition.as_object_mut().map(|condition| condition.remove("lastUpdateTime"));
+    if let Some(fields) = condition.as_object_mut() {
+        fields.remove("lastUpdateTime");
+    }
     condition["observedGeneration"] = tree["metadata"]["generation"].clone();
 
     if let Some(old) = conditions::find(&conditions, IpPool::READY) {

@@ -68,10 +68,10 @@ impl<'a> Source<'a> {
                 Some(ready) => pools.extend(ready.then_some(pool)),
             }
         }
-        let Some(request) = Service::of(service).request.as_ref().filter(|_| !pools.is_empty())
-        else {
+        if pools.is_empty() {
             return Self::Nodes;
-        };
+        }
+        let Some(request) = &Service::of(service).request else { return Self::Nodes };
 
         pools.retain(|pool| selects(cache, pool.facts(), service));
         // Pools with selectors come before those without.

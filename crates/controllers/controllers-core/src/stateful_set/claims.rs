@@ -212,6 +212,7 @@ impl Owners<'_> {
             }
         }
 
+        // A claim can have only one controller.
         if has_controller(&others) {
             wanted.clear();
         }

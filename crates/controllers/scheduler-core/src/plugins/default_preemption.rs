@@ -47,10 +47,11 @@ fn post_filter(
             PostFilterResult { nomination, message: String::new() }
         }
         Err(statuses) => {
-            let others = state.cache.len() - statuses.len();
-            let others = core::iter::repeat_n("Preemption is not helpful for scheduling", others);
+            let untried_nodes = state.cache.len() - statuses.len();
+            let unhelpful =
+                core::iter::repeat_n("Preemption is not helpful for scheduling", untried_nodes);
             let reasons = statuses.iter().flat_map(|status| &status.reasons);
-            let reasons = reasons.map(|reason| &**reason).chain(others);
+            let reasons = reasons.map(|reason| &**reason).chain(unhelpful);
 
             let node_count = state.cache.len();
             let cause = histogram(reasons);
@@ -107,8 +108,8 @@ fn find_candidate<'a>(
     nodes: &[NodeIndex],
     random: u64,
 ) -> Result<Victims<'a>, Vec<Status>> {
-    let [percentage, number] = state.profile().candidates;
-    let enough = (nodes.len() * percentage / 100).max(number);
+    let [percentage, minimum] = state.profile().candidates;
+    let enough = (nodes.len() * percentage / 100).max(minimum);
     let (before, after) = nodes.split_at(random as usize % nodes.len().max(1));
 
     let mut candidates = Vec::new();
@@ -139,11 +140,11 @@ fn filter_by_extenders<'a>(state: &CycleState<'a>, found: Vec<Victims<'a>>) -> V
     let remaining = responses.preempt(state, candidates.collect());
     let victims = remaining.into_iter().filter_map(|(name, NodeVictims { pods, violations })| {
         let node = state.cache.find(&name)?;
-        let on_node = state.cache.pods_on(node);
-        let mut pods: Vec<PodOnNode<'a>> =
-            on_node.filter(|(_, pod)| pods.iter().any(|(_, uid)| *uid == pod.uid)).collect();
-        pods.sort_by_key(importance);
-        Some(Victims { node, pods, violations: violations.max(0) as usize })
+        let is_victim = |pod: &CachedPod| pods.iter().any(|(_, uid)| *uid == pod.uid);
+        let mut cached: Vec<PodOnNode<'a>> =
+            state.cache.pods_on(node).filter(|(_, pod)| is_victim(pod)).collect();
+        cached.sort_by_key(importance);
+        Some(Victims { node, pods: cached, violations: violations.max(0) as usize })
     });
     victims.collect()
 }
@@ -168,18 +169,16 @@ fn select_victims_on_node<'a>(
     let mut victims = Victims { node, pods: Vec::new(), violations: 0 };
 
     // Add the Pods back, most important first. Those that no longer fit are the victims.
-    let mut reprieve = |pods: Vec<PodOnNode<'a>>| {
+    for (pods, violates_budget) in [(violating, true), (others, false)] {
         for (key, pod) in pods {
             dry_run.add_pod(pod);
             if dry_run.filter().is_err() {
                 dry_run.remove_pod(pod);
                 victims.pods.push((key, pod));
+                victims.violations += usize::from(violates_budget);
             }
         }
-        victims.pods.len()
-    };
-    let violations = reprieve(violating);
-    reprieve(others);
+    }
 
     if victims.pods.is_empty() {
         // An extender rejected the node regardless of its Pods.
@@ -188,7 +187,6 @@ fn select_victims_on_node<'a>(
         return Err(Status::unresolvable(message));
     }
 
-    victims.violations = violations;
     victims.pods.sort_by_key(importance);
     Ok(victims)
 }

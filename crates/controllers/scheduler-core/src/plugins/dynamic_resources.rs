@@ -141,16 +141,17 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
 
     let devices = &state.cache.listers.devices;
     let node = &node.node;
-    let new = new_claim(devices, &state.cache.resources, (state.key, state.pod), node, "");
+    let extended_claim =
+        new_claim(devices, &state.cache.resources, (state.key, state.pod), node, "");
     let mut claims = claims(devices, state.key, state.pod).map_err(Status::unresolvable)?;
-    claims.extend(new.iter().map(|NewClaim { key, claim, .. }| (key.clone(), claim)));
+    claims.extend(extended_claim.iter().map(|NewClaim { key, claim, .. }| (key.clone(), claim)));
 
     // Limit the steps per node, so that one node cannot exhaust the budget.
     let budget = state.device_steps.get();
     let node_budget = budget.min(state.profile().device_steps / 8);
-    let mut steps = node_budget;
-    let allocations = allocate(devices, &claims, node, &mut steps, &mut String::new);
-    state.device_steps.set(budget - (node_budget - steps));
+    let mut steps_left = node_budget;
+    let allocations = allocate(devices, &claims, node, &mut steps_left, &mut String::new);
+    state.device_steps.set(budget - (node_budget - steps_left));
 
     let message = match allocations {
         Ok(_) if claims.iter().all(|(_, claim)| is_available_on(claim, node)) => return Ok(()),
@@ -293,7 +294,8 @@ pub(crate) fn reserve(
         return Ok(Default::default());
     }
 
-    let new = new_claim(devices, names, (&pod.key, info), node, &share_id()[..5]);
+    let name_suffix = &share_id()[..5];
+    let new = new_claim(devices, names, (&pod.key, info), node, name_suffix);
     let mut claims = claims(devices, &pod.key, info)?;
     claims.extend(new.iter().map(|NewClaim { key, claim, .. }| (key.clone(), claim)));
     let allocations = allocate(devices, &claims, node, &mut steps, share_id);
@@ -306,6 +308,7 @@ pub(crate) fn reserve(
         let is_allocated = claim.allocation.is_some();
         awaited.push(AwaitedClaim { key: key.clone(), expects_reservation: !is_allocated });
 
+        // The new extended resource claim has no UID yet, and is created with its finalizer.
         let patch =
             |part, body| PreBindRequest::patch(Kind::ResourceClaim, key.clone(), part, body);
         if is_allocated && !claim.is_reserved_for(&pod.uid) {
@@ -361,7 +364,8 @@ pub(crate) fn check_reservations(
         if claim.allocation.is_none() {
             return changed("deallocated elsewhere");
         }
-        if !is_available_on(claim, node) || *expects_reservation && !is_reserved {
+        let lost_reservation = *expects_reservation && !is_reserved;
+        if !is_available_on(claim, node) || lost_reservation {
             return changed("allocated elsewhere");
         }
         *expects_reservation = is_reserved;
@@ -389,16 +393,16 @@ pub(crate) fn deallocate_unready(
     new: Option<&ObjectKey>,
     can_release: impl Fn(&ConsumerReference) -> bool,
 ) -> Vec<PreBindRequest> {
-    let new = new.and_then(|key| Some((key.clone(), devices.claims.get(key)?)));
-    let new = new.into_iter().flat_map(|(key, claim)| removal(deallocate(key, claim)));
+    let new_claim = new.and_then(|key| Some((key.clone(), devices.claims.get(key)?)));
+    let removals = new_claim.into_iter().flat_map(|(key, claim)| removal(deallocate(key, claim)));
 
-    let claims = pod.resource_claim_keys().filter_map(|key| {
+    let deallocations = pod.resource_claim_keys().filter_map(|key| {
         let claim = devices.claims.get(&key)?;
         let is_unused = claim.reserved_for.iter().all(&can_release);
-        let is_late = claim.readiness() != knarr_dra_core::Readiness::Ready;
-        (is_unused && is_late).then(|| deallocate(key, claim))
+        let is_unready = claim.readiness() != knarr_dra_core::Readiness::Ready;
+        (is_unused && is_unready).then(|| deallocate(key, claim))
     });
-    claims.chain(new).collect()
+    deallocations.chain(removals).collect()
 }
 
 fn queueing_hint(pod: &PodInfo, event: &ClusterEvent<'_>) -> QueueingHint {

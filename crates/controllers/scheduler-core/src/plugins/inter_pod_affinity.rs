@@ -222,6 +222,7 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
 
     let has_keys = required.iter().all(|term| node.label(&term.topology_key).is_some());
     let is_satisfied = required.iter().all(|term| near(Relation::Affinity, term));
+    // The first Pod of a self-affine group has no neighbour to match yet.
     if !has_keys || !(is_satisfied || is_first(state)) {
         return Err(Status::unresolvable("node(s) didn't match pod affinity rules"));
     }
@@ -262,6 +263,7 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     }
 
     let hard_weight = profile.hard_pod_affinity_weight;
+    // Sum the weights per topology domain, which is a label's key and value.
     let mut domains: BTreeMap<(&str, &str), i64> = BTreeMap::new();
     for group in cache.pod_index.related(pod) {
         for (weight, key) in weights(pod, &group.info, &cache.listers, hard_weight) {
@@ -281,6 +283,7 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     };
     let sums: Vec<i64> = nodes.iter().map(sum).collect();
 
+    // Scale the sums linearly to 0..=MAX_NODE_SCORE.
     let min = sums.iter().min()?;
     let max = sums.iter().max()?;
     let share = |sum: &i64| MAX_NODE_SCORE as f64 * ((sum - min) as f64 / (max - min) as f64);

@@ -170,6 +170,7 @@ impl<'a> Constraints<'a> {
             true => Vec::new(),
             false => cache.listers.default_selector(&pod.meta),
         };
+        // The defaults apply only to Pods that a Service or a controller selects.
         if selectors.is_empty() {
             list.clear();
         }
@@ -226,6 +227,7 @@ impl<'a> PreFilterState<'a> {
             return state;
         }
 
+        // List the empty domains too, since they determine the global minimum.
         for constraint in hard.list.iter().copied() {
             let nodes = cache.order().iter().map(|index| &*cache.node(*index).node);
             let nodes = nodes.filter(|node| has_all_keys(node, hard.list.iter().copied()));
@@ -312,23 +314,31 @@ fn soft<'a>(state: &CycleState<'a>) -> Vec<SoftConstraint<'a>> {
     let pod = state.pod;
     let cache = state.cache;
     let others = || cache.pod_index.in_namespace(&pod.meta.namespace);
-    let soft = Constraints::new(pod, cache, UnsatisfiableConstraintAction::ScheduleAnyway);
-
-    let Some(selectors) = soft.selectors else {
-        let soft = soft.list.into_iter().map(|constraint| {
-            let counted = others().filter(|other| constraint.counts(&pod.meta, &other.info.meta));
-            SoftConstraint { constraint, pods: counted.collect() }
-        });
-        return soft.collect();
-    };
-
-    if soft.list.is_empty() {
+    let Constraints { list, selectors } =
+        Constraints::new(pod, cache, UnsatisfiableConstraintAction::ScheduleAnyway);
+    if list.is_empty() {
         return Vec::new();
     }
-    let alike = others().filter(|other| matches_all(&selectors, &other.info.meta));
-    let pods: Vec<&PodsAlike> = alike.collect();
-    let soft = soft.list.into_iter();
-    soft.map(|constraint| SoftConstraint { constraint, pods: pods.clone() }).collect()
+
+    match selectors {
+        // Each of the Pod's own constraints has its own selector.
+        None => {
+            let constraints = list.into_iter().map(|constraint| {
+                let counted =
+                    others().filter(|other| constraint.counts(&pod.meta, &other.info.meta));
+                SoftConstraint { constraint, pods: counted.collect() }
+            });
+            constraints.collect()
+        }
+        // The default constraints all count the same Pods.
+        Some(selectors) => {
+            let alike = others().filter(|other| matches_all(&selectors, &other.info.meta));
+            let pods: Vec<&PodsAlike> = alike.collect();
+            list.into_iter()
+                .map(|constraint| SoftConstraint { constraint, pods: pods.clone() })
+                .collect()
+        }
+    }
 }
 
 impl SoftConstraint<'_> {
@@ -343,6 +353,7 @@ impl SoftConstraint<'_> {
         let node = |index: NodeIndex| &*state.cache.node(index).node;
         let domain_of = |index| node(index).label(&self.constraint.topology_key);
 
+        // Each node is a domain of its own.
         if self.constraint.topology_key == HOSTNAME {
             let pods_on = |index: &NodeIndex| {
                 let counts = self.pods.iter().filter_map(|alike| alike.nodes.get(index));
@@ -386,6 +397,7 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     let mut sums = alloc::vec![0.0; candidates.len()];
     for constraint in &soft {
         let (counts, domains) = constraint.count(state, &candidates, &is_scored);
+        // Upstream's `topologyNormalizingWeight`: a Pod weighs more if there are more domains.
         let weight = ln(domains as f64 + 2.0);
         let max_skew = constraint.constraint.max_skew;
         for (sum, count) in sums.iter_mut().zip(counts) {

@@ -133,7 +133,8 @@ fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
     });
 
     let choices = choose_volumes(listers, state.pod, node);
-    let reasons = conflicts.next().into_iter().chain(objection(listers, &choices, node));
+    let first_conflict = conflicts.next();
+    let reasons = first_conflict.into_iter().chain(objection(listers, &choices, node));
     let reasons: Vec<_> = reasons.map(Cow::Borrowed).collect();
     match reasons.is_empty() {
         true => Ok(()),
@@ -348,18 +349,21 @@ pub(crate) fn unreserve(listers: &mut Listers, request: &PreBindRequest) -> bool
     let version = request.body["metadata"]["resourceVersion"].as_str();
     let Some(revision) = version.and_then(|version| version.parse().ok()) else { return false };
 
-    let reverted = match request.kind {
+    match request.kind {
         Kind::PersistentVolume => {
             let volume = listers.volumes.get_mut_at(&request.key.name, revision);
-            volume.map(|volume| volume.claim = None)
+            let Some(volume) = volume else { return false };
+            volume.claim = None;
+            true
         }
         Kind::PersistentVolumeClaim => {
             let claim = listers.claims.get_mut_at(&request.key, revision);
-            claim.map(|claim| claim.selected_node = "".into())
+            let Some(claim) = claim else { return false };
+            claim.selected_node = "".into();
+            true
         }
-        _ => None,
-    };
-    reverted.is_some()
+        _ => false,
+    }
 }
 
 /// The binding progress of an assumed Pod's claims.
@@ -387,7 +391,9 @@ fn is_bound(listers: &Listers, awaited: &AwaitedVolume, node: &Node) -> Result<b
 
     // The claim may get another volume than the chosen one.
     let chosen = awaited.volume.as_deref();
-    let Some(name) = Some(&*claim.volume).filter(|name| !name.is_empty()).or(chosen) else {
+    let name = if claim.volume.is_empty() { chosen } else { Some(&*claim.volume) };
+    let Some(name) = name else {
+        // A provisioner that gives up removes the selected node.
         return match *claim.selected_node == *node.name {
             true => Ok(false),
             false => Err(format!("provisioning failed for PVC {claim_name:?}")),
