@@ -47,7 +47,8 @@ fn throttled(inspection: &Inspection<'_>) -> Option<Finding> {
 
     let limit = text(inspection.container.spec, "/resources/limits/cpu");
     let message = format!(
-        "its CPU limit of {limit} has throttled it in {active_share} % of the periods in which it ran"
+        "its CPU limit of {limit} has throttled it in {active_share} % of the periods in which \
+         it ran"
     );
     let remedy = "raise or remove resources.limits.cpu";
     Some(Finding::new(Code::CpuThrottled, message).suspicion().remedy(remedy))
