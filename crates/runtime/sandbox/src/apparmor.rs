@@ -178,7 +178,7 @@ impl NextProgram {
     /// Sets the profile for the next exec.
     ///
     /// That exec clears the parent-death signal, so the process may outlive its shim. The agent
-    /// kills it on detecting the shim's death (`Inner::shim_died`).
+    /// kills it on detecting the shim's death (`Inner::handle_shim_exit`).
     pub(crate) fn confine(mut self, profile: &str) -> io::Result<()> {
         self.0.write_all(format!("exec {profile}").as_bytes())
     }
