@@ -177,7 +177,7 @@ fn write_replica_sets(page: &mut Page<'_>, deployment: &Value) {
     let new = Vec::from_iter(new_index.map(|index| owned.remove(index)));
     let old = owned;
 
-    for (title, sets) in [("OldReplicaSets", owned), ("NewReplicaSet", new)] {
+    for (title, sets) in [("OldReplicaSets", old), ("NewReplicaSet", new)] {
         let summary = "{metadata.name@apps/ReplicaSet} ({status.replicas|0}/{spec.replicas|0} \
                        replicas created)";
         let sets: Vec<String> = sets.into_iter().map(|set| page.fill(set, summary)).collect();

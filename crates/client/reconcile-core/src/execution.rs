@@ -162,7 +162,8 @@ impl Execution {
         }
 
         let plan = &self.job.plan;
-        // An independent stage has its own refusal Event, and its failure stops no later stage.
+        // An independent stage has its own refusal Event. It stops later stages only if the
+        // outcome of a write is unknown.
         let independent = plan.independent_stages.get(self.stage);
         if let Some(message) = last_refusal {
             let event = independent.unwrap_or(&plan.on_refusal).clone();
