@@ -66,18 +66,29 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
 
     let tree = match &flags.kubeconfig {
         Some(file) => fetch_from_api(&Kubeconfig::read(file)?).await?,
-        None => match ask(&flags.data_dir, Request::Sites, "").await {
-            Err(error) if flags.data_dir == Path::new(DATA_DIR) || !selection::is_explicit() => {
-                let config = kubeconfig::in_use("")?.ok_or(error)?;
-                eprintln!("No member is running on this machine; querying {}", config.server);
-                fetch_from_api(&config).await?
-            }
-            answer => answer?,
-        },
+        None => fetch_from_member_or_api(&flags.data_dir).await?,
     };
 
     check_refusal(&tree)?;
     flags.output.print(&tree, &knarr_diagnosis_core::sites::text(&tree))
+}
+
+/// Queries the local member, and falls back to kubectl's current server.
+async fn fetch_from_member_or_api(data_dir: &Path) -> Result<Value, Fatal> {
+    let member_error = match ask(data_dir, Request::Sites, "").await {
+        Ok(status) => return Ok(status),
+        Err(error) => error,
+    };
+
+    // The current server may belong to another cluster than the one that the user named.
+    let is_cluster_named = data_dir != Path::new(DATA_DIR) && selection::is_explicit();
+    if is_cluster_named {
+        return Err(member_error);
+    }
+
+    let config = kubeconfig::in_use("")?.ok_or(member_error)?;
+    eprintln!("No member is running on this machine; querying {}", config.server);
+    fetch_from_api(&config).await
 }
 
 async fn fetch_from_api(config: &Kubeconfig) -> Result<Value, Fatal> {

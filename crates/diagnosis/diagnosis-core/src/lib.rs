@@ -179,8 +179,15 @@ const EXPLAINERS: &[(&str, Explainer, &str)] = &[
     ("customresourcedefinitions.apiextensions.k8s.io", admission::definition, ""),
 ];
 
-fn row(resource: &str) -> Option<&'static (&'static str, Explainer, &'static str)> {
-    EXPLAINERS.iter().find(|(name, ..)| *name == resource)
+fn explainer_for(resource: &str) -> Option<Explainer> {
+    let (_, explainer, _) = EXPLAINERS.iter().find(|(name, ..)| *name == resource)?;
+    Some(*explainer)
+}
+
+/// What is not checked for a resource; empty if there is nothing to note.
+fn limitation_for(resource: &str) -> &'static str {
+    let row = EXPLAINERS.iter().find(|(name, ..)| *name == resource);
+    row.map_or(GENERIC, |&(.., limitation)| limitation)
 }
 
 /// Explains why an object is not healthy, or else says what was not checked.
@@ -213,7 +220,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, DiagnosisErro
         None => Finding::new(Code::Healthy, healthy).about(target.reference()),
     };
 
-    let limitation = row(&target.resource).map_or(GENERIC, |(.., limitation)| limitation);
+    let limitation = limitation_for(&target.resource);
     let mut unchecked = Vec::new();
     if !limitation.is_empty() {
         unchecked.push(limitation.into());
@@ -257,25 +264,32 @@ pub(crate) fn explain(resource: &str, object: &Object<'_>, cluster: &Snapshot) -
         return Some(deletion::explain(object, cluster));
     }
 
-    let Some((_, explain, _)) = row(resource) else {
-        let unmet = conditions::unmet(object);
-        let warnings = events::warnings(object, cluster);
-        let summary = if unmet.is_empty() { "has recent Warning Events" } else { "is not ready" };
-        return object
-            .finding(Code::NotReady, summary)
-            .because(unmet)
-            .because(warnings)
-            .if_caused();
+    let Some(explain_kind) = explainer_for(resource) else {
+        return explain_unknown_kind(object, cluster);
     };
 
-    // A Pod that has completed is not Ready, and most conditions of a healthy Node are false.
-    let unmet =
-        if matches!(resource, "pods" | "nodes") { [].into() } else { conditions::unmet(object) };
-    let unready = object.finding(Code::NotReady, "is not ready").because(unmet).if_caused();
-    match (explain(object, cluster), unready) {
-        (Some(suspected), Some(unready)) if suspected.is_suspicion => {
-            Some(unready.because(suspected.causes))
-        }
-        (finding, unready) => finding.or(unready),
+    let from_conditions = explain_conditions(resource, object);
+    let Some(from_kind) = explain_kind(object, cluster) else { return from_conditions };
+
+    match from_conditions {
+        // An unmet condition proves a problem, so it outranks a suspicion.
+        Some(unready) if from_kind.is_suspicion => Some(unready.because(from_kind.causes)),
+        _ => Some(from_kind),
     }
+}
+
+/// Judges a kind without an explainer by its conditions and Warning Events.
+fn explain_unknown_kind(object: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let unmet = conditions::unmet(object);
+    let warnings = events::warnings(object, cluster);
+    let summary = if unmet.is_empty() { "has recent Warning Events" } else { "is not ready" };
+    object.finding(Code::NotReady, summary).because(unmet).because(warnings).if_caused()
+}
+
+fn explain_conditions(resource: &str, object: &Object<'_>) -> Option<Finding> {
+    // A Pod that has completed is not Ready, and most conditions of a healthy Node are false.
+    if matches!(resource, "pods" | "nodes") {
+        return None;
+    }
+    object.finding(Code::NotReady, "is not ready").because(conditions::unmet(object)).if_caused()
 }

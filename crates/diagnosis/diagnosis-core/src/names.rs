@@ -63,41 +63,18 @@ pub(crate) fn resolve<'a>(
     has_failed: bool,
     cluster: &'a Snapshot,
 ) -> Resolution<'a> {
-    let mut aliases = client.list("/spec/hostAliases").flat_map(|it| strings(it, "/hostnames"));
-    if [client.name(), client.text("/spec/hostname")].contains(&host)
-        || aliases.any(|it| it == host)
-    {
+    if is_in_hosts_file(client, host) {
         return Resolution::Elsewhere;
     }
 
     let host_labels: Vec<&str> = host.trim_end_matches('.').split('.').collect();
-    // The suffix begins at `svc` or `cluster`, unless that is the first label.
-    let suffix_start =
-        (1..host_labels.len()).find(|&index| matches!(host_labels[index], "svc" | "cluster"));
-    let (labels, suffix) = host_labels.split_at(suffix_start.unwrap_or(host_labels.len()));
-
-    let is_usual =
-        matches!(suffix, [] | ["svc"] | ["svc", "cluster", "local"] | ["cluster", "local"]);
-    let is_cluster_domain = || {
-        domain(cluster)
-            .is_some_and(|cluster_domain| suffix.join(".") == format!("svc.{cluster_domain}"))
-    };
-    if !has_failed && !is_usual && !is_cluster_domain() {
+    let (labels, suffix) = split_suffix(&host_labels);
+    if !has_failed && !is_cluster_suffix(suffix, cluster) {
         return Resolution::Elsewhere;
     }
 
     let readings = readings(labels, client.namespace());
-    // The owner of a name in another namespace is looked up only if the name suggests one.
-    let find = |reading: &Reading<'_>| {
-        let path = SERVICES.object_path(&ObjectKey::new(reading.namespace, reading.service), "");
-        match cluster.peek(&path) {
-            Some(Answer::Found(tree)) if !reading.service.is_empty() => {
-                Some(Object::of(SERVICES, tree))
-            }
-            _ => None,
-        }
-    };
-    let Some((reading, service)) = readings.iter().find_map(|it| Some((*it, find(it)?))) else {
+    let Some((reading, service)) = find_service(&readings, cluster) else {
         let is_internal = !suffix.is_empty() || labels.len() == 1;
         let cause = unknown_host(client, &readings, is_internal, has_failed, cluster);
         // Other search domains may have the name.
@@ -115,6 +92,43 @@ pub(crate) fn resolve<'a>(
         cause = no_search_path(client);
     }
     cause.map_or(Resolution::Service(service), Resolution::Fails)
+}
+
+/// Whether the Pod's `/etc/hosts` has the host, as its own name or as an alias.
+fn is_in_hosts_file(pod: &Object<'_>, host: &str) -> bool {
+    let mut aliases = pod.list("/spec/hostAliases").flat_map(|it| strings(it, "/hostnames"));
+    host == pod.name() || host == pod.text("/spec/hostname") || aliases.any(|it| it == host)
+}
+
+/// Splits a host's labels before `svc` or `cluster`, unless that is the first label.
+fn split_suffix<'a>(labels: &'a [&'a str]) -> (&'a [&'a str], &'a [&'a str]) {
+    let suffix_start = (1..labels.len()).find(|&index| matches!(labels[index], "svc" | "cluster"));
+    labels.split_at(suffix_start.unwrap_or(labels.len()))
+}
+
+/// Whether a host with this suffix may be meant as a name of the cluster.
+fn is_cluster_suffix(suffix: &[&str], cluster: &Snapshot) -> bool {
+    if matches!(suffix, [] | ["svc"] | ["svc", "cluster", "local"] | ["cluster", "local"]) {
+        return true;
+    }
+    let Some(cluster_domain) = domain(cluster) else { return false };
+    suffix.join(".") == format!("svc.{cluster_domain}")
+}
+
+/// The first reading that names an existing Service, and that Service.
+fn find_service<'host, 'a>(
+    readings: &[Reading<'host>],
+    cluster: &'a Snapshot,
+) -> Option<(Reading<'host>, Object<'a>)> {
+    for reading in readings {
+        let path = SERVICES.object_path(&ObjectKey::new(reading.namespace, reading.service), "");
+        if let Some(Answer::Found(tree)) = cluster.peek(&path)
+            && !reading.service.is_empty()
+        {
+            return Some((*reading, Object::of(SERVICES, tree)));
+        }
+    }
+    None
 }
 
 /// Explains a host for which no reading names a Service.

@@ -64,6 +64,25 @@ struct State {
     backoff: Backoff,
 }
 
+impl State {
+    /// Whether there is a foreign change, and the owner is not about to rewrite the table anyway.
+    fn needs_repair(&self) -> bool {
+        self.changed_by.is_some() && !matches!(self.expected, Expected::Unknown)
+    }
+
+    /// Extends the back-off, and suspends comparisons until the owner has rewritten the table.
+    fn begin_repair(&mut self) {
+        self.backoff.count_repair();
+        self.expected = Expected::Unknown;
+    }
+}
+
+/// What the table's owner has to do.
+enum NextStep {
+    WaitUntil(Instant),
+    Repair,
+}
+
 impl TableWatch {
     pub(crate) fn open(name: &str, kind: TableKind, own_port: u32) -> Result<Self, NetfilterError> {
         let host = HostNetwork::current();
@@ -90,7 +109,7 @@ impl TableWatch {
     /// Waits until the table is no longer as its owner wrote it. The owner then has to replace or
     /// remove it, and to retry until that succeeds. Cancel safe.
     pub async fn drifted(&self) {
-        while let Some(deadline) = self.0.poll() {
+        while let NextStep::WaitUntil(deadline) = self.0.advance() {
             self.0.subscription.wait(deadline).await;
         }
     }
@@ -103,12 +122,12 @@ impl TableWatch {
     ) -> Result<(), NetfilterError> {
         let watch = &*self.0;
         let state = &mut *lock(&watch.state);
-        watch.receive(state);
+        watch.apply_notifications(state);
 
         let result = watch.commit(state, write, commit);
         if result.is_err() {
             // The cause may be a foreign change whose notification has just arrived.
-            watch.receive(state);
+            watch.apply_notifications(state);
             state.expected = Expected::Unknown;
         }
 
@@ -156,31 +175,37 @@ impl Watch {
         Ok(())
     }
 
-    /// The time of the next check; `None` if the owner must repair the table now.
-    fn poll(&self) -> Option<Instant> {
+    /// Looks for foreign changes, and begins a repair once the back-off allows it.
+    fn advance(&self) -> NextStep {
         let state = &mut *lock(&self.state);
-        self.receive(state);
+        self.apply_notifications(state);
+        self.resync_if_due(state);
 
-        if state.resync_at <= Instant::now() {
-            state.resync_at = Instant::now() + self.host.resync_period();
-            if let Err(error) = self.compare(state) {
-                warn!(table = self.name, %error, "failed to check an nftables table");
-            }
-        }
-
-        if state.changed_by.is_none() || matches!(state.expected, Expected::Unknown) {
-            return Some(state.resync_at);
+        if !state.needs_repair() {
+            return NextStep::WaitUntil(state.resync_at);
         }
         if state.backoff.not_before() > Instant::now() {
-            return Some(state.backoff.not_before());
+            return NextStep::WaitUntil(state.backoff.not_before());
         }
 
-        state.backoff.count_repair();
-        state.expected = Expected::Unknown;
-        None
+        state.begin_repair();
+        NextStep::Repair
     }
 
-    fn receive(&self, state: &mut State) {
+    /// Runs the periodic comparison, which records a difference in `state.changed_by`.
+    fn resync_if_due(&self, state: &mut State) {
+        if state.resync_at > Instant::now() {
+            return;
+        }
+
+        state.resync_at = Instant::now() + self.host.resync_period();
+        if let Err(error) = self.compare(state) {
+            warn!(table = self.name, %error, "failed to check an nftables table");
+        }
+    }
+
+    /// Drains pending notifications, and records a foreign change in `state.changed_by`.
+    fn apply_notifications(&self, state: &mut State) {
         let is_known = !matches!(state.expected, Expected::Unknown);
         let delivery = self.subscription.drain(|message, delivery| {
             let Some((header, body)) = message.body.split_first_chunk::<4>() else { return };

@@ -49,6 +49,9 @@ const PROTOCOLS: [(&str, Sharing); 4] = [
     ("", Sharing::Channels(Encoding::Binary)),
 ];
 
+/// The subprotocols served over SPDY without a WebSocket. They are served alike.
+const RAW_SPDY_PROTOCOLS: [(&str, ()); 2] = [("portforward.k8s.io", ()), ("", ())];
+
 type Sink = Arc<Mutex<SplitSink<Socket, Message>>>;
 
 /// One connection's streams or channels on the WebSocket.
@@ -150,7 +153,7 @@ async fn copy(
     }
 }
 
-/// Serves connections to a sandbox.
+/// Upgrades the request to raw SPDY or to a WebSocket, and serves connections to a sandbox on it.
 pub(super) fn forward(
     inner: &Arc<Inner>,
     request: &mut http::Request<Incoming>,
@@ -162,18 +165,29 @@ pub(super) fn forward(
     let inner = inner.clone();
 
     if spdy_clients::are_wanted(request.headers()) {
-        let serve_spdy = |(), client| async move {
-            let (server, bridge) = pair().await;
-            let served = serve(inner, sandbox, ports, Sharing::Spdy, server);
-            tokio::join!(served, spdy_clients::tunnel(client, bridge));
-        };
-        return spdy_clients::upgrade(request, &[("portforward.k8s.io", ()), ("", ())], serve_spdy);
+        return spdy_clients::upgrade(request, &RAW_SPDY_PROTOCOLS, move |(), client| {
+            serve_raw_spdy(inner, sandbox, ports, client)
+        });
     }
 
     upgrade(request, &PROTOCOLS, move |sharing, socket| {
         debug!(sandbox, "started port forwarding");
         serve(inner, sandbox, ports, sharing, socket)
     })
+}
+
+/// Serves a client that speaks SPDY without a WebSocket. [`serve`] reads SPDY only from WebSocket
+/// messages, so the client's bytes are relayed through an in-process WebSocket.
+async fn serve_raw_spdy(
+    inner: Arc<Inner>,
+    sandbox: String,
+    ports: Vec<u16>,
+    client: spdy_clients::Client,
+) {
+    let (server_end, client_end) = pair().await;
+    let server = serve(inner, sandbox, ports, Sharing::Spdy, server_end);
+    let relay = spdy_clients::tunnel(client, client_end);
+    tokio::join!(server, relay);
 }
 
 /// Serves a client until it goes away.
