@@ -250,27 +250,38 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
     }
     rootless::prepare(&mut cli.command)?;
 
-    let log_filter = cli.log_filter.clone().unwrap_or_default();
-    let log = logging::LogSettings::new(cli.verbosity, log_filter, cli.log_format);
-    match &cli.command {
-        Command::Etcd(flags) => flags.log.start(&log)?,
-        _ => log.apply(),
-    }
+    start_logging(&cli)?;
     line.notes.iter().chain(&completed.notes).for_each(|note| tracing::warn!("{note}"));
 
+    configure_process(&cli.command, &completed);
+
+    dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
+}
+
+fn start_logging(cli: &Cli) -> Result<(), Fatal> {
+    let filter = cli.log_filter.clone().unwrap_or_default();
+    let settings = logging::LogSettings::new(cli.verbosity, filter, cli.log_format);
+    match &cli.command {
+        Command::Etcd(flags) => flags.log.start(&settings)?,
+        _ => settings.apply(),
+    }
+    Ok(())
+}
+
+/// Sets process-wide state: the z-pages, the invocation, the TLS options and the umask.
+fn configure_process(command: &Command, completed: &Completed) {
     if let Some(process) = zpages::process(Cli::command(), &completed.args) {
         knarr_metrics::set_process(process);
     }
-    if matches!(cli.command, Command::Up(_) | Command::Server(_) | Command::Agent(_)) {
-        invocation::publish(&completed);
+    if matches!(command, Command::Up(_) | Command::Server(_) | Command::Agent(_)) {
+        invocation::publish(completed);
     }
-    tls_flags(&cli.command).apply();
+    tls_flags(command).apply();
+
     // This comes after the log file is opened, which keeps the caller's mask.
-    if matches!(cli.command, Command::Up(_) | Command::Agent(_) | Command::Kubelet(_)) {
+    if matches!(command, Command::Up(_) | Command::Agent(_) | Command::Kubelet(_)) {
         umask::reset();
     }
-
-    dispatch(cli.command, cli.config).map(|()| ExitCode::SUCCESS)
 }
 
 /// The whole command tree.

@@ -82,12 +82,26 @@ fn render(command: &Command, path: &str, seen: &mut BTreeMap<String, String>, ou
         *out += &format!("\n```sh\n{}```\n", lines.collect::<String>());
     }
 
-    let prefix = if path == "knarr etcd" { "ETCD_" } else { "KNARR_" };
+    render_flags(command, path, seen, out);
+
+    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
+        render(inner, &format!("{path} {}", inner.get_name()), seen, out);
+    }
+}
+
+/// Renders a table of flags for each help heading, or a link to an identical earlier table.
+fn render_flags(
+    command: &Command,
+    path: &str,
+    seen: &mut BTreeMap<String, String>,
+    out: &mut String,
+) {
+    let env_prefix = if path == "knarr etcd" { "ETCD_" } else { "KNARR_" };
     let mut tables: Vec<(Option<&str>, String)> = Vec::new();
     for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
         match tables.iter_mut().find(|(heading, _)| *heading == arg.get_help_heading()) {
-            Some((_, rows)) => *rows += &row(arg, prefix),
-            None => tables.push((arg.get_help_heading(), row(arg, prefix))),
+            Some((_, rows)) => *rows += &row(arg, env_prefix),
+            None => tables.push((arg.get_help_heading(), row(arg, env_prefix))),
         }
     }
 
@@ -100,12 +114,9 @@ fn render(command: &Command, path: &str, seen: &mut BTreeMap<String, String>, ou
             }
             seen.insert(rows.clone(), path.to_owned());
         }
+
         *out += "\n| Flag | Default | Configuration key | Environment variable | Description |\n";
         *out += &format!("| --- | --- | --- | --- | --- |\n{rows}");
-    }
-
-    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
-        render(inner, &format!("{path} {}", inner.get_name()), seen, out);
     }
 }
 

@@ -19,17 +19,8 @@ pub(super) fn process(mut root: Command, args: &[String]) -> Option<Process> {
     let command = root.find_subcommand(name).filter(|it| FeatureGates::is_flag_of(it))?;
 
     let flags_of = |component: Component| {
-        let commands = root.find_subcommand(component.command).into_iter().chain([&root]);
-        let component_flags: Vec<_> =
-            commands.flat_map(Command::get_arguments).filter_map(Arg::get_long).collect();
-        let mut flags = Vec::new();
-        for arg in command.get_arguments() {
-            let Some(name) = arg.get_long() else { continue };
-            if name != "help" && component_flags.contains(&name) {
-                flags.push((name.to_owned(), value(arg, matches)));
-            }
-        }
-        (component, flags.into_iter().collect::<Flags>())
+        let flags = component_flags(&root, component.command, command, matches);
+        (component, flags)
     };
 
     Some(Process {
@@ -37,6 +28,28 @@ pub(super) fn process(mut root: Command, args: &[String]) -> Option<Process> {
         features: FeatureGates::from_arg_matches(matches).ok()?.enabled,
         flags: Component::ALL.map(flags_of).into(),
     })
+}
+
+/// The values of those flags of the `running` subcommand that are global, or that the `component`
+/// subcommand has too.
+fn component_flags(
+    root: &Command,
+    component: &str,
+    running: &Command,
+    matches: &ArgMatches,
+) -> Flags {
+    let commands = root.find_subcommand(component).into_iter().chain([root]);
+    let names: Vec<_> =
+        commands.flat_map(Command::get_arguments).filter_map(Arg::get_long).collect();
+
+    let mut flags = Flags::new();
+    for arg in running.get_arguments() {
+        let Some(name) = arg.get_long() else { continue };
+        if name != "help" && names.contains(&name) {
+            flags.insert(name.to_owned(), value(arg, matches));
+        }
+    }
+    flags
 }
 
 /// A flag's values or its default, without secrets.

@@ -162,23 +162,7 @@ async fn cluster_ca(
     state: &Path,
     data_plane: &DataPlane,
 ) -> Result<String, Fatal> {
-    let stored = stored_ca(state);
-    let token = match (token.read(), &stored) {
-        (Err(error), Some(_)) => {
-            warn!(%error, "continuing with the existing node certificate");
-            None
-        }
-        (text, _) => text?.map(|text| JoinToken::parse(&text)).transpose()?,
-    };
-
-    let matches_token =
-        |ca: &String| token.as_ref().is_none_or(|it| is_own_cluster(&it.ca_hash, ca, state));
-    let stored = stored.filter(matches_token);
-    let hashes = match (&stored, token) {
-        (Some(bundle), _) => hashes(bundle),
-        (None, Some(token)) => vec![check_token(token)?.ca_hash],
-        (None, None) => Vec::new(),
-    };
+    let (stored, hashes) = trusted_cas(token, state)?;
 
     let Some((hash, other_hashes)) = hashes.split_first() else {
         return Err(Fatal(NO_TOKEN.to_owned()));
@@ -204,6 +188,29 @@ async fn cluster_ca(
         sd_notify::degraded(&message);
         backoff.sleep().await;
     }
+}
+
+/// The stored CA bundle, unless the token names another cluster; and the hashes of the CAs to
+/// trust, from that bundle or else from the token.
+fn trusted_cas(token: &TokenSource, state: &Path) -> Result<(Option<String>, Vec<String>), Fatal> {
+    let stored = stored_ca(state);
+    let token = match token.read() {
+        Err(error) if stored.is_some() => {
+            warn!(%error, "continuing with the existing node certificate");
+            None
+        }
+        text => text?.map(|text| JoinToken::parse(&text)).transpose()?,
+    };
+
+    let matches_token =
+        |ca: &String| token.as_ref().is_none_or(|it| is_own_cluster(&it.ca_hash, ca, state));
+    let stored = stored.filter(matches_token);
+    let ca_hashes = match (&stored, token) {
+        (Some(bundle), _) => hashes(bundle),
+        (None, Some(token)) => vec![check_token(token)?.ca_hash],
+        (None, None) => Vec::new(),
+    };
+    Ok((stored, ca_hashes))
 }
 
 /// The servers' CA, if it has one of these hashes. There are several during a CA rotation.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use knarr_config::instance::InstanceFlags;
-use knarr_json_core::json;
+use knarr_json_core::{Value, json};
 use knarr_os::paths::NodePaths;
 use knarr_pki::Validity;
 use knarr_process::fatal::Fatal;
@@ -80,18 +80,9 @@ pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
         let bytes =
             fs::read(&file).map_err(|error| Fatal(format!("failed to read {name}: {error}")))?;
         let validity = Validity::of(&String::from_utf8_lossy(&bytes));
-        let (start, end) = validity.map_or((0, 0), |it| (it.not_before, it.not_after));
-
-        let date = |second| Timestamp::from_second(second).unwrap_or_default().to_string();
-        let days = (end - now).div_euclid(DAY);
-        let not_before = date(start);
-        let not_after = date(end);
-        let note =
-            if start > now { format!("  (not valid before {not_before})") } else { String::new() };
-        lines.push(format!("{not_after}  {days:>5} days  {name}{note}"));
-        rows.push(
-            json!({"file": name, "notBefore": not_before, "notAfter": not_after, "daysLeft": days}),
-        );
+        let (line, row) = describe_validity(&name, validity, now);
+        lines.push(line);
+        rows.push(row);
 
         if let Some(problem) = problem(&file, validity, now) {
             problems.entry(problem).or_insert_with(Vec::new).push(name);
@@ -108,6 +99,22 @@ pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
         messages.push(format!("{problem} {}: {remedy}", names.join(", ")));
     }
     Err(Fatal(messages.join("; ")))
+}
+
+/// A certificate's validity as a line of text and as JSON. A damaged one is dated to the epoch.
+fn describe_validity(name: &str, validity: Option<Validity>, now: i64) -> (String, Value) {
+    let (start, end) = validity.map_or((0, 0), |it| (it.not_before, it.not_after));
+    let date = |second| Timestamp::from_second(second).unwrap_or_default().to_string();
+    let not_before = date(start);
+    let not_after = date(end);
+    let days = (end - now).div_euclid(DAY);
+
+    let note =
+        if start > now { format!("  (not valid before {not_before})") } else { String::new() };
+    let line = format!("{not_after}  {days:>5} days  {name}{note}");
+    let row =
+        json!({"file": name, "notBefore": not_before, "notAfter": not_after, "daysLeft": days});
+    (line, row)
 }
 
 /// The certificates of the server, the node and its child nodes, sorted by path.

@@ -317,18 +317,25 @@ impl Findings {
     }
 
     fn node_to_pod_without_nat(&self) -> Vec<String> {
+        let mut failures = self.nat_from_nodes_to_pods();
+        failures.extend(self.nat_from_pods_to_nodes());
+        failures
+    }
+
+    fn nat_from_nodes_to_pods(&self) -> Vec<String> {
         let mut failures = Vec::new();
         for (client, log) in self.host_clients() {
             for (server, key) in self.pod_targets() {
                 let is_source = |ip| log.local_addresses.contains(&ip);
-                failures.extend(check_source_address(
-                    log.answer(&key),
-                    is_source,
-                    &path(client, server),
-                ));
+                let path = path(client, server);
+                failures.extend(check_source_address(log.answer(&key), is_source, &path));
             }
         }
+        failures
+    }
 
+    fn nat_from_pods_to_nodes(&self) -> Vec<String> {
+        let mut failures = Vec::new();
         for (client, log) in self.pod_clients() {
             for node in self.ready_nodes() {
                 for ip in &node.addresses {
@@ -336,12 +343,10 @@ impl Findings {
                         client.addresses.contains(&source)
                             || self.is_expected_masquerade(&client.node, source, *ip)
                     };
+
+                    let key = format!("node/{ip}");
                     let path = format!("{} on {} to node {}", client.name, client.node, node.name);
-                    failures.extend(check_source_address(
-                        log.answer(&format!("node/{ip}")),
-                        is_source,
-                        &path,
-                    ));
+                    failures.extend(check_source_address(log.answer(&key), is_source, &path));
                 }
             }
         }

@@ -89,15 +89,8 @@ impl<'a> Selection<'a> {
         }
 
         let LoadedObject { kind, tree, .. } = LoadedObject::at(at, cluster)?;
-        let selector = match &*kind.resource() {
-            "cronjobs.batch" => pods::selector_of_jobs(tree, cluster)?,
-            resource => pods::selector(resource, tree),
-        };
-        let list = selector.map(|it| pods::selected(tree, &it, cluster)).transpose()?;
-        let mut pods = Vec::new();
-        if let Some(list) = list {
-            pods.extend(items(list, "/items"));
-        }
+        let list = selected_pod_list(&kind.resource(), tree, cluster)?;
+        let mut pods = Vec::from_iter(list.into_iter().flat_map(|list| items(list, "/items")));
         if kind.name == "Pod" {
             pods.push(tree);
         }
@@ -114,12 +107,9 @@ impl<'a> Selection<'a> {
         }
 
         let count_before = chosen.len();
-        chosen.retain(if is_previous(at) {
-            Container::has_previous_run
-        } else {
-            Container::has_started
-        });
+        chosen.retain(|it| if is_previous(at) { it.has_previous_run() } else { it.has_started() });
         let without_log = count_before - chosen.len();
+
         let is_partial = list.is_some_and(is_partial);
         Ok(Self { names, chosen, without_log, is_partial })
     }
@@ -137,6 +127,19 @@ impl<'a> Selection<'a> {
             @if self.without_log > 0 { "; " (self.without_log) " " (lack) }
         }
     }
+}
+
+/// The PodList that an object selects; `None` if it has no selector.
+fn selected_pod_list<'a>(
+    resource: &str,
+    object: &Value,
+    cluster: &'a Snapshot,
+) -> Result<Option<&'a Value>, Problem> {
+    let selector = match resource {
+        "cronjobs.batch" => pods::selector_of_jobs(object, cluster)?,
+        _ => pods::selector(resource, object),
+    };
+    selector.map(|it| pods::selected(object, &it, cluster)).transpose()
 }
 
 /// The choice of container and run. The script reads the logs again when `data-streams` changes.

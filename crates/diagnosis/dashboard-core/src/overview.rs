@@ -72,8 +72,10 @@ pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
         return Ok(notice(State::Warning, "No nodes", &body));
     }
 
+    // NotReady nodes come first.
     nodes.sort_by_cached_key(|node| is_ready(node));
     let ready = nodes.iter().filter(|node| is_ready(node)).count();
+
     let mut unknown = Vec::new();
     if usage.is_none() {
         unknown.push("use");
@@ -84,6 +86,20 @@ pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
 
     Ok(html! {
         p.figure { strong { (ready) } " of " (counted(nodes.len(), "node")) " Ready" }
+        (node_list(at, &nodes))
+        (resource_gauges(&nodes, usage, pods))
+        @if is_partial(list) { p.muted.footnote { "Of the first " (nodes.len()) " nodes." } }
+        @if !unknown.is_empty() {
+            p.muted.footnote {
+                "Not shown: " (unknown.join(" and ")) ". Use needs current metrics; requests need "
+                "a list of all Pods, up to 1,000."
+            }
+        }
+    })
+}
+
+fn node_list(at: &Location, nodes: &[&Value]) -> Markup {
+    html! {
         ul.nodes {
             @for node in nodes.iter().take(MAX_NODES) {
                 @let name = text(node, "/metadata/name");
@@ -99,6 +115,12 @@ pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
                 li { a href=(at.to(View::List("nodes".into()))) { "All nodes" } }
             }
         }
+    }
+}
+
+/// The used and the requested share of the nodes' allocatable CPU and memory.
+fn resource_gauges(nodes: &[&Value], usage: Option<&Value>, pods: Option<&Value>) -> Markup {
+    html! {
         @for (meter, (unit, size)) in METERS.into_iter().zip(TOTALS) {
             @let (resource, title) = (meter.resource, meter.title);
             @let total = sum(nodes.iter().copied(), &format!("/status/allocatable/{resource}"));
@@ -110,14 +132,7 @@ pub(crate) fn capacity(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
                 @if let Some(used) = used { (meter.chart("nodes", used)) }
             }
         }
-        @if is_partial(list) { p.muted.footnote { "Of the first " (nodes.len()) " nodes." } }
-        @if !unknown.is_empty() {
-            p.muted.footnote {
-                "Not shown: " (unknown.join(" and ")) ". Use needs current metrics; requests need "
-                "a list of all Pods, up to 1,000."
-            }
-        }
-    })
+    }
 }
 
 fn amount(number: f64) -> String {
@@ -129,16 +144,7 @@ pub(crate) fn warnings(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
         sample::warnings(at.namespace(), cluster).map_err(|error| Problem::refused(&error))?;
 
     // The newest Event of each reason and message, and the objects that have such an Event.
-    let mut distinct: Vec<(&Value, BTreeSet<[&str; 3]>)> = Vec::new();
-    for &event in &events.objects {
-        let is_same = |other: &Value| ["reason", "message"].iter().all(|it| other[it] == event[it]);
-        let object = ["/kind", "/namespace", "/name"].map(|it| text(&event["involvedObject"], it));
-        if let Some((_, objects)) = distinct.iter_mut().find(|(other, _)| is_same(other)) {
-            objects.insert(object);
-        } else if distinct.len() < MAX_WARNINGS {
-            distinct.push((event, [object].into()));
-        }
-    }
+    let distinct = group_warnings(&events.objects);
 
     let subject = |event: &Value, more: usize| {
         html! {
@@ -163,4 +169,21 @@ pub(crate) fn warnings(at: &Location, cluster: &Snapshot) -> Result<Markup, Prob
             p.muted.footnote { "Of the first " (sample::MAX_WARNINGS) " warnings." }
         }
     })
+}
+
+/// Groups Events by reason and message, into at most [`MAX_WARNINGS`] groups. A group has its first
+/// Event, and the kind, namespace and name of each involved object.
+fn group_warnings<'a>(events: &[&'a Value]) -> Vec<(&'a Value, BTreeSet<[&'a str; 3]>)> {
+    let mut groups: Vec<(&Value, BTreeSet<[&str; 3]>)> = Vec::new();
+    for &event in events {
+        let is_same = |other: &Value| ["reason", "message"].iter().all(|it| other[it] == event[it]);
+        let object = ["/kind", "/namespace", "/name"].map(|it| text(&event["involvedObject"], it));
+
+        if let Some((_, objects)) = groups.iter_mut().find(|(first, _)| is_same(first)) {
+            objects.insert(object);
+        } else if groups.len() < MAX_WARNINGS {
+            groups.push((event, [object].into()));
+        }
+    }
+    groups
 }

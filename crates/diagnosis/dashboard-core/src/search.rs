@@ -102,34 +102,13 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         return Ok(notice(State::Unknown, "Search all kinds", &body));
     }
 
-    let mut kinds = Vec::new();
-    let mut unread = Vec::new();
-    for (group, of_group) in groups(cluster)? {
-        match of_group {
-            Ok(of_group) => kinds.extend(of_group),
-            Err(_) => unread.push(group.into()),
-        }
-    }
-    kinds.sort_by_cached_key(|kind| rank(&kind.resource()));
-
+    let (kinds, unread) = discover_kinds(cluster)?;
     let mut results = Results { unread, ..Results::default() };
-    for (index, kind) in kinds.iter().filter(|it| !SKIPPED.contains(&&*it.resource())).enumerate() {
-        if index >= MAX_KINDS {
-            results.unread.push(kind.resource());
-            continue;
-        }
-        match results.add(kind, at, cluster) {
-            Ok(()) => {}
-            Err(Problem::Forbidden(_)) => results.forbidden.push(kind.resource()),
-            Err(_) => results.unread.push(kind.resource()),
-        }
-    }
+    search_kinds(&kinds, &mut results, at, cluster);
     // Exact matches come first.
     results.hits.sort_by_cached_key(|hit| hit.name.to_lowercase() != wanted);
 
-    let mut named = Vec::from_iter(kinds.iter().filter(|kind| kind.has_name_starting(&wanted)));
-    named.sort_by_key(|kind| !kind.short_names.contains(&wanted));
-    named.truncate(MAX_LISTED_KINDS);
+    let named = matching_kinds(&kinds, &wanted);
     let count = results.hits.len();
 
     Ok(html! {
@@ -144,6 +123,51 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
             (results.notes(at))
         } }
     })
+}
+
+/// All kinds by rank, and the API groups that could not be read.
+fn discover_kinds(cluster: &Snapshot) -> Result<(Vec<Kind>, Vec<String>), Problem> {
+    let mut kinds: Vec<Kind> = Vec::new();
+    let mut unread = Vec::new();
+    for (group, discovered) in groups(cluster)? {
+        match discovered {
+            Ok(group_kinds) => kinds.extend(group_kinds),
+            Err(_) => unread.push(group.into()),
+        }
+    }
+
+    kinds.sort_by_cached_key(|kind| rank(&kind.resource()));
+    Ok((kinds, unread))
+}
+
+/// Searches the first [`MAX_KINDS`] kinds, and records the others as unread.
+fn search_kinds<'a>(
+    kinds: &'a [Kind],
+    results: &mut Results<'a>,
+    at: &Location,
+    cluster: &'a Snapshot,
+) {
+    let searchable = kinds.iter().filter(|it| !SKIPPED.contains(&&*it.resource()));
+    for (index, kind) in searchable.enumerate() {
+        if index >= MAX_KINDS {
+            results.unread.push(kind.resource());
+            continue;
+        }
+
+        match results.add(kind, at, cluster) {
+            Ok(()) => {}
+            Err(Problem::Forbidden(_)) => results.forbidden.push(kind.resource()),
+            Err(_) => results.unread.push(kind.resource()),
+        }
+    }
+}
+
+/// The kinds with a name that starts with `prefix`. An exact short name comes first.
+fn matching_kinds<'a>(kinds: &'a [Kind], prefix: &str) -> Vec<&'a Kind> {
+    let mut matching = Vec::from_iter(kinds.iter().filter(|kind| kind.has_name_starting(prefix)));
+    matching.sort_by_key(|kind| !kind.short_names.iter().any(|name| name == prefix));
+    matching.truncate(MAX_LISTED_KINDS);
+    matching
 }
 
 fn table(kinds: &[&Kind], hits: &[Hit<'_>], at: &Location) -> Markup {

@@ -19,24 +19,11 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         return Err(card(notice(State::Unknown, "Replication is not part of the history", &body)));
     }
 
-    let report = read(cluster, "/sites").and_then(|report| match report["refused"].as_str() {
-        // A server without a group answers with success, and with the reason instead of a report.
-        Some(reason) => Err(Problem::Missing(reason.into())),
-        None => Ok(report),
-    });
-    let report = report.map_err(|problem| match problem {
-        Problem::Missing(_) => {
-            let body = html! {
-                p {
-                    "It is a single server, uses an external etcd, or is not knarr. Servers form "
-                    "a group with " code { "knarr server --site NAME" }
-                    " and " code { "--join" } "."
-                }
-            };
-            card(notice(State::Unknown, "This cluster has no Raft group", &body))
-        }
-        problem => card(problem.render(at)),
-    })?;
+    let report = match read_report(cluster) {
+        Ok(report) => report,
+        Err(Problem::Missing(_)) => return Err(card(no_group_notice())),
+        Err(problem) => return Err(card(problem.render(at))),
+    };
 
     let mut names = Vec::from_iter(items(report, "/members").map(|it| text(it, "/site")));
     names.sort_unstable();
@@ -53,6 +40,26 @@ pub(crate) fn render(at: &Location, cluster: &Snapshot) -> Result<Markup, Proble
         }
         div.sites { @for name in names { (site(name, report)) } }
     })
+}
+
+fn read_report(cluster: &Snapshot) -> Result<&Value, Problem> {
+    let report = read(cluster, "/sites")?;
+    match report["refused"].as_str() {
+        // A server without a group answers with success, and with the reason instead of a report.
+        Some(reason) => Err(Problem::Missing(reason.into())),
+        None => Ok(report),
+    }
+}
+
+fn no_group_notice() -> Markup {
+    let body = html! {
+        p {
+            "It is a single server, uses an external etcd, or is not knarr. Servers form "
+            "a group with " code { "knarr server --site NAME" }
+            " and " code { "--join" } "."
+        }
+    };
+    notice(State::Unknown, "This cluster has no Raft group", &body)
 }
 
 fn overall(report: &Value) -> State {

@@ -19,33 +19,42 @@ pub(crate) fn explain(autoscaler: &Object<'_>, cluster: &Snapshot) -> Option<Fin
         causes.extend(conditions::with_status(autoscaler, kind, "False"));
     }
 
-    let limited = autoscaler.condition("ScalingLimited");
-    if limited.is_some_and(|it| it["status"] == "True" && it["reason"] == "TooManyReplicas") {
-        let limit = autoscaler.count("/spec/maxReplicas");
-        let message = format!("the load calls for more than its maxReplicas of {limit}");
-        let remedy = "raise maxReplicas; if the Pods are idle, raise their request or the target";
-        causes.push(
-            Finding::new(Code::AtMaxReplicas, message).because(loads(autoscaler)).remedy(remedy),
-        );
-    }
-
+    causes.extend(at_max_replicas(autoscaler));
     causes.extend(missing_adapter(autoscaler, cluster));
     causes.extend(restriction(autoscaler));
-
-    let target_of = |it: &Object<'_>| {
-        ["kind", "name"].map(|field| it.at("/spec/scaleTargetRef")[field].clone())
-    };
-    for other in cluster.objects(AUTOSCALERS, autoscaler.namespace()) {
-        if other.name() != autoscaler.name() && target_of(&other) == target_of(autoscaler) {
-            let duplicate = other.finding(Code::DuplicateAutoscaler, "has the same target");
-            causes.push(duplicate.remedy("delete one of them"));
-        }
-    }
+    causes.extend(duplicate_autoscalers(autoscaler, cluster));
 
     autoscaler
         .finding(Code::NotScaling, "cannot scale its target as needed")
         .because(causes)
         .if_caused()
+}
+
+fn at_max_replicas(autoscaler: &Object<'_>) -> Option<Finding> {
+    let limited = autoscaler.condition("ScalingLimited")?;
+    if limited["status"] != "True" || limited["reason"] != "TooManyReplicas" {
+        return None;
+    }
+
+    let limit = autoscaler.count("/spec/maxReplicas");
+    let message = format!("the load calls for more than its maxReplicas of {limit}");
+    let remedy = "raise maxReplicas; if the Pods are idle, raise their request or the target";
+    Some(Finding::new(Code::AtMaxReplicas, message).because(loads(autoscaler)).remedy(remedy))
+}
+
+fn duplicate_autoscalers(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let target_of = |it: &Object<'_>| {
+        ["kind", "name"].map(|field| it.at("/spec/scaleTargetRef")[field].clone())
+    };
+
+    let mut findings = Vec::new();
+    for other in cluster.objects(AUTOSCALERS, autoscaler.namespace()) {
+        if other.name() != autoscaler.name() && target_of(&other) == target_of(autoscaler) {
+            let duplicate = other.finding(Code::DuplicateAutoscaler, "has the same target");
+            findings.push(duplicate.remedy("delete one of them"));
+        }
+    }
+    findings
 }
 
 /// Reports a scale target that is missing, or lacks the requests that utilization metrics need.
@@ -65,30 +74,47 @@ fn target_problems(autoscaler: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> 
         return Vec::from_iter(missing.map(|missing| missing.because(hint)));
     };
 
+    match unscalable_target(autoscaler, &workload) {
+        Some(finding) => [finding].into(),
+        None => metric_problems(autoscaler, &workload, cluster),
+    }
+}
+
+/// Reports an existing target that is named with the wrong API version, or is scaled to zero.
+fn unscalable_target(autoscaler: &Object<'_>, workload: &Object<'_>) -> Option<Finding> {
     let version = autoscaler.text("/spec/scaleTargetRef/apiVersion");
     if !version.starts_with("apps/") && autoscaler.condition_is("AbleToScale", "False").is_some() {
         let message = format!(
             "scaleTargetRef has apiVersion {version:?}, but {} is in apps/v1",
             workload.id()
         );
-        return [Finding::new(Code::ObjectNotFound, message).remedy("set apiVersion: apps/v1")]
-            .into();
+        return Some(Finding::new(Code::ObjectNotFound, message).remedy("set apiVersion: apps/v1"));
     }
 
     if workload.at("/spec/replicas") == 0 {
         let message = "has 0 replicas, which turns its autoscaler off";
         let remedy = format!("{} --replicas=1", workload.kubectl("scale"));
-        return [workload.finding(Code::ScaledToZero, message).remedy(remedy)].into();
+        return Some(workload.finding(Code::ScaledToZero, message).remedy(remedy));
     }
+    None
+}
 
+/// Reports what distorts or prevents the target's metrics: missing requests, and foreign Pods.
+fn metric_problems(
+    autoscaler: &Object<'_>,
+    workload: &Object<'_>,
+    cluster: &Snapshot,
+) -> Vec<Finding> {
     let is_active = autoscaler.condition_is("ScalingActive", "True").is_some();
-    let foreign = foreign_pod(&workload, cluster).map(|it| it.suspicion_if(is_active));
+    let foreign = foreign_pod(workload, cluster).map(|it| it.suspicion_if(is_active));
+
     // A LimitRange may give the Pods the requests that the template lacks.
-    if is_active || !workload.at("/spec/template/spec/resources").is_null() {
+    let has_pod_resources = !workload.at("/spec/template/spec/resources").is_null();
+    if is_active || has_pod_resources {
         return Vec::from_iter(foreign);
     }
 
-    let mut findings = missing_requests(autoscaler, &workload);
+    let mut findings = missing_requests(autoscaler, workload);
     findings.extend(foreign);
     findings
 }

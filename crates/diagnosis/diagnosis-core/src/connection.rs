@@ -45,13 +45,13 @@ fn between(
     let (source, destination) = pair(&sources, &destinations).ok_or_else(no_address)?;
     let connection = Connection { from: source, to: destination, protocol: Protocol::Tcp, port };
 
-    let mut causes = Vec::new();
-    let mut unread = Vec::new();
+    let mut denials = Vec::new();
+    let mut unread_policies = Vec::new();
     for (pod, direction) in [(&from, Direction::Egress), (&to, Direction::Ingress)] {
         let (access, finding) = evaluate_policies(pod, direction, &connection, cluster)?;
         match access {
-            Access::Denied => causes.push(finding),
-            _ => unread = finding.causes,
+            Access::Denied => denials.push(finding),
+            _ => unread_policies = finding.causes,
         }
     }
 
@@ -59,14 +59,14 @@ fn between(
     if let Some(blocked) = node_paths::between_pods([&from, &to], Family::of(destination), cluster)
     {
         let finding = from.finding(Code::ConnectionDenied, &format!("cannot connect to {target}"));
-        return Ok(finding.because(causes).because([blocked]));
+        return Ok(finding.because(denials).because([blocked]));
     }
 
-    if causes.is_empty() {
+    if denials.is_empty() {
         let message = format!("can connect to {target}: no network policy denies it");
-        Ok(from.finding(Code::Passed, &message).because(unread))
+        Ok(from.finding(Code::Passed, &message).because(unread_policies))
     } else {
         let message = format!("is not allowed to connect to {target}");
-        Ok(from.finding(Code::ConnectionDenied, &message).because(causes))
+        Ok(from.finding(Code::ConnectionDenied, &message).because(denials))
     }
 }

@@ -129,17 +129,18 @@ impl<'a> Request<'a> {
     /// The fields of a rule that do not match.
     fn mismatches(&self, rule: &Value) -> Vec<&'static str> {
         let has = |field: &str, wanted: &str| {
-            let is_any = |it: &str| it.strip_prefix('*').is_some_and(|rest| wanted.ends_with(rest));
-            strings(rule, &format!("/{field}")).any(|it| it == wanted || is_any(it))
+            let matches_wildcard =
+                |it: &str| it.strip_prefix('*').is_some_and(|rest| wanted.ends_with(rest));
+            strings(rule, &format!("/{field}")).any(|it| it == wanted || matches_wildcard(it))
         };
-        let is_named = rule["resourceNames"][0].is_null()
+        let allows_name = rule["resourceNames"][0].is_null()
             || self.name.is_some_and(|it| has("resourceNames", it));
 
         let fields = [
             ("verbs", has("verbs", self.verb)),
             ("apiGroups", has("apiGroups", self.group)),
             ("resources", has("resources", self.resource)),
-            ("resourceNames", is_named),
+            ("resourceNames", allows_name),
         ];
         fields.into_iter().filter(|(_, matches)| !matches).map(|(field, _)| field).collect()
     }
@@ -158,32 +159,46 @@ impl<'a> Request<'a> {
         };
 
         if !self.is_in_scope(binding) && self.is_allowed_by(binding, cluster) {
-            let message = format!("allows it only in namespace {}", binding.namespace());
-            let remedy = match self.namespace {
-                Some(namespace) => format!("bind the role in namespace {namespace}"),
-                None => "make the program use its own namespace, or use a ClusterRole with a \
-                                     ClusterRoleBinding"
-                    .into(),
-            };
-            return Some(binding.finding(Code::InvalidRule, &message).remedy(remedy));
+            return Some(self.explain_wrong_scope(binding));
         }
 
-        // Look for a rule that differs from the request in exactly one field.
-        let base = self.resource.split('/').next()?;
-        let is_related = |rule: &Value| {
-            strings(rule, "/resources").any(|it| base.starts_with(it.trim_end_matches('s')))
+        let (rule, field) = self.nearest_rule(&role)?;
+        Some(self.explain_mismatch(&role, rule, field))
+    }
+
+    fn explain_wrong_scope(&self, binding: &Object<'_>) -> Finding {
+        let message = format!("allows it only in namespace {}", binding.namespace());
+        let remedy = match self.namespace {
+            Some(namespace) => format!("bind the role in namespace {namespace}"),
+            None => "make the program use its own namespace, or use a ClusterRole with a \
+                     ClusterRoleBinding"
+                .into(),
+        };
+        binding.finding(Code::InvalidRule, &message).remedy(remedy)
+    }
+
+    /// A rule that differs from the request in exactly one field, and that field.
+    fn nearest_rule<'r>(&self, role: &'r Object<'_>) -> Option<(&'r Value, &'static str)> {
+        let parent_resource = self.resource.split('/').next()?;
+        let has_similar_resource = |rule: &Value| {
+            strings(rule, "/resources")
+                .any(|it| parent_resource.starts_with(it.trim_end_matches('s')))
         };
         let near_misses = role.list("/rules").filter_map(|rule| match self.mismatches(rule)[..] {
-            [field] if field != "resources" || is_related(rule) => Some((rule, field)),
+            ["resources"] if !has_similar_resource(rule) => None,
+            [field] => Some((rule, field)),
             _ => None,
         });
-        // Another rule may grant other verbs on purpose.
-        let (rule, field) = near_misses.min_by_key(|(_, field)| match *field {
+
+        // Verbs rank last: a rule may grant other verbs on purpose.
+        near_misses.min_by_key(|(_, field)| match *field {
             "resourceNames" => 0,
             "verbs" => 2,
             _ => 1,
-        })?;
+        })
+    }
 
+    fn explain_mismatch(&self, role: &Object<'_>, rule: &Value, field: &str) -> Finding {
         let wanted = match field {
             "verbs" => Some(self.verb),
             "apiGroups" => Some(self.group),
@@ -198,10 +213,7 @@ impl<'a> Request<'a> {
         let listed =
             abbreviated_list(strings(rule, &format!("/{field}")).map(|it| format!("{it:?}")));
         let message = format!("has a rule for it, but its {field} are {listed}, {difference}");
-        Some(
-            role.finding(Code::InvalidRule, &message)
-                .remedy(format!("correct {field} in that rule")),
-        )
+        role.finding(Code::InvalidRule, &message).remedy(format!("correct {field} in that rule"))
     }
 
     /// A binding that would allow the request, but names a similar ServiceAccount.

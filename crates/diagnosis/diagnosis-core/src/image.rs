@@ -77,10 +77,7 @@ pub(crate) fn explain(
         format!("{title}: image {image} is unavailable: {message}"),
     );
 
-    let on_node =
-        cluster.find(NODES, "", node).into_iter().flat_map(|it| it.list("/status/images"));
-    let present = on_node.flat_map(|it| strings(it, "/names")).filter(|it| !it.contains('@'));
-    let present: Vec<&str> = present.map(short).collect();
+    let present = tagged_images(node, cluster);
 
     let (repository, tag) = split(short(image));
     if present.iter().any(|it| split(it) == (repository, tag)) && reason != "ErrImageNeverPull" {
@@ -91,24 +88,50 @@ pub(crate) fn explain(
     }
     let finding = finding.because(similar_images(repository, &present, node));
 
-    let secrets = credentials::pull_secrets(pod, "/spec", cluster);
+    explain_pull_failure(finding, pod, image, reason, message, cluster)
+}
+
+/// The short names of a node's images, without those by digest.
+fn tagged_images<'a>(node: &str, cluster: &'a Snapshot) -> Vec<&'a str> {
+    let Some(node) = cluster.find(NODES, "", node) else { return Vec::new() };
+    let names = node.list("/status/images").flat_map(|image| strings(image, "/names"));
+    names.filter(|name| !name.contains('@')).map(short).collect()
+}
+
+/// Adds to `finding` the causes and remedies that the waiting state's reason and message suggest.
+fn explain_pull_failure(
+    finding: Finding,
+    pod: &Object<'_>,
+    image: &str,
+    reason: &str,
+    message: &str,
+    cluster: &Snapshot,
+) -> Finding {
+    let node = pod.text("/spec/nodeName");
+    let secret_problems = credentials::pull_secrets(pod, "/spec", cluster);
     let failure = FAILURES.iter().find(|(phrases, ..)| logs::mentions(message, phrases));
+
     match (reason, failure) {
         ("ErrImageNeverPull", _) => finding.remedy(format!(
             "import it on node/{node} (knarr images import FILE), or change imagePullPolicy: Never"
         )),
         ("InvalidImageName", _) => finding.remedy(
             "write [REGISTRY/]REPOSITORY[:TAG]: in lower case, without a scheme, spaces or \
-                variables",
+             variables",
         ),
-        (_, Some((_, Code::RegistryDenied, ..))) if !secrets.is_empty() => finding.because(secrets),
-        (_, Some((_, Code::RegistryDenied, ..))) => finding.because([denied(pod, image, cluster)]),
+        (_, Some((_, Code::RegistryDenied, ..))) => {
+            if secret_problems.is_empty() {
+                finding.because([denied(pod, image, cluster)])
+            } else {
+                finding.because(secret_problems)
+            }
+        }
         (_, Some((_, code, explanation, remedy))) => {
             let cause = Finding::new(*code, *explanation).remedy(*remedy);
-            finding.because([cause]).because(secrets)
+            finding.because([cause]).because(secret_problems)
         }
         _ => finding
-            .because(secrets)
+            .because(secret_problems)
             .remedy("check the image name and tag, and that the node can reach the registry"),
     }
 }
@@ -149,62 +172,64 @@ fn registries(secret: &Object<'_>) -> Vec<String> {
 /// The reason that a registry refuses a Pod whose pull Secrets exist.
 fn denied(pod: &Object<'_>, image: &str, cluster: &Snapshot) -> Finding {
     let registry = registry(image);
-    let namespace = pod.namespace();
-    let has_credentials = |secret: &Object<'_>| {
-        registries(secret).iter().any(|host| matches_registry(host, registry))
-    };
-
     let names: Vec<&str> = pod.list("/spec/imagePullSecrets").map(|it| text(it, "/name")).collect();
     let secrets: Vec<_> =
-        names.iter().filter_map(|name| cluster.find(SECRETS, namespace, name)).collect();
-    let finding = |message: String| Finding::new(Code::RegistryDenied, message);
+        names.iter().filter_map(|name| cluster.find(SECRETS, pod.namespace(), name)).collect();
+
     // A Secret that could not be read may have the credentials too.
-    if secrets.iter().any(has_credentials) || secrets.len() < names.len() {
+    if secrets.iter().any(|it| has_credentials(it, registry)) || secrets.len() < names.len() {
         let message = format!(
             "{registry} rejects the credentials in imagePullSecrets, or has no such repository"
         );
-        return finding(message)
+        return Finding::new(Code::RegistryDenied, message)
             .remedy("check the name of the image, and renew the password or token");
     }
-
     if let Some(secret) = secrets.first() {
-        let hosts = abbreviated_list(registries(secret).iter());
-        let contents = if hosts.is_empty() {
-            "no registry under \"auths\"".into()
-        } else {
-            format!("credentials for {hosts}")
-        };
-        let message = format!("has {contents}, but the image is from {registry}");
-        return secret
-            .finding(Code::RegistryDenied, &message)
-            .remedy(format!("recreate it with --docker-server={registry}"));
+        return wrong_registry(secret, registry);
     }
 
-    let path = format!(
-        "{}?fieldSelector=type%3Dkubernetes.io%2Fdockerconfigjson",
-        SECRETS.path(namespace)
-    );
-    let unused = cluster.items(&path).map(|tree| Object::of(SECRETS, tree)).find(has_credentials);
-    let account = pod.text("/spec/serviceAccountName");
-    let unused_hint = unused.map(|it| {
-        it.finding(
-            Code::Hint,
-            &format!(
-                "has credentials for it, but neither the Pod nor, at its creation, \
-                 serviceaccount/{account} named it"
-            ),
-        )
-    });
-
-    finding(format!(
+    let message = format!(
         "{registry} needs credentials or has no such repository, and the Pod has no \
-         imagePullSecrets"
-    ))
-    .because(unused_hint)
-    .remedy(
-        "check the name of the image, or add a Secret with the registry's credentials to \
-         imagePullSecrets",
-    )
+             imagePullSecrets"
+    );
+    let remedy = "check the name of the image, or add a Secret with the registry's credentials to \
+                      imagePullSecrets";
+    Finding::new(Code::RegistryDenied, message)
+        .because(unused_secret_hint(pod, registry, cluster))
+        .remedy(remedy)
+}
+
+fn has_credentials(secret: &Object<'_>, registry: &str) -> bool {
+    registries(secret).iter().any(|host| matches_registry(host, registry))
+}
+
+fn wrong_registry(secret: &Object<'_>, registry: &str) -> Finding {
+    let hosts = abbreviated_list(registries(secret).iter());
+    let contents = if hosts.is_empty() {
+        "no registry under \"auths\"".into()
+    } else {
+        format!("credentials for {hosts}")
+    };
+
+    let message = format!("has {contents}, but the image is from {registry}");
+    secret
+        .finding(Code::RegistryDenied, &message)
+        .remedy(format!("recreate it with --docker-server={registry}"))
+}
+
+/// Points to a Secret in the Pod's namespace that has credentials for the registry.
+fn unused_secret_hint(pod: &Object<'_>, registry: &str, cluster: &Snapshot) -> Option<Finding> {
+    let collection = SECRETS.path(pod.namespace());
+    let path = format!("{collection}?fieldSelector=type%3Dkubernetes.io%2Fdockerconfigjson");
+    let mut secrets = cluster.items(&path).map(|tree| Object::of(SECRETS, tree));
+    let unused = secrets.find(|secret| has_credentials(secret, registry))?;
+
+    let account = pod.text("/spec/serviceAccountName");
+    let message = format!(
+        "has credentials for it, but neither the Pod nor, at its creation, \
+         serviceaccount/{account} named it"
+    );
+    Some(unused.finding(Code::Hint, &message))
 }
 
 /// Whether a host in a pull Secret, which may start with a wildcard, matches the registry.

@@ -2,6 +2,7 @@
 
 use alloc::collections::BTreeSet;
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::ObjectKey;
@@ -187,51 +188,54 @@ fn controller(ingress: &Object<'_>, cluster: &Snapshot) -> Option<Controller> {
     };
 
     let cause = match answer {
-        Answer::Absent => {
-            let hints = missing(INGRESS_CLASSES, "", name, cluster).unwrap_or_default();
-            let text = match name {
-                "" => "it has no class".into(),
-                _ => format!("IngressClass {name:?} does not exist"),
-            };
-            Finding { code: Code::ObjectNotFound, text, ..hints }
-        }
-        Answer::Found(class) => match text(class, "/spec/controller") {
-            _ if is_served(class) => return Some(Controller::Knarr),
-            _ if has_address(ingress) => return Some(Controller::Other),
-            other => Finding::new(
-                Code::ControllerMissing,
-                format!("the controller of its class, {other}, has not given it an address"),
-            ),
-        },
+        Answer::Absent => return Some(Controller::Missing(absent_class(ingress, name, cluster))),
+        Answer::Found(class) if is_served(class) => return Some(Controller::Knarr),
         // Users of one namespace usually cannot read classes.
         Answer::Refused(_) if name == "knarr" => return Some(Controller::Knarr),
-        Answer::Refused(_) if has_address(ingress) => return Some(Controller::Other),
-        Answer::Refused(error) => Finding::new(
-            Code::AddressPending,
-            format!("it has no address, and its class is unknown: {error}"),
-        ),
+        _ if has_address(ingress) => return Some(Controller::Other),
+        Answer::Found(class) => {
+            let other = text(class, "/spec/controller");
+            let message =
+                format!("the controller of its class, {other}, has not given it an address");
+            Finding::new(Code::ControllerMissing, message)
+        }
+        Answer::Refused(error) => {
+            let message = format!("it has no address, and its class is unknown: {error}");
+            Finding::new(Code::AddressPending, message)
+        }
     };
+    Some(Controller::Missing(cause.remedy(class_remedy(ingress))))
+}
 
-    let field = match ingress.at("/metadata/annotations")[CLASS].is_string() {
-        true => format!("the annotation {CLASS}"),
-        false => "spec.ingressClassName".into(),
-    };
-    let cause = cause.remedy(format!("run a controller for its class, or set {field} to knarr"));
-    let is_class_missing = matches!(answer, Answer::Absent) && !name.is_empty();
-    if !is_class_missing {
-        return Some(Controller::Missing(cause));
+/// Explains an Ingress whose class `name` is empty or does not exist.
+fn absent_class(ingress: &Object<'_>, name: &str, cluster: &Snapshot) -> Finding {
+    let hints = missing(INGRESS_CLASSES, "", name, cluster).unwrap_or_default();
+    let finding = Finding { code: Code::ObjectNotFound, ..hints }.remedy(class_remedy(ingress));
+    if name.is_empty() {
+        return Finding { text: "it has no class".into(), ..finding };
     }
 
+    let text = format!("IngressClass {name:?} does not exist");
     let name = quoted(name);
     let remedy =
         format!("to serve this class with knarr, start the servers with --ingress-classes {name}");
-    Some(Controller::Missing(cause.remedy(remedy)))
+    Finding { text, ..finding }.remedy(remedy)
+}
+
+fn class_remedy(ingress: &Object<'_>) -> String {
+    let field = if ingress.at("/metadata/annotations")[CLASS].is_string() {
+        format!("the annotation {CLASS}")
+    } else {
+        "spec.ingressClassName".into()
+    };
+    format!("run a controller for its class, or set {field} to knarr")
 }
 
 /// Problems with the Secrets for TLS and authentication.
 fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let namespace = ingress.namespace();
     let served: BTreeSet<&str> = ingress.list("/spec/rules").map(|it| text(it, "/host")).collect();
+
     let mut causes = Vec::new();
     for tls in ingress.list("/spec/tls") {
         let name = text(tls, "/secretName");
@@ -243,25 +247,40 @@ fn secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
             causes.push(unissued.unwrap_or(missing));
         }
 
-        let is_used = |name: &&str| served.iter().any(|it| covers(name, it) || covers(it, name));
-        let serves_any_host = served.is_empty() || served.contains("");
-        if !hosts.is_empty() && !serves_any_host && !hosts.iter().any(is_used) {
-            let hosts = abbreviated_list(hosts.iter());
-            let served = abbreviated_list(served.iter());
-            let message = format!("spec.tls is for {hosts}, but the rules are for {served}");
-            let remedy = "list the hosts of the rules in spec.tls";
-            causes.push(Finding::new(Code::TlsHostMismatch, message).remedy(remedy));
-        }
+        causes.extend(tls_host_mismatch(&hosts, &served));
     }
 
+    causes.extend(missing_auth_secrets(ingress, cluster));
+    causes
+}
+
+/// Reports an entry of `spec.tls` whose `hosts` match none of those that the rules serve.
+fn tls_host_mismatch(hosts: &[&str], served: &BTreeSet<&str>) -> Option<Finding> {
+    let is_used = |name: &&str| served.iter().any(|it| covers(name, it) || covers(it, name));
+    let serves_any_host = served.is_empty() || served.contains("");
+    if hosts.is_empty() || serves_any_host || hosts.iter().any(is_used) {
+        return None;
+    }
+
+    let hosts = abbreviated_list(hosts.iter());
+    let served = abbreviated_list(served.iter());
+    let message = format!("spec.tls is for {hosts}, but the rules are for {served}");
+    let remedy = "list the hosts of the rules in spec.tls";
+    Some(Finding::new(Code::TlsHostMismatch, message).remedy(remedy))
+}
+
+/// Checks the annotations that name a Secret as `[NAMESPACE/]NAME`, in the Ingress's namespace.
+fn missing_auth_secrets(ingress: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let namespace = ingress.namespace();
+    let mut findings = Vec::new();
     for key in ["auth-secret", "auth-tls-secret"].map(|name| format!("{NGINX}/{name}")) {
         let value = ingress.at("/metadata/annotations")[&key].as_str().unwrap_or_default();
         let (secret_namespace, name) = value.split_once('/').unwrap_or((namespace, value));
         if secret_namespace == namespace {
-            causes.extend(dangling(&key, SECRETS, namespace, name, cluster));
+            findings.extend(dangling(&key, SECRETS, namespace, name, cluster));
         }
     }
-    causes
+    findings
 }
 
 /// Hosts that belong to another namespace, by the gateway's record of claims.

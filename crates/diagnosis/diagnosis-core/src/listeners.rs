@@ -148,22 +148,28 @@ pub(crate) fn loopback_in_command(port: &Value, pod: &Object<'_>) -> Option<Find
 
     let declares = |it: &&Value| items(it, "/ports").any(|declared| ports::is(declared, target));
     let container = containers(pod.at("/spec")).find(declares)?;
-    let words = strings(container, "/command").chain(strings(container, "/args"));
-    let words: Vec<&str> = words.flat_map(|it| it.split([' ', '\n', '=', ';'])).collect();
-    if words.iter().any(|word| word.contains("0.0.0.0") || word.contains("[::]")) {
-        return None;
-    }
-
-    let has_one_port = items(container, "/ports").count() == 1;
-    let host = LOOPBACK.into_iter().find(|host| {
-        let is_bound = |pair: &[&str]| BIND_FLAGS.contains(&pair[0]) && pair[1] == *host;
-        words.contains(&format!("{host}:{number}").as_str())
-            || has_one_port && words.windows(2).any(is_bound)
-    })?;
+    let host = bound_loopback_host(container, number)?;
 
     let message = format!("has a command that binds port {number} to {host}, a loopback address");
     Some(
         pod.finding(Code::ListensOnLoopback, &message)
             .remedy("listen on 0.0.0.0: Services connect to the Pod's address"),
     )
+}
+
+/// The loopback host to which a container's command binds a port, unless it also names a wildcard.
+fn bound_loopback_host(container: &Value, port: u64) -> Option<&'static str> {
+    let words = strings(container, "/command").chain(strings(container, "/args"));
+    let words: Vec<&str> = words.flat_map(|it| it.split([' ', '\n', '=', ';'])).collect();
+    if words.iter().any(|word| word.contains("0.0.0.0") || word.contains("[::]")) {
+        return None;
+    }
+
+    // A flag with only a host does not say which of several ports it is for.
+    let has_one_port = items(container, "/ports").count() == 1;
+    LOOPBACK.into_iter().find(|host| {
+        let is_bind_flag = |pair: &[&str]| BIND_FLAGS.contains(&pair[0]) && pair[1] == *host;
+        let has_host_and_port = words.contains(&format!("{host}:{port}").as_str());
+        has_host_and_port || (has_one_port && words.windows(2).any(is_bind_flag))
+    })
 }

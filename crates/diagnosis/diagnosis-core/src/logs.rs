@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, encoded};
+use knarr_json_core::Value;
 
 use crate::container::{self, Container};
 use crate::credentials::decoded;
@@ -186,8 +187,13 @@ fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(
         }
     }
 
+    (values_to_redact(&versions), result)
+}
+
+/// Each value of the Secrets in Base64, and each of its decoded lines, longest first.
+fn values_to_redact(secrets: &[&Value]) -> Vec<String> {
     let mut values = Vec::new();
-    for (_, value) in versions.into_iter().flat_map(|secret| pairs(&secret["data"])) {
+    for (_, value) in secrets.iter().flat_map(|secret| pairs(&secret["data"])) {
         let plain = decoded(value);
         let lines = plain.lines().map(str::trim).chain([value]);
         values.extend(lines.filter(|line| !line.is_empty()).map(ToString::to_string));
@@ -195,7 +201,7 @@ fn secret_values(pod: &Object<'_>, cluster: &Snapshot) -> (Vec<String>, Result<(
 
     values.sort_by(|a, b| b.len().cmp(&a.len()).then_with(|| a.cmp(b)));
     values.dedup();
-    (values, result)
+    values
 }
 
 /// When the current and previous runs of a Pod's containers started.
@@ -220,26 +226,27 @@ fn redact(output: &str, values: &[String]) -> String {
     let mut rest = output;
     while let Some(next) = rest.chars().next() {
         let starts_word = !result.ends_with(char::is_alphanumeric);
-        // A short value counts only as a whole word.
-        let starts_here = |value: &&String| {
-            rest.strip_prefix(value.as_str()).is_some_and(|after| {
-                value.len() >= SHORT || starts_word && !after.starts_with(char::is_alphanumeric)
-            })
-        };
-        // A ServiceAccount token is a JWT, which starts with `{"` in Base64.
-        let token_length = (starts_word && rest.starts_with("eyJ"))
-            .then(|| rest.find(char::is_whitespace).unwrap_or(rest.len()));
-
-        match values.iter().find(starts_here).map(String::len).max(token_length) {
-            Some(length) => {
-                result.push_str(REDACTED);
-                rest = &rest[length..];
-            }
-            None => {
-                result.push(next);
-                rest = &rest[next.len_utf8()..];
-            }
+        if let Some(length) = leading_secret_length(rest, values, starts_word) {
+            result.push_str(REDACTED);
+            rest = &rest[length..];
+        } else {
+            result.push(next);
+            rest = &rest[next.len_utf8()..];
         }
     }
     result
+}
+
+/// The length of the Secret value or token that `output` starts with; the longer, if both match.
+fn leading_secret_length(output: &str, values: &[String], starts_word: bool) -> Option<usize> {
+    let value = values.iter().find(|value| {
+        let Some(after) = output.strip_prefix(value.as_str()) else { return false };
+        let is_whole_word = starts_word && !after.starts_with(char::is_alphanumeric);
+        value.len() >= SHORT || is_whole_word
+    });
+
+    // A ServiceAccount token is a JWT, which starts with `{"` in Base64.
+    let is_token = starts_word && output.starts_with("eyJ");
+    let token_length = is_token.then(|| output.find(char::is_whitespace).unwrap_or(output.len()));
+    value.map(String::len).max(token_length)
 }

@@ -2,6 +2,7 @@
 
 use alloc::format;
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use knarr_json_core::{Value, json};
 use knarr_kube_proxy_core::{Access, Connection, Direction, Protocol};
@@ -204,17 +205,7 @@ pub(crate) fn dropped(
 ) -> Option<Finding> {
     let port = drop.port;
     let protocol = Protocol::parse(&drop.protocol)?;
-    if drop.outbound && port == 53 && blocked_dns(pod, cluster).is_some() {
-        return None;
-    }
-
-    // The node had no rules for a new Service yet, so the policy saw the Service's address.
-    for service in cluster.objects(SERVICES, pod.namespace()) {
-        if strings(service.tree, "/spec/clusterIPs").any(|ip| ip == drop.peer) {
-            return None;
-        }
-    }
-    if !drop.outbound && drop.peer.is_empty() && admits_other_namespace(pod, drop, cluster) {
+    if has_other_explanation(pod, drop, cluster) {
         return None;
     }
 
@@ -225,11 +216,7 @@ pub(crate) fn dropped(
         .objects(PODS, pod.namespace())
         .find(|it| has_address(it) && !it.is("/spec/hostNetwork"));
 
-    let local = *addresses(pod)
-        .iter()
-        .find(|local| peer_ip.is_none_or(|it| it.is_ipv4() == local.is_ipv4()))?;
-    // An address that no Pod has stands for the hidden one.
-    let remote = peer_ip.unwrap_or(if local.is_ipv4() { [0; 4].into() } else { [0_u8; 16].into() });
+    let (local, remote) = address_pair(pod, peer_ip)?;
 
     let (direction, from, to, traffic) = match drop.outbound {
         true => (Direction::Egress, local, remote, "its connections to"),
@@ -251,6 +238,33 @@ pub(crate) fn dropped(
         Finding::new(Code::PolicyDenies, message)
             .because([Finding { code: Code::Detail, ..cause }]),
     )
+}
+
+/// Whether a drop is reported as blocked DNS, or is no evidence against the current policies.
+fn has_other_explanation(pod: &Object<'_>, drop: &DroppedConnection, cluster: &Snapshot) -> bool {
+    let is_dns_query = drop.outbound && drop.port == 53;
+    if is_dns_query && blocked_dns(pod, cluster).is_some() {
+        return true;
+    }
+
+    // The node had no rules for a new Service yet, so the policy saw the Service's address.
+    for service in cluster.objects(SERVICES, pod.namespace()) {
+        if strings(service.tree, "/spec/clusterIPs").any(|ip| ip == drop.peer) {
+            return true;
+        }
+    }
+
+    let is_from_other_namespace = !drop.outbound && drop.peer.is_empty();
+    is_from_other_namespace && admits_other_namespace(pod, drop, cluster)
+}
+
+/// The Pod's address in the peer's family, and the peer's. The unspecified address, which no Pod
+/// has, stands for a hidden peer.
+fn address_pair(pod: &Object<'_>, peer: Option<IpAddr>) -> Option<(IpAddr, IpAddr)> {
+    let is_same_family = |local: &IpAddr| peer.is_none_or(|it| it.is_ipv4() == local.is_ipv4());
+    let local = addresses(pod).into_iter().find(is_same_family)?;
+    let unspecified = if local.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
+    Some((local, peer.unwrap_or(unspecified)))
 }
 
 /// Whether some Pods of another namespace may connect to a port. A new one among them is dropped

@@ -139,26 +139,36 @@ fn decide(
         return (access, cluster_verdict(pod, side, access, policy, remedy));
     }
 
-    let mut isolating: Vec<(Resource, &Value)> = policies;
-    isolating.retain(|policy| end.access(&[*policy]) != Access::NotIsolated);
-    let names: Vec<&str> = isolating.iter().map(|(_, it)| text(it, "/metadata/name")).collect();
+    if let Some(verdict) = namespaced_verdict(end, pod, side, policies) {
+        return verdict;
+    }
 
-    match end.access(&isolating) {
-        Access::NotIsolated => {
-            let (access, name) = end.first(&baseline).unwrap_or((Access::NotIsolated, ""));
-            let policy = Reference::new("clusternetworkpolicy", "", name);
-            let remedy =
-                format!("allow it in a network policy, which takes precedence over {policy}");
-            (access, cluster_verdict(pod, side, access, policy, remedy))
-        }
+    let (access, name) = end.first(&baseline).unwrap_or((Access::NotIsolated, ""));
+    let policy = Reference::new("clusternetworkpolicy", "", name);
+    let remedy = format!("allow it in a network policy, which takes precedence over {policy}");
+    (access, cluster_verdict(pod, side, access, policy, remedy))
+}
+
+/// The verdict of the NetworkPolicies; `None` if none of them isolates the Pod.
+fn namespaced_verdict(
+    end: &End<'_>,
+    pod: &Object<'_>,
+    side: &str,
+    mut policies: Vec<(Resource, &Value)>,
+) -> Option<(Access, Finding)> {
+    policies.retain(|policy| end.access(&[*policy]) != Access::NotIsolated);
+    let names: Vec<&str> = policies.iter().map(|(_, it)| text(it, "/metadata/name")).collect();
+
+    let access = end.access(&policies);
+    let finding = match access {
+        Access::NotIsolated => return None,
         Access::Allowed => {
-            let allowing =
-                isolating.iter().position(|policy| end.access(&[*policy]) == Access::Allowed);
-            let by = match allowing {
+            let allowing = policies.iter().position(|it| end.access(&[*it]) == Access::Allowed);
+            let name = match allowing {
                 Some(index) => names[index].to_string(),
                 None => names.join(", "),
             };
-            (Access::Allowed, Finding::new(Code::Passed, format!("networkpolicy/{by} allows it")))
+            Finding::new(Code::Passed, format!("networkpolicy/{name} allows it"))
         }
         Access::Denied => {
             let mut finding = restricted(pod, side, &format!("networkpolicy/{}", names.join(", ")));
@@ -166,11 +176,11 @@ fn decide(
                 finding = finding.about(Reference::new("networkpolicy", pod.namespace(), name));
             }
 
-            let first: String = names.first().map(ToString::to_string).unwrap_or_default();
-            let remedy = format!("allow it in networkpolicy/{first}, or in a new policy");
-            (Access::Denied, finding.remedy(remedy))
+            let first = names.first().copied().unwrap_or_default();
+            finding.remedy(format!("allow it in networkpolicy/{first}, or in a new policy"))
         }
-    }
+    };
+    Some((access, finding))
 }
 
 /// The finding for a ClusterNetworkPolicy's decision. Only a denial gets the `remedy`.

@@ -26,7 +26,7 @@ pub(crate) fn mismatches(
     connection: &Connection,
     cluster: &Snapshot,
 ) -> Vec<Finding> {
-    let (kind, list, field, server) = match direction {
+    let (kind, rules_pointer, peers_field, server) = match direction {
         Direction::Ingress => ("Ingress", "/spec/ingress", "from", pod),
         Direction::Egress => ("Egress", "/spec/egress", "to", peer.unwrap_or(pod)),
     };
@@ -38,12 +38,13 @@ pub(crate) fn mismatches(
 
     let mut ranked: Vec<(u8, Finding)> = Vec::new();
     for policy in &policies {
-        for rule in policy.list(list) {
-            let peers = other_peers(rule, field, pod.namespace(), peer, cluster);
+        for rule in policy.list(rules_pointer) {
+            let peers = other_peers(rule, peers_field, pod.namespace(), peer, cluster);
             let (rank, message) = rule_mismatch(rule, peers, server, connection, cluster);
             ranked.push((rank, policy.finding(Code::Hint, &message)));
         }
     }
+
     ranked.sort();
     ranked.dedup();
     let mut hints: Vec<Finding> =
@@ -56,16 +57,22 @@ pub(crate) fn mismatches(
         hints.push(policy.finding(Code::Hint, &message));
     }
 
-    let to = connection.to;
-    if direction == Direction::Egress
-        && !to.is_unspecified()
-        && let Some(policy) = policies.iter().find(|policy| has_egress_ip_block(policy))
-    {
-        let message =
-            format!("sees the address {to} of the destination, never that of its Service");
-        hints.push(policy.finding(Code::Hint, &message));
+    if direction == Direction::Egress {
+        hints.extend(ip_block_hint(&policies, connection));
     }
     hints
+}
+
+/// Points out that an egress `ipBlock` is not matched against a Service's address.
+fn ip_block_hint(policies: &[Object<'_>], connection: &Connection) -> Option<Finding> {
+    let to = connection.to;
+    if to.is_unspecified() {
+        return None;
+    }
+
+    let policy = policies.iter().find(|policy| has_egress_ip_block(policy))?;
+    let message = format!("sees the address {to} of the destination, never that of its Service");
+    Some(policy.finding(Code::Hint, &message))
 }
 
 fn has_egress_ip_block(policy: &Object<'_>) -> bool {
@@ -139,15 +146,9 @@ fn peer_mismatch(
         return Some(text(block, "/cidr").into());
     }
 
-    let described = |plural: &str, selector: &Value| match labels::of_selector(selector) {
-        shown if shown.is_empty() => format!("all {plural}"),
-        shown => format!("{plural} with {shown}"),
-    };
     let pod_selector = &peer["podSelector"];
     let namespace_selector = peer.get("namespaceSelector");
-    let scope =
-        namespace_selector.map_or("its own namespace".into(), |it| described("namespaces", it));
-    let summary = format!("{} in {scope}", described("Pods", pod_selector));
+    let summary = describe_selectors(pod_selector, namespace_selector);
 
     let Some(other) = other else {
         if let Some(selector) = namespace_selector
@@ -173,6 +174,16 @@ fn peer_mismatch(
     };
     let mismatch = namespace_mismatch.or_else(|| label_mismatch(other, pod_selector))?;
     Some(format!("{summary}, but {mismatch}"))
+}
+
+fn describe_selectors(pod_selector: &Value, namespace_selector: Option<&Value>) -> String {
+    let describe = |plural: &str, selector: &Value| match labels::of_selector(selector) {
+        shown if shown.is_empty() => format!("all {plural}"),
+        shown => format!("{plural} with {shown}"),
+    };
+    let scope =
+        namespace_selector.map_or("its own namespace".into(), |it| describe("namespaces", it));
+    format!("{} in {scope}", describe("Pods", pod_selector))
 }
 
 /// Describes an object's labels if the selector does not match them.

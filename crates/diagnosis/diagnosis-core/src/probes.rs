@@ -158,32 +158,26 @@ impl Probe<'_> {
 
     fn wrong_port(&self, cluster: &Snapshot) -> Option<Finding> {
         let port = ports::of_probe(self.spec)?;
-        let field = &self.field;
         let declared: Vec<&Value> = items(self.container.spec, "/ports").collect();
         let declaration = declared.iter().find(|declaration| ports::is(declaration, port));
-
-        let wrong = |problem: String| {
-            let message = format!("{field} uses port {}, {problem}", ports::shown(port));
-            Finding::new(Code::ProbeWrongPort, message)
-                .remedy(format!("correct the port of {field}"))
-        };
-
         let number = port.as_u64().or_else(|| declaration?["containerPort"].as_u64());
-        let listeners = Listeners::of(&self.container.pod, cluster);
-        if let Some((listeners, number)) = listeners.zip(number) {
+
+        // The sockets that the node reports are better evidence than the declared ports.
+        if let Some(listeners) = Listeners::of(&self.container.pod, cluster)
+            && let Some(number) = number
+        {
             let problem = listeners.problem(number, "TCP")?;
             if problem.code != Code::NotListening {
                 return Some(problem);
             }
 
-            // A port of another container says nothing about this one.
-            let others = ports::declared(self.container.pod.at("/spec"));
-            let others = others.filter(|it| !declared.contains(it));
-            let others: Vec<_> = others.filter_map(|it| it["containerPort"].as_u64()).collect();
-            if listeners.open_ports().iter().any(|open| !others.contains(open)) {
-                // A server that is still starting may have opened only some of its ports.
+            let sibling_ports = self.sibling_ports(&declared);
+            let listens_elsewhere =
+                listeners.open_ports().iter().any(|open| !sibling_ports.contains(open));
+            if listens_elsewhere {
                 let problem = format!("on which nothing listens: {}", listeners.summary());
-                return Some(wrong(problem).suspicion_if(declaration.is_some()));
+                // A server that is still starting may have opened only some of its ports.
+                return Some(self.port_finding(port, &problem).suspicion_if(declaration.is_some()));
             }
         }
 
@@ -191,7 +185,23 @@ impl Probe<'_> {
         if !is_undeclared {
             return None;
         }
-        Some(wrong(format!("which the container does not declare: {}", ports::summary(&declared))))
+        let problem =
+            format!("which the container does not declare: {}", ports::summary(&declared));
+        Some(self.port_finding(port, &problem))
+    }
+
+    /// The port numbers that the Pod's other containers declare. `declared` are this container's.
+    fn sibling_ports(&self, declared: &[&Value]) -> Vec<u64> {
+        ports::declared(self.container.pod.at("/spec"))
+            .filter(|it| !declared.contains(it))
+            .filter_map(|it| it["containerPort"].as_u64())
+            .collect()
+    }
+
+    fn port_finding(&self, port: &Value, problem: &str) -> Finding {
+        let field = &self.field;
+        let message = format!("{field} uses port {}, {problem}", ports::shown(port));
+        Finding::new(Code::ProbeWrongPort, message).remedy(format!("correct the port of {field}"))
     }
 
     fn timeout(&self) -> Option<Finding> {

@@ -56,19 +56,34 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
     let groups: Vec<&str> = strings(rule, "/apiGroups").collect();
     let is_listed = |group: &str| groups.contains(&group) || groups.contains(&"*");
 
-    if let Some(kind) = catalog.kinds().find(|it| it.plural == name && is_listed(&it.group)) {
-        // Two common harmless cases: a Role may grant access to its own Namespace, and
-        // ingress-nginx's Role repeats a rule of its ClusterRole.
-        let is_usual = matches!(name, "namespaces" | "ingressclasses");
-        if role.kind != "role" || kind.namespaced() || is_usual {
-            return None;
-        }
+    match catalog.kinds().find(|it| it.plural == name && is_listed(&it.group)) {
+        Some(kind) if kind.namespaced() => None,
+        Some(_) => cluster_scoped_resource(role, name),
+        None => unknown_resource(role, name, &groups, catalog),
+    }
+}
 
-        let message = format!("{name} are cluster-scoped, and a Role applies to one namespace");
-        let remedy = "use a ClusterRole with a ClusterRoleBinding";
-        return Some(Finding::new(Code::InvalidRule, message).remedy(remedy));
+/// Reports a cluster-scoped resource in a Role, as opposed to a ClusterRole.
+fn cluster_scoped_resource(role: &Object<'_>, name: &str) -> Option<Finding> {
+    // Two common harmless cases: a Role may grant access to its own Namespace, and
+    // ingress-nginx's Role repeats a rule of its ClusterRole.
+    let is_usual = matches!(name, "namespaces" | "ingressclasses");
+    if role.kind != "role" || is_usual {
+        return None;
     }
 
+    let message = format!("{name} are cluster-scoped, and a Role applies to one namespace");
+    let remedy = "use a ClusterRole with a ClusterRoleBinding";
+    Some(Finding::new(Code::InvalidRule, message).remedy(remedy))
+}
+
+/// Explains a name that none of `groups` has: it is not the plural, or is in another group.
+fn unknown_resource(
+    role: &Object<'_>,
+    name: &str,
+    groups: &[&str],
+    catalog: &Catalog,
+) -> Option<Finding> {
     // Custom groups have a dot, and may have resources of any name.
     let is_built_in =
         |group: &&str| !group.contains('.') || catalog.kinds().any(|it| it.group == *group);
@@ -78,28 +93,20 @@ fn resource(role: &Object<'_>, rule: &Value, name: &str, catalog: &Catalog) -> O
 
     let kind = target::built_in(catalog, name)?;
     let plural = &kind.plural;
-    let group = &kind.group;
+    if plural != name {
+        let message = format!("{name:?} is not a resource name: rules need the plural");
+        return Some(Finding::new(Code::InvalidRule, message).remedy(format!("use {plural:?}")));
+    }
 
-    // Charts keep a rule for the group that a resource had in old versions.
+    // Charts keep a rule for a resource's former group beside the one for its current group.
+    let group = &kind.group;
     let has = |rule, list, word: &str| strings(rule, list).any(|it| it == word);
-    if role.list("/rules").any(|it| has(it, "/apiGroups", group) && has(it, "/resources", name))
-        && plural == name
-    {
+    if role.list("/rules").any(|it| has(it, "/apiGroups", group) && has(it, "/resources", name)) {
         return None;
     }
 
-    let (message, remedy) = if plural == name {
-        (
-            format!("{name} are in the API group {group:?}, not in {groups:?}"),
-            format!("add {group:?} to apiGroups"),
-        )
-    } else {
-        (
-            format!("{name:?} is not a resource name: rules need the plural"),
-            format!("use {plural:?}"),
-        )
-    };
-    Some(Finding::new(Code::InvalidRule, message).remedy(remedy))
+    let message = format!("{name} are in the API group {group:?}, not in {groups:?}");
+    Some(Finding::new(Code::InvalidRule, message).remedy(format!("add {group:?} to apiGroups")))
 }
 
 pub(crate) fn binding(binding: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {

@@ -117,23 +117,11 @@ fn grouped(
         return finding.because([Finding::detail(message)]);
     }
 
-    let mut groups: BTreeMap<&[Objection], Vec<&str>> = BTreeMap::new();
-    for node in nodes {
-        groups.entry(&node.objections).or_default().push(&node.node);
-    }
-    let mut groups: Vec<_> = groups.into_iter().collect();
-    // Put the nodes with the fewest objections first: they need the smallest change.
-    groups.sort_by_key(|(objections, nodes)| (objections.len(), core::cmp::Reverse(nodes.len())));
-
-    let causes = groups.iter().enumerate().map(|(index, (objections, nodes))| {
-        let subject = match nodes[..] {
-            [only] => format!("node/{only}"),
-            _ => format!("{} nodes", nodes.len()),
-        };
-        let reasons: Vec<String> =
-            objections.iter().map(|it| describe_objection(pod, it)).collect();
-        let code = if index == 0 { code(&objections[0]) } else { Code::Detail };
-        Finding::new(code, format!("{subject}: {}", reasons.join("; ")))
+    let groups = group_by_objections(nodes);
+    let causes = groups.iter().enumerate().map(|(index, (objections, names))| {
+        let is_closest = index == 0;
+        let group_code = if is_closest { code(&objections[0]) } else { Code::Detail };
+        Finding::new(group_code, describe_group(pod, objections, names))
     });
 
     // Hints and remedies are for one node of the first group.
@@ -147,6 +135,28 @@ fn grouped(
         finding = finding.remedy(remedy(pod, objection, node));
     }
     finding
+}
+
+/// The names of the nodes with each list of objections. The fewest objections come first: those
+/// nodes need the smallest change.
+fn group_by_objections(nodes: &[NodeObjections]) -> Vec<(&[Objection], Vec<&str>)> {
+    let mut groups: BTreeMap<&[Objection], Vec<&str>> = BTreeMap::new();
+    for node in nodes {
+        groups.entry(&node.objections).or_default().push(&node.node);
+    }
+
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    groups.sort_by_key(|(objections, nodes)| (objections.len(), core::cmp::Reverse(nodes.len())));
+    groups
+}
+
+fn describe_group(pod: &Object<'_>, objections: &[Objection], nodes: &[&str]) -> String {
+    let subject = match nodes {
+        [only] => format!("node/{only}"),
+        _ => format!("{} nodes", nodes.len()),
+    };
+    let reasons: Vec<String> = objections.iter().map(|it| describe_objection(pod, it)).collect();
+    format!("{subject}: {}", reasons.join("; "))
 }
 
 /// The fields and objects behind an objection of `node`.

@@ -29,23 +29,8 @@ pub(crate) fn check(
     let mut sample = pod::sample(&sorted, 1);
     sample.truncate(MAX_WORKLOADS);
 
-    let mut first_working = None;
-    let mut first_failing = None;
-    let mut has_unknown = false;
-    for pod in &sample {
-        if let Some(number) = ports::number(pod, ports::target(port))
-            && let Some(listeners) = Listeners::of(pod, cluster)
-        {
-            match listeners.problem(number, ports::protocol(port)) {
-                None => first_working = first_working.or(Some(pod)),
-                // A Pod that is not Ready may still be starting.
-                Some(_) if !pod::is_ready(pod) => has_unknown = true,
-                Some(problem) => first_failing = first_failing.or(Some((pod, problem))),
-            }
-        } else {
-            has_unknown = true;
-        }
-    }
+    let PortSurvey { first_working, first_failing, has_unknown } =
+        survey_port(port, &sample, cluster);
 
     // A headless Service often only gives names to the Pods of several workloads.
     let is_headless = service.text("/spec/clusterIP") == "None";
@@ -67,6 +52,36 @@ pub(crate) fn check(
     }
 }
 
+/// Whether a sample of Pods listens on the target of a Service port.
+#[derive(Default)]
+struct PortSurvey<'a> {
+    first_working: Option<&'a Object<'a>>,
+    first_failing: Option<(&'a Object<'a>, Finding)>,
+    /// Some Pod could not be judged by its sockets.
+    has_unknown: bool,
+}
+
+fn survey_port<'a>(port: &Value, pods: &'a [Object<'a>], cluster: &Snapshot) -> PortSurvey<'a> {
+    let mut survey = PortSurvey::default();
+    for pod in pods {
+        if let Some(number) = ports::number(pod, ports::target(port))
+            && let Some(listeners) = Listeners::of(pod, cluster)
+        {
+            match listeners.problem(number, ports::protocol(port)) {
+                None => survey.first_working = survey.first_working.or(Some(pod)),
+                // A Pod that is not Ready may still be starting.
+                Some(_) if !pod::is_ready(pod) => survey.has_unknown = true,
+                Some(problem) => {
+                    survey.first_failing = survey.first_failing.or(Some((pod, problem)))
+                }
+            }
+        } else {
+            survey.has_unknown = true;
+        }
+    }
+    survey
+}
+
 fn too_broad(why: String) -> Finding {
     Finding::new(Code::SelectorTooBroad, why).remedy("make spec.selector more specific")
 }
@@ -84,29 +99,38 @@ fn not_served(
         .list("/spec/ports")
         .any(|it| it != port && ports::target(it) == ports::target(port));
     match problem.code {
-        Code::NotListening => {}
-        Code::ProtocolMismatch if shares_target => return None,
-        _ => return Some(problem),
+        Code::NotListening => not_listening(service, port, pod, problem, cluster),
+        Code::ProtocolMismatch if shares_target => None,
+        _ => Some(problem),
     }
+}
 
-    let open = Listeners::of(pod, cluster)?.open_ports();
-    let targets =
-        service.list("/spec/ports").filter_map(|it| ports::number(pod, ports::target(it)));
-    let targets: Vec<u64> = targets.collect();
-    let is_optional =
-        service.text("/spec/clusterIP") == "None" || targets.iter().any(|it| open.contains(it));
+/// Suggests the Pod's open ports that the Service does not target yet.
+fn not_listening(
+    service: &Object<'_>,
+    port: &Value,
+    pod: &Object<'_>,
+    problem: Finding,
+    cluster: &Snapshot,
+) -> Option<Finding> {
+    let open_ports = Listeners::of(pod, cluster)?.open_ports();
+    let targets: Vec<u64> = service
+        .list("/spec/ports")
+        .filter_map(|it| ports::number(pod, ports::target(it)))
+        .collect();
+    let is_headless = service.text("/spec/clusterIP") == "None";
+    let is_optional = is_headless || targets.iter().any(|it| open_ports.contains(it));
 
     // An open port of a sidecar is no sign that an optional one is wrong.
     let has_sidecar = pod.list("/spec/containers").count() > 1;
-    let unused = if has_sidecar && is_optional {
-        String::new()
-    } else {
-        abbreviated_list(open.iter().filter(|open| !targets.contains(open)))
-    };
+    let unused = abbreviated_list(open_ports.iter().filter(|open| !targets.contains(open)));
+    if is_optional && (has_sidecar || unused.is_empty()) {
+        return None;
+    }
     if unused.is_empty() {
         let remedy =
             "check that the server has started, and its port; a readinessProbe would detect this";
-        return (!is_optional).then(|| problem.remedy(remedy));
+        return Some(problem.remedy(remedy));
     }
 
     let message = format!("port {} has targetPort {}", port["port"], ports::target(port));
@@ -176,19 +200,11 @@ pub(crate) fn unmapped(service: &Object<'_>, pod: &Object<'_>) -> Option<Finding
 /// judged only for Pods that declare or probe some port.
 pub(crate) fn undeclared(port: &Value, pods: &[Object<'_>]) -> Option<Finding> {
     let target = ports::target(port);
-    let protocol = ports::protocol(port);
     let lacking: Vec<&Object<'_>> = pods.iter().filter(|pod| lacks_target(pod, port)).collect();
     let first = lacking.first()?;
 
     let declared: Vec<&Value> = ports::declared(first.at("/spec")).collect();
-    let evidence = if !declared.is_empty() {
-        Some(first.detail(&format!("declares {}", ports::list(&declared))))
-    } else if target.is_number() {
-        let probed = abbreviated_list(ports::probed(first).into_iter().map(ports::shown));
-        Some(first.detail(&format!("is probed on port {probed}")))
-    } else {
-        None
-    };
+    let evidence = port_evidence(first, &declared, target);
 
     if lacking.len() < pods.len() {
         let names = abbreviated_list(lacking.iter().map(|pod| pod.id()));
@@ -201,29 +217,45 @@ pub(crate) fn undeclared(port: &Value, pods: &[Object<'_>]) -> Option<Finding> {
         );
     }
 
-    if let Some(it) = declared.iter().find(|it| ports::is(it, target)) {
-        let number = &port["port"];
-        let actual = ports::protocol(it);
-        let message =
-            format!("port {number} has protocol {protocol}, but its Pods declare {actual}");
-        return Some(
-            Finding::new(Code::ProtocolMismatch, message).remedy(format!("set protocol: {actual}")),
-        );
+    match declared.iter().find(|it| ports::is(it, target)) {
+        Some(declaration) => Some(wrong_protocol(port, declaration)),
+        None => Some(wrong_target(port, &declared, evidence)),
     }
+}
 
+/// The ports that a Pod declares, or else those on which it is probed.
+fn port_evidence(pod: &Object<'_>, declared: &[&Value], target: &Value) -> Option<Finding> {
+    if !declared.is_empty() {
+        Some(pod.detail(&format!("declares {}", ports::list(declared))))
+    } else if target.is_number() {
+        let probed = abbreviated_list(ports::probed(pod).into_iter().map(ports::shown));
+        Some(pod.detail(&format!("is probed on port {probed}")))
+    } else {
+        None
+    }
+}
+
+fn wrong_protocol(port: &Value, declaration: &Value) -> Finding {
     let number = &port["port"];
+    let protocol = ports::protocol(port);
+    let actual = ports::protocol(declaration);
+    let message = format!("port {number} has protocol {protocol}, but its Pods declare {actual}");
+    Finding::new(Code::ProtocolMismatch, message).remedy(format!("set protocol: {actual}"))
+}
+
+fn wrong_target(port: &Value, declared: &[&Value], evidence: Option<Finding>) -> Finding {
+    let number = &port["port"];
+    let target = ports::target(port);
     let message = match target {
         Value::String(name) => format!("targetPort {name:?} matches no named port of its Pods"),
         _ => format!("port {number} has targetPort {target}, which its Pods do not declare"),
     };
-    let finding = Finding::new(Code::WrongTargetPort, message);
+
     let names: Vec<&str> = declared.iter().filter_map(|it| it["name"].as_str()).collect();
-    let near = target.as_str().and_then(|name| alternatives(name, &names, "their port names are"));
-    Some(
-        finding
-            .because(near.or(evidence))
-            .remedy("set targetPort to the port that the Pods listen on"),
-    )
+    let hint = target.as_str().and_then(|name| alternatives(name, &names, "their port names are"));
+    Finding::new(Code::WrongTargetPort, message)
+        .because(hint.or(evidence))
+        .remedy("set targetPort to the port that the Pods listen on")
 }
 
 /// Whether a Pod is known to neither declare nor probe the target of a Service port.

@@ -39,20 +39,9 @@ pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<
         }
         _ => format!("has {available} of {wanted} replicas available, {updated} up to date"),
     };
-    let paused = deployment.is("/spec/paused").then(|| {
-        Finding::new(Code::RolloutPaused, "its rollout is paused")
-            .remedy(deployment.kubectl("rollout resume"))
-    });
-
-    // Old Pods can make up the count while the new ones fail, so the ReplicaSets are always read.
-    let sets = cluster.owned(deployment, REPLICA_SETS);
-    let sets = sets.iter().filter(|set| replicas_of(set) > 0);
     let mut finding = deployment
         .finding(Code::ReplicasUnavailable, &state)
-        .because(paused)
-        .because(conditions::with_status(deployment, "Progressing", "False"))
-        .because(sets.filter_map(|set| replicas(set, cluster)))
-        .because(unobserved(deployment));
+        .because(rollout_problems(deployment, cluster));
 
     let lacks_replicas = available < wanted || updated < wanted;
     let delay = deployment.count("/spec/minReadySeconds");
@@ -61,12 +50,29 @@ pub(crate) fn deployment(deployment: &Object<'_>, cluster: &Snapshot) -> Option<
             format!("a Ready Pod is available only after minReadySeconds, which is {delay}");
         finding.causes.push(Finding::detail(message));
     }
+
     let is_rolled_out = !lacks_replicas && deployment.count("/status/replicas") <= updated;
     if is_rolled_out && finding.causes.iter().any(|it| !it.is_suspicion) {
         finding.text.push_str(", but has problems");
     }
 
     if lacks_replicas { Some(finding) } else { finding.if_caused() }
+}
+
+fn rollout_problems(deployment: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
+    let mut causes = Vec::new();
+    if deployment.is("/spec/paused") {
+        let paused = Finding::new(Code::RolloutPaused, "its rollout is paused");
+        causes.push(paused.remedy(deployment.kubectl("rollout resume")));
+    }
+    causes.extend(conditions::with_status(deployment, "Progressing", "False"));
+
+    // Old Pods can make up the count while the new ones fail, so the ReplicaSets are always read.
+    let sets = cluster.owned(deployment, REPLICA_SETS);
+    let active_sets = sets.iter().filter(|set| replicas_of(set) > 0);
+    causes.extend(active_sets.filter_map(|set| replicas(set, cluster)));
+    causes.extend(unobserved(deployment));
+    causes
 }
 
 pub(crate) fn replicas_of(object: &Object<'_>) -> i64 {
@@ -247,19 +253,30 @@ fn not_created(owner: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
 
 /// The problems of some Pods. Pods with the same causes share a finding.
 pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
-    let explain = |pod: &Object<'_>| match pod.is_deleting() {
-        true => Some(deletion::explain(pod, cluster)),
-        false => pod::explain(pod, cluster),
-    };
-
     let (healthy, mut candidates): (Vec<_>, Vec<_>) =
         pods.iter().partition(|it| pod::looks_healthy(it, cluster));
     let replicas = if cluster.skips_healthy_pods.get() { 0 } else { HEALTHY_REPLICAS };
     candidates.extend(pod::sample(&healthy, replicas).into_iter().take(MAX_PODS));
 
-    let mut groups: Vec<FindingGroup> = Vec::new();
+    let explain = |pod: &Object<'_>| match pod.is_deleting() {
+        true => Some(deletion::explain(pod, cluster)),
+        false => pod::explain(pod, cluster),
+    };
+    // Stops after `MAX_PODS` findings, which leaves the other Pods in `unchecked`.
     let mut unchecked = candidates.iter();
-    for finding in unchecked.by_ref().filter_map(explain).take(MAX_PODS) {
+    let mut findings = merge_similar(unchecked.by_ref().filter_map(explain).take(MAX_PODS));
+
+    let skipped = unchecked.len();
+    if skipped > 0 {
+        findings.push(Finding::detail(format!("{skipped} more Pods were not checked")));
+    }
+    findings
+}
+
+/// Keeps the first of the findings with the same causes, and counts the others in its text.
+fn merge_similar(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
+    let mut groups: Vec<FindingGroup> = Vec::new();
+    for finding in findings {
         let key = grouping_key(&finding);
         match groups.iter_mut().find(|group| group.key == key) {
             Some(group) => group.others += 1,
@@ -267,19 +284,14 @@ pub(crate) fn grouped(pods: &[Object<'_>], cluster: &Snapshot) -> Vec<Finding> {
         }
     }
 
-    let mut findings = Vec::new();
+    let mut merged = Vec::new();
     for FindingGroup { mut first, others, .. } in groups {
         if others > 0 {
             first.text.push_str(&format!(", and {others} more like it"));
         }
-        findings.push(first);
+        merged.push(first);
     }
-
-    let skipped = unchecked.len();
-    if skipped > 0 {
-        findings.push(Finding::detail(format!("{skipped} more Pods were not checked")));
-    }
-    findings
+    merged
 }
 
 /// The findings of Pods with the same causes.

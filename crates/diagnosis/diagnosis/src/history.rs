@@ -172,13 +172,7 @@ impl Cluster {
         let namespace = connection.namespace;
         self.check_history().await?;
 
-        let floor = match since {
-            Some(since) => match self.at(since, namespace).await {
-                Err(Error::Gone(_)) => 1,
-                start => start?.revision(namespace).await?,
-            },
-            None => 1,
-        };
+        let floor = self.search_floor(since, namespace).await?;
         let newest = self.revision(namespace).await?;
         if floor > newest {
             return Err(Error::Refused("the start of the search is after its end".into()));
@@ -207,17 +201,38 @@ impl Cluster {
         let (mut revision, owner_revision) = self.changes_at(first_failing, connection).await?;
         if before.is_none() {
             revision.changes.clear();
+            return Ok(Some(Breakage { revision, before, origin: None, never_worked }));
         }
-        let origin = match owner_revision
-            .filter(|owner_revision| before.is_some() && *owner_revision < first_failing)
-        {
-            Some(owner_revision) => match self.changes_at(owner_revision, connection).await {
-                Err(Error::Gone(_)) => None,
-                origin => Some(origin?.0),
-            },
-            None => None,
+
+        let origin = match owner_revision {
+            Some(number) if number < first_failing => {
+                self.retained_changes_at(number, connection).await?
+            }
+            _ => None,
         };
         Ok(Some(Breakage { revision, before, origin, never_worked }))
+    }
+
+    /// The revision at `since`; the first revision if that is not given or has been compacted.
+    async fn search_floor(&self, since: Option<&str>, namespace: &str) -> Result<u64, Error> {
+        let Some(since) = since else { return Ok(1) };
+        match self.at(since, namespace).await {
+            Err(Error::Gone(_)) => Ok(1),
+            start => start?.revision(namespace).await,
+        }
+    }
+
+    /// The changes of a revision; `None` if it has been compacted.
+    async fn retained_changes_at(
+        &self,
+        number: u64,
+        connection: Connection<'_>,
+    ) -> Result<Option<Revision>, Error> {
+        match self.changes_at(number, connection).await {
+            Ok((revision, _)) => Ok(Some(revision)),
+            Err(Error::Gone(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// The first revision of the period that ends at `last` and has one outcome, and the outcome

@@ -62,6 +62,7 @@ impl Cluster {
             else {
                 break;
             };
+
             let Revision { number, time, .. } = edit.revision;
             let (Some(time), Some(created)) = (time, created) else { break };
             if time.duration_since(created) <= INSTALLATION {
@@ -70,21 +71,22 @@ impl Cluster {
 
             if self.works_at(target, &(number - 1).to_string(), namespace).await? {
                 // The past has no logs or facts, so a problem that only they show cannot be dated.
-                let now = self
-                    .moment
-                    .as_ref()
-                    .and_then(|it| it.time)
-                    .unwrap_or_else(knarr_os::clock::now);
-                let effective_at =
-                    time.checked_add(EFFECT).ok().filter(|effective_at| *effective_at < now);
-                let check_at =
-                    effective_at.map_or(newest.to_string(), |check_at| check_at.to_string());
+                let check_at = self.moment_of_effect(time, newest);
                 let is_proven = !self.works_at(target, &check_at, namespace).await?;
                 return Ok(Some((edit, objects[index].clone(), is_proven)));
             }
             edits[index] = self.last_edit(&objects[index].path, number - 1).await?;
         }
         Ok(None)
+    }
+
+    /// The time by which an edit has taken effect, or the `newest` revision if that is yet to come.
+    fn moment_of_effect(&self, edited_at: Timestamp, newest: u64) -> String {
+        let now = self.moment.as_ref().and_then(|it| it.time).unwrap_or_else(knarr_os::clock::now);
+        match edited_at.checked_add(EFFECT) {
+            Ok(effective_at) if effective_at < now => effective_at.to_string(),
+            _ => newest.to_string(),
+        }
     }
 
     async fn works_at(

@@ -71,25 +71,35 @@ pub(super) fn check(inspection: &Inspection<'_>) -> Vec<Finding> {
     }
     findings.extend(main.flag_with_value().or_else(|| main.quoted_value()));
 
-    for (field, pointer) in &HANDLERS {
-        let command = Command { field, words: strings(spec, pointer).collect(), inspection };
-        if command.words.is_empty() {
-            continue;
-        }
-        findings.extend(command.whole_line().or_else(|| command.without_shell()));
-        findings.extend(ignored(command.field, &command.words));
-    }
+    findings.extend(check_handlers(inspection));
 
     let has_no_shell =
-        has_command || inspection.is_failing && !is_shell(&inspection.facts.image_entrypoint);
+        has_command || (inspection.is_failing && !is_shell(&inspection.facts.image_entrypoint));
     if let Some(finding) = main.without_shell()
         && has_no_shell
     {
         findings.push(finding);
     }
+
     findings.extend(main.missing_script_flag());
     findings.extend(ignored("command", &main.words));
     findings.extend(endless(inspection).or_else(|| early_end(inspection)));
+    findings
+}
+
+/// Checks the commands of probes and lifecycle hooks.
+fn check_handlers(inspection: &Inspection<'_>) -> Vec<Finding> {
+    let spec = inspection.container.spec;
+    let mut findings = Vec::new();
+    for (field, pointer) in &HANDLERS {
+        let command = Command { field, words: strings(spec, pointer).collect(), inspection };
+        if command.words.is_empty() {
+            continue;
+        }
+
+        findings.extend(command.whole_line().or_else(|| command.without_shell()));
+        findings.extend(ignored(command.field, &command.words));
+    }
     findings
 }
 

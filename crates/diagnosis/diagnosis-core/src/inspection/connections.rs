@@ -231,26 +231,29 @@ fn failed_addresses(inspection: &Inspection<'_>) -> Vec<(Address, bool)> {
 
 /// Marks the use of `address` as failed, and adds one if the address is not configured.
 fn record_failure(uses: &mut Vec<Use>, address: &Address, is_lookup: bool) {
-    let is_same = |used: &Use| {
-        let old = &used.address;
-        let is_same_host = old.host == address.host || (old.is_loopback() && address.is_loopback());
-        let is_same_port = old.port == address.port || old.port.is_none() || address.port.is_none();
-        is_same_host && (is_lookup || is_same_port)
-    };
-    let index = uses.iter().position(is_same).unwrap_or_else(|| {
+    let existing = uses.iter().position(|used| is_same_target(&used.address, address, is_lookup));
+    let index = existing.unwrap_or(uses.len());
+    if existing.is_none() {
         uses.push(Use {
             address: address.clone(),
             source: String::new(),
             has_failed: true,
             is_unresolved: false,
         });
-        uses.len() - 1
-    });
+    }
 
     let used = &mut uses[index];
     used.address.port = used.address.port.or(address.port);
-    used.is_unresolved |= is_lookup && (address.is_explicit || !used.source.is_empty());
+    let is_configured = !used.source.is_empty();
+    used.is_unresolved |= is_lookup && (address.is_explicit || is_configured);
     used.has_failed = true;
+}
+
+/// An unknown port matches any, and a DNS lookup concerns every port of its host.
+fn is_same_target(used: &Address, failed: &Address, is_lookup: bool) -> bool {
+    let is_same_host = used.host == failed.host || (used.is_loopback() && failed.is_loopback());
+    let is_same_port = used.port == failed.port || used.port.is_none() || failed.port.is_none();
+    is_same_host && (is_lookup || is_same_port)
 }
 
 fn follow(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
@@ -332,19 +335,8 @@ fn may_have_failed(it: &Inspection<'_>, used: &Use) -> bool {
 
 fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> Option<Finding> {
     let service_ports: Vec<&Value> = service.list("/spec/ports").collect();
-    let port = match (used.address.port, &service_ports[..]) {
-        (None, [only]) => Some(*only),
-        (number, _) => {
-            service_ports.iter().copied().find(|it| it["port"].as_u64() == number.map(u64::from))
-        }
-    };
-
+    let port = matching_port(&service_ports, used);
     let possibly_failed = may_have_failed(inspection, used);
-    let is_guess = !used.has_failed && (used.is_in_file() || !used.address.is_explicit);
-    let finding = |code, problem: &str| {
-        let text = format!("{}, but {problem}", used.subject());
-        Finding::new(code, text).about(service.reference()).suspicion_if(is_guess)
-    };
 
     let is_proxied = !matches!(service.text("/spec/clusterIP"), "" | "None");
     if is_proxied
@@ -354,33 +346,62 @@ fn to_service(inspection: &Inspection<'_>, used: &Use, service: &Object<'_>) -> 
         let problem =
             format!("{} has no port {number}: {}", service.id(), ports::summary(&service_ports));
         let remedy = traffic::port_remedy(&service_ports, &number.into());
-        return Some(finding(Code::ServicePortNotFound, &problem).remedy(remedy));
+        return Some(
+            service_finding(used, service, Code::ServicePortNotFound, &problem).remedy(remedy),
+        );
     }
 
     if let Some(port) = port {
         let denials =
             network_policy::blocked_client(inspection.pod, service, port, inspection.cluster);
         if !denials.is_empty() {
-            let denied = finding(Code::PolicyDenies, "network policies deny the connection");
+            let problem = "network policies deny the connection";
+            let denied = service_finding(used, service, Code::PolicyDenies, problem);
             return Some(denied.because(denials));
         }
     }
 
+    unavailable_service(inspection, used, service, port.unwrap_or(&Value::Null), possibly_failed)
+}
+
+/// The Service port that an address names. An address without a port means the only one.
+fn matching_port<'a>(service_ports: &[&'a Value], used: &Use) -> Option<&'a Value> {
+    match (used.address.port.map(u64::from), service_ports) {
+        (None, [only]) => Some(*only),
+        (number, _) => service_ports.iter().copied().find(|it| it["port"].as_u64() == number),
+    }
+}
+
+fn service_finding(used: &Use, service: &Object<'_>, code: Code, problem: &str) -> Finding {
+    let is_guess = !used.has_failed && (used.is_in_file() || !used.address.is_explicit);
+    let text = format!("{}, but {problem}", used.subject());
+    Finding::new(code, text).about(service.reference()).suspicion_if(is_guess)
+}
+
+/// Looks for a problem of the Service itself, if the connection or the container has failed.
+fn unavailable_service(
+    inspection: &Inspection<'_>,
+    used: &Use,
+    service: &Object<'_>,
+    port: &Value,
+    possibly_failed: bool,
+) -> Option<Finding> {
     let is_suspect =
         possibly_failed || (inspection.is_failing && !traffic::selects(service, inspection.pod));
     if !is_suspect {
         return None;
     }
 
-    let port = port.unwrap_or(&Value::Null);
     let cluster = inspection.cluster;
     let cause = cluster.nested(|| traffic::for_client(service, port, inspection.pod, cluster));
     let Some(cause) = cause else {
+        // The Service works now, but its server may have started after the client.
         let late = late_server(inspection, service);
         return if possibly_failed { late } else { None };
     };
 
-    let unavailable = finding(Code::DependencyUnavailable, "that Service does not work");
+    let unavailable =
+        service_finding(used, service, Code::DependencyUnavailable, "that Service does not work");
     let is_certain = used.has_failed || (possibly_failed && inspection.is_failing);
     Some(unavailable.suspicion_if(!is_certain).because([cause]))
 }
@@ -405,34 +426,40 @@ fn by_ip(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> {
     }
 
     // Only an address in the same /16 as a Service or as the Pod counts as one of the cluster.
-    let network = |address: &str| address.rsplitn(3, '.').nth(2).map(ToString::to_string);
-    let target_network = network(&used.address.host)?;
-    let api_service = inspection.cluster.find(SERVICES, "default", "kubernetes");
-    let api_address = api_service.map_or("", |it| it.text("/spec/clusterIP"));
-
-    let is_in_service_network = network(api_address).as_ref() == Some(&target_network);
-    if is_in_service_network {
+    let network = network_prefix(&used.address.host)?;
+    if is_service_network(network, inspection) {
         // The Service may be in another namespace.
-        if let Some(service) = inspection.cluster.listed(SERVICES, "")?.into_iter().find(has_ip) {
-            return to_service(inspection, used, &service);
-        }
-    } else {
-        let is_in_pod_network = network(inspection.pod.text("/status/podIP"))
-            == Some(target_network)
-            && !inspection.pod.is("/spec/hostNetwork");
-        if !is_in_pod_network || any_pod_has(ip, inspection)? {
-            return None;
-        }
+        return match inspection.cluster.listed(SERVICES, "")?.into_iter().find(has_ip) {
+            Some(service) => to_service(inspection, used, &service),
+            None => Some(unassigned_address(inspection, used)),
+        };
     }
 
+    let is_unassigned = is_pod_network(network, inspection.pod) && !any_pod_has(ip, inspection)?;
+    is_unassigned.then(|| unassigned_address(inspection, used))
+}
+
+/// The first two octets of an IPv4 address.
+fn network_prefix(address: &str) -> Option<&str> {
+    address.rsplitn(3, '.').nth(2)
+}
+
+fn is_service_network(prefix: &str, inspection: &Inspection<'_>) -> bool {
+    let api_service = inspection.cluster.find(SERVICES, "default", "kubernetes");
+    api_service.is_some_and(|it| network_prefix(it.text("/spec/clusterIP")) == Some(prefix))
+}
+
+fn is_pod_network(prefix: &str, pod: &Object<'_>) -> bool {
+    network_prefix(pod.text("/status/podIP")) == Some(prefix) && !pod.is("/spec/hostNetwork")
+}
+
+fn unassigned_address(inspection: &Inspection<'_>, used: &Use) -> Finding {
     let message = format!("{}, but no Service or Pod has that address now", used.subject());
     let remedy = "use a Service's name: addresses change when Pods and Services are recreated, \
-        and some programs resolve a name only at their start";
-    Some(
-        Finding::new(Code::AddressNotAssigned, message)
-            .suspicion_if(!inspection.is_failing && used.source.is_empty())
-            .remedy(remedy),
-    )
+                  and some programs resolve a name only at their start";
+    Finding::new(Code::AddressNotAssigned, message)
+        .suspicion_if(!inspection.is_failing && used.source.is_empty())
+        .remedy(remedy)
 }
 
 /// Whether a Pod of any namespace has the address; `None` if that cannot be read.
@@ -664,21 +691,28 @@ fn intended_service(inspection: &Inspection<'_>, used: &Use) -> Option<Finding> 
         .map(|service| (service.name(), service))
         .collect();
 
-    if used.source.is_empty() {
-        for variable in &inspection.environment.variables {
-            let mut addresses = of_variable(inspection, variable).into_iter();
-            if let Some(service) = addresses.find_map(|it| services.get(it.host.split('.').next()?))
-            {
-                let message = format!(
-                    "is in {}, which the program does not use: it may read a variable of another \
-                     name",
-                    variable.title()
-                );
-                return Some(service.finding(Code::Hint, &message));
-            }
-        }
+    let is_configured = !used.source.is_empty();
+    if !is_configured && let Some(hint) = unused_variable_hint(inspection, &services) {
+        return Some(hint);
     }
 
     let service = services.values().next()?;
     Some(service.finding(Code::Hint, "may be the server that is meant"))
+}
+
+/// Points to an environment variable whose host begins with the name of one of `services`.
+fn unused_variable_hint(
+    inspection: &Inspection<'_>,
+    services: &BTreeMap<&str, Object<'_>>,
+) -> Option<Finding> {
+    inspection.environment.variables.iter().find_map(|variable| {
+        let mut addresses = of_variable(inspection, variable).into_iter();
+        let service = addresses.find_map(|it| services.get(it.host.split('.').next()?))?;
+
+        let message = format!(
+            "is in {}, which the program does not use: it may read a variable of another name",
+            variable.title()
+        );
+        Some(service.finding(Code::Hint, &message))
+    })
 }

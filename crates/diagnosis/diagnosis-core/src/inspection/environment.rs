@@ -109,49 +109,21 @@ impl<'a> Environment<'a> {
     pub(super) fn of(container: &Container<'a>, cluster: &'a Snapshot) -> Self {
         let pod = container.pod;
         let spec = container.spec;
-        let find_source = |tree: &Value, [config_map, secret]: [&str; 2]| {
-            let find =
-                |resource, pointer| cluster.find(resource, pod.namespace(), text(tree, pointer));
-            find(CONFIG_MAPS, config_map).or_else(|| find(SECRETS, secret))
-        };
+        let namespace = pod.namespace();
 
-        let mut variables = Vec::new();
-        let mut is_complete = true;
-        for item in items(spec, "/envFrom").take(MAX_SOURCES) {
-            let Some(object) = find_source(item, ["/configMapRef/name", "/secretRef/name"]) else {
-                is_complete = false;
-                continue;
-            };
-            let prefix = text(item, "/prefix");
-            let room = (MAX_ITEMS + 1).saturating_sub(variables.len());
-            for (key, _) in pairs(object.at("/data")).take(room) {
-                variables.extend(variable(format!("{prefix}{key}"), object, key));
-            }
-        }
-
+        // One variable more than the limit is read, to detect that the list is truncated.
+        let (mut variables, has_all_sources) = env_from_variables(spec, namespace, cluster);
         for item in items(spec, "/env").take(MAX_ITEMS + 1) {
-            let name = text(item, "/name").to_string();
-            let from = &item["valueFrom"];
-            let reference = from.get("configMapKeyRef").unwrap_or(&from["secretKeyRef"]);
-            match find_source(from, ["/configMapKeyRef/name", "/secretKeyRef/name"]) {
-                Some(object) => variables.extend(variable(name, object, text(reference, "/key"))),
-                None if reference["optional"] == true => {}
-                None => {
-                    let literal = text(item, "/value");
-                    let is_known = from.is_null() && literal.len() <= MAX_TEXT;
-                    let value = is_known.then(|| String::from(literal));
-                    variables.push(Variable { name, value, key: None });
-                }
-            }
+            variables.extend(env_variable(item, namespace, cluster));
         }
-
-        is_complete &= variables.len() <= MAX_ITEMS;
+        let is_complete = has_all_sources && variables.len() <= MAX_ITEMS;
         variables.truncate(MAX_ITEMS);
 
-        let mounts = items(spec, "/volumeMounts").take(MAX_ITEMS).filter_map(|spec| {
-            let volume = pod.list("/spec/volumes").find(|it| it["name"] == spec["name"])?;
-            let source = find_source(volume, ["/configMap/name", "/secret/secretName"]);
-            Some(Mount { spec, volume, source })
+        let mounts = items(spec, "/volumeMounts").take(MAX_ITEMS).filter_map(|mount| {
+            let volume = pod.list("/spec/volumes").find(|it| it["name"] == mount["name"])?;
+            let pointers = ["/configMap/name", "/secret/secretName"];
+            let source = find_source(volume, pointers, namespace, cluster);
+            Some(Mount { spec: mount, volume, source })
         });
         Self { variables, mounts: mounts.collect(), is_complete }
     }
@@ -179,6 +151,65 @@ impl<'a> Environment<'a> {
         }
         expanded
     }
+}
+
+/// The ConfigMap or else the Secret that `tree` names, at the JSON pointer for each.
+fn find_source<'a>(
+    tree: &Value,
+    [config_map, secret]: [&str; 2],
+    namespace: &str,
+    cluster: &'a Snapshot,
+) -> Option<Object<'a>> {
+    cluster
+        .find(CONFIG_MAPS, namespace, text(tree, config_map))
+        .or_else(|| cluster.find(SECRETS, namespace, text(tree, secret)))
+}
+
+/// The variables from a container's `envFrom`, and whether their sources were all found.
+fn env_from_variables<'a>(
+    spec: &Value,
+    namespace: &str,
+    cluster: &'a Snapshot,
+) -> (Vec<Variable<'a>>, bool) {
+    let mut variables = Vec::new();
+    let mut has_all_sources = true;
+    for item in items(spec, "/envFrom").take(MAX_SOURCES) {
+        let pointers = ["/configMapRef/name", "/secretRef/name"];
+        let Some(source) = find_source(item, pointers, namespace, cluster) else {
+            has_all_sources = false;
+            continue;
+        };
+
+        let prefix = text(item, "/prefix");
+        let room = (MAX_ITEMS + 1).saturating_sub(variables.len());
+        for (key, _) in pairs(source.at("/data")).take(room) {
+            variables.extend(variable(format!("{prefix}{key}"), source, key));
+        }
+    }
+    (variables, has_all_sources)
+}
+
+/// The variable that one item of a container's `env` sets, if any.
+fn env_variable<'a>(
+    item: &'a Value,
+    namespace: &str,
+    cluster: &'a Snapshot,
+) -> Option<Variable<'a>> {
+    let name = text(item, "/name").to_string();
+    let from = &item["valueFrom"];
+    let reference = from.get("configMapKeyRef").unwrap_or(&from["secretKeyRef"]);
+
+    let pointers = ["/configMapKeyRef/name", "/secretKeyRef/name"];
+    if let Some(source) = find_source(from, pointers, namespace, cluster) {
+        return variable(name, source, text(reference, "/key"));
+    }
+    if reference["optional"] == true {
+        return None;
+    }
+
+    let literal = text(item, "/value");
+    let is_known = from.is_null() && literal.len() <= MAX_TEXT;
+    Some(Variable { name, value: is_known.then(|| String::from(literal)), key: None })
 }
 
 /// A reference to a variable.

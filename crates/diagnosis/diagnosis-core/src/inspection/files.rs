@@ -365,9 +365,9 @@ impl<'a> File<'a> {
     fn denied(&self, inode: &Inode) -> Option<Finding> {
         let Inode { path, mode, uid, gid, .. } = inode;
         let user = self.inspection.uid()?;
-        let has_dropped = self.inspection.security("capabilities")["drop"].is_array();
+        let drops_capabilities = self.inspection.security("capabilities")["drop"].is_array();
         let process = match user {
-            0 if has_dropped => "the process runs as root without CAP_DAC_OVERRIDE".into(),
+            0 if drops_capabilities => "the process runs as root without CAP_DAC_OVERRIDE".into(),
             0 => "the program has probably switched from root to another user".into(),
             _ => {
                 format!(
@@ -382,26 +382,30 @@ impl<'a> File<'a> {
             "{path}, in {location}, belongs to {uid}:{gid} with mode {mode:04o}, but {process}"
         );
 
-        let has_group = !self.inspection.security("fsGroup").is_null();
-        let remedy = match self.mount.map(Mount::kind) {
+        Some(Finding::new(Code::PermissionDenied, message).remedy(self.permission_remedy()))
+    }
+
+    fn permission_remedy(&self) -> &'static str {
+        let has_fs_group = !self.inspection.security("fsGroup").is_null();
+        match self.mount {
+            // A dotfile in the root directory suggests that HOME is `/`.
             None if self.path.starts_with("/.") => {
                 "set HOME to a writable directory: the image has no home for that user"
             }
             None => "mount an emptyDir there, change its owner in the image, or run as its owner",
-            Some("hostPath") => {
+            Some(mount) if mount.kind() == "hostPath" => {
                 "change its owner on the node or in an init container: fsGroup does not apply to \
                  hostPath"
             }
-            Some(_) if self.mount.is_some_and(Mount::is_projected) => {
+            Some(mount) if mount.is_projected() => {
                 "set the Pod's securityContext.fsGroup, or a defaultMode that lets others read"
             }
-            Some(_) if has_group => {
+            Some(_) if has_fs_group => {
                 "change its owner in an init container: fsGroup has no effect on this volume"
             }
             Some(_) => {
                 "set the Pod's securityContext.fsGroup, or change its owner in an init container"
             }
-        };
-        Some(Finding::new(Code::PermissionDenied, message).remedy(remedy))
+        }
     }
 }

@@ -411,12 +411,8 @@ fn no_space(inspection: &Inspection<'_>) -> Option<Finding> {
         None => mounts().next(),
     };
 
-    let node = || inspection.cluster.find(NODES, "", inspection.pod.text("/spec/nodeName"));
-    let has_free_disk = || {
-        !line.contains('/')
-            && node().is_some_and(|it| it.condition_is("DiskPressure", "False").is_some())
-    };
-
+    let mentions_path = line.contains('/');
+    let shm_remedy = "mount an emptyDir with medium: Memory at /dev/shm";
     let (message, remedy) = match mount {
         Some(mount) => {
             let limit = mount.volume["emptyDir"]["sizeLimit"].as_str();
@@ -424,13 +420,10 @@ fn no_space(inspection: &Inspection<'_>) -> Option<Finding> {
                 limit.map(|limit| format!(": its sizeLimit is {limit}")).unwrap_or_default();
             (format!("{} is full{limit}", mount.title()), "enlarge the volume, or write less")
         }
-        None if is_shared_memory => (
-            "/dev/shm is full: it has 64Mi by default".into(),
-            "mount an emptyDir with medium: Memory at /dev/shm",
-        ),
-        None if has_free_disk() => (
+        None if is_shared_memory => ("/dev/shm is full: it has 64Mi by default".into(), shm_remedy),
+        None if !mentions_path && node_has_free_disk(inspection) => (
             "its node's disk is not full, so /dev/shm probably is: it has 64Mi by default".into(),
-            "mount an emptyDir with medium: Memory at /dev/shm",
+            shm_remedy,
         ),
         None => (
             "a file system of the container is full".into(),
@@ -438,6 +431,11 @@ fn no_space(inspection: &Inspection<'_>) -> Option<Finding> {
         ),
     };
     Some(Finding::new(Code::NoSpaceLeft, message).remedy(remedy))
+}
+
+fn node_has_free_disk(inspection: &Inspection<'_>) -> bool {
+    let node = inspection.cluster.find(NODES, "", inspection.pod.text("/spec/nodeName"));
+    node.is_some_and(|it| it.condition_is("DiskPressure", "False").is_some())
 }
 
 /// A lock on a volume that another running Pod also mounts.

@@ -191,24 +191,21 @@ fn unexpanded(inspection: &Inspection<'_>, index: usize) -> Option<Finding> {
         let position = variables.iter().position(|it| it.name == name);
         let is_known = position.is_some() || ["PATH", "HOME", "HOSTNAME"].contains(&name);
         let is_service_link = name.contains("_SERVICE_") || name.contains("_PORT");
+        let is_undefined = is_logged || (inspection.environment.is_complete && !is_service_link);
 
         // Only `$(NAME)` is the kubelet's syntax; `$NAME` and `${NAME}` are a shell's.
-        let (cause, remedy) = match (written.starts_with("$("), position) {
-            _ if variable.key.is_some() && (is_known || is_logged) => {
-                ("values from a ConfigMap are not expanded", "move the value to env")
-            }
-            (true, Some(position)) if position > index => {
-                ("only variables earlier in the list are expanded", "reorder env")
-            }
-            (true, None) if is_logged || inspection.environment.is_complete && !is_service_link => (
-                "only variables in the container's env and envFrom are expanded, not the image's",
-                "define that variable before it, or write out the value",
-            ),
-            (false, _) if is_known || is_logged => (
-                "Kubernetes expands only $(NAME), for variables earlier in env",
-                "write $(NAME) after that variable, or write out the value",
-            ),
-            _ => return None,
+        let is_kubelet_syntax = written.starts_with("$(");
+        let is_meant_to_expand = is_known || is_logged;
+        let (cause, remedy) = if is_meant_to_expand && variable.key.is_some() {
+            FROM_CONFIG_MAP
+        } else if is_meant_to_expand && !is_kubelet_syntax {
+            SHELL_SYNTAX
+        } else if is_kubelet_syntax && position.is_some_and(|position| position > index) {
+            DEFINED_LATER
+        } else if is_kubelet_syntax && position.is_none() && is_undefined {
+            NOT_DEFINED
+        } else {
+            return None;
         };
 
         let message = format!("{} keeps the text {written}: {cause}", variable.title());
@@ -217,6 +214,20 @@ fn unexpanded(inspection: &Inspection<'_>, index: usize) -> Option<Finding> {
         Some(finding.suspicion_if(!is_certain).remedy(remedy))
     })
 }
+
+// The causes of an unexpanded reference, each with its remedy.
+const FROM_CONFIG_MAP: (&str, &str) =
+    ("values from a ConfigMap are not expanded", "move the value to env");
+const SHELL_SYNTAX: (&str, &str) = (
+    "Kubernetes expands only $(NAME), for variables earlier in env",
+    "write $(NAME) after that variable, or write out the value",
+);
+const DEFINED_LATER: (&str, &str) =
+    ("only variables earlier in the list are expanded", "reorder env");
+const NOT_DEFINED: (&str, &str) = (
+    "only variables in the container's env and envFrom are expanded, not the image's",
+    "define that variable before it, or write out the value",
+);
 
 pub(super) fn is_quoted(value: &str) -> bool {
     ['"', '\''].into_iter().any(|quote| {

@@ -34,53 +34,22 @@ impl TraceTarget {
     /// A URL; or `KIND/[NAMESPACE/]NAME[:PORT]` or `HOST:PORT`, with an optional `/udp` after the
     /// port. An object's port may be a name, and may be left out if it is the only one.
     pub(super) fn parse(text: &str, namespace: &str, cluster: &Snapshot) -> Result<Self, Unknown> {
-        let malformed = || Unknown::Because(FORM.into());
         if let Some((scheme, rest)) = text.split_once("://") {
             return Self::from_url(scheme, rest);
         }
 
-        let (host, port) = text.rsplit_once(':').unwrap_or((text, ""));
-        let (port, protocol) = match port.split_once('/') {
-            Some((port, name)) => {
-                (port, Some(Protocol::parse(&name.to_uppercase()).ok_or_else(malformed)?))
-            }
-            None => (port, None),
-        };
+        let (host, port_and_protocol) = text.rsplit_once(':').unwrap_or((text, ""));
+        let (port, protocol) = split_protocol(port_and_protocol)?;
+        let destination = parse_destination(host, namespace)?;
 
-        let destination = match host.split_once('/') {
-            None if host.is_empty() => return Err(malformed()),
-            None => {
-                Destination::Host(host.trim_start_matches('[').trim_end_matches(']').to_lowercase())
-            }
-            Some((kind, name)) if target::is_service(kind) => {
-                let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
-                Destination::Service(Key::new(namespace, name))
-            }
-            Some(_) => Destination::Pod(host.to_string()),
-        };
-
-        if let Ok(port) = port.parse() {
-            return Ok(Self {
-                destination,
-                port,
-                path: String::new(),
-                protocol: protocol.unwrap_or(Protocol::Tcp),
-            });
-        }
-
-        // The port is a name or is left out, so it is looked up in the object.
-        let (object, ports): (_, Vec<&Value>) = match &destination {
-            Destination::Host(_) => return Err(malformed()),
-            Destination::Pod(word) => {
-                let pod = target::pod(word, namespace, cluster)?;
-                (pod, ports::declared(&pod.tree["spec"]).collect())
-            }
-            Destination::Service(Key { namespace, name }) => {
-                let service = target::object(Services::SERVICES, namespace, name, cluster)?;
-                (service, service.list("/spec/ports").collect())
+        let (port, protocol) = match port.parse::<u16>() {
+            Ok(number) => (number, protocol.unwrap_or(Protocol::Tcp)),
+            // The port is a name or is left out, so it is looked up in the object.
+            Err(_) => {
+                let (object, ports) = declared_ports(&destination, namespace, cluster)?;
+                only_port(&object, &ports, port, protocol)?
             }
         };
-        let (port, protocol) = only_port(&object, &ports, port, protocol)?;
         Ok(Self { destination, port, path: String::new(), protocol })
     }
 
@@ -93,6 +62,52 @@ impl TraceTarget {
         let port = port.ok_or_else(|| String::from("give a valid port in the URL"))?;
         let path = target.split('#').next().unwrap_or_default().into();
         Ok(Self { destination: Destination::Host(host), port, protocol: Protocol::Tcp, path })
+    }
+}
+
+fn malformed_target() -> Unknown {
+    Unknown::Because(FORM.into())
+}
+
+/// Splits `PORT[/PROTOCOL]`.
+fn split_protocol(text: &str) -> Result<(&str, Option<Protocol>), Unknown> {
+    let Some((port, name)) = text.split_once('/') else { return Ok((text, None)) };
+    let protocol = Protocol::parse(&name.to_uppercase()).ok_or_else(malformed_target)?;
+    Ok((port, Some(protocol)))
+}
+
+/// Parses `HOST` or `KIND/[NAMESPACE/]NAME`.
+fn parse_destination(text: &str, default_namespace: &str) -> Result<Destination, Unknown> {
+    match text.split_once('/') {
+        None if text.is_empty() => Err(malformed_target()),
+        None => {
+            let host = text.trim_start_matches('[').trim_end_matches(']');
+            Ok(Destination::Host(host.to_lowercase()))
+        }
+        Some((kind, name)) if target::is_service(kind) => {
+            let (namespace, name) = name.split_once('/').unwrap_or((default_namespace, name));
+            Ok(Destination::Service(Key::new(namespace, name)))
+        }
+        Some(_) => Ok(Destination::Pod(text.to_string())),
+    }
+}
+
+/// The destination's Pod or Service, and its ports.
+fn declared_ports<'a>(
+    destination: &Destination,
+    default_namespace: &str,
+    cluster: &'a Snapshot,
+) -> Result<(Object<'a>, Vec<&'a Value>), Unknown> {
+    match destination {
+        Destination::Host(_) => Err(malformed_target()),
+        Destination::Pod(name) => {
+            let pod = target::pod(name, default_namespace, cluster)?;
+            Ok((pod, ports::declared(&pod.tree["spec"]).collect()))
+        }
+        Destination::Service(Key { namespace, name }) => {
+            let service = target::object(Services::SERVICES, namespace, name, cluster)?;
+            Ok((service, service.list("/spec/ports").collect()))
+        }
     }
 }
 

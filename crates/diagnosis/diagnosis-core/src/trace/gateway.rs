@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 use knarr_api_core::Resource;
 use knarr_gateway_core::{
     BOUND_PORTS, Config, Decision, Filters, Kind, Model, Place, Protocol, RequestHead, Router,
-    Rule, normalised_path,
+    Rule, WeightedBackend, normalised_path,
 };
 use knarr_ingress_annotations_core::{CLASS, INGRESSES, Review};
 use knarr_json_core::Value;
@@ -150,21 +150,23 @@ impl Client<'_> {
 
         let mut ingresses = self.cluster.objects(INGRESSES, namespace);
         let has_host = |it: &Object<'_>| routes(it).any(|(rule_host, _)| rule_host == request.host);
-        match router.route(port, &head) {
-            Ok(decision) => {
-                let (step, endpoints) = self.forward(&router, &decision, &head);
-                let endpoints: Vec<_> = endpoints.iter().map(|it| (it.ip(), it.port())).collect();
-                steps.push(step);
-                self.is_gateway.set(true);
-                self.trace_endpoints(&endpoints, None, steps)?;
+        let Ok(decision) = router.route(port, &head) else {
+            // Another controller may serve the host.
+            if let Some(ingress) =
+                ingresses.find(|it| has_host(it) && ingress::is_foreign(it, self.cluster))
+            {
+                return Err(foreign(&ingress));
             }
-            Err(_) => {
-                match ingresses.find(|it| has_host(it) && ingress::is_foreign(it, self.cluster)) {
-                    Some(ingress) => return Err(foreign(&ingress)),
-                    None => steps.push(Step::end("gateway", self.no_rule(&head, namespace))),
-                }
-            }
-        }
+            steps.push(Step::end("gateway", self.no_rule(&head, namespace)));
+            return Ok(true);
+        };
+
+        let (step, endpoints) = self.forward(&router, &decision, &head);
+        steps.push(step);
+        self.is_gateway.set(true);
+
+        let endpoints: Vec<_> = endpoints.iter().map(|it| (it.ip(), it.port())).collect();
+        self.trace_endpoints(&endpoints, None, steps)?;
         Ok(true)
     }
 
@@ -228,23 +230,11 @@ impl Client<'_> {
             return (Step::end("gateway", finding), Vec::new());
         }
 
-        let redirects = rule.filters.as_ref().is_some_and(|it| it.redirect.is_some());
-        // A share of the requests fails if any backend with a weight has no endpoints.
-        let lacks_endpoints =
-            |name: &str| router.backend(name).is_none_or(|it| it.endpoints.is_empty());
-        let mut weighted = rule.backends.iter().filter(|it| it.weight > 0 && it.external.is_none());
-        let chosen_index = decision.backend.or(rule.backend(0)).unwrap_or_default();
-        let backend =
-            weighted.find(|it| lacks_endpoints(&it.name)).or(rule.backends.get(chosen_index));
-
-        let backend = match backend {
-            Some(backend) if !redirects && backend.external.is_none() => backend,
-            _ => {
-                let text = format!(
-                    "redirects {request} or sends it out of the cluster; the rest is not traced"
-                );
-                return (Step::passed("gateway", route_finding(Code::Passed, text)), Vec::new());
-            }
+        let Some(backend) = backend_to_trace(router, decision) else {
+            let text = format!(
+                "redirects {request} or sends it out of the cluster; the rest is not traced"
+            );
+            return (Step::passed("gateway", route_finding(Code::Passed, text)), Vec::new());
         };
 
         let Some(resolved) = router.backend(&backend.name).filter(|it| !it.endpoints.is_empty())
@@ -269,6 +259,28 @@ impl Client<'_> {
         let finding = route_finding(Code::Passed, text).because(suspicions);
         (Step::passed("gateway", finding), resolved.endpoints.clone())
     }
+}
+
+/// The backend to follow; `None` if the request is redirected or has none in the cluster.
+fn backend_to_trace<'a>(
+    router: &Router<()>,
+    decision: &'a Decision,
+) -> Option<&'a WeightedBackend> {
+    let rule = &decision.rule;
+    if rule.filters.as_ref().is_some_and(|it| it.redirect.is_some()) {
+        return None;
+    }
+
+    // A share of the requests fails if any backend with a weight has no endpoints.
+    let lacks_endpoints =
+        |name: &str| router.backend(name).is_none_or(|it| it.endpoints.is_empty());
+    let mut weighted = rule.backends.iter().filter(|it| it.weight > 0 && it.external.is_none());
+    if let Some(failing) = weighted.find(|it| lacks_endpoints(&it.name)) {
+        return Some(failing);
+    }
+
+    let chosen_index = decision.backend.or(rule.backend(0)).unwrap_or_default();
+    rule.backends.get(chosen_index).filter(|backend| backend.external.is_none())
 }
 
 /// The error for an Ingress that knarr's gateway does not serve.

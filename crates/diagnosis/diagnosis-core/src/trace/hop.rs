@@ -63,32 +63,22 @@ impl Client<'_> {
         named_pod: Option<Object<'_>>,
         steps: &mut Vec<Step>,
     ) -> Result<(), Unknown> {
-        let mut by_outcome: BTreeMap<_, (Vec<String>, Vec<Step>)> = BTreeMap::new();
         let targets = self.targets();
-        let follow = |(index, &(address, port)): (usize, &(IpAddr, u16))| {
-            let owner = match named_pod.filter(|pod| !in_host_network(pod)) {
-                Some(pod) => EndpointOwner::Pod(pod),
-                None => self.find_owner(address, targets.get(&address).copied())?,
-            };
-            let (kind, mut hop_steps) = self.trace_hop(&owner, address, port)?;
-            if let EndpointOwner::Pod(pod) = &owner
-                && !hop_steps.iter().any(|step| step.ends)
-            {
-                hop_steps.push(self.destination_state(pod, port, index < MAX_INSPECTED));
-            }
-            Ok((owner, kind, hop_steps))
-        };
 
-        // Collected first, so that the objects of all endpoints are requested in one round.
-        let hops: Vec<Result<_, Unknown>> = endpoints.iter().enumerate().map(follow).collect();
-        for ((address, port), traced) in endpoints.iter().zip(hops) {
-            let (owner, kind, hop) = traced?;
-            let socket = endpoint(*address, *port);
-            let name = match &owner {
-                EndpointOwner::Pod(pod) => format!("pod/{} at {socket}", pod.name()),
-                EndpointOwner::Node(node) => format!("{socket} on node/{node} itself"),
-                EndpointOwner::Outside => format!("{socket} outside the cluster"),
+        // Errors are deferred, so that the objects of all endpoints are requested in one round.
+        let mut hops = Vec::new();
+        for (index, &(address, port)) in endpoints.iter().enumerate() {
+            let owner = match named_pod {
+                Some(pod) if !in_host_network(&pod) => Ok(EndpointOwner::Pod(pod)),
+                _ => self.find_owner(address, targets.get(&address).copied()),
             };
+            let is_inspected = index < MAX_INSPECTED;
+            hops.push(owner.and_then(|it| self.trace_endpoint(&it, address, port, is_inspected)));
+        }
+
+        let mut by_outcome: BTreeMap<_, (Vec<String>, Vec<Step>)> = BTreeMap::new();
+        for traced in hops {
+            let (name, kind, hop) = traced?;
             let failing_layer = hop.iter().find(|step| step.ends).map(|step| step.layer);
             let (names, _) =
                 by_outcome.entry((failing_layer, kind)).or_insert_with(|| (Vec::new(), hop));
@@ -103,6 +93,29 @@ impl Client<'_> {
             steps.extend(hop);
         }
         Ok(())
+    }
+
+    /// Returns the endpoint's display name, the kind of route to it, and the steps.
+    fn trace_endpoint(
+        &self,
+        owner: &EndpointOwner<'_>,
+        address: IpAddr,
+        port: u16,
+        is_inspected: bool,
+    ) -> Result<(String, Kind, Vec<Step>), Unknown> {
+        let (kind, mut steps) = self.trace_hop(owner, address, port)?;
+        let has_arrived = !steps.iter().any(|step| step.ends);
+        if has_arrived && let EndpointOwner::Pod(pod) = owner {
+            steps.push(self.destination_state(pod, port, is_inspected));
+        }
+
+        let socket = endpoint(address, port);
+        let name = match owner {
+            EndpointOwner::Pod(pod) => format!("pod/{} at {socket}", pod.name()),
+            EndpointOwner::Node(node) => format!("{socket} on node/{node} itself"),
+            EndpointOwner::Outside => format!("{socket} outside the cluster"),
+        };
+        Ok((name, kind, steps))
     }
 
     /// The objects that EndpointSlices name for their addresses.
@@ -137,14 +150,17 @@ impl Client<'_> {
             }
         }
 
+        self.search_owner(address)
+    }
+
+    /// Searches the Nodes and then the Pods for an address.
+    fn search_owner(&self, address: IpAddr) -> Result<EndpointOwner<'_>, Unknown> {
         let nodes = match &self.few_nodes {
             Some((list, _)) => list,
             None => self.cluster.try_read(NODE_SUMMARIES)?,
         };
         let has_address = |node: &&Value| {
-            let mut node_addresses =
-                items(node, "/status/addresses").map(|it| text(it, "/address"));
-            node_addresses.any(|it| it.parse() == Ok(address))
+            items(node, "/status/addresses").any(|it| text(it, "/address").parse() == Ok(address))
         };
         if let Some(node) = items(nodes, "/items").find(has_address) {
             return Ok(EndpointOwner::Node(text(node, "/metadata/name").to_string()));
@@ -152,17 +168,17 @@ impl Client<'_> {
 
         let selector = encoded(&format!("status.podIP={address}"));
         let path = format!("{}?fieldSelector={selector}", PODS.path(""));
-        let pods =
-            items(self.cluster.try_read(&path)?, "/items").map(|tree| Object::new("pod", tree));
-        let mut pods = pods.filter(|pod| !addresses(pod).is_empty());
-        Ok(pods.next().map_or(EndpointOwner::Outside, EndpointOwner::Pod))
+        let list = self.cluster.try_read(&path)?;
+        let mut pods = items(list, "/items").map(|tree| Object::new("pod", tree));
+        let pod = pods.find(|pod| !addresses(pod).is_empty());
+        Ok(pod.map_or(EndpointOwner::Outside, EndpointOwner::Pod))
     }
 
     /// Traces the steps to one address until the connection fails or arrives. Also returns the kind
     /// of route between the nodes.
     fn trace_hop(
         &self,
-        place: &EndpointOwner<'_>,
+        owner: &EndpointOwner<'_>,
         to: IpAddr,
         port: u16,
     ) -> Result<(Kind, Vec<Step>), Unknown> {
@@ -171,20 +187,21 @@ impl Client<'_> {
 
         let mut steps = Vec::new();
         if !self.is_host() {
-            let egress = self.policy_step("egress", &self.pod, place, &connection)?;
+            let egress = self.policy_step("egress", &self.pod, owner, &connection)?;
             if egress.ends {
                 return Ok((Kind::Nowhere, [egress].into()));
             }
             steps.push(egress);
         }
 
-        let (kind, route) = self.route(place, to)?;
+        let (kind, route) = self.route(owner, to)?;
         if kind == Kind::Nowhere {
             let remedy = "start all nodes with --wireguard, or none";
             steps.push(Step::end("route", Finding::new(Code::NoRoute, route).remedy(remedy)));
             return Ok((kind, steps));
         }
-        if let EndpointOwner::Pod(pod) = place
+
+        if let EndpointOwner::Pod(pod) = owner
             && let Some(blocked) =
                 node_paths::between_pods([&self.pod, pod], Family::of(to), self.cluster)
         {
@@ -193,13 +210,13 @@ impl Client<'_> {
         }
         steps.push(Step::passed("route", Finding::new(Code::Passed, route)));
 
-        let EndpointOwner::Pod(pod) = place else { return Ok((kind, steps)) };
+        let EndpointOwner::Pod(pod) = owner else { return Ok((kind, steps)) };
         let is_local = in_host_network(&self.pod) && node_of(pod) == node_of(&self.pod);
         if is_local && !self.is_gateway.get() && !self.is_forwarded.get() {
             let finding = Finding::new(Code::Passed, "a node always reaches its own Pods");
             steps.push(Step::passed("ingress", finding));
         } else {
-            steps.push(self.policy_step("ingress", pod, place, &connection)?);
+            steps.push(self.policy_step("ingress", pod, owner, &connection)?);
         }
         Ok((kind, steps))
     }

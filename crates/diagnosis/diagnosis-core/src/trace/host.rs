@@ -36,12 +36,7 @@ impl Client<'_> {
     ) -> Result<(), Unknown> {
         let Some(address) = self.resolve_on_host(host, steps)? else { return Ok(()) };
 
-        let nodes =
-            self.cluster.try_read(NODE_SUMMARIES)?["items"].as_array().into_iter().flatten();
-        let mut nodes = nodes.map(|tree| Object::of(NODES, tree));
-        let entry_node =
-            nodes.find(|it| node::addresses(it).contains(&address)).map(|it| it.name());
-        let entry_node = entry_node.or(address.is_loopback().then(|| self.pod.name()));
+        let entry_node = self.node_with_address(address)?;
         let is_node = entry_node.is_some();
 
         for tree in self.cluster.try_list(SERVICES, "")? {
@@ -77,17 +72,20 @@ impl Client<'_> {
             return self.by_name(&format!("{address}"), wanted.port, steps);
         }
 
-        let message = format!(
-            "no Service or gateway has port {} of {address}; whether a hostPort or another \
-             program does is unknown",
-            wanted.port
-        );
-        steps.push(Step::end(
-            "host",
-            Finding::new(Code::NotListening, message)
-                .remedy("use a NodePort or LoadBalancer Service, or an Ingress"),
-        ));
+        steps.push(Step::end("host", port_not_exposed(address, wanted.port)));
         Ok(())
+    }
+
+    /// The name of the node that has an address. Loopback is the client's own node.
+    fn node_with_address(&self, address: IpAddr) -> Result<Option<&str>, Unknown> {
+        let list = self.cluster.try_read(NODE_SUMMARIES)?;
+        for tree in crate::items(list, "/items") {
+            let node = Object::of(NODES, tree);
+            if node::addresses(&node).contains(&address) {
+                return Ok(Some(node.name()));
+            }
+        }
+        Ok(address.is_loopback().then(|| self.pod.name()))
     }
 
     /// The reason that a Service drops the host's connections to an external address.
@@ -190,6 +188,15 @@ impl Client<'_> {
             || format!("service/{} has no cluster IP: trace to one of its Pods", key.name);
         self.by_name(&format!("{}", addresses.ok_or_else(headless)?), port, steps)
     }
+}
+
+fn port_not_exposed(address: IpAddr, port: u16) -> Finding {
+    let message = format!(
+        "no Service or gateway has port {port} of {address}; whether a hostPort or another \
+         program does is unknown"
+    );
+    Finding::new(Code::NotListening, message)
+        .remedy("use a NodePort or LoadBalancer Service, or an Ingress")
 }
 
 /// Whether a Service has an external or load balancer address.

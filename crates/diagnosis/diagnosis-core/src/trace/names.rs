@@ -38,22 +38,13 @@ impl Client<'_> {
         host: &str,
         steps: &mut Vec<Step>,
     ) -> Result<Vec<IpAddr>, Unknown> {
-        let zone = &self.zone;
-        let dns_service = zone.services().get(&Key::new("kube-system", "kube-dns"));
-        let servers =
-            dns_service.into_iter().flat_map(|dns| &dns.cluster_ips).map(ToString::to_string);
-        let dns = ClusterDns { servers: servers.collect(), domain: zone.domain().to_string() };
-        let config = resolv_conf(&typed(&self.pod)?, &dns, Default::default());
-
-        let is_nameserver =
-            |server: &String| config.lines().any(|it| it == format!("nameserver {server}"));
-        let uses_cluster_dns = dns.servers.iter().any(is_nameserver);
+        let (config, uses_cluster_dns) = self.resolver_config()?;
         if uses_cluster_dns && let Some(denial) = self.dns_policy_denial()? {
             steps.push(Step::end("name", denial));
             return Ok(Vec::new());
         }
 
-        let is_built_in = uses_cluster_dns && !self::servers(zone).is_empty();
+        let is_built_in = uses_cluster_dns && !servers(&self.zone).is_empty();
         let custom = custom(is_built_in, self.cluster)?;
         let names = candidates(host, &config);
         let answer = if uses_cluster_dns {
@@ -78,6 +69,22 @@ impl Client<'_> {
         let text = format!("{host}{full} resolves to {}", texts.join(", "));
         steps.push(Step::passed("name", Finding::new(Code::Passed, text)));
         Ok(resolved)
+    }
+
+    /// The Pod's `resolv.conf`, and whether it names the cluster DNS.
+    fn resolver_config(&self) -> Result<(String, bool), Unknown> {
+        let dns_service = self.zone.services().get(&Key::new("kube-system", "kube-dns"));
+        let cluster_ips = dns_service.into_iter().flat_map(|dns| &dns.cluster_ips);
+        let dns = ClusterDns {
+            servers: cluster_ips.map(ToString::to_string).collect(),
+            domain: self.zone.domain().to_string(),
+        };
+        let config = resolv_conf(&typed(&self.pod)?, &dns, Default::default());
+
+        let is_nameserver =
+            |server: &String| config.lines().any(|it| it == format!("nameserver {server}"));
+        let uses_cluster_dns = dns.servers.iter().any(is_nameserver);
+        Ok((config, uses_cluster_dns))
     }
 
     fn decide(&self, name: &str, kind: u16, custom: &Custom) -> Option<Decision> {

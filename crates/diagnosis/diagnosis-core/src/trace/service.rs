@@ -25,32 +25,48 @@ impl Client<'_> {
         port: u16,
         steps: &mut Vec<Step>,
     ) -> Result<Option<Vec<(IpAddr, u16)>>, Unknown> {
-        let services = self.zone.services();
-        let has_address = |list: &[IpAddr]| list.contains(&to);
-        let is_external = |it: &Service| {
-            (has_address(&it.external_ips) || has_address(&it.ingress_ips))
-                && it.ports.iter().any(|declared| declared.port == port)
-        };
-        if let Some((key, _)) = services.iter().find(|(_, service)| is_external(service)) {
-            let Key { namespace, name } = key;
-            let message = format!(
-                "{to} is an external address of service/{name}: from a Pod, trace \
-                 service/{namespace}/{name}:{port}"
-            );
-            return Err(message.into());
-        }
+        self.reject_external_address(to, port)?;
 
-        let owner = services.iter().find(|(_, service)| has_address(&service.cluster_ips));
+        let services = self.zone.services();
+        let owner = services.iter().find(|(_, service)| service.cluster_ips.contains(&to));
         let Some((key, service)) = owner else { return Ok(None) };
         // The built-in DNS listens on its cluster IP, so that is not translated.
         if names::servers(&self.zone).contains(&to) {
             return Ok(None);
         }
 
-        let gateway = self.gateway_object(key)?;
-        if !service.is_proxied() && gateway.is_some() {
+        self.choose_endpoints(key, service, Family::of(to), port, steps).map(Some)
+    }
+
+    /// Fails for a Service's external or load balancer address, which is not traced from a Pod.
+    fn reject_external_address(&self, to: IpAddr, port: u16) -> Result<(), Unknown> {
+        let is_external = |it: &Service| {
+            (it.external_ips.contains(&to) || it.ingress_ips.contains(&to))
+                && it.ports.iter().any(|declared| declared.port == port)
+        };
+        let owner = self.zone.services().iter().find(|(_, service)| is_external(service));
+        let Some((Key { namespace, name }, _)) = owner else { return Ok(()) };
+
+        let message = format!(
+            "{to} is an external address of service/{name}: from a Pod, trace \
+             service/{namespace}/{name}:{port}"
+        );
+        Err(message.into())
+    }
+
+    /// Adds the Service's step, and returns the endpoints that the client's node uses.
+    fn choose_endpoints(
+        &self,
+        key: &Key,
+        service: &Service,
+        family: Family,
+        port: u16,
+        steps: &mut Vec<Step>,
+    ) -> Result<Vec<(IpAddr, u16)>, Unknown> {
+        let is_gateway = self.gateway_object(key)?.is_some();
+        if !service.is_proxied() && is_gateway {
             steps.push(Step::end("service", self.no_endpoints(key, service)?));
-            return Ok(Some(Vec::new()));
+            return Ok(Vec::new());
         }
         if !service.is_proxied() {
             return Err(format!("service/{} is handled by another service proxy", key.name).into());
@@ -59,23 +75,25 @@ impl Client<'_> {
         let fits = |it: &&ServicePort| it.port == port && it.protocol == self.protocol;
         let Some(service_port) = service.ports.iter().find(fits) else {
             steps.push(Step::end("service", self.no_port(key, service, port)));
-            return Ok(Some(Vec::new()));
+            return Ok(Vec::new());
         };
 
+        let services = self.zone.services();
         let node = self.pod.text("/spec/nodeName");
         let topology = self.nodes([node])?.seen_from(node).topology;
-        let chosen = services.chosen(key, service_port, Family::of(to), &topology);
-        let others = unused_endpoints(services, key, service_port, Family::of(to), &chosen);
+        let chosen = services.chosen(key, service_port, family, &topology);
+        let unused = unused_endpoints(services, key, service_port, family, &chosen);
+
         if chosen.is_empty() {
-            steps.push(Step::end("service", self.no_endpoints(key, service)?.because(others)));
+            steps.push(Step::end("service", self.no_endpoints(key, service)?.because(unused)));
         } else {
             let endpoints = abbreviated_list(chosen.iter().map(|(ip, port)| endpoint(*ip, *port)));
             let text = format!("port {port} of service/{} forwards to {endpoints}", key.name);
-            let hint = gateway.map(|_| Finding::detail(GATEWAY_HINT));
-            let finding = Finding::new(Code::Passed, text).because(others).because(hint);
+            let hint = is_gateway.then(|| Finding::detail(GATEWAY_HINT));
+            let finding = Finding::new(Code::Passed, text).because(unused).because(hint);
             steps.push(Step::passed("service", finding));
         }
-        Ok(Some(chosen))
+        Ok(chosen)
     }
 
     fn no_port(&self, key: &Key, service: &Service, port: u16) -> Finding {
