@@ -35,21 +35,43 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     state_format::check(&data)?;
 
     if flags.group.witness {
-        state_format::write(&data)?;
-        let superseded = member.take_superseded(&data)?;
-        member.persist_site(&data, Owner::Nobody);
-        let ready = witness::report_ready;
-        let run = member.run_witness(&flags.name, &data, None, superseded, ready, shutdown.clone());
-        return Ok(unless_shutdown(shutdown, run).await.unwrap_or(Ok(()))?);
+        run_witness(&flags, &mut member, &data, shutdown).await
+    } else {
+        run_member(&flags, &mut member, &data, shutdown).await
     }
+}
 
-    let opened = unless_shutdown(shutdown.clone(), open_store(&flags, &mut member, &data)).await;
+async fn run_witness(
+    flags: &EtcdFlags,
+    member: &mut MemberConfig,
+    data: &Path,
+    shutdown: ShutdownSignal,
+) -> Result<(), Fatal> {
+    state_format::write(data)?;
+    let superseded = member.take_superseded(data)?;
+    member.persist_site(data, Owner::Nobody);
+
+    let on_ready = witness::report_ready;
+    let running =
+        member.run_witness(&flags.name, data, None, superseded, on_ready, shutdown.clone());
+    unless_shutdown(shutdown, running).await.transpose()?;
+    Ok(())
+}
+
+/// Runs a member that holds data and serves clients.
+async fn run_member(
+    flags: &EtcdFlags,
+    member: &mut MemberConfig,
+    data: &Path,
+    shutdown: ShutdownSignal,
+) -> Result<(), Fatal> {
+    let opened = unless_shutdown(shutdown.clone(), open_store(flags, member, data)).await;
     let Some(mut joined) = opened.transpose()? else { return Ok(()) };
-    state_format::write(&data)?;
+    state_format::write(data)?;
 
     let store = joined.store.clone();
-    let tls = flags.tls.keeper(&data)?;
-    let server = EtcdServer::new(store.clone(), server_config(&flags, &joined)?)?;
+    let tls = flags.tls.keeper(data)?;
+    let server = EtcdServer::new(store.clone(), server_config(flags, &joined)?)?;
 
     let metrics_listeners = listen(&flags.listen_metrics_urls, tls.as_ref()).await?;
     let urls = [&flags.listen_client_urls[..], &flags.listen_client_http_urls].concat();
@@ -59,7 +81,7 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     }
 
     if let Some(peers) = joined.peers.clone() {
-        joined.spawn_tasks(&server, peers, &data, None);
+        joined.spawn_tasks(&server, peers, data, None);
         info!("waiting for quorum");
         unless_shutdown(shutdown.clone(), server.join()).await;
     }
@@ -70,6 +92,7 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
 
     tokio::spawn(sd_notify::watchdog_of_process());
     clients.join_all().await;
+
     // The peers are needed until this member has handed over leadership.
     store.close().await;
     joined.served.shutdown().await;

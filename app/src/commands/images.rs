@@ -174,17 +174,7 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
         loopback: host_loopback::dialer(None),
     };
 
-    let pull_all = async {
-        let mut image = Image::default();
-        // The first node comes last, so its image is the one reported.
-        for node in stores.0.iter().rev() {
-            let certs = Some(paths.certs.clone());
-            let registries = flags.private_registry.clone();
-            let puller = Puller::open_with(node.store.clone(), certs, registries)?;
-            image = puller.pull(&flags.image, &options).await?;
-        }
-        Ok::<_, Fatal>(image)
-    };
+    let pull_all = pull_to_each_node(stores, flags, &options);
 
     let display = &display;
     process::run(|mut shutdown| async move {
@@ -204,6 +194,22 @@ fn pull(stores: &Stores, flags: &PullFlags) -> Result<(), Fatal> {
         }
         Ok(())
     })
+}
+
+/// Returns the image of the first node, which pulls last.
+async fn pull_to_each_node(
+    stores: &Stores,
+    flags: &PullFlags,
+    options: &PullOptions,
+) -> Result<Image, Fatal> {
+    let mut image = Image::default();
+    for node in stores.0.iter().rev() {
+        let certs = Some(stores.first().paths.certs.clone());
+        let registries = flags.private_registry.clone();
+        let puller = Puller::open_with(node.store.clone(), certs, registries)?;
+        image = puller.pull(&flags.image, options).await?;
+    }
+    Ok(image)
 }
 
 /// The most specific of the node's own credentials for an image.

@@ -101,29 +101,41 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     }
 
     stop(place)?;
-    let _stores = lock_all(place)?;
+    let _store_locks = lock_all(place)?;
     kubeconfig::uninstall(&place.data_dir);
     if machine.exists() {
         machine.remove()?;
     } else if !is_rootless() {
-        // Otherwise the kubelet's directories belong to another distribution.
-        let has_node = knarr_check::host::has_run(&node);
-        remove_kernel_state(place, &node).await?;
-        if has_node {
-            remove_pod_dirs(&node, &place.root_dir)?;
-        }
+        remove_host_state(place, &node).await?;
     }
+    remove_logs_and_state(place, &node)?;
 
+    println!("{outcome}");
+    Ok(())
+}
+
+async fn remove_host_state(place: &InstanceFlags, node: &NodePaths) -> Result<(), Fatal> {
+    let has_node = knarr_check::host::has_run(node);
+    remove_kernel_state(place, node).await?;
+
+    // If no knarr node has run here, the kubelet's directories belong to another distribution.
+    if has_node {
+        remove_pod_dirs(node, &place.root_dir)?;
+    }
+    Ok(())
+}
+
+fn remove_logs_and_state(place: &InstanceFlags, node: &NodePaths) -> Result<(), Fatal> {
     for file in log_file::files(&node.log).filter(|file| file.exists()) {
         fs::remove_file(&file)?;
     }
+
     // Remove the state directories last, so that an interrupted reset finds them again.
-    [&node.state, &place.data_dir].into_iter().try_for_each(|dir| remove_state(dir))?;
+    remove_state(&node.state)?;
+    remove_state(&place.data_dir)?;
     for dir in [&node.state, &node.logs].into_iter().filter_map(|dir| dir.parent()) {
         remove_empty_parents(dir, &place.root_dir);
     }
-
-    println!("{outcome}");
     Ok(())
 }
 

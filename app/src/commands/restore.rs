@@ -247,16 +247,7 @@ impl<'a> Backup<'a> {
     fn create_data_dir(&self, selection: Selection) -> Result<(), Fatal> {
         let data = &self.flags.data_dir;
         let Selection { mut items, description } = selection;
-        let existing = KEPT.iter().map(|name| data.join(name)).filter(|path| path.exists());
-        let existing: Vec<_> = existing.collect();
-        let is_repeat = recovery::interrupted(data)?.is_some_and(|command| command == COMMAND);
-        if !is_repeat && let Some(path) = existing.first() {
-            return Err(Fatal(format!(
-                "{} already exists: choose another --data-dir, use --volumes-only to get only the \
-                         volumes back, or --in-place to roll back the whole cluster",
-                path.display()
-            )));
-        }
+        let existing = leftovers_of_interrupted_restore(data)?;
 
         new_store::advance(&mut items);
         let mut files = self.new_files(&existing);
@@ -298,6 +289,22 @@ impl<'a> Backup<'a> {
         paths.retain(|path| !path.exists() || replaced.contains(path));
         paths
     }
+}
+
+/// The files that a restore would overwrite. Fails unless an interrupted restore left them.
+fn leftovers_of_interrupted_restore(data: &Path) -> Result<Vec<PathBuf>, Fatal> {
+    let paths = KEPT.iter().map(|name| data.join(name));
+    let existing: Vec<_> = paths.filter(|path| path.exists()).collect();
+
+    let is_repeat = recovery::interrupted(data)?.is_some_and(|command| command == COMMAND);
+    if !is_repeat && let Some(path) = existing.first() {
+        return Err(Fatal(format!(
+            "{} already exists: choose another --data-dir, use --volumes-only to get only the \
+             volumes back, or --in-place to roll back the whole cluster",
+            path.display()
+        )));
+    }
+    Ok(existing)
 }
 
 fn destination(data: &Path, entry: &str) -> PathBuf {
@@ -364,16 +371,18 @@ fn revert(
         Fatal(format!("{reason}. The rollback may be incomplete: {retry_hint}"))
     })?;
 
+    report_rollback(&outcome, data, &retry_hint)
+}
+
+/// Prints what a rollback has changed, or fails with the reason why it stopped.
+fn report_rollback(outcome: &Effect, data: &Path, retry_hint: &str) -> Result<(), Fatal> {
     let undo = outcome.undo.map_or(String::new(), |revision| {
         format!("\nTo undo: knarr restore --in-place --at {revision} --data-dir {}", data.display())
     });
-    if let Some(reason) = outcome.refused {
-        let finish = if outcome.undo.is_some() {
-            format!("\nTo finish: {retry_hint}")
-        } else {
-            String::new()
-        };
-        return Err(Fatal(reason + &finish + &undo));
+    if let Some(reason) = &outcome.refused {
+        let has_begun = outcome.undo.is_some();
+        let finish = if has_begun { format!("\nTo finish: {retry_hint}") } else { String::new() };
+        return Err(Fatal(format!("{reason}{finish}{undo}")));
     }
 
     let Effect { revision, created, changed, deleted, .. } = outcome;

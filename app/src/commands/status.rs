@@ -7,6 +7,7 @@ use clap::Args;
 use knarr_client::Client;
 use knarr_config::instance::InstanceFlags;
 use knarr_config::named_clusters::{Caller, Cluster};
+use knarr_config::publish::Published;
 use knarr_data_plane::{ControlSocket, Role};
 use knarr_json_core::{Value, json};
 use knarr_kubeconfig::Kubeconfig;
@@ -130,37 +131,92 @@ fn table(clusters: &[Listed]) -> String {
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
+/// The status of the selected cluster.
+struct ClusterStatus {
+    is_running: bool,
+    /// The state, name and directory of each process.
+    processes: Vec<(State, String, PathBuf)>,
+    data_plane: Vec<(State, String, PathBuf)>,
+    /// The name of each node, and whether it is Ready.
+    nodes: Vec<(String, bool)>,
+    kubeconfig: Option<PathBuf>,
+    gateway: Option<GatewayPorts>,
+    published: Vec<Published>,
+}
+
+impl ClusterStatus {
+    fn read(place: &InstanceFlags) -> Self {
+        let processes = processes(place);
+        let data_plane = data_plane(place);
+        let is_running = processes.iter().any(|(state, ..)| matches!(state, State::Running(_)));
+        let nodes = if is_running { known_nodes(place) } else { Vec::new() };
+        let has_kubeconfig = knarr_os::paths::kubeconfig(&place.data_dir).exists();
+
+        Self {
+            is_running,
+            processes,
+            data_plane,
+            nodes,
+            kubeconfig: has_kubeconfig.then(|| kubeconfig::last_installed(&place.data_dir)),
+            gateway: GatewayPorts::recorded(&place.data_dir),
+            published: ports::recorded_published(&place.data_dir),
+        }
+    }
+
+    fn lines(&self) -> Vec<String> {
+        let processes = self.processes.iter().chain(&self.data_plane);
+        let mut lines: Vec<_> = processes.map(|(state, name, dir)| state.text(name, dir)).collect();
+        for (name, is_ready) in &self.nodes {
+            let readiness = if *is_ready { "Ready" } else { "NotReady" };
+            lines.push(format!("{name}: {readiness}"));
+        }
+
+        if let Some(file) = &self.kubeconfig {
+            lines.push(format!("kubeconfig: {}", file.display()));
+        }
+        lines.extend(ports::describe(self.gateway, &self.published));
+        lines
+    }
+
+    fn json(&self, clusters: &[Listed]) -> Value {
+        let processes: Vec<_> =
+            self.processes.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
+        let data_plane: Vec<_> =
+            self.data_plane.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
+        let nodes: Vec<_> =
+            self.nodes.iter().map(|(name, ready)| json!({"name": name, "ready": ready})).collect();
+
+        let cluster_names: Vec<_> =
+            clusters.iter().filter_map(|listed| listed.cluster.name.as_ref()).collect();
+        let cluster_states: Vec<_> = clusters.iter().map(Listed::json).collect();
+
+        json!({
+            "running": self.is_running,
+            "processes": processes,
+            "nodes": nodes,
+            "dataPlane": data_plane,
+            "kubeconfig": self.kubeconfig,
+            "gateway": self.gateway,
+            "publishedPorts": self.published,
+            "clusters": cluster_names,
+            "clusterStates": cluster_states,
+        })
+    }
+}
+
 /// Prints one cluster's processes and nodes and, unless the user named it, a list of all clusters.
 /// Fails if none is running, or not the one that the user selected.
 pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let place = &flags.place;
-    let parts = processes(place);
-    let mut lines: Vec<_> = parts.iter().map(|(state, name, dir)| state.text(name, dir)).collect();
-    let data_plane = data_plane(place);
-    lines.extend(data_plane.iter().map(|(state, name, dir)| state.text(name, dir)));
-
-    let is_running = parts.iter().any(|(state, ..)| matches!(state, State::Running(_)));
-    let node_states = if is_running { known_nodes(place) } else { Vec::new() };
-    for (name, is_ready) in &node_states {
-        let readiness = if *is_ready { "Ready" } else { "NotReady" };
-        lines.push(format!("{name}: {readiness}"));
-    }
-
-    let has_kubeconfig = knarr_os::paths::kubeconfig(&place.data_dir).exists();
-    let kubeconfig_file = has_kubeconfig.then(|| kubeconfig::last_installed(&place.data_dir));
-    if let Some(file) = &kubeconfig_file {
-        lines.push(format!("kubeconfig: {}", file.display()));
-    }
-    let gateway = GatewayPorts::recorded(&place.data_dir);
-    let published = ports::recorded_published(&place.data_dir);
-    lines.extend(ports::describe(gateway, &published));
-
+    let status = ClusterStatus::read(place);
     let is_explicit = selection::is_explicit();
     let clusters = if is_explicit && place.name.is_some() { Vec::new() } else { Listed::all() };
+
+    let mut lines = status.lines();
     if !clusters.is_empty() {
         let is_listed = clusters.iter().any(|listed| listed.cluster.dir() == place.data_dir);
         // An unused default cluster is not worth describing beside the list.
-        if !is_listed && !is_running && !is_explicit {
+        if !is_listed && !status.is_running && !is_explicit {
             lines.clear();
         }
         if !lines.is_empty() {
@@ -168,25 +224,11 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
         }
         lines.push(table(&clusters));
     }
-
-    let cluster_names: Vec<_> =
-        clusters.iter().filter_map(|listed| listed.cluster.name.as_ref()).collect();
-    let cluster_states: Vec<_> = clusters.iter().map(Listed::json).collect();
-    let node_entries: Vec<_> = node_states
-        .iter()
-        .map(|(name, node_entries)| json!({"name": name, "ready": node_entries}))
-        .collect();
-    let processes: Vec<_> = parts.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
-    let data_plane: Vec<_> =
-        data_plane.iter().map(|(state, name, dir)| state.json(name, dir)).collect();
-    let tree = json!({"running": is_running, "processes": processes, "nodes": node_entries,
-        "dataPlane": data_plane, "kubeconfig": kubeconfig_file, "gateway": gateway,
-        "publishedPorts": published, "clusters": cluster_names, "clusterStates": cluster_states});
-    flags.output.print(&tree, &lines.join("\n"))?;
+    flags.output.print(&status.json(&clusters), &lines.join("\n"))?;
 
     // With neither a selection nor a default cluster, any cluster counts for the exit status.
     let has_default = clusters.iter().any(|listed| listed.cluster.name.is_none());
-    let mut deciding_states: Vec<_> = parts.iter().map(|(state, ..)| *state).collect();
+    let mut deciding_states: Vec<_> = status.processes.iter().map(|(state, ..)| *state).collect();
     if !is_explicit && !has_default {
         deciding_states.extend(clusters.iter().map(|listed| listed.state));
     }

@@ -257,21 +257,7 @@ async fn choose_addresses(
     }
 
     // The machine is offline: use a configured address, or else a host-only one.
-    let server = &mut flags.server;
-    let node_ip = &mut flags.node.node_ip;
-    let configured = node_ip
-        .iter()
-        .copied()
-        .chain(server.advertise_address)
-        .chain([server.bind_address])
-        .find(|ip| !ip.is_unspecified() && !ip.is_loopback());
-    if let Some(address) = configured {
-        if server.bind_address.is_unspecified() {
-            server.advertise_address.get_or_insert(address);
-        }
-        if node_ip.is_empty() {
-            node_ip.push(address);
-        }
+    if use_configured_address(flags) {
         return Ok((None, local_nodes, None));
     }
 
@@ -282,6 +268,28 @@ async fn choose_addresses(
          --node-ip"
     );
     Ok((None, local_nodes, Some(restart_when_online)))
+}
+
+/// Makes the first routable address in the flags the default for both server and node. Returns
+/// whether there is one.
+fn use_configured_address(flags: &mut UpFlags) -> bool {
+    let server = &mut flags.server;
+    let node_ip = &mut flags.node.node_ip;
+    let configured = node_ip
+        .iter()
+        .copied()
+        .chain(server.advertise_address)
+        .chain([server.bind_address])
+        .find(|ip| !ip.is_unspecified() && !ip.is_loopback());
+    let Some(address) = configured else { return false };
+
+    if server.bind_address.is_unspecified() {
+        server.advertise_address.get_or_insert(address);
+    }
+    if node_ip.is_empty() {
+        node_ip.push(address);
+    }
+    true
 }
 
 /// Creates the local bridge network, and gives the first server and node their addresses in it.

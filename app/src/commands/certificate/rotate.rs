@@ -66,33 +66,14 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
         return Ok(());
     }
 
-    let is_interrupted = dirs.iter().any(|dir| rotation::phase(dir) == Phase::Prepared);
-    match (flags.step, phase) {
-        (Step::Prepare, Phase::Idle) if is_interrupted => {}
-        (Step::Prepare, Phase::Idle) => refuse_second_ca(&cluster).await?,
-        // The last step is repeated.
-        (Step::Prepare, Phase::Prepared) | (Step::Switch, Phase::Switched) => {}
-        // The next step is due.
-        (Step::Switch, Phase::Prepared) | (Step::Finish, Phase::Switched) => {
-            wait_for_others(flags, &cluster, &new_ca).await?;
-        }
-        (_, Phase::Idle) => return Err(out_of_order("prepare")),
-        (_, Phase::Prepared) => return Err(out_of_order("switch")),
-        (_, Phase::Switched) => return Err(out_of_order("finish")),
-    }
-
-    // A repeated step restarts no server, so nothing would replace the default token.
     let is_repeated = matches!(
         (flags.step, phase),
         (Step::Switch, Phase::Switched) | (Step::Prepare, Phase::Prepared)
     );
+    // A repeated step restarts no server, so nothing would replace the default token.
     if !is_repeated {
-        let expected_state = match flags.step {
-            Step::Prepare => None,
-            Step::Switch => Some(ca_state(&new_ca, Phase::Switched)?),
-            Step::Finish => Some(ca_state(&new_ca, Phase::Idle)?),
-        };
-        cluster.revoke_server_tokens(expected_state.as_deref()).await?;
+        check_step_is_due(flags, phase, &cluster, &dirs, &new_ca).await?;
+        revoke_tokens_for_step(flags.step, &cluster, &new_ca).await?;
     }
 
     match flags.step {
@@ -107,6 +88,37 @@ pub(super) async fn run(flags: &RotateFlags) -> Result<(), Fatal> {
     wait_for_restart(flags, &knarr_pki::ca_hash(&new_ca)?).await?;
 
     print_next_steps(flags.step, &pki);
+    Ok(())
+}
+
+/// Fails unless the step follows this server's `phase`, and the other servers are ready for it.
+async fn check_step_is_due(
+    flags: &RotateFlags,
+    phase: Phase,
+    cluster: &Cluster,
+    pki_dirs: &[PathBuf],
+    new_ca: &str,
+) -> Result<(), Fatal> {
+    let is_interrupted = pki_dirs.iter().any(|dir| rotation::phase(dir) == Phase::Prepared);
+    match (flags.step, phase) {
+        (Step::Prepare, Phase::Idle) if is_interrupted => Ok(()),
+        (Step::Prepare, Phase::Idle) => refuse_second_ca(cluster).await,
+        (Step::Switch, Phase::Prepared) | (Step::Finish, Phase::Switched) => {
+            wait_for_others(flags, cluster, new_ca).await
+        }
+        (_, Phase::Idle) => Err(out_of_order("prepare")),
+        (_, Phase::Prepared) => Err(out_of_order("switch")),
+        (_, Phase::Switched) => Err(out_of_order("finish")),
+    }
+}
+
+async fn revoke_tokens_for_step(step: Step, cluster: &Cluster, new_ca: &str) -> Result<(), Fatal> {
+    let expected_state = match step {
+        Step::Prepare => None,
+        Step::Switch => Some(ca_state(new_ca, Phase::Switched)?),
+        Step::Finish => Some(ca_state(new_ca, Phase::Idle)?),
+    };
+    cluster.revoke_server_tokens(expected_state.as_deref()).await?;
     Ok(())
 }
 

@@ -24,16 +24,7 @@ pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
     state_dirs.dedup();
 
     if state_dirs.is_empty() {
-        let no_state = format!("no state in {}", data.display());
-        // Installers run this on machines that have never had a cluster.
-        if [data, &node_state].iter().any(|dir| *dir != Path::new("/var/lib/knarr")) {
-            return Err(Fatal(format!(
-                "{no_state} or {}: check --data-dir and --root-dir",
-                node_state.display()
-            )));
-        }
-        println!("There is {no_state}, and nothing to upgrade.");
-        return Ok(());
+        return report_no_state(data, &node_state);
     }
 
     let only_data_dir_is_set =
@@ -42,25 +33,50 @@ pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
         return Err(Fatal(format!("{} does not exist: check --data-dir", data.display())));
     }
 
-    check(&place.data_dir, &[])?;
-    if knarr_os::paths::store(&place.data_dir).exists() {
-        check_group_version(&place.data_dir)?;
-        let unchecked = |error| vec![format!("stored objects were not checked: {error}")];
-        let warnings = objects::warnings(&place.data_dir).unwrap_or_else(unchecked);
-        warnings.iter().for_each(|warning| println!("warning: {warning}"));
-    } else if file(&place.data_dir).exists() {
-        println!("warning: objects in an external etcd were not checked: read the changelog");
+    check_server_state(data)?;
+    check_node_states(place)?;
+
+    let state_dirs: Vec<_> = state_dirs.iter().map(|dir| dir.display().to_string()).collect();
+    println!("{VERSION} can use the state in {}.", state_dirs.join(" and "));
+    Ok(())
+}
+
+/// Succeeds only for the default directories: installers run the check on machines that have never
+/// had a cluster.
+fn report_no_state(data: &Path, node_state: &Path) -> Result<(), Fatal> {
+    let no_state = format!("no state in {}", data.display());
+    let default_dir = Path::new("/var/lib/knarr");
+    if data != default_dir || node_state != default_dir {
+        let node_state = node_state.display();
+        return Err(Fatal(format!("{no_state} or {node_state}: check --data-dir and --root-dir")));
     }
 
+    println!("There is {no_state}, and nothing to upgrade.");
+    Ok(())
+}
+
+fn check_server_state(data: &Path) -> Result<(), Fatal> {
+    check(data, &[])?;
+
+    if knarr_os::paths::store(data).exists() {
+        check_group_version(data)?;
+        let unchecked = |error| vec![format!("stored objects were not checked: {error}")];
+        for warning in objects::warnings(data).unwrap_or_else(unchecked) {
+            println!("warning: {warning}");
+        }
+    } else if file(data).exists() {
+        println!("warning: objects in an external etcd were not checked: read the changelog");
+    }
+    Ok(())
+}
+
+fn check_node_states(place: &InstanceFlags) -> Result<(), Fatal> {
     for (name, node) in instance::nodes(place) {
         state_format::check(&node.state)?;
         if let Err(error) = knarr_sandbox::check_records(&node.state.join("runtime")) {
             println!("warning: {name}: a Pod will keep running unmanaged: {error}");
         }
     }
-
-    let state_dirs: Vec<_> = state_dirs.iter().map(|dir| dir.display().to_string()).collect();
-    println!("{VERSION} can use the state in {}.", state_dirs.join(" and "));
     Ok(())
 }
 

@@ -25,13 +25,13 @@ fn import(stores: &Stores, source: Source, name: Option<&str>) -> Result<(), Fat
         source.image_name.as_deref().into_iter().chain(name).map(Into::into).collect();
     let archive = source.into_archive(&first.paths.state)?;
 
-    let load = |store: &Store| {
+    let load_into = |store: &Store| {
         load(store, &archive, &names)
             .map_err(|error| Fatal(format!("failed to import {label}: {error}")))
     };
-    let images = load(&first.store)?;
+    let images = load_into(&first.store)?;
     for node in &stores.0[1..] {
-        load(&node.store)?;
+        load_into(&node.store)?;
     }
 
     for imported in &images {

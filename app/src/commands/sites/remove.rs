@@ -50,14 +50,7 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
 
     // Revoke the tokens first, because a server that removes itself can no longer write.
     if let Ok(Some((client, ids))) = tokens {
-        for id in ids {
-            match server_token::revoke(&client, &id).await {
-                Ok(_) => println!("Revoked token {id}."),
-                Err(error) => {
-                    println!("WARNING: token {id} stays valid; use `knarr token revoke`: {error}");
-                }
-            }
-        }
+        revoke_tokens(&client, &ids).await;
     }
 
     check_refusal(&ask(data, Request::Remove, id).await?)?;
@@ -68,6 +61,17 @@ pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
         flags.member
     );
     Ok(())
+}
+
+async fn revoke_tokens(client: &Client, ids: &[String]) {
+    for id in ids {
+        match server_token::revoke(client, id).await {
+            Ok(_) => println!("Revoked token {id}."),
+            Err(error) => {
+                println!("WARNING: token {id} stays valid; use `knarr token revoke`: {error}");
+            }
+        }
+    }
 }
 
 /// Prints the effect on quorum, asks for confirmation, and demotes a voter to a follower.

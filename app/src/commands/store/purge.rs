@@ -51,14 +51,7 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
             stores.push(lock(&dir)?);
         }
 
-        let past = history::past(&data)?;
-        let oldest = past.oldest();
-        let newest = past.newest();
-        let dir = dir.display();
-        effect
-            .push(format!("Deletes the history of {dir}, revisions {} to {}.", oldest.0, newest.0));
-        effect.extend(unencrypted(past.state(&KeyRange::prefix(""), newest)?.kvs.into_iter()));
-        effect.extend(warnings_about_copies(&data));
+        effect.extend(describe_purge(&data)?);
         if matches!(kind, Owner::Member(_)) {
             effect.push("This is one member of a group; each has to be purged.".to_owned());
         }
@@ -72,15 +65,33 @@ pub(crate) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
         return Ok(());
     }
 
+    stores.into_iter().try_for_each(purge_store)
+}
+
+/// The history that a purge deletes, and warnings about what it leaves.
+fn describe_purge(data: &Path) -> Result<Vec<String>, Fatal> {
+    let past = history::past(data)?;
+    let oldest = past.oldest();
+    let newest = past.newest();
+    let store = knarr_os::paths::store(data);
+    let dir = store.display();
+
+    let mut lines =
+        vec![format!("Deletes the history of {dir}, revisions {} to {}.", oldest.0, newest.0)];
+    lines.extend(unencrypted(past.state(&KeyRange::prefix(""), newest)?.kvs.into_iter()));
+    lines.extend(warnings_about_copies(data));
+    Ok(lines)
+}
+
+fn purge_store(disk: Arc<dyn Disk>) -> Result<(), Fatal> {
     let config = StoreConfig { memory_bytes: usize::MAX, ..StoreConfig::default() };
-    for disk in stores {
-        let dir = disk.path().display();
-        let failed = |error| Fatal(format!("failed to purge {dir}: {error}; run it again"));
-        let Some(state) = purge_history(&disk, &config).map_err(failed)? else { continue };
-        println!("Purged {dir}: history now begins at revision {}.", state.revision().0);
-        if let Some(warning) = unencrypted(everything(&state)) {
-            println!("{warning}");
-        }
+    let dir = disk.path().display();
+    let failed = |error| Fatal(format!("failed to purge {dir}: {error}; run it again"));
+    let Some(state) = purge_history(&disk, &config).map_err(failed)? else { return Ok(()) };
+
+    println!("Purged {dir}: history now begins at revision {}.", state.revision().0);
+    if let Some(warning) = unencrypted(everything(&state)) {
+        println!("{warning}");
     }
     Ok(())
 }

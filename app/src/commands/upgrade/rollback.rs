@@ -97,7 +97,7 @@ async fn roll_back(
         record.services.clone_from(&services.names);
     }
     record.is_pending = true;
-    let old = record.from.version.clone();
+    let old_version = record.from.version.clone();
 
     let unfinished = |error: Fatal| {
         let previous = installation.previous_binary();
@@ -112,6 +112,7 @@ async fn roll_back(
     if installation.record()?.as_ref() != Some(&record) {
         installation.write_record(&record)?;
     }
+
     services.stop().await.map_err(unfinished)?;
     // The new version could convert the state until it stopped.
     if let Err(error) = check(installation, services, &record).await {
@@ -119,17 +120,16 @@ async fn roll_back(
         return Err(refused(installation, record, &error));
     }
 
-    let restored = async {
-        installation.restore(&record)?;
-        systemd::reload().await
-    };
-    restored.await.map_err(|error| unfinished(error.into()))?;
+    installation.restore(&record).map_err(|error| unfinished(error.into()))?;
+    systemd::reload().await.map_err(|error| unfinished(error.into()))?;
 
     let started = services.restart().await;
     // The services after one that has failed are still stopped.
     services.request_start().await.map_err(unfinished)?;
+
     let discarded = installation.discard_previous();
     let started = started.and(discarded.map_err(Fatal::from));
-    started.map_err(|error| Fatal(format!("knarr {old} is installed again, but {error}")))?;
-    Ok(format!("Rolled back to knarr {old}. {}", services.outcome()))
+    started
+        .map_err(|error| Fatal(format!("knarr {old_version} is installed again, but {error}")))?;
+    Ok(format!("Rolled back to knarr {old_version}. {}", services.outcome()))
 }

@@ -214,48 +214,63 @@ fn split_requirements(text: &str) -> Vec<&str> {
 }
 
 fn parse_requirement(part: &str) -> Result<Requirement, SelectorError> {
-    let invalid = |what: &str| SelectorError(format!("unable to parse requirement: {what}"));
-    let (key, operator, values) = if let Some(key) = part.strip_prefix('!') {
-        (key, Operator::DoesNotExist, Vec::new())
-    } else if let Some((key, value)) = part.split_once("!=") {
-        (key, Operator::NotIn, [value.trim().to_owned()].into())
-    } else if let Some((key, value)) = part.split_once("==").or_else(|| part.split_once('=')) {
-        (key, Operator::In, [value.trim().to_owned()].into())
-    } else if let Some((key, value)) = part.split_once('>') {
-        (key, Operator::GreaterThan, [value.trim().to_owned()].into())
-    } else if let Some((key, value)) = part.split_once('<') {
-        (key, Operator::LessThan, [value.trim().to_owned()].into())
-    } else if let Some((head, values)) = part.split_once('(') {
-        let values =
-            values.strip_suffix(')').ok_or_else(|| invalid("found '', expected: ',', or ')'"))?;
-        let (key, keyword) = head.trim().rsplit_once(char::is_whitespace).unwrap_or((head, ""));
-        let operator = match keyword {
-            "in" => Operator::In,
-            "notin" => Operator::NotIn,
-            other => return Err(invalid(&format!("found '{other}', expected: in, notin"))),
-        };
-        (key, operator, values.split(',').map(|value| value.trim().to_owned()).collect())
-    } else {
-        (part, Operator::Exists, Vec::new())
-    };
-
+    let (key, operator, values) = split_requirement(part)?;
     let key = key.trim().to_string();
-    names::qualified_name(&key)
-        .map_err(|problem| invalid(&format!("<nil>: Invalid value: {key:?}: {problem}")))?;
+    names::qualified_name(&key).map_err(|problem| {
+        invalid_requirement(&format!("<nil>: Invalid value: {key:?}: {problem}"))
+    })?;
 
-    if matches!(operator, Operator::GreaterThan | Operator::LessThan) {
-        if values.iter().any(|value| value.parse::<i64>().is_err()) {
-            return Err(invalid("for 'Gt', 'Lt' operators, the value must be an integer"));
-        }
-        return Ok(Requirement { key, operator, values });
-    }
-
+    let is_numeric = matches!(operator, Operator::GreaterThan | Operator::LessThan);
     for value in &values {
-        names::label_value(value).map_err(|problem| {
-            invalid(&format!("values[0][{key}]: Invalid value: {value:?}: {problem}"))
-        })?;
+        if is_numeric {
+            let problem = "for 'Gt', 'Lt' operators, the value must be an integer";
+            value.parse::<i64>().map_err(|_| invalid_requirement(problem))?;
+        } else if let Err(problem) = names::label_value(value) {
+            let problem = format!("values[0][{key}]: Invalid value: {value:?}: {problem}");
+            return Err(invalid_requirement(&problem));
+        }
     }
     Ok(Requirement { key, operator, values })
+}
+
+/// Splits a requirement into key, operator and values, without validating them.
+fn split_requirement(part: &str) -> Result<(&str, Operator, Vec<String>), SelectorError> {
+    // `=` comes after the operators that contain it.
+    const BINARY_OPERATORS: [(&str, Operator); 5] = [
+        ("!=", Operator::NotIn),
+        ("==", Operator::In),
+        ("=", Operator::In),
+        (">", Operator::GreaterThan),
+        ("<", Operator::LessThan),
+    ];
+
+    if let Some(key) = part.strip_prefix('!') {
+        return Ok((key, Operator::DoesNotExist, Vec::new()));
+    }
+    for (symbol, operator) in BINARY_OPERATORS {
+        if let Some((key, value)) = part.split_once(symbol) {
+            return Ok((key, operator, [value.trim().to_owned()].into()));
+        }
+    }
+    let Some((head, values)) = part.split_once('(') else {
+        return Ok((part, Operator::Exists, Vec::new()));
+    };
+
+    // What remains is `KEY in (VALUES)` or `KEY notin (VALUES)`.
+    let values = values
+        .strip_suffix(')')
+        .ok_or_else(|| invalid_requirement("found '', expected: ',', or ')'"))?;
+    let (key, keyword) = head.trim().rsplit_once(char::is_whitespace).unwrap_or((head, ""));
+    let operator = match keyword {
+        "in" => Operator::In,
+        "notin" => Operator::NotIn,
+        other => return Err(invalid_requirement(&format!("found '{other}', expected: in, notin"))),
+    };
+    Ok((key, operator, values.split(',').map(|value| value.trim().to_owned()).collect()))
+}
+
+fn invalid_requirement(problem: &str) -> SelectorError {
+    SelectorError(format!("unable to parse requirement: {problem}"))
 }
 
 #[cfg(test)]

@@ -233,19 +233,25 @@ impl Checker<'_> {
                 Some(_) => Type::Dyn,
             });
         }
-        if let Some(common_type) = common_type {
-            return common_type;
-        }
+        common_type.unwrap_or_else(|| self.report_no_overload(id, call, function.name, &mut args))
+    }
 
-        for arg in &mut args {
+    fn report_no_overload(
+        &mut self,
+        id: usize,
+        call: &Call,
+        name: &str,
+        args: &mut [Type],
+    ) -> Type {
+        for arg in args.iter_mut() {
             *arg = self.substitution.finalize(arg);
         }
+
         let signature = if call.member {
             format!("{}.({})", args[0], joined(&args[1..]))
         } else {
-            format!("({})", joined(&args))
+            format!("({})", joined(args))
         };
-        let name = function.name;
         self.report(id, format!("found no matching overload for '{name}' applied to '{signature}'"))
     }
 
@@ -345,14 +351,34 @@ impl Checker<'_> {
         let accumulator = self.check(&mut loop_.accu_init);
         let range = self.substitution.resolve(&range);
 
-        let (first_variable, second_variable) = match &range {
+        let (first_variable, second_variable) = self.iteration_types(loop_, &range);
+
+        let outer_locals = self.locals.len();
+        self.locals.push((loop_.accu_var.clone(), accumulator.clone()));
+        self.locals.push((loop_.iter_var.clone(), first_variable));
+        self.locals.extend(loop_.iter_var2.clone().map(|name| (name, second_variable)));
+
+        self.check_assignable(&mut loop_.condition, &Type::Bool);
+        self.check_assignable(&mut loop_.step, &accumulator);
+
+        // The result sees the accumulator, but not the iteration variables.
+        self.locals.truncate(outer_locals + 1);
+        let result = self.check(&mut loop_.result);
+        self.locals.truncate(outer_locals);
+        self.substitution.resolve(&result)
+    }
+
+    /// The types of a comprehension's first and second variable.
+    fn iteration_types(&mut self, loop_: &Comprehension, range: &Type) -> (Type, Type) {
+        match range {
+            // With two variables, the first is the index.
             Type::Generic(Generic::List, parts) if loop_.iter_var2.is_some() => {
                 (Type::Int, parts[0].clone())
             }
             Type::Generic(Generic::List, parts) => (parts[0].clone(), Type::Dyn),
             Type::Generic(Generic::Map, parts) => (parts[0].clone(), parts[1].clone()),
             Type::Dyn | Type::Error | Type::Variable(_) => {
-                self.substitution.assign(&Type::Dyn, &range);
+                self.substitution.assign(&Type::Dyn, range);
                 (Type::Dyn, Type::Dyn)
             }
             other => {
@@ -362,28 +388,16 @@ impl Checker<'_> {
                 );
                 (self.report(loop_.range.id, message), Type::Error)
             }
-        };
-
-        let outer_locals = self.locals.len();
-        self.locals.push((loop_.accu_var.clone(), accumulator.clone()));
-        self.locals.push((loop_.iter_var.clone(), first_variable));
-        self.locals.extend(loop_.iter_var2.clone().map(|name| (name, second_variable)));
-
-        for (expr, expected) in [(&mut loop_.condition, Type::Bool), (&mut loop_.step, accumulator)]
-        {
-            let actual = self.check(expr);
-            if !self.substitution.assign(&expected, &actual) {
-                let expected = self.substitution.resolve(&expected);
-                let actual = self.substitution.resolve(&actual);
-                self.mismatch(expr.id, &expected, &actual);
-            }
         }
+    }
 
-        // The result sees the accumulator, but not the iteration variables.
-        self.locals.truncate(outer_locals + 1);
-        let result = self.check(&mut loop_.result);
-        self.locals.truncate(outer_locals);
-        self.substitution.resolve(&result)
+    fn check_assignable(&mut self, expr: &mut Expr, expected: &Type) {
+        let actual = self.check(expr);
+        if !self.substitution.assign(expected, &actual) {
+            let expected = self.substitution.resolve(expected);
+            let actual = self.substitution.resolve(&actual);
+            self.mismatch(expr.id, &expected, &actual);
+        }
     }
 }
 

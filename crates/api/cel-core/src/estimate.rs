@@ -256,17 +256,7 @@ impl<'a> Estimator<'a> {
         }
 
         // Any of the overloads may be the one that runs.
-        let mut call_cost = Estimate { min: u64::MAX, max: 0 };
-        let mut result_size: Option<Estimate> = None;
-        for overload in &call.overloads {
-            let (overload_cost, size) = self.function(cost_model, overload, call);
-            call_cost = call_cost.union(overload_cost);
-            let joined = match (result_size, size) {
-                (Some(one), Some(other)) => Some(one.union(other)),
-                (one, other) => one.or(other),
-            };
-            result_size = joined.or_else(|| self.size(expr));
-        }
+        let (call_cost, result_size) = self.union_of_overloads(expr, call, cost_model);
 
         if cost_model == Cost::Add
             && let (Some(one), Some(other)) = (self.entry(&call.args[0]), self.entry(&call.args[1]))
@@ -275,6 +265,29 @@ impl<'a> Estimator<'a> {
         }
         self.record_size(expr, result_size);
         args_total.plus(call_cost)
+    }
+
+    /// The range of costs and of result sizes over a call's overloads.
+    fn union_of_overloads(
+        &mut self,
+        expr: &Expr,
+        call: &Call,
+        cost_model: Cost,
+    ) -> (Estimate, Option<Estimate>) {
+        // An empty range, which the first union replaces.
+        let mut call_cost = Estimate { min: u64::MAX, max: 0 };
+        let mut result_size: Option<Estimate> = None;
+        for overload in &call.overloads {
+            let (overload_cost, size) = self.function(cost_model, overload, call);
+            call_cost = call_cost.union(overload_cost);
+
+            result_size = match (result_size, size) {
+                (Some(previous), Some(size)) => Some(previous.union(size)),
+                (Some(size), None) | (None, Some(size)) => Some(size),
+                (None, None) => self.size(expr),
+            };
+        }
+        (call_cost, result_size)
     }
 
     /// Gives `expr` the size and the entry sizes of `source`, whose value it passes on.
@@ -401,7 +414,17 @@ impl<'a> Estimator<'a> {
         self.locals.truncate(outer_locals);
 
         let iterations = self.size_or_unknown(&loop_.range);
-        // A scalar accumulator keeps its size; a collection grows by one entry per iteration.
+        self.record_accumulated_size(expr, loop_, iterations);
+        cost.plus(iterations.times(iteration_cost))
+    }
+
+    /// A scalar accumulator keeps its size; a collection grows by one entry per iteration.
+    fn record_accumulated_size(
+        &mut self,
+        expr: &Expr,
+        loop_: &Comprehension,
+        iterations: Estimate,
+    ) {
         match &loop_.accu_init.node {
             Node::Literal(_) => {
                 let size = self.size(&loop_.accu_init);
@@ -413,7 +436,6 @@ impl<'a> Estimator<'a> {
             }
             _ => {}
         }
-        cost.plus(iterations.times(iteration_cost))
     }
 
     /// Declares a comprehension's iteration variables.

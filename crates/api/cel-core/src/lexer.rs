@@ -79,7 +79,6 @@ fn blank(text: &str) -> usize {
 
 /// The first token and its length. The error is the length of the invalid prefix.
 fn scan_token(text: &str) -> Result<(Kind, usize), usize> {
-    let first_length = text.chars().next().map_or(0, char::len_utf8);
     if let Some((prefix, is_raw, is_bytes)) = quoted(text) {
         let kind = if is_bytes { Kind::Bytes } else { Kind::String };
         return match scan_string(&text[prefix..], is_raw) {
@@ -88,24 +87,24 @@ fn scan_token(text: &str) -> Result<(Kind, usize), usize> {
         };
     }
 
+    let digits = text.strip_prefix('.').unwrap_or(text);
+    if digits.starts_with(|c: char| c.is_ascii_digit()) {
+        return Ok(scan_number(text));
+    }
+
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let word_length = text.find(|c| !is_word(c)).unwrap_or(text.len());
-    match text.as_bytes()[0] {
-        b'0'..=b'9' => Ok(scan_number(text)),
-        b'.' if text[1..].starts_with(|c: char| c.is_ascii_digit()) => Ok(scan_number(text)),
-        _ if word_length > 0 && WORDS.contains(&&text[..word_length]) => {
-            Ok((Kind::Symbol, word_length))
-        }
-        _ if word_length > 0 => Ok((Kind::Identifier, word_length)),
-        _ => match SYMBOLS.iter().find(|symbol| text.starts_with(**symbol)) {
-            Some(symbol) => Ok((Kind::Symbol, symbol.len())),
-            // An incomplete two-character operator: the error includes the next character.
-            _ if text.starts_with(['|', '&', '=']) => {
-                Err(first_length + text[first_length..].chars().next().map_or(0, char::len_utf8))
-            }
-            _ => Err(first_length),
-        },
+    if word_length > 0 {
+        let is_keyword = WORDS.contains(&&text[..word_length]);
+        return Ok((if is_keyword { Kind::Symbol } else { Kind::Identifier }, word_length));
     }
+    if let Some(symbol) = SYMBOLS.iter().find(|symbol| text.starts_with(**symbol)) {
+        return Ok((Kind::Symbol, symbol.len()));
+    }
+
+    // For an incomplete two-character operator, the error includes the next character.
+    let invalid_chars = if text.starts_with(['|', '&', '=']) { 2 } else { 1 };
+    Err(text.chars().take(invalid_chars).map(char::len_utf8).sum())
 }
 
 /// For a quoted literal: the length of its prefix, whether it is raw, and whether it is bytes.

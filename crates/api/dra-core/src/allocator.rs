@@ -123,6 +123,7 @@ impl<'a> Allocator<'a> {
                 let claim = claim.key();
                 return Err(format!("claim {claim}, request {name}: unknown request type").into());
             }
+
             let mut alternatives = Vec::new();
             for alternative in &request.alternatives {
                 alternatives.push(self.prepare_request(
@@ -135,19 +136,7 @@ impl<'a> Allocator<'a> {
             requests.push(alternatives);
         }
 
-        let mut count: usize = 0;
-        for alternatives in &requests {
-            let min_devices = alternatives.iter().map(|request| request.num_devices).min();
-            count = count.saturating_add(min_devices.unwrap_or_default());
-        }
-        if count > MAX_RESULTS {
-            return Err(format!(
-                "claim {}: number of requested devices {count} exceeds the claim limit of \
-                 {MAX_RESULTS}",
-                claim.key()
-            )
-            .into());
-        }
+        check_device_count(claim, &requests)?;
 
         let mut constraints = Vec::new();
         for (index, fields) in claim.devices.constraints.iter().enumerate() {
@@ -178,39 +167,16 @@ impl<'a> Allocator<'a> {
         }
 
         let class_name = &*request.device_class_name;
-        let class = match self.classes.get(class_name) {
-            Some(class) => class,
-            None if class_name.is_empty() => {
-                let problem = "missing device class name (unsupported request type?)";
-                return Err(format!("{}: {problem}", context()).into());
-            }
-            None => {
-                return Err(format!(
-                    "{}: could not retrieve device class {class_name}: deviceclass.resource.k8s.io \
-                     {class_name:?} not found",
-                    context()
-                )
-                .into());
-            }
+        let Some(class) = self.classes.get(class_name) else {
+            return Err(format!("{}: {}", context(), describe_missing_class(class_name)).into());
         };
 
         let mut data = RequestData { request, class, num_devices: 0, all_devices: None };
         match &*request.allocation_mode {
             "ExactCount" => data.num_devices = usize::try_from(request.count).unwrap_or_default(),
             "All" => {
-                if let Some(pool) = pools.iter().find(|pool| pool.state != PoolState::Ready) {
-                    let state = match pool.state {
-                        PoolState::Invalid => "invalid",
-                        _ => "being updated",
-                    };
-                    let problem = "asks for all devices, but resource pool";
-                    return Err(format!(
-                        "{}: {problem} {} is currently {state}",
-                        context(),
-                        pool.id
-                    )
-                    .into());
-                }
+                check_pools_are_ready(pools)
+                    .map_err(|problem| format!("{}: {problem}", context()))?;
 
                 let devices = self.all_devices((claim, &data), pools, node, steps)?;
                 data.num_devices = devices.len();
@@ -246,6 +212,48 @@ impl<'a> Allocator<'a> {
         }
         Ok(candidates)
     }
+}
+
+/// Fails if even the smallest alternatives of a claim's requests need too many devices.
+fn check_device_count(
+    claim: &ResourceClaim,
+    requests: &[Vec<RequestData<'_>>],
+) -> Result<(), String> {
+    let mut count: usize = 0;
+    for alternatives in requests {
+        let min_devices = alternatives.iter().map(|request| request.num_devices).min();
+        count = count.saturating_add(min_devices.unwrap_or_default());
+    }
+
+    if count > MAX_RESULTS {
+        return Err(format!(
+            "claim {}: number of requested devices {count} exceeds the claim limit of \
+             {MAX_RESULTS}",
+            claim.key()
+        ));
+    }
+    Ok(())
+}
+
+fn describe_missing_class(name: &str) -> String {
+    if name.is_empty() {
+        return "missing device class name (unsupported request type?)".into();
+    }
+    format!(
+        "could not retrieve device class {name}: deviceclass.resource.k8s.io {name:?} not found"
+    )
+}
+
+/// The set of all devices is known only if every pool is complete and valid.
+fn check_pools_are_ready(pools: &[Pool<'_>]) -> Result<(), String> {
+    let Some(pool) = pools.iter().find(|pool| pool.state != PoolState::Ready) else {
+        return Ok(());
+    };
+    let state = match pool.state {
+        PoolState::Invalid => "invalid",
+        _ => "being updated",
+    };
+    Err(format!("asks for all devices, but resource pool {} is currently {state}", pool.id))
 }
 
 /// Whether a device matches the request's and the class's selectors, and the node can access it.

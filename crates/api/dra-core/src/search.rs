@@ -323,8 +323,7 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
         let request = self.request(position).request;
         let fields = &device.fields;
         let is_tainted = fields.taints.iter().any(|taint| {
-            taint.forbids()
-                && !request.tolerations.iter().any(|toleration| toleration.tolerates(taint))
+            taint.forbids() && !request.tolerations.iter().any(|it| it.tolerates(taint))
         });
 
         let mut shares = self.shares(&device.id);
@@ -346,16 +345,11 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             if takes_counters {
                 self.release_counters(&candidate);
             }
-            let claim = &self.claims[position.claim];
-            return match self.request(position).all_devices {
-                None => Ok(false),
-                Some(_) => Err(format!(
-                    "claim {}, request {}: cannot add device {} because a claim constraint would \
-                     not be satisfied",
-                    claim.claim.key(),
-                    request.name.rsplit('/').next().unwrap_or_default(),
-                    device.id
-                )),
+            let is_required = self.request(position).all_devices.is_some();
+            return if is_required {
+                Err(self.constraint_error(position, &candidate))
+            } else {
+                Ok(false)
             };
         }
 
@@ -364,17 +358,27 @@ impl<'s, 'n, 'a> Search<'s, 'n, 'a> {
             self.taken.entry(&device.id).or_default().insert(position.claim);
         }
 
-        let request_index = position.request;
-        let alternative = position.alternative.unwrap_or_default();
         let chosen = ChosenDevice {
             candidate,
-            request: request_index,
-            alternative,
+            request: position.request,
+            alternative: position.alternative.unwrap_or_default(),
             consumed,
             takes_counters,
         };
         self.chosen[position.claim].push(chosen);
         Ok(true)
+    }
+
+    fn constraint_error(&self, position: &Position, candidate: &Candidate<'a>) -> String {
+        let claim = self.claims[position.claim].claim;
+        let request = self.request(position).request;
+        format!(
+            "claim {}, request {}: cannot add device {} because a claim constraint would not be \
+             satisfied",
+            claim.key(),
+            request.name.rsplit('/').next().unwrap_or_default(),
+            candidate.device.id
+        )
     }
 
     /// Adds a device to the claim's constraints, if they allow it.

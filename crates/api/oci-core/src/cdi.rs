@@ -151,42 +151,49 @@ fn find<'s>(
 
 impl ContainerEdits {
     fn add(&mut self, device: &str, other: &Self) -> Result<(), String> {
-        for (is_used, feature) in [
-            (!other.net_devices.is_empty(), "network devices"),
-            (other.intel_rdt.is_some(), "Intel RDT"),
-        ] {
-            if is_used {
-                return Err(format!(
-                    "CDI device {device} needs {feature}, which are not supported"
-                ));
-            }
-        }
-
-        let is_unsupported = |edit: &&HookEdit| edit.hook_name != "createContainer";
-        if let Some(HookEdit { hook_name, .. }) = other.hooks.iter().find(is_unsupported) {
-            return Err(format!(
-                "CDI device {device} needs a hook {hook_name:?}, and only createContainer is \
-                 supported"
-            ));
-        }
-
-        let is_absolute = |path: &String| path.starts_with('/');
-        let nodes = other.device_nodes.iter().map(|node| &node.path);
-        let mounts = other.mounts.iter().flat_map(|edit| [&edit.host_path, &edit.container_path]);
-        let hooks = other.hooks.iter().map(|edit| &edit.hook.path);
-        if let Some(path) = nodes.chain(mounts).chain(hooks).find(|path| !is_absolute(path)) {
-            return Err(format!("CDI device {device}: {path:?} is not an absolute path"));
-        }
-
-        for edit in &other.mounts {
-            mount_spec(edit).map_err(|error| format!("CDI device {device}: {error}"))?;
-        }
+        other.check_supported(device)?;
+        other.check_paths(device)?;
 
         self.env.extend_from_slice(&other.env);
         self.device_nodes.extend_from_slice(&other.device_nodes);
         self.mounts.extend_from_slice(&other.mounts);
         self.additional_gids.extend_from_slice(&other.additional_gids);
         self.hooks.extend_from_slice(&other.hooks);
+        Ok(())
+    }
+
+    fn check_supported(&self, device: &str) -> Result<(), String> {
+        let unsupported =
+            |feature: &str| format!("CDI device {device} needs {feature}, which are not supported");
+        if !self.net_devices.is_empty() {
+            return Err(unsupported("network devices"));
+        }
+        if self.intel_rdt.is_some() {
+            return Err(unsupported("Intel RDT"));
+        }
+
+        let other_hook = self.hooks.iter().find(|edit| edit.hook_name != "createContainer");
+        if let Some(HookEdit { hook_name, .. }) = other_hook {
+            return Err(format!(
+                "CDI device {device} needs a hook {hook_name:?}, and only createContainer is \
+                 supported"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Requires absolute paths and valid mounts.
+    fn check_paths(&self, device: &str) -> Result<(), String> {
+        let nodes = self.device_nodes.iter().map(|node| &node.path);
+        let mounts = self.mounts.iter().flat_map(|edit| [&edit.host_path, &edit.container_path]);
+        let hooks = self.hooks.iter().map(|edit| &edit.hook.path);
+        if let Some(path) = nodes.chain(mounts).chain(hooks).find(|path| !path.starts_with('/')) {
+            return Err(format!("CDI device {device}: {path:?} is not an absolute path"));
+        }
+
+        for edit in &self.mounts {
+            mount_spec(edit).map_err(|error| format!("CDI device {device}: {error}"))?;
+        }
         Ok(())
     }
 
