@@ -93,9 +93,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         let ready_servers = servers.all_ready().await?;
         tokio::join!(data_plane.ready(), plane.wait_for_gateway());
 
-        mark_control_plane(&plane.server, &node_names[0]).await;
-        started::when_ready(&flags, &plane).await;
-        print_ready(&flags, &plane, &[("node", &ready_nodes), ("server", &ready_servers)], began);
+        announce_ready(&flags, &plane, &node_names[0], &ready_nodes, &ready_servers, began).await;
         progress.send_replace(Progress::Ready);
         std::future::pending::<Result<(), Fatal>>().await
     };
@@ -123,6 +121,20 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     servers.end()?;
     print_line(selection::qualify(STOPPED));
     Ok(())
+}
+
+/// The last steps of a start, once all nodes and servers are ready.
+async fn announce_ready(
+    flags: &UpFlags,
+    plane: &ControlPlane,
+    first_node: &str,
+    nodes: &[String],
+    servers: &[String],
+    began: Instant,
+) {
+    mark_control_plane(&plane.server, first_node).await;
+    started::when_ready(flags, plane).await;
+    print_ready(flags, plane, &[("node", nodes), ("server", servers)], began);
 }
 
 fn start_log_rotation(flags: &UpFlags) {

@@ -73,13 +73,7 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group_file: &str) -> Result<Identi
 
     let mut gids: BTreeSet<u32> = spec.additional_gids.iter().copied().chain([gid]).collect();
     if let (SupplementalGroupsPolicy::Merge, Some(account)) = (spec.groups, &account) {
-        for (name, gid, members) in groups(group_file) {
-            let is_member = members.split(',').any(|member| member == account.name);
-            // containerd skips the group named like the user, assuming that it is the primary one.
-            if is_member && name != account.name {
-                gids.insert(gid);
-            }
-        }
+        add_memberships(account.name, group_file, &mut gids);
     }
 
     // To setresuid and setresgid this is -1, which keeps the caller's ID: root.
@@ -94,6 +88,17 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group_file: &str) -> Result<Identi
     let home = account.map(|account| account.home).filter(|home| !home.is_empty());
     let groups = gids.into_iter().collect();
     Ok(Identity { uid, gid, groups, home: home.unwrap_or("/").to_string() })
+}
+
+/// Adds the groups that list `user` as a member.
+fn add_memberships(user: &str, group_file: &str, gids: &mut BTreeSet<u32>) {
+    for (name, gid, members) in groups(group_file) {
+        let is_member = members.split(',').any(|member| member == user);
+        // containerd skips the group named like the user, assuming that it is the primary one.
+        if is_member && name != user {
+            gids.insert(gid);
+        }
+    }
 }
 
 fn group_number(name: &str, group: &str) -> Result<u32, String> {

@@ -200,23 +200,8 @@ impl Components<'_> {
         self.add(list_meta);
 
         let name = &self.schema.get(id).name;
-        self.out.insert(
-            format!("{name}List"),
-            json!({
-                "type": "object",
-                "required": ["items"],
-                "properties": {
-                    "apiVersion": {"type": "string"},
-                    "kind": {"type": "string"},
-                    "metadata": {
-                        "allOf": [reference(&format!("{META}.ListMeta"))], "default": {},
-                    },
-                    "items": {"type": "array", "items": reference(name)},
-                },
-                "x-kubernetes-group-version-kind":
-                    [gvk(group, version, &kind.list_kind)],
-            }),
-        );
+        let list = list_component(name, gvk(group, version, &kind.list_kind));
+        self.out.insert(format!("{name}List"), list);
 
         let selectable = kind.custom.as_ref().filter(|fields| !fields.is_empty());
         if let Some(fields) = selectable {
@@ -310,6 +295,20 @@ impl Components<'_> {
             }
         }
     }
+}
+
+fn list_component(item_name: &str, list_gvk: Value) -> Value {
+    json!({
+        "type": "object",
+        "required": ["items"],
+        "properties": {
+            "apiVersion": {"type": "string"},
+            "kind": {"type": "string"},
+            "metadata": {"allOf": [reference(&format!("{META}.ListMeta"))], "default": {}},
+            "items": {"type": "array", "items": reference(item_name)},
+        },
+        "x-kubernetes-group-version-kind": [list_gvk],
+    })
 }
 
 /// The component of a scalar that has one.

@@ -137,31 +137,7 @@ pub(crate) fn validate(
     check_size(attributes, object, &range_limits)?;
 
     for limit in range_limits {
-        let kind = text(&limit, "/type");
-        let spec = &object["spec"];
-        match (attributes.resource.resource, kind) {
-            ("persistentvolumeclaims", "PersistentVolumeClaim") => {
-                let usage = Usage { requests: claim_requests(object), limits: None };
-                let stored = attributes.old.map(claim_requests).unwrap_or_default();
-                usage.check(&usage.without_unchanged(&limit, &stored), &mut violations);
-            }
-            ("pods", "Pod") => {
-                // Upstream does not count Pod-level huge pages here.
-                let requests = pod_usage(spec, Requirement::Requests);
-                let limits = Some(pod_usage(spec, Requirement::Limits));
-                Usage { requests, limits }.check(&limit, &mut violations);
-            }
-            ("pods", "Container") => {
-                let containers = ["containers", "initContainers"];
-                let containers = containers.iter().filter_map(|list| spec[*list].as_array());
-                for container in containers.flatten() {
-                    let requests = resource_list(&container["resources"]["requests"]);
-                    let limits = Some(resource_list(&container["resources"]["limits"]));
-                    Usage { requests, limits }.check(&limit, &mut violations);
-                }
-            }
-            _ => {}
-        }
+        check_limit(&limit, attributes, object, &mut violations);
     }
 
     // Deduplicate, as upstream's aggregate error does.
@@ -171,6 +147,38 @@ pub(crate) fn validate(
         [] => Ok(()),
         [message] => Err(attributes.forbidden(object, message)),
         many => Err(attributes.forbidden(object, &format!("[{}]", many.join(", ")))),
+    }
+}
+
+/// Checks one item of a LimitRange, if its type applies to the object.
+fn check_limit(
+    limit: &Value,
+    attributes: &Attributes<'_>,
+    object: &Value,
+    violations: &mut Vec<String>,
+) {
+    let spec = &object["spec"];
+    match (attributes.resource.resource, text(limit, "/type")) {
+        ("persistentvolumeclaims", "PersistentVolumeClaim") => {
+            let usage = Usage { requests: claim_requests(object), limits: None };
+            let stored = attributes.old.map(claim_requests).unwrap_or_default();
+            usage.check(&usage.without_unchanged(limit, &stored), violations);
+        }
+        ("pods", "Pod") => {
+            // Upstream does not count Pod-level huge pages here.
+            let requests = pod_usage(spec, Requirement::Requests);
+            let limits = Some(pod_usage(spec, Requirement::Limits));
+            Usage { requests, limits }.check(limit, violations);
+        }
+        ("pods", "Container") => {
+            let lists = ["containers", "initContainers"];
+            for container in lists.iter().filter_map(|list| spec[*list].as_array()).flatten() {
+                let requests = resource_list(&container["resources"]["requests"]);
+                let limits = Some(resource_list(&container["resources"]["limits"]));
+                Usage { requests, limits }.check(limit, violations);
+            }
+        }
+        _ => {}
     }
 }
 

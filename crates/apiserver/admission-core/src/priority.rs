@@ -57,33 +57,38 @@ fn resolve(ctx: &Context, attributes: &Attributes<'_>, pod: &mut Value) -> Resul
     let no_class = || json!({"value": 0, "preemptionPolicy": "PreemptLowerPriority"});
     let class = class.unwrap_or_else(no_class);
 
-    let spec = &pod["spec"];
-    let given = &spec["priority"];
-    let computed = &class["value"];
-    if !given.is_null() && given.as_i64() != computed.as_i64() {
-        let message = format!(
-            "the integer value of priority ({given}) must not be provided in pod spec; priority \
-             admission controller computed {computed} from the given PriorityClass name"
-        );
-        return Err(attributes.forbidden(pod, &message));
-    }
+    check_matches_class(&pod["spec"], &class)
+        .map_err(|message| attributes.forbidden(pod, &message))?;
 
-    let given = text(spec, "/preemptionPolicy");
     let policy = text(&class, "/preemptionPolicy");
-    if spec["preemptionPolicy"].is_string() && !policy.is_empty() && given != policy {
-        let message = format!(
-            "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
-             priority admission controller computed {policy} from the given PriorityClass name"
-        );
-        return Err(attributes.forbidden(pod, &message));
-    }
-
     set(pod, &["spec", "priority"], class["value"].clone());
     if !policy.is_empty() {
         set(pod, &["spec", "preemptionPolicy"], policy.into());
     }
     if let Some(name) = class.pointer("/metadata/name") {
         set(pod, &["spec", "priorityClassName"], name.clone());
+    }
+    Ok(())
+}
+
+/// A Pod may state its priority and preemption policy only if they are those of its class.
+fn check_matches_class(spec: &Value, class: &Value) -> Result<(), String> {
+    let given = &spec["priority"];
+    let computed = &class["value"];
+    if !given.is_null() && given.as_i64() != computed.as_i64() {
+        return Err(format!(
+            "the integer value of priority ({given}) must not be provided in pod spec; priority \
+             admission controller computed {computed} from the given PriorityClass name"
+        ));
+    }
+
+    let given = text(spec, "/preemptionPolicy");
+    let policy = text(class, "/preemptionPolicy");
+    if spec["preemptionPolicy"].is_string() && !policy.is_empty() && given != policy {
+        return Err(format!(
+            "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
+             priority admission controller computed {policy} from the given PriorityClass name"
+        ));
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use knarr_apiserver_context_core::dynamic_admission::expression::Variables;
 use knarr_apiserver_context_core::dynamic_admission::matching::FailurePolicy;
 use knarr_apiserver_context_core::dynamic_admission::policy::{BUDGET, Policy};
 use knarr_apiserver_context_core::dynamic_admission::validations::{Validation, Validations};
-use knarr_apiserver_context_core::{Attributes, Exchange};
+use knarr_apiserver_context_core::{Attributes, Context, Exchange};
 use knarr_json_core::{Value, json};
 use serde::Serialize;
 
@@ -174,15 +174,7 @@ pub(crate) async fn validate(
                 attributes.warn(format!("Validation failed for {source}: {message}"));
             }
             if has_action("Audit") {
-                let failure = ValidationFailure {
-                    message,
-                    policy: &invocation.name,
-                    binding,
-                    expression_index: *index,
-                    validation_actions: actions,
-                };
-                let failure = || serde_json::to_string(&[failure]);
-                ctx.audit.annotate(AUDITED, || failure().expect("plain words have a JSON form"));
+                audit_refusal(&ctx, &invocation.name, binding, actions, message, *index);
             }
         }
 
@@ -197,6 +189,21 @@ pub(crate) async fn validate(
     }
     let Some((source, refusal)) = first_denial else { return Ok(()) };
     Err(refusal.status(&source, attributes, object))
+}
+
+fn audit_refusal(
+    ctx: &Context,
+    policy: &str,
+    binding: &str,
+    validation_actions: &[String],
+    message: &str,
+    expression_index: usize,
+) {
+    let failure =
+        ValidationFailure { message, policy, binding, expression_index, validation_actions };
+    ctx.audit.annotate(AUDITED, || {
+        serde_json::to_string(&[failure]).expect("plain words have a JSON form")
+    });
 }
 
 fn failed_evaluation(policy: &Policy<Validations>, error: String) -> Evaluation {

@@ -66,18 +66,24 @@ pub(crate) async fn convert(
     let response = response.and_then(|response| Ok(extract_converted_objects(response, &review)?));
     let converted = response.map_err(|error| failed(format!("failed: {error}")))?;
 
-    if converted.len() != objects.len() {
-        let actual = converted.len();
-        let expected = objects.len();
-        return Err(failed(format!("returned {actual} objects, expected {expected}")));
+    check_converted(&objects, converted, api_version)
+        .map_err(|error| failed(format!("returned {error}")))
+}
+
+/// Checks that the webhook returned a valid conversion of each object.
+fn check_converted(
+    originals: &[Value],
+    converted: Vec<Value>,
+    api_version: &str,
+) -> Result<Vec<Value>, String> {
+    if converted.len() != originals.len() {
+        return Err(format!("{} objects, expected {}", converted.len(), originals.len()));
     }
 
-    let is_alone = objects.len() == 1;
+    let is_alone = originals.len() == 1;
     let mut checked = Vec::new();
-    for (index, (original, converted)) in objects.iter().zip(converted).enumerate() {
-        let object = check(original, converted, api_version, index, is_alone)
-            .map_err(|error| failed(format!("returned {error}")))?;
-        checked.push(object);
+    for (index, (original, converted)) in originals.iter().zip(converted).enumerate() {
+        checked.push(check(original, converted, api_version, index, is_alone)?);
     }
     Ok(checked)
 }

@@ -102,21 +102,24 @@ fn object(line: &str) -> Value {
         let (role_kind, role) = words[1].split_once('/').unwrap_or(("ClusterRole", words[1]));
         object["roleRef"] = json!({"apiGroup": API, "kind": role_kind, "name": role});
         object["subjects"] = words[2..].iter().map(|word| subject(word)).collect();
-        return object;
-    }
-
-    object["rules"] = json!([]);
-    // `+LABEL` labels the role. With another sign, it aggregates the roles with that label.
-    for word in &words[1..] {
-        match word.split_at(1) {
-            ("+", label) => object["metadata"]["labels"][format!("{API}/{label}")] = "true".into(),
-            (_, label) => {
-                let selector = json!({"matchLabels": {format!("{API}/{label}"): "true"}});
-                object["aggregationRule"] = json!({"clusterRoleSelectors": [selector]});
-            }
-        }
+    } else {
+        object["rules"] = json!([]);
+        add_aggregation(&mut object, &words[1..]);
     }
     object
+}
+
+/// `+LABEL` labels the role. With another sign, it aggregates the roles with that label.
+fn add_aggregation(role: &mut Value, words: &[&str]) {
+    for word in words {
+        let (sign, label) = word.split_at(1);
+        if sign == "+" {
+            role["metadata"]["labels"][format!("{API}/{label}")] = "true".into();
+        } else {
+            let selector = json!({"matchLabels": {format!("{API}/{label}"): "true"}});
+            role["aggregationRule"] = json!({"clusterRoleSelectors": [selector]});
+        }
+    }
 }
 
 fn subject(word: &str) -> Value {

@@ -112,13 +112,7 @@ impl Placement {
         let old = old.filter(is_readable);
         let Some(new) = new.filter(is_readable) else {
             // Without the old version, the Pod may have been on any node.
-            let nodes: Vec<Arc<str>> = match old {
-                Some(old) => node_name(old).map(Arc::from).into_iter().collect(),
-                None => this.0.values().flat_map(|shard| shard.keys().cloned()).collect(),
-            };
-            for node in &nodes {
-                Self::remove(this, node, &key);
-            }
+            Self::remove_from_its_node(this, &key, old);
             return;
         };
 
@@ -142,6 +136,16 @@ impl Placement {
         if recorded.is_none_or(|recorded| **recorded != references) {
             let pods = Self::shard_mut(this, node).entry(node.into()).or_default();
             Arc::make_mut(pods).insert(key, references.into());
+        }
+    }
+
+    fn remove_from_its_node(this: &mut Arc<Self>, key: &ObjectKey, old: Option<&[u8]>) {
+        let nodes: Vec<Arc<str>> = match old {
+            Some(old) => node_name(old).map(Arc::from).into_iter().collect(),
+            None => this.0.values().flat_map(|shard| shard.keys().cloned()).collect(),
+        };
+        for node in &nodes {
+            Self::remove(this, node, key);
         }
     }
 
@@ -236,30 +240,29 @@ impl Question<'_> {
                 self.read(Target::ServiceAccount, sub)
             }
             ("", "serviceaccounts") => self.token(sub),
-            ("coordination.k8s.io", "leases") => {
-                let reason = "can only get, create, update, patch, or delete a node lease";
-                self.require_object_verb(reason)?;
-                let reason = format!("can only access leases in the {LEASES:?} system namespace");
-                allow_if(request.namespace == LEASES, &reason)?;
-                self.require_node_name(
-                    "can only access node lease with the same name as the requesting node",
-                )
-            }
-            ("storage.k8s.io", "csinodes") => {
-                self.require_object_verb(
-                    "can only get, create, update, patch, or delete a CSINode",
-                )?;
-                allow_if(sub.is_empty(), "cannot authorize CSINode subresources")?;
-                self.require_node_name(
-                    "can only access CSINode with the same name as the requesting node",
-                )
-            }
+            ("coordination.k8s.io", "leases") => self.node_lease(),
+            ("storage.k8s.io", "csinodes") => self.csi_node(sub),
             ("resource.k8s.io", "resourceslices") => self.resource_slice(sub),
             ("", "nodes") => self.node(sub),
             ("", "pods") => self.pod(sub),
             ("certificates.k8s.io", "podcertificaterequests") => self.pod_certificate_request(sub),
             _ => self.by_rules(),
         }
+    }
+
+    fn node_lease(&self) -> Verdict {
+        self.require_object_verb("can only get, create, update, patch, or delete a node lease")?;
+        let reason = format!("can only access leases in the {LEASES:?} system namespace");
+        allow_if(self.wanted.namespace == LEASES, &reason)?;
+        self.require_node_name(
+            "can only access node lease with the same name as the requesting node",
+        )
+    }
+
+    fn csi_node(&self, sub: &str) -> Verdict {
+        self.require_object_verb("can only get, create, update, patch, or delete a CSINode")?;
+        allow_if(sub.is_empty(), "cannot authorize CSINode subresources")?;
+        self.require_node_name("can only access CSINode with the same name as the requesting node")
     }
 
     /// Checks the static rules that apply to every node.

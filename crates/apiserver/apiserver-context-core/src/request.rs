@@ -218,14 +218,11 @@ impl RequestInfo {
         };
         let (namespace, parts) = match parts {
             // /namespaces/NAME and its own subresources are about the namespace itself.
-            ["namespaces", namespace] => ("", ["namespaces", namespace].to_vec()),
-            ["namespaces", namespace, sub @ ("status" | "finalize")] => {
-                ("", ["namespaces", namespace, sub].to_vec())
-            }
-            ["namespaces", namespace, rest @ ..] => (*namespace, rest.to_vec()),
-            parts => ("", parts.to_vec()),
+            ["namespaces", _] | ["namespaces", _, "status" | "finalize"] => ("", parts),
+            ["namespaces", namespace, rest @ ..] => (*namespace, rest),
+            _ => ("", parts),
         };
-        let [resource, ref rest @ ..] = parts[..] else { return };
+        let [resource, ref rest @ ..] = *parts else { return };
 
         self.resource = resource.to_owned();
         self.kind = catalog.resource(&self.group, version, resource).cloned();
@@ -238,19 +235,23 @@ impl RequestInfo {
             self.object.namespace.clear();
         }
 
-        let is_watch = is_watch || self.query.flag("watch");
-        self.verb = match (method, self.object.name.as_str(), is_watch) {
-            (Method::Get | Method::Head, "", true) => "watch",
-            (Method::Get | Method::Head, _, true) if self.subresource.is_empty() => "watch",
-            (Method::Get | Method::Head, "", _) => "list",
-            (Method::Get | Method::Head, ..) => "get",
-            (Method::Post, ..) => "create",
-            (Method::Put, ..) => "update",
-            (Method::Patch, ..) => "patch",
-            (Method::Delete, "", _) => "deletecollection",
-            (Method::Delete, ..) => "delete",
-            (Method::Options, ..) => "options",
-        };
+        self.verb = self.resource_verb(method, is_watch || self.query.flag("watch"));
+    }
+
+    fn resource_verb(&self, method: Method, is_watch: bool) -> &'static str {
+        let is_collection = self.object.name.is_empty();
+        let is_watchable = is_collection || self.subresource.is_empty();
+        match method {
+            Method::Get | Method::Head if is_watch && is_watchable => "watch",
+            Method::Get | Method::Head if is_collection => "list",
+            Method::Get | Method::Head => "get",
+            Method::Post => "create",
+            Method::Put => "update",
+            Method::Patch => "patch",
+            Method::Delete if is_collection => "deletecollection",
+            Method::Delete => "delete",
+            Method::Options => "options",
+        }
     }
 
     /// Whether the path is a resource path, served or not.

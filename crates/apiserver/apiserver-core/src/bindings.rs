@@ -203,27 +203,8 @@ pub(crate) fn apply_binding(
     ctx: &Context,
 ) -> Result<Value, Status> {
     let name = text(pod, "/metadata/name");
-    let uid = text(binding, "/metadata/uid");
-    let conflict = |message: String| Status::conflict(kind.group_resource(), name, &message);
-    let pod_uid = text(pod, "/metadata/uid");
-    if !uid.is_empty() && uid != pod_uid {
-        return Err(conflict(format!(
-            "Precondition failed: UID in precondition: {uid}, UID in object meta: {pod_uid}"
-        )));
-    }
-
-    if !text(pod, "/metadata/deletionTimestamp").is_empty() {
-        return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
-    }
-    match text(pod, "/spec/nodeName") {
-        "" => {}
-        other => {
-            return Err(conflict(format!("pod {name} is already assigned to node {other:?}")));
-        }
-    }
-    if pod["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
-        return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
-    }
+    check_bindable(pod, binding)
+        .map_err(|message| Status::conflict(kind.group_resource(), name, &message))?;
 
     let mut pod = pod.clone();
     set(&mut pod, &["spec", "nodeName"], binding["target"]["name"].clone());
@@ -240,6 +221,29 @@ pub(crate) fn apply_binding(
         "lastTransitionTime": seconds(ctx.now)}));
     set(&mut pod, &["status", "conditions"], conditions.into());
     Ok(pod)
+}
+
+fn check_bindable(pod: &Value, binding: &Value) -> Result<(), String> {
+    let uid = text(binding, "/metadata/uid");
+    let pod_uid = text(pod, "/metadata/uid");
+    if !uid.is_empty() && uid != pod_uid {
+        return Err(format!(
+            "Precondition failed: UID in precondition: {uid}, UID in object meta: {pod_uid}"
+        ));
+    }
+
+    let name = text(pod, "/metadata/name");
+    let node = text(pod, "/spec/nodeName");
+    if !text(pod, "/metadata/deletionTimestamp").is_empty() {
+        return Err(format!("pod {name} is being deleted, cannot be assigned to a host"));
+    }
+    if !node.is_empty() {
+        return Err(format!("pod {name} is already assigned to node {node:?}"));
+    }
+    if pod["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
+        return Err(format!("pod {name} has non-empty .spec.schedulingGates"));
+    }
+    Ok(())
 }
 
 /// Serves an Eviction: a delete that a PodDisruptionBudget may refuse.

@@ -167,6 +167,7 @@ async fn dispatch(
     if let Some(response) = bindings::serve(exchange, request, &info, &kind, user).await? {
         return Ok(response);
     }
+
     let answer = match info.verb {
         "get" | "watch" => {
             match past::prepare_read(exchange, exchange.context(), &info, &kind).await {
@@ -180,14 +181,23 @@ async fn dispatch(
     let mut response = answer.unwrap_or_else(Response::from);
 
     // A watch that starts in the past shows only the history that the user may read.
+    hide_unreadable_history(&mut response, exchange, user, &info);
+    response.warnings.extend(kind.definition.deprecation_warning.clone());
+    Ok(response)
+}
+
+fn hide_unreadable_history(
+    response: &mut Response,
+    exchange: &Exchange,
+    user: &User,
+    info: &RequestInfo,
+) {
     if let Body::Watch(spec) = &mut response.body
         && let WatchStart::After(after) = spec.start
     {
         let first = knarr_mvcc_core::Revision(after.0.saturating_add(1));
-        spec.hidden_until = past::hidden_until(&exchange.context(), user, &info, first);
+        spec.hidden_until = past::hidden_until(&exchange.context(), user, info, first);
     }
-    response.warnings.extend(kind.definition.deprecation_warning.clone());
-    Ok(response)
 }
 
 /// Refuses an `Accept` header that the resource cannot satisfy.

@@ -426,12 +426,12 @@ pub(crate) async fn list(
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
 
     let mut objects = Vec::<KeyValue>::new();
-    let mut has_more = false;
+    let mut has_next_page = false;
     let indexed = filter.indexed_keys(&ctx.views, kind, &page.range, page.at);
     let matches = filter.scanner();
     let mut pieces = ctx.snapshot.pieces(&page.range, page.at).only(indexed);
 
-    while !has_more && let Some(piece) = pieces.next() {
+    while !has_next_page && let Some(piece) = pieces.next() {
         for kv in piece.map_err(|error| gone(&error, info))? {
             readable(kind, &kv)?;
             let value = served(ctx.schema(), kind, &kv);
@@ -439,20 +439,21 @@ pub(crate) async fn list(
                 continue;
             }
 
-            has_more = objects.len() == limit;
-            if has_more {
+            has_next_page = objects.len() == limit;
+            if has_next_page {
                 break;
             }
             objects.push(KeyValue { value, ..kv });
         }
 
-        if pieces.has_more() && !has_more {
+        // Lets other requests run between the pieces of a long scan.
+        if pieces.has_more() && !has_next_page {
             exchange.yield_now().await;
         }
     }
 
     let mut metadata = json!({"resourceVersion": page.at.0.to_string()});
-    if has_more && let Some(last) = objects.last() {
+    if has_next_page && let Some(last) = objects.last() {
         let mut remaining = None;
         if filter.is_empty() {
             remaining = Some(remaining_items(ctx, info, &page, objects.len())?);
@@ -465,7 +466,10 @@ pub(crate) async fn list(
     }
 
     let rendering = Rendering::requested(request, info)?;
-    Ok(ListPage { response: list_response(kind, rendering, &objects, metadata, ctx.now), has_more })
+    Ok(ListPage {
+        response: list_response(kind, rendering, &objects, metadata, ctx.now),
+        has_more: has_next_page,
+    })
 }
 
 /// The number of objects that follow a page of `returned` ones, which is not the last.
@@ -490,46 +494,49 @@ fn list_response(
     metadata: Value,
     now: Timestamp,
 ) -> Response {
-    if rendering != Rendering::Object {
-        let trees = objects.iter().map(|kv| {
-            let mut object = tree(&kv.value).unwrap_or_default();
-            set_revision(&mut object, kv.mod_revision);
-            object
-        });
-        let list = match rendering {
-            Rendering::Table(options) => {
-                tables::table(kind, trees.collect(), options, metadata, now)
-            }
-            _ => {
-                let mut list = json!({"kind": "PartialObjectMetadataList",
-                    "apiVersion": "meta.k8s.io/v1", "metadata": metadata});
-                list["items"] = trees.map(partial).collect();
-                list
-            }
-        };
-        return Response::json(200, &list);
-    }
+    let trees = objects.iter().map(|kv| {
+        let mut object = tree(&kv.value).unwrap_or_default();
+        set_revision(&mut object, kv.mod_revision);
+        object
+    });
 
+    match rendering {
+        Rendering::Object => Response::chunks(200, list_chunks(kind, objects, &metadata)),
+        Rendering::Table(options) => {
+            Response::json(200, &tables::table(kind, trees.collect(), options, metadata, now))
+        }
+        _ => {
+            let mut list = json!({"kind": "PartialObjectMetadataList",
+                    "apiVersion": "meta.k8s.io/v1", "metadata": metadata});
+            list["items"] = trees.map(partial).collect();
+            Response::json(200, &list)
+        }
+    }
+}
+
+/// The JSON of a list, assembled from the stored bytes without parsing or copying them.
+fn list_chunks(kind: &Kind, objects: &[KeyValue], metadata: &Value) -> Vec<Bytes> {
     let head = format!(
         "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":[",
         kind.list_kind,
-        kind.api_version(),
+        kind.api_version()
     );
     let prefix_length = item_skip(kind);
     let mut chunks = Vec::with_capacity(objects.len() * 5 + 2);
     chunks.push(Bytes::from(head));
 
-    // Items reuse the stored bytes, without the opening brace and the type fields that lists omit.
     for (index, kv) in objects.iter().enumerate() {
         chunks.push(Bytes::from_static(if index == 0 { b"{" } else { b",{" }));
         let first_chunk = chunks.len();
         pieces(&kv.value, kv.mod_revision, &mut chunks);
+
+        // Drops the item's own opening brace, and the type fields that lists omit.
         let skip = prefix_length.min(chunks[first_chunk].len());
         chunks[first_chunk] = chunks[first_chunk].slice(skip..);
     }
 
     chunks.push(Bytes::from_static(b"]}\n"));
-    Response::chunks(200, chunks)
+    chunks
 }
 
 /// The number of leading bytes to skip in each list item: `{`, and for built-in kinds also `kind`

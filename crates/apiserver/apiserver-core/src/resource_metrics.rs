@@ -94,19 +94,7 @@ fn objects(
             continue;
         }
 
-        let node = metrics.nodes.get(&key.name);
-        let pod = metrics.pods.get(&key);
-        let mut object = match (&*info.resource, node, pod) {
-            ("nodes", Some(usage), _) => json!({"kind": "NodeMetrics", "usage": shown(usage)}),
-            ("pods", _, Some(containers)) => {
-                let containers = containers.iter();
-                let containers: Vec<Value> = containers
-                    .map(|(name, usage)| json!({"name": name, "usage": shown(usage)}))
-                    .collect();
-                json!({"kind": "PodMetrics", "containers": containers})
-            }
-            _ => continue,
-        };
+        let Some(mut object) = usage_object(&info.resource, &key, metrics) else { continue };
 
         let labels = tree(&kv.value).map(|mut subject| subject["metadata"]["labels"].take());
         let labels = labels.unwrap_or_default();
@@ -125,6 +113,23 @@ fn objects(
         objects.push(object);
     }
     Ok(objects)
+}
+
+/// A NodeMetrics or PodMetrics without metadata; `None` if no usage has been reported.
+fn usage_object(resource: &str, key: &ObjectKey, metrics: &ResourceMetrics) -> Option<Value> {
+    match resource {
+        "nodes" => {
+            let usage = metrics.nodes.get(&key.name)?;
+            Some(json!({"kind": "NodeMetrics", "usage": shown(usage)}))
+        }
+        "pods" => {
+            let usages = metrics.pods.get(key)?.iter();
+            let containers: Vec<Value> =
+                usages.map(|(name, usage)| json!({"name": name, "usage": shown(usage)})).collect();
+            Some(json!({"kind": "PodMetrics", "containers": containers}))
+        }
+        _ => None,
+    }
 }
 
 /// Formats usage as a ResourceList.

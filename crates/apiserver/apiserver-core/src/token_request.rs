@@ -57,26 +57,7 @@ fn prepare_token(
     request: &mut Value,
 ) -> Result<(Claims, Vec<String>, i64), Status> {
     let ObjectKey { namespace, name } = &info.object;
-    for (field, expected) in [("name", name), ("namespace", namespace)] {
-        let given = text(&request["metadata"], &format!("/{field}"));
-        if !given.is_empty() && given != expected {
-            let detail = format!("must match the service account {field} if specified");
-            let cause = Cause::invalid(format!("metadata.{field}"), &given.into(), &detail);
-            return Err(Status::invalid_options(KIND, &[cause]));
-        }
-    }
-
-    let account = find(ctx, "serviceaccounts", namespace, name)?;
-    let given = text(request, "/metadata/uid");
-    let account_uid = uid(&account);
-    if !given.is_empty() && given != account_uid {
-        let detail = format!(
-            "the UID in the token request ({given}) does not match the UID of the service account \
-             ({account_uid})"
-        );
-        let resource = GroupResource { group: "authentication.k8s.io", resource: "TokenRequest" };
-        return Err(Status::conflict(resource, name, &detail));
-    }
+    let account_uid = verified_account_uid(ctx, &info.object, request)?;
 
     let requested_seconds = request["spec"]["expirationSeconds"].as_i64().unwrap_or(USUAL);
     check_life(requested_seconds)?;
@@ -116,6 +97,32 @@ fn prepare_token(
     Ok((claims, audiences, lifetime))
 }
 
+/// The ServiceAccount's UID. Fails if the request's metadata names another account.
+fn verified_account_uid(ctx: &Context, key: &ObjectKey, request: &Value) -> Result<String, Status> {
+    let ObjectKey { namespace, name } = key;
+    for (field, expected) in [("name", name), ("namespace", namespace)] {
+        let given = text(&request["metadata"], &format!("/{field}"));
+        if !given.is_empty() && given != expected {
+            let detail = format!("must match the service account {field} if specified");
+            let cause = Cause::invalid(format!("metadata.{field}"), &given.into(), &detail);
+            return Err(Status::invalid_options(KIND, &[cause]));
+        }
+    }
+
+    let account = find(ctx, "serviceaccounts", namespace, name)?;
+    let given = text(request, "/metadata/uid");
+    let account_uid = uid(&account);
+    if !given.is_empty() && given != account_uid {
+        let detail = format!(
+            "the UID in the token request ({given}) does not match the UID of the service account \
+             ({account_uid})"
+        );
+        let resource = GroupResource { group: "authentication.k8s.io", resource: "TokenRequest" };
+        return Err(Status::conflict(resource, name, &detail));
+    }
+    Ok(account_uid)
+}
+
 fn check_life(wanted: i64) -> Result<(), Status> {
     let why = match wanted {
         ..SHORTEST => "may not specify a duration less than 10 minutes",
@@ -140,21 +147,7 @@ fn bind(ctx: &Context, bound: &Value, claims: &mut Claims) -> Result<(), Status>
     let object = match (field_text("apiVersion"), kind) {
         ("v1", "Pod") => {
             let pod = find(ctx, "pods", namespace, name)?;
-            if text(&pod, "/spec/serviceAccountName") != claims.name {
-                return Err(Status::bad_request(format!(
-                    "cannot bind token for serviceaccount {:?} to pod running with different \
-                     serviceaccount name.",
-                    claims.name
-                )));
-            }
-            claims.pod = named(&pod);
-
-            let node = text(&pod, "/spec/nodeName");
-            if !node.is_empty() {
-                // A deleted node is still named in the claims.
-                let node_object = find(ctx, "nodes", "", node).unwrap_or_default();
-                claims.node = Some((node.to_owned(), uid(&node_object)));
-            }
+            bind_to_pod(ctx, &pod, claims)?;
             pod
         }
         ("v1", "Secret") => {
@@ -182,6 +175,26 @@ fn bind(ctx: &Context, bound: &Value, claims: &mut Claims) -> Result<(), Status>
              object might have been deleted and then recreated"
         );
         return Err(Status::conflict(GroupResource { group: "", resource: kind }, name, &message));
+    }
+    Ok(())
+}
+
+/// Names a Pod and its node in the claims.
+fn bind_to_pod(ctx: &Context, pod: &Value, claims: &mut Claims) -> Result<(), Status> {
+    if text(pod, "/spec/serviceAccountName") != claims.name {
+        return Err(Status::bad_request(format!(
+            "cannot bind token for serviceaccount {:?} to pod running with different \
+             serviceaccount name.",
+            claims.name
+        )));
+    }
+    claims.pod = named(pod);
+
+    let node = text(pod, "/spec/nodeName");
+    if !node.is_empty() {
+        // A deleted node is still named in the claims.
+        let node_object = find(ctx, "nodes", "", node).unwrap_or_default();
+        claims.node = Some((node.to_owned(), uid(&node_object)));
     }
     Ok(())
 }

@@ -142,16 +142,7 @@ impl Write {
             Subresource::of(&kind, &info.subresource).ok_or_else(Status::no_such_path)?;
 
         // The object of a create or an update is decoded below, once the options are known.
-        let operation = match info.verb {
-            "create" => Operation::Create(Value::Null),
-            "update" => Operation::Update(Value::Null),
-            "patch" if patch::applies(&request.content_type) => {
-                let mode = if info.query.flag("force") { Mode::Force } else { Mode::Fail };
-                Operation::Apply(patch::configuration(body)?, mode)
-            }
-            "patch" => Operation::Patch(Patch::parse(&request.content_type, body)?),
-            _ => Operation::Delete(DeleteOptions::parse(body, info)?),
-        };
+        let operation = parse_operation(request, info, body)?;
 
         let mut write = Self::bare(kind, subresource, user.clone(), operation, info.object.clone());
         write.manager = managed_fields::manager(request, info);
@@ -520,15 +511,8 @@ impl Write {
         prepare(ctx, &attributes, &mut tree);
         let mut claims = self.strategy().allocate(ctx, &self.kind, &mut tree, None)?;
 
-        let mut causes = strategies::validate(ctx, &attributes, &tree);
-        let id = self.object_type(ctx)?;
-        let status_only = false;
-        let warnings = ctx.schema().validate(id, &tree, None, status_only, &mut causes);
-        warnings.into_iter().for_each(|text| attributes.warn(text));
+        self.validate_new(ctx, &attributes, &tree)?;
         let name = text(&tree, "/metadata/name").to_owned();
-        if !causes.is_empty() {
-            return Err(Status::invalid(&self.kind, &name, &causes));
-        }
 
         self.authorize_create(ctx)?;
         admission::validate(exchange, &mut attributes, &tree).await?;
@@ -546,6 +530,26 @@ impl Write {
         ctx.views.written.put(&self.kind, &key, &stored, tree);
         let shown = stored.clone();
         Ok(WritePlan { shown, stored: Some(stored), code: 201, key, claims })
+    }
+
+    /// Validates a new object by its kind's strategy and by its schema.
+    fn validate_new(
+        &self,
+        ctx: &Context,
+        attributes: &Attributes<'_>,
+        tree: &Value,
+    ) -> Result<(), Status> {
+        let mut causes = strategies::validate(ctx, attributes, tree);
+        let id = self.object_type(ctx)?;
+        let status_only = false;
+        for warning in ctx.schema().validate(id, tree, None, status_only, &mut causes) {
+            attributes.warn(warning);
+        }
+
+        if !causes.is_empty() {
+            return Err(Status::invalid(&self.kind, text(tree, "/metadata/name"), &causes));
+        }
+        Ok(())
     }
 
     /// Repeats [`Self::new_object`] until field management has all its webhook conversions.
@@ -715,24 +719,7 @@ impl Write {
 
         // An eviction was already admitted as a request of its own.
         if let Operation::Delete(_) = self.operation {
-            let mut no_object = Value::Null;
-            let mut attributes = Attributes::new(
-                attributes::Operation::Delete,
-                (&self.kind, ""),
-                &self.target,
-                Some(&tree),
-                (&self.user, &self.options),
-                exchange.context().config.features,
-            );
-            admission::review(exchange, &mut attributes, &mut no_object).await?;
-            self.admission_warnings = attributes.into_warnings();
-
-            if let Some(warning) = self.strategy().orphans
-                && !warning.is_empty()
-                && !options.propagates()
-            {
-                self.admission_warnings.push(String::from(warning));
-            }
+            self.admit_delete(exchange, &tree, options).await?;
         }
 
         let ctx = &exchange.context();
@@ -758,6 +745,34 @@ impl Write {
                 Ok(WritePlan { stored: Some(bytes.clone()), shown: bytes, code: 200, key, claims })
             }
         }
+    }
+
+    /// Runs admission, and records its warnings and any about orphaned dependents.
+    async fn admit_delete(
+        &mut self,
+        exchange: &Exchange,
+        live: &Value,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let mut no_object = Value::Null;
+        let mut attributes = Attributes::new(
+            attributes::Operation::Delete,
+            (&self.kind, ""),
+            &self.target,
+            Some(live),
+            (&self.user, &self.options),
+            exchange.context().config.features,
+        );
+        admission::review(exchange, &mut attributes, &mut no_object).await?;
+        self.admission_warnings = attributes.into_warnings();
+
+        if let Some(warning) = self.strategy().orphans
+            && !warning.is_empty()
+            && !options.propagates()
+        {
+            self.admission_warnings.push(String::from(warning));
+        }
+        Ok(())
     }
 
     /// A delete may respond with the object; an eviction never does.
@@ -809,6 +824,24 @@ impl Write {
         }
         Response::json(200, &status)
     }
+}
+
+/// The operation of a request, with a null object for a create or an update.
+fn parse_operation(
+    request: &Request,
+    info: &RequestInfo,
+    body: &[u8],
+) -> Result<Operation, Status> {
+    Ok(match info.verb {
+        "create" => Operation::Create(Value::Null),
+        "update" => Operation::Update(Value::Null),
+        "patch" if patch::applies(&request.content_type) => {
+            let mode = if info.query.flag("force") { Mode::Force } else { Mode::Fail };
+            Operation::Apply(patch::configuration(body)?, mode)
+        }
+        "patch" => Operation::Patch(Patch::parse(&request.content_type, body)?),
+        _ => Operation::Delete(DeleteOptions::parse(body, info)?),
+    })
 }
 
 /// Sets server-owned fields, after mutating admission and before validation.

@@ -188,12 +188,7 @@ async fn handle(
     drain: watch::Receiver<bool>,
 ) -> http::Response<OutBody> {
     if let Some(expires) = peer.expires {
-        let seconds_left = expires - now().as_second();
-        observe(
-            apiserver::apiserver_client_certificate_expiration_seconds,
-            &[],
-            seconds_left as f64,
-        );
+        observe_certificate_expiry(expires);
     }
 
     let method = request.method().clone();
@@ -236,6 +231,11 @@ async fn handle(
         sent.extensions_mut().insert(CloseConnection);
     }
     sent
+}
+
+fn observe_certificate_expiry(expires: i64) {
+    let seconds_left = expires - now().as_second();
+    observe(apiserver::apiserver_client_certificate_expiration_seconds, &[], seconds_left as f64);
 }
 
 /// Whether a response is a metrics page, or large while `APIResponseCompression` is enabled.

@@ -60,27 +60,9 @@ impl Declaration {
         }
 
         Some(match schema["type"].as_str()? {
-            "array" => {
-                let element = Self::inner(&schema["items"], &format!("{name}.@idx"), environment)?;
-                let max_in_request =
-                    (MAX_REQUEST - size_of_text("[]")) / (element.min_size + size_of_text(","));
-                let max_elements = bound(schema, "maxItems").unwrap_or(max_in_request);
-
-                let ty = Type::list(element.ty.clone());
-                let inner = Inner::List(element.into(), merge(schema));
-                Self { inner, ..Self::scalar(ty, max_elements, 2) }
-            }
+            "array" => Self::of_list(schema, name, environment)?,
             "object" if schema["additionalProperties"].is_object() => {
-                let element = &schema["additionalProperties"];
-                let element = Self::inner(element, &format!("{name}.@elem"), environment)?;
-                // Upstream's estimate for a key with its quotes, colon and comma.
-                let entry_overhead = 6;
-                let max_in_request =
-                    (MAX_REQUEST - size_of_text("{}")) / (element.min_size + entry_overhead);
-                let max_elements = bound(schema, "maxProperties").unwrap_or(max_in_request);
-
-                let ty = Type::map(Type::String, element.ty.clone());
-                Self { inner: Inner::Map(element.into()), ..Self::scalar(ty, max_elements, 2) }
+                Self::of_map(schema, name, environment)?
             }
             "object" => Self::object(schema, name, is_resource, environment),
             "string" => Self::text(schema),
@@ -89,6 +71,31 @@ impl Declaration {
             "integer" => Self::scalar(Type::Int, 0, 1),
             _ => return None,
         })
+    }
+
+    fn of_list(schema: &Json, name: &str, environment: &mut Environment) -> Option<Self> {
+        let element = Self::inner(&schema["items"], &format!("{name}.@idx"), environment)?;
+        let max_in_request =
+            (MAX_REQUEST - size_of_text("[]")) / (element.min_size + size_of_text(","));
+        let max_elements = bound(schema, "maxItems").unwrap_or(max_in_request);
+
+        let ty = Type::list(element.ty.clone());
+        let inner = Inner::List(element.into(), merge(schema));
+        Some(Self { inner, ..Self::scalar(ty, max_elements, 2) })
+    }
+
+    fn of_map(schema: &Json, name: &str, environment: &mut Environment) -> Option<Self> {
+        let element_schema = &schema["additionalProperties"];
+        let element = Self::inner(element_schema, &format!("{name}.@elem"), environment)?;
+
+        // Upstream's estimate for a key with its quotes, colon and comma.
+        let entry_overhead = 6;
+        let max_in_request =
+            (MAX_REQUEST - size_of_text("{}")) / (element.min_size + entry_overhead);
+        let max_elements = bound(schema, "maxProperties").unwrap_or(max_in_request);
+
+        let ty = Type::map(Type::String, element.ty.clone());
+        Some(Self { inner: Inner::Map(element.into()), ..Self::scalar(ty, max_elements, 2) })
     }
 
     fn inner(schema: &Json, name: &str, environment: &mut Environment) -> Option<Self> {

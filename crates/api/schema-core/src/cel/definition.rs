@@ -57,25 +57,15 @@ impl Check {
             Inner::Map(element) => {
                 let inner = &schema["additionalProperties"];
                 let cardinality = inner_cardinality(limit("maxProperties"));
-                self.visit(
-                    inner,
-                    element,
-                    &format!("{path}.additionalProperties"),
-                    cardinality,
-                    uncorrelatable_list,
-                );
+                let path = format!("{path}.additionalProperties");
+                self.visit(inner, element, &path, cardinality, uncorrelatable_list);
             }
             Inner::List(element, _) => {
                 let has_old = schema["x-kubernetes-list-type"] == "map";
                 let uncorrelatable_list = uncorrelatable_list.or((!has_old).then_some(path));
                 let cardinality = inner_cardinality(limit("maxItems"));
-                self.visit(
-                    &schema["items"],
-                    element,
-                    &format!("{path}.items"),
-                    cardinality,
-                    uncorrelatable_list,
-                );
+                let path = format!("{path}.items");
+                self.visit(&schema["items"], element, &path, cardinality, uncorrelatable_list);
             }
             Inner::Object(fields) => {
                 for (name, inner) in schema["properties"].as_object().into_iter().flatten() {
@@ -93,12 +83,8 @@ impl Check {
         // Without a declared bound, count as many comma-separated values as fit in a request.
         let cardinality = cardinality.unwrap_or(MAX_REQUEST / (declaration.min_size + 1));
         for (index, rule) in declaration.rules.iter().enumerate() {
-            self.check_rule(
-                rule,
-                &format!("{path}.{RULES}[{index}]"),
-                cardinality,
-                uncorrelatable_list,
-            );
+            let path = format!("{path}.{RULES}[{index}]");
+            self.check_rule(rule, &path, cardinality, uncorrelatable_list);
         }
     }
 

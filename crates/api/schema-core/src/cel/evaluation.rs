@@ -238,34 +238,10 @@ impl Findings {
             }
         };
 
-        let name = rule.name();
         let (detail, flow) = match self.evaluate(expression, variables) {
             Ok(Value::Bool(true)) => return ControlFlow::Continue(()),
             Ok(_) => return self.report_violation(rule, schema, place, variables),
-            Err(Failure::OutOfBudget) => {
-                let detail = "validation failed due to running out of cost budget, no further \
-                              validation rules will be run";
-                (detail.to_string(), ControlFlow::Break(()))
-            }
-            Err(Failure::Failed(error @ Error::CostLimit)) => {
-                let detail = format!(
-                    "'{error}': no further validation rules will be run due to call cost exceeds \
-                     limit for rule: {name}"
-                );
-                (detail, ControlFlow::Break(()))
-            }
-            Err(Failure::Failed(
-                error @ (Error::NoSuchOverload | Error::NoSuchFunctionOverload(_)),
-            )) => {
-                let detail = format!(
-                    "'{error}': call arguments did not match a supported operator, function or \
-                     macro signature for rule: {name}"
-                );
-                (detail, ControlFlow::Continue(()))
-            }
-            Err(Failure::Failed(error)) => {
-                (format!("{error} evaluating rule: {name}"), ControlFlow::Continue(()))
-            }
+            Err(failure) => describe_rule_failure(failure, rule),
         };
 
         self.causes.push(invalid(&detail));
@@ -343,6 +319,35 @@ impl Findings {
         let left = self.budget.checked_sub(evaluation.cost);
         self.budget = left.ok_or(Failure::OutOfBudget)?;
         evaluation.result.map_err(Failure::Failed)
+    }
+}
+
+/// Upstream's message for a rule that could not be evaluated, and whether further rules may run.
+fn describe_rule_failure(failure: Failure, rule: &Rule) -> (String, ControlFlow<()>) {
+    let name = rule.name();
+    match failure {
+        Failure::OutOfBudget => {
+            let detail = "validation failed due to running out of cost budget, no further \
+                          validation rules will be run";
+            (detail.to_string(), ControlFlow::Break(()))
+        }
+        Failure::Failed(error @ Error::CostLimit) => {
+            let detail = format!(
+                "'{error}': no further validation rules will be run due to call cost exceeds \
+                 limit for rule: {name}"
+            );
+            (detail, ControlFlow::Break(()))
+        }
+        Failure::Failed(error @ (Error::NoSuchOverload | Error::NoSuchFunctionOverload(_))) => {
+            let detail = format!(
+                "'{error}': call arguments did not match a supported operator, function or \
+                 macro signature for rule: {name}"
+            );
+            (detail, ControlFlow::Continue(()))
+        }
+        Failure::Failed(error) => {
+            (format!("{error} evaluating rule: {name}"), ControlFlow::Continue(()))
+        }
     }
 }
 

@@ -77,7 +77,18 @@ pub(crate) fn validate(
         return Ok(());
     }
 
-    let pod = PodLike::of(pod);
+    apply_policy(ctx, attributes, &policy, pod, is_pod)
+}
+
+/// Audits, enforces and warns. Unless `is_pod`, `tree` is a workload's Pod template.
+fn apply_policy(
+    ctx: &Context,
+    attributes: &Attributes<'_>,
+    policy: &Policy,
+    tree: &Value,
+    is_pod: bool,
+) -> Result<(), Status> {
+    let pod = PodLike::of(tree);
     if let Some(message) = would_violate(policy.audit, pod) {
         annotate_audit(ctx, "audit-violations", &|| message.clone());
     }
@@ -87,7 +98,7 @@ pub(crate) fn validate(
     if !violations.is_empty() {
         let message =
             format!("violates PodSecurity \"{}\": {}", policy.enforce, details(&violations));
-        let name = text(object, "/metadata/name");
+        let name = text(tree, "/metadata/name");
         return Err(Status::forbidden(attributes.resource, name, &message));
     }
 
@@ -216,21 +227,7 @@ fn violating_pods(ctx: &Context, namespace: &str, enforce: LevelVersion) -> Vec<
     let pods = pods.iter().filter(|pod| !has_exempt_class(ctx, pod));
     let pods = one_of_each_controller(pods);
 
-    let mut by_reasons: Vec<(String, Vec<&str>)> = Vec::new();
-    for pod in pods.iter().take(MAX_PODS_CHECKED) {
-        let violations = evaluate(enforce, PodLike::of(pod));
-        if violations.is_empty() {
-            continue;
-        }
-
-        let reasons: Vec<&str> = violations.iter().map(|v| v.reason.as_str()).collect();
-        let reasons = reasons.join(", ");
-        let name = text(pod, "/metadata/name");
-        match by_reasons.iter_mut().find(|(it, _)| *it == reasons) {
-            Some((_, names)) => names.push(name),
-            None => by_reasons.push((reasons, [name].into())),
-        }
-    }
+    let by_reasons = group_by_violations(&pods, enforce);
 
     let mut warnings = Vec::new();
     if pods.len() > MAX_PODS_CHECKED {
@@ -250,6 +247,29 @@ fn violating_pods(ctx: &Context, namespace: &str, enforce: LevelVersion) -> Vec<
     let pod_warnings: BTreeSet<String> =
         by_reasons.iter().map(|(reasons, names)| format_warning(reasons, names)).collect();
     warnings.into_iter().chain(pod_warnings).collect()
+}
+
+/// The names of the Pods with each list of violations, among the first [`MAX_PODS_CHECKED`].
+fn group_by_violations<'a>(
+    pods: &[&'a Value],
+    enforce: LevelVersion,
+) -> Vec<(String, Vec<&'a str>)> {
+    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
+    for &pod in pods.iter().take(MAX_PODS_CHECKED) {
+        let violations = evaluate(enforce, PodLike::of(pod));
+        if violations.is_empty() {
+            continue;
+        }
+
+        let reasons: Vec<&str> = violations.iter().map(|it| it.reason.as_str()).collect();
+        let reasons = reasons.join(", ");
+        let name = text(pod, "/metadata/name");
+        match groups.iter_mut().find(|(it, _)| *it == reasons) {
+            Some((_, names)) => names.push(name),
+            None => groups.push((reasons, [name].into())),
+        }
+    }
+    groups
 }
 
 /// `a (and 2 other pods): privileged`

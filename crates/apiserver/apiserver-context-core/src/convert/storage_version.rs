@@ -100,6 +100,25 @@ pub(crate) fn shares_protobuf(kind: &str) -> bool {
 
 /// v1beta1 has the fields that all versions share directly in `spec`.
 fn upgrade_crd(spec: &mut Value) {
+    upgrade_crd_versions(spec);
+
+    for (from, to) in [
+        ("webhookClientConfig", "clientConfig"),
+        ("conversionReviewVersions", "conversionReviewVersions"),
+    ] {
+        if let Some(value) = remove(spec, &["conversion", from]).filter(|it| !it.is_null()) {
+            crate::object::set(spec, &["conversion", "webhook", to], value);
+        }
+    }
+
+    // The default is true in v1beta1 and false in v1.
+    if remove(spec, &["preserveUnknownFields"]) != Some(false.into()) {
+        spec["preserveUnknownFields"] = true.into();
+    }
+}
+
+/// Copies the shared fields into each entry of `spec.versions`.
+fn upgrade_crd_versions(spec: &mut Value) {
     let single_version = remove(spec, &["version"]);
     let mut versions = match remove(spec, &["versions"]) {
         Some(Value::Array(versions)) if !versions.is_empty() => versions,
@@ -127,18 +146,4 @@ fn upgrade_crd(spec: &mut Value) {
         }
     }
     spec["versions"] = versions.into();
-
-    for (from, to) in [
-        ("webhookClientConfig", "clientConfig"),
-        ("conversionReviewVersions", "conversionReviewVersions"),
-    ] {
-        if let Some(value) = remove(spec, &["conversion", from]).filter(|it| !it.is_null()) {
-            crate::object::set(spec, &["conversion", "webhook", to], value);
-        }
-    }
-
-    // The default is true in v1beta1 and false in v1.
-    if remove(spec, &["preserveUnknownFields"]) != Some(false.into()) {
-        spec["preserveUnknownFields"] = true.into();
-    }
 }

@@ -101,22 +101,22 @@ impl<R: Rules> Policies<R> {
                 };
 
             for (binding_name, binding) in bindings {
-                let matching = &binding.match_resources;
-                let params = match matching.matching_kind(&ctx, attributes, object) {
+                let bound_invocation =
+                    |uses| invocation(Some((binding_name.clone(), binding.clone())), uses);
+                let params = match binding.match_resources.matching_kind(&ctx, attributes, object) {
                     Ok(None) => continue,
-                    Ok(_) => {
+                    Ok(Some(_)) => {
                         binding.params(exchange, param_kind.as_deref(), attributes.namespace).await
                     }
                     Err(status) => Err(status.message),
                 };
 
-                let bound_invocation =
-                    |uses| invocation(Some((binding_name.clone(), binding.clone())), uses);
                 match params {
+                    // The policy is evaluated once for each parameter object.
                     Ok(objects) => {
                         for params in objects {
-                            invocations
-                                .push(bound_invocation(Ok(Uses { kind: kind.clone(), params })));
+                            let uses = Uses { kind: kind.clone(), params };
+                            invocations.push(bound_invocation(Ok(uses)));
                         }
                     }
                     Err(error) => {
@@ -280,18 +280,7 @@ impl Binding {
             return Ok([Value::Null].into());
         };
 
-        let namespace = match (kind.namespaced(), &*param_ref.namespace) {
-            (true, "") if namespace.is_empty() => {
-                Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped \
-                 resources")
-            }
-            (true, "") => Ok(namespace),
-            (true, explicit) => Ok(explicit),
-            (false, "") => Ok(""),
-            (false, _) => {
-                Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")
-            }
-        }?;
+        let namespace = param_namespace(kind, &param_ref.namespace, namespace)?;
 
         let snapshot = exchange.context().snapshot;
         let stored = match (&*param_ref.name, namespace) {
@@ -313,6 +302,26 @@ impl Binding {
             );
         }
         Ok(params)
+    }
+}
+
+/// The namespace of the parameters: that of the `paramRef`, or else that of the request.
+fn param_namespace<'a>(
+    kind: &Kind,
+    of_param_ref: &'a str,
+    of_request: &'a str,
+) -> Result<&'a str, &'static str> {
+    match (kind.namespaced(), of_param_ref) {
+        (true, "") if of_request.is_empty() => {
+            Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped \
+                 resources")
+        }
+        (true, "") => Ok(of_request),
+        (true, explicit) => Ok(explicit),
+        (false, "") => Ok(""),
+        (false, _) => {
+            Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")
+        }
     }
 }
 
